@@ -24,6 +24,8 @@ pub mod dump;
 
 pub mod copy;
 
+pub mod verify;
+
 pub mod gateway;
 
 pub mod cursors;

@@ -13,6 +13,10 @@ pub mod routed;
 
 pub mod selected;
 
+pub mod gate;
+
+pub mod reach;
+
 mod cache;
 mod merge;
 mod skip;

@@ -21,6 +21,7 @@ mod replication;
 mod secret;
 mod server;
 mod slot_copy;
+pub(crate) mod verify;
 
 pub use pgcapture_engine::coverage::quote_ident;
 

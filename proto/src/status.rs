@@ -82,6 +82,9 @@ const TABLE: &[(&str, Code)] = &[
     ("PGC-E31", Code::Unavailable),
     // Another gateway reads the subscription: try again once it has stopped.
     ("PGC-P09", Code::Unavailable),
+    // A replica that is being verified already; a table that it does not follow.
+    ("PGC-V03", Code::Aborted),
+    ("PGC-V04", Code::NotFound),
     // A secret that cannot be read.
     ("PGC-C007", Code::FailedPrecondition),
     // A secret that a command may not name.
@@ -91,9 +94,9 @@ const TABLE: &[(&str, Code)] = &[
     ("PGC-C013", Code::PermissionDenied),
 ];
 
-/// Prefixes of the codes of sources, of dumps and of topics: PostgreSQL or Pulsar is not as it must be, and an
+/// Prefixes of the codes of sources, dumps, topics and comparisons: PostgreSQL or Pulsar is not as it must be, and an
 /// operator mends it there.
-const PREFIXES: [&str; 3] = ["PGC-S", "PGC-E", "PGC-P"];
+const PREFIXES: [&str; 4] = ["PGC-S", "PGC-E", "PGC-P", "PGC-V"];
 
 /// Returns the gRPC code of a stable code.
 #[must_use]

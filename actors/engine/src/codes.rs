@@ -16,6 +16,7 @@ pub mod log;
 pub mod node;
 pub mod pulsar;
 pub mod source;
+pub mod verify;
 
 pub use self::explanation::Explanation;
 
@@ -32,6 +33,7 @@ pub fn all() -> impl Iterator<Item = &'static Explanation> {
         existing_rows::ALL,
         apply::ALL,
         initial_copy::ALL,
+        verify::ALL,
         node::ALL,
     ]
     .into_iter()

@@ -72,6 +72,8 @@ pub mod copy_row;
 
 pub mod copy;
 
+pub mod verify;
+
 pub mod capture_options;
 
 pub mod readers;

@@ -2,6 +2,7 @@
 
 mod add;
 mod follow;
+mod verify;
 
 use clap::{Args, Subcommand};
 use pgcapture_proto::admin::v1::{
@@ -30,6 +31,8 @@ pub enum ReplicaCommand {
     Pause(NameArgs),
     /// Let one that follows go on, also when it had halted.
     Resume(NameArgs),
+    /// Compare one that follows with its source at one position, while writes go on; exit code 3 when they differ.
+    Verify(verify::VerifyArgs),
     /// Read no more rows from it, write no more changes to it; its rows stay. Needs --yes.
     Rm(RemoveArgs),
 }
@@ -91,6 +94,7 @@ pub async fn run(global: &Global, command: ReplicaCommand) -> Result<(), Failure
                 &ReplicaView::from(resumed.into_inner()),
             )?)
         }
+        ReplicaCommand::Verify(args) => verify::run(global, args).await,
         ReplicaCommand::Rm(args) => remove(global, args).await,
     }
 }

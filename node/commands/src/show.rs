@@ -18,6 +18,7 @@ pub(crate) mod source;
 pub(crate) mod slot;
 
 pub(crate) mod stream;
+pub(crate) mod verification;
 
 pub(crate) mod consumer;
 

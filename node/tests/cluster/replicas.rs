@@ -14,6 +14,8 @@ async fn the_next_owner_goes_on_where_the_replica_is() -> Result<()> {
     let add = format!("replica add r1 --source shop --follow --url {url}");
     cluster.node(other).run(&add).await?;
     writer.more().await?;
+    let verify = "replica verify r1 # 0: all equal";
+    cluster.node(other).run(verify).await?;
     cluster.nodes[owner].kill().await?;
     writer.more().await?;
     let last = writer.stop().await?;

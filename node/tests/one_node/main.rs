@@ -34,6 +34,7 @@ mod story;
 mod tables;
 mod tail;
 mod values;
+mod verify;
 mod wal_budget;
 mod watch;
 

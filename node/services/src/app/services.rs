@@ -68,6 +68,7 @@ impl Context {
                 replicas: Arc::clone(&self.replicas),
                 followers: Arc::clone(&self.followers),
                 dumps: self.dumps.clone(),
+                stop: self.stops.dumps.clone(),
                 orders: self.orders.clone(),
             },
             forward: self.forward(),

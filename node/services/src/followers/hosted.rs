@@ -75,11 +75,13 @@ impl Followers {
             log: self.routes.log(&follower.source),
             status: status_tx,
             copy: copy_tx,
+            gate: Default::default(),
         };
         Running {
             follower: follower.clone(),
             status,
             copy,
+            gate: worker.gate.clone(),
             _task: spawn(TaskKind::Followers, &follower.name, worker.run()),
         }
     }

@@ -1,6 +1,6 @@
 //! A follower that this node serves.
 
-use pgcapture_actors::supervise::Task;
+use pgcapture_actors::{log::gate::Gate, supervise::Task};
 use pgcapture_engine::{cluster::Follower, copy::CopyProgress};
 use tokio::sync::watch;
 
@@ -12,6 +12,7 @@ pub(super) struct Running {
     pub(super) follower: Follower,
     pub(super) status: watch::Receiver<FollowerStatus>,
     pub(super) copy: watch::Receiver<CopyProgress>,
+    pub(super) gate: Gate,
     pub(super) _task: Task<()>,
 }
 

@@ -13,7 +13,7 @@ use pgcapture_actors::{
     consensus::Consensus,
     copy::{CopyError, CopyOptions, STREAMS_MAX, copy},
     cursors::{Cursor, CursorStore, SubscriptionId},
-    log::{ChangeLog, routed::RoutedLog, selected::SelectedLog},
+    log::{ChangeLog, gate::Gate, routed::RoutedLog, selected::SelectedLog},
     postgres,
 };
 use pgcapture_engine::{
@@ -52,6 +52,8 @@ pub(super) struct Worker {
     pub(super) sources: Arc<Sources>,
     pub(super) secrets: Secrets,
     pub(super) log: Arc<RoutedLog>,
+    /// Where a comparison with the source stops the applier.
+    pub(super) gate: Gate,
     pub(super) status: watch::Sender<FollowerStatus>,
     pub(super) copy: watch::Sender<CopyProgress>,
 }
@@ -189,7 +191,7 @@ impl Worker {
     /// Applies what comes.
     async fn follow(&self) -> Result<Infallible, Trouble> {
         let subscription = self.subscription()?;
-        let mut log: Arc<dyn ChangeLog> = Arc::<RoutedLog>::clone(&self.log);
+        let mut log: Arc<dyn ChangeLog> = self.gate.before(Arc::<RoutedLog>::clone(&self.log));
         if !self.follower.tables.is_empty() {
             log = Arc::new(SelectedLog::new(log, patterns(&self.follower)));
         }

@@ -4,6 +4,7 @@
 
 mod follower;
 mod service;
+mod verify;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,13 +17,16 @@ use pgcapture_proto::admin::v1::{
     AddReplicaRequest, AddReplicaResponse, GetReplicaRequest, ListReplicasRequest,
     ListReplicasResponse, PauseReplicaRequest, RemoveReplicaRequest, RemoveReplicaResponse,
     Replica, ReplicaDefinition as WireDefinition, ResumeReplicaRequest, Trouble,
-    replicas_server::Replicas as ReplicasRpc,
+    VerifyReplicaRequest, replicas_server::Replicas as ReplicasRpc,
 };
 use pgcapture_settings::{config::ReplicaSection, units::Span};
 use tonic::{Request, Response, Status};
 
 pub use self::service::ReplicasService;
-pub(super) use self::service::{FOLLOWER, name_of};
+pub(super) use self::{
+    service::{FOLLOWER, name_of},
+    verify::Verifying,
+};
 use super::{
     admin::{answer, definition::reference, source_status},
     order,
@@ -151,6 +155,15 @@ impl ReplicasRpc for ReplicasService {
             .await?;
         }
         Ok(Response::new(RemoveReplicaResponse { actions }))
+    }
+
+    type VerifyReplicaStream = Verifying;
+
+    async fn verify_replica(
+        &self,
+        request: Request<VerifyReplicaRequest>,
+    ) -> Result<Response<Verifying>, Status> {
+        self.verify(request.into_inner()).map(Response::new)
     }
 
     async fn pause_replica(

@@ -47,7 +47,7 @@ const TABLE: &[(&str, &[(&str, Need)])] = &[
     ]),
     ("pgcapture.admin.v1.Replicas", &[
         ("AddReplica", OPERATE), ("ListReplicas", OPERATE), ("GetReplica", OPERATE), ("RemoveReplica", OPERATE),
-        ("PauseReplica", OPERATE), ("ResumeReplica", OPERATE),
+        ("PauseReplica", OPERATE), ("ResumeReplica", OPERATE), ("VerifyReplica", OPERATE),
     ]),
     ("pgcapture.admin.v1.Dumps", &[
         ("StartDump", DUMP), ("ListDumps", DUMP), ("GetDump", DUMP), ("WatchDump", DUMP), ("PauseDump", DUMP),

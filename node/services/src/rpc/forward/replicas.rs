@@ -3,20 +3,24 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, future::join_all};
 use pgcapture_proto::admin::v1::{
     AddReplicaRequest, AddReplicaResponse, GetReplicaRequest, ListReplicasRequest,
     ListReplicasResponse, PauseReplicaRequest, RemoveReplicaRequest, RemoveReplicaResponse,
-    Replica, ResumeReplicaRequest, replicas_client::ReplicasClient, replicas_server::Replicas,
+    Replica, ResumeReplicaRequest, VerifyReplicaRequest, replicas_client::ReplicasClient,
+    replicas_server::Replicas,
 };
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::{Forward, Target, is_away, is_marked, part};
-use crate::rpc::replicas::{FOLLOWER, ReplicasService, name_of};
+use crate::rpc::replicas::{FOLLOWER, ReplicasService, Verifying, name_of};
 
 /// What the nodes agree on reaches each within milliseconds; one that lags behind is not waited for.
 const HEARD_MAX: Duration = Duration::from_secs(2);
+
+/// Room for the report of a comparison of several hundred thousand tables.
+const REPORT_BYTES_MAX: usize = 64 << 20;
 
 /// The service. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -145,6 +149,26 @@ impl Replicas for ForwardingReplicas {
             Err(status) if is_away(&status) => self.local.remove_replica(again).await,
             answer => answer,
         }
+    }
+
+    type VerifyReplicaStream = Verifying;
+
+    async fn verify_replica(
+        &self,
+        request: Request<VerifyReplicaRequest>,
+    ) -> Result<Response<Verifying>, Status> {
+        let Some(server) = self.server(&request, &request.get_ref().name) else {
+            return self.local.verify_replica(request).await;
+        };
+        let call = |replicas: ReplicasClient<_>, request| async move {
+            let mut replicas = replicas.max_decoding_message_size(REPORT_BYTES_MAX);
+            replicas.verify_replica(request).await
+        };
+        let answers = self.forward.replicas(&server, request, call).await?;
+        let until = self.local.stop.clone().cancelled_owned();
+        Ok(Response::new(
+            answers.into_inner().take_until(until).boxed(),
+        ))
     }
 
     async fn pause_replica(

@@ -43,18 +43,23 @@ impl ReplicasService {
         }))
     }
 
+    /// That a standby does not follow says more than that it is unknown.
+    pub(super) fn check_follows(&self, name: &str) -> Result<(), Status> {
+        if self.followers.find(name).is_some() {
+            return Ok(());
+        }
+        let replica = self.replicas.get(name);
+        replica.map_err(|error| source_status(&error))?;
+        let text = format!("replica \"{name}\" does not follow: rows are only read from it");
+        Err(source_status(&SourceError::Invalid { text }))
+    }
+
     pub(super) async fn act_on_follower(
         &self,
         name: String,
         action: FollowerAction,
     ) -> Result<Response<Replica>, Status> {
-        // A physical standby is there, and cannot be paused: that says more than that it is unknown.
-        if self.followers.find(&name).is_none() {
-            let replica = self.replicas.get(&name);
-            replica.map_err(|error| source_status(&error))?;
-            let text = format!("replica \"{name}\" does not follow: rows are only read from it");
-            return Err(source_status(&SourceError::Invalid { text }));
-        }
+        self.check_follows(&name)?;
         let followers = Arc::clone(&self.followers);
         let done = order(
             &self.orders,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pgcapture_actors::dump::DumpControllerHandle;
 use pgcapture_proto::admin::v1::Replica;
-use tokio_util::task::TaskTracker;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{followers::Followers, replicas::Replicas};
 
@@ -22,6 +22,8 @@ pub struct ReplicasService {
     pub dumps: DumpControllerHandle,
     /// Orders under way; awaited when the node stops.
     pub orders: TaskTracker,
+    /// Ends comparisons: the node stops.
+    pub stop: CancellationToken,
 }
 
 /// Returns the name of a replica.

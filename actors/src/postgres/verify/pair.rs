@@ -1,0 +1,320 @@
+//! Source and replica in snapshots of one position: compares a table, or repairs it.
+//!
+//! Each table has a savepoint. Its rollback gives the table's lock back, and lets the others go on after an error.
+
+use std::collections::BTreeSet;
+
+use bytes::BytesMut;
+use pgcapture_engine::{
+    coverage::sql_name,
+    lsn::Lsn,
+    verify::{Checksums, Difference, TableReport, Verdict},
+};
+use postgres_protocol::message::frontend;
+
+use super::{
+    rows::{CURSOR, Merge, conditions},
+    side::Side,
+    table::{HASH_PROBE, Hash, Relation, Table, list},
+};
+use crate::postgres::{
+    PgError,
+    catalog::{Row, flag, parsed},
+    copy::CopyError,
+    quote_literal,
+};
+
+const BEGIN: &str = "SAVEPOINT one_table";
+const UNDO: &str = "ROLLBACK TO one_table; RELEASE one_table";
+
+/// No such table, schema or column; no lock in time; a deadlock.
+const OF_ALTERED: [&str; 5] = ["42P01", "3F000", "42703", "55P03", "40P01"];
+
+/// Rows are sent on in pieces of this size.
+const SEND_BYTES: usize = 256 << 10;
+
+/// The server is ready for the rows of a COPY.
+const TAKES_ROWS: u8 = b'G';
+
+/// Why the work on a table ended early.
+enum Stop {
+    /// It is not what the snapshot saw any more.
+    Altered,
+    Problem(String),
+    Failed(CopyError),
+}
+
+impl From<CopyError> for Stop {
+    fn from(error: CopyError) -> Self {
+        let (CopyError::Source { source, .. } | CopyError::Target { source, .. }) = &error else {
+            return Self::Failed(error);
+        };
+        match source.server_error() {
+            Some(server) if OF_ALTERED.contains(&server.sqlstate.as_str()) => Self::Altered,
+            Some(server) => Self::Problem(format!("{error}: {}", server.message)),
+            None => Self::Failed(error),
+        }
+    }
+}
+
+impl Stop {
+    fn problem(self) -> Result<String, CopyError> {
+        match self {
+            Self::Altered => Ok("it was altered, truncated or locked meanwhile".to_owned()),
+            Self::Problem(problem) => Ok(problem),
+            Self::Failed(error) => Err(error),
+        }
+    }
+}
+
+/// How a table compared.
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    pub(crate) table: Table,
+    pub(crate) report: TableReport,
+    /// The ranges that differ.
+    pub(crate) ranges: BTreeSet<i64>,
+    /// It can be compared in a newer snapshot.
+    pub(crate) is_altered: bool,
+}
+
+/// Both sides at one position.
+#[derive(Debug)]
+pub(crate) struct Pair {
+    source: Side,
+    replica: Side,
+    at: Lsn,
+    hash: Hash,
+}
+
+impl Pair {
+    /// Takes two sessions whose snapshots have the transactions before `at`.
+    pub(crate) async fn new(source: Side, replica: Side, at: Lsn) -> Result<Self, CopyError> {
+        let mut pair = Self {
+            source,
+            replica,
+            at,
+            hash: Hash::Portable,
+        };
+        let (one, other) = pair.ask(HASH_PROBE, HASH_PROBE).await?;
+        if one == other {
+            pair.hash = Hash::Native;
+        }
+        Ok(pair)
+    }
+
+    /// Lists the tables of a publication.
+    pub(crate) async fn tables(&mut self, publication: &str) -> Result<Vec<Table>, CopyError> {
+        let sql = Table::all_sql(self.source.connection.server_version(), publication);
+        let rows = self.source.ask("list the captured tables", &sql).await?;
+        Ok(Table::all(&rows))
+    }
+
+    /// Asks both at once, and reads both answers whatever they are.
+    async fn ask(
+        &mut self,
+        source: &str,
+        replica: &str,
+    ) -> Result<(Vec<Row>, Vec<Row>), CopyError> {
+        let doing = "read a table";
+        let both = tokio::join!(
+            self.source.ask(doing, source),
+            self.replica.ask(doing, replica)
+        );
+        Ok((both.0?, both.1?))
+    }
+
+    /// Compares a table.
+    pub(crate) async fn compare(&mut self, table: Table) -> Result<Outcome, CopyError> {
+        let mut report = TableReport::new(table.name.clone(), self.at);
+        let compared = self.differing(&table, &mut report).await;
+        let is_altered = matches!(compared, Err(Stop::Altered));
+        let ranges = match compared {
+            Ok(ranges) => ranges,
+            Err(stop) => {
+                report.problem = Some(stop.problem()?);
+                BTreeSet::new()
+            }
+        };
+        self.ask(UNDO, UNDO).await?;
+        Ok(Outcome {
+            table,
+            report,
+            ranges,
+            is_altered,
+        })
+    }
+
+    async fn differing(
+        &mut self,
+        table: &Table,
+        report: &mut TableReport,
+    ) -> Result<BTreeSet<i64>, Stop> {
+        let relations = self.lock(table).await?;
+        let sql = relations.each_ref().map(Relation::checksums_sql);
+        let (source, replica) = self.ask(&sql[0], &sql[1]).await?;
+        let source = checksums(&source).ok_or_else(|| self.source.malformed())?;
+        let replica = checksums(&replica).ok_or_else(|| self.replica.malformed())?;
+        (report.source_rows, report.replica_rows) = (source.row_count(), replica.row_count());
+        let ranges = source.differing(&replica);
+        if ranges.is_empty() {
+            report.verdict = Verdict::Equal;
+            return Ok(ranges);
+        }
+        report.verdict = Verdict::Different;
+        let mut merge = self.declare(&relations, &ranges).await?;
+        while let Some(rows) = merge.next(&mut self.source, &mut self.replica).await? {
+            for wrong in rows {
+                let key = wrong.source.or(wrong.replica).map(|row| row.key);
+                report.note(wrong.difference, || {
+                    table.key_text(&key.unwrap_or_default())
+                });
+            }
+        }
+        Ok(ranges)
+    }
+
+    /// Begins the savepoint, and locks the table on source and replica.
+    async fn lock<'a>(&mut self, table: &'a Table) -> Result<[Relation<'a>; 2], Stop> {
+        let sql = format!("{BEGIN}; {}", table.relation_sql());
+        let (source, replica) = self.ask(&sql, &sql).await?;
+        let source = Relation::of(table, self.hash, table.row_filter.as_deref(), &source);
+        let source = source.ok_or(Stop::Altered)?;
+        let Some(replica) = Relation::of(table, self.hash, None, &replica) else {
+            return Err(Stop::Problem("the replica has no such table".to_owned()));
+        };
+        if let Some(name) = table
+            .columns
+            .iter()
+            .find(|it| !replica.columns.contains(it))
+        {
+            return Err(Stop::Problem(format!("the replica has no column {name}")));
+        }
+        let (one, other) = self.ask(&source.lock_sql(), &replica.lock_sql()).await?;
+        let is_same = |rows: &[Row]| rows.first().is_some_and(|row| flag(row, 0));
+        match is_same(&one) && is_same(&other) {
+            true => Ok([source, replica]),
+            false => Err(Stop::Altered),
+        }
+    }
+
+    async fn declare(
+        &mut self,
+        relations: &[Relation<'_>; 2],
+        ranges: &BTreeSet<i64>,
+    ) -> Result<Merge, CopyError> {
+        let [source, replica] = relations.each_ref().map(|relation| {
+            format!(
+                "DECLARE {CURSOR} SCROLL CURSOR FOR {}",
+                relation.rows_sql(ranges)
+            )
+        });
+        self.ask(&source, &replica).await?;
+        Ok(Merge::default())
+    }
+
+    /// Makes the replica's transaction one that writes as an applier does. The lock on the position of log `id` fails
+    /// if that has moved since the snapshot, and keeps any applier from committing, also one on another node.
+    pub(crate) async fn begin_repair(&mut self, id: &str) -> Result<(), CopyError> {
+        let sql = format!(
+            "SET LOCAL session_replication_role = replica; \
+             SELECT FROM pgcapture.sources WHERE id = {} FOR UPDATE",
+            quote_literal(id)
+        );
+        self.replica.ask("begin a repair", &sql).await.map(drop)
+    }
+
+    /// Gives the replica the source's rows in some ranges of a table; else says why it has left them as they are.
+    pub(crate) async fn repair(
+        &mut self,
+        table: &Table,
+        ranges: &BTreeSet<i64>,
+    ) -> Result<Option<String>, CopyError> {
+        let (problem, end) = match self.replace(table, ranges).await {
+            Ok(()) => (None, format!("CLOSE {CURSOR}; RELEASE one_table")),
+            Err(stop) => (Some(stop.problem()?), UNDO.to_owned()),
+        };
+        self.ask(UNDO, &end).await?;
+        Ok(problem.map(|problem| format!("not repaired: {problem}")))
+    }
+
+    /// Commits all repairs at once.
+    pub(crate) async fn commit(mut self) -> Result<(), CopyError> {
+        self.replica.commit().await
+    }
+
+    /// Deletes every wrong row before it inserts the first right one: a wrong one may hold its unique value.
+    async fn replace(&mut self, table: &Table, ranges: &BTreeSet<i64>) -> Result<(), Stop> {
+        let relations = self.lock(table).await?;
+        let [source, replica] = &relations;
+        let own = replica
+            .columns
+            .iter()
+            .find(|it| !source.columns.contains(it));
+        let mut merge = self.declare(&relations, ranges).await?;
+        while let Some(rows) = merge.next(&mut self.source, &mut self.replica).await? {
+            let is_replaced = rows.iter().any(|it| it.difference == Difference::Changed);
+            if let Some(name) = own.filter(|_| is_replaced) {
+                return Err(Stop::Problem(format!(
+                    "changed rows would lose their value of {name}, which only the replica has"
+                )));
+            }
+            let conditions = conditions(rows.into_iter().filter_map(|wrong| wrong.replica));
+            for condition in conditions {
+                let sql = format!("DELETE FROM {} WHERE {condition}", replica.from);
+                self.replica.ask("delete rows", &sql).await?;
+            }
+        }
+        let rewind = format!("MOVE ABSOLUTE 0 IN {CURSOR}");
+        self.ask(&rewind, &rewind).await?;
+        let (name, columns) = (sql_name(&table.name), list(&table.columns));
+        let write = match columns.is_empty() {
+            true => format!("COPY {name} FROM STDIN"),
+            false => format!("COPY {name} ({columns}) FROM STDIN"),
+        };
+        let mut merge = Merge::default();
+        while let Some(rows) = merge.next(&mut self.source, &mut self.replica).await? {
+            let conditions = conditions(rows.into_iter().filter_map(|wrong| wrong.source));
+            for condition in conditions {
+                let from = &source.from;
+                let read =
+                    format!("COPY (SELECT {columns} FROM {from} WHERE {condition}) TO STDOUT");
+                self.bring(&read, &write).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes the rows of one COPY to another.
+    async fn bring(&mut self, read: &str, write: &str) -> Result<(), Stop> {
+        let writing = self.replica.failed("insert rows");
+        let failed = self.source.failed("read rows");
+        // The replica's session is in the middle of its COPY then, and of no more use.
+        let reading = |error| Stop::Failed(failed(error));
+        let wire = &mut self.replica.connection.wire;
+        wire.send_query(write).await.map_err(&writing)?;
+        if wire.peek_tag().await.map_err(&writing)? != TAKES_ROWS {
+            let refusal = wire.answer().await.err();
+            return Err(writing(refusal.unwrap_or(PgError::Closed)).into());
+        }
+        wire.frame().await.map_err(&writing)?;
+        let rows = self.source.connection.copy_out(read).await;
+        let (mut rows, mut piece) = (rows.map_err(reading)?, BytesMut::new());
+        while let Some(row) = rows.next().await.map_err(reading)? {
+            let data = frontend::CopyData::new(row).map_err(PgError::Io);
+            data.map_err(reading)?.write(&mut piece);
+            if piece.len() >= SEND_BYTES {
+                wire.send(&piece.split()).await.map_err(&writing)?;
+            }
+        }
+        frontend::copy_done(&mut piece);
+        wire.send(&piece).await.map_err(&writing)?;
+        wire.answer().await.map_err(&writing)?;
+        Ok(())
+    }
+}
+
+fn checksums(rows: &[Row]) -> Option<Checksums> {
+    let range = |row: &Row| Some((parsed(row, 0)?, (parsed(row, 1)?, parsed(row, 2)?)));
+    rows.iter().map(range).collect::<Option<_>>().map(Checksums)
+}

@@ -1,0 +1,235 @@
+//! Compares a replica that follows with its source, at one position, while both are written to.
+//!
+//! The source's snapshot is that of a temporary slot, which holds exactly what commits before the slot's position.
+//! A gate before the applier stops the replica there until it has a snapshot too; then it goes on, and the tables are
+//! read in the two snapshots. The gate only brings the moment about: that the replica is there is proven by the
+//! position in its own snapshot and by the log.
+//!
+//! A repair takes new snapshots and keeps the gate closed until it has committed, so that the changes that follow
+//! find the rows they were made on. Then the repaired tables are compared once more.
+
+use std::{sync::Arc, time::Duration};
+
+use pgcapture_engine::{
+    backoff::Backoff,
+    checkpoint::Checkpoint,
+    codes::{Explanation, initial_copy::SNAPSHOT_WAITS, verify as codes},
+    lsn::Lsn,
+    table_pattern::TablePattern,
+    verify::{Verification, VerifyOptions, VerifyProgress},
+};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    log::{ChangeLog, gate::Keeper, reach::complete_before},
+    postgres::{
+        Config,
+        copy::{CopyError, Snapshot},
+        verify::{Outcome, Pair, Side, Table},
+    },
+};
+
+/// Snapshots in which a table is tried that is altered or truncated each time.
+const PASSES_MAX: u32 = 4;
+
+/// First pause between two looks at the replica's position.
+const LOOK_FIRST: Duration = Duration::from_millis(2);
+/// Longest pause: what the replica stands still for nothing, at most.
+const LOOK_MAX: Duration = Duration::from_millis(200);
+
+/// What only the node knows of a replica.
+pub trait Followed: Send + Sync {
+    /// Returns what an LSN of the source's server is called in the log.
+    fn position(&self, lsn: Lsn) -> Lsn;
+
+    /// Says why the replica will not get further by itself; `None` when it will.
+    fn standstill(&self) -> Option<String>;
+}
+
+/// One comparison. Dropping it ends it: the replica goes on, and a repair that is not committed is not there.
+pub struct Verifier<'a> {
+    /// The source.
+    pub source: Config,
+    /// The replica.
+    pub target: Config,
+    /// What the source captures.
+    pub publication: String,
+    /// The tables that the replica holds; all when there is none.
+    pub held: Vec<TablePattern>,
+    /// Name of the log in the replica: `pgcapture.sources.id`.
+    pub id: String,
+    /// The source's log.
+    pub log: Arc<dyn ChangeLog>,
+    /// Stops the replica's applier.
+    pub keeper: Keeper,
+    /// What the node knows.
+    pub followed: &'a dyn Followed,
+    /// What is wanted.
+    pub options: VerifyOptions,
+    /// Hears how far it is.
+    pub progress: watch::Sender<VerifyProgress>,
+}
+
+impl Verifier<'_> {
+    /// Compares, and repairs if that is wanted.
+    ///
+    /// # Errors
+    ///
+    /// When a side is lost, or the two cannot be brought to one position. Differences, and what is wrong with single
+    /// tables, stand in the answer.
+    pub async fn run(self) -> Result<Verification, CopyError> {
+        let mut outcomes = self.compare(None).await?;
+        if self.options.repair {
+            let wrong = outcomes.iter_mut().filter(|it| !it.ranges.is_empty());
+            let wrong: Vec<_> = wrong.collect();
+            self.repair(wrong).await?;
+        }
+        let reports = outcomes.into_iter().map(|outcome| outcome.report);
+        Ok(Verification::new(reports.collect()))
+    }
+
+    /// Compares these tables, or all that are wanted.
+    async fn compare(&self, mut only: Option<Vec<Table>>) -> Result<Vec<Outcome>, CopyError> {
+        let mut outcomes = Vec::new();
+        for pass in 1..=PASSES_MAX {
+            let mut pair = self.meet().await?;
+            self.keeper.open();
+            let mut tables = pair.tables(&self.publication).await?;
+            match &only {
+                Some(only) => tables.retain(|table| only.iter().any(|it| it.is(table))),
+                None => self.choose(&mut tables)?,
+            }
+            let bytes = tables.iter().map(|table| table.bytes).sum();
+            let (mut altered, mut bytes_done) = (Vec::new(), 0);
+            for table in tables {
+                self.progress.send_replace(VerifyProgress {
+                    doing: format!("comparing {}", table.name),
+                    bytes,
+                    bytes_done,
+                });
+                bytes_done += table.bytes;
+                let outcome = pair.compare(table).await?;
+                match outcome.is_altered && pass < PASSES_MAX {
+                    true => altered.push(outcome.table),
+                    false => outcomes.push(outcome),
+                }
+            }
+            if altered.is_empty() {
+                break;
+            }
+            only = Some(altered);
+        }
+        Ok(outcomes)
+    }
+
+    /// Keeps the tables that are wanted. A name that leads to nothing must not pass for "all equal".
+    fn choose(&self, tables: &mut Vec<Table>) -> Result<(), CopyError> {
+        let matches =
+            |it: &TablePattern, table: &Table| it.matches(&table.name.schema, &table.name.table);
+        for patterns in [&self.held, &self.options.tables] {
+            tables.retain(|table| {
+                patterns.is_empty() || patterns.iter().any(|it| matches(it, table))
+            });
+        }
+        let mut wanted = self.options.tables.iter();
+        let what = match wanted.find(|it| !tables.iter().any(|table| matches(it, table))) {
+            Some(pattern) => format!("the replica follows no table {pattern}"),
+            None if tables.is_empty() => "the replica follows no table".to_owned(),
+            None => return Ok(()),
+        };
+        Err(refused(&codes::NO_TABLE, what))
+    }
+
+    async fn repair(&self, mut wrong: Vec<&mut Outcome>) -> Result<(), CopyError> {
+        if wrong.is_empty() {
+            return Ok(());
+        }
+        let mut pair = self.meet().await?;
+        pair.begin_repair(&self.id).await?;
+        let mut tables = Vec::new();
+        for table in pair.tables(&self.publication).await? {
+            if let Some(outcome) = wrong.iter_mut().find(|it| it.table.is(&table)) {
+                self.tell(format!("repairing {}", table.name));
+                outcome.report.problem = pair.repair(&table, &outcome.ranges).await?;
+                tables.push(table);
+            }
+        }
+        pair.commit().await?;
+        for again in self.compare(Some(tables)).await? {
+            if let Some(outcome) = wrong.iter_mut().find(|it| it.table.is(&again.table)) {
+                outcome.report.confirm(&again.report);
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes a snapshot of each side at one position, and leaves the gate closed there.
+    async fn meet(&self) -> Result<Pair, CopyError> {
+        self.check_moving()?;
+        let VerifyOptions {
+            parallel, wait_max, ..
+        } = self.options;
+        let mut replica = Side::replica(&self.target, parallel).await?;
+        self.tell("waiting for a snapshot of the source".to_owned());
+        // The position of the snapshot is known only afterwards; what the log has now lies before it.
+        let end = self.log.tail().borrow().resume_lsn;
+        self.keeper.close_at(end);
+        let snapshot = Snapshot::take(&self.source).await.map_err(|error| {
+            match error.explanation() == &SNAPSHOT_WAITS {
+                true => refused(&codes::NO_SNAPSHOT, error.to_string()),
+                false => error,
+            }
+        })?;
+        let at = self.followed.position(snapshot.at());
+        self.keeper.close_at(at);
+        let source = Side::source(&self.source, &snapshot, parallel).await?;
+        self.tell(format!("waiting for the replica to reach {at}"));
+        let arrived = timeout(wait_max, self.arrive(&mut replica, at)).await;
+        arrived.map_err(|_elapsed| {
+            let what = format!("the replica has not reached {at} within {wait_max:?}");
+            refused(&codes::NOT_THERE, what)
+        })??;
+        Pair::new(source, replica, at).await
+    }
+
+    /// Takes snapshots of the replica until one has exactly the transactions before `at`.
+    async fn arrive(&self, replica: &mut Side, at: Lsn) -> Result<(), CopyError> {
+        let mut backoff = Backoff::new(LOOK_FIRST, LOOK_MAX);
+        loop {
+            self.log.ask_progress(at);
+            let applied = replica.snapshot(&self.id).await?;
+            let is_there = self.is_at(applied, at).await;
+            if is_there.map_err(|what| refused(&codes::NOT_THERE, what))? {
+                return Ok(());
+            }
+            replica.commit().await?;
+            self.check_moving()?;
+            sleep(backoff.next_delay(rand::random())).await;
+        }
+    }
+
+    async fn is_at(&self, applied: Option<Checkpoint>, at: Lsn) -> Result<bool, String> {
+        let applied = applied.ok_or("the replica has no position in pgcapture.sources")?;
+        if applied.lsn >= at {
+            return Err(format!("the replica is at {applied}, past {at}"));
+        }
+        let complete = complete_before(&*self.log, applied).await;
+        Ok(complete.map_err(|error| error.to_string())? >= at)
+    }
+
+    fn check_moving(&self) -> Result<(), CopyError> {
+        let why = self.followed.standstill();
+        why.map_or(Ok(()), |why| Err(refused(&codes::NOT_THERE, why)))
+    }
+
+    fn tell(&self, doing: String) {
+        self.progress.send_modify(|progress| progress.doing = doing);
+    }
+}
+
+const fn refused(explanation: &'static Explanation, what: String) -> CopyError {
+    CopyError::Check { explanation, what }
+}

@@ -1,0 +1,134 @@
+//! The comparison of a replica with its source, as it is shown.
+
+use std::io;
+
+use pgcapture_engine::lsn::Lsn;
+use pgcapture_proto::admin::v1::{DifferingRow, VerifiedTable, VerifyReport};
+use serde::Serialize;
+
+use crate::{
+    Global,
+    show::{
+        output::{self, Column, View},
+        plain::plain,
+    },
+};
+
+/// All tables.
+#[derive(Debug, Serialize)]
+pub(crate) struct VerificationView {
+    replica: String,
+    pub(crate) equal: bool,
+    lsn: String,
+    pub(crate) summary: String,
+    tables: Vec<TableView>,
+}
+
+#[derive(Debug, Serialize)]
+struct TableView {
+    table: String,
+    verdict: String,
+    lsn: String,
+    source_rows: u64,
+    replica_rows: u64,
+    missing: u64,
+    extra: u64,
+    changed: u64,
+    rows: Vec<RowView>,
+    problem: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct RowView {
+    kind: String,
+    key: String,
+}
+
+impl VerificationView {
+    pub(crate) fn new(replica: &str, report: VerifyReport) -> Self {
+        Self {
+            replica: replica.to_owned(),
+            equal: report.equal,
+            lsn: Lsn(report.lsn).to_string(),
+            summary: report.summary,
+            tables: report.tables.into_iter().map(TableView::from).collect(),
+        }
+    }
+
+    /// Tells whether a table could not be compared or repaired.
+    pub(crate) fn has_problem(&self) -> bool {
+        self.tables.iter().any(|table| table.problem.is_some())
+    }
+
+    pub(crate) fn print(&self, global: &Global) -> io::Result<()> {
+        if !global.output.is_for_people() {
+            return output::value(global, self);
+        }
+        output::list(global, &self.tables)?;
+        for table in &self.tables {
+            let lines = output::bullets(&table.details());
+            if !lines.is_empty() {
+                output::data(&format!("\n{}\n{lines}", plain(&table.table)))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl TableView {
+    fn details(&self) -> Vec<String> {
+        let rows = self.rows.iter();
+        let rows = rows.map(|RowView { kind, key }| format!("{kind:7}  {key}"));
+        let more = (self.missing + self.extra + self.changed).saturating_sub(rows.len() as u64);
+        let more = (more > 0).then(|| format!("and {more} more"));
+        let problem = self.problem.as_ref().map(|text| format!("! {text}"));
+        rows.chain(more).chain(problem).collect()
+    }
+}
+
+impl From<VerifiedTable> for TableView {
+    fn from(table: VerifiedTable) -> Self {
+        let row = |DifferingRow { kind, key }| RowView { kind, key };
+        Self {
+            table: table.name,
+            verdict: table.verdict,
+            lsn: Lsn(table.lsn).to_string(),
+            source_rows: table.source_rows,
+            replica_rows: table.replica_rows,
+            missing: table.missing,
+            extra: table.extra,
+            changed: table.changed,
+            rows: table.rows.into_iter().map(row).collect(),
+            problem: Some(table.problem).filter(|problem| !problem.is_empty()),
+        }
+    }
+}
+
+impl View for TableView {
+    const COLUMNS: &'static [Column] = &[
+        ("TABLE", false),
+        ("VERDICT", false),
+        ("LSN", true),
+        ("SOURCE", false),
+        ("REPLICA", false),
+        ("MISSING", false),
+        ("EXTRA", false),
+        ("CHANGED", false),
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        let counts = [
+            self.source_rows,
+            self.replica_rows,
+            self.missing,
+            self.extra,
+            self.changed,
+        ];
+        let counts = counts.map(|count| match self.verdict.as_str() {
+            "unknown" => "-".to_owned(),
+            _ => count.to_string(),
+        });
+        let words = [&self.table, &self.verdict, &self.lsn].map(String::clone);
+        words.into_iter().chain(counts).collect()
+    }
+}

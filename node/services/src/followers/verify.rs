@@ -1,0 +1,119 @@
+//! Compares a follower with its source, on the node that writes it.
+
+use pgcapture_actors::verify::{Followed, Verifier};
+use pgcapture_engine::{
+    cluster::Follower,
+    codes::{Explanation, verify as codes},
+    lsn::Lsn,
+    verify::{Verification, VerifyOptions, VerifyProgress},
+};
+use tokio::sync::watch;
+
+use super::{FollowerState, Followers, wish::patterns};
+use crate::sources::{SourceError, chain, connection};
+
+impl Followers {
+    /// Compares a follower with its source at one position. Dropping the call ends the comparison.
+    ///
+    /// # Errors
+    ///
+    /// When the two cannot be compared. That they differ is no error: it stands in the answer.
+    pub async fn verify(
+        &self,
+        name: &str,
+        options: VerifyOptions,
+    ) -> Result<Verification, SourceError> {
+        self.verify_watched(name, options, watch::Sender::default())
+            .await
+    }
+
+    /// The same, and tells how far it is.
+    pub(crate) async fn verify_watched(
+        &self,
+        name: &str,
+        options: VerifyOptions,
+        progress: watch::Sender<VerifyProgress>,
+    ) -> Result<Verification, SourceError> {
+        let follower = self.state().follower(name)?.clone();
+        let source = self.sources.get(&follower.source)?;
+        let watched = Watched {
+            followers: self,
+            follower: &follower,
+        };
+        let refused = |explanation: &'static Explanation, text| SourceError::Checks {
+            explanation,
+            text,
+            next: explanation
+                .next
+                .replace("replica show NAME", &format!("replica show {name}")),
+        };
+        let gate = self.running().get(name).map(|it| it.gate.clone());
+        let Some(gate) = gate else {
+            let why = watched.standstill();
+            let why = why.unwrap_or_else(|| format!("replica {name} is just starting"));
+            return Err(refused(&codes::NOT_THERE, why));
+        };
+        let Some(keeper) = gate.keeper() else {
+            let text = format!("replica {name} is being verified already");
+            return Err(refused(&codes::UNDER_WAY, text));
+        };
+        let password = self.secrets.locate(name, follower.password.as_ref());
+        let verifier = Verifier {
+            source: self.sources.connection_of(&source)?,
+            target: connection(&follower.url, None, password.as_ref())?,
+            publication: source.publication.clone(),
+            held: patterns(&follower),
+            id: follower.log_id(),
+            log: self.routes.log(&follower.source),
+            keeper,
+            followed: &watched,
+            options,
+            progress,
+        };
+        let found = Box::pin(verifier.run()).await;
+        let found = found.map_err(|error| refused(error.explanation(), chain(&error)))?;
+        let summary = found.summary();
+        if found.is_equal() {
+            tracing::info!(replica = name, summary, "verified a replica");
+        } else {
+            let Explanation { code, next, .. } = codes::DIFFERENT;
+            tracing::warn!(
+                replica = name,
+                code,
+                next,
+                summary,
+                "a replica differs from its source"
+            );
+        }
+        Ok(found)
+    }
+}
+
+struct Watched<'a> {
+    followers: &'a Followers,
+    follower: &'a Follower,
+}
+
+impl Followed for Watched<'_> {
+    fn position(&self, lsn: Lsn) -> Lsn {
+        let state = self.followers.state();
+        let history = state.history(&self.follower.source).cloned();
+        history.unwrap_or_default().position(lsn)
+    }
+
+    fn standstill(&self) -> Option<String> {
+        let Follower { name, source, .. } = self.follower;
+        let state = self.followers.state();
+        let is = |now, wanted| self.followers.status(now).state == wanted;
+        let why = match state.follower(name) {
+            Err(_) => "was removed",
+            Ok(now) if now.is_paused => "is paused",
+            Ok(now) if !now.is_copied || is(now, FollowerState::Copying) => "is being copied",
+            Ok(now) if is(now, FollowerState::Halted) => "has halted",
+            Ok(_) if state.source(source).is_ok_and(|it| it.paused) => "has a paused source",
+            Ok(_) if !self.followers.running().contains_key(name) => "is not written by this node",
+            Ok(_) => return None,
+        };
+        Some(format!("replica {name} {why}"))
+    }
+}

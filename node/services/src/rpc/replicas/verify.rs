@@ -1,0 +1,126 @@
+//! The comparison of a follower with its source, as the API has it: progress, then the report.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use pgcapture_actors::supervise::{TaskKind, spawn};
+use pgcapture_engine::{
+    codes,
+    table_pattern::TablePattern,
+    verify::{PARALLEL_MAX, TableReport, Verification, VerifyOptions, VerifyProgress},
+};
+use pgcapture_proto::{
+    admin::v1::{
+        DifferingRow, VerifiedTable, VerifyReplicaRequest, VerifyReplicaResponse, VerifyReport,
+    },
+    status::status,
+};
+use tokio::{sync::watch, time::timeout};
+use tonic::Status;
+
+use super::service::ReplicasService;
+use crate::{rpc::admin::source_status, sources::SourceError};
+
+/// How often progress is told.
+const TELL_EVERY: Duration = Duration::from_millis(500);
+
+/// What the caller gets.
+pub(in crate::rpc) type Verifying = BoxStream<'static, Result<VerifyReplicaResponse, Status>>;
+
+impl ReplicasService {
+    pub(super) fn verify(&self, request: VerifyReplicaRequest) -> Result<Verifying, Status> {
+        self.check_follows(&request.name)?;
+        let options = options(&request);
+        let options = options.map_err(|text| source_status(&SourceError::Invalid { text }))?;
+        let (progress_tx, progress) = watch::channel(VerifyProgress::default());
+        let followers = Arc::clone(&self.followers);
+        // A task that the stream owns: a caller that stops reading must not keep the replica standing.
+        let task = spawn(TaskKind::Followers, "verify", async move {
+            followers
+                .verify_watched(&request.name, options, progress_tx)
+                .await
+        });
+        let answers = stream::unfold(Some((task, progress)), |running| async move {
+            let (mut task, progress) = running?;
+            let last = match timeout(TELL_EVERY, task.join()).await {
+                Ok(Ok(found)) => found.map(report).map_err(|error| source_status(&error)),
+                Ok(Err(end)) => {
+                    let failed = &codes::node::STORE_FAILED;
+                    Err(status(
+                        failed.code,
+                        format!("the comparison {end}"),
+                        failed.next,
+                    ))
+                }
+                Err(_elapsed) => {
+                    let now = progress.borrow().clone();
+                    let told = VerifyReplicaResponse {
+                        doing: now.doing,
+                        bytes: now.bytes,
+                        bytes_done: now.bytes_done,
+                        report: None,
+                    };
+                    return Some((Ok(told), Some((task, progress))));
+                }
+            };
+            Some((last, None))
+        });
+        Ok(answers
+            .take_until(self.stop.clone().cancelled_owned())
+            .boxed())
+    }
+}
+
+fn options(request: &VerifyReplicaRequest) -> Result<VerifyOptions, String> {
+    let parallel = request.parallel;
+    if parallel > PARALLEL_MAX {
+        return Err(format!(
+            "1 to {PARALLEL_MAX} processes scan a table, not {parallel}"
+        ));
+    }
+    let tables = request.tables.iter().map(|text| TablePattern::parse(text));
+    let tables: Result<_, _> = tables.collect();
+    Ok(VerifyOptions {
+        tables: tables.map_err(|error| error.to_string())?,
+        repair: request.repair,
+        parallel: parallel.max(1),
+        wait_max: match request.wait_micros {
+            0 => VerifyOptions::default().wait_max,
+            micros => Duration::from_micros(micros),
+        },
+    })
+}
+
+fn report(found: Verification) -> VerifyReplicaResponse {
+    VerifyReplicaResponse {
+        report: Some(VerifyReport {
+            equal: found.is_equal(),
+            lsn: found.at.0,
+            summary: found.summary(),
+            tables: found.tables.into_iter().map(table).collect(),
+        }),
+        ..VerifyReplicaResponse::default()
+    }
+}
+
+fn table(table: TableReport) -> VerifiedTable {
+    let rows = table.keys.into_iter().map(|(kind, key)| DifferingRow {
+        kind: kind.as_str().to_owned(),
+        key,
+    });
+    VerifiedTable {
+        name: table.name.to_string(),
+        verdict: table.verdict.as_str().to_owned(),
+        lsn: table.at.0,
+        source_rows: table.source_rows,
+        replica_rows: table.replica_rows,
+        missing: table.missing,
+        extra: table.extra,
+        changed: table.changed,
+        rows: rows.collect(),
+        problem: table.problem.unwrap_or_default(),
+    }
+}

@@ -1,0 +1,152 @@
+//! `replica verify`, as its page says: no false alarm, every difference, and their repair.
+
+use pgcapture_world::{Node, Result, Server, World, Writer};
+use serde_json::{Value, json};
+
+use crate::{PROGRAM, strangers};
+
+const ADD: &str = "replica add r1 --source shop --follow --url $REPLICA";
+
+const TABLES: &str = r#"CREATE TYPE mood AS ENUM ('sad', 'glad');
+    CREATE TABLE kinds (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, code int UNIQUE, note text,
+      at timestamptz, span interval, f float8, b bytea, moods mood[], j json, p point,
+      twice int GENERATED ALWAYS AS (code * 2) STORED);
+    INSERT INTO kinds (code, note, at, span, f, b, moods, j, p) SELECT n, E'ä\t\\\n', now(),
+      n * interval '25 hours', 1 / n::float8, '\x00ff', '{glad}', '{"a":  1}', point(n, 1)
+      FROM generate_series(1, 100) n;
+    CREATE TABLE "no ""key'" (v text); ALTER TABLE "no ""key'" REPLICA IDENTITY FULL;
+    INSERT INTO "no ""key'" VALUES ('a'), ('a'), ('B'), (NULL);
+    CREATE TABLE parts (id int, name text, PRIMARY KEY (name, id)) PARTITION BY RANGE (id);
+    CREATE TABLE parts_low PARTITION OF parts FOR VALUES FROM (0) TO (100);
+    CREATE TABLE parts_high PARTITION OF parts DEFAULT;
+    INSERT INTO parts SELECT n, chr(65 + n % 50) FROM generate_series(1, 12000) n"#;
+
+const OTHER_SETTINGS: &str = "ALTER ROLE ALL SET timezone = 'XYZ-5:30'; ALTER ROLE ALL SET datestyle = 'German'; \
+    ALTER ROLE ALL SET intervalstyle = 'iso_8601'; ALTER ROLE ALL SET extra_float_digits = -5; \
+    ALTER ROLE ALL SET bytea_output = 'escape'";
+
+const DAMAGE: &str = r#"DELETE FROM kinds WHERE id = 7; UPDATE kinds SET code = 7 WHERE id = 8;
+    INSERT INTO kinds (id, code) OVERRIDING SYSTEM VALUE VALUES (500, 8);
+    INSERT INTO "no ""key'" VALUES ('a'), ('a'); UPDATE "no ""key'" SET v = '' WHERE v IS NULL;
+    DELETE FROM parts WHERE id > 1000; UPDATE parts SET name = 'other' WHERE id = 1;
+    DELETE FROM world_commits WHERE id = (SELECT min(id) FROM world_commits)"#;
+
+/// Compares without the product.
+const ALL: &str = r#"SELECT md5(string_agg(t, ',' ORDER BY t COLLATE "C")) FROM (
+    SELECT (id, code, note, extract(epoch FROM at), moods, j, twice)::text FROM kinds
+    UNION ALL SELECT t::text FROM "no ""key'" t UNION ALL SELECT t::text FROM parts t
+    UNION ALL SELECT t::text FROM world_rows t UNION ALL SELECT t::text FROM world_commits t) rows (t)"#;
+
+/// Missing, extra and changed rows of the tables whose names begin so.
+fn counts(report: &Value, name: &str) -> [u64; 3] {
+    ["missing", "extra", "changed"].map(|kind| {
+        let tables = report["tables"].as_array().into_iter().flatten();
+        let named = tables.filter(|it| it["table"].as_str().is_some_and(|it| it.starts_with(name)));
+        named.filter_map(|table| table[kind].as_u64()).sum()
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn differences_are_found_and_repaired_while_writes_go_on() -> Result<()> {
+    let (mut world, replica) = tokio::try_join!(strangers(), Server::start())?;
+    Writer::make_tables(&world.server).await?;
+    world.captures(TABLES, "").await?;
+    replica.sql(OTHER_SETTINGS).await?;
+    world.node.set("REPLICA", &replica.url("postgres"));
+    let (node, equal) = (&world.node, "replica verify r1 # all equal");
+    node.run(&format!("{ADD}\n{equal}")).await?;
+    let mut writer = world.writer().await?;
+    for _ in 0..3 {
+        node.run(equal).await?;
+    }
+
+    replica.sql(DAMAGE).await?;
+    let report = node
+        .run("replica verify r1 -o json # 3: PGC-V01 … --repair")
+        .await?
+        .json()?;
+    assert_eq!(report["equal"], false);
+    let rows = json!([
+        {"kind": "missing", "key": "(id)=(7)"},
+        {"kind": "extra", "key": "(id)=(500)"},
+        {"kind": "changed", "key": "(id)=(8)"},
+    ]);
+    assert_eq!(report["tables"][0]["rows"], rows, "{report}");
+    assert_eq!(counts(&report, "public.no"), [1, 3, 0]);
+    assert_eq!(counts(&report, "public.parts"), [11_001, 1, 0]);
+    assert_eq!(counts(&report, "public.world"), [1, 0, 0]);
+    node.run(
+        "replica verify r1 --tables world_rows --parallel 2 # 1 table(s) … all equal
+         replica verify r1 --repair # repaired … (id)=(7) … more",
+    )
+    .await?;
+    writer.commits(20).await?;
+    writer.stop().await?;
+    node.run(equal).await?;
+    assert_eq!(replica.value(ALL).await?, world.server.value(ALL).await?);
+
+    let refusing = "UPDATE kinds SET note = 'kept' WHERE id = 1; \
+         ALTER TABLE kinds ADD CHECK (note = 'kept') NOT VALID; ALTER TABLE world_rows DROP filler; \
+         DROP TABLE world_commits; DELETE FROM parts WHERE id = 1";
+    replica.sql(refusing).await?;
+    let shown = node
+        .run("replica verify r1 --repair # 3: 1 different … 2 unknown … 1 repaired")
+        .await?
+        .data;
+    for problem in ["kinds_note_check", "no column filler", "no such table"] {
+        assert!(shown.contains(problem), "{shown}");
+    }
+    node.run(
+        "replica verify r1 --tables kinds,typo # 4: PGC-V04 … typo
+         replica verify r2 # 4: r1
+         replica pause r1
+         replica verify r1 # 3: PGC-V02 … paused",
+    )
+    .await?;
+    assert_eq!(
+        replica.value("SELECT note FROM kinds WHERE id = 1").await?,
+        "kept"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_encoding_and_a_table_that_is_emptied_meanwhile_are_no_difference() -> Result<()> {
+    let latin = Server::setup().initdb("--encoding=LATIN1");
+    let mut world = World::bare(latin, Node::setup(PROGRAM)).await?;
+    let tables = "CREATE TABLE a (v text PRIMARY KEY); CREATE TABLE z (LIKE a INCLUDING ALL); \
+         INSERT INTO a VALUES ('ä'); INSERT INTO z VALUES ('ö')";
+    world.captures(tables, "").await?;
+    let replica = Server::start().await?;
+    world.node.set("REPLICA", &replica.url("postgres"));
+    let World { server, node, .. } = &world;
+    node.run(ADD).await?;
+
+    let locker = replica.session("postgres").await?;
+    locker.sql("BEGIN; LOCK a").await?;
+    let meanwhile = async {
+        let waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted";
+        replica.until(waiting, "1").await?;
+        node.run("replica verify r1 # 7: PGC-V03").await?;
+        server
+            .sql("TRUNCATE z; INSERT INTO z VALUES ('ü'), ('ß')")
+            .await?;
+        replica.until("SELECT count(*) FROM z", "2").await?;
+        locker.sql("COMMIT").await
+    };
+    let (report, _) = tokio::try_join!(node.json("replica verify r1"), meanwhile)?;
+    assert_eq!(report["tables"][1]["replica_rows"], 2, "{report}");
+    assert_ne!(report["tables"][1]["lsn"], report["lsn"]);
+
+    // One that gives up lets the replica go on.
+    locker.sql("BEGIN; LOCK a; UPDATE a SET v = 'é'").await?;
+    server.sql("INSERT INTO a VALUES ('b')").await?;
+    node.run("replica verify r1 --wait 100ms # 3: PGC-V02 … has not reached")
+        .await?;
+    server.sql("INSERT INTO a VALUES ('c')").await?;
+    locker.sql("COMMIT").await?;
+    replica.until("SELECT count(*) FROM a", "3").await?;
+    node.run("replica verify r1 --repair # (v)=(ä) … (v)=(é) … 1 repaired")
+        .await?;
+    Ok(())
+}
