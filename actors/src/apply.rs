@@ -16,6 +16,8 @@ mod careful;
 
 mod schema;
 
+mod stale;
+
 mod attempt;
 
 use std::time::Duration;
@@ -32,7 +34,7 @@ pub use pgcapture_engine::apply::{
 
 pub use self::{
     error::ApplyError,
-    options::ApplyOptions,
+    options::{ApplyOptions, Upstream},
     status::{ApplyState, ApplyStatus},
 };
 use crate::{

@@ -3,26 +3,26 @@
 //!
 //! Takes no lock that stops the application, leaves no window without changes, and keeps no WAL on the source: the
 //! changes since the snapshot are in the source's log, which the caller holds before it begins. A copy that was cut
-//! off is begun anew: see [`crate::postgres::copy::Target`].
+//! off keeps the pieces that have not changed since.
 
 use std::{
     sync::{
         Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
+    time::Instant,
     vec,
 };
 
 use futures_util::future::try_join_all;
 use pgcapture_engine::{
     codes::initial_copy as codes,
-    copy::{CopyProgress, CopyStep, PIECE_BYTES, Piece, cut},
+    copy::{CopyProgress, CopyStep, Piece, cut},
     lsn::Lsn,
-    table_pattern::TablePattern,
 };
 use tokio::sync::watch;
 
-pub use crate::postgres::copy::CopyError;
+pub use crate::postgres::copy::{CopyError, Scope};
 use crate::postgres::{
     Config,
     apply::position::Position,
@@ -40,14 +40,14 @@ pub struct CopyOptions {
     pub source: Config,
     /// The replica.
     pub target: Config,
-    /// What the source captures.
-    pub publication: String,
-    /// Only tables that match one of these; all when there is none.
-    pub tables: Vec<TablePattern>,
+    /// What of the source.
+    pub scope: Scope,
     /// Name of the source's log in the replica: `pgcapture.sources.id`.
     pub id: String,
     /// Pieces under way at once.
     pub streams_max: u32,
+    /// Size of a piece.
+    pub piece_bytes: u64,
 }
 
 /// Copies, and returns where the source's log must go on: its first transaction that commits at this LSN of the
@@ -56,7 +56,7 @@ pub struct CopyOptions {
 ///
 /// # Errors
 ///
-/// [`CopyError`]; the next call begins anew.
+/// [`CopyError`]; the next call goes on with what is still right.
 pub async fn copy(
     options: &CopyOptions,
     progress: &watch::Sender<CopyProgress>,
@@ -67,33 +67,47 @@ pub async fn copy(
     if let Some(position) = target.position(&options.id).await? {
         return Ok(position);
     }
-    target.clear().await?;
     let snapshot = Snapshot::take(&options.source).await?;
-    let position = Position::before(position(snapshot.at()).await?);
+    let at = position(snapshot.at()).await?;
+    let position = Position::before(at);
     tracing::info!(replica = options.id, at = %snapshot.at(), "copying a source to a replica");
 
     set_step(progress, CopyStep::Schema);
     let mut source = snapshot.join(&options.source).await?;
     let programs = Programs::find(source.server_version()).await?;
-    let plan = Plan::read(&mut source, &options.publication, &options.tables).await?;
-    if plan.tables.is_empty() {
-        let publication = &options.publication;
+    let plan = Plan::of(&mut source, &options.scope).await?;
+    if plan.tables.is_empty() && !plan.is_whole {
+        let publication = &options.scope.publication;
         return Err(CopyError::Check {
             explanation: &codes::NOTHING_TO_COPY,
             what: format!("publication {publication} holds no table that is wanted"),
         });
     }
-    target.check_empty(&plan).await?;
+    target.check(&mut source, &plan).await?;
     let archive = Archive::read(programs, &options.source, &snapshot, &plan).await?;
     let tables = archive.section("pre-data").await?;
-    target.make_tables(&options.id, &plan, &tables).await?;
-
-    bring_rows(options, &snapshot, &plan, progress).await?;
+    // Pieces of another size are other pieces.
+    let tables = format!("-- {}\n{tables}", options.piece_bytes);
+    let (id, moment) = (&options.id, (&snapshot, at));
+    let sizes = match target.take_over(id, moment, &plan, &tables).await? {
+        Some(unfinished) => unfinished.sizes,
+        None => {
+            target.clear().await?;
+            target.make_tables(id, moment, &plan, &tables).await?;
+            plan.tables.iter().map(|table| table.size).collect()
+        }
+    };
+    let pieces = cut(&sizes, options.piece_bytes);
+    let missing = target
+        .missing((&mut source, &snapshot), &plan, &pieces)
+        .await?;
+    bring_rows(options, &snapshot, &plan, (&pieces, missing), progress).await?;
 
     set_step(progress, CopyStep::Indexes);
     let indexes = archive.section("post-data").await?;
     let sequences = plan.sequences_sql(&mut source).await?;
-    let last = format!("{indexes}\n{sequences}");
+    let views = plan.views_sql(&mut source).await?;
+    let last = format!("{indexes}\n{sequences}\n{views}");
     target.finish(&options.id, &last, &position).await?;
     tracing::info!(replica = options.id, "the copy of a source is finished");
     Ok(position)
@@ -134,24 +148,31 @@ impl Queue {
     }
 }
 
-/// Brings all pieces, some at a time; each stream takes the next one when it has room.
+/// Brings those of all pieces that are missing, some at a time; each stream takes the next one when it has room.
 async fn bring_rows(
     options: &CopyOptions,
     snapshot: &Snapshot,
     plan: &Plan,
+    (all, missing): (&[Piece], Vec<Piece>),
     progress: &watch::Sender<CopyProgress>,
 ) -> Result<(), CopyError> {
-    let sizes: Vec<_> = plan.tables.iter().map(|table| table.size).collect();
-    let pieces = cut(&sizes, PIECE_BYTES);
+    let bytes = |pieces: &[Piece]| pieces.iter().map(|piece| piece.bytes).sum::<u64>();
+    let (kept, began) = (bytes(all) - bytes(&missing), Instant::now());
+    let stream_count = missing.len().min(options.streams_max.max(1) as usize);
+    let queue = Queue::new(plan.tables.len(), missing);
+    let tables_done = queue
+        .left
+        .iter()
+        .filter(|left| left.load(Ordering::Relaxed) == 0)
+        .count();
     progress.send_replace(CopyProgress {
         step: CopyStep::Rows,
-        tables: sizes.len() as u64,
-        tables_done: 0,
-        bytes: pieces.iter().map(|piece| piece.bytes).sum(),
-        bytes_done: 0,
+        tables: plan.tables.len() as u64,
+        tables_done: tables_done as u64,
+        bytes: bytes(all),
+        bytes_done: kept,
+        remaining: None,
     });
-    let stream_count = pieces.len().min(options.streams_max.max(1) as usize);
-    let queue = Queue::new(sizes.len(), pieces);
     let streams = (0..stream_count).map(|_| async {
         let mut stream = Stream::open(&options.source, &options.target).await?;
         while let Some(piece) = queue.next() {
@@ -163,6 +184,7 @@ async fn bring_rows(
             progress.send_modify(|progress| {
                 progress.bytes_done += piece.bytes;
                 progress.tables_done += u64::from(is_whole);
+                progress.estimate(kept, began.elapsed());
             });
         }
         Ok(())

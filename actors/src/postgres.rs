@@ -19,6 +19,7 @@ pub mod history;
 mod replication;
 
 mod secret;
+pub mod sequences;
 mod server;
 mod slot_copy;
 pub(crate) mod verify;

@@ -16,6 +16,7 @@ install_test_tools() {
         fail 1 "$(command -v python3) cannot make environments" "install pip and venv for it, or put another one first"
     has_go || use_fetched_go
     install_pulsar || say "there is no Apache Pulsar: the tests that need it are left out"
+    install_regression_sql || say "there is no source package of PostgreSQL: its regression SQL is left out"
 }
 
 # Since 1.21 it fetches the version that client/examples/go asks for.

@@ -18,6 +18,8 @@ pub mod planner;
 
 pub mod ddl;
 
+pub mod notice;
+
 pub mod conflict;
 
 pub mod recovery;

@@ -33,6 +33,7 @@ use crate::{
     lsn::{Lsn, PgTime},
     pgoutput::{Begin, Commit, Logical, Message, OldTuple, ParseError, Truncate, Tuple},
     relations::{Operation, Relation, Relations},
+    schema_watch::SchemaWatch,
     transcode::with_names,
 };
 
@@ -57,6 +58,7 @@ pub struct DecoderOptions {
 pub struct Decoder {
     options: DecoderOptions,
     relations: Relations,
+    schema: SchemaWatch,
     builder: BatchBuilder,
     scratch: RowScratch,
     transaction: Option<OpenTransaction>,
@@ -125,6 +127,7 @@ impl Decoder {
         Self {
             options,
             relations: Relations::default(),
+            schema: SchemaWatch::default(),
             builder: BatchBuilder::default(),
             scratch: RowScratch::default(),
             transaction: None,
@@ -180,6 +183,11 @@ impl Decoder {
         }
     }
 
+    /// Returns the changes of tables that their descriptions have shown since the last call.
+    pub fn take_schema_changes(&mut self) -> Vec<String> {
+        self.schema.take()
+    }
+
     /// Says what the key of a relation is that the server described without it; see
     /// [`crate::relations::without_key`].
     pub fn name_key(&mut self, relation: u32, key: &[String]) {
@@ -210,8 +218,10 @@ impl Decoder {
             Message::Begin(begin) => self.begin(begin),
             Message::Commit(commit) => self.commit(commit),
             Message::Relation(relation) => {
+                let relation = Relation::new(&relation);
+                self.schema.look(&relation);
                 self.relations
-                    .insert(Relation::new(&relation))
+                    .insert(relation)
                     .map_err(|source| DecodeError::TooManyRelations {
                         lsn: self.lsn(),
                         source,

@@ -24,6 +24,8 @@ pub mod pgoutput;
 
 pub mod relations;
 
+pub mod schema_watch;
+
 pub mod encode;
 
 pub mod decoder;

@@ -50,6 +50,18 @@ impl Part {
         }
     }
 
+    fn like(&self) -> String {
+        let escaped = |text: &str| {
+            text.replace('\\', r"\\")
+                .replace('%', r"\%")
+                .replace('_', r"\_")
+        };
+        match self {
+            Self::Glob(pattern) => escaped(pattern).replace('*', "%"),
+            Self::Name(name) => escaped(name),
+        }
+    }
+
     fn name(&self) -> Option<&str> {
         match self {
             Self::Glob(_) => None,
@@ -101,6 +113,11 @@ impl TablePattern {
     pub fn matches(&self, schema: &str, table: &str) -> bool {
         let mut ways = self.ways.iter();
         ways.any(|way| way.0.matches(schema) && way.1.matches(table))
+    }
+
+    /// Returns pairs of patterns of SQL's `LIKE`, for schema and table, that match the same tables together.
+    pub fn likes(&self) -> impl Iterator<Item = (String, String)> {
+        self.ways.iter().map(|way| (way.0.like(), way.1.like()))
     }
 
     /// Returns the tables that the pattern names to the letter; without schema: in any.

@@ -273,6 +273,7 @@ fn build_reader(
     let backlog = taken.server_end_lsn.bytes_since(taken.resume_lsn);
     let is_followed = mode.decide(backlog, true, Duration::ZERO) == SlotMode::Follow;
     SlotReader {
+        host: Arc::clone(&parts.host),
         name: Arc::clone(&parts.name),
         walsender: walsender.filter(|_| is_followed),
         began: began.since,

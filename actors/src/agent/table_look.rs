@@ -29,7 +29,10 @@ use super::{
     status::{TableLeftOut, TableList, Trouble},
     warnings,
 };
-use crate::postgres::{Config, Connection, PgError, Replication, catalog, ddl::ddl_capture};
+use crate::postgres::{
+    Config, Connection, PgError, Replication, catalog,
+    ddl::{ddl_capture, publish_new_tables},
+};
 
 /// A comparison, with the tables that it adds, takes no longer: other agents wait for their turn.
 const COMPARE_MAX: Duration = Duration::from_secs(10);
@@ -106,6 +109,8 @@ impl TableLook {
     /// Tells whether everything is settled.
     async fn compare(&self, wanted: &Wanted) -> Result<bool, PgError> {
         let mut connection = Connection::connect(&self.config, Replication::Off).await?;
+        let at_once = (wanted.owns_publication && wanted.has_followers).then_some(&wanted.wish);
+        publish_new_tables(&mut connection, &self.parts.spec.publication, at_once).await?;
         let Some((coverage, mut outcome)) = self.find(&mut connection, wanted).await? else {
             return Ok(true);
         };

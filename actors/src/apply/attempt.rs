@@ -14,8 +14,10 @@ use std::{convert::Infallible, mem, time::Duration};
 
 use pgcapture_engine::{
     apply::{
+        OnConflict,
         change::Change,
         conflict::{Conflict, Found},
+        notice::Notice,
     },
     backoff::Backoff,
     batch::{Batch, Entry, EntryKind, MalformedBatch},
@@ -34,7 +36,7 @@ use super::{
 };
 use crate::{
     log::{LogReader, Start},
-    postgres::apply::{Session, position::Position},
+    postgres::apply::{Refill, Session, position::Position},
 };
 
 /// Bytes of the log after which a transaction is committed as soon as one of the source ends: what is to be read again
@@ -42,8 +44,8 @@ use crate::{
 const BYTES_MAX: usize = 16 << 20;
 /// How often a server at rest is asked what it has on disk.
 const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(500);
-/// Says that our event triggers could not record a statement.
-const DDL_LOST: &str = "pgcapture.ddl_lost";
+/// Commits of one server stand in the order of their times but for this much, in microseconds: its clock may be set.
+const CLOCK_STEP_MAX: i64 = 60_000_000;
 
 /// Applies until something fails. `former` is the server's process of the life before.
 pub(super) async fn run(
@@ -62,6 +64,14 @@ pub(super) async fn run(
             id: options.id.clone(),
         });
     };
+    let tail = *options.log.tail().borrow();
+    let is_ahead = tail.last.is_some() && position.checkpoint.lsn > tail.resume_lsn;
+    let PgTime(time) = position.commit_time;
+    if is_ahead && time != 0 && tail.commit_time.0.saturating_sub(time) > CLOCK_STEP_MAX {
+        return Err(ApplyError::ForeignPosition {
+            position: position.checkpoint,
+        });
+    }
     let mut life = Life {
         writer: Writer::new(options, status, session, position.clone()),
         schema: Schema::default(),
@@ -71,7 +81,15 @@ pub(super) async fn run(
         noted: None,
         seen: position.checkpoint,
         careful_until: None,
+        refill: None,
     };
+    if options.on_conflict != OnConflict::Halt {
+        life.writer.session.prepare_conflicts().await?;
+    }
+    if options.upstream.is_some() {
+        life.writer.session.prepare_stale().await?;
+        life.writer.has_stale = life.writer.session.has_stale().await?;
+    }
     if is_new {
         life.writer
             .commit(position.clone(), 0)
@@ -82,6 +100,7 @@ pub(super) async fn run(
         status.state = ApplyState::Applying;
         status.applied = Some(position.checkpoint);
         status.commit_time = position.commit_time;
+        status.has_stale_tables = life.writer.has_stale;
     });
     loop {
         let Err(ended) = life.follow(backoff).await;
@@ -109,6 +128,8 @@ struct Life<'a> {
     seen: Checkpoint,
     /// Up to here changes go one by one.
     careful_until: Option<Checkpoint>,
+    /// Stale tables are copied from this snapshot before the first transaction from its position on.
+    refill: Option<(Lsn, Refill)>,
 }
 
 impl Life<'_> {
@@ -124,9 +145,14 @@ impl Life<'_> {
                     // Of a transaction that has begun the rest is on its way, and those before it wait for it.
                     if self.inside.is_none() {
                         self.commit().await?;
+                        if self.refill.is_none() {
+                            self.refill = self.writer.snapshot().await?;
+                        }
                     }
-                    backoff.reset();
-                    self.writer.is_well();
+                    if !self.writer.has_stale {
+                        backoff.reset();
+                        self.writer.is_well();
+                    }
                     self.wait(&mut *reader).await?
                 }
             };
@@ -169,6 +195,10 @@ impl Life<'_> {
                 if self.inside.replace(at.lsn).is_some() {
                     return Err(self.broken());
                 }
+                if let Some((_, refill)) = self.refill.take_if(|(from, _)| *from <= at.lsn) {
+                    self.commit().await?;
+                    Box::pin(self.writer.session.refill(refill)).await?;
+                }
                 self.schema.reset();
                 self.writer.is_careful = self.careful_until.is_some_and(|until| at <= until);
             }
@@ -190,14 +220,26 @@ impl Life<'_> {
             }
             EntryKind::Logical => {
                 let message = LogicalMessage::decode(entry.inner()?).map_err(|_| MalformedBatch)?;
-                if message.prefix == DDL_LOST {
-                    let what = String::from_utf8_lossy(&message.content);
-                    schema::lost(&mut self.writer, at, &what)?;
+                // Ours are part of a transaction.
+                if self.inside.is_some() {
+                    Box::pin(self.hear(at, &message)).await?;
                 }
             }
             EntryKind::KeepAlive => {}
         }
         Ok(())
+    }
+
+    async fn hear(&mut self, at: Checkpoint, message: &LogicalMessage) -> Result<(), Ended> {
+        let writer = &mut self.writer;
+        match Notice::read(&message.prefix, &message.content) {
+            None => Ok(()),
+            Some(Notice::DdlLost(what)) => schema::lost(writer, at, &what).await,
+            Some(Notice::Stale { table, publication }) => {
+                writer.mark_stale(at, &table, &publication).await
+            }
+            Some(Notice::Made { table, sql }) => self.schema.table_made(writer, &table, &sql).await,
+        }
     }
 
     async fn change(&mut self, at: Checkpoint, change: &Change<'_>) -> Result<(), Ended> {
@@ -220,6 +262,7 @@ impl Life<'_> {
 
     /// Notes the end of a transaction of the source, and commits when it is time.
     async fn end(&mut self, at: Checkpoint, commit_time: PgTime) -> Result<(), Ended> {
+        self.schema.end(&mut self.writer, at).await?;
         self.inside = None;
         self.transaction_count += 1;
         self.noted = Some(Position {

@@ -7,6 +7,7 @@ use pgcapture_engine::{
         table::FIRST_USER_OID,
     },
     checkpoint::Checkpoint,
+    dump::TableName,
     relations::Operation,
 };
 
@@ -38,6 +39,9 @@ impl Writer<'_> {
         let Some(found) = self.try_one(change).await? else {
             return Ok(());
         };
+        if self.is_stale(change).await? {
+            return Ok(());
+        }
         let answer = answer(self.options.on_conflict, change, &found);
         let conflict = self.conflict(at, change, found).await?;
         let halt = |conflict| Err(ApplyError::Conflict(Box::new(conflict)).into());
@@ -72,8 +76,20 @@ impl Writer<'_> {
                 }
             }
         }
-        self.record(conflict);
-        Ok(())
+        self.record(conflict).await
+    }
+
+    /// Tells whether the table of a change is to be copied again: then it is no wonder that it does not fit.
+    async fn is_stale(&mut self, change: &Change<'_>) -> Result<bool, Ended> {
+        if self.options.upstream.is_none() {
+            return Ok(false);
+        }
+        self.settle().await?;
+        let table = TableName {
+            schema: change.schema.to_owned(),
+            table: change.table.to_owned(),
+        };
+        Ok(self.session.is_stale(&table).await?)
     }
 
     /// Writes one change; says what was found when it does not fit, and leaves nothing of it.
@@ -197,7 +213,7 @@ pub(super) fn shown(error: &ServerError) -> String {
     let is_safe = match sqlstate.get(..2).unwrap_or_default() {
         "22" => sqlstate == "22023",
         "42" => sqlstate != "42601",
-        "23" | "0A" | "2B" | "3F" | "55" => true,
+        "23" | "0A" | "2B" | "3F" | "55" | "25" | "58" => true,
         _ => false,
     };
     match is_safe {

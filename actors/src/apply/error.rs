@@ -10,7 +10,7 @@ use pgcapture_engine::{
 use crate::{
     agent::Trouble,
     log::LogError,
-    postgres::{PgError, Remedy, apply::position::PositionError},
+    postgres::{PgError, Remedy, apply::position::PositionError, copy::CopyError},
 };
 
 /// Why nothing more is applied.
@@ -25,6 +25,15 @@ pub enum ApplyError {
     /// The log.
     #[error(transparent)]
     Log(#[from] LogError),
+    /// A stale table was not copied.
+    #[error(transparent)]
+    Copy(#[from] CopyError),
+    /// The position is none of this log.
+    #[error("the database is at {position}, which the log, newer than that, has not reached")]
+    ForeignPosition {
+        /// What the database says.
+        position: Checkpoint,
+    },
     /// Nothing says where to begin.
     #[error("database \"{database}\" has no position in log \"{id}\"")]
     NoPosition {
@@ -72,6 +81,8 @@ impl ApplyError {
             Self::Postgres(error) => error.explanation(),
             Self::Position(error) => error.explanation(),
             Self::Log(error) => error.explanation().unwrap_or(&source::PIPELINE_REBUILT),
+            Self::Copy(error) => error.explanation(),
+            Self::ForeignPosition { .. } => &codes::FOREIGN_POSITION,
             Self::NoPosition { .. } => &codes::NO_POSITION,
             Self::Gap { .. } => &codes::GAP,
             Self::Conflict(conflict) => conflict.explanation(),
@@ -88,6 +99,7 @@ impl ApplyError {
             Self::Postgres(error) => error.remedy(),
             // A session that was killed may hold the lock for a moment.
             Self::Position(_) => Remedy::Retry,
+            Self::Copy(_) => Remedy::Rebuild,
             Self::Log(error) => match error {
                 LogError::Removed { .. }
                 | LogError::Corrupt { .. }
@@ -102,6 +114,7 @@ impl ApplyError {
                 }
             },
             Self::NoPosition { .. }
+            | Self::ForeignPosition { .. }
             | Self::Gap { .. }
             | Self::BrokenLog { .. }
             | Self::Conflict(_)

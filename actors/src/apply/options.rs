@@ -1,13 +1,29 @@
 //! What an applier is told when it starts.
 
-use std::sync::Arc;
+use std::{fmt::Debug, sync::Arc};
 
-use pgcapture_engine::apply::OnConflict;
+use pgcapture_engine::{apply::OnConflict, lsn::Lsn};
 
 use crate::{
     log::ChangeLog,
-    postgres::{Config, apply::position::Position},
+    postgres::{Config, PgError, apply::position::Position},
 };
+
+/// The source of a log, for the rows that the log does not have.
+pub trait Upstream: Debug + Send + Sync {
+    /// Returns where it is now.
+    ///
+    /// # Errors
+    ///
+    /// When that is not known.
+    fn config(&self) -> Result<Config, PgError>;
+
+    /// Returns the name of what it captures.
+    fn publication(&self) -> &str;
+
+    /// Returns what an LSN of its server is called in the log.
+    fn position(&self, at: Lsn) -> Lsn;
+}
 
 /// What an applier is told.
 #[derive(Clone, Debug)]
@@ -24,6 +40,10 @@ pub struct ApplyOptions {
     pub on_conflict: OnConflict,
     /// Transactions of the source that are committed together, at most.
     pub transactions_max: u32,
+    /// The database has the source's owners: a statement is run by the role that ran it there.
+    pub has_owners: bool,
+    /// Where stale tables are copied from; without it they are only logged.
+    pub upstream: Option<Arc<dyn Upstream>>,
 }
 
 impl ApplyOptions {
@@ -37,6 +57,8 @@ impl ApplyOptions {
             start: None,
             on_conflict: OnConflict::default(),
             transactions_max: 1_000,
+            has_owners: true,
+            upstream: None,
         }
     }
 }

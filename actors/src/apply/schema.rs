@@ -7,11 +7,12 @@ use pgcapture_engine::{
         Misfit, OnConflict,
         change::Change,
         conflict::{Conflict, Found},
-        ddl::{DdlReader, Replay, tag_of},
+        ddl::{Context, DdlReader, Replay, tag_of},
         truncate,
     },
     batch::MalformedBatch,
     checkpoint::Checkpoint,
+    dump::TableName,
 };
 use pgcapture_proto::pgcapture::{Relation, Truncate};
 use prost::Message as _;
@@ -21,13 +22,22 @@ use super::{
     careful::{KEEP, MARK, shown},
     writer::{Ended, Writer, about_data},
 };
-use crate::postgres::{PgError, apply::Fault, quote_ident};
+use crate::postgres::{
+    PgError,
+    apply::{Fault, RowsMade},
+    quote_ident,
+};
+
+/// SQLSTATEs that say nothing against a statement: connection, deadlock, resources, an operator, the disk, a lock.
+const PASSING: [&str; 6] = ["08", "40", "53", "57", "580", "55P03"];
 
 /// What the statements of one source transaction have done to rows here. The log has these rows as well.
 #[derive(Debug, Default)]
 pub(super) struct Schema {
     reader: DdlReader,
     made: HashMap<(String, String), Made>,
+    /// A `CREATE TABLE AS` that failed here, and why. The source goes on to say which table it has made.
+    unmade: Option<(Context, String)>,
     /// The transaction has changed the schema.
     pub(super) has_changed: bool,
 }
@@ -47,6 +57,7 @@ impl Schema {
     pub(super) fn reset(&mut self) {
         self.reader.reset();
         self.made.clear();
+        self.unmade = None;
         self.has_changed = false;
     }
 
@@ -56,6 +67,16 @@ impl Schema {
         writer: &mut Writer<'_>,
         change: &Change<'_>,
     ) -> Result<bool, Ended> {
+        if self.unmade.is_some() {
+            if writer.planner.table(change.schema, change.table).is_none() {
+                writer.learn(change.schema, change.table).await?;
+            }
+            return Ok(writer
+                .planner
+                .table(change.schema, change.table)
+                .flatten()
+                .is_some());
+        }
         if self.made.is_empty() {
             return Ok(true);
         }
@@ -83,38 +104,34 @@ impl Schema {
         at: Checkpoint,
         change: &Change<'_>,
     ) -> Result<(), Ended> {
-        let (sql, search_path, role) = match self.reader.read(change) {
+        let tag = tag_of(change);
+        let (sql, context) = match self.reader.read(change) {
             Replay::Nothing => return Ok(()),
-            Replay::Unknown => return lost(writer, at, &tag_of(change)),
-            Replay::Message(sql) => (sql, None, None),
-            Replay::Statement {
-                sql,
-                search_path,
-                role,
-            } => (sql, Some(search_path), role),
+            Replay::Unknown => return lost(writer, at, &tag).await,
+            Replay::Message(sql) => (sql, None),
+            Replay::Statement { sql, context } if writer.options.has_owners => (sql, Some(context)),
+            Replay::Statement { sql, context } => (sql, Some(context.without_role())),
         };
+        self.end(writer, at).await?;
         self.has_changed = true;
-        writer.open();
-        // What was gathered before comes before the mark.
-        writer.settle().await?;
-        writer.session.run(MARK);
-        writer.settle().await?;
-        let is_exact = search_path.is_some();
-        let ran = writer
-            .session
-            .run_ddl(&sql, search_path.as_deref(), role.as_deref());
-        let made = match ran.await {
+        let is_exact = context.is_some();
+        let has_query = matches!(tag.as_str(), "CREATE TABLE AS" | "SELECT INTO");
+        if is_exact {
+            self.made.clear();
+        }
+        let made = match replay(writer, &sql, context.as_ref(), has_query || !is_exact).await? {
             Ok(made) => made,
-            Err(PgError::Server(error)) => {
-                let what = format!("{}: {}", tag_of(change), shown(&*about_data(error)?));
-                writer.take_back();
-                return refuse(writer, at, "DDL", String::new(), Found::Ddl { what });
+            Err(why) => {
+                let what = format!("{tag}: {why}");
+                let Some(context) =
+                    context.filter(|_| has_query && writer.options.upstream.is_some())
+                else {
+                    return refuse_ddl(writer, at, what).await;
+                };
+                self.unmade = Some((context, what));
+                return Ok(());
             }
-            Err(error) => return Err(error.into()),
         };
-        writer.session.run(KEEP);
-        writer.settle().await?;
-        writer.forget_tables();
         for made in made {
             let is_replaced = is_exact && writer.session.is_new(&made.schema, &made.table).await?;
             let what = match is_replaced {
@@ -125,12 +142,74 @@ impl Schema {
         }
         Ok(())
     }
+
+    /// Hears which table `CREATE TABLE AS` has made. Where the query failed here, makes it by `sql`, to be copied.
+    pub(super) async fn table_made(
+        &mut self,
+        writer: &mut Writer<'_>,
+        table: &TableName,
+        sql: &str,
+    ) -> Result<(), Ended> {
+        self.made.clear();
+        let Some((context, _)) = &self.unmade else {
+            return Ok(());
+        };
+        if replay(writer, sql, Some(context), false).await?.is_ok() {
+            self.unmade = None;
+            writer.session.mark_stale(table).await?;
+            writer.has_stale = true;
+        }
+        Ok(())
+    }
+
+    /// Gives up on a table that could be made in neither way.
+    pub(super) async fn end(
+        &mut self,
+        writer: &mut Writer<'_>,
+        at: Checkpoint,
+    ) -> Result<(), Ended> {
+        match self.unmade.take() {
+            Some((_, what)) => refuse_ddl(writer, at, what).await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// Runs a statement; says why when the server refuses it, and leaves nothing of it.
+async fn replay(
+    writer: &mut Writer<'_>,
+    sql: &str,
+    context: Option<&Context>,
+    writes_rows: bool,
+) -> Result<Result<Vec<RowsMade>, String>, Ended> {
+    writer.open();
+    // What was gathered before comes before the mark.
+    writer.settle().await?;
+    writer.session.run(MARK);
+    writer.settle().await?;
+    match writer.session.run_ddl(sql, context, writes_rows).await {
+        Ok(made) => {
+            writer.session.run(KEEP);
+            writer.settle().await?;
+            writer.forget_tables();
+            Ok(Ok(made))
+        }
+        Err(PgError::Server(error)) if !PASSING.iter().any(|it| error.sqlstate.starts_with(it)) => {
+            writer.take_back();
+            Ok(Err(shown(&error)))
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// A statement whose text nobody knows.
-pub(super) fn lost(writer: &mut Writer<'_>, at: Checkpoint, tag: &str) -> Result<(), Ended> {
+pub(super) async fn lost(writer: &mut Writer<'_>, at: Checkpoint, tag: &str) -> Result<(), Ended> {
     let what = format!("{tag}: the source could not record the text of the statement");
-    refuse(writer, at, "DDL", String::new(), Found::Ddl { what })
+    refuse_ddl(writer, at, what).await
+}
+
+async fn refuse_ddl(writer: &mut Writer<'_>, at: Checkpoint, what: String) -> Result<(), Ended> {
+    refuse(writer, at, "DDL", String::new(), Found::Ddl { what }).await
 }
 
 /// Empties tables as the source has.
@@ -141,12 +220,12 @@ pub(super) async fn empty(
 ) -> Result<(), Ended> {
     let message = Truncate::decode(message).map_err(|_| MalformedBatch)?;
     writer.open();
-    writer.settle().await?;
     let mut tables = Vec::new();
     for Relation { schema, table } in &message.relations {
         if schema == "pgcapture" {
             continue;
         }
+        writer.settle().await?;
         match writer.session.describe(schema, table).await? {
             Some(known) => tables.push(known),
             None => {
@@ -157,7 +236,8 @@ pub(super) async fn empty(
                     "TRUNCATE",
                     name,
                     Found::Misfit(Misfit::TableMissing),
-                )?;
+                )
+                .await?;
             }
         }
     }
@@ -188,6 +268,7 @@ pub(super) async fn empty(
                 names.join(", "),
                 Found::Refused { what },
             )
+            .await
         }
         Err(Fault::Lost(error)) => Err(error.into()),
         Err(Fault::Rows { .. }) => Ok(()),
@@ -195,7 +276,7 @@ pub(super) async fn empty(
 }
 
 /// Goes on without what does not fit, if it may.
-fn refuse(
+pub(super) async fn refuse(
     writer: &mut Writer<'_>,
     at: Checkpoint,
     action: &'static str,
@@ -210,10 +291,7 @@ fn refuse(
         found,
     };
     match writer.options.on_conflict {
-        OnConflict::Skip => {
-            writer.record(conflict);
-            Ok(())
-        }
+        OnConflict::Skip => writer.record(conflict).await,
         // What was committed with it is to be committed before.
         OnConflict::Halt | OnConflict::Overwrite if !writer.is_careful => Err(Ended::Misfit),
         OnConflict::Halt | OnConflict::Overwrite => {

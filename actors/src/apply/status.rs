@@ -6,7 +6,7 @@ use pgcapture_engine::{apply::conflict::Conflict, checkpoint::Checkpoint, lsn::P
 
 use crate::agent::Trouble;
 
-/// Conflicts that are remembered; the log has all of them.
+/// Conflicts that are remembered; `pgcapture.conflicts` has more.
 pub(super) const CONFLICTS_KEPT_MAX: usize = 16;
 
 /// What an applier is doing.
@@ -31,6 +31,8 @@ pub struct ApplyStatus {
     pub conflict_count: u64,
     /// The last ones.
     pub conflicts: VecDeque<Conflict>,
+    /// At `applied` some table waits to be copied again.
+    pub has_stale_tables: bool,
     /// The last trouble, kept until the next success.
     pub trouble: Option<Trouble>,
 }

@@ -57,6 +57,10 @@ pub(super) struct Writer<'a> {
     is_open: bool,
     /// Changes in it.
     change_count: u64,
+    /// Conflicts in it, and the last of them: they count once it is committed.
+    conflicts: (u64, Vec<Conflict>),
+    /// Some table may wait to be copied again.
+    pub(super) has_stale: bool,
     /// Number of the first statement that the session has.
     first_statement: u32,
     /// What the server may still lose: the end of its WAL when that was committed.
@@ -80,6 +84,8 @@ impl<'a> Writer<'a> {
             is_careful: false,
             is_open: false,
             change_count: 0,
+            conflicts: Default::default(),
+            has_stale: false,
             first_statement: 0,
             unsafe_until: None,
             looked_at_disk: Instant::now(),
@@ -156,12 +162,14 @@ impl<'a> Writer<'a> {
     ) -> Result<(), Ended> {
         self.open();
         self.settle().await?;
+        self.has_stale = self.has_stale && self.session.has_stale().await?;
         self.session.commit(&self.options.id, &position);
         self.session.settle().await.map_err(ended)?;
         self.is_open = false;
         self.position = position;
         let (checkpoint, commit_time) = (self.position.checkpoint, self.position.commit_time);
         let change_count = std::mem::take(&mut self.change_count);
+        let (conflict_count, conflicts) = std::mem::take(&mut self.conflicts);
         self.status.send_modify(|status| {
             status.state = ApplyState::Applying;
             status.applied = Some(checkpoint);
@@ -172,6 +180,11 @@ impl<'a> Writer<'a> {
             };
             status.transaction_count += transactions;
             status.change_count += change_count;
+            status.conflict_count += conflict_count;
+            status.conflicts.extend(conflicts);
+            let surplus = status.conflicts.len().saturating_sub(CONFLICTS_KEPT_MAX);
+            status.conflicts.drain(..surplus);
+            status.has_stale_tables = self.has_stale;
             status.trouble = None;
         });
         if self.looked_at_disk.elapsed() >= LOOK_AT_DISK_EVERY {
@@ -209,22 +222,28 @@ impl<'a> Writer<'a> {
     /// Throws away what is open.
     pub(super) async fn roll_back(&mut self) -> Result<(), PgError> {
         self.planner.discard();
+        // What was learnt of tables may be rolled back too.
+        self.forget_tables();
+        self.conflicts = Default::default();
         self.is_open = false;
         self.change_count = 0;
         self.session.roll_back().await
     }
 
     /// Keeps a record of a conflict that does not end the applier.
-    pub(super) fn record(&mut self, conflict: Conflict) {
+    pub(super) async fn record(&mut self, conflict: Conflict) -> Result<(), Ended> {
         let (log, code) = (self.options.id.as_str(), conflict.explanation().code);
         warn!(log, code, conflict = %conflict, "a change does not fit");
-        self.status.send_modify(|status| {
-            status.conflict_count += 1;
-            if status.conflicts.len() >= CONFLICTS_KEPT_MAX {
-                status.conflicts.pop_front();
-            }
-            status.conflicts.push_back(conflict);
-        });
+        self.open();
+        self.settle().await?;
+        self.session.record(log, &conflict);
+        let (count, last) = &mut self.conflicts;
+        *count += 1;
+        if last.len() >= CONFLICTS_KEPT_MAX {
+            last.remove(0);
+        }
+        last.push(conflict);
+        Ok(())
     }
 }
 

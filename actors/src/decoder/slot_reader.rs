@@ -28,13 +28,13 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::{
-    agent::{AgentSpec, AgentState, AgentStatus, Durability, error::AgentError},
+    agent::{AgentHost, AgentSpec, AgentState, AgentStatus, Durability, error::AgentError},
     decoder::{asked::Asked, meter::DecodeMeter},
     log::Tail,
-    postgres::{Config, Connection, PgError, Replication, catalog},
+    postgres::{Config, Connection, PgError, Replication, catalog, ddl::DdlRecorder},
     publisher::PublisherHandle,
 };
 
@@ -57,6 +57,7 @@ pub(super) enum Ended {
 /// Reads one slot until it fails or is drained.
 pub(crate) struct SlotReader {
     pub(crate) spec: Arc<AgentSpec>,
+    pub(crate) host: Arc<dyn AgentHost>,
     pub(crate) config: Config,
     /// How values are asked for.
     pub(crate) form: AskedForm,
@@ -138,6 +139,7 @@ impl SlotReader {
     pub(super) async fn publish(&mut self, batch: Batch) -> Result<(), AgentError> {
         self.progress.emitted(&batch, self.started.elapsed());
         self.meter.batch(&batch, self.decoder.counters());
+        self.tell_schema_changes();
         let publisher = self.publisher.clone();
         let mut publish = pin!(publisher.publish(batch));
         let resumed_state = self.status.borrow().state;
@@ -162,6 +164,17 @@ impl SlotReader {
                         return Err(AgentError::ServerShutsDown);
                     }
                 }
+            }
+        }
+    }
+
+    /// Tells what rows have shown of changes that nobody records.
+    fn tell_schema_changes(&mut self) {
+        for text in self.decoder.take_schema_changes() {
+            let recorder = self.status.borrow().tables.as_ref().map(|it| it.ddl);
+            if recorder.unwrap_or_default() == DdlRecorder::Nobody {
+                info!(source = self.spec.source, "{text}");
+                self.host.tell_tables(text);
             }
         }
     }

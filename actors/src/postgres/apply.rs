@@ -11,4 +11,11 @@ mod tables;
 
 mod session;
 
-pub use self::session::{Fault, RowsMade, Session};
+mod conflicts;
+
+mod stale;
+
+pub use self::{
+    session::{Fault, RowsMade, Session},
+    stale::Refill,
+};

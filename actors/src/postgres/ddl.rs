@@ -4,6 +4,8 @@
 //! `ddl/install.sql` is all of it and runs in the database, whoever reads the slot. Here it is installed,
 //! removed and looked for. A database that has the extension `pgcapture` records its DDL by that, and is left alone.
 
+use pgcapture_engine::coverage::Wish;
+
 use super::{Connection, PgError, quote_ident, quote_literal};
 
 /// What installs it, in one transaction; over an older one as well.
@@ -167,4 +169,43 @@ pub fn publish_ddl(publication: &str) -> String {
         "ALTER PUBLICATION {} ADD TABLE ONLY pgcapture.ddl_logs",
         quote_ident(publication)
     )
+}
+
+/// Tells the event triggers which new tables to add to a publication in the transaction that makes them; none
+/// without a wish. Does nothing where there are no triggers, or they are an administrator's.
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn publish_new_tables(
+    connection: &mut Connection,
+    publication: &str,
+    wish: Option<&Wish>,
+) -> Result<(), PgError> {
+    let may = "SELECT 1 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'pgcapture' \
+               AND relname = 'ddl_patterns' AND pg_has_role(relowner, 'USAGE') AND NOT pg_is_in_recovery()";
+    if connection.query(may).await?.is_empty() {
+        return Ok(());
+    }
+    let mut wanted = "SELECT true, '', '' WHERE false".to_owned();
+    let lists = wish
+        .iter()
+        .flat_map(|wish| [(false, &wish.tables), (true, &wish.excludes)]);
+    for (is_excluded, patterns) in lists {
+        for (schema, table) in patterns.iter().flat_map(|it| it.likes()) {
+            let (schema, table) = (quote_literal(&schema), quote_literal(&table));
+            wanted.push_str(&format!(" UNION SELECT {is_excluded}, {schema}, {table}"));
+        }
+    }
+    let ours = format!(
+        "SELECT oid FROM pg_publication WHERE pubname = {}",
+        quote_literal(publication)
+    );
+    // Writes nothing when nothing differs.
+    let sql = format!(
+        "DELETE FROM pgcapture.ddl_patterns WHERE publication IN ({ours}) \
+         AND (is_excluded, schema_like, table_like) NOT IN ({wanted}); \
+         INSERT INTO pgcapture.ddl_patterns SELECT * FROM ({ours}) p, ({wanted}) w ON CONFLICT DO NOTHING"
+    );
+    connection.query(&sql).await.map(drop)
 }

@@ -3,7 +3,10 @@
 use std::{cell::Cell, collections::BTreeSet};
 
 use futures_util::future::join_all;
-use pgcapture_actors::copy::copy;
+use pgcapture_actors::{
+    copy::{CopyOptions, copy},
+    postgres::Connection,
+};
 use pgcapture_engine::copy::{CopyProgress, CopyStep};
 use tokio::sync::watch;
 
@@ -59,7 +62,7 @@ async fn the_copy_holds_exactly_the_transactions_before_its_position() {
 }
 
 #[tokio::test]
-async fn a_copy_that_is_cut_off_begins_anew() {
+async fn a_copy_that_is_cut_off_at_any_step_is_finished_by_the_next() {
     let mut world = World::start(LEDGER).await;
     let mut replica = world.replica("r").await;
     let theirs = "CREATE TABLE theirs (id int); INSERT INTO theirs VALUES (7)";
@@ -89,4 +92,53 @@ async fn a_copy_that_is_cut_off_begins_anew() {
     );
     assert_eq!(rows(&mut replica, "theirs").await, ["(7)"]);
     assert!(rows(&mut replica, "pgcapture.copies").await.is_empty());
+}
+
+/// Copies every row and no index, and leaves no session behind.
+async fn cut_off(options: &CopyOptions, replica: &mut Connection) {
+    let (progress, mut seen) = watch::channel(CopyProgress::default());
+    tokio::select! {
+        biased;
+        step = seen.wait_for(|progress| progress.step == CopyStep::Indexes) => drop(step.unwrap()),
+        copied = copy(options, &progress, async |at| Ok(at)) => panic!("{copied:?}"),
+    }
+    let end = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE application_name = 'pgcapture/copy'";
+    replica.query(end).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_copy_that_goes_on_keeps_the_pieces_that_have_not_changed() {
+    let more = "ALTER TABLE ledger SET (autovacuum_enabled = off); CREATE SCHEMA s; CREATE EXTENSION citext SCHEMA s; \
+         CREATE TYPE s.e AS ENUM (); CREATE CAST (s.e AS text) WITH INOUT; CREATE VIEW s.v AS SELECT id FROM ledger; \
+         CREATE TABLE parted (id int) PARTITION BY LIST (id); CREATE TYPE r AS RANGE (subtype = s.e); \
+         CREATE FOREIGN DATA WRAPPER w; CREATE AGGREGATE a (int) (sfunc = int4pl, stype = int)";
+    let mut world = World::start(&format!("{LEDGER}; {more}")).await;
+    let mut replica = world.replica("r").await;
+    let mut options = world.options("r");
+    options.scope.is_whole = true;
+    let writers = "SELECT xmin FROM ledger WHERE id IN (1, 5000, 10000, 15000) ORDER BY id";
+    cut_off(&options, &mut replica).await;
+    for (change, kept) in [
+        (
+            "DELETE FROM ledger WHERE id = 2; UPDATE ledger SET note = '' WHERE id = 10000",
+            [false, true, false, true],
+        ),
+        (
+            "INSERT INTO ledger (note) SELECT repeat('y', 900) FROM generate_series(1, 3000)",
+            [true; 4],
+        ),
+        ("VACUUM FULL ledger", [false; 4]),
+        ("ALTER TABLE ledger DROP note, ADD note text", [false; 4]),
+    ] {
+        let before = column(&mut replica, writers).await;
+        world.shop.query(change).await.unwrap();
+        cut_off(&options, &mut replica).await;
+        let after = column(&mut replica, writers).await;
+        let same: Vec<_> = before.iter().zip(&after).map(|(a, b)| a == b).collect();
+        assert_eq!(same, kept, "{change}");
+        assert!(
+            rows(&mut replica, "ledger").await == rows(&mut world.shop, "ledger").await,
+            "{change}"
+        );
+    }
 }

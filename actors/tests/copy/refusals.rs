@@ -3,14 +3,14 @@
 use pgcapture_actors::postgres::{Config, LocalServer, copy::look};
 use pgcapture_engine::codes::{apply, initial_copy as codes};
 
-use super::world::{World, rows};
+use super::world::{World, rows, scope};
 
 const SCHEMA: &str = "CREATE TABLE orders (id int PRIMARY KEY); CREATE TABLE lines (id int PRIMARY KEY); \
      INSERT INTO orders VALUES (1); CREATE PUBLICATION p FOR TABLE orders, lines";
 
 /// Returns the codes of what would not work.
 async fn refusals(server: &LocalServer, replica: &str) -> Vec<(&'static str, String)> {
-    let found = look(&server.config("shop"), &server.config(replica), "p", &[]).await;
+    let found = look(&server.config("shop"), &server.config(replica), &scope()).await;
     let found = found.unwrap().into_iter();
     let failed = found.filter_map(|it| Some((it.explanation?.code, it.text)));
     failed.collect()
@@ -62,8 +62,7 @@ async fn what_cannot_work_is_found_before_anything_is_done() {
     let found = look(
         &world.server.config("shop"),
         &Config::parse(&config).unwrap(),
-        "p",
-        &[],
+        &scope(),
     )
     .await;
     let found = found.unwrap().into_iter();

@@ -67,7 +67,7 @@ async fn only_wanted_tables_come_and_partitions_with_their_root() {
     let world = World::start(SCHEMA).await;
     let mut replica = world.replica("r").await;
     let mut options = world.options("r");
-    options.tables = vec![TablePattern::parse("public.event*").unwrap()];
+    options.scope.tables = vec![TablePattern::parse("public.event*").unwrap()];
     let (progress, _) = watch::channel(Default::default());
     let copied = pgcapture_actors::copy::copy(&options, &progress, async |at| Ok(at));
     copied.await.unwrap();

@@ -1,7 +1,7 @@
 //! A server with a database `shop` that has a publication `p`, and empty ones to copy it to.
 
 use pgcapture_actors::{
-    copy::{CopyError, CopyOptions, copy},
+    copy::{CopyError, CopyOptions, Scope, copy},
     postgres::{
         Connection, LocalServer, LocalServerOptions, Replication, apply::position::Position,
     },
@@ -37,8 +37,8 @@ impl World {
         CopyOptions {
             source: self.server.config("shop"),
             target: self.server.config(replica),
-            publication: "p".to_owned(),
-            tables: Vec::new(),
+            scope: scope(),
+            piece_bytes: 1 << 20,
             id: "shop".to_owned(),
             streams_max: 2,
         }
@@ -47,6 +47,13 @@ impl World {
     pub(crate) async fn copy(&self, replica: &str) -> Result<Position, CopyError> {
         let (progress, _) = watch::channel(CopyProgress::default());
         copy(&self.options(replica), &progress, async |at| Ok(at)).await
+    }
+}
+
+pub(crate) fn scope() -> Scope {
+    Scope {
+        publication: "p".to_owned(),
+        ..Scope::default()
     }
 }
 

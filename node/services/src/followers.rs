@@ -9,6 +9,7 @@ mod hosted;
 mod operations;
 mod running;
 mod status;
+mod upstream;
 mod verify;
 mod wish;
 mod worker;

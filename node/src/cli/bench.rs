@@ -5,10 +5,12 @@
 //! processes of their own, so that the node's processor time is the node's. No figure is typed in
 //! anywhere: everything printed was measured in this run.
 
+mod apply;
 mod capture;
 mod child;
 mod cluster;
 mod consumer;
+mod copy;
 mod database;
 mod dump;
 mod failover;
@@ -23,6 +25,7 @@ mod node_side;
 mod peer;
 mod progress;
 mod remote;
+mod replica;
 mod report;
 mod sessions;
 mod stuck;
@@ -68,6 +71,10 @@ enum BenchCommand {
     Remote(log::LogArgs),
     /// Existing rows from a standby to one consumer, beside COPY.
     Dump(dump::DumpArgs),
+    /// From the slot into a replica, beside a subscription of PostgreSQL.
+    Apply(apply::ApplyArgs),
+    /// The first copy of a replica, beside pg_dump with pg_restore, and a subscription.
+    Copy(copy::CopyArgs),
     /// From the death of the node that reads a source to the next change at a consumer.
     Failover(failover::FailoverArgs),
     /// What three nodes cost, idle, with many sources and under load.
@@ -117,6 +124,8 @@ async fn measure(
         BenchCommand::Sessions(args) => sessions::run(&args, data, &progress).await,
         BenchCommand::Stuck(args) => stuck::run(&args, data, &progress).await,
         BenchCommand::Dump(args) => dump::run(&args, data, &progress).await,
+        BenchCommand::Apply(args) => apply::run(&args, data, &progress).await,
+        BenchCommand::Copy(args) => copy::run(&args, data, &progress).await,
         BenchCommand::Log(args) => log::run(&args, data, &progress).await,
         BenchCommand::Remote(args) => remote::run(&args, data, &progress).await,
         BenchCommand::Failover(args) => failover::run(&args, data, &progress).await,

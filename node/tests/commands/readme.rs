@@ -28,6 +28,8 @@ const SMALL: &[(&str, &str)] = &[
     ("sessions", "--count 20"),
     ("stuck", "--backlog-gib 0.01"),
     ("dump", "--rows 2000 --runs 1 --seconds 1"),
+    ("apply", "--rows 1000 --runs 1"),
+    ("copy", "--rows 2000 --runs 1"),
     ("failover", "--kills 1 --rate 100"),
     (
         "cluster",

@@ -203,6 +203,6 @@ async fn an_administrator_installs_what_the_source_may_not() -> Result<()> {
     // It is his, and stays.
     node.run("source rm shop --yes").await?;
     let there = "SELECT count(*) FROM pg_event_trigger";
-    assert_eq!(server.value(there).await?, "6");
+    assert_eq!(server.value(there).await?, "8");
     Ok(())
 }

@@ -44,7 +44,7 @@ pub enum Found {
 pub struct Conflict {
     /// Where it stands in the log.
     pub at: Checkpoint,
-    /// What was to be done: `INSERT`, `UPDATE`, `DELETE`, `TRUNCATE` or `DDL`.
+    /// What was to be done: `INSERT`, `UPDATE`, `DELETE`, `TRUNCATE`, `COPY` or `DDL`.
     pub action: &'static str,
     /// The table, `schema.table`; empty for a statement that changes the schema.
     pub table: String,

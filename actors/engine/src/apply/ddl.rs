@@ -5,6 +5,7 @@
 //! nothing else: the message is run once, without what must not be run twice or not in a transaction.
 
 use super::change::{Change, Field, Value};
+use crate::coverage::quote_ident;
 
 /// What to run for such a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,15 +16,35 @@ pub enum Replay {
     Statement {
         /// Its text.
         sql: String,
-        /// `search_path` when it ran.
-        search_path: String,
-        /// The role that ran it.
-        role: Option<String>,
+        /// What was in force when it ran.
+        context: Context,
     },
     /// All that a client sent at once, which may also change rows.
     Message(String),
     /// Nobody knows its text.
     Unknown,
+}
+
+/// What was in force when a statement ran.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Context {
+    /// `search_path`.
+    pub search_path: String,
+    /// The role.
+    pub role: Option<String>,
+    /// Settings that change what a statement means, as a JSON object.
+    pub settings: Option<String>,
+}
+
+impl Context {
+    /// Returns the context for a database that does not have the source's owners: names are found as before.
+    #[must_use]
+    pub fn without_role(mut self) -> Self {
+        if let Some(role) = self.role.take() {
+            self.search_path = self.search_path.replace("\"$user\"", &quote_ident(&role));
+        }
+        self
+    }
 }
 
 /// Reads the rows of one source transaction.
@@ -52,8 +73,11 @@ impl DdlReader {
                 false => Replay::Unknown,
                 true => Replay::Statement {
                     sql: in_transaction(query),
-                    search_path: search_path.to_owned(),
-                    role: text(change, "role").map(str::to_owned),
+                    context: Context {
+                        search_path: search_path.to_owned(),
+                        role: text(change, "role").map(str::to_owned),
+                        settings: text(change, "settings").map(str::to_owned),
+                    },
                 },
             };
         }
@@ -381,8 +405,11 @@ mod tests {
         ]);
         let expected = Replay::Statement {
             sql: "DROP INDEX  i".to_owned(),
-            search_path: "shop, public".to_owned(),
-            role: Some("owner".to_owned()),
+            context: Context {
+                search_path: "shop, public".to_owned(),
+                role: Some("owner".to_owned()),
+                settings: None,
+            },
         };
         assert_eq!(DdlReader::default().read(&known), expected);
         let lost = row(&[("query", Some("-- f()")), path, ("statement", None)]);

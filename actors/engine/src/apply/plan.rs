@@ -287,17 +287,18 @@ fn found_by(table: &Table, change: &Change<'_>) -> FoundBy {
     }
 }
 
-/// Tells whether a column changes that no UPDATE may set.
+/// Tells whether a column may have changed that no UPDATE may set.
 fn replaces(table: &Table, change: &Change<'_>) -> bool {
     let differs = |column: &Column| {
         let is_it = |field: &&Field<'_>| field.name == column.name;
         match (change.old.iter().find(is_it), change.new.iter().find(is_it)) {
             (Some(old), Some(new)) => old.value != new.value,
+            // Only a key is known to be as it was.
+            (None, Some(new)) => !new.is_key && !table.key.contains(&column.name),
             _ => false,
         }
     };
     change.operation == Operation::Update
-        && !change.old.is_empty()
         && table
             .columns
             .iter()

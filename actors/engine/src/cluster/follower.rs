@@ -38,6 +38,8 @@ pub struct Follower {
     pub is_copied: bool,
     /// How often an operator has let it go on: another number than before begins anew what has halted.
     pub attempt: u32,
+    /// It has the whole schema of the source, with owners and grants, and not only what captured tables need.
+    pub is_whole: bool,
 }
 
 /// What happens to a change that does not fit, as it is kept and typed.

@@ -14,6 +14,7 @@ pub const ALL: &[&Explanation] = &[
     &VALUES_REFUSED,
     &TABLE_DIFFERS,
     &DDL_FAILED,
+    &FOREIGN_POSITION,
 ];
 
 /// Somebody else applies to the database.
@@ -106,4 +107,14 @@ pub const DDL_FAILED: Explanation = Explanation {
     text: "The statement ran on the source and fails here, or its text is not known. Everything before its transaction is \
            applied, nothing of it.",
     next: "do what it needs (a role, an extension, a table that is missing) and start again",
+};
+
+/// The position is one of another log.
+pub const FOREIGN_POSITION: Explanation = Explanation {
+    code: "PGC-A11",
+    title: "the database's position belongs to another source",
+    text: "`pgcapture.sources` has a position under this name that lies beyond the end of the log, and yet was committed \
+           well before the log's last transaction. It was written for another server. Going on from it would pass over \
+           changes.",
+    next: "apply the log that the database was filled from, or copy this source into an empty database",
 };

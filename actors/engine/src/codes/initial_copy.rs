@@ -16,6 +16,8 @@ pub const ALL: &[&Explanation] = &[
     &SNAPSHOT_WAITS,
     &SCHEMA_UNREADABLE,
     &LOG_TOO_YOUNG,
+    &ROLE_MISSING,
+    &REFERS_TO_UNCAPTURED,
 ];
 
 /// `pg_dump` is missing or too old.
@@ -128,4 +130,21 @@ pub const LOG_TOO_YOUNG: Explanation = Explanation {
            there. Applied all the same, the replica would lack changes without knowing.",
     next: "nothing, when the source was just added: the copy is tried again by itself; else look at \
            `pgcapture source show NAME`",
+};
+
+/// A role is missing.
+pub const ROLE_MISSING: Explanation = Explanation {
+    code: "PGC-I13",
+    title: "the replica's server lacks a role of the source",
+    text: "The whole schema comes with its owners, grants and policies. Roles belong to a server, not to a database, \
+           and are not copied.",
+    next: "make the roles on the replica's server: `pg_dumpall --roles-only` on the source prints them",
+};
+
+/// A foreign key leads to a table that stays empty.
+pub const REFERS_TO_UNCAPTURED: Explanation = Explanation {
+    code: "PGC-I14",
+    title: "a captured table refers to one that is not captured",
+    text: "With the whole schema a table that is not captured is made empty, and a foreign key to it would not hold.",
+    next: "capture the other table too, with `pgcapture source set`; or leave out --whole-schema",
 };

@@ -13,6 +13,13 @@ pub type ObjectId = (u32, u32);
 /// Entries that have no object of their own, and belong to the relation that they name.
 const OF_RELATION: [&str; 3] = ["TABLE ATTACH ", "INDEX ATTACH ", "SEQUENCE OWNED BY "];
 
+/// Entries that belong to the schema `pgcapture` without lying in it.
+const OF_CAPTURE: [&str; 3] = [
+    "EVENT TRIGGER - pgcapture_",
+    "EXTENSION - pgcapture ",
+    "COMMENT - EXTENSION pgcapture ",
+];
+
 /// The catalog of schemas, whose numbers never change. They are made apart: one that is there already will do.
 const SCHEMAS: u32 = 2615;
 
@@ -41,6 +48,16 @@ pub fn choose(list: &str, needed: &Needed) -> String {
         Some((object, _)) => needed.objects.contains(&object),
     };
     let lines = list.lines().filter(is_needed);
+    lines.map(|line| format!("{line}\n")).collect()
+}
+
+/// Returns the lines of an archive's list but those that capture the source's own DDL.
+#[must_use]
+pub fn choose_all(list: &str) -> String {
+    let is_ours = |what: &str| OF_CAPTURE.iter().any(|kind| what.starts_with(kind));
+    let lines = list
+        .lines()
+        .filter(|line| entry(line).is_some_and(|(_, what)| !is_ours(what)));
     lines.map(|line| format!("{line}\n")).collect()
 }
 

@@ -12,7 +12,7 @@ use std::{convert::Infallible, mem, pin::pin};
 
 use fallible_iterator::FallibleIterator as _;
 use pgcapture_engine::{
-    apply::{planner::Statements, table::Table},
+    apply::{ddl::Context, planner::Statements, table::Table},
     codes::apply as codes,
     lsn::Lsn,
 };
@@ -34,7 +34,8 @@ use crate::postgres::{
 /// is lost together with the rows that it tells of, and they are applied again.
 const ROLE: &str = "SET session_replication_role = replica; SET synchronous_commit = off; \
      SET row_security = off; SET check_function_bodies = off; SET default_transaction_read_only = off; \
-     SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off";
+     SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off; \
+     SET xmloption = content";
 
 /// Rows are found by their keys, however small a table was when a statement was planned.
 const PLANS: [(&str, &str); 6] = [
@@ -46,6 +47,16 @@ const PLANS: [(&str, &str); 6] = [
     ("max_parallel_workers_per_gather", "0"),
 ];
 
+/// The settings that are recorded with a statement.
+const RECORDED: [&str; 6] = [
+    "TimeZone",
+    "DateStyle",
+    "IntervalStyle",
+    "xmloption",
+    "standard_conforming_strings",
+    "default_table_access_method",
+];
+
 /// Schemas with an equality of their own, as of `citext`: keys are compared by it.
 const EQUALITIES: &str = "SELECT set_config('search_path', concat_ws(', ', 'pg_catalog', \
      string_agg(DISTINCT quote_ident(n.nspname), ', ')), false) FROM pg_catalog.pg_operator o \
@@ -53,13 +64,13 @@ const EQUALITIES: &str = "SELECT set_config('search_path', concat_ws(', ', 'pg_c
      WHERE o.oprname = '=' AND n.nspname <> 'pg_catalog' AND n.nspname NOT LIKE 'pg\\_temp%'";
 
 /// What statements that change the schema have done to rows.
-const ROWS_MADE: &str = "SELECT schemaname, relname, n_tup_ins + n_tup_upd + n_tup_del \
+const ROWS_MADE: &str = "SELECT schemaname, relname, n_tup_ins + n_tup_upd + n_tup_del, relid \
      FROM pg_catalog.pg_stat_xact_user_tables WHERE n_tup_ins + n_tup_upd + n_tup_del > 0";
 
 /// The database that is applied to.
 #[derive(Debug)]
 pub struct Session {
-    wire: Wire,
+    pub(super) wire: Wire,
     outbox: Outbox,
     backend_pid: i32,
     /// The first thing that did not go as expected since the session was settled.
@@ -96,6 +107,8 @@ pub struct RowsMade {
     pub table: String,
     /// How many.
     pub count: u64,
+    /// The table, whatever it is called.
+    oid: u32,
 }
 
 impl Session {
@@ -153,7 +166,7 @@ impl Session {
     }
 
     /// Marks what is written as replicated, so that whoever reads this database can leave it out. Without the right
-    /// to it changes are applied all the same.
+    /// to it, or room for it on the server, changes are applied all the same.
     async fn mark_origin(&mut self, id: &str) -> Result<(), PgError> {
         let origin = quote_literal(&format!("pgcapture_{id}"));
         let sql = format!(
@@ -161,10 +174,15 @@ impl Session {
              SELECT pg_replication_origin_session_setup({origin})"
         );
         match self.wire.query(&sql).await {
-            Err(error) if error.has_sqlstate("42501") => {
+            Err(error)
+                if ["42501", "53400", "55000"]
+                    .iter()
+                    .any(|it| error.has_sqlstate(it)) =>
+            {
                 tracing::warn!(
                     log = id,
-                    "the role may not set a replication origin: whoever captures the replica gets the applied \
+                    %error,
+                    "cannot set a replication origin: whoever captures the replica gets the applied \
                      changes as well"
                 );
                 Ok(())
@@ -346,7 +364,9 @@ impl Session {
         match self.settle().await {
             Err(Fault::Lost(error)) => Err(error),
             Ok(()) | Err(Fault::Refused(_) | Fault::Rows { .. }) => {
-                self.wire.query("ROLLBACK").await.map(drop)
+                self.wire.query("ROLLBACK").await?;
+                // What was to be prepared behind an error is not.
+                self.forget_prepared().await
             }
         }
     }
@@ -376,8 +396,8 @@ impl Session {
         Ok(mem::take(&mut self.row))
     }
 
-    /// Runs what changes the schema, as it ran on the source, and returns what it has done to rows. The session must be
-    /// settled; afterwards it has no prepared statement any more.
+    /// Runs what changes the schema, as it ran on the source, and returns what it has done to rows if it `writes_rows`.
+    /// The session must be settled; afterwards it has no prepared statement any more.
     ///
     /// # Errors
     ///
@@ -385,28 +405,33 @@ impl Session {
     pub async fn run_ddl(
         &mut self,
         sql: &str,
-        search_path: Option<&str>,
-        role: Option<&str>,
+        context: Option<&Context>,
+        writes_rows: bool,
     ) -> Result<Vec<RowsMade>, PgError> {
-        let before = self.rows_made().await?;
-        let resets = PLANS.map(|(name, _)| format!("RESET {name}"));
-        let mut first = format!("{}; RESET search_path", resets.join("; "));
-        if let Some(search_path) = search_path {
-            let path = quote_literal(search_path);
-            first.push_str(&format!(
-                "; SELECT set_config('search_path', {path}, false)"
-            ));
-        }
-        if let Some(role) = role {
-            first.push_str(&format!("; SET ROLE {}", quote_ident(role)));
-        }
-        self.wire.query(&first).await?;
+        let before = if writes_rows {
+            self.rows_made().await?
+        } else {
+            Vec::new()
+        };
+        let resets = PLANS.map(|(name, _)| format!("RESET {name}; ")).concat();
+        let context = context.map(context_sql).unwrap_or_default();
+        self.wire
+            .query(&format!(
+                "{resets}RESET search_path; RESET row_security; {context}"
+            ))
+            .await?;
         self.wire.query(sql).await?;
-        self.wire.query("RESET ROLE; DEALLOCATE ALL").await?;
-        self.outbox.forget_prepared();
+        let resets = RECORDED.map(|name| format!("RESET {name}; ")).concat();
+        self.wire
+            .query(&format!("RESET ROLE; {resets}SET search_path = pg_catalog"))
+            .await?;
+        self.forget_prepared().await?;
         self.set_up().await?;
+        if !writes_rows {
+            return Ok(Vec::new());
+        }
         let made = self.rows_made().await?.into_iter().filter_map(|mut made| {
-            let is_same = |it: &&RowsMade| (&it.schema, &it.table) == (&made.schema, &made.table);
+            let is_same = |it: &&RowsMade| it.oid == made.oid;
             let known = before.iter().find(is_same).map_or(0, |before| before.count);
             made.count = made.count.saturating_sub(known);
             (made.count > 0).then_some(made)
@@ -417,6 +442,7 @@ impl Session {
     async fn rows_made(&mut self) -> Result<Vec<RowsMade>, PgError> {
         let rows = self.wire.query(ROWS_MADE).await?;
         let made = rows.iter().map(|row| RowsMade {
+            oid: parsed(row, 3).unwrap_or_default(),
             schema: text(row, 0).unwrap_or_default().to_owned(),
             table: text(row, 1).unwrap_or_default().to_owned(),
             count: text(row, 2)
@@ -452,4 +478,20 @@ impl Session {
         let rows = self.wire.query(&sql).await?;
         Ok(rows.first().is_some_and(|row| flag(row, 0)))
     }
+}
+
+/// Returns the statements that put in force what was when a statement ran.
+fn context_sql(context: &Context) -> String {
+    let role = context
+        .role
+        .as_deref()
+        .map(|role| format!("SET ROLE {}", quote_ident(role)));
+    format!(
+        "SELECT set_config(key, value, false) FROM jsonb_each_text({}) WHERE key = ANY ('{{{}}}'); \
+         SELECT set_config('search_path', {}, false); {}",
+        quote_literal(context.settings.as_deref().unwrap_or("{}")),
+        RECORDED.join(","),
+        quote_literal(&context.search_path),
+        role.unwrap_or_default()
+    )
 }

@@ -27,10 +27,11 @@ pub(in crate::postgres) fn lacks_binary(oid: &str) -> String {
 }
 
 /// Returns an expression that tells whether values of the type `oid` mean something only as text in another
-/// database: arrays and composites name the types in them by OID, and refuse others.
+/// database: arrays and composites name the types in them by OID, and refuse others; `regclass` and its kin are OIDs.
 pub(in crate::postgres) fn is_bound_to_database(oid: &str) -> String {
     let holds_users_type = format!(
-        "t.typsend = 0 OR t.typelem >= {FIRST_NORMAL_OID} \
+        "t.typsend = 0 OR t.oid < {FIRST_NORMAL_OID} AND t.typname LIKE 'reg%' \
+         OR t.typelem >= {FIRST_NORMAL_OID} \
          AND t.typsend = 'pg_catalog.array_send'::pg_catalog.regproc \
          OR EXISTS (SELECT FROM pg_catalog.pg_attribute m WHERE t.typrelid <> 0 \
          AND m.attrelid = t.typrelid AND m.attnum > 0 AND m.atttypid >= {FIRST_NORMAL_OID})"

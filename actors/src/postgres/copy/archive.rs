@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use pgcapture_engine::copy::{choose, statements};
+use pgcapture_engine::copy::{choose, choose_all, statements};
 use tempfile::{NamedTempFile, TempPath};
 
 use super::{
@@ -11,13 +11,8 @@ use super::{
 };
 use crate::postgres::{Config, dump::LOCK_MAX};
 
-/// What no replica needs, or could not take: rights and owners name roles of another server.
-const LEFT_OUT: [&str; 4] = [
-    "--no-owner",
-    "--no-privileges",
-    "--no-tablespaces",
-    "--no-comments",
-];
+/// What only the whole schema comes with: rights and owners name roles of another server.
+const LEFT_OUT: [&str; 3] = ["--no-owner", "--no-privileges", "--no-comments"];
 
 /// An archive, and what of it is needed. Its file goes when it is dropped.
 #[derive(Debug)]
@@ -25,6 +20,7 @@ pub struct Archive {
     programs: Programs,
     file: TempPath,
     list: TempPath,
+    is_whole: bool,
 }
 
 impl Archive {
@@ -46,8 +42,12 @@ impl Archive {
         if let Some(password) = password {
             dump.env("PGPASSWORD", password.expose());
         }
-        dump.args(["--format=custom", "--schema-only"])
-            .args(LEFT_OUT);
+        dump.args([
+            "--format=custom",
+            "--schema-only",
+            "--encoding=UTF8",
+            "--exclude-schema=pgcapture",
+        ]);
         dump.args([
             "--no-publications",
             "--no-subscriptions",
@@ -66,7 +66,11 @@ impl Archive {
         run("pg_dump", dump).await?;
         let mut list = programs.command("pg_restore");
         list.arg("--list").arg(&file);
-        let chosen = choose(&run("pg_restore", list).await?, &plan.needed);
+        let list = run("pg_restore", list).await?;
+        let chosen = match plan.is_whole {
+            true => choose_all(&list),
+            false => choose(&list, &plan.needed),
+        };
         let mut list = temporary()?;
         let written = list.write_all(chosen.as_bytes());
         written.map_err(|source| CopyError::Io {
@@ -78,6 +82,7 @@ impl Archive {
             programs,
             file,
             list,
+            is_whole: plan.is_whole,
         })
     }
 
@@ -88,7 +93,12 @@ impl Archive {
     /// When `pg_restore` fails.
     pub async fn section(&self, name: &str) -> Result<String, CopyError> {
         let mut command = self.programs.command("pg_restore");
-        command.arg(format!("--section={name}")).args(LEFT_OUT);
+        command
+            .arg(format!("--section={name}"))
+            .arg("--no-tablespaces");
+        if !self.is_whole {
+            command.args(LEFT_OUT);
+        }
         command.arg("--use-list").arg(&self.list);
         command.arg("--file=-").arg(&self.file);
         let script = run("pg_restore", command).await?;

@@ -63,14 +63,14 @@ impl CopyError {
         }
     }
 
-    pub(super) fn on_source(doing: impl Into<String>) -> impl FnOnce(PgError) -> Self {
+    pub(in crate::postgres) fn on_source(doing: impl Into<String>) -> impl FnOnce(PgError) -> Self {
         move |source| Self::Source {
             doing: doing.into(),
             source,
         }
     }
 
-    pub(super) fn on_target(doing: impl Into<String>) -> impl FnOnce(PgError) -> Self {
+    pub(in crate::postgres) fn on_target(doing: impl Into<String>) -> impl FnOnce(PgError) -> Self {
         move |source| Self::Target {
             doing: doing.into(),
             source,

@@ -6,10 +6,9 @@ use pgcapture_engine::{
         source as source_codes,
     },
     coverage::sql_name,
-    table_pattern::TablePattern,
 };
 
-use super::{CopyError, Plan, Programs, target};
+use super::{CopyError, Plan, Programs, Scope, target, whole};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, PositionError},
@@ -71,8 +70,7 @@ impl Side {
 pub async fn look(
     source: &Config,
     replica: &Config,
-    publication: &str,
-    wanted: &[TablePattern],
+    scope: &Scope,
 ) -> Result<Vec<Finding>, CopyError> {
     let on_source = Connection::connect(source, Replication::Off).await;
     let mut on_source = on_source.map_err(CopyError::on_source("connect"))?;
@@ -97,8 +95,11 @@ pub async fn look(
     begun
         .await
         .map_err(CopyError::on_source("look at its tables"))?;
-    let plan = Plan::read(&mut on_source, publication, wanted).await?;
-    findings.push(what_is_copied(&plan, publication));
+    let plan = Plan::of(&mut on_source, scope).await?;
+    findings.push(what_is_copied(&plan, &scope.publication));
+    for error in whole::obstacles(&mut on_source, &mut on_replica, &plan).await? {
+        findings.push(Finding::failed(error.explanation(), error.to_string()));
+    }
     for table in &plan.tables {
         let name = sql_name(&table.name);
         if plan.unreadable.contains(&name) {
@@ -152,7 +153,7 @@ fn compare(from: &Side, to: &Side) -> Vec<Finding> {
 }
 
 fn what_is_copied(plan: &Plan, publication: &str) -> Finding {
-    if plan.tables.is_empty() {
+    if plan.tables.is_empty() && !plan.is_whole {
         let text = format!("publication {publication} holds no table that is wanted");
         return Finding::failed(&codes::NOTHING_TO_COPY, text);
     }

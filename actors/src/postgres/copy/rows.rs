@@ -4,14 +4,18 @@
 //! Nothing here looks at a row.
 
 use bytes::BytesMut;
-use pgcapture_engine::{codes::initial_copy as codes, copy::Piece};
-use postgres_protocol::message::frontend;
+use pgcapture_engine::{codes::initial_copy as codes, copy::Piece, dump::PageRange};
+use postgres_protocol::message::{backend::Message, frontend};
 
-use super::{CopyError, CopyTable, Snapshot, target};
+use super::{CopyError, CopyTable, Snapshot, resume, target};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
-    catalog::flag,
-    connection::{copy, framing::frame_bytes, wire::Wire},
+    catalog::{flag, parsed},
+    connection::{
+        copy,
+        framing::frame_bytes,
+        wire::{Wire, parse},
+    },
 };
 
 /// A row of a COPY, in both directions.
@@ -39,7 +43,9 @@ impl Stream {
         let source = Connection::connect(&config, Replication::Off).await;
         let mut target = target::connect(target).await?;
         // What counts is the last transaction of the copy, which waits for all before it.
-        let relaxed = target.query("SET synchronous_commit = off").await;
+        let relaxed = target
+            .query("SET synchronous_commit = off; SET xmloption = content")
+            .await;
         relaxed.map_err(CopyError::on_target("connect"))?;
         Ok(Self {
             source: source.map_err(CopyError::on_source("connect"))?,
@@ -47,7 +53,7 @@ impl Stream {
         })
     }
 
-    /// Brings the rows of a piece; all are there on return, or none.
+    /// Brings the rows of a piece; all are there on return, with the note that says so, or none.
     ///
     /// # Errors
     ///
@@ -58,43 +64,84 @@ impl Stream {
         table: &CopyTable,
         piece: &Piece,
     ) -> Result<(), CopyError> {
-        let name = &table.name;
-        let reading = || CopyError::on_source(format!("read {name}"));
-        let writing = || CopyError::on_target(format!("write {name}"));
-        let begin = format!("{}; {}", snapshot.begin_sql(), table.lock_sql());
-        let rows = self.source.query(&begin).await.map_err(reading())?;
-        if !rows.first().is_some_and(|row| flag(row, 0)) {
-            let text = format!("{name} has another file than at the snapshot");
-            return Err(CopyError::check(&codes::REWRITTEN, text));
-        }
-        let (source, target) = (&mut self.source.wire, &mut self.target.wire);
-        begin_writing(target, &table.write_sql())
+        let writing = || CopyError::on_target(format!("write {}", table.name));
+        self.target.query("BEGIN").await.map_err(writing())?;
+        let (file, row_count) = pour(
+            &mut self.source,
+            &mut self.target.wire,
+            snapshot,
+            table,
+            piece.pages,
+        )
+        .await?;
+        let done = resume::done_sql(snapshot, piece, file, row_count);
+        self.target
+            .query(&format!("{done}; COMMIT"))
             .await
-            .map_err(writing())?;
-        let begun = copy::begin(source, &table.read_sql(piece.pages)).await;
-        begun.map_err(reading())?;
-        while source.peek_tag().await.map_err(reading())? == ROWS {
-            let size = whole_rows(source).map_err(reading())?;
-            let rows = source.inbound.unread().get(..size).unwrap_or_default();
-            target.send(rows).await.map_err(writing())?;
-            source.inbound.consume(size);
-            if has_refused(target).map_err(writing())? {
-                // It would throw away all that comes.
-                let refused = target.answer().await;
-                return Err(writing()(refused.err().unwrap_or(PgError::Closed)));
-            }
-        }
-        copy::end(source).await.map_err(reading())?;
-        let mut done = BytesMut::new();
-        frontend::copy_done(&mut done);
-        target.send(&done).await.map_err(writing())?;
-        target.answer().await.map_err(writing())?;
-        self.source
-            .query("COMMIT")
-            .await
-            .map_err(reading())
+            .map_err(writing())
             .map(drop)
     }
+}
+
+/// Writes the rows that some pages have in a snapshot into the table of the same name; returns the number of the
+/// table's file on the source, and how many rows there were.
+pub(in crate::postgres) async fn pour(
+    source: &mut Connection,
+    target: &mut Wire,
+    snapshot: &Snapshot,
+    table: &CopyTable,
+    pages: PageRange,
+) -> Result<(u32, u64), CopyError> {
+    let name = &table.name;
+    let reading = || CopyError::on_source(format!("read {name}"));
+    let writing = || CopyError::on_target(format!("write {name}"));
+    let source = &mut source.wire;
+    let begin = format!("{}; {}", snapshot.begin_sql(), table.lock_sql());
+    let rows = source.query(&begin).await.map_err(reading())?;
+    let Some(file) = rows
+        .first()
+        .filter(|row| flag(row, 0))
+        .and_then(|row| parsed(row, 1))
+    else {
+        let text = format!("{name} has another file than at the snapshot");
+        return Err(CopyError::check(&codes::REWRITTEN, text));
+    };
+    begin_writing(target, &table.write_sql())
+        .await
+        .map_err(writing())?;
+    let begun = copy::begin(source, &table.read_sql(pages)).await;
+    begun.map_err(reading())?;
+    while source.peek_tag().await.map_err(reading())? == ROWS {
+        let size = whole_rows(source).map_err(reading())?;
+        let rows = source.inbound.unread().get(..size).unwrap_or_default();
+        target.send(rows).await.map_err(writing())?;
+        source.inbound.consume(size);
+        if has_refused(target).map_err(writing())? {
+            // It would throw away all that comes.
+            let refused = target.answer().await;
+            return Err(writing()(refused.err().unwrap_or(PgError::Closed)));
+        }
+    }
+    copy::end(source).await.map_err(reading())?;
+    let row_count = end_writing(target).await.map_err(writing())?;
+    source.query("COMMIT").await.map_err(reading())?;
+    Ok((file, row_count))
+}
+
+/// Ends `COPY … FROM STDIN` and returns how many rows the server has taken.
+async fn end_writing(wire: &mut Wire) -> Result<u64, PgError> {
+    let mut done = BytesMut::new();
+    frontend::copy_done(&mut done);
+    wire.send(&done).await?;
+    let mut count = None;
+    if wire.peek_tag().await? != ERROR
+        && let Message::CommandComplete(body) = parse(wire.frame().await?)?
+    {
+        let tag = body.tag().map_err(PgError::Io)?;
+        count = tag.strip_prefix("COPY ").and_then(|it| it.parse().ok());
+    }
+    wire.answer().await?;
+    count.ok_or_else(|| PgError::Protocol("a COPY without a count".to_owned()))
 }
 
 /// Sends `COPY … FROM STDIN` and waits until rows may come.

@@ -27,6 +27,8 @@ pub struct Snapshot {
     _keeper: Connection,
     at: Lsn,
     name: String,
+    /// Every transaction before this one had ended.
+    pub(super) horizon: u64,
 }
 
 impl Snapshot {
@@ -43,7 +45,8 @@ impl Snapshot {
         // The name of a temporary slot only has to be unique on this server, now.
         let slot = format!("pgcapture_copy_{}", keeper.backend_pid());
         match timeout(WAIT_MAX, make(&mut keeper, &slot)).await {
-            Ok(Ok((at, name))) => Ok(Self {
+            Ok(Ok((at, name, horizon))) => Ok(Self {
+                horizon,
                 _keeper: keeper,
                 at,
                 name,
@@ -90,7 +93,7 @@ impl Snapshot {
     }
 }
 
-async fn make(keeper: &mut Connection, slot: &str) -> Result<(Lsn, String), PgError> {
+async fn make(keeper: &mut Connection, slot: &str) -> Result<(Lsn, String, u64), PgError> {
     keeper.end_with_us().await?;
     let slot = quote_ident(slot);
     let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
@@ -101,11 +104,13 @@ async fn make(keeper: &mut Connection, slot: &str) -> Result<(Lsn, String), PgEr
     keeper
         .query(&format!("DROP_REPLICATION_SLOT {slot}"))
         .await?;
-    let exported = keeper.query("SELECT pg_export_snapshot()").await?;
+    let exported = keeper
+        .query("SELECT pg_export_snapshot(), pg_snapshot_xmin(pg_current_snapshot())")
+        .await?;
     let at = created.first().and_then(|row| parsed(row, 1));
-    let name = |row: &Row| owned(row, 0);
-    match (at, exported.first().map(name)) {
-        (Some(at), Some(name)) => Ok((at, name)),
+    let name = |row: &Row| Some((owned(row, 0), parsed(row, 1)?));
+    match (at, exported.first().and_then(name)) {
+        (Some(at), Some((name, horizon))) => Ok((at, name, horizon)),
         _ => Err(PgError::Protocol("a slot without a position".to_owned())),
     }
 }

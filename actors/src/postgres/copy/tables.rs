@@ -11,11 +11,28 @@ use super::CopyError;
 use crate::postgres::{
     Connection,
     catalog::{Row, flag, is_bound_to_database, owned, parsed, text},
-    quote_literal,
+    quote_literal, sequences,
 };
 
 /// First version with row filters and lists of columns in a publication.
 const FILTERS_SINCE: u32 = 150_000;
+
+/// A whole table.
+pub(in crate::postgres) const ALL_PAGES: PageRange = PageRange {
+    first: 0,
+    last: PageRange::OPEN,
+};
+
+/// What of a source a replica has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Scope {
+    /// What the source captures.
+    pub publication: String,
+    /// Only tables that match one of these; all when there is none.
+    pub tables: Vec<TablePattern>,
+    /// The whole schema with owners and grants, not only what the tables need.
+    pub is_whole: bool,
+}
 
 /// A table with rows of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,28 +41,51 @@ pub struct CopyTable {
     pub name: TableName,
     /// How large it is.
     pub size: TableSize,
-    oid: u32,
+    pub(super) oid: u32,
     /// Columns that are brought, quoted and joined; the replica makes generated ones itself.
     columns: String,
     /// Some values mean something in this database only, unless they are text.
     is_text: bool,
     row_filter: Option<String>,
+    /// The numbers of its columns: one that was dropped and added again has the same name.
+    numbers: String,
 }
 
 impl CopyTable {
     /// Returns the statements that lock the table against statements that give it a new file, and tell whether it
-    /// has the one of the snapshot.
+    /// has the one of the snapshot, and which.
     pub(super) fn lock_sql(&self) -> String {
+        let name = sql_name(&self.name);
         format!(
-            "LOCK TABLE ONLY {} IN ACCESS SHARE MODE; \
-             SELECT relfilenode = pg_catalog.pg_relation_filenode(oid) FROM pg_catalog.pg_class \
+            "LOCK TABLE ONLY {name} IN ACCESS SHARE MODE; \
+             SELECT relfilenode = pg_catalog.pg_relation_filenode({}), relfilenode FROM pg_catalog.pg_class \
              WHERE oid = {}",
-            sql_name(&self.name),
+            quote_literal(&name),
             self.oid
         )
     }
 
+    /// Returns what must be the same for rows that were read earlier to be the same.
+    pub(super) fn signature(&self) -> String {
+        format!(
+            "{} {} {}\n",
+            self.oid,
+            self.numbers,
+            self.read_sql(ALL_PAGES)
+        )
+    }
+
     pub(super) fn read_sql(&self, pages: PageRange) -> String {
+        format!(
+            "COPY (SELECT {} FROM {}) TO STDOUT (FORMAT {})",
+            self.columns,
+            self.rows_sql(pages),
+            self.format()
+        )
+    }
+
+    /// Returns what follows FROM for the rows of some pages.
+    pub(super) fn rows_sql(&self, pages: PageRange) -> String {
         let mut conditions = Vec::new();
         if pages.first > 0 {
             conditions.push(format!("ctid >= '({},0)'", pages.first));
@@ -59,12 +99,7 @@ impl CopyTable {
         } else {
             format!(" WHERE {}", conditions.join(" AND "))
         };
-        format!(
-            "COPY (SELECT {} FROM ONLY {}{condition}) TO STDOUT (FORMAT {})",
-            self.columns,
-            sql_name(&self.name),
-            self.format()
-        )
+        format!("ONLY {}{condition}", sql_name(&self.name))
     }
 
     pub(super) fn write_sql(&self) -> String {
@@ -99,6 +134,8 @@ pub struct Plan {
     pub(super) sequences: Vec<String>,
     /// Tables that the role cannot read and that are not copied, quoted.
     pub unreadable: Vec<String>,
+    /// Everything that `pg_dump` finds is to be made, not only what is needed.
+    pub is_whole: bool,
 }
 
 impl Plan {
@@ -179,26 +216,15 @@ impl Plan {
 
     /// Returns the statements that bring the sequences to where those of the source are now.
     pub(crate) async fn sequences_sql(&self, source: &mut Connection) -> Result<String, CopyError> {
-        let selects = self.sequences.iter().map(|name| {
-            let name = quote_literal(name);
-            format!("SELECT {name}, pg_catalog.pg_sequence_last_value({name}::regclass)")
-        });
-        let sql = selects.collect::<Vec<_>>().join("; ");
-        let rows = source.query(&sql).await;
-        let rows = rows.map_err(CopyError::on_source("read where sequences are"))?;
-        // One that has given no number yet is where it begins.
-        let set = rows.iter().filter_map(|row| {
-            let (name, value) = (text(row, 0)?, text(row, 1)?);
-            let name = quote_literal(name);
-            Some(format!(
-                "SELECT pg_catalog.setval({name}::regclass, {value});\n"
-            ))
-        });
-        Ok(set.collect())
+        let sql = sequences::set_sql(source, &self.sequences).await;
+        Ok(sql
+            .map_err(CopyError::on_source("read where sequences are"))?
+            .concat())
     }
 }
 
 /// Lists heaps, each with the relation that the publication names: itself, or a partitioned table above it.
+/// Queries of the catalog look dear to the planner: compiling them would take longer than running them.
 fn heaps_sql(version: u32, publication: &str) -> String {
     let (names, filter) = if version >= FILTERS_SINCE {
         ("AND a.attname = ANY (p.attnames)", "p.rowfilter")
@@ -206,9 +232,9 @@ fn heaps_sql(version: u32, publication: &str) -> String {
         ("", "NULL")
     };
     format!(
-        "SELECT hn.nspname, h.relname, p.schemaname, p.tablename, h.oid, \
+        "SET LOCAL jit = off; SELECT hn.nspname, h.relname, p.schemaname, p.tablename, h.oid, \
          pg_relation_size(h.oid), pg_table_size(h.oid), c.columns, c.is_text, {filter}, \
-         current_setting('block_size'), l.oid \
+         current_setting('block_size'), l.oid, c.numbers \
          FROM pg_publication_tables p \
          JOIN pg_namespace ln ON ln.nspname = p.schemaname \
          JOIN pg_class l ON l.relname = p.tablename AND l.relnamespace = ln.oid \
@@ -218,7 +244,7 @@ fn heaps_sql(version: u32, publication: &str) -> String {
          JOIN pg_namespace hn ON hn.oid = h.relnamespace \
          CROSS JOIN LATERAL (\
            SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum) AS columns, \
-             bool_or({}) AS is_text \
+             bool_or({}) AS is_text, array_agg(a.attnum ORDER BY a.attnum) AS numbers \
            FROM pg_attribute a WHERE a.attrelid = h.oid AND a.attnum > 0 AND NOT a.attisdropped \
              AND a.attgenerated = '' {names}) c \
          WHERE p.pubname = {} AND p.schemaname <> 'pgcapture' ORDER BY 1, 2",
@@ -241,6 +267,7 @@ fn table(row: &Row, page_bytes: u64) -> CopyTable {
         oid: parsed(row, 4).unwrap_or_default(),
         columns: owned(row, 7),
         is_text: flag(row, 8),
+        numbers: owned(row, 12),
         row_filter: text(row, 9).map(str::to_owned),
     }
 }
@@ -291,5 +318,5 @@ fn needed_sql(roots: &[u32]) -> String {
 const UNREADABLE: &str = "SELECT format('%s.%s', \
      '\"' || replace(n.nspname, '\"', '\"\"') || '\"', '\"' || replace(c.relname, '\"', '\"\"') || '\"') \
      FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-     WHERE c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND c.oid >= 16384 \
+     WHERE c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND c.oid >= 16384 AND n.nspname <> 'pgcapture' \
      AND NOT (has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(n.oid, 'USAGE')) ORDER BY 1";

@@ -9,9 +9,10 @@ use pgcapture_engine::{
     codes::initial_copy as codes,
     coverage::{quote_ident, sql_name},
     dump::TableName,
+    lsn::Lsn,
 };
 
-use super::{CopyError, Plan};
+use super::{CopyError, CopyTable, Plan, Snapshot, whole};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, Position, PositionError},
@@ -24,18 +25,30 @@ const NAMED_MAX: usize = 10;
 
 const MARKS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.copies \
      (id text PRIMARY KEY, catalogs oid[] NOT NULL, objects oid[] NOT NULL, \
-     made_at timestamptz NOT NULL DEFAULT current_timestamp)";
+     is_whole boolean NOT NULL, signature bytea NOT NULL, snapshot text NOT NULL, at pg_lsn NOT NULL, \
+     pages bigint[] NOT NULL, bytes bigint[] NOT NULL, made_at timestamptz NOT NULL DEFAULT current_timestamp); \
+     CREATE TABLE IF NOT EXISTS pgcapture.copied_pieces (place int, first_page bigint, file oid NOT NULL, \
+     row_count bigint NOT NULL, horizon bigint NOT NULL, PRIMARY KEY (place, first_page))";
 
-/// Finds what the open transaction has made: everything that lies in a schema depends on it. What belongs to an
-/// extension, or goes with another object, does not count.
-const MADE: &str = "SELECT d.classid, d.objid FROM pg_depend d \
-     WHERE d.xmin = pg_current_xact_id()::xid AND d.refclassid = 'pg_namespace'::regclass \
-     AND d.classid <> 'pg_extension'::regclass AND NOT EXISTS (SELECT FROM pg_depend o \
-     WHERE o.classid = d.classid AND o.objid = d.objid AND o.deptype IN ('e', 'i'))";
+/// In this order: the first waits for pieces that are being committed.
+const NO_MARKS: &str = "DELETE FROM pgcapture.copies; DELETE FROM pgcapture.copied_pieces";
+
+/// Catalogs of what only the whole schema has and lies in no schema.
+const OUTSIDE_SCHEMAS: [&str; 8] = [
+    "pg_namespace",
+    "pg_extension",
+    "pg_cast",
+    "pg_language",
+    "pg_transform",
+    "pg_am",
+    "pg_foreign_data_wrapper",
+    "pg_foreign_server",
+];
 
 /// Names what unfinished copies have made and is still there, in an order in which it can be dropped: tables
 /// first, then what they used, the newest first.
-const LEFT: &str = "SELECT i.type, i.identity FROM pgcapture.copies c \
+const LEFT: &str = "SELECT CASE i.type WHEN 'statistics object' THEN 'statistics' \
+     ELSE replace(i.type, '-', ' ') END, i.identity, c.is_whole FROM pgcapture.copies c \
      CROSS JOIN LATERAL unnest(c.catalogs, c.objects) o (catalog, object) \
      CROSS JOIN LATERAL pg_identify_object(o.catalog, o.object, 0) i WHERE i.identity IS NOT NULL \
      ORDER BY i.type <> 'view', i.type <> 'table', i.type <> 'sequence', o.object DESC";
@@ -47,7 +60,7 @@ const SETTINGS: &str = "SET check_function_bodies = false; SET xmloption = conte
 /// A session that holds the replica's lock.
 #[derive(Debug)]
 pub struct Target {
-    connection: Connection,
+    pub(super) connection: Connection,
 }
 
 impl Target {
@@ -67,6 +80,10 @@ impl Target {
             }
         }
         let prepared = async {
+            // Event triggers of the replica are not to take the copy for its own DDL.
+            connection
+                .query("SET session_replication_role = replica")
+                .await?;
             position::prepare(&mut connection).await?;
             connection.query(MARKS).await
         };
@@ -95,21 +112,31 @@ impl Target {
         let doing = "drop what an unfinished copy has left";
         let left = self.connection.query(LEFT).await;
         let left = left.map_err(CopyError::on_target(doing))?;
+        // In a whole schema anything may depend on anything.
+        let cascade = if left.iter().any(|row| flag(row, 2)) {
+            " CASCADE"
+        } else {
+            ""
+        };
         let drops = left.iter().map(|row| {
             let (kind, name) = (owned(row, 0), owned(row, 1));
-            format!("DROP {kind} IF EXISTS {name}; ")
+            format!("DROP {kind} IF EXISTS {name}{cascade}; ")
         });
-        let drops: String = drop_tables_together(&left).chain(drops).collect();
-        let sql = format!("BEGIN; {drops}DELETE FROM pgcapture.copies; COMMIT");
+        let drops: String = drop_tables_together(&left, cascade).chain(drops).collect();
+        let sql = format!("BEGIN; {drops}{NO_MARKS}; COMMIT");
         self.run(&sql).await.map_err(CopyError::on_target(doing))
     }
 
-    /// Refuses to write where something else is.
+    /// Refuses to write where something else is, or what the schema needs is missing.
     ///
     /// # Errors
     ///
-    /// [`codes::NOT_EMPTY`] with the names.
-    pub async fn check_empty(&mut self, plan: &Plan) -> Result<(), CopyError> {
+    /// [`codes::NOT_EMPTY`] with the names, for one.
+    pub async fn check(&mut self, source: &mut Connection, plan: &Plan) -> Result<(), CopyError> {
+        let obstacles = whole::obstacles(source, &mut self.connection, plan).await?;
+        if let Some(error) = obstacles.into_iter().next() {
+            return Err(error);
+        }
         let found = in_the_way(&mut self.connection, &plan.made).await;
         let found = found.map_err(CopyError::on_target("see what is there"))?;
         match found {
@@ -123,17 +150,41 @@ impl Target {
     /// # Errors
     ///
     /// What the replica refuses; nothing of it is there then.
-    pub async fn make_tables(&mut self, id: &str, plan: &Plan, sql: &str) -> Result<(), CopyError> {
-        let schemas = plan.schemas.iter().map(|name| {
+    pub async fn make_tables(
+        &mut self,
+        id: &str,
+        (snapshot, at): (&Snapshot, Lsn),
+        plan: &Plan,
+        sql: &str,
+    ) -> Result<(), CopyError> {
+        let schemas = plan.schemas.iter().filter(|_| !plan.is_whole).map(|name| {
             let name = quote_ident(name);
             format!("CREATE SCHEMA IF NOT EXISTS {name};\n")
         });
         let schemas: String = schemas.collect();
+        let each = |write: fn(&CopyTable) -> String, between| {
+            plan.tables
+                .iter()
+                .map(write)
+                .collect::<Vec<_>>()
+                .join(between)
+        };
         let sql = format!(
-            "{SETTINGS}BEGIN;\n{schemas}{sql}\n; INSERT INTO pgcapture.copies (id, catalogs, objects) \
-             SELECT {}, coalesce(array_agg(classid), '{{}}'), coalesce(array_agg(objid), '{{}}') \
-             FROM ({MADE}) made (classid, objid); COMMIT",
-            quote_literal(id)
+            "{SETTINGS}BEGIN;\n{schemas}{sql}\n; {}; INSERT INTO pgcapture.copies \
+             SELECT {}, coalesce(array_agg(classid), '{{}}'), coalesce(array_agg(objid), '{{}}'), \
+             {}, {}, {}, '{at}', '{{{}}}', '{{{}}}' FROM ({}) made; COMMIT",
+            // An extension fills its tables, and their rows come from the source as well.
+            each(
+                |table| format!("DELETE FROM ONLY {}", sql_name(&table.name)),
+                ";"
+            ),
+            quote_literal(id),
+            plan.is_whole,
+            signature_sql(plan, sql),
+            quote_literal(snapshot.name()),
+            each(|table| table.size.pages.to_string(), ","),
+            each(|table| table.size.bytes.to_string(), ","),
+            made_sql(plan.is_whole),
         );
         self.run(&sql).await.map_err(refused("make the tables"))
     }
@@ -150,7 +201,7 @@ impl Target {
         position: &Position,
     ) -> Result<(), CopyError> {
         let sql = format!(
-            "{SETTINGS}BEGIN;\n{sql}\n; {}; DELETE FROM pgcapture.copies; COMMIT",
+            "{SETTINGS}BEGIN;\n{sql}\n; {}; {NO_MARKS}; COMMIT",
             position::write_sql(id, position)
         );
         self.run(&sql).await.map_err(refused("make the indexes"))
@@ -165,11 +216,39 @@ impl Target {
     }
 }
 
+/// Returns an expression that is the same for copies whose tables, and the statements that make them, are.
+pub(super) fn signature_sql(plan: &Plan, schema: &str) -> String {
+    let tables: String = plan.tables.iter().map(CopyTable::signature).collect();
+    format!(
+        "sha256(convert_to({}, 'UTF8'))",
+        quote_literal(&(tables + schema))
+    )
+}
+
+/// Finds what the open transaction has made: everything that lies in a schema depends on it. What belongs to an
+/// extension, or goes with another object, does not count.
+fn made_sql(is_whole: bool) -> String {
+    let is_new = "xmin = pg_current_xact_id()::xid";
+    let others = OUTSIDE_SCHEMAS.iter().filter(|_| is_whole).map(|catalog| {
+        format!(
+            " UNION SELECT tableoid, oid FROM {catalog} WHERE {is_new} AND oid >= 16384 \
+             AND oid IS DISTINCT FROM to_regnamespace('public')"
+        )
+    });
+    format!(
+        "SELECT * FROM (SELECT classid, objid FROM pg_depend WHERE {is_new} AND deptype = 'n' \
+         AND refclassid = 'pg_namespace'::regclass AND classid <> 'pg_extension'::regclass{}) d \
+         WHERE NOT EXISTS (SELECT FROM pg_depend o WHERE o.classid = d.classid AND o.objid = d.objid \
+         AND o.objsubid = 0 AND o.deptype IN ('e', 'i'))",
+        others.collect::<String>()
+    )
+}
+
 /// Tables may refer to each other: one statement drops them all.
-fn drop_tables_together(left: &[Row]) -> impl Iterator<Item = String> {
+fn drop_tables_together(left: &[Row], cascade: &str) -> impl Iterator<Item = String> {
     let tables = left.iter().filter(|row| owned(row, 0) == "table");
     let tables: Vec<_> = tables.map(|row| owned(row, 1)).collect();
-    let all = (!tables.is_empty()).then(|| format!("DROP TABLE {}; ", tables.join(", ")));
+    let all = (!tables.is_empty()).then(|| format!("DROP TABLE {}{cascade}; ", tables.join(", ")));
     all.into_iter()
 }
 

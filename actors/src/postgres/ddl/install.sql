@@ -35,6 +35,8 @@ DROP EVENT TRIGGER IF EXISTS pgcapture_drop_caller;
 DROP EVENT TRIGGER IF EXISTS pgcapture_drop_record;
 DROP EVENT TRIGGER IF EXISTS pgcapture_end_caller;
 DROP EVENT TRIGGER IF EXISTS pgcapture_end_record;
+DROP EVENT TRIGGER IF EXISTS pgcapture_end_tables;
+DROP EVENT TRIGGER IF EXISTS pgcapture_rewrite_tables;
 
 CREATE SCHEMA IF NOT EXISTS pgcapture;
 
@@ -45,11 +47,12 @@ CREATE TABLE IF NOT EXISTS pgcapture.ddl_logs (
     activity jsonb,
     search_path text,
     role text,
-    statement int
+    statement int,
+    settings text
 );
 -- One that an extension has left behind lacks the last columns.
 ALTER TABLE pgcapture.ddl_logs ADD COLUMN IF NOT EXISTS search_path text,
-    ADD COLUMN IF NOT EXISTS role text, ADD COLUMN IF NOT EXISTS statement int;
+    ADD COLUMN IF NOT EXISTS role text, ADD COLUMN IF NOT EXISTS statement int, ADD COLUMN IF NOT EXISTS settings text;
 COMMENT ON COLUMN pgcapture.ddl_logs.statement IS
     'Counts the statements of a transaction from 1; a number that is missing was not recorded. '
     'NULL: the statement could not be cut out of its message, which stands in query as a comment.';
@@ -57,6 +60,15 @@ COMMENT ON COLUMN pgcapture.ddl_logs.statement IS
 -- Where the last DDL statement of a message with several ends. What a transaction sets goes with a ROLLBACK in
 -- the middle of the message; the value that a session has of a sequence stays.
 CREATE SEQUENCE IF NOT EXISTS pgcapture.ddl_place;
+
+-- Which new tables a publication gets at once, as patterns of LIKE. Written for sources that have replicas.
+CREATE TABLE IF NOT EXISTS pgcapture.ddl_patterns (
+    publication oid,
+    is_excluded boolean,
+    schema_like text,
+    table_like text,
+    PRIMARY KEY (publication, is_excluded, schema_like, table_like)
+);
 
 -- What SQL is mostly made of, as parts of a regular expression. A word counts with the character after it, so that
 -- there is one way only to read a text. Strings that follow a word at once may have escapes, and are none of it.
@@ -498,7 +510,7 @@ BEGIN
     IF is_locked THEN
         is_locked := NOT pg_advisory_unlock(lock_key);
     END IF;
-    INSERT INTO pgcapture.ddl_logs (id, query, tags, activity, search_path, role, statement) VALUES (
+    INSERT INTO pgcapture.ddl_logs (id, query, tags, activity, search_path, role, statement, settings) VALUES (
         row_id,
         coalesce(found.statement, '-- ' || regexp_replace(current_query(), E'[\r\n]+', E'\n-- ', 'g')),
         ARRAY[TG_TAG],
@@ -507,7 +519,11 @@ BEGIN
             'backend_start', started, 'xact_start', transaction_timestamp()),
         current_setting('pgcapture.caller_path'),
         current_setting('pgcapture.caller_role'),
-        CASE WHEN found.statement IS NOT NULL THEN number END);
+        CASE WHEN found.statement IS NOT NULL THEN number END,
+        jsonb_build_object('TimeZone', current_setting('TimeZone'), 'DateStyle', current_setting('DateStyle'),
+            'IntervalStyle', current_setting('IntervalStyle'), 'xmloption', current_setting('xmloption'),
+            'standard_conforming_strings', current_setting('standard_conforming_strings'),
+            'default_table_access_method', current_setting('default_table_access_method')));
 EXCEPTION WHEN query_canceled THEN
     IF is_locked THEN
         PERFORM pg_advisory_unlock(lock_key);
@@ -523,6 +539,132 @@ WHEN OTHERS THEN
     RAISE WARNING 'pgcapture could not record this %: %', TG_TAG, SQLERRM
         USING HINT = 'The statement itself is done. Run "pgcapture source ddl install" again, '
             || 'and this statement on replicas by hand.';
+    PERFORM pg_logical_emit_message(true, 'pgcapture.ddl_lost', TG_TAG || ': ' || SQLERRM);
+END
+$function$;
+
+-- Tells replicas something about a table, in a logical message: schema, name and `more` between zero bytes.
+CREATE OR REPLACE FUNCTION pgcapture.tell_of_table(kind text, id oid, more text)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    PERFORM pg_logical_emit_message(true, 'pgcapture.' || kind, convert_to(nspname, 'UTF8') || decode('00', 'hex')
+        || convert_to(relname, 'UTF8') || decode('00', 'hex') || convert_to(more, 'UTF8'))
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE c.oid = id AND relkind IN ('r', 'p') AND relpersistence <> 't' AND nspname <> 'pgcapture';
+    -- A message has the LSN of its end, which is that of the next change: out of a subtransaction it may be decoded
+    -- after that change. This one takes the risk.
+    IF FOUND THEN
+        PERFORM pg_logical_emit_message(true, 'pgcapture.spacer', '');
+    END IF;
+END
+$function$;
+
+-- Tells whether this transaction has made a table. No statement touches the rows of system columns.
+CREATE OR REPLACE FUNCTION pgcapture.is_new_table(id oid)
+RETURNS boolean LANGUAGE plpgsql AS $function$
+BEGIN
+    RETURN EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attnum = -1 AND age(xmin) <= 0);
+END
+$function$;
+
+-- Adds a new table to the publications that want it, before its first row. Only where UPDATE and DELETE are sure to
+-- work afterwards; everything else is left to the node that reads the source.
+CREATE OR REPLACE FUNCTION pgcapture.publish_new_table(id oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    wanting name;
+BEGIN
+    FOR wanting IN SELECT pubname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, pg_publication p
+        WHERE c.oid = id AND relpersistence = 'p' AND NOT relispartition AND NOT relhassubclass
+        AND nspname <> 'pgcapture' AND NOT puballtables
+        AND (SELECT NOT bool_or(is_excluded) FROM pgcapture.ddl_patterns
+            WHERE publication = p.oid AND nspname LIKE schema_like AND relname LIKE table_like)
+        AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = id AND prpubid = p.oid)
+        AND CASE relreplident
+            WHEN 'd' THEN EXISTS (SELECT FROM pg_index WHERE indrelid = id AND indisprimary AND indimmediate
+                AND NOT EXISTS (SELECT FROM pg_attribute
+                    WHERE attrelid = id AND attgenerated <> '' AND attnum = ANY (indkey::int2[])))
+            WHEN 'f' THEN relkind = 'r'
+                AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attgenerated <> '')
+            END
+    LOOP
+        EXECUTE format('ALTER PUBLICATION %I ADD TABLE ONLY %s', wanting, id::regclass);
+    END LOOP;
+END
+$function$;
+
+-- Tells of the tables at and below one that ALTER TABLE has left with values of which the stream knows nothing.
+CREATE OR REPLACE FUNCTION pgcapture.tell_of_altered_table(id oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    -- A new column whose default is another one elsewhere, such as now().
+    IF EXISTS (SELECT FROM pg_attrdef WHERE adrelid = id AND age(xmin) <= 0) THEN
+        PERFORM pgcapture.tell_of_table('table_stale', attrelid, '') FROM (
+            WITH RECURSIVE below (relid) AS (
+                SELECT id UNION SELECT inhrelid FROM pg_inherits JOIN below ON inhparent = relid)
+            SELECT DISTINCT attrelid FROM below JOIN pg_attribute a ON attrelid = relid
+            JOIN pg_attrdef d ON adrelid = attrelid AND adnum = attnum
+            WHERE atthasmissing AND age(d.xmin) <= 0 AND pg_relation_size(relid) > 0
+            AND (adbin::text ~ 'SQLVALUEFUNCTION|COERCEVIAIO' OR EXISTS (
+                SELECT FROM regexp_matches(adbin::text, 'funcid ([0-9]+)', 'g') called
+                JOIN pg_proc f ON f.oid = called[1]::oid WHERE provolatile <> 'i'))) stale;
+    END IF;
+    -- A partition that brings its rows into a publication.
+    PERFORM pgcapture.tell_of_table('table_stale', leaf.relid, pubname)
+    FROM pg_inherits i, pg_partition_tree(inhrelid) leaf, pg_partition_ancestors(inhparent) above
+    JOIN pg_publication_rel r ON prrelid = above.relid JOIN pg_publication p ON p.oid = prpubid
+    WHERE inhparent = id AND age(i.xmin) <= 0 AND pg_relation_size(leaf.relid) > 0
+    AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = inhrelid AND prpubid = p.oid);
+END
+$function$;
+
+-- Sees to it that replicas get every row: a new table is published at once, and a table with rows that neither the
+-- stream nor a repeated statement brings is named as stale, for replicas to copy it again.
+CREATE OR REPLACE FUNCTION pgcapture.watch_tables() RETURNS event_trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $function$
+DECLARE
+    id oid;
+BEGIN
+    IF TG_EVENT = 'table_rewrite' THEN
+        id := pg_event_trigger_table_rewrite_oid();
+        -- 1: it becomes logged or unlogged; 2: a default is computed for every row.
+        IF pg_event_trigger_table_rewrite_reason() & 3 <> 0 AND pg_relation_size(id) > 0 THEN
+            PERFORM pgcapture.tell_of_table('table_stale', id, '');
+        END IF;
+        RETURN;
+    ELSIF TG_TAG = 'ALTER PUBLICATION' THEN
+        -- Into a table that is not new somebody may be writing just now.
+        PERFORM pgcapture.tell_of_table('table_stale', prrelid, pubname) FROM pg_event_trigger_ddl_commands()
+        JOIN pg_publication_rel r ON classid = r.tableoid AND objid = r.oid
+        JOIN pg_publication p ON p.oid = prpubid JOIN pg_class c ON c.oid = prrelid
+        WHERE relhassubclass OR pg_relation_size(prrelid) > 0 OR NOT pgcapture.is_new_table(prrelid);
+        RETURN;
+    END IF;
+    FOR id IN SELECT DISTINCT objid FROM pg_event_trigger_ddl_commands()
+        WHERE object_type = 'table' AND schema_name <> 'pg_temp' AND NOT in_extension
+    LOOP
+        IF TG_TAG IN ('CREATE TABLE AS', 'SELECT INTO') THEN
+            -- Its query may have parameters, or read what only this session has.
+            PERFORM pgcapture.tell_of_table('table_made', id, format('CREATE %s TABLE %s (%s)',
+                CASE relpersistence WHEN 'u' THEN 'UNLOGGED' END, id::regclass,
+                (SELECT string_agg(concat_ws(' ', quote_ident(attname), format_type(atttypid, atttypmod),
+                    'COLLATE ' || nullif(attcollation, 0)::regcollation), ', ' ORDER BY attnum)
+                FROM pg_attribute WHERE attrelid = id AND attnum > 0)))
+            FROM pg_class WHERE oid = id;
+        ELSIF TG_TAG = 'ALTER TABLE' THEN
+            PERFORM pgcapture.tell_of_altered_table(id);
+        END IF;
+        IF EXISTS (SELECT FROM pgcapture.ddl_patterns) AND pgcapture.is_new_table(id) THEN
+            BEGIN
+                PERFORM pgcapture.publish_new_table(id);
+            EXCEPTION WHEN insufficient_privilege THEN
+                NULL; -- The node shows the statement for the table's owner.
+            END;
+        END IF;
+    END LOOP;
+EXCEPTION WHEN OTHERS THEN
+    RAISE WARNING 'pgcapture could not tell replicas about the rows of this %: %', TG_TAG, SQLERRM
+        USING HINT = 'The statement itself is done. Run "pgcapture source ddl install" again, and verify replicas.';
     PERFORM pg_logical_emit_message(true, 'pgcapture.ddl_lost', TG_TAG || ': ' || SQLERRM);
 END
 $function$;
@@ -549,3 +691,7 @@ CREATE EVENT TRIGGER pgcapture_drop_caller ON sql_drop EXECUTE FUNCTION pgcaptur
 CREATE EVENT TRIGGER pgcapture_drop_record ON sql_drop EXECUTE FUNCTION pgcapture.record_ddl();
 CREATE EVENT TRIGGER pgcapture_end_caller ON ddl_command_end EXECUTE FUNCTION pgcapture.note_caller();
 CREATE EVENT TRIGGER pgcapture_end_record ON ddl_command_end EXECUTE FUNCTION pgcapture.record_ddl();
+CREATE EVENT TRIGGER pgcapture_end_tables ON ddl_command_end
+    WHEN TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE', 'ALTER PUBLICATION')
+    EXECUTE FUNCTION pgcapture.watch_tables();
+CREATE EVENT TRIGGER pgcapture_rewrite_tables ON table_rewrite EXECUTE FUNCTION pgcapture.watch_tables();

@@ -6,8 +6,10 @@ DROP EVENT TRIGGER IF EXISTS pgcapture_drop_caller;
 DROP EVENT TRIGGER IF EXISTS pgcapture_drop_record;
 DROP EVENT TRIGGER IF EXISTS pgcapture_end_caller;
 DROP EVENT TRIGGER IF EXISTS pgcapture_end_record;
+DROP EVENT TRIGGER IF EXISTS pgcapture_end_tables;
+DROP EVENT TRIGGER IF EXISTS pgcapture_rewrite_tables;
 
-DROP TABLE IF EXISTS pgcapture.ddl_logs;
+DROP TABLE IF EXISTS pgcapture.ddl_logs, pgcapture.ddl_patterns;
 DROP SEQUENCE IF EXISTS pgcapture.ddl_place;
 DO $do$
 DECLARE
@@ -16,7 +18,8 @@ BEGIN
     FOR made IN SELECT p.oid::regprocedure FROM pg_catalog.pg_proc p
         JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace WHERE n.nspname = 'pgcapture' AND p.proname IN (
             'plain_parts', 'first_statement', 'has_tag', 'runs_script', 'next_statement', 'statement_of_function',
-            'running_statement', 'without_temporary', 'makes_temporary', 'note_caller', 'record_ddl')
+            'running_statement', 'without_temporary', 'makes_temporary', 'note_caller', 'record_ddl',
+            'tell_of_table', 'is_new_table', 'publish_new_table', 'tell_of_altered_table', 'watch_tables')
     LOOP
         EXECUTE 'DROP FUNCTION ' || made;
     END LOOP;

@@ -38,6 +38,9 @@ pub struct AddArgs {
     /// Only these tables, or patterns of tables such as 'public.*'; all that are captured when not said.
     #[arg(long, value_name = "TABLE", value_delimiter = ',', requires = "follow")]
     tables: Vec<String>,
+    /// Copy the whole schema: views, functions, triggers, policies, owners and grants too. Its roles must be there.
+    #[arg(long, requires = "follow", conflicts_with = "tables")]
+    whole_schema: bool,
     /// What happens to a change that does not fit a row of the replica; halt when not said.
     #[arg(long, value_enum, requires = "follow")]
     on_conflict: Option<OnConflict>,
@@ -127,6 +130,7 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         max_lag_micros: i64::try_from(max_lag).unwrap_or(i64::MAX),
         bytes_per_second: args.rate,
         tables: args.tables,
+        whole_schema: args.whole_schema,
         on_conflict: args.on_conflict.map_or("", OnConflict::as_str).to_owned(),
     };
     let mut client = connect::replicas(global).await?;

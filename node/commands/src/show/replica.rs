@@ -44,6 +44,7 @@ pub(crate) struct ReplicaView {
 struct FollowerView {
     tables: Vec<String>,
     on_conflict: String,
+    whole_schema: bool,
     copy: Option<CopyView>,
     applied: Option<String>,
     transactions: u64,
@@ -59,6 +60,7 @@ struct CopyView {
     tables_done: u64,
     bytes: u64,
     bytes_done: u64,
+    eta_seconds: Option<f64>,
 }
 
 impl From<CopyProgress> for CopyView {
@@ -69,6 +71,7 @@ impl From<CopyProgress> for CopyView {
             tables_done,
             bytes,
             bytes_done,
+            eta_micros,
         } = copy;
         Self {
             step,
@@ -76,11 +79,17 @@ impl From<CopyProgress> for CopyView {
             tables_done,
             bytes,
             bytes_done,
+            eta_seconds: (eta_micros > 0).then(|| eta_micros as f64 / 1e6),
         }
     }
 }
 
 impl CopyView {
+    fn eta(&self) -> String {
+        let eta = self.eta_seconds.map(Duration::from_secs_f64);
+        eta.map_or_else(String::new, |eta| format!(", eta {}", human_duration(eta)))
+    }
+
     fn ratio(&self) -> f64 {
         match self.bytes {
             0 => 0.0,
@@ -90,11 +99,17 @@ impl CopyView {
 }
 
 impl FollowerView {
-    fn new(progress: FollowerProgress, tables: Vec<String>, on_conflict: String) -> Self {
+    fn new(
+        progress: FollowerProgress,
+        tables: Vec<String>,
+        on_conflict: String,
+        whole_schema: bool,
+    ) -> Self {
         let applied = progress.applied;
         Self {
             tables,
             on_conflict,
+            whole_schema,
             copy: progress.copy.map(CopyView::from),
             applied: applied.map(|at| Checkpoint::new(Lsn(at.lsn), at.seq).to_string()),
             transactions: progress.transactions,
@@ -130,11 +145,12 @@ impl ReplicaView {
             "schema" => "making the tables".to_owned(),
             "indexes" => "making indexes and constraints".to_owned(),
             _ => format!(
-                "{} of {}, {} of {} table(s)",
+                "{} of {}, {} of {} table(s){}",
                 human_bytes(copy.bytes_done),
                 human_bytes(copy.bytes),
                 copy.tables_done,
-                copy.tables
+                copy.tables,
+                copy.eta()
             ),
         }
     }
@@ -170,7 +186,12 @@ impl From<Replica> for ReplicaView {
             lag_seconds: seconds(replica.lag_micros),
             running_ranges: replica.running_ranges,
             follower: replica.follower.map(|progress| {
-                FollowerView::new(progress, definition.tables, definition.on_conflict)
+                FollowerView::new(
+                    progress,
+                    definition.tables,
+                    definition.on_conflict,
+                    definition.whole_schema,
+                )
             }),
             max_ranges: definition.max_ranges,
             max_lag_seconds: seconds(definition.max_lag_micros),
@@ -208,7 +229,7 @@ impl View for ReplicaView {
                     format!("! {}", self.state)
                 }
                 (state, Some(copy)) if copy.step == "rows" => {
-                    format!("{state} {:.0} %", copy.ratio() * 100.0)
+                    format!("{state} {:.0} %{}", copy.ratio() * 100.0, copy.eta())
                 }
                 (state, _) => state.to_owned(),
             },

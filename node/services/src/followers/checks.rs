@@ -3,7 +3,7 @@
 use pgcapture_actors::postgres::{Config, copy::look};
 use pgcapture_engine::cluster::{Follower, Source};
 
-use super::wish::patterns;
+use super::wish::scope;
 use crate::sources::{SourcePlan, chain};
 
 /// Looks at both sides. A server that cannot be asked is a failed check.
@@ -13,8 +13,7 @@ pub(super) async fn run(
     (source_config, config): (&Config, &Config),
 ) -> SourcePlan {
     let mut plan = SourcePlan::default();
-    let tables = patterns(follower);
-    match look(source_config, config, &source.publication, &tables).await {
+    match look(source_config, config, &scope(follower, source)).await {
         Ok(findings) => {
             for finding in findings {
                 match finding.explanation {

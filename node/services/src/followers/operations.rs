@@ -41,9 +41,15 @@ impl Followers {
     /// When the wish itself makes no sense or cannot be kept; what is wrong with the database is part of the answer.
     pub async fn add(
         &self,
-        wish: FollowerWish,
+        mut wish: FollowerWish,
         dry_run: bool,
     ) -> Result<AddedFollower, SourceError> {
+        if wish.is_whole && !wish.follower.tables.is_empty() {
+            let text =
+                "a replica with the whole schema holds every captured table: name none".to_owned();
+            return Err(SourceError::Invalid { text });
+        }
+        wish.follower.is_whole = wish.is_whole;
         self.sources.wait_for_protocol(PROTOCOL_SIXTH).await;
         let source = self.sources.get(&wish.follower.source)?;
         if let Some(existing) = self.existing(&wish) {
@@ -68,6 +74,7 @@ impl Followers {
         let FollowerWish {
             mut follower,
             inline,
+            ..
         } = wish;
         if let Some(password) = inline {
             let kept = self.secrets.keep(&follower.name, password.expose());

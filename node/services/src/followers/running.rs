@@ -28,7 +28,7 @@ impl Running {
 
     pub(super) fn status(&self) -> FollowerStatus {
         let status = self.status.borrow().clone();
-        let is_copying = status.state == FollowerState::Copying;
+        let is_copying = status.state == FollowerState::Copying && status.applied.is_none();
         FollowerStatus {
             copy: is_copying.then(|| *self.copy.borrow()),
             ..status

@@ -11,7 +11,7 @@ pub enum FollowerState {
     /// Nobody knows: no node runs its source, or it has just been added.
     #[default]
     Unknown,
-    /// It gets its first copy.
+    /// It gets its first copy, or some table again.
     Copying,
     /// It gets the changes.
     Following,

@@ -1,8 +1,8 @@
 //! What a user said about a follower, checked, with the password taken out of its url.
 
-use pgcapture_actors::postgres;
+use pgcapture_actors::{copy::Scope, postgres};
 use pgcapture_engine::{
-    cluster::{ConflictRule, Follower, SecretRef, check_name},
+    cluster::{ConflictRule, Follower, SecretRef, Source, check_name},
     lsn::PgTime,
     table_pattern::TablePattern,
 };
@@ -15,6 +15,8 @@ pub struct FollowerWish {
     pub(super) follower: Follower,
     /// The password that stood in the url.
     pub(super) inline: Option<postgres::Secret>,
+    /// The whole schema is wanted; see [`Follower::is_whole`].
+    pub is_whole: bool,
 }
 
 impl FollowerWish {
@@ -50,6 +52,7 @@ impl FollowerWish {
         };
         let (url, inline) = split_password(url)?;
         Ok(Self {
+            is_whole: false,
             inline: inline.filter(|_| password.is_none()),
             follower: Follower {
                 name: name.to_owned(),
@@ -62,6 +65,7 @@ impl FollowerWish {
                 is_paused: false,
                 is_copied: false,
                 attempt: 0,
+                is_whole: false,
             },
         })
     }
@@ -81,4 +85,13 @@ impl FollowerWish {
 pub(super) fn patterns(follower: &Follower) -> Vec<TablePattern> {
     let tables = follower.tables.iter();
     tables.map(|text| TablePattern::lenient(text)).collect()
+}
+
+/// Returns what a follower has of its source.
+pub(super) fn scope(follower: &Follower, source: &Source) -> Scope {
+    Scope {
+        publication: source.publication.clone(),
+        tables: patterns(follower),
+        is_whole: follower.is_whole,
+    }
 }

@@ -8,20 +8,21 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use metrics::{Counter, Gauge, counter, gauge};
 use pgcapture_actors::{
     agent::Trouble,
-    apply::{Applier, ApplyOptions, ApplyState, ApplyStatus},
+    apply::{Applier, ApplyOptions, ApplyState, ApplyStatus, Upstream as _},
     clock,
     consensus::Consensus,
     copy::{CopyError, CopyOptions, STREAMS_MAX, copy},
     cursors::{Cursor, CursorStore, SubscriptionId},
     log::{ChangeLog, gate::Gate, routed::RoutedLog, selected::SelectedLog},
     postgres,
+    supervise::{TaskKind, spawn},
 };
 use pgcapture_engine::{
     backoff::Backoff,
     checkpoint::Checkpoint,
     cluster::{Command, Follower, FollowerAction},
     codes::{self, Explanation, initial_copy::LOG_TOO_YOUNG},
-    copy::CopyProgress,
+    copy::{CopyProgress, PIECE_BYTES},
     lsn::{Lsn, PgTime},
 };
 use tokio::{
@@ -31,7 +32,8 @@ use tokio::{
 
 use super::{
     status::{FollowerState, FollowerStatus},
-    wish::patterns,
+    upstream::FollowedSource,
+    wish::{patterns, scope},
 };
 use crate::sources::{Secrets, SourceError, Sources, chain, connection};
 
@@ -110,6 +112,16 @@ impl Worker {
         Ok(self.follower.subscription(&source.stream))
     }
 
+    fn upstream(&self) -> Result<Arc<FollowedSource>, Trouble> {
+        let source = self.sources.get(&self.follower.source).map_err(of_source)?;
+        Ok(Arc::new(FollowedSource {
+            name: source.name.clone(),
+            publication: source.publication.clone(),
+            sources: Arc::clone(&self.sources),
+            consensus: Arc::clone(&self.consensus),
+        }))
+    }
+
     async fn copy(&self) -> Result<(), Trouble> {
         self.status
             .send_modify(|status| status.state = FollowerState::Copying);
@@ -117,18 +129,17 @@ impl Worker {
         let options = CopyOptions {
             source: self.sources.connection_of(&source).map_err(of_source)?,
             target: self.target()?,
-            publication: source.publication.clone(),
-            tables: patterns(&self.follower),
+            scope: scope(&self.follower, &source),
             id: self.follower.log_id(),
             streams_max: STREAMS_MAX,
+            piece_bytes: PIECE_BYTES,
         };
         let subscription = self.follower.subscription(&source.stream);
         let held = self.end_of_log().await?;
         self.keep_from(&subscription, held).await?;
+        let upstream = self.upstream()?;
         let position = async |at: Lsn| {
-            let state = self.consensus.state();
-            let history = state.borrow().history(&source.name).cloned();
-            let position = history.unwrap_or_default().position(at);
+            let position = upstream.position(at);
             if held.lsn < position {
                 return Ok(position);
             }
@@ -137,7 +148,7 @@ impl Worker {
                 what: format!("the log is at {held} already, the snapshot at {position}"),
             })
         };
-        let copied = copy(&options, &self.copy, position).await;
+        let copied = Box::pin(copy(&options, &self.copy, position)).await;
         let position = copied.map_err(|error| trouble(error.explanation(), chain(&error)))?;
         self.keep_from(&subscription, position.checkpoint).await?;
         let state = self.consensus.state();
@@ -197,6 +208,13 @@ impl Worker {
         }
         let mut options = ApplyOptions::new(log, self.target()?, self.follower.log_id());
         options.on_conflict = self.follower.on_conflict.into();
+        options.has_owners = self.follower.is_whole;
+        options.upstream = Some(self.upstream()?);
+        let name = &self.follower.name;
+        let sequences =
+            self.upstream()?
+                .lead_sequences(name.clone(), self.target()?, self.status.subscribe());
+        let _sequences = spawn(TaskKind::Followers, name, sequences);
         let mut applier = Applier::start(options);
         let mut status = applier.status();
         let mut look = Look::new(&self.follower.name);
@@ -285,6 +303,7 @@ impl Look {
         FollowerStatus {
             state: match status.state {
                 ApplyState::Halted => FollowerState::Halted,
+                ApplyState::Applying if status.has_stale_tables => FollowerState::Copying,
                 ApplyState::Applying | ApplyState::Stopped => FollowerState::Following,
                 ApplyState::Starting if status.trouble.is_none() => FollowerState::Unknown,
                 ApplyState::Starting | ApplyState::Retrying => FollowerState::Retrying,

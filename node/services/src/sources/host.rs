@@ -88,7 +88,9 @@ impl AgentHost for SourceHost {
         let state = self.consensus.state();
         let state = state.borrow();
         let source = state.sources.get(&self.name)?;
+        let mut followers = state.added_sixth.followers.values();
         Some(Wanted {
+            has_followers: followers.any(|it| it.source == self.name),
             wish: Wish::new(&source.tables, &source.exclude),
             owns_publication: source.owns_publication,
             stream: source.stream.clone(),

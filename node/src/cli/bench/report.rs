@@ -160,6 +160,23 @@ impl Report {
         report
     }
 
+    /// The same as one comparison of several, under a name of its own.
+    pub(super) fn comparison(
+        mut self,
+        name: &str,
+        ours: &[f64],
+        peer: &'static str,
+        theirs: &[f64],
+    ) -> Self {
+        let mut one = Self::new(name).rates_beside(ours, peer, theirs);
+        one.fields.remove("benchmark");
+        self.part(name, one.fields);
+        for line in one.lines {
+            self.line(&format!("{name}: {}", line.what), line.median, line.spread);
+        }
+        self
+    }
+
     /// Adds the waits themselves, where they are few.
     pub(super) fn histogram(mut self, buckets: &[Bucket]) -> Self {
         let highest = buckets.iter().map(|bucket| bucket.count).max();
@@ -228,7 +245,9 @@ fn words(name: &str, value: &Value) -> Option<String> {
         "log_bytes" => format!("{mib} MiB of log"),
         "written_rate" => format!("{number:.0} transactions/s"),
         "seconds" => format!("{number} s"),
-        "nodes" | "processors" | "runs" | "sessions" | "workers" => format!("{number} {name}"),
+        "nodes" | "processors" | "runs" | "sessions" | "workers" | "tables" => {
+            format!("{number} {name}")
+        }
         "instances" => format!("{number} servers"),
         "limit_mib" => format!("at most {number} MiB/s"),
         "from" => format!("from the {text}"),

@@ -97,6 +97,7 @@ mod tests {
             is_paused: false,
             is_copied: false,
             attempt: 0,
+            is_whole: false,
         }
     }
 

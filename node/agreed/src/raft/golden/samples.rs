@@ -169,6 +169,7 @@ pub(super) fn proposals_of_6() -> Vec<Proposal> {
             is_paused: false,
             is_copied: false,
             attempt: 0,
+            is_whole: tables.is_empty(),
         }))
     };
     let act = |action| Command::ActOnFollower {

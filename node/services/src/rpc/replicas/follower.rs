@@ -31,7 +31,8 @@ impl ReplicasService {
             &wanted.tables,
             &wanted.on_conflict,
         );
-        let wish = wish.map_err(|error| source_status(&error))?;
+        let mut wish = wish.map_err(|error| source_status(&error))?;
+        wish.is_whole = wanted.whole_schema;
         let followers = Arc::clone(&self.followers);
         let added = order(&self.orders, async move {
             followers.add(wish, request.dry_run).await
@@ -93,6 +94,9 @@ impl ReplicasService {
             tables_done: copy.tables_done,
             bytes: copy.bytes,
             bytes_done: copy.bytes_done,
+            eta_micros: copy
+                .remaining
+                .map_or(0, |it| i64::try_from(it.as_micros()).unwrap_or(i64::MAX)),
         });
         Replica {
             definition: Some(ReplicaDefinition {
@@ -103,6 +107,7 @@ impl ReplicasService {
                 kind: FOLLOWER.to_owned(),
                 tables: follower.tables.clone(),
                 on_conflict: follower.on_conflict.as_str().to_owned(),
+                whole_schema: follower.is_whole,
                 ..ReplicaDefinition::default()
             }),
             created_at: answer::unix_micros(follower.created_at),

@@ -1,0 +1,194 @@
+//! What a replica with the whole schema takes more: every relation and extension, roles, materialized views.
+
+use pgcapture_engine::{codes::initial_copy as codes, coverage::sql_name, dump::TableName};
+
+use super::{CopyError, Plan, Scope};
+use crate::postgres::{
+    Connection, PgError,
+    catalog::{Row, flag, owned},
+    quote_literal,
+};
+
+/// Names in one message.
+const NAMED_MAX: usize = 20;
+
+/// Every relation but indexes: whether it is a sequence, and whether an extension makes it.
+const RELATIONS: &str = "SELECT nspname, relname, relkind = 'S', EXISTS (SELECT FROM pg_depend \
+     WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e') \
+     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid >= 16384 \
+     AND relkind NOT IN ('i', 'I', 't') AND relpersistence <> 't' AND nspname <> 'pgcapture'";
+
+const EXTENSIONS: &str = "SELECT extname FROM pg_extension WHERE extname <> 'pgcapture'";
+
+/// Roles that the schema names, and whether they own something. Of the server's first role no dependency is kept.
+const ROLES: &str = "SELECT pg_get_userbyid(role), bool_or(owns) FROM (\
+     SELECT refobjid, deptype = 'o' FROM pg_shdepend, pg_identify_object(classid, objid, 0) o \
+     WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+     AND refclassid = 'pg_authid'::regclass \
+     AND o.type NOT IN ('publication', 'subscription', 'large object', 'extension') \
+     AND coalesce(o.schema, o.name, '') !~ '^(pgcapture$|pg_temp)' AND o.identity !~ '^pgcapture_' \
+     UNION ALL SELECT owner, true FROM (SELECT tableoid, oid, relowner, relnamespace FROM pg_class \
+       WHERE relkind IN ('r', 'p', 'v', 'm', 'S') \
+       UNION ALL SELECT tableoid, oid, proowner, pronamespace FROM pg_proc \
+       UNION ALL SELECT tableoid, oid, typowner, typnamespace FROM pg_type WHERE typtype IN ('d', 'e') \
+       UNION ALL SELECT tableoid, oid, nspowner, oid FROM pg_namespace) o (catalog, id, owner, schema) \
+     WHERE owner = 10 AND id >= 16384 AND schema::regnamespace::text !~ '^(pgcapture$|pg_)' \
+     AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'e')\
+     ) named (role, owns) GROUP BY 1 ORDER BY 1";
+
+/// Materialized views with rows, each after those that it reads, also through plain views.
+const REFRESHES: &str = "WITH RECURSIVE reads (view, relation) AS (\
+     SELECT oid, oid FROM pg_class WHERE relkind = 'm' AND relispopulated \
+     UNION SELECT view, refobjid FROM reads JOIN pg_rewrite r ON ev_class = relation AND ev_type = '1' \
+     JOIN pg_depend ON classid = r.tableoid AND objid = r.oid AND refclassid = 'pg_class'::regclass) \
+     SELECT format('REFRESH MATERIALIZED VIEW %s.%I;', v.relnamespace::regnamespace, v.relname) FROM reads \
+     JOIN pg_class v ON v.oid = view JOIN pg_class c ON c.oid = relation \
+     GROUP BY 1 HAVING bool_and(c.relispopulated) ORDER BY count(*), 1";
+
+/// Returns the statements that fill, in another database, the materialized views that have rows in this one.
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn refresh_sql(source: &mut Connection) -> Result<String, PgError> {
+    let rows = source.query(REFRESHES).await?;
+    Ok(rows.iter().map(|row| owned(row, 0)).collect())
+}
+
+impl Plan {
+    /// Looks what a replica is to have, in the transaction that the connection is in.
+    ///
+    /// # Errors
+    ///
+    /// When the source cannot be asked.
+    pub async fn of(source: &mut Connection, scope: &Scope) -> Result<Self, CopyError> {
+        let mut plan = Self::read(source, &scope.publication, &scope.tables).await?;
+        if scope.is_whole {
+            plan.widen(source)
+                .await
+                .map_err(CopyError::on_source("list its schema"))?;
+        }
+        Ok(plan)
+    }
+
+    async fn widen(&mut self, source: &mut Connection) -> Result<(), PgError> {
+        self.is_whole = true;
+        self.sequences.clear();
+        for row in source.query(RELATIONS).await? {
+            let name = TableName {
+                schema: owned(&row, 0),
+                table: owned(&row, 1),
+            };
+            if flag(&row, 2) {
+                self.sequences.push(sql_name(&name));
+            }
+            if !flag(&row, 3) && !self.needed.relations.contains(&name) {
+                self.made.push(name);
+            }
+        }
+        let extensions = source.query(EXTENSIONS).await?;
+        self.extensions = extensions.iter().map(|row| owned(row, 0)).collect();
+        Ok(())
+    }
+
+    /// Returns the statements that fill the replica's materialized views.
+    pub(crate) async fn views_sql(&self, source: &mut Connection) -> Result<String, CopyError> {
+        if !self.is_whole {
+            return Ok(String::new());
+        }
+        let sql = refresh_sql(source)
+            .await
+            .map_err(CopyError::on_source("list materialized views"))?;
+        // Functions that they call may leave schemas unsaid.
+        Ok(format!("RESET search_path; RESET row_security; {sql}"))
+    }
+}
+
+/// Returns what stands against making the whole schema on the replica.
+pub(super) async fn obstacles(
+    source: &mut Connection,
+    replica: &mut Connection,
+    plan: &Plan,
+) -> Result<Vec<CopyError>, CopyError> {
+    if !plan.is_whole {
+        return Ok(Vec::new());
+    }
+    let roles = source
+        .query(ROLES)
+        .await
+        .map_err(CopyError::on_source("list the roles of its schema"))?;
+    let ask: String = roles.iter().map(role_sql).collect();
+    let roles = replica
+        .query(&ask)
+        .await
+        .map_err(CopyError::on_target("look for roles"))?;
+    let keys = source
+        .query(&loose_keys_sql(plan))
+        .await
+        .map_err(CopyError::on_source("list its foreign keys"))?;
+    let marked = |at| {
+        roles
+            .iter()
+            .filter(|row| flag(row, at))
+            .map(|row| owned(row, 0))
+            .collect()
+    };
+    let found: [(_, _, Vec<String>); 4] = [
+        (
+            &codes::ROLE_MISSING,
+            "the replica's server has no role",
+            marked(1),
+        ),
+        (
+            &codes::NOT_WRITABLE,
+            "the replica's role must be a superuser, or a member of",
+            marked(2),
+        ),
+        (
+            &codes::SCHEMA_UNREADABLE,
+            "for the whole schema the source's role needs SELECT on",
+            plan.unreadable.clone(),
+        ),
+        (
+            &codes::REFERS_TO_UNCAPTURED,
+            "foreign keys lead to tables that are not captured:",
+            keys.iter().map(|row| owned(row, 0)).collect(),
+        ),
+    ];
+    let found = found.into_iter().filter(|(_, _, names)| !names.is_empty());
+    let errors = found.map(|(explanation, text, mut names)| {
+        let more = if names.len() > NAMED_MAX {
+            " and more"
+        } else {
+            ""
+        };
+        names.truncate(NAMED_MAX);
+        CopyError::check(explanation, format!("{text} {}{more}", names.join(", ")))
+    });
+    Ok(errors.collect())
+}
+
+/// Asks whether a role is missing, and whether it owns something that we could not give to it.
+fn role_sql(role: &Row) -> String {
+    format!(
+        "SELECT quote_ident(name), oid IS NULL, {} AND NOT pg_has_role(oid, 'MEMBER') \
+         FROM (VALUES ({})) v (name) LEFT JOIN pg_roles ON rolname = name;",
+        flag(role, 1),
+        quote_literal(&owned(role, 0))
+    )
+}
+
+fn loose_keys_sql(plan: &Plan) -> String {
+    let copied: Vec<_> = plan
+        .tables
+        .iter()
+        .map(|table| table.oid.to_string())
+        .collect();
+    format!(
+        "WITH copied AS (SELECT unnest('{{{}}}'::oid[])) \
+         SELECT DISTINCT format('%s to %s', conrelid::regclass, confrelid::regclass) FROM pg_constraint \
+         JOIN pg_class c ON c.oid = confrelid WHERE contype = 'f' AND convalidated AND relkind = 'r' \
+         AND conrelid IN (TABLE copied) AND confrelid NOT IN (TABLE copied) ORDER BY 1",
+        copied.join(",")
+    )
+}

@@ -1,0 +1,88 @@
+//! What a follower asks of its source beside the log: rows of stale tables, and where sequences are.
+
+use std::{sync::Arc, time::Duration};
+
+use pgcapture_actors::{
+    apply::Upstream,
+    consensus::Consensus,
+    postgres::{Config, PgError, sequences::advance_sequences},
+};
+use pgcapture_engine::lsn::Lsn;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::status::{FollowerState, FollowerStatus};
+use crate::sources::{Sources, chain};
+
+/// Pause between two looks at the source's sequences.
+const SEQUENCES_EVERY: Duration = Duration::from_secs(5);
+/// Time for one.
+const SEQUENCES_MAX: Duration = Duration::from_secs(60);
+
+/// A source as the agreed state has it at each moment.
+#[derive(Debug)]
+pub(super) struct FollowedSource {
+    pub(super) name: String,
+    pub(super) publication: String,
+    pub(super) sources: Arc<Sources>,
+    pub(super) consensus: Arc<dyn Consensus>,
+}
+
+impl Upstream for FollowedSource {
+    fn config(&self) -> Result<Config, PgError> {
+        let config = self
+            .sources
+            .get(&self.name)
+            .and_then(|source| self.sources.connection_of(&source));
+        config.map_err(|error| PgError::check(error.explanation(), error.to_string()))
+    }
+
+    fn publication(&self) -> &str {
+        &self.publication
+    }
+
+    fn position(&self, at: Lsn) -> Lsn {
+        let history = self.consensus.state().borrow().history(&self.name).cloned();
+        history.unwrap_or_default().position(at)
+    }
+}
+
+impl FollowedSource {
+    /// Keeps the sequences of a replica near the source's, for ever.
+    pub(super) async fn lead_sequences(
+        self: Arc<Self>,
+        replica: String,
+        target: Config,
+        status: watch::Receiver<FollowerStatus>,
+    ) {
+        let mut told = None;
+        loop {
+            sleep(SEQUENCES_EVERY).await;
+            // Further behind, a name may mean another sequence than on the source.
+            let FollowerStatus { state, lag, .. } = *status.borrow();
+            if state != FollowerState::Following || lag > SEQUENCES_EVERY {
+                continue;
+            }
+            let round = Box::pin(async { advance_sequences(&self.config()?, &target).await });
+            let done = timeout(SEQUENCES_MAX, round).await;
+            let failure = done
+                .unwrap_or(Err(PgError::Silent {
+                    waited: SEQUENCES_MAX,
+                }))
+                .err();
+            let code = failure.as_ref().map(PgError::code);
+            if let Some(error) = failure.filter(|_| code != told) {
+                tracing::warn!(
+                    replica,
+                    code,
+                    next = error.next(),
+                    "the sequences of a replica stay behind: {}",
+                    chain(&error)
+                );
+            }
+            told = code;
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! A source, a server for its replica, and how both are compared.
+
+use std::{collections::BTreeSet, env, path::Path};
+
+use anyhow::ensure;
+use pgcapture_world::{Ended, Result, Server, World, until};
+use tokio::process::Command;
+
+use crate::strangers;
+
+/// Adds the replica `r1`.
+pub(super) const ADD: &str = "replica add r1 --source shop --follow --url $REPLICA";
+
+/// Every table with the number and a hash of its rows.
+const ROWS: &str = "SELECT format('%s %s', oid::regclass, substring(query_to_xml(format(\
+     'SELECT concat(count(*), '' rows '', sum(hashtext(ROW(r.*)::text))) AS a FROM ONLY %s r', oid::regclass), \
+     false, true, '')::text FROM '<a>(.*)</a>')) FROM pg_class WHERE relkind = 'r' AND relpersistence = 'p' \
+     AND oid >= 16384 AND relnamespace::regnamespace::text <> 'pgcapture'";
+
+pub(super) struct Pair {
+    pub(super) world: World,
+    pub(super) replica: Server,
+}
+
+impl Pair {
+    /// Captures a schema with these options of `source add`.
+    /// `PGCAPTURE_REPLICA_PG_BIN` gives the replica another major than the source's.
+    pub(super) async fn of(schema: &str, options: &str) -> Result<Self> {
+        let mut replica = Server::setup();
+        if let Some(bin) = env::var_os("PGCAPTURE_REPLICA_PG_BIN") {
+            replica = replica.programs(Path::new(&bin));
+        }
+        let (mut world, replica) = tokio::try_join!(strangers(), replica.start())?;
+        world.captures(schema, options).await?;
+        world.node.set("REPLICA", &replica.url("postgres"));
+        Ok(Self { world, replica })
+    }
+
+    /// Adds the replica, and waits until the source's event triggers know of it.
+    pub(super) async fn follow(&self, options: &str) -> Result<()> {
+        self.world.node.run(&format!("{ADD} {options}")).await?;
+        let knows = "SELECT count(*) > 0 FROM pgcapture.ddl_patterns";
+        self.world.server.until(knows, "t").await
+    }
+
+    /// Waits until the replica is in a state, with trouble that has these words.
+    pub(super) async fn until(&self, state: &str, words: &str) -> Result<()> {
+        let shown = self.world.node.until("replica show r1", |it| {
+            it["state"] == state && it["trouble"].to_string().contains(words)
+        });
+        shown.await.map(drop)
+    }
+
+    /// Returns the tables whose rows differ, as each side has them.
+    pub(super) async fn other_rows(&self) -> Result<Vec<String>> {
+        let rows = async |server: &Server| -> Result<BTreeSet<String>> {
+            Ok(server
+                .sql(ROWS)
+                .await?
+                .into_iter()
+                .flatten()
+                .flatten()
+                .collect())
+        };
+        let (here, there) = (rows(&self.world.server).await?, rows(&self.replica).await?);
+        Ok(here.symmetric_difference(&there).cloned().collect())
+    }
+
+    /// Waits until every table has the same rows on both sides.
+    pub(super) async fn until_equal(&self) -> Result<()> {
+        until("equal rows", async || match self.other_rows().await {
+            Ok(other) if other.is_empty() => Ok(()),
+            other => Err(format!("{other:?}\n{}", self.world.node.last_words())),
+        })
+        .await
+    }
+
+    /// Returns the entries of `pg_dump` that one side has and the other has not. Majors print the same schema differently:
+    /// between two only names, kinds and owners count.
+    pub(super) async fn other_schema(&self) -> Result<Vec<String>> {
+        let (source, replica) = (&self.world.server, &self.replica);
+        let newer = if replica.major() > source.major() {
+            replica
+        } else {
+            source
+        };
+        let line_count = if replica.major() == source.major() {
+            usize::MAX
+        } else {
+            1
+        };
+        let entries = async |server: &Server| -> Result<BTreeSet<String>> {
+            let mut dump = Command::new(newer.programs().join("pg_dump"));
+            dump.args([
+                "-s",
+                "-N",
+                "pgcapture",
+                "--no-publications",
+                "-d",
+                &server.url("postgres"),
+            ]);
+            let dump = Ended::of(dump).await?;
+            ensure!(dump.is_good(), "{}", dump.talk);
+            let entries = dump
+                .data
+                .split("\n-- Name: ")
+                .skip(1)
+                .filter(|it| !it.starts_with("pgcapture_"));
+            Ok(entries
+                .map(|entry| {
+                    let lines = entry.lines().filter(|it| {
+                        !it.is_empty() && !it.starts_with(['\\', '-']) && !it.starts_with("SET ")
+                    });
+                    lines.take(line_count).collect::<Vec<_>>().join("\n")
+                })
+                .collect())
+        };
+        let (here, there) = (entries(source).await?, entries(replica).await?);
+        Ok(here.symmetric_difference(&there).cloned().collect())
+    }
+}

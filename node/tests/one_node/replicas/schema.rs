@@ -1,0 +1,162 @@
+//! The schema on a replica: all of it at first, what migrations do to it, and values of every type.
+
+use pgcapture_actors::postgres::{Config, Connection, Replication, sequences::copy_sequences};
+use pgcapture_world::{Result, Server};
+
+use super::pair::{ADD, Pair};
+use crate::T;
+
+const NOTHING: [&str; 0] = [];
+
+async fn connect(server: &Server) -> Result<Connection> {
+    let config = Config::parse(&server.url("postgres"))?;
+    Ok(Connection::connect(&config, Replication::Off).await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_whole_schema_comes_with_owners_and_sequences_follow() -> Result<()> {
+    let pair = Pair::of(include_str!("whole.sql"), "--tables shop.*").await?;
+    let (source, replica, node) = (&pair.world.server, &pair.replica, &pair.world.node);
+    node.run(&format!(
+        "{ADD} --whole-schema # 3: PGC-I13 … app … the reader"
+    ))
+    .await?;
+    assert_eq!(
+        replica.value("SELECT to_regnamespace('pgcapture')").await?,
+        ""
+    );
+    replica
+        .sql("CREATE ROLE app; CREATE ROLE \"the reader\"")
+        .await?;
+    // As around a cutover: the replica records DDL itself.
+    replica
+        .sql(&node.run("source ddl install shop --print").await?.data)
+        .await?;
+    replica
+        .sql("CREATE PUBLICATION back FOR TABLE pgcapture.ddl_logs")
+        .await?;
+    pair.follow("--whole-schema").await?;
+    assert_eq!(replica.value("TABLE shop.again").await?, "20");
+    source.sql("SET ROLE app; CREATE TABLE shop.later (id serial PRIMARY KEY); INSERT INTO shop.later DEFAULT VALUES; \
+                UPDATE shop.orders SET mood = 'sad'; SELECT setval('shop.tickets', -70)").await?;
+    pair.until_equal().await?;
+    assert_eq!(pair.other_schema().await?, NOTHING);
+    assert_eq!(
+        replica
+            .value("SELECT count(*) FROM pgcapture.ddl_logs")
+            .await?,
+        "0"
+    );
+
+    replica
+        .until("SELECT last_value FROM shop.tickets", "-70")
+        .await?;
+    node.run("replica pause r1").await?;
+    source
+        .sql("SELECT setval('shop.orders_id_seq', 5, false)")
+        .await?;
+    assert_eq!(
+        copy_sequences(&mut connect(source).await?, &mut connect(replica).await?).await?,
+        3
+    );
+    assert_eq!(
+        replica
+            .value("SELECT nextval('shop.orders_id_seq')")
+            .await?,
+        "5"
+    );
+    Ok(())
+}
+
+/// Each is one transaction, of a role that the replica does not have.
+const MIGRATIONS: [&str; 9] = [
+    // The key holds only if the rows come in this very transaction.
+    "CREATE TABLE kinds (id int PRIMARY KEY); INSERT INTO kinds VALUES (1); \
+     ALTER TABLE t ADD kind int DEFAULT 1 REFERENCES kinds",
+    "CREATE TABLE late (id int, r float8); INSERT INTO late SELECT i, random() FROM generate_series(1, 99) i; \
+     ALTER TABLE late ADD PRIMARY KEY (id); UPDATE late SET r = -r WHERE id < 9",
+    "INSERT INTO kinds VALUES (2); ALTER TABLE kinds RENAME TO sorts; INSERT INTO sorts VALUES (3)",
+    "ALTER TABLE t ADD at timestamptz DEFAULT now(); ALTER TABLE sorts ADD r uuid DEFAULT gen_random_uuid()",
+    "DO $$ BEGIN EXECUTE 'CREATE TABLE bound AS SELECT $1 AS id' USING 7; END $$",
+    "ALTER TABLE bound ADD PRIMARY KEY (id)",
+    "SET TimeZone = 'Asia/Tokyo'; CREATE TABLE days (at timestamptz PRIMARY KEY) PARTITION BY RANGE (at); \
+     CREATE TABLE day_1 PARTITION OF days FOR VALUES FROM ('2030-01-01') TO ('2030-01-02'); \
+     INSERT INTO days VALUES ('2030-01-01')",
+    "CREATE TABLE day_2 (LIKE days); INSERT INTO day_2 VALUES ('2031-01-01'); ALTER TABLE days ATTACH PARTITION day_2 DEFAULT",
+    "CREATE TABLE odd (id int PRIMARY KEY DEFERRABLE); ALTER TABLE odd REPLICA IDENTITY FULL; \
+     INSERT INTO odd VALUES (1), (2); UPDATE odd SET id = id + 1; \
+     CREATE TABLE numbered (id int PRIMARY KEY, n int GENERATED ALWAYS AS IDENTITY); \
+     INSERT INTO numbered VALUES (1); UPDATE numbered SET n = DEFAULT",
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tables_of_migrations_arrive_whole_while_they_are_written() -> Result<()> {
+    let schema = format!(
+        "CREATE ROLE app; GRANT ALL ON SCHEMA public TO app; SET ROLE app; {T}; INSERT INTO t VALUES (0)"
+    );
+    let pair = Pair::of(&schema, "--exclude public.no_*").await?;
+    let source = &pair.world.server;
+    pair.follow("").await?;
+    for migration in MIGRATIONS {
+        source.sql(&format!("SET ROLE app; {migration}")).await?;
+        let session = source.session("postgres").await?;
+        for _ in 0..20 {
+            session
+                .sql("INSERT INTO t SELECT max(id) + 1 FROM t")
+                .await?;
+        }
+    }
+    pair.until_equal().await?;
+    pair.until("following", "").await?;
+    source
+        .sql("CREATE TABLE no_a (id int PRIMARY KEY); CREATE TABLE nova (id int PRIMARY KEY)")
+        .await?;
+    let published =
+        "SELECT string_agg(tablename, ' ') FROM pg_publication_tables WHERE tablename ~ '^no'";
+    assert_eq!(source.value(published).await?, "nova");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_event_triggers_a_change_is_noticed_and_never_guessed() -> Result<()> {
+    let pair = Pair::of(T, "--ddl off").await?;
+    let (source, node) = (&pair.world.server, &pair.world.node);
+    node.run(ADD).await?;
+    let rename = "ALTER TABLE t RENAME v TO w";
+    source.sql("INSERT INTO t VALUES (1)").await?;
+    source
+        .sql(&format!("{rename}; INSERT INTO t VALUES (2)"))
+        .await?;
+    node.until_logged("column v is gone, column w is new")
+        .await?;
+    pair.until("halted", "PGC-A09").await?;
+    pair.replica.sql(rename).await?;
+    node.run("replica resume r1").await?;
+    pair.until_equal().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edge_values_of_every_type_are_copied_written_and_found_again() -> Result<()> {
+    let pair = Pair::of(include_str!("types.sql"), "").await?;
+    let source = &pair.world.server;
+    // Types of indexes and of the planner take no input.
+    let untried = "SELECT string_agg(typname, ' ') FROM pg_type WHERE typtype IN ('b', 'r', 'm') AND typarray <> 0 \
+                   AND typname !~ '^(gtsvector|ghstore|intbig_gkey|ltree_gist|moods_multirange)$' \
+                   AND oid NOT IN (SELECT type::regtype FROM edges)";
+    assert_eq!(source.value(untried).await?, "");
+    pair.follow("").await?;
+    pair.until_equal().await?;
+    for statements in [
+        "INSERT INTO %1$I SELECT i, v, a FROM %1$I, generate_series(1, 2) i; \
+         UPDATE %1$I SET round = 3 WHERE round = 0; DELETE FROM %1$I WHERE round = 1",
+        "ALTER TABLE %1$I ADD id text; UPDATE %1$I SET id = ctid",
+        "ALTER TABLE %1$I ADD PRIMARY KEY (id), REPLICA IDENTITY DEFAULT",
+        "UPDATE %1$I SET round = -round",
+    ] {
+        source
+            .sql(&format!("CALL for_each('{statements}')"))
+            .await?;
+        pair.until_equal().await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,27 @@
+-- A schema with something of every kind.
+CREATE ROLE app;
+CREATE ROLE "the reader";
+CREATE EXTENSION citext;
+CREATE SCHEMA shop AUTHORIZATION app;
+SET ROLE app;
+ALTER DEFAULT PRIVILEGES IN SCHEMA shop GRANT SELECT ON TABLES TO "the reader";
+CREATE TYPE shop.mood AS ENUM ('sad', 'ok');
+CREATE TYPE shop.span AS RANGE (subtype = float8);
+CREATE SEQUENCE shop.tickets INCREMENT -1;
+CREATE TABLE shop.orders (id serial PRIMARY KEY, mail citext, mood shop.mood, touched int DEFAULT 0);
+CREATE TABLE shop.parts (id int PRIMARY KEY) PARTITION BY RANGE (id);
+CREATE TABLE shop.parts_1 PARTITION OF shop.parts FOR VALUES FROM (0) TO (100);
+CREATE TABLE shop.without_key (note text);
+CREATE FUNCTION shop.touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.touched := NEW.touched + 1; RETURN NEW; END';
+CREATE TRIGGER touch BEFORE INSERT OR UPDATE ON shop.orders FOR EACH ROW EXECUTE FUNCTION shop.touch();
+ALTER TABLE shop.orders ENABLE ROW LEVEL SECURITY;
+CREATE POLICY mine ON shop.orders TO "the reader" USING (mail = current_user::citext);
+COMMENT ON TABLE shop.orders IS 'what people buy';
+INSERT INTO shop.orders (mail, mood) SELECT 'A' || i, 'ok' FROM generate_series(1, 20) i;
+INSERT INTO shop.parts VALUES (1);
+CREATE MATERIALIZED VIEW shop.totals AS SELECT count(*) FROM shop.orders;
+CREATE VIEW shop.shown AS TABLE shop.totals;
+CREATE MATERIALIZED VIEW shop.again AS TABLE shop.shown;
+SELECT nextval('shop.tickets');
+RESET ROLE;
+CREATE CAST (shop.mood AS text) WITH INOUT;
