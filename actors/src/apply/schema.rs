@@ -250,9 +250,13 @@ pub(super) async fn empty(
         .collect();
     let tables: Vec<_> = tables.iter().collect();
     writer.session.run(MARK);
+    // The source has emptied every table that refers to these, and names only those that it publishes. Only of a
+    // whole copy is it known that such tables are the source's.
+    let is_whole = writer.options.has_owners && writer.options.upstream.is_some();
+    let cascade = if is_whole { " CASCADE" } else { "" };
     writer
         .session
-        .run(&truncate(&tables, message.restart_identity));
+        .run(&(truncate(&tables, message.restart_identity) + cascade));
     match writer.session.settle().await {
         Ok(()) => {
             writer.session.run(KEEP);

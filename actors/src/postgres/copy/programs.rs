@@ -31,6 +31,9 @@ impl Programs {
         for directory in client_places() {
             if let Some(major) = major(&directory).await {
                 found.push(Self { directory, major });
+                if major == wanted {
+                    break;
+                }
             }
         }
         let fitting = found.iter().filter(|programs| programs.major >= wanted);

@@ -3,10 +3,10 @@
 use std::{collections::BTreeSet, env, path::Path};
 
 use anyhow::ensure;
-use pgcapture_world::{Ended, Result, Server, World, until};
+use pgcapture_world::{Ended, Node, Result, Server, World, until};
 use tokio::process::Command;
 
-use crate::strangers;
+use crate::PROGRAM;
 
 /// Adds the replica `r1`.
 pub(super) const ADD: &str = "replica add r1 --source shop --follow --url $REPLICA";
@@ -30,7 +30,10 @@ impl Pair {
         if let Some(bin) = env::var_os("PGCAPTURE_REPLICA_PG_BIN") {
             replica = replica.programs(Path::new(&bin));
         }
-        let (mut world, replica) = tokio::try_join!(strangers(), replica.start())?;
+        let (source, replica) = tokio::try_join!(Server::start(), replica.start())?;
+        let node = Node::setup(PROGRAM)
+            .environment("PGCAPTURE_PG_BIN", &source.programs().to_string_lossy());
+        let mut world = World::with(source, node.start().await?)?;
         world.captures(schema, options).await?;
         world.node.set("REPLICA", &replica.url("postgres"));
         Ok(Self { world, replica })

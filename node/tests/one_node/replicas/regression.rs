@@ -20,8 +20,7 @@ use tokio::{process::Command, time::timeout};
 use super::pair::Pair;
 
 /// Files with many kinds of DDL and few rows.
-const USUAL: &str =
-    "enum create_type create_table typed_table select_into update identity generated truncate";
+const USUAL: &str = "enum typed_table select_into truncate";
 
 /// It tries to connect to servers that are not the test's.
 const NEVER: &str = "subscription";

@@ -160,3 +160,26 @@ async fn edge_values_of_every_type_are_copied_written_and_found_again() -> Resul
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_may_have_partitions_and_triggers_of_its_own() -> Result<()> {
+    let schema = format!(
+        "{T}; CREATE TABLE lines (id int PRIMARY KEY, t bigint REFERENCES t INITIALLY DEFERRED)"
+    );
+    let pair = Pair::of(&schema, "").await?;
+    let (source, replica) = (&pair.world.server, &pair.replica);
+    pair.world.node.run(ADD).await?;
+    replica.sql("DROP TABLE lines; CREATE TABLE lines (id int PRIMARY KEY, t bigint REFERENCES t) PARTITION BY LIST (id); \
+         CREATE TABLE line_1 PARTITION OF lines FOR VALUES IN (1); CREATE TABLE others PARTITION OF lines DEFAULT; \
+         CREATE FUNCTION sign() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.v := NEW.v || TG_NAME; RETURN NEW; END'; \
+         CREATE TRIGGER a BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION sign(); \
+         CREATE TRIGGER o BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION sign(); \
+         CREATE TRIGGER r BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION sign(); \
+         ALTER TABLE t ENABLE ALWAYS TRIGGER a, ENABLE REPLICA TRIGGER r").await?;
+    source.sql("INSERT INTO lines VALUES (1, 7); INSERT INTO t VALUES (7, ''); UPDATE lines SET id = 2").await?;
+    replica
+        .until("SELECT v || others.id FROM t, others", "ar2")
+        .await?;
+    source.sql("TRUNCATE t CASCADE").await?;
+    replica.until("SELECT count(*) FROM lines", "0").await
+}

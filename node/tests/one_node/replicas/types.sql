@@ -44,7 +44,7 @@ INSERT INTO edges VALUES
     ('regcollation', ARRAY['"C"']), ('int4[]', ARRAY['{}', '[-1:0][2:2]={{NULL},{1}}']),
     ('mood', ARRAY['', 'é "x"']), ('small', '{8}'), ('nested', ARRAY['(,,)', '({NULL},1,a=>b)']), ('moods', ARRAY['["",)']),
     ('citext', '{É,é}'), ('cube', ARRAY['()', '(1,2),(3,Infinity)']), ('earth', ARRAY['(6378168,0,0)']),
-    ('hstore', ARRAY['', '""=>NULL']), ('query_int', '{1&!2}'), ('lo', '{7}'), ('seg', '{<1.00 .. ~2,1..}'),
+    ('hstore', ARRAY['', '""=>NULL']), ('query_int', '{1&!2}'), ('lo', '{7}'), ('seg', '{<1.00 .. >2,1..}'),
     ('ltree', '{"",a.b}'), ('lquery', ARRAY['*{1,2}.!a@']), ('ltxtquery', '{a* & !b}'),
     ('ean13', '{0220356483481}'), ('upc', '{220356483481}'), ('isbn', '{0-393-04002-X}'),
     ('isbn13', '{978-0-393-04002-9}'), ('ismn', '{M-1234-5678-5}'), ('ismn13', '{M-1234-5678-5}'),
