@@ -4,10 +4,11 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message;
 
-const FILES: [&str; 7] = [
+const FILES: [&str; 8] = [
     "pgcapture.proto",
     "admin.proto",
     "admin_cluster.proto",
+    "admin_upgrade.proto",
     "raft.proto",
     "liveness.proto",
     "peer_log.proto",

@@ -22,6 +22,7 @@ mod secret;
 pub mod sequences;
 mod server;
 mod slot_copy;
+pub mod upgrade;
 pub(crate) mod verify;
 
 pub use pgcapture_engine::coverage::quote_ident;

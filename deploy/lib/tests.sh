@@ -9,6 +9,7 @@ install_test_tools() {
     has_python || packages+=(python3 python3-pip python3-venv)
     command -v protoc >/dev/null || packages+=(protobuf-compiler libprotobuf-dev)
     command -v shellcheck >/dev/null || packages+=(shellcheck)
+    PATH=$PATH:/usr/sbin command -v pgbouncer >/dev/null || packages+=(pgbouncer)
     # The tests unpack what released versions have stored.
     command -v xz >/dev/null || packages+=(xz-utils)
     if ((${#packages[@]} > 0)); then apt_install "${packages[@]}"; fi
@@ -17,6 +18,16 @@ install_test_tools() {
     has_go || use_fetched_go
     install_pulsar || say "there is no Apache Pulsar: the tests that need it are left out"
     install_regression_sql || say "there is no source package of PostgreSQL: its regression SQL is left out"
+}
+
+# Upgrades are tested from the system's major to this one, where it can be fetched.
+use_newer_major() {
+    if conda_program >/dev/null; then
+        PGCAPTURE_PG_NEWER_BIN=$(fetch_major 18)
+        export PGCAPTURE_PG_NEWER_BIN
+    else
+        say "nothing here fetches PostgreSQL 18: upgrades are tested between two servers of one major"
+    fi
 }
 
 # Since 1.21 it fetches the version that client/examples/go asks for.
@@ -163,6 +174,7 @@ run_tests() {
         left_out=(--skip quickstart_)
     else
         install_test_tools
+        use_newer_major
         step "licences, origins and fences" check_dependencies
         step "documentation" documentation
         # Before the tests: the one that runs the quickstart must not spend its time on building.

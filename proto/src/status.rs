@@ -85,6 +85,11 @@ const TABLE: &[(&str, Code)] = &[
     // A replica that is being verified already; a table that it does not follow.
     ("PGC-V03", Code::Aborted),
     ("PGC-V04", Code::NotFound),
+    // No upgrade, one at another step, a database or a pooler that is not as it must be.
+    ("PGC-U01", Code::NotFound),
+    ("PGC-U02", Code::Aborted),
+    ("PGC-U06", Code::FailedPrecondition),
+    ("PGC-U09", Code::FailedPrecondition),
     // A secret that cannot be read.
     ("PGC-C007", Code::FailedPrecondition),
     // A secret that a command may not name.

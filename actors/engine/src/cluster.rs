@@ -17,6 +17,8 @@ mod replica;
 
 mod follower;
 
+mod upgrade;
+
 mod dump;
 
 mod cursor;
@@ -82,6 +84,10 @@ pub use self::{
     state::{
         Added, AddedFifth, AddedFourth, AddedSixth, AddedThird, Answer, Gap, Hole, Homes, LetGo,
         Node, State,
+    },
+    upgrade::{
+        Exchange, Phase, Pooler, Remark, Seam, Switchover, SwitchoverKind, SwitchoverStep, Upgrade,
+        UpgradeCommand, UpgradeRefusal,
     },
 };
 use crate::{
@@ -263,6 +269,13 @@ pub enum Command {
         /// What.
         action: FollowerAction,
     },
+    /// Does something about the upgrade of a source. Refused before version 6 of the protocol.
+    Upgrade {
+        /// Which source.
+        name: String,
+        /// What.
+        command: UpgradeCommand,
+    },
 }
 
 /// What nodes agree on, one after the other: an entry of their common log.
@@ -298,9 +311,10 @@ impl Command {
             Self::KeepHistory { .. } | Self::ChangeSource { .. } => PROTOCOL_THIRD,
             Self::NoteHole { .. } => PROTOCOL_FOURTH,
             Self::AddRecord(_) => PROTOCOL_FIFTH,
-            Self::AddFollower(_) | Self::RemoveFollower { .. } | Self::ActOnFollower { .. } => {
-                PROTOCOL_SIXTH
-            }
+            Self::Upgrade { .. }
+            | Self::AddFollower(_)
+            | Self::RemoveFollower { .. }
+            | Self::ActOnFollower { .. } => PROTOCOL_SIXTH,
             Self::AddSource(_)
             | Self::RemoveSource { .. }
             | Self::SetPaused { .. }
@@ -393,6 +407,7 @@ impl State {
                 until,
                 reason,
             } => self.note_hole(&name, epoch, until, reason),
+            Command::Upgrade { name, command } => self.apply_upgrade(&name, command),
             Command::AddFollower(follower) => self.add_follower(*follower),
             Command::RemoveFollower { name } => self.remove_follower(&name),
             Command::ActOnFollower { name, action } => self.act_on_follower(&name, &action),

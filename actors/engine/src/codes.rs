@@ -16,6 +16,7 @@ pub mod log;
 pub mod node;
 pub mod pulsar;
 pub mod source;
+pub mod upgrade;
 pub mod verify;
 
 pub use self::explanation::Explanation;
@@ -34,6 +35,7 @@ pub fn all() -> impl Iterator<Item = &'static Explanation> {
         apply::ALL,
         initial_copy::ALL,
         verify::ALL,
+        upgrade::ALL,
         node::ALL,
     ]
     .into_iter()

@@ -74,6 +74,8 @@ pub mod copy_row;
 
 pub mod copy;
 
+pub mod upgrade;
+
 pub mod verify;
 
 pub mod capture_options;

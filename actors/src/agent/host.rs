@@ -9,7 +9,7 @@ use std::fmt::Debug;
 use async_trait::async_trait;
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    cluster::{Gap, LetGo},
+    cluster::{Gap, LetGo, Seam},
     codes::{self, Explanation},
     confirm::Origin,
     coverage::Wish,
@@ -197,6 +197,8 @@ pub struct Behind {
     pub captured_to: Lsn,
     /// Whether [`AgentHost::note_hole`] keeps something.
     pub keeps_holes: bool,
+    /// Where the source went over to another database last.
+    pub seam: Option<Seam>,
 }
 
 /// The host could not do what an agent asked.

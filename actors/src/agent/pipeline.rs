@@ -12,6 +12,8 @@ use std::{
 
 use pgcapture_engine::{
     asked_form::AskedForm,
+    batch::Batch,
+    cluster::Seam,
     decoder::{Decoder as PgoutputDecoder, DecoderOptions},
     lsn::Lsn,
     progress::Progress,
@@ -95,8 +97,8 @@ async fn begin(
         let (alive, gone) = Alive::pair();
         let lease = parts.spec.lease.clone();
         let publisher = Publisher::start(&parts.arbiter, writer, lease, alive);
-        let tail = publisher.flush().await?;
         let agreed = (parts.host.attested().await?, parts.host.behind().await?);
+        let tail = cross(&publisher, agreed.1.seam).await?;
         let known = (parts.host.publication().await?, parts.host.history().await?);
         Ok::<_, AgentError>((publisher, gone, tail, agreed, known))
     };
@@ -131,6 +133,17 @@ async fn begin(
         since,
     };
     Ok((publisher, publisher_gone, began))
+}
+
+/// Returns the end of the log: at the slot of the new database, once it has everything of the one that was left.
+async fn cross(publisher: &PublisherHandle, seam: Option<Seam>) -> Result<Tail, AgentError> {
+    let tail = publisher.flush().await?;
+    let Some(seam) = seam.filter(|seam| seam.is_next_for(tail.resume_lsn)) else {
+        return Ok(tail);
+    };
+    let progress = Batch::progress(seam.to, tail.commit_time);
+    publisher.publish(progress).await?;
+    Ok(publisher.flush().await?)
 }
 
 /// How a life has begun.

@@ -201,6 +201,7 @@ impl From<ProposeError> for DumpError {
                 let explanation = match refusal {
                     Refusal::Dump(refusal) => refusal.explanation(),
                     Refusal::Replica(refusal) => refusal.explanation(),
+                    Refusal::Upgrade(refusal) => refusal.explanation(),
                     Refusal::UnknownSource { .. }
                     | Refusal::SourceExists { .. }
                     | Refusal::StreamTaken { .. }

@@ -49,6 +49,8 @@ pub struct Config {
     pub(super) target: TargetSession,
     /// Hosts are tried in any order.
     pub(super) is_shuffled: bool,
+    /// The console of a PgBouncer, which refuses the settings of a session.
+    pub(super) is_console: bool,
     /// The server's command line, as the address has it.
     pub(super) options: String,
     /// Settings of the session; they count more than those of the role and the database.
@@ -122,6 +124,7 @@ impl Config {
             application_name: String::new(),
             target: TargetSession::default(),
             is_shuffled: false,
+            is_console: false,
             options: String::new(),
             settings: Vec::new(),
         }

@@ -32,6 +32,7 @@
 //! | --- | --- |
 //! | [`Server`] | starts, stops, crashes, is made anew, is copied and restored, runs SQL |
 //! | [`Server::standby`] | a standby: held back, caught up, promoted |
+//! | [`PgBouncer`] | a pooler in front of a server |
 //! | [`Link`], [`Port`] | an address whose target changes, refuses, falls silent; one where nobody is |
 //! | [`Node`] | a process of the product, alone or in a cluster; its state, events, log, pages |
 //! | [`Shell`] | commands as people type them, and how they must end; every node is one |
@@ -62,6 +63,7 @@ mod judge;
 mod link;
 mod network;
 mod node;
+mod pgbouncer;
 mod port;
 mod process;
 mod pulsar;
@@ -86,6 +88,7 @@ pub use self::{
     link::Link,
     network::Network,
     node::{Node, NodeSetup},
+    pgbouncer::PgBouncer,
     port::Port,
     pulsar::{Pulsar, PulsarSetup},
     server::{DataCopy, NoPrograms, Server, ServerSetup, Stop},

@@ -102,6 +102,15 @@ impl ServerSetup {
         self
     }
 
+    /// Takes the major that `PGCAPTURE_PG_NEWER_BIN` names, where it names one: what a test upgrades to.
+    #[must_use]
+    pub fn newer(self) -> Self {
+        match std::env::var_os("PGCAPTURE_PG_NEWER_BIN") {
+            Some(bin) => self.programs(Path::new(&bin)),
+            None => self,
+        }
+    }
+
     /// Puts its folder, and those of its standbys, into this one, where they stay.
     #[must_use]
     pub fn within(mut self, folder: &Path) -> Self {
@@ -159,7 +168,7 @@ impl ServerSetup {
 pub struct Server {
     // Goes before its folder.
     process: Option<Process>,
-    programs: Programs,
+    pub(crate) programs: Programs,
     port: Port,
     setup: ServerSetup,
     folder: Folder,
@@ -210,6 +219,13 @@ impl Server {
     pub fn unix_url(&self, database: &str) -> String {
         let (folder, port) = (self.folder.path().display(), self.port());
         format!("postgres://{USER}@/{database}?host={folder}&port={port}")
+    }
+
+    /// An address that leads to this server or to another, whichever takes writes.
+    #[must_use]
+    pub fn url_or(&self, other: &Self) -> String {
+        let hosts = format!("127.0.0.1:{},127.0.0.1:{}", self.port(), other.port());
+        format!("postgres://{USER}@{hosts}/postgres?target_session_attrs=read-write")
     }
 
     /// Where PostgreSQL's programs are.

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 
-use crate::{Failure, Global, consumer, dump, replica, slot, source, stream, tail};
+use crate::{Failure, Global, consumer, dump, replica, slot, source, stream, tail, upgrade};
 
 /// Commands that ask a node, whichever of a cluster.
 #[derive(Debug, Subcommand)]
@@ -28,6 +28,9 @@ pub enum AskCommand {
     /// Databases that follow a source, and servers that existing rows are read from.
     #[command(subcommand)]
     Replica(replica::ReplicaCommand),
+    /// Move a source to another major version of PostgreSQL or another host, and back.
+    #[command(subcommand)]
+    Upgrade(upgrade::UpgradeCommand),
 }
 
 /// Runs one of them. Boxed, so that the commands are compiled in this crate and not in the one that awaits them.
@@ -40,5 +43,6 @@ pub fn run(global: &Global, command: AskCommand) -> LocalBoxFuture<'_, Result<()
         AskCommand::Consumer(command) => Box::pin(consumer::run(global, command)),
         AskCommand::Dump(command) => Box::pin(dump::run(global, command)),
         AskCommand::Replica(command) => Box::pin(replica::run(global, command)),
+        AskCommand::Upgrade(command) => Box::pin(upgrade::run(global, command)),
     }
 }

@@ -12,7 +12,7 @@ use pgcapture_engine::codes;
 use pgcapture_proto::{
     admin::v1::{
         admin_client::AdminClient, cluster_client::ClusterClient, dumps_client::DumpsClient,
-        replicas_client::ReplicasClient,
+        replicas_client::ReplicasClient, upgrades_client::UpgradesClient,
     },
     pgcapture::{agent_client::AgentClient, db_log_gateway_client::DbLogGatewayClient},
 };
@@ -79,6 +79,12 @@ pub(super) async fn replicas(global: &Global) -> Result<ReplicasClient<Authorise
     let channel = connect(global, Some(global.timeout.0)).await?;
     let client = ReplicasClient::with_interceptor(channel, token(global)?);
     Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
+}
+
+/// Connects to the administration of upgrades. Every call ends within `--timeout`.
+pub(super) async fn upgrades(global: &Global) -> Result<UpgradesClient<Authorised>, Failure> {
+    let channel = connect(global, Some(global.timeout.0)).await?;
+    Ok(UpgradesClient::with_interceptor(channel, token(global)?))
 }
 
 /// Connects to the administration of dumps. Every call ends within `--timeout`.

@@ -35,6 +35,8 @@ pub mod dump;
 
 pub mod replica;
 
+pub mod upgrade;
+
 pub mod ask;
 
 pub mod configure;

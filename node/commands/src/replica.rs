@@ -1,7 +1,7 @@
 //! `pgcapture replica …`: where existing rows are read from, and databases that follow a source.
 
 mod add;
-mod follow;
+pub(crate) mod follow;
 mod verify;
 
 use clap::{Args, Subcommand};

@@ -26,6 +26,8 @@ pub(crate) mod dump;
 
 pub(crate) mod replica;
 
+pub(crate) mod upgrade;
+
 pub(crate) mod cluster;
 
 pub(crate) mod certificate;

@@ -144,6 +144,7 @@ async fn start_node(
     let leaderless = Leaderless::watch(context.consensus.as_ref());
     let agents = &context.stops.agents;
     part.push(context.followers.start(lease.clone(), agents.clone()));
+    part.push(context.upgrades.serve(context.stops.part.clone()));
     let reconciler = context.sources.start(lease, agents.clone());
 
     let (ready, is_ready) = watch::channel(false);

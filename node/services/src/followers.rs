@@ -19,7 +19,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use pgcapture_actors::{consensus::Consensus, cursors::CursorStore};
+use pgcapture_actors::{consensus::Consensus, cursors::CursorStore, postgres};
 use pgcapture_agreed::routes::Routes;
 use pgcapture_engine::cluster::{Follower, State};
 use pgcapture_settings::config::Config;
@@ -30,7 +30,7 @@ pub use self::{
     status::{FollowerState, FollowerStatus},
     wish::FollowerWish,
 };
-use crate::sources::{Secrets, Sources};
+use crate::sources::{Secrets, SourceError, Sources, connection};
 
 /// The followers of this node.
 #[derive(Debug)]
@@ -62,6 +62,22 @@ impl Followers {
             secrets: Secrets::new(config.node.data_dir.join("replica_secrets")),
             running: Mutex::default(),
         }
+    }
+
+    /// The passwords that this node keeps for them.
+    pub(crate) const fn secrets(&self) -> &Secrets {
+        &self.secrets
+    }
+
+    /// Returns where a follower is, with its password.
+    pub(crate) fn connection_of(
+        &self,
+        follower: &Follower,
+    ) -> Result<postgres::Config, SourceError> {
+        let password = self
+            .secrets
+            .locate(&follower.name, follower.password.as_ref());
+        Ok(connection(&follower.url, None, password.as_ref())?)
     }
 
     fn state(&self) -> Arc<State> {

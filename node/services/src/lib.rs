@@ -10,6 +10,8 @@ pub mod replicas;
 
 pub mod followers;
 
+pub mod upgrades;
+
 pub mod events;
 
 pub mod placement;

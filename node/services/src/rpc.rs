@@ -18,6 +18,8 @@ pub mod agent;
 
 pub mod forward;
 
+pub mod upgrades;
+
 pub mod cluster;
 
 pub mod raft;

@@ -75,6 +75,7 @@ pub use self::{
 pub(crate) use self::{
     error::chain,
     host::connection,
+    login::is_same_address,
     operations::FIRST_STATUS_MAX,
     redact::split_password,
     secrets::Secrets,
@@ -162,6 +163,11 @@ impl Sources {
     #[must_use]
     pub fn readers(&self) -> RemoteReaders {
         self.readers.clone()
+    }
+
+    /// The passwords that this node keeps for them.
+    pub(crate) const fn secrets(&self) -> &Secrets {
+        &self.secrets
     }
 
     /// Returns a source of the agreed state.

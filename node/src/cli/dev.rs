@@ -10,6 +10,7 @@ mod control;
 mod everyone;
 mod faults;
 mod load;
+mod servers;
 mod shop;
 mod status;
 
@@ -24,15 +25,16 @@ use std::{
 use clap::Args;
 use pgcapture_commands::{Failure, Global, address, interrupt::Interrupt, show::output};
 use pgcapture_engine::codes;
-use pgcapture_proto::admin::v1::{ReplicaDefinition, SourceDefinition};
+use pgcapture_proto::admin::v1::SourceDefinition;
 use pgcapture_services::app;
 use pgcapture_settings::config::{Config, DEFAULT_PORT};
-use pgcapture_world::{Folder, NoPrograms, Pulsar, Server, Stop};
+use pgcapture_world::{Folder, Pulsar, Server, Stop};
 use tokio_util::sync::CancellationToken;
 
 use self::{
     cluster::{Cluster, NODES_MAX, ports},
     load::Load,
+    servers::{Servers, ServersArgs, no_server},
     shop::Shop,
 };
 pub(super) use self::{everyone::every_node, faults::DevCommand};
@@ -46,9 +48,6 @@ const FOREIGN_NAME: &str = "pgcapture_dev";
 
 /// Rights of the folder: its user's alone.
 const FOLDER_MODE: u32 = 0o700;
-
-/// At most this many standbys; each is a PostgreSQL of its own.
-const REPLICAS_MAX: i64 = 4;
 
 /// Arguments of `dev`.
 #[derive(Args, Debug)]
@@ -70,11 +69,8 @@ pub struct DevArgs {
     /// Directory of initdb and postgres.
     #[arg(long, value_name = "DIR")]
     pg_bin: Option<PathBuf>,
-    /// Standbys beside the PostgreSQL, from which existing rows are read; without any they are read
-    /// from the PostgreSQL itself.
-    #[arg(long, value_name = "N", default_value_t = 0, conflicts_with = "pg",
-          value_parser = clap::value_parser!(u8).range(0..=REPLICAS_MAX))]
-    replicas: u8,
+    #[command(flatten)]
+    servers: ServersArgs,
     /// Keep the log in Apache Pulsar: in a topic, or in a namespace, pulsar://BROKER:6650/TENANT/NAMESPACE.
     #[arg(long, value_name = "PLACE")]
     log: Option<String>,
@@ -112,7 +108,7 @@ struct Dev {
     addresses: Vec<(String, String)>,
     /// `None` until it is made.
     shop: Option<Shop>,
-    standbys: Vec<Server>,
+    servers: Servers,
     /// `None` when the user named a server.
     source: Option<Server>,
     /// Has the log, when it was asked for.
@@ -147,7 +143,7 @@ impl Dev {
             addresses: nodes.addresses(),
             nodes,
             shop: None,
-            standbys: Vec::new(),
+            servers: Servers::default(),
             source: None,
             pulsar: None,
             _folder: folder,
@@ -188,29 +184,11 @@ impl Dev {
             log: self.log(args),
             ..SourceDefinition::default()
         };
-        orders::add_source(&first, definition).await?;
-        let replica = async |name: &str, url: String, kind: &str| {
-            let definition = ReplicaDefinition {
-                name: name.to_owned(),
-                source: STREAM.to_owned(),
-                url,
-                kind: kind.to_owned(),
-                ..ReplicaDefinition::default()
-            };
-            orders::add_replica(&first, definition).await
-        };
-        if args.replicas == 0 {
-            replica("self", url, "source").await?;
-        }
-        // Standbys are made of our own server only.
-        if let Some(source) = &self.source {
-            for number in 1..=args.replicas {
-                let standby = source.standby().await.map_err(no_server)?;
-                let url = standby.url("postgres");
-                self.standbys.push(standby);
-                replica(&format!("r{number}"), url, "standby").await?;
-            }
-        }
+        // No event triggers in a server that is not ours.
+        let ddl = if self.source.is_some() { "auto" } else { "off" };
+        orders::add_source_with_ddl(&first, definition, ddl).await?;
+        let (source, own) = ((first.as_str(), STREAM, url), self.source.as_ref());
+        self.servers.start(&args.servers, source, own).await?;
         if matches!(self.nodes, Nodes::Several(_)) {
             let port = first.rsplit(':').next().and_then(|port| port.parse().ok());
             let port = port.unwrap_or_default();
@@ -233,8 +211,11 @@ impl Dev {
             output::talk(&format!("cannot print the addresses: {error}\n"));
         }
         let stop_load = CancellationToken::new();
-        let load = args.load;
-        let mut load = load.map(|load| load::start(load, shop.clone(), stop_load.clone()));
+        let moved = self.servers.upgrade_url().and_then(|url| shop.at(&url));
+        let shops = [shop.clone()].into_iter().chain(moved).collect();
+        let mut load = args
+            .load
+            .map(|load| load::start(load, shops, stop_load.clone()));
         match (&mut self.nodes, &self.control) {
             (Nodes::Several(cluster), Some(control)) => tokio::select! {
                 () = interrupt.heard() => (),
@@ -307,20 +288,14 @@ impl Dev {
             Some(server) => format!("postgres on :{} (started by pgcapture)", server.port()),
             None => "the PostgreSQL that you named".to_owned(),
         };
-        let standbys = (1..).zip(&self.standbys);
-        let standbys =
-            standbys.map(|(number, it)| format!("r{number} on :{} (standby)", it.port()));
-        let replicas = match self.standbys.len() {
-            0 => "the source itself (--replicas 1 makes a standby)".to_owned(),
-            _ => standbys.collect::<Vec<_>>().join(", "),
-        };
+        let servers = self.servers.lines(&format!("{STREAM}{endpoint}"));
         let pulsar = self.pulsar.as_ref().map(|pulsar| {
             let (topic, admin) = (pulsar.topic(STREAM), pulsar.admin());
             format!("  log       {topic}    its admin API  {admin}\n")
         });
         let pulsar = pulsar.unwrap_or_default();
         format!(
-            "  {head}\n  source    {postgres}    stream  {STREAM}\n  database  {}\n  replicas  {replicas}\n{pulsar}  {tries}\n  \
+            "  {head}\n  source    {postgres}    stream  {STREAM}\n  database  {}\n{servers}{pulsar}  {tries}\n  \
              NOT FOR PRODUCTION: no TLS, data deleted on exit. Ctrl-C ends it.\n",
             shop.url()
         )
@@ -334,7 +309,7 @@ impl Dev {
             _ => Ok(()),
         };
         let stopped = self.nodes.stop().await;
-        for server in self.standbys.iter_mut().chain(&mut self.source) {
+        for server in self.servers.all().chain(&mut self.source) {
             if let Err(error) = server.stop(Stop::Fast).await {
                 tracing::warn!(%error, "PostgreSQL did not stop by itself and is killed");
             }
@@ -456,15 +431,6 @@ async fn start_pulsar(args: &DevArgs) -> Result<Option<Pulsar>, Failure> {
     }
     let started = Pulsar::setup().optimized().start().await;
     started.map_err(|error| none(format!("{error:#}")))
-}
-
-fn no_server(error: anyhow::Error) -> Failure {
-    let code = if error.is::<NoPrograms>() {
-        codes::source::NO_BINARIES.code
-    } else {
-        codes::source::LOCAL_SERVER.code
-    };
-    Failure::new(1, &codes::node::NO_POSTGRES, format!("{error:#} ({code})"))
 }
 
 /// Makes the folder of everything that the nodes keep. Passwords and rows lie in it: nobody else may look.

@@ -34,11 +34,20 @@ async fn connect(address: &str) -> Result<Channel, Failure> {
 
 /// Captures a database whose slot has a name for us alone: nobody reads what an earlier life has left of it.
 pub(super) async fn add_source(address: &str, definition: SourceDefinition) -> Result<(), Failure> {
+    add_source_with_ddl(address, definition, "off").await
+}
+
+/// The same with a word of `source add --ddl`.
+pub(super) async fn add_source_with_ddl(
+    address: &str,
+    definition: SourceDefinition,
+    ddl: &str,
+) -> Result<(), Failure> {
     let client = AdminClient::new(connect(address).await?);
     let request = AddSourceRequest {
         definition: Some(definition),
         take_slot: true,
-        ddl: String::new(),
+        ddl: ddl.to_owned(),
     };
     insist(async || client.clone().add_source(request.clone()).await.map(drop)).await
 }

@@ -75,6 +75,7 @@ fn the_commands_of_the_pages_can_be_typed() {
         include_str!("../../../docs/consumers.md"),
         include_str!("../../../docs/existing-rows.md"),
         include_str!("../../../docs/operations.md"),
+        include_str!("../../../docs/upgrades.md"),
         include_str!("../../../docs/verify.md"),
     ];
     for page in pages {

@@ -22,6 +22,7 @@ mod starting;
 mod stops;
 mod tls;
 mod topics;
+mod upgrades;
 mod work;
 
 use pgcapture_world::{Capture, Cluster, Node, Port, Result, Server, id};

@@ -33,6 +33,7 @@ mod sources;
 mod story;
 mod tables;
 mod tail;
+mod upgrades;
 mod values;
 mod verify;
 mod wal_budget;

@@ -187,6 +187,7 @@ impl Agreed {
             | Command::RemoveFollower { .. }
             | Command::ActOnFollower { .. }
             | Command::Dump(_)
+            | Command::Upgrade { .. }
             | Command::AddNode(_)
             | Command::RemoveNode { .. }
             | Command::Home(_) => None,

@@ -111,6 +111,8 @@ impl State {
         self.added_fifth.logs.remove(name);
         let followers = &mut self.added_sixth.followers;
         followers.retain(|_, follower| follower.source != name);
+        self.added_sixth.upgrades.remove(name);
+        self.added_sixth.seams.remove(name);
         self.reached.remove(&source.stream);
         self.replicas.retain(|_, replica| replica.source != name);
         let (rates, replicas) = (&mut self.added.replica_rates, &self.replicas);

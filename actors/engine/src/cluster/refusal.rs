@@ -3,7 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{dump::DumpRefusal, replica::ReplicaRefusal, source::InvalidName};
+use super::{
+    dump::DumpRefusal, replica::ReplicaRefusal, source::InvalidName, upgrade::UpgradeRefusal,
+};
 use crate::checkpoint::Epoch;
 
 /// At most this many sources; each costs two connections and a pipeline.
@@ -102,4 +104,7 @@ pub enum Refusal {
         /// Whose it is.
         source_name: String,
     },
+    /// Something about an upgrade.
+    #[error(transparent)]
+    Upgrade(#[from] UpgradeRefusal),
 }

@@ -13,8 +13,14 @@ use std::{
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    cursor::SubscriptionId, dump::Dump, follower::Follower, protocol::PROTOCOL_FIRST,
-    refusal::Refusal, replica::Replica, source::Source,
+    cursor::SubscriptionId,
+    dump::Dump,
+    follower::Follower,
+    protocol::PROTOCOL_FIRST,
+    refusal::Refusal,
+    replica::Replica,
+    source::Source,
+    upgrade::{Seam, Upgrade},
 };
 use crate::{
     checkpoint::{Checkpoint, Epoch},
@@ -174,6 +180,10 @@ pub struct AddedFifth {
 pub struct AddedSixth {
     /// The replicas that follow, by name.
     pub followers: BTreeMap<String, Follower>,
+    /// The upgrades that are not finished, by source.
+    pub upgrades: BTreeMap<String, Upgrade>,
+    /// Where the log of a source went over to another database last.
+    pub seams: BTreeMap<String, Seam>,
 }
 
 /// The home of every subscription that has sessions. A clone shares them until one of both changes:

@@ -22,6 +22,22 @@ pub(super) fn source(name: &str) -> Source {
     }
 }
 
+pub(super) fn follower(name: &str) -> Follower {
+    Follower {
+        name: name.to_owned(),
+        source: "shop".to_owned(),
+        url: "postgres://u@h/d".to_owned(),
+        password: None,
+        tables: Vec::new(),
+        on_conflict: ConflictRule::Halt,
+        created_at: PgTime(7),
+        is_paused: false,
+        is_copied: false,
+        attempt: 0,
+        is_whole: false,
+    }
+}
+
 pub(super) fn node(name: &str, id: u64) -> Node {
     Node {
         name: name.to_owned(),

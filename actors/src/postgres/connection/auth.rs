@@ -69,13 +69,17 @@ impl Login<'_> {
             ("database", self.config.database.as_str()),
             ("application_name", self.config.application_name.as_str()),
             ("client_encoding", "UTF8"),
-            // Text of values does not depend on the role's or database's settings.
-            ("datestyle", "ISO, YMD"),
-            ("intervalstyle", "postgres"),
-            ("extra_float_digits", "3"),
-            ("bytea_output", "hex"),
         ];
-        parameters.extend(settings::at_login(self.config, self.settings));
+        if !self.config.is_console {
+            // Text of values does not depend on the role's or database's settings.
+            parameters.extend([
+                ("datestyle", "ISO, YMD"),
+                ("intervalstyle", "postgres"),
+                ("extra_float_digits", "3"),
+                ("bytea_output", "hex"),
+            ]);
+            parameters.extend(settings::at_login(self.config, self.settings));
+        }
         if self.replication == Replication::Database {
             parameters.push(("replication", "database"));
         }

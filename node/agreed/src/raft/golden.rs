@@ -124,7 +124,7 @@ fn requests_since() -> [Vec<(String, Request)>; 5] {
         samples::proposals_of_3(),
         samples::proposals_of_4(),
         samples::proposals_of_5(),
-        samples::proposals_of_6(),
+        [samples::proposals_of_6(), samples::upgrade()].concat(),
     ]
     .map(|proposals| {
         let requests = named(proposals, next);
@@ -186,6 +186,7 @@ fn requests_and_answers_keep_their_form() {
         let refusals = match protocol {
             2 => samples::refusals_of_2(),
             5 => samples::refusals_of_5(),
+            6 => samples::refusals_of_upgrades(),
             _ => Vec::new(),
         };
         check_requests(file, &mut agreed, &newer, refusals);

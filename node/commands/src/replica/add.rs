@@ -139,21 +139,13 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         dry_run: args.dry_run,
     };
     let answer = client.add_replica(request).await?.into_inner();
-    let checks = Checks::from(answer.checks);
-    let is_text = global.output.is_for_people();
-    if args.dry_run && !is_text {
-        output::value(global, &checks.value())?;
-    } else if args.dry_run {
-        output::data(&checks.lines())?;
-    } else if !global.quiet {
-        output::talk(&checks.lines());
-    }
-    checks.refuse_errors()?;
+    Checks::from(answer.checks).report(global, args.dry_run)?;
     match answer.replica {
         Some(replica) => {
-            let view = ReplicaView::from(replica);
+            let mut view = ReplicaView::from(replica);
             if args.follow && !args.detach {
-                return follow::run(global, &view.name).await;
+                let give_up = format!("replica rm {}", view.name);
+                view = follow::until_following(global, &view.name, &give_up).await?;
             }
             Ok(output::one(global, &view)?)
         }

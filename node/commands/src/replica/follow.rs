@@ -18,8 +18,12 @@ use crate::{
 /// How often the node is asked.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Shows a replica until it follows.
-pub(super) async fn run(global: &Global, name: &str) -> Result<(), Failure> {
+/// Shows a replica until it follows; `give_up` is the command that would remove it.
+pub(crate) async fn until_following(
+    global: &Global,
+    name: &str,
+    give_up: &str,
+) -> Result<ReplicaView, Failure> {
     let mut interrupt = Interrupt::listen()?;
     let mut screen = Screen::new(global);
     let ended = tokio::select! {
@@ -28,11 +32,11 @@ pub(super) async fn run(global: &Global, name: &str) -> Result<(), Failure> {
     };
     screen.clear();
     match ended {
-        Some(followed) => Ok(output::one(global, &followed?)?),
+        Some(followed) => followed,
         None => {
             output::talk(&format!(
                 "the copy of {name} goes on; look at it with: pgcapture replica show {name} --watch\n  \
-                 or give it up with: pgcapture replica rm {name} --yes\n"
+                 or give it up with: pgcapture {give_up} --yes\n"
             ));
             Err(Failure::interrupted())
         }

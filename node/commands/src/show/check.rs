@@ -3,7 +3,10 @@
 use pgcapture_proto::admin::v1::{self as proto, check::Severity};
 use pgcapture_settings::check::{Check, Verdict};
 
-use crate::{Failure, show::plain::plain};
+use crate::{
+    Failure, Global,
+    show::{output, plain::plain},
+};
 
 /// Everything that was looked at before something is done.
 #[derive(Clone, Debug)]
@@ -65,6 +68,18 @@ impl Checks {
             })
         };
         self.0.iter().map(value).collect()
+    }
+
+    /// Shows them, as the data of a dry run or beside that of the real one, and ends the command at an error.
+    pub(crate) fn report(&self, global: &Global, dry_run: bool) -> Result<(), Failure> {
+        if dry_run && !global.output.is_for_people() {
+            output::value(global, &self.value())?;
+        } else if dry_run {
+            output::data(&self.lines())?;
+        } else if !global.quiet {
+            output::talk(&self.lines());
+        }
+        self.refuse_errors()
     }
 
     /// Ends a command that was refused for one of them.

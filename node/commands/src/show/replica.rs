@@ -27,7 +27,7 @@ pub(crate) struct ReplicaView {
     kind: String,
     pub(crate) state: String,
     url: String,
-    lag_seconds: f64,
+    pub(super) lag_seconds: f64,
     running_ranges: u32,
     max_ranges: u32,
     max_lag_seconds: f64,

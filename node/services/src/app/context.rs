@@ -31,6 +31,7 @@ use crate::{
     replicas::{self, Replicas},
     rpc::{agent::Configurer, auth::Guard},
     sources::Sources,
+    upgrades::Upgrades,
 };
 
 /// What ends each part of a node.
@@ -67,6 +68,7 @@ pub(super) struct Context {
     pub(super) sources: Arc<Sources>,
     pub(super) replicas: Arc<Replicas>,
     pub(super) followers: Arc<Followers>,
+    pub(super) upgrades: Arc<Upgrades>,
     /// Rows of replicas.
     pub(super) rows: Arc<dyn RowReader>,
     /// What hands ranges out while this node leads.
@@ -125,7 +127,8 @@ impl Context {
         let gateway = gateway(config, begun, routes.clone(), Arc::clone(&ranges));
         let cursors = Arc::new(raft.clone());
         let agreed = (Arc::clone(&consensus), cursors as Arc<dyn CursorStore>);
-        let followers = Followers::new(config, agreed, routes, Arc::clone(&sources));
+        let followers = Arc::new(Followers::new(config, agreed, routes, Arc::clone(&sources)));
+        let upgrades = Upgrades::new(config, &consensus, &sources, &followers);
         let homes = Homes::start(
             &wish.name,
             Arc::clone(&consensus),
@@ -145,7 +148,8 @@ impl Context {
             logs,
             sources,
             replicas: Arc::new(replicas),
-            followers: Arc::new(followers),
+            followers,
+            upgrades: Arc::new(upgrades),
             rows,
             dumps,
             ranges,

@@ -8,7 +8,7 @@ use pgcapture_proto::{
     FILE_DESCRIPTOR_SET,
     admin::v1::{
         admin_server::AdminServer, cluster_server::ClusterServer, dumps_server::DumpsServer,
-        replicas_server::ReplicasServer,
+        replicas_server::ReplicasServer, upgrades_server::UpgradesServer,
     },
     peer::v1::{liveness_server::LivenessServer, peer_log_server::PeerLogServer},
     pgcapture::{agent_server::AgentServer, db_log_controller_server::DbLogControllerServer},
@@ -29,7 +29,7 @@ use crate::rpc::{
     auth::Guard,
     capture, cluster, dump_control, dumps, peer_log,
     peer_ranges::{self, RangesServer},
-    raft, replicas,
+    raft, replicas, upgrades,
 };
 
 /// The largest administration request; a definition of a source has some KiB.
@@ -68,6 +68,7 @@ impl Health {
             admin::SERVICE_NAME,
             cluster::SERVICE_NAME,
             replicas::SERVICE_NAME,
+            upgrades::SERVICE_NAME,
             dumps::SERVICE_NAME,
             raft::SERVICE_NAME,
             peer_log::SERVICE_NAME,
@@ -109,6 +110,8 @@ pub(super) async fn serve(
     let cluster = cluster.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
     let replicas = ReplicasServer::new(context.replicas());
     let replicas = replicas.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
+    let upgrades = UpgradesServer::new(context.upgrades());
+    let upgrades = upgrades.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
     let dumps = DumpsServer::new(context.dumps());
     let dumps = dumps.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
     let control = DbLogControllerServer::new(context.dump_control());
@@ -121,6 +124,7 @@ pub(super) async fn serve(
         .add_service(guard.before(admin))
         .add_service(guard.before(cluster))
         .add_service(guard.before(replicas))
+        .add_service(guard.before(upgrades))
         .add_service(guard.before(dumps))
         .add_service(guard.before(LivenessServer::new(context.liveness())))
         .add_service(guard.before(raft_server(context.raft())))

@@ -22,6 +22,7 @@ use crate::rpc::{
     peer_ranges::{Controller, PeerRangesService},
     raft::RaftService,
     replicas::ReplicasService,
+    upgrades::UpgradesService,
 };
 
 impl Context {
@@ -71,6 +72,14 @@ impl Context {
                 stop: self.stops.dumps.clone(),
                 orders: self.orders.clone(),
             },
+            forward: self.forward(),
+        }
+    }
+
+    pub(super) fn upgrades(&self) -> UpgradesService {
+        UpgradesService {
+            upgrades: Arc::clone(&self.upgrades),
+            replicas: self.replicas().local,
             forward: self.forward(),
         }
     }

@@ -78,9 +78,7 @@ impl Followers {
         } = wish;
         if let Some(password) = inline {
             let kept = self.secrets.keep(&follower.name, password.expose());
-            follower.password = Some(kept.map_err(|error| SourceError::Store {
-                text: format!("the password cannot be kept: {error}"),
-            })?);
+            follower.password = Some(kept.map_err(SourceError::of_secret)?);
         }
         follower.created_at = clock::now();
         let add = Command::AddFollower(Box::new(follower.clone()));

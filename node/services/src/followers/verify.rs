@@ -10,7 +10,7 @@ use pgcapture_engine::{
 use tokio::sync::watch;
 
 use super::{FollowerState, Followers, wish::patterns};
-use crate::sources::{SourceError, chain, connection};
+use crate::sources::{SourceError, chain};
 
 impl Followers {
     /// Compares a follower with its source at one position. Dropping the call ends the comparison.
@@ -57,10 +57,9 @@ impl Followers {
             let text = format!("replica {name} is being verified already");
             return Err(refused(&codes::UNDER_WAY, text));
         };
-        let password = self.secrets.locate(name, follower.password.as_ref());
         let verifier = Verifier {
             source: self.sources.connection_of(&source)?,
-            target: connection(&follower.url, None, password.as_ref())?,
+            target: self.connection_of(&follower)?,
             publication: source.publication.clone(),
             held: patterns(&follower),
             id: follower.log_id(),

@@ -71,7 +71,7 @@ impl FollowerWish {
     }
 
     /// Returns where to connect to, with the password.
-    pub(super) fn connection(&self) -> Result<postgres::Config, SourceError> {
+    pub(crate) fn connection(&self) -> Result<postgres::Config, SourceError> {
         let password = self.follower.password.as_ref();
         Ok(connection(
             &self.follower.url,

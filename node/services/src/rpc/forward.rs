@@ -139,9 +139,8 @@ impl Forward {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let client = AdminClient::new(self.channel(target)?);
-        let answer = call(client, passed_on(request, &self.node)).await;
-        answer.map_err(|status| target.away(status))
+        let call = |channel, request| call(AdminClient::new(channel), request);
+        self.call(target, request, call).await
     }
 
     /// The same of the administration of the cluster.
@@ -154,9 +153,8 @@ impl Forward {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let client = ClusterClient::new(self.channel(target)?);
-        let answer = call(client, passed_on(request, &self.node)).await;
-        answer.map_err(|status| target.away(status))
+        let call = |channel, request| call(ClusterClient::new(channel), request);
+        self.call(target, request, call).await
     }
 
     /// The same of the administration of dumps.
@@ -169,9 +167,8 @@ impl Forward {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let client = DumpsClient::new(self.channel(target)?);
-        let answer = call(client, passed_on(request, &self.node)).await;
-        answer.map_err(|status| target.away(status))
+        let call = |channel, request| call(DumpsClient::new(channel), request);
+        self.call(target, request, call).await
     }
 
     /// The same of the administration of replicas.
@@ -184,8 +181,21 @@ impl Forward {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let client = ReplicasClient::new(self.channel(target)?);
-        let answer = call(client, passed_on(request, &self.node)).await;
+        let call = |channel, request| call(ReplicasClient::new(channel), request);
+        self.call(target, request, call).await
+    }
+
+    /// The same of any service.
+    pub(super) async fn call<T, R, F>(
+        &self,
+        target: &Target,
+        request: Request<T>,
+        call: impl FnOnce(PeerChannel, Request<T>) -> F,
+    ) -> Result<Response<R>, Status>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let answer = call(self.channel(target)?, passed_on(request, &self.node)).await;
         answer.map_err(|status| target.away(status))
     }
 

@@ -92,14 +92,12 @@ impl Sources {
         password: &Secret,
     ) -> Result<SecretRef, SourceError> {
         let kept = self.secrets.keep(name, password.expose());
-        kept.map_err(|error| SourceError::Store {
-            text: format!("the password cannot be kept: {error}"),
-        })
+        kept.map_err(SourceError::of_secret)
     }
 
     /// A password in the url would lie in a file of this node, and the node that takes over would not
     /// find it.
-    pub(super) fn refuse_own_secret(&self) -> Result<(), SourceError> {
+    pub(crate) fn refuse_own_secret(&self) -> Result<(), SourceError> {
         if self.consensus.state().borrow().nodes.len() <= 1 {
             return Ok(());
         }

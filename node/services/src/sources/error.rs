@@ -71,6 +71,12 @@ pub enum SourceError {
 }
 
 impl SourceError {
+    /// The file of a password cannot be written or removed.
+    pub(crate) fn of_secret(error: std::io::Error) -> Self {
+        let text = format!("the password cannot be kept: {error}");
+        Self::Store { text }
+    }
+
     /// Returns what the error means.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
@@ -95,6 +101,7 @@ impl SourceError {
             }
             Self::Refused(Refusal::Replica(refusal)) => refusal.explanation(),
             Self::Refused(Refusal::Dump(refusal)) => refusal.explanation(),
+            Self::Refused(Refusal::Upgrade(refusal)) => refusal.explanation(),
             Self::Postgres { explanation, .. }
             | Self::Checks { explanation, .. }
             | Self::Unsettled { explanation, .. }

@@ -134,6 +134,7 @@ impl AgentHost for SourceHost {
             let_go: state.let_go.get(&self.name).cloned(),
             open_gap: state.open_gap(&self.name).cloned(),
             captured_to: state.captured_to(&self.name),
+            seam: state.added_sixth.seams.get(&self.name).copied(),
             // Alone there is no other node to ask.
             keeps_holes: state.protocol() >= PROTOCOL_FOURTH && state.nodes.len() > 1,
         })

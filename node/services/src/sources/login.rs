@@ -2,10 +2,10 @@
 
 use pgcapture_actors::postgres::Config;
 
-use super::{SourceError, redact::split_password};
+use super::{error::SourceError, redact::split_password};
 
 /// Tells whether two addresses say the same; earlier versions kept them as they were typed.
-pub(super) fn is_same_address(one: &str, other: &str) -> bool {
+pub(crate) fn is_same_address(one: &str, other: &str) -> bool {
     let read = |url: &str| Config::parse(url).ok().map(|config| config.redacted());
     one == other || read(one).is_some_and(|one| read(other) == Some(one))
 }

@@ -82,6 +82,10 @@ impl Sources {
     /// go on. The source is then as it was.
     pub async fn detach(&self, name: &str, keep_slot: bool) -> Result<Source, SourceError> {
         let before = self.get(name)?;
+        // Nobody would take the fence away. Who leaves the database as it is has said so.
+        if !keep_slot {
+            self.consensus.state().borrow().check_not_switching(name)?;
+        }
         let source = self.set_paused(name, true).await?;
         if !source.has_database() {
             return Ok(source);

@@ -29,31 +29,62 @@ impl Secrets {
         Ok(self.reference(name))
     }
 
+    /// Returns what somebody logs in with once it has the login of somebody else. A password that `others` keep is
+    /// kept here too, beside the one in use: which of the two counts is decided later, by the agreed state.
+    pub(crate) fn adopt(
+        &self,
+        (name, in_use): (&str, Option<&SecretRef>),
+        others: &Self,
+        (other, theirs): (&str, Option<&SecretRef>),
+    ) -> io::Result<Option<SecretRef>> {
+        let Some(from) = others.file_of(other, theirs) else {
+            return Ok(theirs.cloned());
+        };
+        let [first, second] = files(name);
+        let is_taken = self.file_of(name, in_use).as_ref() == Some(&first);
+        let password = fs::read_to_string(others.path(&from))?;
+        self.keep(if is_taken { &second } else { &first }, &password)
+            .map(Some)
+    }
+
     /// Returns the password that we keep, if the reference leads to it.
     pub(crate) fn kept(&self, name: &str, reference: Option<&SecretRef>) -> Option<String> {
-        let own = reference.filter(|reference| self.is_kept(name, reference));
-        pgcapture_settings::config::read_secret(&own.map(|_| self.reference(name))?).ok()
+        let own = self.reference(&self.file_of(name, reference)?);
+        pgcapture_settings::config::read_secret(&own).ok()
     }
 
     /// Returns where a password is now.
     pub(crate) fn locate(&self, name: &str, reference: Option<&SecretRef>) -> Option<SecretRef> {
-        let reference = reference?;
-        Some(if self.is_kept(name, reference) {
-            self.reference(name)
-        } else {
-            reference.clone()
-        })
+        let own = self.file_of(name, reference);
+        own.map(|file| self.reference(&file))
+            .or_else(|| reference.cloned())
     }
 
     /// Forgets a password that we kept; others' files are left alone. Idempotent.
     pub(crate) fn forget(&self, name: &str, reference: Option<&SecretRef>) -> io::Result<()> {
-        if !reference.is_some_and(|reference| self.is_kept(name, reference)) {
-            return Ok(());
+        match self.file_of(name, reference) {
+            Some(_) => self.forget_unused(name, None),
+            None => Ok(()),
         }
-        match fs::remove_file(self.path(name)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
+    }
+
+    /// Forgets what we keep under a name, but for the password in use. Idempotent.
+    pub(crate) fn forget_unused(&self, name: &str, in_use: Option<&SecretRef>) -> io::Result<()> {
+        let in_use = self.file_of(name, in_use);
+        for file in files(name).iter().filter(|it| Some(*it) != in_use.as_ref()) {
+            match fs::remove_file(self.path(file)) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
         }
+        Ok(())
+    }
+
+    fn file_of(&self, name: &str, reference: Option<&SecretRef>) -> Option<String> {
+        let reference = reference?;
+        files(name)
+            .into_iter()
+            .find(|file| self.is_kept(file, reference))
     }
 
     /// Tells whether a reference leads to what we keep, also when the data directory was elsewhere when it was
@@ -80,6 +111,11 @@ impl Secrets {
     fn path(&self, name: &str) -> PathBuf {
         self.directory.join(name)
     }
+}
+
+/// The two files that a name may have; no name ends like the second.
+fn files(name: &str) -> [String; 2] {
+    [name.to_owned(), format!("{name}+")]
 }
 
 /// Writes the file of a source or a replica, readable by this user only. A crash leaves the old text or the new

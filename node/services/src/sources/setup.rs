@@ -58,6 +58,15 @@ impl SourcePlan {
         self.checks.push(Check::passed(text));
     }
 
+    /// Nothing is wrong, but it is worth knowing.
+    pub(crate) fn note(&mut self, text: impl Into<String>) {
+        let verdict = Verdict::Note;
+        self.checks.push(Check {
+            verdict,
+            ..Check::passed(text)
+        });
+    }
+
     /// Something that works all the same should be mended.
     pub(crate) fn warn(&mut self, problem: &'static Explanation, text: impl Into<String>) {
         let check = Check::found(Verdict::Warning, problem, text);

@@ -15,6 +15,12 @@ use super::shop::Shop;
 /// Writes come in groups this often: smooth for the eye, few wake-ups.
 const TICK: Duration = Duration::from_millis(20);
 
+/// Pause before the load connects again.
+const AGAIN_AFTER: Duration = Duration::from_millis(250);
+
+/// How a database refuses writes that an upgrade has fenced.
+const READ_ONLY: &str = "25006";
+
 /// The highest rate: beyond it, measure with `pgcapture bench`.
 const RATE_MAX: u32 = 100_000;
 
@@ -49,16 +55,21 @@ impl fmt::Display for Load {
     }
 }
 
-/// Writes until `stop`; a lost connection is made anew.
-pub(super) fn start(load: Load, shop: Shop, stop: CancellationToken) -> Task<()> {
+/// Writes until `stop`, to whichever of the shops takes writes; a lost connection is made anew.
+pub(super) fn start(load: Load, shops: Vec<Shop>, stop: CancellationToken) -> Task<()> {
     spawn(TaskKind::Tool, "load", async move {
-        while !stop.is_cancelled() {
-            if let Err(error) = write_until(load, &shop, &stop).await {
-                tracing::warn!(%error, "the load was interrupted and starts again");
+        let mut shops = shops.iter().cycle().peekable();
+        while let Some(shop) = shops.peek() {
+            match write_until(load, shop, &stop).await {
+                Ok(()) => return,
+                Err(error) if error.has_sqlstate(READ_ONLY) => {
+                    shops.next();
+                }
+                Err(error) => tracing::warn!(%error, "the load was interrupted and starts again"),
             }
             tokio::select! {
-                () = tokio::time::sleep(Duration::from_secs(1)) => (),
-                () = stop.cancelled() => (),
+                () = tokio::time::sleep(AGAIN_AFTER) => (),
+                () = stop.cancelled() => return,
             }
         }
     })

@@ -10,6 +10,9 @@ use pgcapture_commands::Failure;
 /// Where the shop lies in a server that is not ours.
 const FOREIGN_SCHEMA: &str = "pgcapture_dev";
 
+/// Not a name of ours: to the fence of an upgrade the shop is an application like any other.
+const APPLICATION: &str = "sample shop";
+
 /// The tables, in the current schema. `EXTERNAL` keeps the manual out of line and uncompressed.
 const TABLES: &str = "
 CREATE TYPE order_status AS ENUM ('placed', 'paid', 'shipped', 'returned');
@@ -63,13 +66,23 @@ impl Shop {
         let config = Config::parse(url).map_err(bad)?;
         let (shown_url, _) = Config::split_password(url).map_err(bad)?;
         let shop = Self {
-            config: config.with_application_name("pgcapture dev"),
+            config: config.with_application_name(APPLICATION),
             shown_url,
             schema: if is_foreign { FOREIGN_SCHEMA } else { "public" },
         };
         let made = shop.make_tables().await;
         made.map_err(|error| Failure::new(1, error.explanation(), error.to_string()))?;
         Ok(shop)
+    }
+
+    /// The same shop in another database; `None` for what is no address.
+    pub(super) fn at(&self, url: &str) -> Option<Self> {
+        let config = Config::parse(url).ok()?.with_application_name(APPLICATION);
+        Some(Self {
+            config,
+            shown_url: url.to_owned(),
+            schema: self.schema,
+        })
     }
 
     async fn make_tables(&self) -> Result<(), PgError> {

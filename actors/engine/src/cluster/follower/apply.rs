@@ -46,6 +46,7 @@ impl State {
     }
 
     pub(in crate::cluster) fn remove_follower(&mut self, name: &str) -> Result<Answer, Refusal> {
+        self.check_not_upgraded_to(name)?;
         let unknown = self.unknown_replica(name);
         let removed = self.added_sixth.followers.remove(name);
         removed.map(|_| Answer::Done).ok_or_else(|| unknown.into())
@@ -81,25 +82,9 @@ mod tests {
     use super::*;
     use crate::cluster::{
         Agreed, Command, ConflictRule, Cursor, CursorCommand, Proposal, Request, RequestId,
-        tests::{add_nodes, raise, source},
+        tests::{add_nodes, follower, raise, source},
     };
     use crate::{checkpoint::Epoch, lsn::PgTime};
-
-    fn follower(name: &str) -> Follower {
-        Follower {
-            name: name.to_owned(),
-            source: "shop".to_owned(),
-            url: "postgres://u@h/d".to_owned(),
-            password: None,
-            tables: Vec::new(),
-            on_conflict: ConflictRule::Halt,
-            created_at: PgTime(7),
-            is_paused: false,
-            is_copied: false,
-            attempt: 0,
-            is_whole: false,
-        }
-    }
 
     fn state(protocol: u32) -> State {
         let mut state = State::default();

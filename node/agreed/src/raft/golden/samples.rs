@@ -6,10 +6,11 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{
         Command, ConflictRule, Cursor, CursorCommand, DumpAction, DumpCommand, DumpOptions,
-        DumpRefusal, DumpRule, FinishedRange, Follower, FollowerAction, Gap, HomeClaim,
+        DumpRefusal, DumpRule, Exchange, FinishedRange, Follower, FollowerAction, Gap, HomeClaim,
         HomeCommand, LetGo, NewDump, NewLayout, NewPublication, Node, OnGap, Origin, PlannedTable,
-        Proposal, Refusal, Replica, ReplicaKind, SecretRef, Source, SourceChange, SourceRecord,
-        SubscriptionId, TableFailure, TableLayout, WantedPages,
+        Pooler, Proposal, Refusal, Remark, Replica, ReplicaKind, SecretRef, Source, SourceChange,
+        SourceRecord, SubscriptionId, SwitchoverKind, SwitchoverStep, TableFailure, TableLayout,
+        UpgradeCommand, UpgradeRefusal, WantedPages,
     },
     confirm,
     dump::{DumpId, Extent, Heap, PageRange, TableName},
@@ -21,7 +22,7 @@ use pgcapture_engine::{
 
 /// Names of all kinds of requests. [`name`] does not build when there is a new one: it is named there
 /// and here, and gets a sample.
-pub(super) const NAMES: [&str; 36] = [
+pub(super) const NAMES: [&str; 37] = [
     "add_source",
     "remove_source",
     "set_paused",
@@ -55,6 +56,7 @@ pub(super) const NAMES: [&str; 36] = [
     "change_source",
     "note_hole",
     "add_record",
+    "upgrade",
     "add_follower",
     "remove_follower",
     "act_on_follower",
@@ -91,6 +93,7 @@ pub(super) fn name(proposal: &Proposal) -> String {
             Command::AddFollower(_) => "add_follower",
             Command::RemoveFollower { .. } => "remove_follower",
             Command::ActOnFollower { .. } => "act_on_follower",
+            Command::Upgrade { .. } => "upgrade",
             Command::Home(HomeCommand::Claim { .. }) => "home_claim",
             Command::Home(HomeCommand::Release { .. }) => "home_release",
             Command::Dump(command) => match command {
@@ -190,6 +193,76 @@ pub(super) fn proposals_of_6() -> Vec<Proposal> {
         act(FollowerAction::Resume),
         act(FollowerAction::Copied { epoch: Epoch(2) }),
     ])
+}
+
+/// Returns every kind of request about an upgrade, accepted after [`proposals_of_6`].
+pub(super) fn upgrade() -> Vec<Proposal> {
+    let (began_at, password) = (PgTime(8_000), Some(SecretRef::Env("MOVED".to_owned())));
+    let advance = |step| UpgradeCommand::Advance { began_at, step };
+    let start = UpgradeCommand::Start {
+        replica: "f1".to_owned(),
+        is_partial: true,
+    };
+    let remark = Remark {
+        code: "PGC-U10".to_owned(),
+        text: "left".to_owned(),
+        next: "drop it".to_owned(),
+    };
+    let pooler = Pooler {
+        url: "postgres://admin@pooler.internal/shop".to_owned(),
+        password: password.clone(),
+        led_to: "db.internal:5432/shop".to_owned(),
+    };
+    let exchange = Exchange {
+        drained: Checkpoint::new(Lsn(90_000), 2),
+        server: Server {
+            system_identifier: 18,
+            timeline: 1,
+            switches: Vec::new(),
+        },
+        slot_lsn: Lsn(500),
+        publication: 16_600,
+        source_password: password,
+        replica_password: None,
+    };
+    let commands = [
+        start.clone(),
+        UpgradeCommand::Finish,
+        start,
+        UpgradeCommand::Begin {
+            began_at,
+            kind: SwitchoverKind::Cutover,
+            pooler: Some(pooler),
+        },
+        advance(SwitchoverStep::Fence(PgTime(8_100))),
+        advance(SwitchoverStep::Exchange(Box::new(exchange))),
+        advance(SwitchoverStep::Stay(Some(remark.clone()))),
+        advance(SwitchoverStep::End {
+            opened_at: PgTime(8_300),
+            warnings: vec![remark],
+        }),
+    ];
+    let of_shop = |command| Command::Upgrade {
+        name: "shop".to_owned(),
+        command,
+    };
+    state(commands.map(of_shop).into())
+}
+
+/// Returns the refusals about upgrades.
+pub(super) fn refusals_of_upgrades() -> Vec<Refusal> {
+    let refusals = [
+        UpgradeRefusal::Unknown("shop".to_owned()),
+        UpgradeRefusal::UnderWay(SwitchoverKind::Rehearsal),
+        UpgradeRefusal::CutOver,
+        UpgradeRefusal::NotCutOver,
+        UpgradeRefusal::Overtaken,
+        UpgradeRefusal::ReplicaInUse("f1".to_owned()),
+        UpgradeRefusal::Copying("f1".to_owned()),
+        UpgradeRefusal::Dumping,
+        UpgradeRefusal::TooManyBranches,
+    ];
+    refusals.map(Refusal::from).into()
 }
 
 /// Returns the refusals that came with version 5 of the protocol.

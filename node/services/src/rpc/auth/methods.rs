@@ -49,6 +49,10 @@ const TABLE: &[(&str, &[(&str, Need)])] = &[
         ("AddReplica", OPERATE), ("ListReplicas", OPERATE), ("GetReplica", OPERATE), ("RemoveReplica", OPERATE),
         ("PauseReplica", OPERATE), ("ResumeReplica", OPERATE), ("VerifyReplica", OPERATE),
     ]),
+    ("pgcapture.admin.v1.Upgrades", &[
+        ("StartUpgrade", OPERATE), ("GetUpgrade", OPERATE), ("BeginSwitchover", OPERATE),
+        ("CancelSwitchover", OPERATE), ("FinishUpgrade", OPERATE),
+    ]),
     ("pgcapture.admin.v1.Dumps", &[
         ("StartDump", DUMP), ("ListDumps", DUMP), ("GetDump", DUMP), ("WatchDump", DUMP), ("PauseDump", DUMP),
         ("ResumeDump", DUMP), ("CancelDump", DUMP), ("RetryDump", DUMP),

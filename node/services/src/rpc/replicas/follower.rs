@@ -86,7 +86,7 @@ impl ReplicasService {
         Ok(Response::new(RemoveReplicaResponse { actions }))
     }
 
-    pub(super) fn fill_follower(&self, follower: &Follower) -> Replica {
+    pub(in crate::rpc) fn fill_follower(&self, follower: &Follower) -> Replica {
         let status = self.followers.status(follower);
         let copy = status.copy.map(|copy| CopyProgress {
             step: copy.step.as_str().to_owned(),

@@ -1,0 +1,216 @@
+//! What the commands about upgrades do to the agreed state.
+
+use std::{mem, time::Duration};
+
+use super::{
+    Exchange, Phase, Pooler, Seam, Switchover, SwitchoverKind, SwitchoverStep, Upgrade,
+    UpgradeCommand, UpgradeRefusal,
+};
+use crate::{
+    checkpoint::Epoch,
+    cluster::{
+        refusal::Refusal,
+        state::{Answer, LetGo, State, changed},
+    },
+    confirm::Origin,
+    lsn::{Lsn, PgTime},
+};
+
+/// The word of the gap for a consumer that lacks changes of the database that was left, once no node has them.
+const SWITCHED: &str = "switchover";
+
+impl State {
+    /// Finds the upgrade of a source.
+    ///
+    /// # Errors
+    ///
+    /// When there is no such source, or it has none.
+    pub fn upgrade(&self, source: &str) -> Result<&Upgrade, Refusal> {
+        self.source(source)?;
+        let found = self.added_sixth.upgrades.get(source);
+        found.ok_or_else(|| UpgradeRefusal::Unknown(source.to_owned()).into())
+    }
+
+    /// Refuses what must wait for the end of a source's switchover.
+    ///
+    /// # Errors
+    ///
+    /// [`UpgradeRefusal::UnderWay`].
+    pub fn check_not_switching(&self, source: &str) -> Result<(), Refusal> {
+        let upgrade = self.added_sixth.upgrades.get(source);
+        match upgrade.and_then(Upgrade::under_way) {
+            Some(switchover) => Err(UpgradeRefusal::UnderWay(switchover.kind).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses to let a follower go that an upgrade needs.
+    pub(in crate::cluster) fn check_not_upgraded_to(&self, replica: &str) -> Result<(), Refusal> {
+        let mut upgrades = self.added_sixth.upgrades.values();
+        match upgrades.any(|upgrade| upgrade.replica == replica) {
+            true => Err(UpgradeRefusal::ReplicaInUse(replica.to_owned()).into()),
+            false => Ok(()),
+        }
+    }
+
+    pub(in crate::cluster) fn apply_upgrade(
+        &mut self,
+        source: &str,
+        command: UpgradeCommand,
+    ) -> Result<Answer, Refusal> {
+        let upgrade = match command {
+            UpgradeCommand::Start {
+                replica,
+                is_partial,
+            } => {
+                self.source(source)?;
+                self.follower(&replica)?;
+                let known = self.added_sixth.upgrades.get(source).cloned();
+                let mut upgrade = known.unwrap_or(Upgrade {
+                    replica,
+                    is_partial,
+                    is_cut_over: false,
+                    switchover: None,
+                });
+                upgrade.is_partial = is_partial;
+                upgrade
+            }
+            UpgradeCommand::Begin {
+                began_at,
+                kind,
+                pooler,
+            } => self.begin_switchover(source, began_at, kind, pooler)?,
+            UpgradeCommand::Advance { began_at, step } => {
+                self.advance_switchover(source, began_at, step)?
+            }
+            UpgradeCommand::Finish => {
+                self.upgrade(source)?;
+                self.check_not_switching(source)?;
+                self.added_sixth.upgrades.remove(source);
+                return Ok(Answer::Done);
+            }
+        };
+        let upgrades = &mut self.added_sixth.upgrades;
+        let before = upgrades.insert(source.to_owned(), upgrade);
+        Ok(changed(before.as_ref() != upgrades.get(source)))
+    }
+
+    fn begin_switchover(
+        &self,
+        source: &str,
+        began_at: PgTime,
+        kind: SwitchoverKind,
+        pooler: Option<Pooler>,
+    ) -> Result<Upgrade, Refusal> {
+        let mut upgrade = self.upgrade(source)?.clone();
+        self.check_not_switching(source)?;
+        match (kind, upgrade.is_cut_over) {
+            (SwitchoverKind::Cutover, true) => return Err(UpgradeRefusal::CutOver.into()),
+            (SwitchoverKind::Rollback, false) => return Err(UpgradeRefusal::NotCutOver.into()),
+            _ => self.check_no_snapshots(source)?,
+        }
+        upgrade.switchover = Some(Switchover {
+            began_at,
+            kind,
+            pooler,
+            phase: Phase::Preparing,
+            fenced_at: None,
+            downtime: None,
+            failure: None,
+            warnings: Vec::new(),
+        });
+        Ok(upgrade)
+    }
+
+    /// Snapshots and page numbers belong to one database.
+    fn check_no_snapshots(&self, source: &str) -> Result<(), Refusal> {
+        let mut followers = self.added_sixth.followers.values();
+        if let Some(copying) = followers.find(|it| it.source == source && !it.is_copied) {
+            return Err(UpgradeRefusal::Copying(copying.name.clone()).into());
+        }
+        let mut dumps = self.dumps.values();
+        match dumps.any(|dump| dump.source == source && !dump.is_over()) {
+            true => Err(UpgradeRefusal::Dumping.into()),
+            false => Ok(()),
+        }
+    }
+
+    fn advance_switchover(
+        &mut self,
+        source: &str,
+        began_at: PgTime,
+        step: SwitchoverStep,
+    ) -> Result<Upgrade, Refusal> {
+        let mut upgrade = self.upgrade(source)?.clone();
+        let switchover = upgrade.switchover.as_mut();
+        let switchover = switchover.filter(|it| it.began_at == began_at);
+        let switchover = switchover.ok_or(UpgradeRefusal::Overtaken)?;
+        switchover.phase = match (step, switchover.phase) {
+            (SwitchoverStep::Fence(at), Phase::Preparing) => {
+                self.check_no_snapshots(source)?;
+                switchover.fenced_at = Some(at);
+                Phase::Fenced
+            }
+            (SwitchoverStep::Exchange(exchange), Phase::Fenced) => {
+                self.check_no_snapshots(source)?;
+                self.exchange(source, &upgrade.replica, *exchange)?;
+                upgrade.is_cut_over = !upgrade.is_cut_over;
+                Phase::Opening
+            }
+            (SwitchoverStep::Stay(failure), Phase::Preparing | Phase::Fenced) => {
+                switchover.failure = failure;
+                Phase::Opening
+            }
+            (SwitchoverStep::Stay(_), Phase::Opening) => Phase::Opening,
+            (
+                SwitchoverStep::End {
+                    opened_at,
+                    warnings,
+                },
+                Phase::Opening,
+            ) => {
+                let since = |at: PgTime| u64::try_from(opened_at.0 - at.0).unwrap_or(0);
+                switchover.downtime = switchover.fenced_at.map(since).map(Duration::from_micros);
+                switchover.warnings = warnings;
+                Phase::Ended
+            }
+            _ => return Err(UpgradeRefusal::Overtaken.into()),
+        };
+        Ok(upgrade)
+    }
+
+    /// Begins a new epoch as well: the agent of the database that is left has nothing more to say.
+    fn exchange(&mut self, name: &str, replica: &str, exchange: Exchange) -> Result<(), Refusal> {
+        let mut follower = self.follower(replica)?.clone();
+        let mut history = self.history(name).cloned().unwrap_or_default();
+        let from = exchange.drained.lsn;
+        let branched = history.branch_off(Lsn::ZERO, from, Some(0));
+        branched.map_err(|_| UpgradeRefusal::TooManyBranches)?;
+        history.server = exchange.server;
+        let to = history.position(exchange.slot_lsn);
+
+        let source = self.source_mut(name)?;
+        mem::swap(&mut source.url, &mut follower.url);
+        source.password = exchange.source_password;
+        follower.password = exchange.replica_password;
+        source.epoch = Epoch(source.epoch.0 + 1);
+        let (epoch, key) = (source.epoch, || name.to_owned());
+        self.epochs.insert(key(), epoch);
+        self.added.publications.insert(key(), exchange.publication);
+        self.added_third.histories.insert(key(), history);
+        self.added_sixth.seams.insert(key(), Seam { from, to });
+        let followers = &mut self.added_sixth.followers;
+        followers.insert(replica.to_owned(), follower);
+        // Where the slot is the truth, the new one has nothing of what came before: a consumer that has it all goes
+        // on with any owner, and one that has not reads from the node whose log has it.
+        if let Some(attested) = self.attested.get_mut(name) {
+            *attested = Origin {
+                previous: Some(exchange.drained),
+                resume_lsn: to,
+            };
+            let reason = SWITCHED.to_owned();
+            self.let_go.insert(key(), LetGo { to, reason });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,175 @@
+//! What would not work, or work differently, if one database took the place of another.
+//!
+//! Judges two inventories. What a first copy and a capture need they check themselves; the steps of a switchover are
+//! agreed state, see [`crate::cluster::Upgrade`].
+
+use std::collections::BTreeMap;
+
+use crate::codes::{Explanation, upgrade as codes};
+
+/// Names in one sentence; the others are counted.
+const NAMES_MAX: usize = 10;
+
+/// A kind of thing in a database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Topic {
+    /// Tables that the publication does not hold.
+    Uncaptured,
+    /// Tables of which it holds only some rows, columns or operations.
+    Filtered,
+    /// Owners of large objects.
+    LargeObjects,
+    /// Unlogged tables.
+    Unlogged,
+    /// Columns that hold the numbers of objects, such as `regclass`.
+    ObjectNumbers,
+    /// Logical slots but the source's.
+    OtherSlots,
+    /// What a fence needs and the role has not, and what writes through one.
+    Unfenceable,
+    /// Built-in types and collations of columns.
+    Used,
+    /// Built-in types and collations of the server.
+    Offered,
+    /// Extensions, with their versions.
+    Extensions,
+    /// Extensions of the server, with the version that the database has or would get.
+    OfferedExtensions,
+    /// How texts are sorted and classified.
+    Locale,
+    /// Settings and rights of the database itself, which no schema holds; with a hash of their values.
+    Settings,
+    /// Sequences.
+    Sequences,
+}
+
+/// What a database has: names by topic, each with a value.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Inventory(BTreeMap<(Topic, String), String>);
+
+impl Inventory {
+    /// Adds a thing.
+    pub fn add(&mut self, topic: Topic, name: &str, value: &str) {
+        self.0.insert((topic, name.to_owned()), value.to_owned());
+    }
+
+    fn of(&self, topic: Topic) -> impl Iterator<Item = (&str, &str)> {
+        let things = self.0.iter().filter(move |((of, _), _)| *of == topic);
+        things.map(|((_, name), value)| (name.as_str(), value.as_str()))
+    }
+
+    fn names(&self, topic: Topic) -> Vec<String> {
+        self.of(topic).map(|(name, _)| name.to_owned()).collect()
+    }
+
+    fn get(&self, topic: Topic, name: &str) -> Option<&str> {
+        self.0.get(&(topic, name.to_owned())).map(String::as_str)
+    }
+
+    /// Counts the things of a topic.
+    #[must_use]
+    pub fn count(&self, topic: Topic) -> usize {
+        self.of(topic).count()
+    }
+}
+
+/// Something that stands against a switchover, or should be known before one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Obstacle {
+    /// What it means.
+    pub explanation: &'static Explanation,
+    /// What was found, with names.
+    pub text: String,
+    /// Whether it must be mended.
+    pub is_error: bool,
+}
+
+/// Compares the source with the database that would take its place. With `is_partial` data may stay behind.
+#[must_use]
+pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec<Obstacle> {
+    let lacking = |ours, theirs| {
+        let things = source.of(ours);
+        let lacking = things.filter(|(name, value)| other.get(theirs, name) != Some(value));
+        lacking.map(|(name, _)| name.to_owned()).collect()
+    };
+    let changing = |ours, theirs| {
+        let changing = source.of(ours).filter_map(|(name, value)| {
+            let then = other.get(theirs, name).filter(|then| *then != value)?;
+            Some(format!("{name} from {value} to {then}"))
+        });
+        changing.collect()
+    };
+    let left = (&codes::LEFT_BEHIND, !is_partial);
+    let (fence, missing) = ((&codes::CANNOT_FENCE, true), (&codes::MISSING, true));
+    let (differs, stays) = ((&codes::DIFFERS, false), (&codes::NOT_FOLLOWED, false));
+    #[rustfmt::skip]
+    let rules = [
+        (left, "tables that are not captured", source.names(Topic::Uncaptured)),
+        (left, "tables that are captured in part", source.names(Topic::Filtered)),
+        (left, "large objects of the roles", source.names(Topic::LargeObjects)),
+        (fence, "in the source", source.names(Topic::Unfenceable)),
+        (fence, "in the other database", other.names(Topic::Unfenceable)),
+        (missing, "the other server lacks", lacking(Topic::Used, Topic::Offered)),
+        (differs, "extensions change", changing(Topic::Extensions, Topic::OfferedExtensions)),
+        (differs, "the locale changes", changing(Topic::Locale, Topic::Locale)),
+        (differs, "the other database has not the same", lacking(Topic::Settings, Topic::Settings)),
+        (differs, "objects have other numbers than these columns hold", source.names(Topic::ObjectNumbers)),
+        (stays, "rows of unlogged tables stay", source.names(Topic::Unlogged)),
+        (stays, "other logical slots stay", source.names(Topic::OtherSlots)),
+    ];
+    let broken = rules.into_iter().filter(|(_, _, names)| !names.is_empty());
+    let obstacles = broken.map(|((explanation, is_error), what, names)| Obstacle {
+        explanation,
+        text: format!("{what}: {}", listed(&names)),
+        is_error,
+    });
+    obstacles.collect()
+}
+
+fn listed(names: &[String]) -> String {
+    match names.split_at_checked(NAMES_MAX) {
+        Some((first, more @ [_, ..])) => format!("{} and {} more", first.join(", "), more.len()),
+        Some(_) | None => names.join(", "),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn told(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec<(bool, String)> {
+        let found = obstacles(source, other, is_partial).into_iter();
+        found.map(|it| (it.is_error, it.text)).collect()
+    }
+
+    #[test]
+    fn data_stays_behind_only_by_consent() {
+        let (mut source, other) = (Inventory::default(), Inventory::default());
+        for name in 'a'..='l' {
+            source.add(Topic::Uncaptured, &name.to_string(), "");
+        }
+        let text = "tables that are not captured: a, b, c, d, e, f, g, h, i, j and 2 more";
+        assert_eq!(told(&source, &other, false), [(true, text.to_owned())]);
+        assert_eq!(told(&source, &other, true), [(false, text.to_owned())]);
+    }
+
+    #[test]
+    fn what_is_missing_is_an_error_and_what_differs_a_warning() {
+        let (mut source, mut other) = (Inventory::default(), Inventory::default());
+        source.add(Topic::Used, "type text", "");
+        source.add(Topic::Used, "collation de_DE", "");
+        source.add(Topic::Extensions, "citext", "1.6");
+        source.add(Topic::Extensions, "plpgsql", "1.0");
+        other.add(Topic::Offered, "type text", "");
+        other.add(Topic::OfferedExtensions, "citext", "1.8");
+        other.add(Topic::OfferedExtensions, "plpgsql", "1.0");
+        let expected = [
+            (true, "the other server lacks: collation de_DE".to_owned()),
+            (
+                false,
+                "extensions change: citext from 1.6 to 1.8".to_owned(),
+            ),
+        ];
+        assert_eq!(told(&source, &other, true), expected);
+    }
+}

@@ -1,0 +1,142 @@
+//! `pgcapture upgrade …`: move a source to another major version or another host, and back.
+
+mod switchover;
+mod which;
+
+use clap::{Args, Subcommand};
+use pgcapture_engine::cluster::SwitchoverKind;
+use pgcapture_proto::admin::v1::{FinishUpgradeRequest, StartUpgradeRequest, UpgradeRequest};
+
+use self::{
+    switchover::SwitchoverArgs,
+    which::{Which, look},
+};
+use crate::{
+    Failure, Global, address, connect,
+    removal::{self, Consent},
+    replica::follow,
+    show::{check::Checks, output, upgrade::UpgradeView},
+    watch::{self, WatchArgs},
+};
+
+/// Commands about upgrades.
+#[derive(Debug, Subcommand)]
+pub enum UpgradeCommand {
+    /// Say what would not work with the new database, and why; changes nothing.
+    Plan(PlanArgs),
+    /// Copy the source to the new database, which must be empty, and keep that up to date.
+    Start(StartArgs),
+    /// Show which database takes writes, how far the other one is, and the last downtime.
+    Status(StatusArgs),
+    /// Take every step of a cutover or a rollback, its downtime too, and stay with the same database.
+    Rehearse(SwitchoverArgs),
+    /// Make the new database the source; the old one follows it, read only.
+    Cutover(SwitchoverArgs),
+    /// Make the old database the source again, with everything that was written since.
+    Rollback(SwitchoverArgs),
+    /// Stay with the database that is the source, and keep the other one up to date no longer. Needs --yes.
+    Finish(FinishArgs),
+}
+
+/// Arguments of `upgrade plan`.
+#[derive(Args, Debug)]
+pub struct PlanArgs {
+    /// The source.
+    source: String,
+    /// The new database: postgres://user@host/database, or host=… dbname=….
+    #[arg(long, value_name = "URL")]
+    to: String,
+    /// Where the node finds its password: env:NAME or file:/path.
+    #[arg(long, value_name = "REF")]
+    password: Option<String>,
+    /// Let data stay behind that the source does not capture.
+    #[arg(long)]
+    partial: bool,
+}
+
+/// Arguments of `upgrade start`.
+#[derive(Args, Debug)]
+pub struct StartArgs {
+    #[command(flatten)]
+    plan: PlanArgs,
+    /// Do not wait for the copy.
+    #[arg(long)]
+    detach: bool,
+}
+
+/// Arguments of `upgrade status`.
+#[derive(Args, Debug)]
+pub struct StatusArgs {
+    #[command(flatten)]
+    which: Which,
+    #[command(flatten)]
+    watch: WatchArgs,
+}
+
+/// Arguments of `upgrade finish`.
+#[derive(Args, Debug)]
+pub struct FinishArgs {
+    #[command(flatten)]
+    which: Which,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+/// Runs one of them.
+pub async fn run(global: &Global, command: UpgradeCommand) -> Result<(), Failure> {
+    let (kind, args) = match command {
+        UpgradeCommand::Plan(args) => return plan(global, args, true).await.map(drop),
+        UpgradeCommand::Start(args) => return start(global, args).await,
+        UpgradeCommand::Status(args) => return status(global, args).await,
+        UpgradeCommand::Finish(args) => return finish(global, args).await,
+        UpgradeCommand::Rehearse(args) => (SwitchoverKind::Rehearsal, args),
+        UpgradeCommand::Cutover(args) => (SwitchoverKind::Cutover, args),
+        UpgradeCommand::Rollback(args) => (SwitchoverKind::Rollback, args),
+    };
+    switchover::run(global, kind, args).await
+}
+
+async fn plan(global: &Global, args: PlanArgs, dry_run: bool) -> Result<UpgradeView, Failure> {
+    let request = StartUpgradeRequest {
+        source: args.source,
+        url: address::complete(&args.to)?,
+        password: args.password.unwrap_or_default(),
+        partial: args.partial,
+        dry_run,
+    };
+    let mut client = connect::upgrades(global).await?;
+    let answer = client.start_upgrade(request).await?.into_inner();
+    Checks::from(answer.checks).report(global, dry_run)?;
+    Ok(answer.upgrade.unwrap_or_default().into())
+}
+
+async fn start(global: &Global, args: StartArgs) -> Result<(), Failure> {
+    let mut upgrade = plan(global, args.plan, false).await?;
+    if !args.detach {
+        let source = upgrade.source;
+        let give_up = format!("upgrade finish {source}");
+        follow::until_following(global, &upgrade.replica.name, &give_up).await?;
+        let url = String::new();
+        upgrade = look(global, &UpgradeRequest { source, url }).await?;
+    }
+    Ok(output::one(global, &upgrade)?)
+}
+
+async fn status(global: &Global, args: StatusArgs) -> Result<(), Failure> {
+    let which = args.which.request()?;
+    let fetch = async || Ok(vec![look(global, &which).await?]);
+    watch::show(global, args.watch, true, fetch).await
+}
+
+async fn finish(global: &Global, args: FinishArgs) -> Result<(), Failure> {
+    let which = args.which.request()?;
+    let client = connect::upgrades(global).await?;
+    let what = format!("the upgrade of \"{}\"", which.source);
+    removal::run(&what, args.consent, async |dry_run| {
+        let upgrade = Some(which.clone());
+        let request = FinishUpgradeRequest { upgrade, dry_run };
+        let answer = client.clone().finish_upgrade(request).await?;
+        Ok(answer.into_inner().actions)
+    })
+    .await
+}

@@ -1,0 +1,177 @@
+//! `pgcapture.admin.v1.Upgrades` on any node: the one that runs the source answers.
+
+use std::{sync::Arc, time::Duration};
+
+use pgcapture_engine::cluster::{self, Remark, SwitchoverKind};
+use pgcapture_proto::admin::v1::{
+    BeginSwitchoverRequest, FinishUpgradeRequest, FinishUpgradeResponse, StartUpgradeRequest,
+    StartUpgradeResponse, Switchover, SwitchoverStep, Trouble, Upgrade, UpgradeRequest,
+    upgrades_client::UpgradesClient, upgrades_server,
+};
+use tonic::{Request, Response, Status};
+
+use super::{IntoStatus, admin::answer, forward::Forward, order, replicas::ReplicasService};
+use crate::{
+    sources::SourceError,
+    upgrades::{Pair, SwitchoverOptions, Upgrades},
+};
+
+/// Its name, for health checks.
+pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Upgrades";
+
+/// The longest downtime when a request names none.
+const DOWNTIME_MAX: Duration = Duration::from_secs(10);
+
+/// The service. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct UpgradesService {
+    /// The node's upgrades.
+    pub upgrades: Arc<Upgrades>,
+    /// Tells of the database that follows.
+    pub replicas: ReplicasService,
+    /// The way to others.
+    pub forward: Forward,
+}
+
+/// Returns the answer of the node that runs the source, unless that is this one.
+macro_rules! forward {
+    ($self:ident, $source:expr, $request:ident, $method:ident) => {
+        if let Some(owner) = $self.forward.owner(&$request, $source) {
+            let call = |channel, request| async move {
+                UpgradesClient::new(channel).$method(request).await
+            };
+            return $self.forward.call(&owner, $request, call).await;
+        }
+    };
+}
+
+#[tonic::async_trait]
+impl upgrades_server::Upgrades for UpgradesService {
+    async fn start_upgrade(
+        &self,
+        request: Request<StartUpgradeRequest>,
+    ) -> Result<Response<StartUpgradeResponse>, Status> {
+        forward!(self, &request.get_ref().source, request, start_upgrade);
+        let (upgrades, asked) = (Arc::clone(&self.upgrades), request.into_inner());
+        let (name, dry_run) = (asked.source.clone(), asked.dry_run);
+        let start = Box::pin(async move {
+            let to = (asked.url.as_str(), asked.password.as_str());
+            Box::pin(upgrades.start(&asked.source, to, asked.partial, dry_run)).await
+        });
+        let plan = order(&self.replicas.orders, start).await?;
+        let is_started = !dry_run && !plan.has_errors();
+        Ok(Response::new(StartUpgradeResponse {
+            checks: plan.checks.into_iter().map(answer::check).collect(),
+            upgrade: is_started.then(|| self.tell(&name)).transpose()?,
+        }))
+    }
+
+    async fn get_upgrade(
+        &self,
+        request: Request<UpgradeRequest>,
+    ) -> Result<Response<Upgrade>, Status> {
+        forward!(self, &request.get_ref().source, request, get_upgrade);
+        let pair = self.find(request.get_ref())?;
+        self.tell(&pair.source.name).map(Response::new)
+    }
+
+    async fn begin_switchover(
+        &self,
+        request: Request<BeginSwitchoverRequest>,
+    ) -> Result<Response<Upgrade>, Status> {
+        let which = request.get_ref().upgrade.clone().unwrap_or_default();
+        forward!(self, &which.source, request, begin_switchover);
+        let (upgrades, asked) = (Arc::clone(&self.upgrades), request.into_inner());
+        let name = self.find(&which)?.source.name;
+        let mut kinds = SwitchoverKind::ALL.into_iter();
+        let kind = kinds
+            .find(|kind| kind.as_str() == asked.kind)
+            .ok_or_else(|| {
+                let text = "a switchover is a cutover, a rollback or a rehearsal".to_owned();
+                SourceError::Invalid { text }.into_status()
+            })?;
+        let options = SwitchoverOptions {
+            downtime_max: match asked.max_downtime_micros {
+                0 => DOWNTIME_MAX,
+                micros => Duration::from_micros(micros),
+            },
+            verifies: !asked.skip_verify,
+        };
+        let begin = Box::pin(async move {
+            let pooler = (
+                asked.pgbouncer_url.as_str(),
+                asked.pgbouncer_password.as_str(),
+            );
+            upgrades.begin(&name, kind, options, pooler).await
+        });
+        order(&self.replicas.orders, begin).await?;
+        self.tell(&which.source).map(Response::new)
+    }
+
+    async fn cancel_switchover(
+        &self,
+        request: Request<UpgradeRequest>,
+    ) -> Result<Response<Upgrade>, Status> {
+        forward!(self, &request.get_ref().source, request, cancel_switchover);
+        let pair = self.find(request.get_ref())?;
+        let cancelled = self.upgrades.cancel(&pair).await;
+        cancelled.map_err(IntoStatus::into_status)?;
+        self.tell(&pair.source.name).map(Response::new)
+    }
+
+    async fn finish_upgrade(
+        &self,
+        request: Request<FinishUpgradeRequest>,
+    ) -> Result<Response<FinishUpgradeResponse>, Status> {
+        let which = request.get_ref().upgrade.clone().unwrap_or_default();
+        forward!(self, &which.source, request, finish_upgrade);
+        let (upgrades, pair) = (Arc::clone(&self.upgrades), self.find(&which)?);
+        let dry_run = request.get_ref().dry_run;
+        let finish = async move { Box::pin(upgrades.finish(&pair, dry_run)).await };
+        let actions = order(&self.replicas.orders, finish).await?;
+        Ok(Response::new(FinishUpgradeResponse { actions }))
+    }
+}
+
+impl UpgradesService {
+    fn find(&self, which: &UpgradeRequest) -> Result<Pair, Status> {
+        let found = self.upgrades.find(&which.source, &which.url);
+        found.map_err(IntoStatus::into_status)
+    }
+
+    fn tell(&self, name: &str) -> Result<Upgrade, Status> {
+        let pair = self.upgrades.pair(name).map_err(IntoStatus::into_status)?;
+        let (old_url, new_url) = pair.urls();
+        let switchover = pair.upgrade.switchover.as_ref();
+        Ok(Upgrade {
+            source: name.to_owned(),
+            old_url: old_url.to_owned(),
+            new_url: new_url.to_owned(),
+            cut_over: pair.upgrade.is_cut_over,
+            replica: Some(self.replicas.fill_follower(&pair.replica)),
+            switchover: switchover.map(|it| self.tell_switchover(name, it)),
+        })
+    }
+
+    fn tell_switchover(&self, name: &str, switchover: &cluster::Switchover) -> Switchover {
+        let progress = self.upgrades.progress(name, switchover);
+        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        let trouble = |Remark { code, text, next }| Trouble { code, text, next };
+        let is_over = switchover.phase == cluster::Phase::Ended;
+        let waits_for = progress.trouble.filter(|_| !is_over);
+        let warnings = switchover.warnings.iter().cloned().chain(waits_for);
+        let steps = progress.steps.iter().map(|(name, took)| SwitchoverStep {
+            name: (*name).to_owned(),
+            took_micros: took.map(micros),
+        });
+        Switchover {
+            began_at: answer::unix_micros(switchover.began_at),
+            kind: switchover.kind.as_str().to_owned(),
+            phase: switchover.phase.as_str().to_owned(),
+            downtime_micros: switchover.downtime.map(micros),
+            failure: switchover.failure.clone().map(trouble),
+            warnings: warnings.map(trouble).collect(),
+            steps: steps.collect(),
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Upgrades of PostgreSQL: a source moves to another database, and may move back.
+//!
+//! `operations` is what an operator asks for and `checks` what would not work. A switchover is `attempt`, which may
+//! fail or be cut off anywhere, and then `opening`, which whoever runs the source brings to its end; `hosted` runs
+//! both as the agreed state wants.
+
+mod attempt;
+mod checks;
+mod hosted;
+mod journal;
+mod opening;
+mod operations;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use pgcapture_actors::{
+    consensus::Consensus,
+    postgres::{self, upgrade::PgBouncer},
+};
+use pgcapture_engine::{
+    cluster::{
+        Command, Follower, Pooler, Remark, Source, State, Switchover, SwitchoverStep, Upgrade,
+        UpgradeCommand,
+    },
+    codes::Explanation,
+};
+use pgcapture_settings::config::Config;
+
+use self::journal::Journal;
+pub use self::journal::{Progress, SwitchoverOptions};
+use crate::{
+    followers::Followers,
+    sources::{Secrets, SourceError, Sources, connection},
+};
+
+/// The upgrades of this node's sources.
+#[derive(Debug)]
+pub struct Upgrades {
+    node: String,
+    consensus: Arc<dyn Consensus>,
+    sources: Arc<Sources>,
+    followers: Arc<Followers>,
+    /// Passwords of poolers, while a switchover lasts.
+    secrets: Secrets,
+    /// The newest switchover of each source, as this node has seen it.
+    journals: Mutex<BTreeMap<String, Arc<Journal>>>,
+    /// Held while a switchover is being agreed on.
+    beginning: tokio::sync::Mutex<()>,
+}
+
+/// An upgrade with its two databases, as they are agreed on at one moment.
+#[derive(Clone, Debug)]
+pub struct Pair {
+    /// The upgrade.
+    pub upgrade: Upgrade,
+    /// The database that takes writes.
+    pub source: Source,
+    /// The other one.
+    pub replica: Follower,
+}
+
+impl Pair {
+    /// Returns the addresses of the old database and of the new one.
+    #[must_use]
+    pub fn urls(&self) -> (&str, &str) {
+        match self.upgrade.is_cut_over {
+            true => (&self.replica.url, &self.source.url),
+            false => (&self.source.url, &self.replica.url),
+        }
+    }
+}
+
+impl Upgrades {
+    /// Makes the upgrades of a node; nothing runs before [`Self::serve`].
+    #[must_use]
+    pub fn new(
+        config: &Config,
+        consensus: &Arc<dyn Consensus>,
+        sources: &Arc<Sources>,
+        followers: &Arc<Followers>,
+    ) -> Self {
+        Self {
+            node: config.node.name.clone(),
+            consensus: Arc::clone(consensus),
+            sources: Arc::clone(sources),
+            followers: Arc::clone(followers),
+            secrets: Secrets::new(config.node.data_dir.join("pooler_secrets")),
+            journals: Mutex::default(),
+            beginning: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns the upgrade of a source.
+    ///
+    /// # Errors
+    ///
+    /// When there is none.
+    pub fn pair(&self, name: &str) -> Result<Pair, SourceError> {
+        let state = self.state();
+        let upgrade = state.upgrade(name)?.clone();
+        Ok(Pair {
+            source: state.source(name)?.clone(),
+            replica: state.follower(&upgrade.replica)?.clone(),
+            upgrade,
+        })
+    }
+
+    /// Returns what this node has done of a switchover.
+    #[must_use]
+    pub fn progress(&self, name: &str, switchover: &Switchover) -> Progress {
+        let journal = self.journal(name, switchover);
+        journal.map(|it| it.progress()).unwrap_or_default()
+    }
+
+    fn journal(&self, name: &str, switchover: &Switchover) -> Option<Arc<Journal>> {
+        let newest = self.journals().get(name).cloned();
+        newest.filter(|journal| journal.began_at == switchover.began_at)
+    }
+
+    /// A panic under the lock leaves the map as it was: go on.
+    fn journals(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Journal>>> {
+        self.journals.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn state(&self) -> Arc<State> {
+        Arc::clone(&self.consensus.state().borrow())
+    }
+
+    async fn agree(&self, name: &str, command: UpgradeCommand) -> Result<(), SourceError> {
+        let name = name.to_owned();
+        let command = Command::Upgrade { name, command };
+        Ok(self.consensus.propose(command).await.map(drop)?)
+    }
+
+    async fn advance(
+        &self,
+        name: &str,
+        switchover: &Switchover,
+        step: SwitchoverStep,
+    ) -> Result<(), SourceError> {
+        let began_at = switchover.began_at;
+        self.agree(name, UpgradeCommand::Advance { began_at, step })
+            .await
+    }
+
+    /// Returns where the source and the replica are, with their passwords.
+    fn configs(&self, pair: &Pair) -> Result<(postgres::Config, postgres::Config), SourceError> {
+        Ok((
+            self.sources.connection_of(&pair.source)?,
+            self.followers.connection_of(&pair.replica)?,
+        ))
+    }
+
+    async fn console(&self, name: &str, pooler: &Pooler) -> Result<PgBouncer, SourceError> {
+        let password = self.secrets.locate(name, pooler.password.as_ref());
+        let config = connection(&pooler.url, None, password.as_ref())?;
+        Ok(PgBouncer::connect(&config).await?)
+    }
+}
+
+/// One switchover, on the node that runs its source.
+struct Run {
+    upgrades: Arc<Upgrades>,
+    /// Of the source.
+    name: String,
+    /// As it was when this node took it up.
+    switchover: Switchover,
+    journal: Arc<Journal>,
+}
+
+impl Run {
+    async fn advance(&self, step: SwitchoverStep) -> Result<(), SourceError> {
+        let advanced = self.upgrades.advance(&self.name, &self.switchover, step);
+        advanced.await
+    }
+}
+
+fn failure(explanation: &'static Explanation, text: impl Into<String>) -> SourceError {
+    let text = text.into();
+    SourceError::Postgres { explanation, text }
+}
+
+fn remark(error: &SourceError) -> Remark {
+    Remark {
+        next: error.next().to_owned(),
+        ..Remark::new(error.explanation(), &error.to_string())
+    }
+}

@@ -1,0 +1,219 @@
+//! A switchover up to its decision. It may end anywhere: nothing here has to be undone but by `opening`.
+
+use std::time::Duration;
+
+use pgcapture_actors::{
+    clock,
+    postgres::{
+        apply::position::Position,
+        copy::refresh_sql,
+        sequences::copy_sequences,
+        upgrade::{Capture, Database, PgBouncer},
+    },
+};
+use pgcapture_engine::{
+    checkpoint::Checkpoint,
+    cluster::{Exchange, SwitchoverKind, SwitchoverStep},
+    codes::{self, upgrade::GIVEN_UP, upgrade::NOT_NOW, upgrade::TOO_SLOW},
+    lsn::Lsn,
+    verify::VerifyOptions,
+};
+use pgcapture_settings::units::human_duration;
+use tokio::time::{Instant, timeout};
+
+use super::{Pair, Run, failure, journal::SwitchoverOptions};
+use crate::{followers::FollowerState, sources::SourceError};
+
+/// Time for the replica to come close to the source, while that takes writes.
+const CATCH_UP_MAX: Duration = Duration::from_secs(120);
+
+/// It is close when a commit reaches it within this part of the longest downtime.
+const CLOSE_PART: u32 = 10;
+
+/// The sessions of a switchover.
+struct Sides {
+    pair: Pair,
+    /// The source.
+    from: Database,
+    /// The replica.
+    to: Database,
+}
+
+impl Run {
+    /// Has the databases change places; a rehearsal leaves out only that.
+    pub(super) async fn attempt(&self, options: SwitchoverOptions) -> Result<(), SourceError> {
+        let (journal, limit) = (&self.journal, options.downtime_max);
+        let pair = self.upgrades.pair(&self.name)?;
+        let checked = journal.step("check both databases", Box::pin(self.check(pair)));
+        let (mut sides, capture) = checked.await?;
+        if options.verifies {
+            let verify = Box::pin(self.verify(&sides.pair));
+            journal.step("compare their rows", verify).await?;
+        }
+        let prepare = Box::pin(self.prepare(&mut sides, &capture, limit));
+        let mut exchange = journal.step("prepare them", prepare).await?;
+        let console = match &self.switchover.pooler {
+            Some(pooler) => Some(self.upgrades.console(&self.name, pooler).await?),
+            None => None,
+        };
+        let catch_up = self.catch_up(&mut sides, limit);
+        journal.step("catch up", catch_up).await?;
+
+        self.advance(SwitchoverStep::Fence(clock::now())).await?;
+        let fenced = Box::pin(self.fence(&mut sides, &capture, console));
+        let Ok(fenced) = timeout(limit, fenced).await else {
+            let (step, limit) = (journal.current(), human_duration(limit));
+            let text = format!("after {limit} the switchover was still at: {step}");
+            return Err(failure(&TOO_SLOW, text));
+        };
+        (exchange.drained, exchange.slot_lsn) = fenced?;
+        if self.switchover.kind == SwitchoverKind::Rehearsal {
+            return Ok(());
+        }
+        let exchange = self.advance(SwitchoverStep::Exchange(Box::new(exchange)));
+        journal.step("change places", exchange).await
+    }
+
+    /// The database may have changed since the upgrade was planned. What it captures is read first, and compared
+    /// behind the fence: so the checks hold until then.
+    async fn check(&self, pair: Pair) -> Result<(Sides, Capture), SourceError> {
+        let status = self.upgrades.followers.status(&pair.replica);
+        let rests = matches!(status.state, FollowerState::Halted | FollowerState::Paused);
+        if rests || pair.source.paused {
+            let text = match rests {
+                true => format!("replica {} is {}", pair.replica.name, status.state.as_str()),
+                false => format!("source {} is paused", self.name),
+            };
+            return Err(failure(&NOT_NOW, text));
+        }
+        let (source, other) = self.upgrades.configs(&pair)?;
+        let mut from = Database::take(&source).await?;
+        let to = Database::take(&other).await?;
+        if from.is_fenced().await? {
+            let text = "the source has default_transaction_read_only set by somebody else";
+            return Err(failure(&NOT_NOW, text));
+        }
+        let capture = from.capture(&pair.source.publication).await?;
+        let plan = self
+            .upgrades
+            .check(&pair.source, &other, pair.upgrade.is_partial);
+        match plan.await?.checks.into_iter().find(|it| it.is_error()) {
+            Some(check) => Err(failure(
+                codes::find(&check.code).unwrap_or(&NOT_NOW),
+                check.text,
+            )),
+            None => Ok((Sides { pair, from, to }, capture)),
+        }
+    }
+
+    async fn verify(&self, pair: &Pair) -> Result<(), SourceError> {
+        let followers = &self.upgrades.followers;
+        let compared = followers.verify(&pair.replica.name, VerifyOptions::default());
+        let compared = compared.await?;
+        match compared.is_equal() {
+            true => Ok(()),
+            false => Err(failure(&codes::verify::DIFFERENT, compared.summary())),
+        }
+    }
+
+    /// Does all that needs no fence. The positions of the exchange are found behind it.
+    async fn prepare(
+        &self,
+        sides: &mut Sides,
+        capture: &Capture,
+        downtime_max: Duration,
+    ) -> Result<Exchange, SourceError> {
+        // The replica must have every table that is published.
+        self.catch_up(sides, downtime_max).await?;
+        let Sides { pair, from, to } = sides;
+        let Pair {
+            source, replica, ..
+        } = &*pair;
+        to.drop_slot(&source.slot).await?;
+        let publication = to.publish(&source.publication, capture).await?;
+        let refresh = refresh_sql(from.connection()).await?;
+        to.connection().query(&refresh).await?;
+        to.analyze().await?;
+        to.guard().await?;
+        to.fence().await?;
+        from.guard().await?;
+        let (sources, replicas) = (
+            self.upgrades.sources.secrets(),
+            self.upgrades.followers.secrets(),
+        );
+        let of_source = (source.name.as_str(), source.password.as_ref());
+        let of_replica = (replica.name.as_str(), replica.password.as_ref());
+        let source_password = sources.adopt(of_source, replicas, of_replica);
+        let replica_password = replicas.adopt(of_replica, sources, of_source);
+        Ok(Exchange {
+            drained: Checkpoint::default(),
+            server: to.server().await?,
+            slot_lsn: Lsn::ZERO,
+            publication,
+            source_password: source_password.map_err(SourceError::of_secret)?,
+            replica_password: replica_password.map_err(SourceError::of_secret)?,
+        })
+    }
+
+    /// Waits until the replica is close behind the source: what it lacks at the fence is downtime.
+    async fn catch_up(&self, sides: &mut Sides, downtime_max: Duration) -> Result<(), SourceError> {
+        let close = downtime_max / CLOSE_PART;
+        let rounds = async {
+            loop {
+                let began = Instant::now();
+                self.drain(sides).await?;
+                if began.elapsed() <= close {
+                    return Ok(());
+                }
+            }
+        };
+        timeout(CATCH_UP_MAX, rounds).await.unwrap_or_else(|_| {
+            let close = human_duration(close);
+            let text = format!("the replica stays more than {close} behind the source");
+            Err(failure(&TOO_SLOW, text))
+        })
+    }
+
+    /// Waits until the replica has everything that the source has committed by now.
+    async fn drain(&self, sides: &mut Sides) -> Result<Position, SourceError> {
+        let mark = sides.from.mark().await?;
+        let history = self.upgrades.state().history(&self.name).cloned();
+        let mark = history.unwrap_or_default().position(mark);
+        Ok(sides.to.applied(&sides.pair.replica.log_id(), mark).await?)
+    }
+
+    /// The downtime. Returns the last entry of the source, and where the slot of the next one begins.
+    async fn fence(
+        &self,
+        sides: &mut Sides,
+        capture: &Capture,
+        mut console: Option<PgBouncer>,
+    ) -> Result<(Checkpoint, Lsn), SourceError> {
+        let journal = &self.journal;
+        if let Some(console) = &mut console {
+            journal.step("pause PgBouncer", console.pause()).await?;
+        }
+        journal.step("fence the source", sides.from.fence()).await?;
+        let drained = journal.step("drain it", self.drain(sides)).await?;
+        let Sides { pair, from, to } = sides;
+        if from.capture(&pair.source.publication).await? != *capture {
+            let text = "tables were made, dropped or published during the switchover";
+            return Err(failure(&GIVEN_UP, text));
+        }
+        let sequences = copy_sequences(from.connection(), to.connection());
+        journal.step("set the sequences", sequences).await?;
+        let reverse = async {
+            from.follow_from(&pair.replica.log_id(), &drained).await?;
+            to.create_slot(&pair.source.slot).await
+        };
+        let slot_lsn = journal.step("set up replication back", reverse).await?;
+        // Last, since we cannot undo it.
+        if self.switchover.kind != SwitchoverKind::Rehearsal
+            && let (Some(console), Some(pooler)) = (&mut console, &self.switchover.pooler)
+        {
+            let redirect = console.redirect(&pooler.led_to);
+            journal.step("redirect PgBouncer", redirect).await?;
+        }
+        Ok((drained.checkpoint, slot_lsn))
+    }
+}

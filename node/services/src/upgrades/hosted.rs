@@ -1,0 +1,103 @@
+//! Runs the switchovers of this node's sources, and ends those that another node, or an earlier life, has left.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use pgcapture_actors::supervise::{Task, TaskKind, spawn};
+use pgcapture_engine::{
+    cluster::{Phase, Remark, State, Switchover},
+    codes::upgrade::GIVEN_UP,
+    lsn::PgTime,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{Run, Upgrades, journal::Journal, remark};
+
+/// The task of each switchover, by its source and its beginning.
+type Running = BTreeMap<(String, PgTime), Task<()>>;
+
+impl Upgrades {
+    /// Serves until `stop`, and then until no source of this node is fenced.
+    #[must_use]
+    pub fn serve(self: &Arc<Self>, stop: CancellationToken) -> Task<()> {
+        let upgrades = Arc::clone(self);
+        spawn(TaskKind::Followers, "upgrades", async move {
+            let mut state = upgrades.consensus.state();
+            let mut running = Running::new();
+            loop {
+                let wanted = Arc::clone(&state.borrow_and_update());
+                upgrades.settle(&wanted, &mut running, &stop);
+                tokio::select! {
+                    () = stop.cancelled(), if running.is_empty() => return,
+                    changed = state.changed() => if changed.is_err() { return },
+                }
+            }
+        })
+    }
+
+    fn settle(self: &Arc<Self>, state: &State, running: &mut Running, stop: &CancellationToken) {
+        let upgrades = &state.added_sixth.upgrades;
+        self.journals()
+            .retain(|name, _| upgrades.contains_key(name));
+        let mut before = std::mem::take(running);
+        for (name, upgrade) in upgrades {
+            let is_ours = state.owner(name) == Some(&self.node);
+            if let Some(switchover) = upgrade.under_way().filter(|_| is_ours) {
+                let key = (name.clone(), switchover.began_at);
+                let task = before.remove(&key).unwrap_or_else(|| {
+                    let run = self.take_up(name, switchover).run(stop.clone());
+                    spawn(TaskKind::Followers, name, run)
+                });
+                running.insert(key, task);
+            }
+        }
+    }
+
+    fn take_up(self: &Arc<Self>, name: &str, switchover: &Switchover) -> Run {
+        let journal = self.journal(name, switchover);
+        let journal = journal.unwrap_or_else(|| Arc::new(Journal::new(switchover.began_at, None)));
+        self.journals()
+            .insert(name.to_owned(), Arc::clone(&journal));
+        Run {
+            upgrades: Arc::clone(self),
+            name: name.to_owned(),
+            switchover: switchover.clone(),
+            journal,
+        }
+    }
+}
+
+impl Run {
+    async fn run(self, stop: CancellationToken) {
+        let gone = || {
+            Some(Remark::new(
+                &GIVEN_UP,
+                "the node of the switchover went away",
+            ))
+        };
+        let Some(options) = self.journal.take_options() else {
+            return Box::pin(self.open(gone(), true)).await;
+        };
+        let kind = self.switchover.kind.as_str();
+        tracing::info!(source = self.name, kind, "a switchover begins");
+        let why = tokio::select! {
+            attempt = Box::pin(self.attempt(options)) => attempt.err().as_ref().map(remark),
+            () = self.cancelled() => gone(),
+            () = stop.cancelled() => gone(),
+        };
+        Box::pin(self.open(why, false)).await;
+    }
+
+    /// Waits until somebody else has given the switchover up.
+    async fn cancelled(&self) {
+        let is_given_up = |it: &Switchover| it.phase == Phase::Opening && it.failure.is_some();
+        let mut state = self.upgrades.consensus.state();
+        let given_up = state.wait_for(|state| {
+            let upgrade = state.upgrade(&self.name).ok();
+            upgrade
+                .and_then(|it| it.under_way())
+                .is_none_or(is_given_up)
+        });
+        // A state that has ended gives it up as well.
+        drop(given_up.await);
+    }
+}

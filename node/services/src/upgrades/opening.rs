@@ -1,0 +1,195 @@
+//! The end of every switchover, whatever became of it: the database that is the source now takes writes.
+//!
+//! All of it may be done twice, by this node or by the next one that runs the source.
+
+use std::time::Duration;
+
+use pgcapture_actors::{clock, postgres::upgrade::Database};
+use pgcapture_engine::{
+    backoff::Backoff,
+    cluster::{Pooler, Remark, SwitchoverKind, SwitchoverStep},
+    codes::upgrade as codes,
+};
+use tokio::time::{sleep, timeout};
+
+use super::{Pair, Run, Upgrades, failure, remark};
+use crate::sources::SourceError;
+
+/// First pause after a step has failed.
+const RETRY_FIRST: Duration = Duration::from_millis(20);
+/// Longest pause: the application waits.
+const RETRY_MAX: Duration = Duration::from_secs(1);
+/// A server that is silent for so long is asked again on a new connection.
+const TRY_MAX: Duration = Duration::from_secs(15);
+/// Time for PgBouncer to answer, and for each thing that is tidied up; then it is left to the operator.
+const EXTRA_MAX: Duration = Duration::from_secs(30);
+
+impl Run {
+    /// Opens the source and ends the switchover. `why` it stays where it is counts unless that is decided already;
+    /// one that `was_cut_off` may have been opened halfway.
+    pub(super) async fn open(&self, why: Option<Remark>, was_cut_off: bool) {
+        let stay = || self.advance(SwitchoverStep::Stay(why.clone()));
+        self.insist(stay).await;
+        let Ok(pair) = self.upgrades.pair(&self.name) else {
+            return;
+        };
+        let Some(decided) = pair.upgrade.under_way() else {
+            return;
+        };
+        let mut warnings = Vec::new();
+        if decided.fenced_at.is_some() {
+            let unfence = || Box::pin(self.unfence(was_cut_off));
+            self.insist(|| self.journal.step("let writers in", unfence()))
+                .await;
+            if let Some(pooler) = &decided.pooler {
+                let has_moved =
+                    decided.failure.is_none() && decided.kind != SwitchoverKind::Rehearsal;
+                warnings.extend(Box::pin(self.resume(pooler, has_moved)).await);
+            }
+        }
+        let opened_at = clock::now();
+        warnings.extend(Box::pin(self.upgrades.tidy(&pair)).await);
+        let (source, kind) = (self.name.as_str(), decided.kind.as_str());
+        for Remark { code, text, next } in decided.failure.iter().chain(&warnings) {
+            tracing::warn!(source, kind, code, next, "{text}");
+        }
+        tracing::info!(
+            source,
+            kind,
+            url = pair.source.url,
+            "a switchover has ended"
+        );
+        let end = SwitchoverStep::End {
+            opened_at,
+            warnings,
+        };
+        self.insist(|| self.advance(end.clone())).await;
+    }
+
+    /// Tries for as long as the switchover is this node's: giving up would leave the application without a database.
+    async fn insist<T, F>(&self, mut work: impl FnMut() -> F) -> T
+    where
+        F: Future<Output = Result<T, SourceError>>,
+    {
+        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
+        loop {
+            let error = match within(TRY_MAX, work()).await {
+                Ok(done) => {
+                    self.journal.set_trouble(None);
+                    return done;
+                }
+                Err(error) => error,
+            };
+            if self.journal.set_trouble(Some(remark(&error))) {
+                let (code, next) = (error.explanation().code, error.next());
+                tracing::error!(
+                    source = self.name,
+                    code,
+                    next,
+                    "a switchover cannot end yet: {error}"
+                );
+            }
+            sleep(backoff.next_delay(rand::random())).await;
+        }
+    }
+
+    async fn unfence(&self, was_cut_off: bool) -> Result<(), SourceError> {
+        let pair = self.upgrades.pair(&self.name)?;
+        let config = self.upgrades.sources.connection_of(&pair.source)?;
+        let mut source = Database::take(&config).await?;
+        // With the session in hand: this node may have been frozen while a later switchover fenced the database.
+        self.advance(SwitchoverStep::Stay(None)).await?;
+        source.stop_following(&pair.replica.log_id()).await?;
+        if was_cut_off || source.is_fenced().await? {
+            source.unfence().await?;
+        }
+        Ok(())
+    }
+
+    /// Lets the queries go on, and tells when they go to the wrong database.
+    async fn resume(&self, pooler: &Pooler, has_moved: bool) -> Option<Remark> {
+        let resume = || async {
+            let mut console = self.upgrades.console(&self.name, pooler).await?;
+            console.resume().await?;
+            Ok(console.leads_to().await?)
+        };
+        let resumed = self.insist(|| self.journal.step("resume PgBouncer", resume()));
+        let text = match timeout(EXTRA_MAX, resumed).await {
+            Ok(leads_to) if has_moved == (leads_to != pooler.led_to) => return None,
+            Ok(leads_to) => format!("PgBouncer leads to {leads_to}, which is not the source"),
+            Err(_) => format!("{} may still hold the queries", pooler.url),
+        };
+        Some(Remark {
+            next: "write the source into pgbouncer.ini; then RELOAD and RESUME at its console"
+                .to_owned(),
+            ..Remark::new(&codes::POOLER, &text)
+        })
+    }
+}
+
+impl Upgrades {
+    /// Removes what only a switchover needs, and returns what is left of it.
+    pub(super) async fn tidy(&self, pair: &Pair) -> Vec<Remark> {
+        let Pair {
+            source, replica, ..
+        } = pair;
+        let slot = async {
+            let mut other = Database::take(&self.configs(pair)?.1).await?;
+            self.check_unchanged(pair).await?;
+            Ok(other.drop_slot(&source.slot).await?)
+        };
+        let triggers = async {
+            let mut database = Database::take(&self.configs(pair)?.0).await?;
+            self.check_unchanged(pair).await?;
+            Ok(database.unguard().await?)
+        };
+        let passwords = async {
+            let sources = self.sources.secrets();
+            let forgotten = [
+                sources.forget_unused(&source.name, source.password.as_ref()),
+                self.followers
+                    .secrets()
+                    .forget_unused(&replica.name, replica.password.as_ref()),
+                self.secrets.forget_unused(&source.name, None),
+            ];
+            let forgotten: Result<(), _> = forgotten.into_iter().collect();
+            forgotten.map_err(SourceError::of_secret)
+        };
+        let what = format!("slot \"{}\" of {}", source.slot, replica.url);
+        let left = [
+            tidily(&what, Box::pin(slot)).await,
+            tidily("the triggers of the fence", Box::pin(triggers)).await,
+            tidily("a copy of a password", passwords).await,
+        ];
+        left.into_iter().flatten().collect()
+    }
+
+    /// Has the nodes confirm that the switchover is still the one under way: after a later one the slot of the
+    /// other database would be the source's.
+    async fn check_unchanged(&self, pair: &Pair) -> Result<(), SourceError> {
+        let Some(switchover) = pair.upgrade.under_way() else {
+            return Ok(());
+        };
+        let stay = SwitchoverStep::Stay(None);
+        self.advance(&pair.source.name, switchover, stay).await
+    }
+}
+
+/// Tries once to remove something; says so when it is left.
+pub(super) async fn tidily(
+    what: &str,
+    work: impl Future<Output = Result<(), SourceError>>,
+) -> Option<Remark> {
+    let error = within(EXTRA_MAX, work).await.err()?;
+    let text = format!("could not remove {what}: {error}");
+    Some(Remark::new(&codes::LEFT_OVER, &text))
+}
+
+async fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = Result<T, SourceError>>,
+) -> Result<T, SourceError> {
+    let silent = &pgcapture_engine::codes::source::UNREACHABLE;
+    let late = |_| Err(failure(silent, format!("no answer within {limit:?}")));
+    timeout(limit, work).await.unwrap_or_else(late)
+}

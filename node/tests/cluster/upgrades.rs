@@ -1,0 +1,42 @@
+//! An upgrade in a cluster: another node takes the fence away, and consumers go on from the new database.
+
+use pgcapture_world::{Result, Server};
+
+use crate::{captured, take_in_order};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cutover_survives_its_node_and_a_consumer_that_is_behind() -> Result<()> {
+    let (mut cluster, owner, other) = captured("").await?;
+    let new = Server::setup().newer().start().await?;
+    let start = format!("upgrade start shop --to {}", new.url("postgres"));
+    cluster.node(other).run(&start).await?;
+    let away = cluster.node(other).join("shop/away", &[]).await?;
+    away.close().await?;
+    let mut consumer = cluster.node(other).join("shop", &[]).await?;
+
+    // The new slot waits for this transaction, behind the fence.
+    let holder = new.session("template1").await?;
+    holder.sql("BEGIN; SELECT pg_current_xact_id()").await?;
+    let cutover = "upgrade cutover shop --max-downtime 60s";
+    let killed = cluster.node(other).start(cutover)?;
+    killed.until_said("set the sequences").await?;
+    cluster.nodes[owner].kill().await?;
+    killed.until_said("PGC-U08").await?;
+    drop(holder);
+    cluster.server.sql("INSERT INTO t VALUES (1)").await?;
+    cluster.nodes[owner].start_again().await?;
+
+    let healthy = "upgrade status shop --until healthy";
+    cluster
+        .node(other)
+        .run(&format!("{healthy}\n{cutover}"))
+        .await?;
+    new.sql("INSERT INTO t VALUES (2)").await?;
+    // Its log ends in the old database.
+    cluster.move_source(other, owner).await?;
+    new.sql("INSERT INTO t VALUES (3)").await?;
+    take_in_order(&mut consumer, 1, 3).await?;
+    let mut away = cluster.node(other).capture("shop/away", &[]).await?;
+    take_in_order(&mut away, 1, 3).await?;
+    cluster.server.until("SELECT count(*) FROM t", "3").await
+}
