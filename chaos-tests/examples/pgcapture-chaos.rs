@@ -21,6 +21,7 @@ use pgcapture_chaos_tests::{
     dump::{self, scenario::DumpPlan, verdict::Verdict as DumpVerdict},
     nemesis::Menu,
     postgres::{fault::Fault, scenario as postgres_scenario, verdict::Verdict as PostgresVerdict},
+    pulsar::{self, scenario::PulsarPlan},
     report::{Verdict, judge_files},
     scenario::{RunPlan, run},
 };
@@ -47,6 +48,8 @@ enum Command {
     Cluster(ClusterArgs),
     /// Restart, restore and fail over PostgreSQL in turn under load; compare what came with what survived.
     Postgres(PostgresArgs),
+    /// Strike pg2pulsar, gateways, broker, bookie and PostgreSQL in turn under load; compare topic and consumers.
+    Pulsar(PulsarArgs),
     /// Judge the files of an old run again.
     Check {
         /// What the readers were given.
@@ -196,6 +199,37 @@ struct PostgresArgs {
     pg_bin: Option<PathBuf>,
 }
 
+#[derive(Debug, Args)]
+struct PulsarArgs {
+    /// How long, in minutes.
+    #[arg(long, default_value_t = 10.0, value_parser = parse_minutes)]
+    minutes: f64,
+    /// How often something is struck; instead of a time.
+    #[arg(long, conflicts_with = "minutes")]
+    kills: Option<u32>,
+    /// Only these faults, separated by commas; otherwise all.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    faults: Vec<pulsar::fault::Fault>,
+    /// Rows a second that the writers aim at together.
+    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(10..))]
+    rate: u32,
+    /// Shortest and longest pause between two faults, in seconds.
+    #[arg(long, default_value = "1-10", value_parser = parse_pause)]
+    seconds_between: (u64, u64),
+    /// Seed of all random choices; drawn and printed when not given.
+    #[arg(long)]
+    seed: Option<u64>,
+    /// The built node; otherwise the `pgcapture` beside this program.
+    #[arg(long, env = "PGCAPTURE_BIN")]
+    binary: Option<PathBuf>,
+    /// Directory of PostgreSQL's programs; otherwise the newest installed.
+    #[arg(long)]
+    pg_bin: Option<PathBuf>,
+    /// Keep the directory of the run; a run that fails keeps it anyway.
+    #[arg(long)]
+    keep: bool,
+}
+
 /// Transactions a second below which a run is not a pass.
 const TRANSACTIONS_PER_SECOND_MIN: u32 = 5;
 
@@ -216,7 +250,20 @@ async fn main() -> ExitCode {
         }
         Command::Check { history, journal } => judge_files(&history, &journal)
             .unwrap_or_else(|error| Verdict::error(0, "check", &error)),
-        Command::Run(args) => run_and_keep(args).await,
+        Command::Run(args) => {
+            let (name, seed, keep) = (args.scenario.name(), args.seed, args.keep);
+            run_and_keep(name, seed, keep, async |seed, dir| {
+                run_args(args, seed, dir).await
+            })
+            .await
+        }
+        Command::Pulsar(args) => {
+            let (name, seed, keep) = (pulsar::scenario::NAME, args.seed, args.keep);
+            run_and_keep(name, seed, keep, async |seed, dir| {
+                run_pulsar(args, seed, dir).await
+            })
+            .await
+        }
     };
     finish(verdict.to_line(), verdict.exit_code())
 }
@@ -324,17 +371,20 @@ fn finish(line: Result<String>, exit: ExitCode) -> ExitCode {
 }
 
 /// Runs in a directory of its own and decides whether it stays.
-async fn run_and_keep(args: RunArgs) -> Verdict {
-    let seed = args.seed.unwrap_or_else(rand::random);
-    let name = args.scenario.name();
+async fn run_and_keep(
+    name: &str,
+    seed: Option<u64>,
+    keep: bool,
+    run: impl AsyncFnOnce(u64, &Path) -> Result<Verdict>,
+) -> Verdict {
+    let seed = seed.unwrap_or_else(rand::random);
     eprintln!("seed {seed}");
     let dir = match run_dir() {
         Ok(dir) => dir,
         Err(error) => return Verdict::error(seed, name, &error),
     };
-    let keep = args.keep;
     let verdict = tokio::select! {
-        verdict = run_args(args, seed, dir.path()) => verdict,
+        verdict = run(seed, dir.path()) => verdict,
         error = interrupted() => Err(error),
     };
     let verdict = verdict.unwrap_or_else(|error| Verdict::error(seed, name, &error));
@@ -373,6 +423,20 @@ async fn run_args(args: RunArgs, seed: u64, dir: &Path) -> Result<Verdict> {
         transactions_per_second_min: TRANSACTIONS_PER_SECOND_MIN,
     };
     Box::pin(run(&plan, dir)).await
+}
+
+async fn run_pulsar(args: PulsarArgs, seed: u64, dir: &Path) -> Result<Verdict> {
+    let time = Length::Time(Duration::from_secs_f64(args.minutes * 60.0));
+    let plan = PulsarPlan {
+        length: args.kills.map_or(time, Length::Faults),
+        faults: args.faults,
+        pause_ms: args.seconds_between,
+        seed,
+        binary: find_node(args.binary)?,
+        pg_bin: args.pg_bin,
+        rows_per_second: args.rate,
+    };
+    Box::pin(pulsar::scenario::run(&plan, dir)).await
 }
 
 /// Makes a directory that PostgreSQL's user can traverse.

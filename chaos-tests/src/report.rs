@@ -3,7 +3,11 @@
 //! Three outcomes: pass (0), fail (1), and an error of the harness itself (2), which says nothing
 //! about the product.
 
-use std::{collections::HashSet, path::Path, process::ExitCode};
+use std::{
+    collections::{BTreeMap, HashSet},
+    path::Path,
+    process::ExitCode,
+};
 
 use anyhow::{Context, Result};
 use serde::Serialize;
@@ -34,6 +38,8 @@ pub struct Verdict {
     pub kills: u64,
     /// Faults that took place.
     pub faults: u64,
+    /// The same by their names.
+    pub faults_by_kind: BTreeMap<String, u64>,
     /// Rows of the ledger that the source committed.
     pub committed: u64,
     /// Those of them that are in the log.
@@ -107,6 +113,7 @@ impl Verdict {
             seed: 0,
             kills: 0,
             faults: 0,
+            faults_by_kind: BTreeMap::new(),
             committed: 0,
             delivered: 0,
             lost: 0,
@@ -144,6 +151,7 @@ impl Verdict {
             } = &entry.event
             {
                 self.faults += 1;
+                *self.faults_by_kind.entry(name.clone()).or_default() += 1;
                 self.kills += u64::from(name.starts_with("kill-node"));
             }
         }

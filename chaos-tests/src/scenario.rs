@@ -163,6 +163,7 @@ impl Experiment {
             rows_per_second: plan.rows_per_second,
             large_transaction_rows: plan.large_transaction_rows,
             with_rests: true,
+            pause_factor: 1,
         };
         let mut load = RunningLoad::start(&load_plan, Arc::clone(&self.journal));
         tokio::select! {
@@ -312,8 +313,9 @@ pub(crate) async fn await_subscription(
     sql: &Session,
 ) -> Result<()> {
     let deadline = Instant::now() + CAUGHT_UP_WITHIN;
-    for marker in 1.. {
-        insert_marker(sql, marker).await?;
+    let next = "INSERT INTO public.marker SELECT coalesce(max(id), 0) + 1 FROM public.marker";
+    loop {
+        sql.execute(next, &[]).await.context("write a marker")?;
         let arrived = progress.wait_for(|progress| progress.marker > 0);
         if timeout(MARKER_PAUSE, arrived).await.is_ok() {
             break;

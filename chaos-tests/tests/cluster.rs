@@ -21,3 +21,17 @@ fn a_stream_has_everything_once_while_the_other_nodes_are_struck() {
     assert_eq!(verdict["committed"], verdict["delivered"], "{verdict}");
     assert!(verdict["committed"].as_u64() > Some(300), "{verdict}");
 }
+
+/// The full run is `pgcapture-chaos pulsar`, for an hour and with starts of brokers.
+#[test]
+fn a_topic_has_everything_once_while_its_writer_and_its_readers_are_struck() {
+    if !pgcapture_world::Pulsar::is_installed().unwrap() {
+        return;
+    }
+    let faults = "unload,kill-agent-in-flight,restart-node,crash-postgres";
+    let mut args = vec!["pulsar", "--kills", "4", "--faults", faults, "--seed", "3"];
+    args.extend(["--rate", "80", "--seconds-between", "0.3-1"]);
+    let verdict = harness::passes(&args);
+    assert_eq!(verdict["faults"], 4, "{verdict}");
+    assert!(verdict["delivered"].as_u64() > Some(100), "{verdict}");
+}

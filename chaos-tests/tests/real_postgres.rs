@@ -33,6 +33,7 @@ async fn writers_journal_what_the_server_has_after_crashes() {
         rows_per_second: 2_000,
         large_transaction_rows: 3_000,
         with_rests: true,
+        pause_factor: 1,
     };
     let mut load = RunningLoad::start(&plan, Arc::clone(&journal));
     let crashes = async {

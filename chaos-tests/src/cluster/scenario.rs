@@ -51,7 +51,7 @@ pub enum Length {
 }
 
 impl Length {
-    fn goes_on(self, faults: u32, elapsed: Duration) -> bool {
+    pub(crate) fn goes_on(self, faults: u32, elapsed: Duration) -> bool {
         match self {
             Self::Faults(wanted) => faults < wanted,
             Self::Time(wanted) => elapsed < wanted,
@@ -59,7 +59,7 @@ impl Length {
     }
 
     /// Returns how many faults there must be.
-    fn faults_min(self) -> u32 {
+    pub(crate) fn faults_min(self) -> u32 {
         match self {
             Self::Faults(wanted) => wanted,
             Self::Time(wanted) => {
@@ -174,6 +174,7 @@ impl Experiment {
             rows_per_second: plan.transactions_per_second * ROWS_PER_TRANSACTION,
             large_transaction_rows: plan.large_transaction_rows,
             with_rests: false,
+            pause_factor: 1,
         };
         let mut load = RunningLoad::start(&load_plan, Arc::clone(&self.journal));
         tokio::select! {

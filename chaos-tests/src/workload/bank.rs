@@ -55,7 +55,7 @@ pub async fn transfer(
             }
             Err(error) => return Err(error).context("transfer"),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(PAUSE * shared.pause_factor).await;
     }
 }
 

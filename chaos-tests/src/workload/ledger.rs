@@ -113,7 +113,8 @@ pub async fn write_large(mut pen: Pen, rows: u32) -> Result<()> {
             sql = Session::connect_again(&pen.shared.dsn).await?;
         }
         let stop = pen.phase.wait_for(|phase| *phase == Phase::Stop);
-        if tokio::time::timeout(LARGE_PAUSE, stop).await.is_ok() {
+        let pause = LARGE_PAUSE * pen.shared.pause_factor;
+        if tokio::time::timeout(pause, stop).await.is_ok() {
             break;
         }
     }

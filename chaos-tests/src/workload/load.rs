@@ -38,6 +38,8 @@ pub struct LoadPlan {
     pub large_transaction_rows: u32,
     /// Whether the writers rest now and then.
     pub with_rests: bool,
+    /// Transfers and large transactions are so many times further apart than usual.
+    pub pause_factor: u32,
 }
 
 /// What a writer should do now.
@@ -56,6 +58,8 @@ pub enum Phase {
 pub struct Shared {
     /// Connection string of the source.
     pub dsn: String,
+    /// As in [`LoadPlan`].
+    pub pause_factor: u32,
     /// Where outcomes are written.
     pub journal: Arc<JournalWriter>,
     /// Committed rows.
@@ -90,6 +94,7 @@ impl RunningLoad {
     pub fn start(plan: &LoadPlan, journal: Arc<JournalWriter>) -> Self {
         let shared = Arc::new(Shared {
             dsn: plan.dsn.clone(),
+            pause_factor: plan.pause_factor,
             journal,
             rows: AtomicU64::new(0),
             transactions: AtomicU64::new(0),

@@ -87,7 +87,7 @@ pub use self::{
     network::Network,
     node::{Node, NodeSetup},
     port::Port,
-    pulsar::{Pulsar, PulsarSetup},
+    pulsar::{Pulsar, PulsarSetup, TopicMessage, judge_topic},
     server::{DataCopy, NoPrograms, Server, ServerSetup, Stop},
     shell::{Ended, Running, Shell},
     sql::{Rows, Session, leaves_open},

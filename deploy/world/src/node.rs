@@ -33,6 +33,7 @@ const CONFIG: &str = "pgcapture.toml";
 #[derive(Clone, Debug)]
 pub struct NodeSetup {
     program: PathBuf,
+    command: String,
     config: String,
     environment: Vec<(String, String)>,
     within: Option<PathBuf>,
@@ -46,6 +47,13 @@ impl NodeSetup {
     pub fn config(mut self, lines: &str) -> Self {
         self.config.push_str(lines);
         self.config.push('\n');
+        self
+    }
+
+    /// Runs it by another command than `start`, with arguments behind blanks: `pg2pulsar …`.
+    #[must_use]
+    pub fn command(mut self, words: &str) -> Self {
+        words.clone_into(&mut self.command);
         self
     }
 
@@ -199,6 +207,7 @@ impl NodeSetup {
         shell.set("CONFIG", &config);
         Ok(Node {
             process: None,
+            command: self.command.clone(),
             environment: self.environment.clone(),
             grpc,
             http,
@@ -217,6 +226,7 @@ impl NodeSetup {
 pub struct Node {
     // Goes before its folder.
     process: Option<Process>,
+    command: String,
     pub(crate) environment: Vec<(String, String)>,
     grpc: Port,
     http: Port,
@@ -248,6 +258,7 @@ impl Node {
     pub fn setup(program: impl AsRef<Path>) -> NodeSetup {
         NodeSetup {
             program: program.as_ref().to_owned(),
+            command: "start".to_owned(),
             config: String::new(),
             environment: Vec::new(),
             within: None,
@@ -413,7 +424,8 @@ impl Node {
         ensure!(self.process.is_none(), "the node runs");
         self.begun = process::read_log(&self.log_file()).len();
         let mut command = Command::new(self.program());
-        command.args(["start", "-c"]).arg(self.config_file());
+        command.args(self.command.split(' '));
+        command.arg("-c").arg(self.config_file());
         command.current_dir(self.folder.path());
         // Nothing of the environment of this process may configure its nodes.
         for (name, _) in env::vars_os().filter(|(name, _)| is_ours(name)) {

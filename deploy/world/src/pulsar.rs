@@ -6,15 +6,20 @@
 mod admin;
 mod distribution;
 mod part;
+mod scan;
 mod settings;
 mod tls;
 mod token;
+mod topic;
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -22,6 +27,7 @@ use tokio::{
     time::timeout,
 };
 
+pub use self::topic::{TopicMessage, judge_topic};
 use self::{
     distribution::{Distribution, Memory},
     part::Part,
@@ -47,6 +53,9 @@ const BOOKIE: &str = "org.apache.bookkeeper.server.Main --conf bookie.conf";
 const BROKER: &str =
     "-Dpulsar.allocator.exit_on_oom=true org.apache.pulsar.PulsarBrokerStarter --broker-conf";
 
+const PERF: &str = "org.apache.pulsar.testclient.PulsarPerfTestTool /dev/null produce --rate 100000000 \
+                    --compression ZSTD --batch-max-messages 1000 --batch-time-window 10 --max-outstanding 16000";
+
 // Less dies under load, and saves little.
 const ZOOKEEPER_MEMORY: Memory = Memory::of(64, 32);
 const BOOKIE_MEMORY: Memory = Memory::of(96, 128);
@@ -60,6 +69,8 @@ pub struct PulsarSetup {
     has_tls: bool,
     is_optimized: bool,
     message_bytes_max: u32,
+    within: Option<PathBuf>,
+    ledgers: Option<PathBuf>,
 }
 
 impl PulsarSetup {
@@ -96,6 +107,20 @@ impl PulsarSetup {
     #[must_use]
     pub const fn message_bytes_max(mut self, bytes: u32) -> Self {
         self.message_bytes_max = bytes;
+        self
+    }
+
+    /// Puts its folder into this one, where it stays.
+    #[must_use]
+    pub fn within(mut self, folder: &Path) -> Self {
+        self.within = Some(folder.to_owned());
+        self
+    }
+
+    /// Lets the bookie keep its ledgers in this folder, such as a [`crate::Disk`].
+    #[must_use]
+    pub fn ledgers_in(mut self, folder: &Path) -> Self {
+        self.ledgers = Some(folder.to_owned());
         self
     }
 
@@ -143,7 +168,7 @@ impl PulsarSetup {
             zookeeper_port: Port::reserve()?,
             secret: Secret::new(),
             distribution,
-            folder: Folder::new(None)?,
+            folder: Folder::within(self.within.as_deref())?,
         })
     }
 
@@ -156,6 +181,10 @@ impl PulsarSetup {
             message_bytes_max: self.message_bytes_max,
         };
         common.write()?;
+        if let Some(ledgers) = &self.ledgers {
+            std::os::unix::fs::symlink(ledgers, folder.join("ledgers"))
+                .context("link the ledgers")?;
+        }
         let mut more = String::new();
         if self.has_tokens {
             more += &pulsar.secret.settings(folder)?;
@@ -224,6 +253,15 @@ impl Pulsar {
         distribution::find()
     }
 
+    /// Tells whether there is one; the test's output says so when not.
+    ///
+    /// # Errors
+    ///
+    /// When there is none although `PGCAPTURE_PULSAR_REQUIRED` is 1.
+    pub fn is_installed() -> Result<bool> {
+        Ok(distribution::find_or_tell()?.is_some())
+    }
+
     /// Describes a cluster: one broker without tokens and TLS.
     #[must_use]
     pub const fn setup() -> PulsarSetup {
@@ -233,6 +271,8 @@ impl Pulsar {
             has_tls: false,
             is_optimized: false,
             message_bytes_max: MESSAGE_BYTES_MAX,
+            within: None,
+            ledgers: None,
         }
     }
 
@@ -377,6 +417,92 @@ impl Pulsar {
     /// As for [`Self::get`].
     pub async fn delete(&self, path: &str) -> Result<Value> {
         self.ask("DELETE", path, None).await
+    }
+
+    /// Lets a namespace keep what all subscriptions have acknowledged.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::get`].
+    pub async fn keep_everything(&self, namespace: &str) -> Result<()> {
+        let for_ever = json!({"retentionTimeInMinutes": -1, "retentionSizeInMB": -1});
+        let path = format!("/admin/v2/namespaces/{namespace}/retention");
+        self.post(&path, for_ever).await.map(drop)
+    }
+
+    /// Reads all that a topic of `public/default` holds now, with no code of the product and without logging in.
+    ///
+    /// # Errors
+    ///
+    /// When it is empty, holds something else than changes, or the broker fails meanwhile.
+    pub async fn messages(&self, name: &str) -> Result<Vec<TopicMessage>> {
+        let topic = format!("public/default/{name}");
+        let last = self
+            .get(&format!("/admin/v2/persistent/{topic}/lastMessageId"))
+            .await?;
+        let number = |name: &str| last.get(name)?.as_i64().filter(|number| *number >= 0);
+        let end = number("ledgerId").zip(number("entryId"));
+        let end = end.with_context(|| format!("the topic is empty: {last}"))?;
+        let found = self
+            .get(&format!("/lookup/v2/topic/persistent/{topic}"))
+            .await?;
+        let broker = found
+            .get("brokerUrl")
+            .and_then(|url| url.as_str()?.strip_prefix("pulsar://"));
+        let broker = broker.with_context(|| format!("no broker in {found}"))?;
+        scan::scan(broker, &format!("persistent://{topic}"), end).await
+    }
+
+    /// The processes that run: ZooKeeper, the bookie, the brokers.
+    #[must_use]
+    pub fn processes(&self) -> Vec<u32> {
+        let brokers = self.brokers.iter().map(|broker| &broker.part);
+        let parts = [&self.zookeeper, &self.bookie].into_iter().chain(brokers);
+        parts
+            .filter_map(|part| Some(part.process.as_ref()?.id()))
+            .collect()
+    }
+
+    /// Lets `pulsar-perf` send messages of a size as fast as it can, in compressed batches of 1,000. Returns the messages a
+    /// second of its second report: it makes one in ten seconds, and compiles itself during the first.
+    ///
+    /// # Errors
+    ///
+    /// When it does not come so far; shows its log.
+    pub async fn bare_producer(&self, message_bytes: u64) -> Result<f64> {
+        let name = format!("perf-{:08x}", rand::random::<u32>());
+        let program = format!(
+            "{PERF} --size {message_bytes} --service-url {} {name}",
+            self.url()
+        );
+        let mut perf = Part::new(&name, BROKER_MEMORY, &program);
+        perf.spawn(&self.distribution, &self.folder)?;
+        let log = process::log_of(&self.folder, &name);
+        let rate = || {
+            let said = process::read_log(&log);
+            let report = said.split("Throughput produced:").nth(2);
+            let rate = report.and_then(|it| {
+                it.split_once(" msg/s")?
+                    .0
+                    .rsplit(' ')
+                    .next()?
+                    .parse::<f64>()
+                    .ok()
+            });
+            rate.context("it has made no second report")
+        };
+        perf.ready(&self.folder, async || rate().map(drop)).await?;
+        rate()
+    }
+
+    /// Sends the bookie a signal, such as those that freeze it and let it go on.
+    ///
+    /// # Errors
+    ///
+    /// When it does not run.
+    pub fn signal_bookie(&self, signal: Signal) -> Result<()> {
+        let process = self.bookie.process.as_ref();
+        process.context("the bookie does not run")?.signal(signal)
     }
 
     /// Ends a broker as a crash does; the others miss it when its session with ZooKeeper is over, after 5 s.

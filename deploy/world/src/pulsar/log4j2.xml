@@ -7,6 +7,7 @@
     </Console>
   </Appenders>
   <Loggers>
+    <Logger name="org.apache.pulsar.testclient" level="info"/>
     <Root level="warn"><AppenderRef ref="Output"/></Root>
   </Loggers>
 </Configuration>

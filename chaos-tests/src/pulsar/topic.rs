@@ -1,0 +1,66 @@
+//! Puts the topic into the history, in the place of the log, and judges what the history has no room for.
+
+use anyhow::Result;
+use pgcapture_proto::pgcapture::{CaptureMessage, message::Type};
+use pgcapture_world::{TopicMessage, judge_topic};
+
+use crate::{
+    checkers::{at_least_once, durable, evidence::Evidence, findings::Findings, ordered},
+    history::{
+        event::{Entry, Event, Place, Reader},
+        reader::item_of,
+        recorder::Recorder,
+    },
+    scenario::trouble,
+};
+
+/// Records the topic and what is wrong with its order. A history has one consumer: the lines of the gateway's come as
+/// `of_gateway`, and are judged here against the same log.
+///
+/// # Errors
+///
+/// When the history cannot be written.
+pub fn record(
+    messages: Vec<TopicMessage>,
+    mut of_gateway: Vec<Entry>,
+    recorder: &Recorder,
+) -> Result<()> {
+    for (property, what) in judge_topic(&messages) {
+        trouble(recorder, property, what)?;
+    }
+    for event in messages.into_iter().filter_map(event_of) {
+        recorder.record(event.clone())?;
+        of_gateway.push(Entry { at_us: 0, event });
+    }
+    let (evidence, mut findings) = (Evidence::new(of_gateway, Vec::new()), Findings::default());
+    for check in [ordered::check, durable::check, at_least_once::check] {
+        check(&evidence, &mut findings);
+    }
+    findings.violations().into_iter().try_for_each(|found| {
+        let what = format!("{} times: {}", found.count, found.examples.join("; "));
+        trouble(recorder, &format!("gateway/{}", found.kind), what)
+    })
+}
+
+fn event_of(stored: TopicMessage) -> Option<Event> {
+    let mut message = CaptureMessage::default();
+    match stored.content {
+        Type::KeepAlive(_) => return None,
+        Type::Begin(begin) => message.begin = Some(begin),
+        Type::Change(change) => message.change = Some(change),
+        Type::Commit(commit) => message.commit = Some(commit),
+        Type::Gap(gap) => message.gap = Some(gap),
+        Type::Truncate(truncate) => message.truncate = Some(truncate),
+        Type::Logical(logical) => message.logical = Some(logical),
+    }
+    let (lsn, seq) = stored.position;
+    Some(Event::Delivered {
+        place: Place {
+            reader: Reader::Log,
+            session: 1,
+            lsn,
+            seq,
+        },
+        item: item_of(&message),
+    })
+}

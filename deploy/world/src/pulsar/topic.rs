@@ -1,0 +1,90 @@
+//! The messages of a topic, and the judge of their order.
+
+use anyhow::{Context as _, Result};
+use pgcapture_proto::pgcapture::{Message, message::Type};
+use prost::Message as _;
+
+/// A message as it stands in a topic.
+#[derive(Clone, Debug)]
+pub struct TopicMessage {
+    /// Commit LSN and place in the transaction, as its key says.
+    pub position: (u64, u32),
+    /// The epoch of its writer; the Go program has none.
+    pub epoch: Option<u64>,
+    /// What it is.
+    pub content: Type,
+}
+
+impl TopicMessage {
+    pub(super) fn read(key: &str, epoch: Option<u64>, payload: &[u8]) -> Result<Self> {
+        let content = Message::decode(payload)?.r#type;
+        Ok(Self {
+            position: position(key).with_context(|| format!("the key {key:?} is no position"))?,
+            epoch,
+            content: content.context("an empty message")?,
+        })
+    }
+}
+
+fn position(key: &str) -> Option<(u64, u32)> {
+    let (lsn, seq) = key.split_once('|')?;
+    let (high, low) = lsn.split_once('/')?;
+    let hex = |text| u32::from_str_radix(text, 16).ok();
+    Some((
+        u64::from(hex(high)?) << 32 | u64::from(hex(low)?),
+        hex(seq)?,
+    ))
+}
+
+/// Returns what must not be in a topic, each with the name of the property: a message twice or out of order, and one of
+/// an older epoch after one of a newer.
+#[must_use]
+pub fn judge_topic(messages: &[TopicMessage]) -> Vec<(&'static str, String)> {
+    let (mut findings, mut last, mut newest) = (Vec::new(), None, None);
+    for TopicMessage {
+        position,
+        epoch,
+        content,
+    } in messages
+    {
+        if epoch.is_some() && *epoch < newest {
+            let what = format!("{epoch:?} after {newest:?} at {position:?}");
+            findings.push(("topic/older_epoch", what));
+        }
+        newest = newest.max(*epoch);
+        // It repeats a position and has none of its own.
+        if matches!(content, Type::KeepAlive(_)) {
+            continue;
+        }
+        if Some(position) <= last {
+            findings.push(("topic/step_back", format!("{position:?} after {last:?}")));
+        }
+        last = Some(position);
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BEGIN: [u8; 2] = [0x0A, 0];
+    const KEEP_ALIVE: [u8; 2] = [0x22, 0];
+
+    #[test]
+    fn doubles_steps_back_and_older_epochs_are_found() {
+        for (key, epoch, payload, wanted) in [
+            ("1/A|10", 2, BEGIN, None),
+            ("1/A|f", 3, KEEP_ALIVE, None),
+            ("1/A|f", 3, BEGIN, Some("topic/step_back")),
+            ("0/FF|0", 2, BEGIN, Some("topic/step_back")),
+            ("1/B|0", 1, BEGIN, Some("topic/older_epoch")),
+            ("1/B|0", 1, KEEP_ALIVE, Some("topic/older_epoch")),
+        ] {
+            let first = TopicMessage::read("1/A|f", Some(2), &BEGIN).unwrap();
+            let next = TopicMessage::read(key, Some(epoch), &payload).unwrap();
+            let found = judge_topic(&[first, next]).pop();
+            assert_eq!(found.map(|(kind, _)| kind), wanted, "{key} {epoch}");
+        }
+    }
+}
