@@ -26,6 +26,8 @@ pub mod copy;
 
 pub mod verify;
 
+mod failpoint;
+
 pub mod gateway;
 
 pub mod cursors;

@@ -34,7 +34,7 @@ use super::{
     status::TakeOverTimes,
 };
 use crate::{
-    clock,
+    clock, failpoint,
     log::{LogError, Start, Tail},
     postgres::{
         Config, Connection, PgError, Replication,
@@ -130,6 +130,7 @@ impl TakeOver<'_> {
             // A crash may have come between the entry and its record.
             parts.host.record_gap(declared.to_state()).await?;
         }
+        failpoint::reach("log-opened");
         let mut look = self.look().await?;
         free_slot::check_mark(spec, &look)?;
         if !catalog::can_decode(self.connection.server_version(), &look.wal_level) {
@@ -173,6 +174,7 @@ impl TakeOver<'_> {
         // The next gap is another one.
         let is_accepted = &self.parts.decision.is_accepted;
         is_accepted.store(false, Ordering::SeqCst);
+        failpoint::reach("slot-taken");
         self.note(|times, took| times.ready = took);
         Ok(TakenSlot {
             resume_lsn,

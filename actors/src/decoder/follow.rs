@@ -58,6 +58,7 @@ impl SlotReader {
     /// Follows until drained or until the backlog is better read by COPY.
     pub(super) async fn follow(&mut self) -> Result<Ended, AgentError> {
         let mut stream = self.start_stream().await?;
+        crate::failpoint::reach("stream-started");
         let history = self.history.clone();
         let ways = (self.confirmable.clone(), self.sync.clone());
         let confirmer = confirm(ways, stream.status(), history);

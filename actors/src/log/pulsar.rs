@@ -12,10 +12,12 @@
 //! # Invariants
 //!
 //! - An entry says what came before it: a reader that lacks something is told, whoever has removed it.
-//! - A writer reads the end of the topic after the broker has fenced everybody else.
+//! - A writer reads the end of the topic after the broker has fenced everybody else, and believes it once its own
+//!   first entry stands right behind it (`claim`).
 
 mod access;
 mod admin;
+mod claim;
 mod cursor;
 mod entry;
 mod error;
@@ -44,7 +46,7 @@ use tokio::sync::watch;
 pub use self::{
     access::{Access, AccessSource, Anonymous, Login},
     error::PulsarError,
-    look::{TopicLook, look},
+    look::{TopicLook, look, may_write},
     options::PulsarLogOptions,
     taken_over::{remove_subscription, taken_over},
 };

@@ -118,3 +118,20 @@ async fn a_broker_that_dies_is_waited_for() {
     readers.set("mail", 60);
     has_open(&pulsar, "shop", "mail", 0).await;
 }
+
+/// It takes the connection and never says a word.
+#[tokio::test]
+async fn a_broker_that_hangs_is_given_up() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("pulsar://{}/shop", listener.local_addr().unwrap());
+    let hang = async {
+        let (stream, _) = listener.accept().await.unwrap();
+        stream.readable().await.unwrap();
+        tokio::time::pause();
+        stream
+    };
+    let (opened, _stream) = tokio::join!(PulsarLog::open(options(&url)), hang);
+    let error = opened.unwrap_err();
+    assert_eq!(error.explanation().unwrap().code, "PGC-P01");
+    assert!(error.to_string().contains("silent"), "{error}");
+}

@@ -7,7 +7,10 @@
 
 use std::ops::RangeInclusive;
 
-use pgcapture_actors::log::{LogError, pulsar::PulsarError};
+use pgcapture_actors::log::{
+    LogError,
+    pulsar::{PulsarError, may_write},
+};
 use pgcapture_engine::checkpoint::Epoch;
 use pgcapture_world::until;
 use pulsar::{Producer, ProducerOptions, TokioExecutor, producer::Message};
@@ -93,7 +96,8 @@ async fn a_strange_producer_is_not_thrown_out() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
     let log = open(&pulsar.topic(&topic)).await;
-    for access_mode in [0, 1] {
+    let ours = options(&pulsar.topic(&topic));
+    for access_mode in [0, 1, 1] {
         let options = ProducerOptions {
             access_mode: Some(access_mode),
             ..ProducerOptions::default()
@@ -101,7 +105,12 @@ async fn a_strange_producer_is_not_thrown_out() {
         let mut producer = stranger(pulsar, &topic, options).await;
         let refused = log.open_writer(Epoch(1)).await.err();
         assert_eq!(code(refused), "PGC-P04", "{access_mode}");
+        assert_eq!(
+            code(may_write(&ours).await.err().map(Into::into)),
+            "PGC-P04"
+        );
         producer.close().await.unwrap();
+        may_write(&ours).await.unwrap();
     }
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, [1], 1).await;

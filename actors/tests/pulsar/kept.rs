@@ -64,13 +64,23 @@ async fn a_log_started_anew_stays_so_for_other_processes() {
     let url = pulsar.topic(&name());
     let log = open(&url).await;
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
-    append_all(&mut writer, 1..=3, 1).await;
+    let followed = PulsarLog::open(PulsarLogOptions {
+        is_followed: true,
+        ..options(&url)
+    });
+    let followed = followed.await.unwrap();
+    let mut reader = followed.open_reader(Start::Earliest).await.unwrap();
+    append_all(&mut writer, [1], 1).await;
+    reader.next().await.unwrap();
     let origin = Origin {
         previous: Some(Checkpoint::new(commit_lsn(9), u32::MAX)),
         resume_lsn: commit_lsn(10),
     };
     writer.reset(origin).await.unwrap();
     append_all(&mut writer, 10..=12, 1).await;
+    // Whoever follows the topic must not pass from the first transaction to the tenth.
+    let told = reader.next().await;
+    assert!(matches!(told, Err(LogError::Removed { .. })), "{told:?}");
 
     let log = open(&url).await;
     assert_eq!(read(&*log, Start::Earliest).await, checkpoints(10..=12, 1));

@@ -9,6 +9,7 @@
 #[path = "../log_support/rows.rs"]
 mod rows;
 
+mod bookie;
 mod faults;
 mod foreign;
 mod kept;

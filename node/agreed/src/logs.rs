@@ -180,6 +180,15 @@ impl Logs {
         pulsar::look(&self.topic_options(topic, owner)).await
     }
 
+    /// Finds out whether a topic would take this cluster's producer now.
+    ///
+    /// # Errors
+    ///
+    /// As [`pulsar::may_write`].
+    pub async fn may_write(&self, topic: &PulsarTopic, owner: &str) -> Result<(), PulsarError> {
+        pulsar::may_write(&self.topic_options(topic, owner)).await
+    }
+
     /// Returns where another program has left a subscription of a topic.
     ///
     /// # Errors

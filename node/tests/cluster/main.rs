@@ -20,6 +20,7 @@ mod sdk;
 mod slow_disk;
 mod starting;
 mod stops;
+mod take_over;
 mod tls;
 mod topics;
 mod work;

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use pgcapture_proto::pgcapture::message::Type;
 use pgcapture_world::{
-    Cluster, Consumer, Load, Node, Pulsar, Result, SOURCE, Server, World, Writer, until,
+    Cluster, Consumer, Load, Node, NodeSetup, Pulsar, Result, SOURCE, Server, Stop, World, Writer,
+    judge_topic, until,
 };
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{PROGRAM, three};
 
@@ -15,15 +17,19 @@ fn topic(pulsar: &Pulsar) -> String {
     pulsar.topic(&format!("t-{:016x}", rand::random::<u64>()))
 }
 
-/// Three nodes that capture the writer's tables into a topic. Logs in topics are known to nodes that have agreed on
-/// the fifth version of their protocol, which takes them a moment.
+/// Three nodes that capture the writer's tables into a topic.
 async fn captured(topic: &str) -> Result<Cluster> {
     let cluster = three().await?;
+    capture_into(&cluster, topic).await?;
+    Ok(cluster)
+}
+
+/// Logs in topics are known to nodes that have agreed on the fifth version of their protocol, which takes them a moment.
+pub(crate) async fn capture_into(cluster: &Cluster, topic: &str) -> Result<()> {
     Writer::make_tables(&cluster.server).await?;
     let has_agreed = |status: &Value| status["protocol"].as_u64() >= Some(5);
     cluster.node(0).until("cluster status", has_agreed).await?;
-    cluster.captures("", &format!("--log {topic}")).await?;
-    Ok(cluster)
+    cluster.captures("", &format!("--log {topic}")).await
 }
 
 /// Reads everything that a writer has written at all nodes in turn, while `fault` happens.
@@ -70,6 +76,92 @@ async fn a_broker_that_dies_costs_a_pause() -> Result<()> {
         pulsar.start_broker(0).await
     })
     .await
+}
+
+/// What was undone stays in the topic, and is declared behind it in a kind of message that old readers do not know.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failover_of_postgresql_is_declared_in_the_topic() -> Result<()> {
+    let Some(pulsar) = Pulsar::shared().await? else {
+        return Ok(());
+    };
+    let mut world = World::bare(Server::setup(), Node::setup(PROGRAM)).await?;
+    Writer::make_tables(&world.server).await?;
+    world
+        .captures("", &format!("--log {}", pulsar.topic("promoted")))
+        .await?;
+    let follower = Node::start(PROGRAM).await?;
+    follower
+        .run(&format!(
+            "source add shop --log follow:{}",
+            pulsar.topic("promoted")
+        ))
+        .await?;
+    let consumers = [
+        world.consumer().await?,
+        Consumer::of(SOURCE).open(&[&follower]).await?,
+    ];
+    let standby = world.server.standby().await?;
+    standby.hold().await?;
+    let mut undone = world.writer().await?;
+    undone.stop().await?;
+    world.caught_up().await?;
+    world.server.stop(Stop::Immediate).await?;
+    standby.promote().await?;
+    world.link.lead_to(standby.port()).await?;
+    let readers = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
+    standby.until(readers, "1").await?;
+    for consumer in &consumers {
+        let verdict = consumer.compare(&undone, &standby).await?;
+        assert!(verdict.undone > 0, "{verdict}");
+        consumer.forget();
+    }
+    let mut writer = world.writer().await?;
+    writer.stop().await?;
+    for consumer in &consumers {
+        consumer.compare(&writer, &standby).await?;
+    }
+    let mut messages = pulsar.messages("promoted").await?;
+    assert_eq!(judge_topic(&messages), []);
+    messages.retain(|it| matches!(&it.content, Type::Gap(gap) if gap.reason == "history_diverged"));
+    assert_eq!(messages.len(), 1, "{messages:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_tells_of_policies_that_lose_and_of_another_writer() -> Result<()> {
+    let Some(pulsar) = Pulsar::shared().await? else {
+        return Ok(());
+    };
+    let namespace = "/admin/v2/namespaces/public/lossy";
+    pulsar.put(namespace, json!({})).await?;
+    pulsar.post(&format!("{namespace}/messageTTL"), 600).await?;
+    let quota = json!({"limitSize": 1 << 30, "policy": "consumer_backlog_eviction"});
+    pulsar
+        .post(&format!("{namespace}/backlogQuota"), quota)
+        .await?;
+    let world = World::bare(Server::setup(), Node::setup(PROGRAM)).await?;
+    let mut other = asking(pulsar).start().await?;
+    other.set("URL", &world.server.url("postgres"));
+    world.server.sql(crate::T).await?;
+    let log = format!("--log {}/public/lossy/shop", pulsar.url());
+    let ask = format!("source add other --url $URL {log} --dry-run");
+    let risks = "expire after 600 s … backlog quota removes … removed at once";
+    other.run(&format!("{ask} # {risks}")).await?;
+    world.captures("", &log).await?;
+    world.caught_up().await?;
+    let told = other.run(&format!("{ask} # 3: 1 check(s) failed")).await?;
+    for words in risks.split(" … ").chain(["PGC-P07", "PGC-P04"]) {
+        assert!(told.data.contains(words), "{words}: {told:?}");
+    }
+    world.caught_up().await
+}
+
+/// A node that asks the REST API of administration too.
+fn asking(pulsar: &Pulsar) -> NodeSetup {
+    let admin = pulsar.admin();
+    Node::setup(PROGRAM).config(&format!(
+        "[pulsar]\nbrokers = [\"127.0.0.1\"]\nadmin = \"{admin}\""
+    ))
 }
 
 /// Rows that are there already come from a replica, whatever keeps the log.
@@ -216,6 +308,7 @@ async fn a_source_finds_its_topic_at_brokers_that_have_moved() -> Result<()> {
     let consumer = world.consumer().await?;
     world.server.sql("INSERT INTO t VALUES (1)").await?;
     consumer.caught_up(&world.server).await?;
+    is_asked_about_topics_of_both(&pulsar).await?;
     pulsar.kill_broker(0).await?;
     // The topic may have been at the other one all the time.
     world
@@ -237,5 +330,24 @@ async fn a_source_finds_its_topic_at_brokers_that_have_moved() -> Result<()> {
     world.node.until_state("shop", "following").await?;
     consumer.caught_up(&world.server).await?;
     assert_eq!(consumer.rows("t").len(), 2);
+    Ok(())
+}
+
+/// A broker sends questions about a topic on to the one that serves it; a namespace is spread over both.
+async fn is_asked_about_topics_of_both(pulsar: &Pulsar) -> Result<()> {
+    let node = asking(pulsar).start().await?;
+    for name in ["a", "b", "c", "d", "e", "f"] {
+        pulsar
+            .put(
+                &format!("/admin/v2/persistent/public/default/{name}"),
+                json!({}),
+            )
+            .await?;
+        let log = pulsar.topic(name);
+        node.run(&format!(
+            "source add other --log follow:{log} --dry-run # removed at once"
+        ))
+        .await?;
+    }
     Ok(())
 }

@@ -4,7 +4,11 @@ use std::{io, time::Duration};
 
 use base64::Engine as _;
 use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::{Request, StatusCode, client::conn::http1::handshake, header};
+use hyper::{
+    Request, StatusCode, Uri,
+    client::conn::http1::handshake,
+    header::{self, HeaderValue},
+};
 use hyper_util::rt::TokioIo;
 use pgcapture_engine::{log_place::PulsarTopic, topic_policy::TopicPolicy};
 use serde_json::Value;
@@ -22,6 +26,9 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 /// What is asked for are a few numbers.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
+
+/// A question goes on to the broker of the topic, which may just have given it up.
+const REDIRECTS_MAX: usize = 5;
 
 /// What removes entries that a consumer lacks.
 const EVICTION: &str = "consumer_backlog_eviction";
@@ -72,14 +79,37 @@ pub(super) async fn policy(
 
 /// Returns the answer to a question; `None` when there is no such thing.
 async fn ask(api: &str, path: &str, access: &Access) -> Result<Option<Value>, PulsarError> {
-    let answered = timeout(ANSWER_WITHIN, answer(api, path, access)).await;
-    let silent = |_| PulsarError::Silent {
-        address: api.to_owned(),
-    };
-    answered.map_err(silent)?
+    let (mut at, mut path) = (api.to_owned(), path.to_owned());
+    for _ in 0..REDIRECTS_MAX {
+        let answered = timeout(ANSWER_WITHIN, answer(&at, &path, access)).await;
+        let silent = |_| PulsarError::Silent {
+            address: at.clone(),
+        };
+        match answered.map_err(silent)?? {
+            Answer::Here(value) => return Ok(value),
+            Answer::Elsewhere(there, its_path) => (at, path) = (there, its_path),
+        }
+    }
+    Err(PulsarError::Protocol {
+        what: "the brokers send one to the other without end",
+    })
 }
 
-async fn answer(api: &str, path: &str, access: &Access) -> Result<Option<Value>, PulsarError> {
+enum Answer {
+    Here(Option<Value>),
+    /// Another broker serves the topic: its API, and the path there.
+    Elsewhere(String, String),
+}
+
+/// Reads where a broker sends one on to. Never from TLS to plain text: the login goes there too.
+fn elsewhere(location: &HeaderValue, is_tls: bool) -> Option<Answer> {
+    let uri: Uri = location.to_str().ok()?.parse().ok()?;
+    let scheme = uri.scheme_str().filter(|it| !is_tls || *it == "https")?;
+    let api = format!("{scheme}://{}", uri.authority()?);
+    Some(Answer::Elsewhere(api, uri.path_and_query()?.to_string()))
+}
+
+async fn answer(api: &str, path: &str, access: &Access) -> Result<Answer, PulsarError> {
     let unreachable = |error: hyper::Error| PulsarError::Unreachable {
         address: api.to_owned(),
         source: io::Error::other(error),
@@ -99,6 +129,8 @@ async fn answer(api: &str, path: &str, access: &Access) -> Result<Option<Value>,
     })?;
     let response = sender.send_request(request).await.map_err(unreachable)?;
     let status = response.status();
+    let location = response.headers().get(header::LOCATION);
+    let elsewhere = location.and_then(|location| elsewhere(location, broker.is_tls));
     let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX)
         .collect()
         .await;
@@ -109,9 +141,12 @@ async fn answer(api: &str, path: &str, access: &Access) -> Result<Option<Value>,
         return Err(unreadable);
     };
     match status {
-        StatusCode::NOT_FOUND => Ok(None),
-        StatusCode::NO_CONTENT => Ok(Some(Value::Null)),
-        StatusCode::OK => serde_json::from_slice(&body.to_bytes()).map_err(|_| unreadable),
+        StatusCode::NOT_FOUND => Ok(Answer::Here(None)),
+        StatusCode::NO_CONTENT => Ok(Answer::Here(Some(Value::Null))),
+        StatusCode::TEMPORARY_REDIRECT => elsewhere.ok_or(unreadable),
+        StatusCode::OK => serde_json::from_slice(&body.to_bytes())
+            .map(Answer::Here)
+            .map_err(|_| unreadable),
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(PulsarError::Login {
             message: format!("{api} answers {status}"),
         }),

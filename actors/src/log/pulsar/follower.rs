@@ -47,7 +47,12 @@ async fn read(shared: &Shared, backoff: &mut Backoff) -> Result<Infallible, Puls
         let before = *shared.tail.borrow();
         let Stored { batch, label } =
             decoder.decode(&found.metadata, found.payload, before.last)?;
-        let last = batch.span.map(|(_, last)| last);
+        let mut last = batch.span.map(|(_, last)| last);
+        // Its writer has started the log anew, or the broker has removed entries before they were read.
+        if let Some(label) = label.filter(|label| label.after > before.last) {
+            shared.skip_to(&label);
+            last = last.or(label.after);
+        }
         let tail = Tail {
             last: last.or(before.last),
             resume_lsn: batch.resume_lsn.max(before.resume_lsn),

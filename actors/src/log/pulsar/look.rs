@@ -5,7 +5,8 @@ use std::sync::Arc;
 use pgcapture_engine::{checkpoint::Checkpoint, topic_policy::TopicPolicy};
 
 use super::{
-    admin, error::PulsarError, link, options::PulsarLogOptions, service::Service, shared::read_end,
+    admin, error::PulsarError, link, options::PulsarLogOptions, producer::try_out,
+    service::Service, shared::read_end,
 };
 
 /// What was found.
@@ -25,11 +26,7 @@ pub struct TopicLook {
 ///
 /// What stands against it, with what to do: no broker, a wrong login, partitions, something else in the topic.
 pub async fn look(options: &PulsarLogOptions) -> Result<TopicLook, PulsarError> {
-    let service = Service {
-        topic: options.topic.clone(),
-        access: Arc::clone(&options.access),
-        makes_topic: false,
-    };
+    let service = service(options);
     // What is missing beside the topic, its namespace for one, has the same word later.
     drop(service.connect().await?);
     let (exists, last) = match read_end(&service, &options.owner).await {
@@ -46,4 +43,21 @@ pub async fn look(options: &PulsarLogOptions) -> Result<TopicLook, PulsarError> 
         exists,
         policy,
     })
+}
+
+/// Finds out whether a topic that is there would take our producer now; writes nothing.
+///
+/// # Errors
+///
+/// Why not: another producer, no permission, a quota that is used up.
+pub async fn may_write(options: &PulsarLogOptions) -> Result<(), PulsarError> {
+    try_out(&service(options), &options.owner).await
+}
+
+fn service(options: &PulsarLogOptions) -> Service {
+    Service {
+        topic: options.topic.clone(),
+        access: Arc::clone(&options.access),
+        makes_topic: false,
+    }
 }

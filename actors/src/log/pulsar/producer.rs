@@ -5,26 +5,32 @@ use pgcapture_engine::{
     lsn::{Lsn, PgTime},
 };
 use pulsar::proto::{
-    BaseCommand, CommandProducer, CommandSend, MessageMetadata, ProducerAccessMode,
-    base_command::Type,
+    BaseCommand, CommandCloseProducer, CommandProducer, CommandSend, MessageMetadata,
+    ProducerAccessMode, base_command::Type,
 };
 
 use super::{
+    claim::{Claim, place_of},
     entry::{Label, mark},
     error::PulsarError,
     frame::put_message,
     link::Link,
     service::Service,
-    shared::Shared,
+    shared::End,
 };
 use crate::{clock::now, log::Tail};
 
 /// A link has one producer.
 const PRODUCER: u64 = 1;
 
+/// What a broker says to a producer that names an earlier epoch of the topic.
+const EPOCH_IS_OVER: &str = "epoch has already moved";
+
 /// See the module.
 pub(super) struct Producer {
     pub(super) link: Link,
+    /// It has thrown out another one.
+    pub(super) has_fenced: bool,
     name: String,
     next: u64,
 }
@@ -43,6 +49,48 @@ pub(super) fn producer_name(owner: &str, epoch: Epoch) -> String {
     format!("{owner}/{epoch}/{:08x}", rand::random::<u32>())
 }
 
+fn command(
+    service: &Service,
+    name: &str,
+    access: ProducerAccessMode,
+    topic_epoch: Option<u64>,
+    request_id: u64,
+) -> BaseCommand {
+    BaseCommand {
+        r#type: Type::Producer.into(),
+        producer: Some(CommandProducer {
+            topic: service.topic.full_name(),
+            producer_id: PRODUCER,
+            request_id,
+            producer_name: Some(name.to_owned()),
+            producer_access_mode: Some(access.into()),
+            topic_epoch,
+            ..CommandProducer::default()
+        }),
+        ..BaseCommand::default()
+    }
+}
+
+/// Asks for a producer and leaves at once. It names the oldest epoch of a topic, so that the broker's count stays as it
+/// is and fences nobody; that this one is over is the last objection of a broker, after rights, quota and other producers.
+pub(super) async fn try_out(service: &Service, owner: &str) -> Result<(), PulsarError> {
+    let mut link = service.connect().await?;
+    let (name, access) = (
+        producer_name(owner, Epoch(0)),
+        ProducerAccessMode::Exclusive,
+    );
+    let made = link.request(|request_id| command(service, &name, access, Some(0), request_id));
+    match made.await {
+        Err(PulsarError::Held { message })
+            if message.contains(EPOCH_IS_OVER) || message.contains(&format!("{owner}/")) =>
+        {
+            Ok(())
+        }
+        Err(error) => Err(error),
+        Ok(_) => close(link).await,
+    }
+}
+
 impl Producer {
     /// Makes the producer. One of the same owner is thrown out; another one is left in peace.
     pub(super) async fn open(
@@ -51,27 +99,16 @@ impl Producer {
         name: String,
     ) -> Result<Self, PulsarError> {
         let mut link = service.connect().await?;
-        let topic = service.topic.full_name();
         let mut access = ProducerAccessMode::Exclusive;
         loop {
-            let made = link.request(|request_id| BaseCommand {
-                r#type: Type::Producer.into(),
-                producer: Some(CommandProducer {
-                    topic: topic.clone(),
-                    producer_id: PRODUCER,
-                    request_id,
-                    producer_name: Some(name.clone()),
-                    producer_access_mode: Some(access.into()),
-                    ..CommandProducer::default()
-                }),
-                ..BaseCommand::default()
-            });
+            let made = link.request(|request_id| command(service, &name, access, None, request_id));
             match made.await {
                 Ok(made) => {
                     let last = made.producer_success.and_then(|it| it.last_sequence_id);
                     let next = last.and_then(|last| u64::try_from(last + 1).ok());
                     return Ok(Self {
                         link,
+                        has_fenced: access == ProducerAccessMode::ExclusiveWithFencing,
                         name,
                         next: next.unwrap_or_default(),
                     });
@@ -143,22 +180,37 @@ impl Producer {
         }
     }
 
-    /// Writes the epoch into the topic: from now on older writers know that they are.
-    pub(super) async fn announce(
-        &mut self,
-        epoch: Epoch,
-        shared: &Shared,
-    ) -> Result<Tail, PulsarError> {
-        let tail = Tail {
-            epoch,
-            ..*shared.tail.borrow()
+    /// Writes a claim with the epoch: from now on older writers know that they are. Tells whether it stands right behind
+    /// `end` for certain.
+    pub(super) async fn claim(&mut self, end: &End) -> Result<bool, PulsarError> {
+        let claim = Claim {
+            behind: end.place.as_ref().map(place_of),
         };
-        let floor = shared.floor();
-        let (metadata, payload) = mark(place(&tail), &label(&tail, tail.last, floor));
-        let sent = self.put(metadata, &payload, Form::Whole);
-        while self.receipt().await?.0 != sent {}
-        Ok(tail)
+        let (mut metadata, payload) = mark(
+            place(&end.tail),
+            &label(&end.tail, end.tail.last, end.floor),
+        );
+        metadata.properties.push(claim.property());
+        self.put(metadata, &payload, Form::Whole);
+        Ok(claim.is_proven_at(self.receipt().await?.1))
     }
+
+    /// Ends it; the topic is free for the next one then.
+    pub(super) async fn close(self) -> Result<(), PulsarError> {
+        close(self.link).await
+    }
+}
+
+async fn close(mut link: Link) -> Result<(), PulsarError> {
+    let closed = link.request(|request_id| BaseCommand {
+        r#type: Type::CloseProducer.into(),
+        close_producer: Some(CommandCloseProducer {
+            producer_id: PRODUCER,
+            request_id,
+        }),
+        ..BaseCommand::default()
+    });
+    closed.await.map(drop)
 }
 
 /// Says what an entry says that ends at `tail`.

@@ -38,14 +38,13 @@ pub(super) struct TopicReader {
     start: Start,
     ready: VecDeque<Batch>,
     source: Source,
-    decoder: Decoder,
 }
 
 /// Where a reader has its entries from.
 enum Source {
     Memory,
     Opening(Opening),
-    Topic(Box<Cursor>),
+    Topic(Box<Cursor>, Decoder),
 }
 
 impl TopicReader {
@@ -76,7 +75,6 @@ impl TopicReader {
             start,
             ready: VecDeque::new(),
             source: Source::Memory,
-            decoder: Decoder::new()?,
         })
     }
 
@@ -102,10 +100,17 @@ impl TopicReader {
                 Source::Opening(opening) => {
                     let opened = opening.await;
                     self.source = Source::Memory;
-                    self.source = Source::Topic(Box::new(opened?));
+                    self.source = Source::Topic(Box::new(opened?), Decoder::new()?);
                 }
-                Source::Topic(cursor) => match cursor.next().await {
-                    Ok(found) => self.take(found)?,
+                Source::Topic(cursor, decoder) => match cursor.next().await {
+                    Ok(Found {
+                        id,
+                        metadata,
+                        payload,
+                    }) => {
+                        let stored = decoder.decode(&metadata, payload, self.passed)?;
+                        self.take(stored, (id.ledger_id, id.entry_id))?;
+                    }
                     Err(error) => {
                         self.source = Source::Memory;
                         return Err(error.into());
@@ -134,13 +139,8 @@ impl TopicReader {
     }
 
     /// Takes an entry of the topic. What it says to have come before it must have passed here.
-    fn take(&mut self, found: Found) -> Result<(), LogError> {
-        let Found {
-            id,
-            metadata,
-            payload,
-        } = found;
-        let Stored { batch, label } = self.decoder.decode(&metadata, payload, self.passed)?;
+    fn take(&mut self, stored: Stored, place: (u64, u64)) -> Result<(), LogError> {
+        let Stored { batch, label } = stored;
         let after = label.and_then(|label| label.after);
         if std::mem::take(&mut self.is_anywhere) {
             self.passed = self.passed.max(after);
@@ -149,7 +149,6 @@ impl TopicReader {
             return Err(self.shared.removed(self.passed));
         }
         if let Some((_, last)) = batch.span {
-            let place = (id.ledger_id, id.entry_id);
             self.shared.note_place(last, place);
             self.take_all(vec![batch])?;
         }

@@ -10,17 +10,16 @@ use pgcapture_engine::checkpoint::Checkpoint;
 use tokio::time::timeout;
 
 use super::{
+    claim::Claim,
     cursor::{Cursor, From},
     entry::key_of,
     error::PulsarError,
     service::Service,
 };
+use crate::clock::now;
 
 /// A broker that has something sends it within milliseconds.
 const NOTHING_AFTER: Duration = Duration::from_secs(2);
-
-/// Farther back there is no topic: 100 years.
-const AGO_MAX: u64 = 100 * 365 * 24 * 3600;
 
 /// Opens a cursor that begins at or before the entry after `wanted`. `idle` is how long ago the last entry was
 /// published.
@@ -35,10 +34,12 @@ pub(super) async fn seek(
     }
     // The clocks of nodes and brokers differ by less than that, or one more step is taken.
     let idle = idle.as_secs() + 2;
+    let published = earliest.peek().await?.metadata.publish_time / 1_000;
+    let age = (now().unix_micros().unsigned_abs() / 1_000_000).saturating_sub(published);
     let (mut near, mut far) = (0, 1);
     let mut found = loop {
-        if idle + far > AGO_MAX {
-            return Ok(earliest);
+        if idle + far > age {
+            break earliest;
         }
         if let Some(cursor) = probe(service, idle + far, wanted).await? {
             break cursor;
@@ -62,8 +63,14 @@ async fn probe(
     wanted: Checkpoint,
 ) -> Result<Option<Cursor>, PulsarError> {
     let mut cursor = Cursor::open(service, &From::Ago(seconds)).await?;
-    let is_before = is_before(&mut cursor, wanted).await?;
-    Ok(is_before.then_some(cursor))
+    while is_before(&mut cursor, wanted).await? {
+        if Claim::of(&cursor.peek().await?.metadata).is_none() {
+            return Ok(Some(cursor));
+        }
+        // The key of a claim may be older than the entries before it: the next one tells.
+        cursor.next().await?;
+    }
+    Ok(None)
 }
 
 /// Tells whether the next entry of the topic begins at or before `wanted`.

@@ -1,7 +1,8 @@
 //! The task of a writer: joins what waits, sends it, and makes known what has become durable.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
+use metrics::{Gauge, Histogram, gauge, histogram};
 use pgcapture_engine::{
     batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch},
     checkpoint::Checkpoint,
@@ -9,7 +10,10 @@ use pgcapture_engine::{
     lsn::PgTime,
 };
 use pulsar::proto::MessageMetadata;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
+use tokio::{
+    sync::{OwnedSemaphorePermit, mpsc, watch},
+    time::{Instant, sleep_until},
+};
 
 use super::{
     entry::{Encoder, mark},
@@ -24,6 +28,10 @@ use crate::{
 
 /// Entries that are on their way to the broker; what comes meanwhile is joined.
 const IN_FLIGHT_MAX: usize = 16;
+
+/// Pause once everything that waited is sent. Broker and bookie work by the entry, whatever it holds: thousands of small
+/// transactions a second become 200 entries. A change that comes after a quiet moment does not wait.
+const LINGER: Duration = Duration::from_millis(4);
 
 /// What the frame around an entry takes of the broker's limit for a message.
 const FRAME_BYTES: usize = 16 << 10;
@@ -55,6 +63,7 @@ pub(super) struct Done {
 /// An entry on its way.
 struct Sent {
     number: u64,
+    at: Instant,
     /// Receipts that come for it: one a part.
     parts: usize,
     work: Work,
@@ -75,6 +84,8 @@ pub(super) struct Sender {
     /// Where the topic ends once everything that was sent is durable.
     ahead: Tail,
     floor: Option<(Checkpoint, PgTime)>,
+    durable_lsn: Gauge,
+    append_seconds: Histogram,
 }
 
 impl Sender {
@@ -86,7 +97,12 @@ impl Sender {
         generation: u64,
     ) -> Result<Self, PulsarError> {
         let (ahead, floor) = (*shared.tail.borrow(), shared.floor());
+        let source = [("source", shared.options.source.clone())];
+        let durable_lsn = gauge!("pgcapture_log_durable_lsn_bytes", &source);
+        durable_lsn.set(ahead.last.unwrap_or_default().lsn.0 as f64);
         Ok(Self {
+            durable_lsn,
+            append_seconds: histogram!("pgcapture_log_append_duration_seconds", &source),
             producer,
             encoder: Encoder::new()?,
             shared,
@@ -118,7 +134,7 @@ impl Sender {
     }
 
     async fn work(&mut self) -> Result<(), PulsarError> {
-        let mut lives = true;
+        let (mut lives, mut lingers_until) = (true, None);
         while lives || !self.in_flight.is_empty() {
             let has_room = lives && self.in_flight.len() < IN_FLIGHT_MAX;
             tokio::select! {
@@ -127,8 +143,14 @@ impl Sender {
                     let (number, place) = receipt?;
                     self.take_receipt(number, place)?;
                 }
-                order = self.orders.recv(), if has_room => match order {
-                    Some(order) => self.send_waiting(order)?,
+                () = sleep_until(lingers_until.unwrap_or_else(Instant::now)), if lingers_until.is_some() => {
+                    lingers_until = None;
+                }
+                order = self.orders.recv(), if has_room && lingers_until.is_none() => match order {
+                    Some(order) => {
+                        self.send_waiting(order)?;
+                        lingers_until = self.orders.is_empty().then(|| Instant::now() + LINGER);
+                    }
                     None => lives = false,
                 },
             }
@@ -272,6 +294,7 @@ impl Sender {
         self.ahead = tail;
         self.in_flight.push_back(Sent {
             number,
+            at: Instant::now(),
             parts,
             work,
             tail,
@@ -295,7 +318,9 @@ impl Sender {
         };
         if let Some(last) = sent.tail.last {
             self.shared.note_place(last, place);
+            self.durable_lsn.set(last.lsn.0 as f64);
         }
+        self.append_seconds.record(sent.at.elapsed());
         match sent.work {
             Work::Append(batch) => self.shared.commit(batch, sent.tail),
             Work::Anew(origin) => self.shared.start_anew(origin, sent.tail),

@@ -17,7 +17,8 @@ use pulsar::proto::MessageIdData;
 use tokio::sync::watch;
 
 use super::{
-    cursor::{Cursor, Found, From},
+    claim::{Claim, place_of},
+    cursor::{Cursor, Found, From, message_id},
     entry::{Decoder, Label, Stored, key_of},
     error::PulsarError,
     options::PulsarLogOptions,
@@ -73,7 +74,7 @@ pub(super) struct End {
     pub(super) place: Option<MessageIdData>,
     /// That entry is a part of a row.
     is_part: bool,
-    floor: Option<(Checkpoint, PgTime)>,
+    pub(super) floor: Option<(Checkpoint, PgTime)>,
     published: PgTime,
 }
 
@@ -129,6 +130,16 @@ impl Shared {
             self.note_place(last, (id.ledger_id, id.entry_id));
         }
         self.tail.send_replace(end.tail);
+    }
+
+    /// Goes on behind entries that were not seen: whoever lacks them must ask the topic, and is told if they are gone.
+    pub(super) fn skip_to(&self, label: &Label) {
+        let mut state = self.lock();
+        state.cache.restart(label.after);
+        if label.floor > state.floor {
+            state.floor = label.floor;
+            state.earliest = None;
+        }
     }
 
     /// Reads the first entry that is left.
@@ -300,17 +311,39 @@ pub(super) async fn read_end(service: &Service, owner: &str) -> Result<End, Puls
         return Ok(End::default());
     };
     let mut cursor = Cursor::open(service, &From::Entry(id.clone())).await?;
-    let found = cursor.next_or_chunk().await?;
+    let mut last = cursor.next_or_chunk().await?;
+    let mut epoch = own_epoch(&last, owner);
+    let place = place_of(&id);
+    if let Some(claim) = Claim::of(&last.metadata).filter(|claim| !claim.is_proven_at(place)) {
+        let seen = claim
+            .behind
+            .map(|(ledger, entry)| message_id(ledger, entry));
+        cursor = Cursor::open(service, &seen.map_or(From::Earliest, From::Entry)).await?;
+        loop {
+            let found = cursor.next_or_chunk().await?;
+            let at = place_of(&found.id);
+            if at >= place {
+                break;
+            }
+            epoch = epoch.max(own_epoch(&found, owner));
+            if Some(at) > claim.behind && Claim::of(&found.metadata).is_none() {
+                last = found;
+            }
+        }
+    }
+    let mut end = decode_end(last)?;
+    end.place = Some(id);
+    end.tail.epoch = epoch;
+    Ok(end)
+}
+
+fn own_epoch(found: &Found, owner: &str) -> Epoch {
     let is_ours = found
         .metadata
         .producer_name
         .starts_with(&format!("{owner}/"));
-    let mut end = decode_end(found)?;
-    end.place = Some(id);
-    if !is_ours {
-        end.tail.epoch = Epoch(0);
-    }
-    Ok(end)
+    let label = Label::of(&found.metadata).filter(|_| is_ours);
+    label.map_or(Epoch(0), |label| label.epoch)
 }
 
 fn decode_end(found: Found) -> Result<End, PulsarError> {

@@ -17,9 +17,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use super::{
     producer::{Producer, producer_name},
     sender::{Done, Order, Sender, Work},
-    shared::{Shared, read_end},
+    shared::{End, Shared, read_end},
 };
 use crate::{
+    failpoint,
     log::{LogError, LogHealth, LogWriter, Tail, check_order, check_origin},
     supervise::{Task, TaskKind, spawn},
 };
@@ -29,6 +30,9 @@ const ORDERS_MAX: usize = 1_024;
 
 /// What an order costs beside its bytes, so that empty ones are not free.
 const ORDER_BYTES: usize = 256;
+
+/// Producers that a writer makes before it gives up: the second finds the topic at rest unless somebody else takes it too.
+const CLAIMS_MAX: usize = 3;
 
 /// See the module.
 pub(super) struct TopicWriter {
@@ -47,20 +51,8 @@ pub(super) struct TopicWriter {
 impl TopicWriter {
     /// Fences every other writer, then reads where the topic ends.
     pub(super) async fn open(shared: Arc<Shared>, epoch: Epoch) -> Result<Self, LogError> {
-        let fenced = |held| LogError::Fenced { asked: epoch, held };
-        // A writer whose right has ended must not throw out the one that has it.
-        let (service, owner) = (&shared.service, &shared.options.owner);
-        let held = read_end(service, owner).await?.tail.epoch;
-        let held = held.max(shared.lock().epoch);
-        if held > epoch {
-            return Err(fenced(held));
-        }
-        let name = producer_name(owner, epoch);
-        let mut producer = Producer::open(service, owner, name).await?;
-        let end = read_end(service, owner).await?;
-        if end.tail.epoch > epoch {
-            return Err(fenced(end.tail.epoch));
-        }
+        let (producer, end) = take_topic(&shared, epoch).await?;
+        let tail = end.tail;
         let generation = {
             let mut state = shared.lock();
             state.epoch = epoch;
@@ -68,8 +60,6 @@ impl TopicWriter {
             state.generation
         };
         shared.take_end(end);
-        let tail = producer.announce(epoch, &shared).await?;
-        shared.tail.send_replace(tail);
         shared.health.send_replace(LogHealth::Writable);
         let (orders, waiting) = mpsc::channel(ORDERS_MAX);
         let (done, watched) = watch::channel(Done::default());
@@ -126,6 +116,39 @@ impl TopicWriter {
         self.check()?;
         room.ok_or_else(|| closed("its task has ended"))
     }
+}
+
+/// Returns the only producer of the topic, and the end behind which it writes.
+async fn take_topic(shared: &Shared, epoch: Epoch) -> Result<(Producer, End), LogError> {
+    let (service, owner) = (&shared.service, &shared.options.owner);
+    // A writer whose right has ended must not throw out the one that has it.
+    end_for(shared, epoch).await?;
+    failpoint::reach("epoch-checked");
+    for _ in 0..CLAIMS_MAX {
+        let mut producer = Producer::open(service, owner, producer_name(owner, epoch)).await?;
+        failpoint::reach("topic-fenced");
+        let end = end_for(shared, epoch).await?;
+        failpoint::reach("end-read");
+        let is_end = producer.claim(&end).await? || end_for(shared, epoch).await?.tail == end.tail;
+        // A broker removes a fenced producer once its last entry is stored, and forgets then that the topic has an
+        // exclusive one: strangers could write beside it, and our next writer would not know it for ours.
+        if is_end && !producer.has_fenced {
+            return Ok((producer, end));
+        }
+        producer.close().await?;
+    }
+    Err(closed("other writers keep taking its topic"))
+}
+
+/// Reads the end of the topic for a writer of this epoch; refuses one that was replaced.
+async fn end_for(shared: &Shared, epoch: Epoch) -> Result<End, LogError> {
+    let mut end = read_end(&shared.service, &shared.options.owner).await?;
+    let held = end.tail.epoch.max(shared.lock().epoch);
+    if held > epoch {
+        return Err(LogError::Fenced { asked: epoch, held });
+    }
+    end.tail.epoch = epoch;
+    Ok(end)
 }
 
 fn closed(reason: &str) -> LogError {

@@ -61,6 +61,13 @@ impl Sources {
             let owner = self.topic_owner(&definition.name);
             let look = self.logs.look_at_topic(topic, &owner).await;
             plan.judge_topic(topic, &look);
+            // The source waits until it may: whoever replaces another program starts this one first.
+            if look.is_ok_and(|look| look.exists)
+                && let Err(error) = self.logs.may_write(topic, &owner).await
+            {
+                let check = Check::found(Verdict::Warning, error.explanation(), error.to_string());
+                plan.checks.push(check);
+            }
             if definition.on_gap == OnGap::Continue {
                 // What lies between is declared to consumers.
                 plan.tolerate(&pulsar::OCCUPIED);

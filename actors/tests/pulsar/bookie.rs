@@ -1,0 +1,123 @@
+//! A bookie that stalls, and one whose disk is full.
+
+#![expect(
+    clippy::large_futures,
+    reason = "those of the crate that stands for an earlier writer"
+)]
+
+use pgcapture_engine::checkpoint::Epoch;
+use pgcapture_world::{Disk, judge_topic, until};
+use pulsar::{ProducerOptions, TokioExecutor, producer::Message};
+use rustix::process::Signal;
+
+use super::*;
+use crate::{
+    faults::write,
+    rows::{append_all, checkpoints, transaction},
+};
+
+/// One test, since the start of a cluster takes longer than all of it.
+#[tokio::test]
+async fn a_bookie_in_trouble_loses_and_doubles_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    let disk = Disk::over(folder.path(), "256m").unwrap();
+    let Some(pulsar) = Pulsar::setup()
+        .ledgers_in(folder.path())
+        .start()
+        .await
+        .unwrap()
+    else {
+        return;
+    };
+    pulsar.keep_everything("public/default").await.unwrap();
+    waits_for_room(&pulsar, &disk).await;
+    finds_what_was_on_its_way(&pulsar, "heir-lives", true).await;
+    finds_what_was_on_its_way(&pulsar, "heir-dies", false).await;
+}
+
+async fn holds(pulsar: &Pulsar, topic: &str, count: u64) {
+    assert_eq!(judge_topic(&pulsar.messages(topic).await.unwrap()), []);
+    let log = open(&pulsar.topic(topic)).await;
+    assert_eq!(
+        read(&*log, Start::Earliest).await,
+        checkpoints(1..=count, 1)
+    );
+}
+
+async fn waits_for_room(pulsar: &Pulsar, disk: &Disk) {
+    let log = open(&pulsar.topic("full")).await;
+    let mut writer = log.open_writer(Epoch(1)).await.unwrap();
+    append_all(&mut writer, [1], 1).await;
+    disk.fill().unwrap();
+    let mut number = 1;
+    let refused = until("the bookie to refuse", async || {
+        number += 1;
+        writer.append(transaction(number, 1)).await.unwrap();
+        writer
+            .flush()
+            .await
+            .err()
+            .ok_or_else(|| "it stores".to_owned())
+    });
+    refused.await.unwrap();
+    assert!(matches!(*log.health().borrow(), LogHealth::Blocked { .. }));
+    disk.empty().unwrap();
+    write(&log, Epoch(1), 1..=number + 3).await;
+    holds(pulsar, "full", number + 3).await;
+}
+
+/// The broker has a transaction of an earlier writer that the bookie has not stored when the next one asks for the end.
+async fn finds_what_was_on_its_way(pulsar: &Pulsar, topic: &str, heir_lives: bool) {
+    let log = open(&pulsar.topic(topic)).await;
+    let client = pulsar::Pulsar::builder(pulsar.url(), TokioExecutor);
+    let client = client.build().await.unwrap();
+    let exclusive = ProducerOptions {
+        access_mode: Some(1),
+        ..ProducerOptions::default()
+    };
+    let earlier = client.producer().with_topic(topic).with_options(exclusive);
+    let mut earlier = earlier
+        .with_name(format!("{OWNER}/1"))
+        .build()
+        .await
+        .unwrap();
+    pulsar.signal_bookie(Signal::STOP).unwrap();
+    for entry in &transaction(1, 1) {
+        let entry = entry.unwrap();
+        let message = Message {
+            payload: entry.payload.to_vec(),
+            partition_key: Some(entry.checkpoint.to_string()),
+            ..Message::default()
+        };
+        drop(earlier.send_non_blocking(message).await.unwrap());
+    }
+    on_their_way(pulsar, topic, 3).await;
+    let mut heir = log.open_writer(Epoch(2));
+    tokio::select! {
+        opened = &mut heir => panic!("opened without a bookie: {:?}", opened.err()),
+        () = on_their_way(pulsar, topic, 4) => (),
+    }
+    pulsar.signal_bookie(Signal::CONT).unwrap();
+    let _writer = if heir_lives {
+        let writer = heir.await.unwrap();
+        assert_eq!(log.tail().borrow().last, checkpoints([1], 1).pop());
+        Some(writer)
+    } else {
+        drop(heir);
+        on_their_way(pulsar, topic, 0).await;
+        None
+    };
+    write(&*open(&pulsar.topic(topic)).await, Epoch(3), 1..=3).await;
+    holds(pulsar, topic, 3).await;
+}
+
+async fn on_their_way(pulsar: &Pulsar, topic: &str, count: u64) {
+    let path = format!("/admin/v2/persistent/public/default/{topic}/internalStats");
+    let waited = until("entries on their way to the bookie", async || {
+        let stats = pulsar.get(&path).await.map_err(|error| error.to_string())?;
+        (stats["pendingAddEntriesCount"] == count)
+            .then_some(())
+            .ok_or_else(|| stats.to_string())
+    });
+    waited.await.unwrap();
+}

@@ -1,0 +1,125 @@
+//! A take-over of a topic that goes wrong at each of its steps.
+//!
+//! The owner is killed or frozen; its heir stops at a failpoint, as if frozen; the first one comes back, and the source
+//! goes on without the heir, who was killed there, or wakes after its lease. A run gives each step one of the four
+//! cases; with `PGCAPTURE_EVERY_CASE=1` all of them.
+
+use std::{env, fs, path::Path, time::Duration};
+
+use anyhow::Context as _;
+use pgcapture_world::{
+    Cluster, Consumer, Load, Node, Pulsar, Result, SOURCE, Server, Writer, judge_topic, until,
+};
+use rustix::process::Signal;
+
+use self::Fate::{Frozen, Killed};
+use crate::{PROGRAM, topics::capture_into};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fate {
+    Killed,
+    Frozen,
+}
+
+/// The failpoints in their order, with what usually becomes of the owner and of its heir.
+const STEPS: [(&str, (Fate, Fate)); 6] = [
+    ("epoch-checked", (Killed, Frozen)),
+    ("topic-fenced", (Frozen, Killed)),
+    ("end-read", (Frozen, Frozen)),
+    ("log-opened", (Killed, Frozen)),
+    ("slot-taken", (Killed, Killed)),
+    ("stream-started", (Frozen, Frozen)),
+];
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(debug_assertions), ignore = "release builds have no failpoints")]
+async fn a_topic_has_everything_once_wherever_a_take_over_stops() -> Result<()> {
+    let Some(pulsar) = Pulsar::shared().await? else {
+        return Ok(());
+    };
+    let orders = tempfile::tempdir()?;
+    let folder = orders.path().display().to_string();
+    let node = Node::setup(PROGRAM).environment("PGCAPTURE_FAILPOINTS", &folder);
+    let mut cluster = Cluster::start(Server::setup(), vec![node; 3]).await?;
+    capture_into(&cluster, &pulsar.topic("take-over")).await?;
+    let load = Load {
+        lanes: 1,
+        pause: Duration::from_millis(250),
+    };
+    let mut writer = Writer::start(&cluster.server.url("postgres"), load);
+    let is_thorough = env::var_os("PGCAPTURE_EVERY_CASE").is_some();
+    for (step, usual) in STEPS {
+        let cases = [
+            (Killed, Killed),
+            (Killed, Frozen),
+            (Frozen, Killed),
+            (Frozen, Frozen),
+        ];
+        for fates in cases.into_iter().filter(|it| is_thorough || *it == usual) {
+            writer.commits(1).await?;
+            let played = stop_at(&mut cluster, orders.path(), step, fates).await;
+            played.with_context(|| format!("{step}, {fates:?}"))?;
+        }
+    }
+    writer.commits(1).await?;
+    writer.stop().await?;
+    let consumer = Consumer::of(SOURCE).open(&[cluster.node(0)]).await?;
+    consumer.compare(&writer, &cluster.server).await?;
+    let messages = pulsar.messages("take-over").await?;
+    assert_eq!(judge_topic(&messages), []);
+    let epochs = messages.chunk_by(|one, next| one.epoch == next.epoch);
+    assert!(epochs.count() > STEPS.len());
+    Ok(())
+}
+
+async fn stop_at(
+    cluster: &mut Cluster,
+    orders: &Path,
+    step: &str,
+    fates: (Fate, Fate),
+) -> Result<()> {
+    let owner = cluster.owner().await?;
+    fs::write(orders.join(step), "")?;
+    match fates.0 {
+        Killed => cluster.nodes[owner].kill().await?,
+        Frozen => cluster.nodes[owner].signal(Signal::STOP)?,
+    }
+    let has_stopped = |node: &Node| {
+        let told = node.process().map(|id| orders.join(id.to_string()));
+        told.is_some_and(|told| fs::remove_file(told).is_ok())
+    };
+    let heir = until("an heir at the failpoint", async || {
+        let heir = cluster.nodes.iter().position(has_stopped);
+        heir.ok_or_else(|| "nobody".to_owned())
+    });
+    let heir = heir.await?;
+    let since = cluster.server.value("SELECT now()").await?;
+    if fates.1 == Killed {
+        cluster.nodes[heir].kill().await?;
+    }
+    bring_back(&mut cluster.nodes[owner], fates.0).await?;
+    let readers = format!(
+        "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND backend_start > '{since}'"
+    );
+    cluster.server.until(&readers, "1").await?;
+    bring_back(&mut cluster.nodes[heir], fates.1).await?;
+    // All three have come to terms with it when a change reaches a consumer of the heir.
+    let late =
+        Consumer::of(&format!("shop/late-{}", rand::random::<u32>())).parameter("Start", "latest");
+    let late = late.open(&[cluster.node(heir)]).await?;
+    let logs = || {
+        cluster
+            .nodes
+            .iter()
+            .map(Node::last_words)
+            .collect::<String>()
+    };
+    late.caught_up(&cluster.server).await.with_context(logs)
+}
+
+async fn bring_back(node: &mut Node, fate: Fate) -> Result<()> {
+    match fate {
+        Killed => node.start_again().await,
+        Frozen => node.signal(Signal::CONT),
+    }
+}
