@@ -60,6 +60,8 @@ const PERF: &str = "org.apache.pulsar.testclient.PulsarPerfTestTool /dev/null pr
 const ZOOKEEPER_MEMORY: Memory = Memory::of(64, 32);
 const BOOKIE_MEMORY: Memory = Memory::of(96, 128);
 const BROKER_MEMORY: Memory = Memory::of(192, 192);
+/// Its histograms alone take hundreds of MiB.
+const PERF_MEMORY: Memory = Memory::of(1_536, 512);
 
 /// What a cluster is to be, before it is started.
 #[derive(Clone, Debug)]
@@ -475,7 +477,7 @@ impl Pulsar {
             "{PERF} --size {message_bytes} --service-url {} {name}",
             self.url()
         );
-        let mut perf = Part::new(&name, BROKER_MEMORY, &program);
+        let mut perf = Part::new(&name, PERF_MEMORY, &program);
         perf.spawn(&self.distribution, &self.folder)?;
         let log = process::log_of(&self.folder, &name);
         let rate = || {

@@ -66,7 +66,12 @@ enum BenchCommand {
     /// Consumers that read nothing while the log grows.
     Stuck(stuck::StuckArgs),
     /// From the log to one consumer.
-    Log(log::LogArgs),
+    Log {
+        #[command(flatten)]
+        args: log::LogArgs,
+        #[command(flatten)]
+        place: keeper::LogPlaceArgs,
+    },
     /// To one consumer on another node than the agent, beside one on the agent's node.
     Remote(log::LogArgs),
     /// Existing rows from a standby to one consumer, beside COPY.
@@ -126,7 +131,7 @@ async fn measure(
         BenchCommand::Dump(args) => dump::run(&args, data, &progress).await,
         BenchCommand::Apply(args) => apply::run(&args, data, &progress).await,
         BenchCommand::Copy(args) => copy::run(&args, data, &progress).await,
-        BenchCommand::Log(args) => log::run(&args, data, &progress).await,
+        BenchCommand::Log { args, place } => log::run(&args, &place, data, &progress).await,
         BenchCommand::Remote(args) => remote::run(&args, data, &progress).await,
         BenchCommand::Failover(args) => failover::run(&args, data, &progress).await,
         BenchCommand::Cluster(args) => cluster::run(&args, data, &progress).await,

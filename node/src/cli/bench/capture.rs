@@ -114,12 +114,22 @@ async fn measure(
         progress.result("pg_recvlogical was not found: no peer beside our figures (see --pg-bin)");
     }
     let keeper = Keeper::start(&args.log, progress).await?;
-    if keeper.is_cold() {
+    let mut bare = None;
+    if let Some(pulsar) = keeper.own() {
         progress.step("warming up".to_owned());
-        let cost = round(args, database, keeper.open(data).await?, load).await?;
+        let node = keeper.open(data).await?;
+        let tail = node.log.tail();
+        let cost = round(args, database, node, load).await?;
         progress.result(&load.line("not counted", cost));
+        if args.mode != Mode::EndToEnd {
+            let message_bytes = tail.borrow().offset / load.changes;
+            progress.step(format!(
+                "pulsar-perf with messages of {message_bytes} bytes"
+            ));
+            bare = Some(pulsar.bare_producer(message_bytes).await?);
+        }
     }
-    let (mut ours, mut peers) = (Vec::new(), Vec::new());
+    let (mut ours, mut peers, mut brokers) = (Vec::new(), Vec::new(), Vec::new());
     for number in 1..=args.runs {
         if has_peer {
             progress.step(format!("round {number} of {}: pg_recvlogical", args.runs));
@@ -129,7 +139,12 @@ async fn measure(
         }
         progress.step(format!("round {number} of {}: pgcapture", args.runs));
         let node = keeper.open(data).await?;
+        let before = keeper.cpu().unwrap_or_default();
         let cost = round(args, database, node, load).await?;
+        brokers.extend(keeper.cpu().map(|cpu| Cost {
+            cpu_seconds: cpu.saturating_sub(before).as_secs_f64(),
+            ..cost
+        }));
         progress.result(&load.line("pgcapture", cost));
         ours.push(cost);
     }
@@ -146,7 +161,12 @@ async fn measure(
         .what("server_version", database.version.as_str())
         .runs(args.runs)
         .rates_beside(&load.rates(&ours), peer::RECEIVER, &load.rates(&peers))
+        .figure("bare_producer_rate", bare)
         .figure("cpu_seconds_per_million", load.cpu_per_million(&ours))
+        .figure(
+            "broker_cpu_seconds_per_million",
+            load.cpu_per_million(&brokers),
+        )
         .figure("peer_cpu_seconds_per_million", load.cpu_per_million(&peers))
         .figure("rss_mib", resident_mib()))
 }

@@ -22,12 +22,14 @@ use pgcapture_proto::{
     pgcapture::CaptureMessage,
 };
 use pgcapture_world::{Consumer, Folder, Message, Network, Node, Server, id, until};
+use serde_json::Value;
 
 use super::{
     child::Child,
     consumer::written_at,
     database::start_server,
     histogram::Bucket,
+    keeper::{Keeper, LogPlaceArgs},
     measure::micros_as_ms,
     progress::Progress,
     report::Report,
@@ -51,6 +53,9 @@ const WRITER_SECONDS: u64 = 86_400;
 /// Longest wait that is told apart, in microseconds: a minute.
 const WAIT_MAX_MICROS: u64 = 60_000_000;
 
+/// The version of their protocol that new nodes must have agreed on before a log can be in a topic.
+const TOPICS_SINCE: u64 = 5;
+
 /// Holes that an error names.
 const HOLES_SHOWN: usize = 5;
 
@@ -72,6 +77,8 @@ pub(super) struct FailoverArgs {
     /// Directory of initdb and postgres.
     #[arg(long, value_name = "DIR")]
     pg_bin: Option<PathBuf>,
+    #[command(flatten)]
+    log: LogPlaceArgs,
 }
 
 /// What happens to a node.
@@ -104,6 +111,7 @@ impl How {
 }
 
 pub(super) async fn run(args: &FailoverArgs, data: &Path, progress: &Progress) -> Result<Report> {
+    let keeper = Keeper::start(&args.log, progress).await?;
     progress.step("starting PostgreSQL");
     let server = start_server(args.pg_bin.as_deref(), &[]).await?;
     for statement in Table::Narrow.setup() {
@@ -114,13 +122,7 @@ pub(super) async fn run(args: &FailoverArgs, data: &Path, progress: &Progress) -
     let node = Node::setup(std::env::current_exe()?).within(folder.path());
     let network = Network::start(&vec![node; NODES]).await?;
     let first = network.nodes.first().context("a node")?;
-    let definition = SourceDefinition {
-        name: STREAM.to_owned(),
-        url: server.url("postgres"),
-        tables: vec![format!("{SCHEMA}.t")],
-        ..SourceDefinition::default()
-    };
-    orders::add_source(&first.address(), definition).await?;
+    add_source(first, &server, &keeper).await?;
     let consumer = Consumer::of(STREAM).open(&[first]).await?;
     let order = writer::Order {
         url: server.url("postgres"),
@@ -152,6 +154,7 @@ pub(super) async fn run(args: &FailoverArgs, data: &Path, progress: &Progress) -
     let of = |micros: u64| micros_as_ms(micros);
     Ok(Report::new("failover")
         .what("mode", args.how.as_str())
+        .what("log", keeper.as_str())
         .what("table", Table::Narrow.as_str())
         .what("rows", table.len())
         .what("transaction_rows", 1)
@@ -165,6 +168,22 @@ pub(super) async fn run(args: &FailoverArgs, data: &Path, progress: &Progress) -
         .figure("max_ms", of(waits.max()))
         .figure("redelivered", rounds.ledger.redelivered)
         .histogram(&Bucket::of(&waits)))
+}
+
+async fn add_source(first: &Node, server: &Server, keeper: &Keeper) -> Result<()> {
+    let has_agreed =
+        |status: &Value| status.get("protocol").and_then(Value::as_u64) >= Some(TOPICS_SINCE);
+    first.until("cluster status", has_agreed).await?;
+    let topic = keeper.new_topic();
+    let definition = SourceDefinition {
+        name: STREAM.to_owned(),
+        url: server.url("postgres"),
+        tables: vec![format!("{SCHEMA}.t")],
+        log: topic.map(|it| it.to_string()).unwrap_or_default(),
+        ..SourceDefinition::default()
+    };
+    orders::add_source(&first.address(), definition).await?;
+    Ok(())
 }
 
 /// The keys of all rows, once the writer's sessions are gone: what they commit last counts.

@@ -17,6 +17,7 @@ use super::{
     child::Child,
     consumer::{self, ClientKind, Done, Wants},
     database::{Database, DatabaseArgs, RUN_SLOT, measured},
+    keeper::{Keeper, LogPlaceArgs},
     measure::{Spread, own_cpu, resident_mib},
     node_side::{NodeSide, STREAM, trouble},
     progress::Progress,
@@ -40,6 +41,8 @@ pub(super) struct LatencyArgs {
     /// Rounds; the result is their median.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
+    #[command(flatten)]
+    log: LogPlaceArgs,
     #[command(flatten)]
     database: DatabaseArgs,
 }
@@ -122,10 +125,11 @@ async fn measure(
     data: &Path,
     progress: &Progress,
 ) -> anyhow::Result<Report> {
+    let keeper = Keeper::start(&args.log, progress).await?;
     let mut rounds = Vec::new();
     for number in 1..=args.runs {
         progress.step(format!("round {number} of {}", args.runs));
-        let round = round(args, database, data).await?;
+        let round = round(args, database, keeper.open(data).await?).await?;
         let ([p50, p99, max], rate) = (round.0.ms, round.0.written_rate);
         progress.result(&format!(
             "{rate:.0} transactions/s: p50 {p50:.2} ms, p99 {p99:.2} ms, max {max:.2} ms"
@@ -134,6 +138,7 @@ async fn measure(
     }
     let median = |of: fn(&(Latency, f64)) -> f64| Spread::median(rounds.iter().map(of));
     Ok(Report::new("latency")
+        .what("log", keeper.as_str())
         .what("table", Table::Narrow.as_str())
         .what("transaction_rows", 1)
         .what("written_rate", median(|round| round.0.written_rate))
@@ -152,11 +157,10 @@ async fn measure(
 async fn round(
     args: &LatencyArgs,
     database: &Database,
-    data: &Path,
+    node: NodeSide,
 ) -> anyhow::Result<(Latency, f64)> {
     database.prepare(Table::Narrow).await?;
     database.copy_slot().await?;
-    let node = NodeSide::open(data)?;
     let served = node.serve().await?;
     let agent = node.capture(database.config.clone(), AgentLimits::default());
     let followed = async {

@@ -14,8 +14,9 @@ use prost::Message as _;
 
 use super::{
     consumer::{self, ClientKind, Done, Wants},
+    keeper::{Keeper, LogPlaceArgs},
     measure::{Spread, own_cpu, resident_mib},
-    node_side::{NodeSide, STREAM, Served},
+    node_side::{STREAM, Served},
     progress::Progress,
     report::Report,
 };
@@ -128,11 +129,13 @@ pub(super) fn report(benchmark: &str, args: &LogArgs) -> Report {
 
 pub(super) async fn run(
     args: &LogArgs,
+    place: &LogPlaceArgs,
     data: &Path,
     progress: &Progress,
 ) -> anyhow::Result<Report> {
+    let keeper = Keeper::start(place, progress).await?;
     progress.step(format!("writing {} changes", args.rows));
-    let node = NodeSide::open(data)?;
+    let node = keeper.open(data).await?;
     fill(node.log.as_ref(), args.rows).await?;
     let served = node.serve().await?;
     let mut reads = Reads::default();
@@ -149,6 +152,7 @@ pub(super) async fn run(
     served.stop().await?;
     node.close().await;
     Ok(report("log", args)
+        .what("log", keeper.as_str())
         .rates(&reads.rates)
         .figure("cpu_seconds_per_million", reads.cost())
         .figure("rss_mib", resident_mib()))

@@ -18,10 +18,12 @@ use super::{
 };
 
 /// Figures: the name for programs and the words for people.
-const FIGURES: [(&str, &str); 20] = [
+const FIGURES: &[(&str, &str)] = &[
     ("rate", "ours, per second"),
     ("ratio", "ratio"),
+    ("bare_producer_rate", "pulsar-perf, per second"),
     ("cpu_seconds_per_million", "CPU s per 1 M, ours"),
+    ("broker_cpu_seconds_per_million", "  broker and bookie"),
     ("consumer_cpu_seconds_per_million", "  consumer"),
     ("server_cpu_seconds_per_million", "  server"),
     ("peer_cpu_seconds_per_million", "CPU s per 1 M, peer"),
@@ -238,7 +240,7 @@ fn words(name: &str, value: &Value) -> Option<String> {
     let text = value.as_str().unwrap_or_default();
     Some(match name {
         "mode" | "delivery" => text.to_owned(),
-        "client" | "table" => format!("{text} {name}"),
+        "client" | "log" | "table" => format!("{text} {name}"),
         "rows" => format!("{number} changes"),
         "transaction_rows" => format!("{number} rows a transaction"),
         "wal_bytes" => format!("{mib} MiB of WAL"),
