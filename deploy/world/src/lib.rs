@@ -90,7 +90,7 @@ pub use self::{
     node::{Node, NodeSetup},
     pgbouncer::PgBouncer,
     port::Port,
-    pulsar::{Pulsar, PulsarSetup},
+    pulsar::{Pulsar, PulsarSetup, TopicMessage, judge_topic},
     server::{DataCopy, NoPrograms, Server, ServerSetup, Stop},
     shell::{Ended, Running, Shell},
     sql::{Rows, Session, leaves_open},
