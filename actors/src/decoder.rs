@@ -11,6 +11,8 @@ mod catch_up;
 
 mod value_form;
 
+pub(crate) mod pglogical;
+
 pub(crate) mod slot_reader;
 
 pub(crate) mod asked;

@@ -132,6 +132,7 @@ async fn a_plan_makes_the_publication_before_the_slot_and_leaves_bad_tables_out(
         )
         .await;
     let request = SourceRequest {
+        plugin: pgcapture_engine::plugin::Plugin::Pgoutput,
         slot: "new".to_owned(),
         publication: "all".to_owned(),
         tables: vec!["public.*".to_owned(), "nowhere.*".to_owned()],

@@ -14,9 +14,19 @@ install_test_tools() {
     if ((${#packages[@]} > 0)); then apt_install "${packages[@]}"; fi
     has_python ||
         fail 1 "$(command -v python3) cannot make environments" "install pip and venv for it, or put another one first"
+    install_pglogical
     has_go || use_fetched_go
     install_pulsar || say "there is no Apache Pulsar: the tests that need it are left out"
     install_regression_sql || say "there is no source package of PostgreSQL: its regression SQL is left out"
+}
+
+# For Debian's PostgreSQL; with any other, the tests of this plugin are left out and say so.
+install_pglogical() {
+    local bin major
+    bin=$(postgres_bin)
+    [[ $bin == /usr/lib/postgresql/*/bin && ! -e $bin/../lib/pglogical_output.so ]] || return 0
+    major=$(basename "${bin%/bin}")
+    (apt_install "postgresql-$major-pglogical") || say "there is no pglogical: the tests that need it are left out"
 }
 
 # Since 1.21 it fetches the version that client/examples/go asks for.

@@ -20,7 +20,11 @@ pub mod charset;
 
 pub mod transcode;
 
+pub mod plugin;
+
 pub mod pgoutput;
+
+pub mod pglogical;
 
 pub mod relations;
 

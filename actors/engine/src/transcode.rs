@@ -7,7 +7,7 @@
 
 mod from_text;
 mod names;
-mod pieces;
+pub(crate) mod pieces;
 mod types;
 mod values;
 

@@ -14,6 +14,8 @@ use pgcapture_engine::{
     asked_form::AskedForm,
     decoder::{Decoder as PgoutputDecoder, DecoderOptions},
     lsn::Lsn,
+    pglogical::Translated,
+    plugin::Plugin,
     progress::Progress,
     slot_mode::{SlotMode, SlotModeOptions, SlotModeSwitch},
     synchronous::SyncPart,
@@ -40,6 +42,7 @@ use crate::{
         Decoder,
         asked::Asked,
         meter::DecodeMeter,
+        pglogical::Pglogical,
         slot_reader::{Keys, Probe, SlotReader},
     },
     log::Tail,
@@ -124,7 +127,12 @@ async fn begin(
     };
     let taken = take_over.take_slot().await?;
     let at = publisher.flush().await?;
+    let pglogical = match taken.plugin {
+        Some(Plugin::Pglogical) => Pglogical::open(&parts.spec, &config).await?,
+        Some(Plugin::Pgoutput) | None => None,
+    };
     let began = Began {
+        pglogical,
         config,
         at,
         taken,
@@ -139,6 +147,7 @@ struct Began {
     /// The durable end of the log.
     at: Tail,
     taken: TakenSlot,
+    pglogical: Option<Box<Pglogical>>,
     since: Instant,
 }
 
@@ -298,6 +307,8 @@ fn build_reader(
         spec: Arc::clone(&parts.spec),
         form,
         transcoder: None,
+        pglogical: began.pglogical.take(),
+        translated: Translated::default(),
         is_prepared: false,
         owed: Lsn::ZERO,
         config: config.clone(),

@@ -19,7 +19,7 @@ pub struct AgentSpec {
     pub node: String,
     /// The right under which the log is written.
     pub epoch: Epoch,
-    /// Replication slot (plugin pgoutput).
+    /// Replication slot.
     pub slot: String,
     /// Publication.
     pub publication: String,

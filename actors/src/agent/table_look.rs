@@ -115,19 +115,40 @@ impl TableLook {
             return Ok(true);
         };
         if outcome.add.is_empty() {
+            let is_mirrored = self.mirror(&mut connection).await?;
             self.show(&mut connection, &coverage, &outcome).await?;
-            return Ok(true);
+            return Ok(is_mirrored);
         }
         let add = std::mem::take(&mut outcome.add);
         for tables in add.chunks(ADDED_MAX) {
             self.add(&mut connection, wanted, tables).await?;
         }
+        let is_mirrored = self.mirror(&mut connection).await?;
         // What is there now, and what could not be added.
         let Some((coverage, outcome)) = self.find(&mut connection, wanted).await? else {
             return Ok(true);
         };
         self.show(&mut connection, &coverage, &outcome).await?;
-        Ok(outcome.add.is_empty())
+        Ok(outcome.add.is_empty() && is_mirrored)
+    }
+
+    /// Has a slot of pglogical send what is published, and shows what it does not; tells whether that is settled.
+    async fn mirror(&self, connection: &mut Connection) -> Result<bool, PgError> {
+        let (spec, problem) = (&self.parts.spec, &codes::PGLOGICAL_TABLES);
+        let mirrored = catalog::pglogical::mirror(connection, &spec.slot, &spec.publication).await;
+        let is_settled = mirrored.is_ok();
+        let lacks = match mirrored {
+            Ok(tables) => some_of(tables.into_iter()),
+            Err(PgError::Server(error)) => Some(error.message),
+            Err(error) => return Err(error),
+        };
+        let warning = lacks.map(|lacks| Trouble {
+            code: problem.code,
+            text: format!("published tables are not captured, as the replication set does not take them: {lacks}"),
+            next: problem.next.to_owned(),
+        });
+        warnings::show(&self.parts, &[problem.code], Vec::from_iter(warning));
+        Ok(is_settled)
     }
 
     async fn find(

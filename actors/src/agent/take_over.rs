@@ -17,6 +17,7 @@ use pgcapture_engine::{
     decoder::{DIVERGED, declaration},
     history::{Branch, Found as ServerFound, History},
     lsn::Lsn,
+    plugin::Plugin,
 };
 use pgcapture_proto::pgcapture as wire;
 use prost::Message as _;
@@ -73,6 +74,8 @@ pub(super) struct TakenSlot {
     pub(super) history: History,
     /// Whether it is agreed on.
     pub(super) is_history_kept: bool,
+    /// The plugin of the slot that was found.
+    pub(super) plugin: Option<Plugin>,
     /// Whom commits wait for.
     pub(super) standbys: Standbys,
     /// Whether nothing was captured before.
@@ -183,6 +186,7 @@ impl TakeOver<'_> {
             is_publication_kept,
             history: self.history.unwrap_or_default(),
             is_history_kept: self.is_history_kept,
+            plugin: look.slot.and_then(|slot| slot.known_plugin()),
             standbys: look.standbys,
             is_new,
             walsender: walsender.ok(),

@@ -46,6 +46,7 @@ impl SlotReader {
         let spec = &self.spec;
         let options = SlotCopyOptions {
             binary: self.form.is_binary,
+            plugin_options: self.plugin_options(),
             is_converted: self.form.is_converted,
             message_bytes_max: spec.limits.message_bytes_max(),
             ..SlotCopyOptions::new(spec.slot.as_str(), spec.publication.as_str())

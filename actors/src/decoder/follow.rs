@@ -141,6 +141,7 @@ impl SlotReader {
         let options = ReplicationOptions {
             start: self.history.lsn(start),
             binary: self.form.is_binary,
+            plugin_options: self.plugin_options(),
             message_bytes_max: spec.limits.message_bytes_max(),
             ..ReplicationOptions::new(spec.slot.as_str(), spec.publication.as_str())
         };

@@ -16,6 +16,7 @@ use pgcapture_engine::{
     fence::AgentName,
     history::History,
     lsn::Lsn,
+    pglogical::Translated,
     progress::Progress,
     relations::without_key,
     slot_mode::{SlotMode, SlotModeSwitch},
@@ -32,7 +33,7 @@ use tracing::{info, warn};
 
 use crate::{
     agent::{AgentHost, AgentSpec, AgentState, AgentStatus, Durability, error::AgentError},
-    decoder::{asked::Asked, meter::DecodeMeter},
+    decoder::{asked::Asked, meter::DecodeMeter, pglogical::Pglogical},
     log::Tail,
     postgres::{Config, Connection, PgError, Replication, catalog, ddl::DdlRecorder},
     publisher::PublisherHandle,
@@ -63,6 +64,10 @@ pub(crate) struct SlotReader {
     pub(crate) form: AskedForm,
     /// Brings values into the usual form that cannot be asked for in it; hardly any source needs it.
     pub(crate) transcoder: Option<Transcoder>,
+    /// Rewrites what a slot of `pglogical_output` sends.
+    pub(crate) pglogical: Option<Box<Pglogical>>,
+    /// Where it writes to.
+    pub(crate) translated: Translated,
     /// Whether what comes now belongs to a transaction that is only prepared ([`two_phase`]).
     pub(crate) is_prepared: bool,
     /// Up to here the slot must be read by a copy of it; zero when it need not.
@@ -262,14 +267,40 @@ impl SlotReader {
         });
     }
 
-    /// Decodes one pgoutput message, and finds the key of the relation that it describes where the server does
+    /// Returns the options of the slot's plugin, unless that is pgoutput.
+    pub(super) fn plugin_options(&self) -> Option<Vec<(&'static str, String)>> {
+        let pglogical = self.pglogical.as_ref()?;
+        Some(pglogical.selection.options(self.form.is_binary))
+    }
+
+    /// Decodes one message of the slot, and finds the key of the relation that it describes where the server does
     /// not tell it.
     #[inline]
     pub(super) async fn take(&mut self, message: &[u8]) -> Result<(), AgentError> {
+        if self.pglogical.is_some() {
+            // Boxed, so that this future is no larger for it.
+            return Box::pin(self.take_translated(message)).await;
+        }
         self.decode(message)?;
         if let Some(relation) = without_key(message) {
             self.find_key(relation).await;
         }
+        Ok(())
+    }
+
+    #[cold]
+    async fn take_translated(&mut self, message: &[u8]) -> Result<(), AgentError> {
+        let mut translated = std::mem::take(&mut self.translated);
+        if let Some(pglogical) = &mut self.pglogical {
+            pglogical.translate(message, &mut translated).await?;
+        }
+        for message in translated.messages() {
+            self.decode(message)?;
+            if let Some(relation) = without_key(message) {
+                Box::pin(self.find_key(relation)).await;
+            }
+        }
+        self.translated = translated;
         Ok(())
     }
 

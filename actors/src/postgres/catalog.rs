@@ -6,6 +6,7 @@
 
 mod look;
 mod owner;
+pub mod pglogical;
 mod plan;
 mod preflight;
 mod server;

@@ -45,7 +45,7 @@ const STOP_MAX: Duration = Duration::from_secs(10);
 /// What to read.
 #[derive(Clone, Debug)]
 pub struct ReplicationOptions {
-    /// Slot of plugin pgoutput.
+    /// The slot.
     pub slot: String,
     /// Publication.
     pub publication: String,
@@ -55,6 +55,8 @@ pub struct ReplicationOptions {
     pub binary: bool,
     /// Messages of `pg_logical_emit_message` too.
     pub messages: bool,
+    /// Options of another plugin than pgoutput, in place of what is said for that.
+    pub plugin_options: Option<Vec<(&'static str, String)>>,
     /// A larger message is an error.
     pub message_bytes_max: usize,
     /// Silence after which the server is taken for dead.
@@ -73,6 +75,7 @@ impl ReplicationOptions {
             start: Lsn::ZERO,
             binary: true,
             messages: true,
+            plugin_options: None,
             message_bytes_max: FRAME_BYTES_MAX,
             silence_max: SILENCE_MAX,
             pace: ReadPaceOptions::TCP,
@@ -89,6 +92,11 @@ impl ReplicationOptions {
         }
         if self.messages {
             options.push_str(", messages 'true'");
+        }
+        if let Some(others) = &self.plugin_options {
+            let option =
+                |(name, value): &(&str, String)| format!("\"{name}\" {}", quote_literal(value));
+            options = others.iter().map(option).collect::<Vec<_>>().join(", ");
         }
         let (slot, start) = (quote_ident(&self.slot), self.start);
         format!("START_REPLICATION SLOT {slot} LOGICAL {start} ({options})")

@@ -84,6 +84,8 @@ pub struct SlotCopyOptions {
     pub is_converted: bool,
     /// Messages of `pg_logical_emit_message` too.
     pub messages: bool,
+    /// Options of another plugin than pgoutput, in place of what is said for that.
+    pub plugin_options: Option<Vec<(&'static str, String)>>,
     /// A larger message is an error.
     pub message_bytes_max: usize,
     /// Pace of reads over TCP.
@@ -100,6 +102,7 @@ impl SlotCopyOptions {
             binary: true,
             is_converted: true,
             messages: true,
+            plugin_options: None,
             message_bytes_max: FRAME_BYTES_MAX,
             pace: ReadPaceOptions::TCP,
         }
@@ -208,18 +211,19 @@ impl SlotCopy {
 
     fn command(&self, upto: Lsn) -> String {
         let publications = quote_literal(&quote_ident(&self.options.publication));
-        let mut arguments = format!(
-            "{}, '{upto}', NULL, 'proto_version', '1', 'publication_names', {publications}",
-            quote_literal(&self.name)
-        );
+        let mut arguments = format!("'proto_version', '1', 'publication_names', {publications}");
         if self.options.binary {
             arguments.push_str(", 'binary', 'true'");
         }
         if self.options.messages {
             arguments.push_str(", 'messages', 'true'");
         }
+        if let Some(others) = &self.options.plugin_options {
+            arguments = plugin_arguments(others);
+        }
+        let name = quote_literal(&self.name);
         format!(
-            "COPY (SELECT lsn, data FROM pg_logical_slot_get_binary_changes({arguments})) \
+            "COPY (SELECT lsn, data FROM pg_logical_slot_get_binary_changes({name}, '{upto}', NULL, {arguments})) \
              TO STDOUT (FORMAT binary)"
         )
     }
@@ -233,6 +237,12 @@ impl SlotCopy {
         let what = "the temporary slot vanished";
         lsn(&rows, 0).ok_or_else(|| PgError::check(&source::CONNECTION_LOST, what))
     }
+}
+
+/// Writes options of a plugin as the SQL functions of slots take them.
+pub(super) fn plugin_arguments(options: &[(&str, String)]) -> String {
+    let pair = |(name, value): &(&str, String)| format!("'{name}', {}", quote_literal(value));
+    options.iter().map(pair).collect::<Vec<_>>().join(", ")
 }
 
 /// Connects a session that does not outlive us by much.

@@ -136,6 +136,7 @@ const FOREIGN: Shape = Shape {
 
 fn request() -> SourceRequest {
     SourceRequest {
+        plugin: pgcapture_engine::plugin::Plugin::Pgoutput,
         slot: "s".to_owned(),
         publication: "own".to_owned(),
         tables: vec!["public.*".to_owned()],

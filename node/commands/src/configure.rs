@@ -68,7 +68,7 @@ pub struct ConfigureArgs {
         action = ArgAction::Set
     )]
     tracker_replicates: bool,
-    /// The decoding plugin.
+    /// The output plugin of the slot: pgoutput or pglogical_output.
     #[arg(
         long = "DecodePlugin",
         value_name = "PLUGIN",

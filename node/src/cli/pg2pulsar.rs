@@ -36,7 +36,7 @@ pub struct Pg2PulsarArgs {
     /// The topic; slot and publication are named after it.
     #[arg(long = "PulsarTopic", value_name = "TOPIC")]
     topic: String,
-    /// The decoding plugin.
+    /// The output plugin of the slot: pgoutput or pglogical_output.
     #[arg(long = "DecodePlugin", value_name = "PLUGIN", default_value = PLUGIN)]
     plugin: String,
     /// Tables to capture: public.users,orders; default: what the publication holds where it is there already, else

@@ -17,7 +17,7 @@ use prost_types::Value;
 use rustix::process::Signal;
 use tonic::transport::Endpoint;
 
-use crate::{PROGRAM, T};
+use crate::{PROGRAM, T, pglogical};
 
 /// Everything that such an installation consists of.
 struct Old {
@@ -145,7 +145,7 @@ async fn what_cannot_be_captured_ends_with_the_next_step() -> Result<()> {
     let nobody = Port::reserve()?;
     old.shell.set("NOBODY", &nobody.address());
     let lines = [
-        format!("{CAPTURE} --DecodePlugin pglogical_output # 1: PGC-N12 … pgoutput"),
+        format!("{CAPTURE} --DecodePlugin wal2json # 1: PGC-N12 … pgoutput"),
         "pg2pulsar --PGConnURL $DB --PGReplURL $REPL --PulsarURL $PULSAR # 2: --PulsarTopic".to_owned(),
         "pg2pulsar --PGConnURL postgres://me@$NOBODY/db --PGReplURL postgres://me@$NOBODY/db --PulsarURL $PULSAR \
          --PulsarTopic $TOPIC # 1: PGC-S02"
@@ -413,5 +413,41 @@ async fn a_topic_is_applied_to_a_database_from_where_either_program_has_ended() 
     );
     let other = "pulsar2pg --PGConnURL $REPLICA --PulsarURL=$PULSAR --PulsarTopic $TOPIC --on-conflict perhaps # 2: halt";
     old.shell.run(other).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slot_of_pglogical_is_gone_on_with_though_it_has_no_publication() -> Result<()> {
+    let Some(mut old) = old().await? else {
+        return Ok(());
+    };
+    if !pglogical::preload(&mut old.server).await? {
+        return Ok(());
+    }
+    let (server, name) = (&old.server, &old.name);
+    // The Go program's build of the plugin sends every table; the one that is distributed needs a set for that.
+    let set = pgcapture_engine::plugin::replication_set(name);
+    let sends = format!(
+        "{}; {T}; SELECT pglogical.create_replication_set('{set}'); \
+         SELECT pglogical.replication_set_add_table('{set}', 't')",
+        pglogical::NODE
+    );
+    server.sql(&sends).await?;
+    let slot = format!("SELECT pg_create_logical_replication_slot('{name}', 'pglogical_output')");
+    server.sql(&slot).await?;
+    server.sql("INSERT INTO t VALUES (1)").await?;
+    old.shell
+        .run(&format!("{CAPTURE} # 1: PGC-S15 … pglogical_output"))
+        .await?;
+    let running = old
+        .shell
+        .start(&format!("{CAPTURE} --DecodePlugin pglogical_output"))?;
+    running.until_said("reading the slot").await?;
+    server.sql("INSERT INTO t VALUES (2)").await?;
+    let reader = old.reader().await?;
+    let mut consumer = reader
+        .capture(SOURCE, &[("Start", "earliest".into())])
+        .await?;
+    assert_eq!(consumer.take_until(2).await?, [1, 2]);
     Ok(())
 }

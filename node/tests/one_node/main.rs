@@ -25,6 +25,7 @@ mod login;
 mod lost_changes;
 mod outages;
 mod passwords;
+mod pglogical;
 mod refused_sync;
 mod replicas;
 mod rows;

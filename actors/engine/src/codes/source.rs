@@ -19,6 +19,9 @@ pub const ALL: &[&Explanation] = &[
     &SLOT_MISSING,
     &SLOT_INVALIDATED,
     &SLOT_OTHER_PLUGIN,
+    &PGLOGICAL_UNUSABLE,
+    &PGLOGICAL_TABLES,
+    &TYPE_UNKNOWN,
     &SLOT_OTHER_DATABASE,
     &SLOT_EXISTS,
     &PUBLICATION_MISSING,
@@ -228,9 +231,41 @@ pub const SLOT_INVALIDATED: Explanation = Explanation {
 pub const SLOT_OTHER_PLUGIN: Explanation = Explanation {
     code: "PGC-S15",
     title: "the slot belongs to another output plugin",
-    text: "pgcapture reads slots of pgoutput. The slot was made for something else and that \
-           client's position would be lost.",
+    text: "pgcapture reads slots of pgoutput and pglogical_output. The slot was made for something \
+           else and that client's position would be lost.",
     next: "Choose another slot name.",
+};
+
+/// The plugin of pglogical does not start.
+pub const PGLOGICAL_UNUSABLE: Explanation = Explanation {
+    code: "PGC-S95",
+    title: "pglogical_output cannot be used in this database",
+    text: "The plugin must be installed, pglogical be in shared_preload_libraries, and the database be \
+           in UTF8 and a pglogical node. A slot that is there needs the replication set that was made \
+           with it. The build that comes with the Go program needs no set, and a database that is no node.",
+    next: "Use pgoutput, which needs none of this. Or preload pglogical, then: CREATE EXTENSION \
+           pglogical; SELECT pglogical.create_node('provider', 'dbname=' || current_database());",
+};
+
+/// pglogical has rules of its own for tables.
+pub const PGLOGICAL_TABLES: Explanation = Explanation {
+    code: "PGC-S96",
+    title: "pglogical_output treats tables otherwise than the publication says",
+    text: "It sends the tables of a replication set, which is kept equal to the publication. A set takes \
+           only tables whose replica identity is an index, and DROP TABLE needs CASCADE for them. The \
+           build that comes with the Go program sends every table.",
+    next: "Use pgoutput where that matters. A table that is not taken needs a primary key and REPLICA \
+           IDENTITY DEFAULT, or is left out with --exclude.",
+};
+
+/// A column's type at the time of a change cannot be found.
+pub const TYPE_UNKNOWN: Explanation = Explanation {
+    code: "PGC-S97",
+    title: "the type of a column is not known any more",
+    text: "pglogical_output sends no types, so they are looked up when a change is read. The column was \
+           dropped, renamed or given another type since. Its values are delivered with type OID 0.",
+    next: "Dump the table if consumers need these values. Let the source catch up before such a change \
+           of the schema, or use pgoutput.",
 };
 
 /// The slot belongs to another database.

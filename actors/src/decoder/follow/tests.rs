@@ -109,6 +109,8 @@ impl World {
                 is_converted: true,
             },
             transcoder: None,
+            pglogical: None,
+            translated: pgcapture_engine::pglogical::Translated::default(),
             is_prepared: false,
             owed: Lsn::ZERO,
             config: listening.config.clone(),

@@ -6,6 +6,7 @@ use pgcapture_engine::{
         Changes, Coverage, OWN_SCHEMA, Publication, Why, Wish, changes, create_publication, judge,
     },
     dump::TableName,
+    plugin::Plugin,
 };
 
 use super::{SlotState, published_tables, slots::create_slot_sql};
@@ -22,6 +23,8 @@ pub const EVERYTHING: &str = "public.*";
 pub struct SourceRequest {
     /// Name of the slot.
     pub slot: String,
+    /// Its plugin, if it has to be made.
+    pub plugin: Plugin,
     /// Name of the publication.
     pub publication: String,
     /// Patterns of tables to capture. None: what a publication that is there holds, of a new one
@@ -98,7 +101,11 @@ pub async fn plan_source(
         }
     };
     if slot.is_none() {
-        statements.push(create_slot_sql(connection.server_version(), &request.slot));
+        statements.push(create_slot_sql(
+            connection.server_version(),
+            &request.slot,
+            request.plugin,
+        ));
     }
     Ok(SourcePlan {
         statements,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgcapture_engine::{codes::source, lsn::Lsn};
+use pgcapture_engine::{codes::source, lsn::Lsn, plugin::Plugin};
 use tokio::time::Instant;
 
 use super::{Row, flag, only, owned, parsed, text};
@@ -133,6 +133,12 @@ pub async fn slots(connection: &mut Connection) -> Result<Vec<SlotState>, PgErro
 }
 
 impl SlotState {
+    /// Returns its plugin, if that is one that is read.
+    #[must_use]
+    pub fn known_plugin(&self) -> Option<Plugin> {
+        self.plugin.as_deref()?.parse().ok()
+    }
+
     /// Checks that the slot can be read by us, from this database.
     ///
     /// # Errors
@@ -141,7 +147,7 @@ impl SlotState {
     pub fn check(&self, database: &str) -> Result<(), PgError> {
         let name = &self.name;
         match self.plugin.as_deref() {
-            Some("pgoutput") => {}
+            Some(_) if self.known_plugin().is_some() => {}
             Some(plugin) => {
                 let what = format!("slot \"{name}\" belongs to plugin {plugin}, not pgoutput");
                 return Err(PgError::check(&source::SLOT_OTHER_PLUGIN, what));
@@ -185,27 +191,27 @@ pub async fn log_running_transactions(connection: &mut Connection) -> Result<(),
     connection.query(sql).await.map(|_| ())
 }
 
-/// Makes a slot and returns where it starts. On 17 and newer it is made to survive a failover
+/// Makes a slot of pgoutput and returns where it starts. On 17 and newer it is made to survive a failover
 /// (`FAILOVER`).
 ///
 /// # Errors
 ///
 /// [`PgError::Server`]: no free slot, no right, `wal_level`, the name is taken.
 pub async fn create_slot(connection: &mut Connection, name: &str) -> Result<Lsn, PgError> {
-    let sql = create_slot_sql(connection.server_version(), name);
+    let sql = create_slot_sql(connection.server_version(), name, Plugin::Pgoutput);
     let row = only(connection.query(&sql).await?)?;
     Ok(parsed(&row, 0).unwrap_or_default())
 }
 
 /// Returns the statement that makes a slot.
-pub(super) fn create_slot_sql(version: u32, name: &str) -> String {
-    let name = quote_literal(name);
+pub(super) fn create_slot_sql(version: u32, name: &str, plugin: Plugin) -> String {
+    let (name, plugin) = (quote_literal(name), plugin.as_str());
     let failover = if version >= 170_000 {
         ", failover => true"
     } else {
         ""
     };
-    format!("SELECT lsn FROM pg_create_logical_replication_slot({name}, 'pgoutput'{failover})")
+    format!("SELECT lsn FROM pg_create_logical_replication_slot({name}, '{plugin}'{failover})")
 }
 
 /// Drops a slot; a missing one is no error. With `terminate` its walsender is ended first.

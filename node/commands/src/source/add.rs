@@ -55,6 +55,10 @@ pub struct AddArgs {
     /// Replication slot; default: NAME_pgcapture.
     #[arg(long)]
     slot: Option<String>,
+    /// Output plugin of the slot: pgoutput or pglogical_output; default: that of the slot where it is there
+    /// already, else pgoutput.
+    #[arg(long)]
+    plugin: Option<String>,
     /// Publication; default: pgcapture_NAME.
     #[arg(long)]
     publication: Option<String>,
@@ -91,6 +95,7 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         exclude: args.exclude,
         wal_guard: args.wal.guard(),
         log: args.log.unwrap_or_default(),
+        plugin: args.plugin.unwrap_or_default(),
     };
     let take_slot = args.take_slot;
     let ddl = args.ddl.as_str().to_owned();
@@ -134,11 +139,16 @@ fn is_followed(log: &str) -> bool {
     log.parse().is_ok_and(|place: LogPlace| place.is_followed())
 }
 
-/// A node of an older version does not hear of a place for the log, and would keep it itself.
+/// A node of an older version does not hear of a place for the log, and would keep it itself; nor of a plugin.
 fn refuse_unheard(
     wanted: &SourceDefinition,
     heard: Option<&SourceDefinition>,
 ) -> Result<(), Failure> {
+    if heard.is_some_and(|heard| heard.plugin != wanted.plugin) {
+        let text = "the node is of an older version, which reads pgoutput only: nothing was added";
+        let next = "upgrade every node of the cluster, or leave --plugin out";
+        return Err(Failure::new(7, &node::CONFLICT, text).next(next));
+    }
     let is_heard = heard.is_some_and(|heard| !heard.log.is_empty());
     if wanted.log.is_empty() || is_heard {
         return Ok(());

@@ -30,6 +30,9 @@ impl Sources {
         }
         plan.patterns.clone_from(&source.tables);
         plan.passed("the source is captured already");
+        if definition.plugin.is_some() {
+            plan.passed("its slot keeps the plugin that it was made with");
+        }
         let lines = changed
             .lines
             .into_iter()

@@ -338,6 +338,10 @@ impl Sources {
                 tracing::info!(source = wanted.source.name, sql, "changing a source");
                 connection.query(sql).await?;
             }
+            let Source {
+                slot, publication, ..
+            } = &wanted.source;
+            catalog::pglogical::mirror(&mut connection, slot, publication).await?;
         }
         let (before, after) = (&wanted.before, &wanted.source);
         if before.publication != after.publication {

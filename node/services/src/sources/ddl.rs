@@ -4,6 +4,7 @@
 
 use pgcapture_actors::postgres::{
     Connection, PgError, Replication,
+    catalog::pglogical::{mirror, release_ddl_sql, selection_of_slot},
     ddl::{DdlCapture, DdlRecorder, INSTALL, REMOVE, change_ddl_capture, ddl_capture, publish_ddl},
     quote_ident,
 };
@@ -30,7 +31,12 @@ impl Sources {
         let sql = if captured {
             installing(now, &source.publication)
         } else {
-            removing(now, &source)?
+            let mut sql = removing(now, &source)?;
+            let selection = selection_of_slot(&mut connection, &source.slot).await?;
+            if let Some(set) = selection.and_then(|it| it.set).filter(|_| !sql.is_empty()) {
+                sql.insert(0, release_ddl_sql(&set));
+            }
+            sql
         };
         if dry_run || sql.is_empty() {
             return Ok(sql);
@@ -44,6 +50,7 @@ impl Sources {
         }
         let run = change_ddl_capture(&mut connection, &sql.join(";\n")).await;
         run.map_err(|error| refused(&error, name, captured))?;
+        mirror(&mut connection, &source.slot, &source.publication).await?;
         Ok(sql)
     }
 }

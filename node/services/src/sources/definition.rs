@@ -8,6 +8,7 @@ use pgcapture_engine::{
     cluster::{Origin, SecretRef, Source, SourceRecord, check_name},
     log_place::LogPlace,
     lsn::PgTime,
+    plugin::{Plugin, UnknownPlugin},
 };
 use pgcapture_settings::config::{SourceSection, default_publication, default_slot};
 
@@ -27,6 +28,8 @@ pub struct Definition {
     pub(super) said: Said,
     /// Whether a slot is taken over that another installation has read.
     pub(super) takes_slot: bool,
+    /// The plugin of the slot, where one was named.
+    pub(super) plugin: Option<Plugin>,
     /// What is made so that DDL comes as well.
     pub(super) ddl: DdlWish,
     /// Whether a new publication holds every table when none is named, and not those of `public` alone.
@@ -137,6 +140,7 @@ impl Definition {
             },
             said,
             takes_slot: false,
+            plugin: None,
             ddl: DdlWish::Off,
             wants_all: false,
         };
@@ -166,6 +170,25 @@ impl Definition {
     #[must_use]
     pub fn taking_slot(self, takes_slot: bool) -> Self {
         Self { takes_slot, ..self }
+    }
+
+    /// Names the plugin of the slot; an empty text names none.
+    ///
+    /// # Errors
+    ///
+    /// [`SourceError::Invalid`] for one that is not read.
+    pub fn with_plugin(self, name: &str) -> Result<Self, SourceError> {
+        let plugin = (!name.is_empty()).then(|| name.parse()).transpose();
+        let plugin = plugin.map_err(|error: UnknownPlugin| SourceError::Invalid {
+            text: error.to_string(),
+        })?;
+        Ok(Self { plugin, ..self })
+    }
+
+    /// Returns the name of the plugin, empty when none was named.
+    #[must_use]
+    pub fn plugin(&self) -> &'static str {
+        self.plugin.map_or("", Plugin::as_str)
     }
 
     /// Says what is made so that DDL comes as well.

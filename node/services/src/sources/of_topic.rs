@@ -6,8 +6,8 @@
 
 use pgcapture_engine::{
     cluster::Origin,
-    codes,
     log_place::{LogPlace, PulsarTopic, object_name},
+    plugin::Plugin,
     table_pattern,
 };
 use pgcapture_settings::config::SourceSection;
@@ -15,7 +15,7 @@ use pgcapture_settings::config::SourceSection;
 use super::{Definition, SourceError, login::is_same_address};
 
 /// The plugin that PostgreSQL has by itself.
-pub const PLUGIN: &str = "pgoutput";
+pub const PLUGIN: &str = Plugin::Pgoutput.as_str();
 
 /// The parameters of `pg2pulsar`.
 #[derive(Clone, Default)]
@@ -60,27 +60,20 @@ impl TopicCapture {
         section: &SourceSection,
         origin: Origin,
     ) -> Result<Vec<Definition>, SourceError> {
-        if self.plugin != PLUGIN {
-            return Err(SourceError::Checks {
-                explanation: &codes::node::BAD_REQUEST,
-                text: format!("the plugin \"{}\" is not read, only {PLUGIN}", self.plugin),
-                next: format!(
-                    "say --DecodePlugin {PLUGIN}: PostgreSQL has it by itself. A slot of the other plugin is dropped \
-                     first: let the Go program read it to its end, then SELECT pg_drop_replication_slot('{}');",
-                    self.name()
-                ),
-            });
-        }
         let invalid = |text| SourceError::Invalid { text };
         let topic = PulsarTopic::new(&self.service, &self.topic);
         let topic = topic.map_err(|error| invalid(error.to_string()))?;
-        let section = SourceSection {
+        let mut section = SourceSection {
             slot: self.name(),
             publication: self.name(),
             tables: self.patterns(),
             log: Some(LogPlace::Pulsar(topic)),
             ..section.clone()
         };
+        if self.plugin == Plugin::Pglogical.as_str() {
+            // The plugin does not send its own tables.
+            section.exclude.push("pglogical.*".to_owned());
+        }
         let mut urls = vec![&self.url];
         // They differ in a parameter that says nothing here, as a rule.
         let is_other = !is_same_address(&self.url, &self.replication_url);
@@ -92,7 +85,10 @@ impl TopicCapture {
                 ..section.clone()
             };
             let definition = Definition::new(&self.name(), section, "", origin)?;
-            Ok(definition.taking_slot(true).wanting_all())
+            definition
+                .taking_slot(true)
+                .wanting_all()
+                .with_plugin(&self.plugin)
         };
         urls.into_iter().map(definition).collect()
     }

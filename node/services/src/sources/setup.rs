@@ -7,13 +7,16 @@
 use pgcapture_actors::postgres::{
     Config, Connection, PgError, Replication,
     catalog::{
-        PreflightRequest, SourceRequest, drop_slot, plan_source, preflight, server_info, standbys,
-        try_replication,
+        PreflightRequest, SlotState, SourceRequest, drop_slot, pglogical::drop_set, plan_source,
+        preflight, server_info, standbys, try_replication,
     },
     ddl::{REMOVE, change_ddl_capture},
     quote_ident,
 };
-use pgcapture_engine::codes::{self, Explanation, gateway, source};
+use pgcapture_engine::{
+    codes::{self, Explanation, gateway, source},
+    plugin::Plugin,
+};
 use pgcapture_settings::check::{Check, Verdict};
 use tokio_util::sync::CancellationToken;
 
@@ -21,6 +24,7 @@ use super::{Definition, SourceError, chain};
 
 mod ddl;
 mod missing;
+mod pglogical;
 mod standbys;
 mod tables;
 mod topic;
@@ -71,6 +75,21 @@ impl SourcePlan {
         found.for_each(|check| check.verdict = Verdict::Warning);
     }
 
+    /// Returns the plugin that will be read: a slot that is there keeps its own.
+    fn judge_plugin(&mut self, definition: &Definition, slot: Option<&SlotState>) -> Plugin {
+        let found = slot.and_then(SlotState::known_plugin);
+        if let Some((found, wanted)) = found.zip(definition.plugin)
+            && found != wanted
+        {
+            let (slot, found, wanted) = (&definition.slot, found.as_str(), wanted.as_str());
+            let text = format!("slot \"{slot}\" belongs to plugin {found}, not {wanted}");
+            let next = format!("ask for {found}, or choose another slot");
+            let check = Check::found(Verdict::Error, &source::SLOT_OTHER_PLUGIN, text);
+            self.checks.push(check.next(next));
+        }
+        found.or(definition.plugin).unwrap_or_default()
+    }
+
     /// Something stands against it.
     pub(crate) fn fail(&mut self, problem: &'static Explanation, text: impl Into<String>) {
         let check = Check::found(Verdict::Error, problem, text);
@@ -109,6 +128,7 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
     }
     plan.judge_standbys(&standbys(&mut connection).await?);
     let mut request = SourceRequest {
+        plugin: definition.plugin.unwrap_or_default(),
         slot: definition.slot.clone(),
         publication: definition.publication.clone(),
         tables: definition.tables.clone(),
@@ -122,7 +142,8 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
     plan.makes_publication = found.publication.is_none();
     plan.makes_slot = found.slot.is_none();
     plan.patterns.clone_from(&found.tables);
-    if plan.makes_publication && !plan.makes_slot {
+    let plugin = plan.judge_plugin(definition, found.slot.as_ref());
+    if plan.makes_publication && !plan.makes_slot && plugin == Plugin::Pgoutput {
         let slot = &definition.slot;
         let text = format!(
             "slot \"{slot}\" exists and publication \"{}\" does not: what was written since \
@@ -137,6 +158,9 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
     plan.judge_tables(&found.coverage, found.publication.as_ref(), config.user());
     plan.sql.clone_from(&found.statements);
     plan.plan_ddl(&mut connection, definition, &found).await?;
+    if plugin == Plugin::Pglogical && !plan.has_errors() {
+        plan.plan_pglogical(definition, config).await?;
+    }
     Ok(plan)
 }
 
@@ -182,7 +206,12 @@ pub(super) async fn create(
         );
         let error = match stop.run_until_cancelled(connection.query(statement)).await {
             Some(Ok(_)) => continue,
-            Some(Err(error)) => error.into(),
+            Some(Err(error)) => {
+                if let Err(error) = drop_set(&mut connection, &definition.slot).await {
+                    tracing::warn!(%error, "cannot look for a replication set that a failed set-up has made");
+                }
+                error.into()
+            }
             None => {
                 made.slot = plan.makes_slot.then_some(&definition.slot);
                 end_session(config, connection.backend_pid()).await;
@@ -233,6 +262,7 @@ pub(super) async fn drop_objects(config: &Config, made: &Made<'_>) -> Result<(),
     if let Some(slot) = made.slot {
         // Our own agent has ended; whoever else holds the slot is not ours to end.
         drop_slot(&mut connection, slot, false).await?;
+        drop_set(&mut connection, slot).await?;
     }
     if let Some(publication) = made.publication {
         let sql = format!("DROP PUBLICATION IF EXISTS {}", quote_ident(publication));

@@ -27,12 +27,13 @@ const STATES: [&str; 8] = [
 ];
 
 /// Codes of what a source is warned of.
-const WARNINGS: [&str; 6] = [
+const WARNINGS: [&str; 7] = [
     codes::log::DISK_SHORT.code,
     codes::source::IDENTITY_MISSING.code,
     codes::source::TABLES_MISSING.code,
     codes::source::PUBLICATION_PARTIAL.code,
     codes::source::SYNCHRONOUS.code,
+    codes::source::PGLOGICAL_TABLES.code,
     codes::source::PARTITIONS_RENAMED.code,
 ];
 

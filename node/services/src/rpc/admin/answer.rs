@@ -120,6 +120,7 @@ pub(in crate::rpc) fn plan(asked: &Definition, plan: sources::SourcePlan) -> Sou
         ddl: asked.ddl().as_str().to_owned(),
         definition: Some(SourceDefinition {
             tables: plan.patterns,
+            plugin: asked.plugin().to_owned(),
             ..definition::answer(asked)
         }),
     }

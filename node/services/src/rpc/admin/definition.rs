@@ -30,6 +30,7 @@ pub(super) fn read(
         wal_guard: wal::section(wanted.wal_guard.unwrap_or_default())?,
     };
     let definition = Definition::new(&wanted.name, section, &wanted.password, Origin::Command)?;
+    let definition = definition.with_plugin(&wanted.plugin)?;
     Ok(definition.taking_slot(takes_slot).with_ddl(ddl.parse()?))
 }
 
@@ -54,6 +55,7 @@ pub(super) fn answer(record: &SourceRecord) -> SourceDefinition {
         exclude: record.exclude.clone(),
         wal_guard: wal::guard(&record.wal),
         log: record.log.to_string(),
+        plugin: String::new(),
     }
 }
 
@@ -80,6 +82,7 @@ mod tests {
             exclude: vec!["public.tmp".to_owned()],
             wal_guard: None,
             log: log.to_owned(),
+            plugin: String::new(),
         }
     }
 

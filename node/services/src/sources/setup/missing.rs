@@ -3,7 +3,7 @@
 
 use pgcapture_actors::postgres::{
     Config, Connection, PgError, Replication,
-    catalog::{TablePlan, plan_tables},
+    catalog::{TablePlan, pglogical::mirror, plan_tables},
 };
 use pgcapture_engine::{
     cluster::{Origin, Source},
@@ -78,6 +78,7 @@ impl Sources {
                 added => drop(added?),
             }
         }
+        mirror(&mut connection, &source.slot, &source.publication).await?;
         Ok(())
     }
 }

@@ -1,0 +1,108 @@
+//! Reads a slot of `pglogical_output`: asks the catalog for what the plugin does not say.
+//!
+//! The rewriting is the engine's ([`pgcapture_engine::pglogical`]). Owns one session, which is asked once for each
+//! description of a relation and each TRUNCATE, never for a row.
+
+use std::{sync::Arc, time::Duration};
+
+use pgcapture_engine::{
+    codes::source as codes,
+    pglogical::{Translated, Translator, described},
+};
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
+
+use crate::{
+    agent::AgentSpec,
+    postgres::{
+        Config, Connection, PgError, Replication,
+        catalog::pglogical::{self as catalog, Selection},
+    },
+};
+
+/// How long a committed transaction may take to become visible. It may be waiting for us, as its synchronous standby.
+const VISIBLE_MAX: Duration = Duration::from_secs(5);
+
+/// How often it is looked for meanwhile.
+const LOOK_EVERY: Duration = Duration::from_millis(5);
+
+/// See the module.
+pub(crate) struct Pglogical {
+    spec: Arc<AgentSpec>,
+    config: Config,
+    control: Connection,
+    pub(super) selection: Selection,
+    translator: Translator,
+    /// The last transaction that was waited for.
+    awaited: Option<u32>,
+}
+
+impl Pglogical {
+    /// `None` when the slot is of another plugin by now: one that was lost is made again with pgoutput.
+    pub(crate) async fn open(
+        spec: &Arc<AgentSpec>,
+        config: &Config,
+    ) -> Result<Option<Box<Self>>, PgError> {
+        let mut control = Connection::connect(config, Replication::Off).await?;
+        let Some(selection) = catalog::selection_of_slot(&mut control, &spec.slot).await? else {
+            return Ok(None);
+        };
+        let tables = selection.set.as_deref().unwrap_or("all of the database");
+        info!(source = %spec.source, tables, "the slot is read with pglogical_output");
+        Ok(Some(Box::new(Self {
+            spec: Arc::clone(spec),
+            config: config.clone(),
+            control,
+            selection,
+            translator: Translator::default(),
+            awaited: None,
+        })))
+    }
+
+    /// Rewrites a message as those of pgoutput.
+    pub(super) async fn translate(
+        &mut self,
+        message: &[u8],
+        out: &mut Translated,
+    ) -> Result<(), PgError> {
+        let mut table = None;
+        if let Some(relation) = described(message) {
+            Box::pin(self.wait_until_visible()).await?;
+            table = catalog::table(&mut self.control, &self.spec.publication, relation).await?;
+        }
+        let translated = self.translator.translate(message, table.as_ref(), out);
+        translated.map_err(|error| PgError::Protocol(error.to_string()))?;
+        if let Some(table) = &out.truncated {
+            Box::pin(self.wait_until_visible()).await?;
+            if !catalog::has_root(&mut self.control, &self.spec.publication, table).await? {
+                out.keep_truncate();
+            }
+        }
+        if !out.untyped.is_empty() {
+            let (code, next) = (codes::TYPE_UNKNOWN.code, codes::TYPE_UNKNOWN.next);
+            warn!(source = %self.spec.source, code, next, columns = ?out.untyped, "values go without their type");
+        }
+        Ok(())
+    }
+
+    /// Waits until the catalog shows what the open transaction has done to it.
+    async fn wait_until_visible(&mut self) -> Result<(), PgError> {
+        let xid = self.translator.xid();
+        if self.awaited.replace(xid) == Some(xid) {
+            return Ok(());
+        }
+        match catalog::is_running(&mut self.control, xid).await {
+            Ok(false) => return Ok(()),
+            Ok(true) => {}
+            Err(error) => {
+                debug!(source = %self.spec.source, %error, "an idle session was ended; opening another");
+                self.control = Connection::connect(&self.config, Replication::Off).await?;
+            }
+        }
+        let deadline = Instant::now() + VISIBLE_MAX;
+        while catalog::is_running(&mut self.control, xid).await? && Instant::now() < deadline {
+            sleep(LOOK_EVERY).await;
+        }
+        Ok(())
+    }
+}
