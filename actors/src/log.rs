@@ -17,6 +17,8 @@ pub mod gate;
 
 pub mod reach;
 
+pub mod transfer;
+
 mod cache;
 mod merge;
 mod skip;

@@ -85,6 +85,8 @@ const TABLE: &[(&str, Code)] = &[
     // A replica that is being verified already; a table that it does not follow.
     ("PGC-V03", Code::Aborted),
     ("PGC-V04", Code::NotFound),
+    // A log that stays where it is.
+    ("PGC-L11", Code::FailedPrecondition),
     // A secret that cannot be read.
     ("PGC-C007", Code::FailedPrecondition),
     // A secret that a command may not name.

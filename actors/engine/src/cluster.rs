@@ -31,6 +31,8 @@ mod capture;
 
 mod hole;
 
+mod log_move;
+
 mod node;
 
 mod home;
@@ -263,6 +265,18 @@ pub enum Command {
         /// What.
         action: FollowerAction,
     },
+    /// Gives the log of a source another place, to which its owner has copied it, and begins a new epoch. Refused for
+    /// another epoch than the newest, and before version 6 of the protocol.
+    MoveLog {
+        /// Of which source.
+        name: String,
+        /// The epoch under which the copy was ended.
+        epoch: Epoch,
+        /// The place.
+        to: LogPlace,
+        /// Where the copy ends.
+        end: confirm::Origin,
+    },
 }
 
 /// What nodes agree on, one after the other: an entry of their common log.
@@ -298,6 +312,7 @@ impl Command {
             Self::KeepHistory { .. } | Self::ChangeSource { .. } => PROTOCOL_THIRD,
             Self::NoteHole { .. } => PROTOCOL_FOURTH,
             Self::AddRecord(_) => PROTOCOL_FIFTH,
+            Self::MoveLog { .. } => PROTOCOL_SIXTH,
             Self::AddFollower(_) | Self::RemoveFollower { .. } | Self::ActOnFollower { .. } => {
                 PROTOCOL_SIXTH
             }
@@ -340,6 +355,12 @@ impl State {
                 log: LogPlace::Embedded,
             }),
             Command::AddRecord(record) => self.add_record(*record),
+            Command::MoveLog {
+                name,
+                epoch,
+                to,
+                end,
+            } => self.move_log(&name, epoch, to, end),
             Command::RemoveSource { name } => self.remove_source(&name),
             Command::SetPaused { name, paused } => {
                 let source = self.source_mut(&name)?;

@@ -3,6 +3,7 @@
 //! Opens each log once and hands out shares of it. Each has a slot of its own, so that one that takes long
 //! to open, or does not come to an end, holds up no other. Does not know who writes or reads.
 
+mod moving;
 mod open;
 
 use std::{
@@ -16,7 +17,7 @@ use futures_util::future::join_all;
 use pgcapture_actors::log::{
     ChangeLog, LogError,
     embedded::{Consumers, EmbeddedLog, EmbeddedLogOptions, UnknownConsumers},
-    pulsar::{self, PulsarError, PulsarLog, PulsarLogOptions, TopicLook},
+    pulsar::{self, PulsarError, PulsarLogOptions, TopicLook},
 };
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
@@ -27,7 +28,8 @@ use pgcapture_engine::{
 use pgcapture_settings::config::{Config, PulsarAccess};
 use tokio::sync::watch;
 
-use self::open::{Login, Open};
+use self::open::Login;
+pub use self::open::Open;
 
 /// All logs of a node.
 #[derive(Debug)]
@@ -104,6 +106,13 @@ impl Logs {
         if let Some(open) = open.filter(|open| !open.has_failed()) {
             return Ok(open.log());
         }
+        let directory = self.directory.join(source);
+        let log = EmbeddedLog::open(directory, self.embedded_options(source))?;
+        self.insert(source, Open::Embedded(Arc::clone(&log)));
+        Ok(log)
+    }
+
+    fn embedded_options(&self, source: &str) -> EmbeddedLogOptions {
         let mut options = EmbeddedLogOptions {
             source: source.to_owned(),
             ..self.options.clone()
@@ -111,10 +120,7 @@ impl Logs {
         if let Some(consumers) = self.consumers.get() {
             options.consumers = Arc::clone(consumers);
         }
-        let directory = self.directory.join(source);
-        let log = EmbeddedLog::open(directory, options)?;
-        self.insert(source, Open::Embedded(Arc::clone(&log)));
-        Ok(log)
+        options
     }
 
     fn insert(&self, source: &str, open: Open) {
@@ -127,28 +133,24 @@ impl Logs {
     ///
     /// # Errors
     ///
-    /// As [`PulsarLog::open`].
+    /// As [`pulsar::PulsarLog::open`].
     pub async fn open_topic(
         &self,
         source: &str,
         place: &LogPlace,
         owner: &str,
     ) -> Result<(), LogError> {
-        let Some(topic) = place.topic() else {
+        if place.topic().is_none() {
             return Ok(());
-        };
+        }
         let slot = self.slot(source);
         let _judging = slot.judging.lock().await;
         if self.is_usable(source) && self.is_at(source, place) {
             return Ok(());
         }
-        let options = PulsarLogOptions {
-            source: source.to_owned(),
-            is_followed: place.is_followed(),
-            ..self.topic_options(topic, owner)
-        };
-        let log = PulsarLog::open(options).await?;
-        self.insert(source, Open::Pulsar(log));
+        let log = self.open_beside(source, place, owner).await?;
+        self.close_one(source).await;
+        self.insert(source, log);
         Ok(())
     }
 
@@ -220,6 +222,9 @@ impl Logs {
     ) -> Result<(), LogError> {
         let slot = self.slot(source);
         let _judging = slot.judging.lock().await;
+        if !self.is_at(source, &LogPlace::Embedded) {
+            self.close_one(source).await;
+        }
         let epoch = self.epoch_of(source).await?;
         if is_former(epoch) {
             tracing::warn!(source, %epoch, "removing the log of an earlier source of that name");
@@ -382,6 +387,10 @@ impl Logs {
 
     async fn close_and_remove(&self, source: &str) -> Result<(), LogError> {
         self.close_one(source).await;
+        self.remove_files(source).await
+    }
+
+    async fn remove_files(&self, source: &str) -> Result<(), LogError> {
         match tokio::fs::remove_dir_all(self.directory.join(source)).await {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 Err(self.io("remove", source, error))
@@ -406,12 +415,17 @@ impl Logs {
             .is_some_and(|open| !open.has_failed())
     }
 
-    /// Tells whether a source's log, if it is open, is where a place says: brokers may have moved.
+    /// Tells whether a source's log, if it is open, is where a place says: it, or its brokers, may have moved.
     #[must_use]
     pub fn is_at(&self, source: &str, place: &LogPlace) -> bool {
-        let open = self.lock();
-        let topic = open.get(source).and_then(Open::topic);
-        topic.is_none_or(|log| Some(log.topic()) == place.topic())
+        self.lock().get(source).is_none_or(|open| open.is_at(place))
+    }
+
+    /// Returns a source's log if it is open at a place: the one that it has moved from gets no more changes.
+    #[must_use]
+    pub fn get_at(&self, source: &str, place: &LogPlace) -> Option<Arc<dyn ChangeLog>> {
+        let open = self.opened(source).filter(|open| open.is_at(place));
+        open.as_ref().map(Open::log)
     }
 
     /// Returns why a source's log takes nothing now, although it has not failed: `PGC-L01: …`.

@@ -155,7 +155,8 @@ impl Follower {
         let mut opened = self.opened.clone();
         loop {
             opened.borrow_and_update();
-            match self.known.logs.get(&self.source) {
+            let place = self.state.borrow().log_place(&self.source).clone();
+            match self.known.logs.get_at(&self.source, &place) {
                 Some(log) if shown.as_ref().is_some_and(|shown| Arc::ptr_eq(shown, &log)) => {}
                 Some(log) => {
                     shown = Some(Arc::clone(&log));

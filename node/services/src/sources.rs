@@ -1,7 +1,7 @@
 //! The sources of this node: what it captures, and everything that can be done with it.
 //!
 //! The state that the nodes agree on says which sources there are and which node has each. `reconciler` and
-//! `hosted` start and stop agents as that state wants; `adding`, `changing`, `operations` and `removal` are
+//! `hosted` start and stop agents as that state wants; `adding`, `changing`, `moving`, `operations` and `removal` are
 //! what an operator asks for, `configured` what the node's own file does; `status` and `reach` tell how it goes.
 
 mod adding;
@@ -22,6 +22,7 @@ mod hosted;
 mod login;
 mod logs;
 mod making;
+mod moving;
 mod named;
 mod news;
 mod of_topic;
@@ -38,11 +39,12 @@ mod shell_word;
 mod slot_waits;
 mod status;
 mod trouble;
+mod turns;
 
 use std::{
     collections::BTreeMap,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
 };
 
 use pgcapture_actors::{
@@ -50,7 +52,9 @@ use pgcapture_actors::{
     consensus::Consensus,
     postgres,
 };
-use pgcapture_agreed::{floors::Done, logs::Logs, peer_log::readers::RemoteReaders};
+use pgcapture_agreed::{
+    floors::Done, logs::Logs, peer_log::readers::RemoteReaders, routes::Routes,
+};
 use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{Source, SourceRecord, State, liveness::NodeReport},
@@ -80,7 +84,7 @@ pub(crate) use self::{
     secrets::Secrets,
     status::{lag, lag_bytes},
 };
-use self::{host::Shared, named::Named, running::Running, slot_waits::SlotWaits};
+use self::{host::Shared, named::Named, running::Running, slot_waits::SlotWaits, turns::Turns};
 pub use pgcapture_agreed::floors::Floors;
 
 /// The sources of this node.
@@ -90,6 +94,12 @@ pub struct Sources {
     floors: Arc<dyn Floors>,
     readers: RemoteReaders,
     logs: Arc<Logs>,
+    /// The ways to whole logs.
+    routes: OnceLock<Routes>,
+    /// Held while the log of a source is moved.
+    moves: Turns,
+    /// Held while its agent is started, or must not be.
+    starts: Turns,
     cluster: ClusterId,
     secrets: Secrets,
     /// What commands may name.
@@ -137,6 +147,9 @@ impl Sources {
             readers,
             cluster,
             logs,
+            routes: OnceLock::new(),
+            moves: Turns::default(),
+            starts: Turns::default(),
             secrets: Secrets::new(config.node.data_dir.join("secrets")),
             named: Named::new(config),
             configured: config.node.data_dir.join("configured"),

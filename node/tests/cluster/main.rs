@@ -10,6 +10,7 @@ mod doors;
 mod dumps;
 mod failover;
 mod holes;
+mod log_moves;
 mod neighbours;
 mod publication;
 mod recover;

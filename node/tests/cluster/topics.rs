@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::{PROGRAM, three};
 
 /// A topic that no other test has.
-fn topic(pulsar: &Pulsar) -> String {
+pub(crate) fn topic(pulsar: &Pulsar) -> String {
     pulsar.topic(&format!("t-{:016x}", rand::random::<u64>()))
 }
 
@@ -224,9 +224,6 @@ async fn a_source_finds_its_topic_at_brokers_that_have_moved() -> Result<()> {
         .await?;
     world.node.until_trouble("shop", "PGC-P01").await?;
     world.server.sql("INSERT INTO t VALUES (2)").await?;
-    let other = log(brokers[1]).replace("/shop", "/other");
-    let refused = format!("source set shop {other} # 7: not moved yet");
-    world.node.run(&refused).await?;
     let set = format!("source set shop {}", log(brokers[1]));
     // That one takes the dead one's topics over a few seconds later.
     until("the move", async || {

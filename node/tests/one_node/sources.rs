@@ -109,13 +109,13 @@ async fn a_source_whose_server_never_answers_can_be_removed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_place_of_a_log_is_said_once_and_shown() -> Result<()> {
+async fn the_place_of_a_log_is_checked_and_shown() -> Result<()> {
     let mut world = World::start(PROGRAM).await?;
     world.node.set("URL", &world.server.url("postgres"));
     let node = &world.node;
     node.run(
         "source set shop --log embedded
-         source set shop --log pulsar://broker/shop # 7: PGC-N11 … is embedded … not moved yet
+         source set shop --log follow:pulsar://broker/shop # 2: PGC-N12 … is not moved
          source add shop --url $URL --log pulsar://broker/shop # 7: PGC-N11 … is embedded
          source add other --url $URL --log pulsar://127.0.0.1:1/shop --dry-run # 3: nothing was changed
          source add other --url $URL --log kafka://broker/shop --dry-run # 2: PGC-N12 … pulsar://",

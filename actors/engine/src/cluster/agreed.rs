@@ -183,6 +183,7 @@ impl Agreed {
             | Command::KeepHistory { .. }
             | Command::ChangeSource { .. }
             | Command::NoteHole { .. }
+            | Command::MoveLog { .. }
             | Command::AddFollower(_)
             | Command::RemoveFollower { .. }
             | Command::ActOnFollower { .. }

@@ -104,6 +104,16 @@ pub const OWNER_AWAY: Explanation = Explanation {
            source show NAME` for the owner and at that node",
 };
 
+/// A log could not be moved.
+pub const NOT_MOVED: Explanation = Explanation {
+    code: "PGC-L11",
+    title: "the log was not moved",
+    text: "A log is copied to its new place while the source is captured, and counts as moved only when \
+           all of it is there. This move ended before that: the source and its consumers go on with the \
+           log where it was, and nothing is lost.",
+    next: "mend what the message names, and run the same command again",
+};
+
 /// Every code of the family.
 pub const ALL: &[&Explanation] = &[
     &DISK_FULL,
@@ -116,4 +126,5 @@ pub const ALL: &[&Explanation] = &[
     &FENCED,
     &UNUSABLE,
     &OWNER_AWAY,
+    &NOT_MOVED,
 ];

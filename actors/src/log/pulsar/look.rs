@@ -2,17 +2,23 @@
 
 use std::sync::Arc;
 
-use pgcapture_engine::{checkpoint::Checkpoint, topic_policy::TopicPolicy};
+use pgcapture_engine::{
+    checkpoint::{Checkpoint, Epoch},
+    topic_policy::TopicPolicy,
+};
 
 use super::{
     admin, error::PulsarError, link, options::PulsarLogOptions, service::Service, shared::read_end,
 };
+use crate::log::Tail;
 
 /// What was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicLook {
     /// Its last log entry; `None` for one that is empty or not there yet.
     pub last: Option<Checkpoint>,
+    /// The epoch of that entry; zero when another owner has written it.
+    pub epoch: Epoch,
     /// Whether it is there.
     pub exists: bool,
     /// What brokers may remove; `None` when nobody said where to ask.
@@ -32,9 +38,9 @@ pub async fn look(options: &PulsarLogOptions) -> Result<TopicLook, PulsarError> 
     };
     // What is missing beside the topic, its namespace for one, has the same word later.
     drop(service.connect().await?);
-    let (exists, last) = match read_end(&service, &options.owner).await {
-        Err(error) if error.is_missing() => (false, None),
-        end => (true, end?.tail.last),
+    let (exists, tail) = match read_end(&service, &options.owner).await {
+        Err(error) if error.is_missing() => (false, Tail::default()),
+        end => (true, end?.tail),
     };
     let access = link::read(&*service.access)?;
     let policy = match &access.admin {
@@ -42,7 +48,8 @@ pub async fn look(options: &PulsarLogOptions) -> Result<TopicLook, PulsarError> 
         None => None,
     };
     Ok(TopicLook {
-        last,
+        last: tail.last,
+        epoch: tail.epoch,
         exists,
         policy,
     })

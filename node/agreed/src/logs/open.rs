@@ -7,12 +7,12 @@ use pgcapture_actors::log::{
     embedded::EmbeddedLog,
     pulsar::{Access, AccessSource, PulsarLog},
 };
-use pgcapture_engine::log_place::PulsarTopic;
+use pgcapture_engine::log_place::{LogPlace, PulsarTopic};
 use pgcapture_settings::config::PulsarAccess;
 
-/// See the module.
+/// An open log of either kind.
 #[derive(Clone, Debug)]
-pub(super) enum Open {
+pub enum Open {
     /// On this node's disk.
     Embedded(Arc<EmbeddedLog>),
     /// In a topic.
@@ -20,7 +20,9 @@ pub(super) enum Open {
 }
 
 impl Open {
-    pub(super) fn log(&self) -> Arc<dyn ChangeLog> {
+    /// Returns a share of it.
+    #[must_use]
+    pub fn log(&self) -> Arc<dyn ChangeLog> {
         match self {
             Self::Embedded(log) => Arc::<EmbeddedLog>::clone(log),
             Self::Pulsar(log) => Arc::<PulsarLog>::clone(log),
@@ -40,6 +42,10 @@ impl Open {
             Self::Embedded(_) => None,
             Self::Pulsar(log) => Some(log),
         }
+    }
+
+    pub(super) fn is_at(&self, place: &LogPlace) -> bool {
+        self.topic().map(|log| log.topic()) == place.topic()
     }
 
     pub(super) const fn is_here(&self) -> bool {
@@ -67,7 +73,7 @@ impl Open {
     }
 
     /// Waits until what was accepted is durable. A topic has that from its writer alone.
-    pub(super) async fn close(&self) {
+    pub async fn close(&self) {
         match self {
             Self::Embedded(log) => log.close().await,
             Self::Pulsar(_) => {}

@@ -35,7 +35,8 @@ pub struct SetArgs {
     publication: Option<String>,
     #[command(flatten)]
     wal: WalArgs,
-    /// Where its topic is when the brokers have moved. Another log is refused: a log is not moved yet.
+    /// Move the log: to embedded, or to pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC. Consumers keep their positions.
+    /// The topic that it is in, with other brokers, says that these have moved.
     #[arg(long, value_name = "PLACE")]
     log: Option<String>,
     /// What happens when changes are lost.

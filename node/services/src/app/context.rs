@@ -122,6 +122,7 @@ impl Context {
             DumpControllerHandle::start_on(reader, Arc::clone(&consensus), Arc::clone(&rows));
         let ranges = ranges(begun, &dumps, leader.clone());
         let routes = routes(begun, &logs);
+        sources.read_by(routes.clone());
         let gateway = gateway(config, begun, routes.clone(), Arc::clone(&ranges));
         let cursors = Arc::new(raft.clone());
         let agreed = (Arc::clone(&consensus), cursors as Arc<dyn CursorStore>);

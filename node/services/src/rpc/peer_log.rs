@@ -110,13 +110,14 @@ impl PeerLogService {
         loop {
             watched.logs.borrow_and_update();
             let known = Arc::clone(&watched.state.borrow_and_update());
+            let place = known.log_place(&name.source);
             let known = known.route(&name.source, &self.node).epoch();
             let is_behind = known.unwrap_or_default() < Epoch(name.epoch);
             if !is_behind {
                 if let Some(refusal) = watched.lost(name) {
                     return Err(refusal);
                 }
-                if let Some(log) = self.logs.get(&name.source) {
+                if let Some(log) = self.logs.get_at(&name.source, place) {
                     return Ok(log);
                 }
             }

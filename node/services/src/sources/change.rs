@@ -32,7 +32,7 @@ pub struct Change {
     pub wal: WalWish,
     /// What happens when changes are lost.
     pub on_gap: Option<OnGap>,
-    /// Where the log is: the same topic at another address. Any other place than now is refused.
+    /// Where the log is: the same topic at another address, or a place that it is moved to.
     pub log: Option<LogPlace>,
     /// The slot is ours from now on, whoever has read it.
     pub takes_slot: bool,

@@ -6,9 +6,12 @@
 
 use std::sync::Arc;
 
-use pgcapture_actors::postgres::{
-    Config, Connection, Replication, Secret,
-    catalog::{self, mark_slot_sql},
+use pgcapture_actors::{
+    log::pulsar::TopicLook,
+    postgres::{
+        Config, Connection, Replication, Secret,
+        catalog::{self, mark_slot_sql},
+    },
 };
 use pgcapture_engine::{
     cluster::{Command, Refusal, Source, SourceRecord, State},
@@ -16,6 +19,7 @@ use pgcapture_engine::{
     log_place::LogPlace,
     wal_guard::WalWish,
 };
+use pgcapture_settings::check::{Check, Verdict};
 
 use super::{
     Change, Secrets, SourceError, SourcePlan, Sources,
@@ -36,6 +40,14 @@ pub struct Changed {
     pub is_done: bool,
 }
 
+/// Another place of a log.
+#[derive(Debug)]
+struct OtherLog {
+    place: LogPlace,
+    /// Whether it has to be brought there; else only the brokers of its topic have another address.
+    is_copied: bool,
+}
+
 /// A source as it shall be.
 #[derive(Debug)]
 struct Wanted {
@@ -43,8 +55,8 @@ struct Wanted {
     source: Source,
     /// What holds for its WAL, when that changes.
     wal: Option<WalWish>,
-    /// Where its topic is now, when that changes.
-    log: Option<LogPlace>,
+    /// Where its log is, when that changes.
+    log: Option<OtherLog>,
     /// A new password for the file that this node keeps.
     inline: Option<Secret>,
     takes_slot: bool,
@@ -176,7 +188,7 @@ impl Sources {
     /// the database is part of the answer.
     pub async fn change(&self, change: Change, dry_run: bool) -> Result<Changed, SourceError> {
         let before = self.get(&change.name)?;
-        let log = self.moved_log(&change)?;
+        let log = self.other_log(&change).await?;
         let kept = self.secrets.kept(&change.name, before.password.as_ref());
         let mut wanted = Wanted::of(&before, &change, kept.as_deref())?;
         if wanted.inline.is_some() {
@@ -187,7 +199,7 @@ impl Sources {
             wanted.lines.push("its limit of kept WAL".to_owned());
         }
         if let Some(log) = log {
-            wanted.lines.push(format!("log: {log}"));
+            wanted.lines.push(format!("log: {}", log.place));
             wanted.log = Some(log);
         }
         let mut changed = Changed {
@@ -200,10 +212,8 @@ impl Sources {
         }
         self.refuse_taken_slot(&wanted)?;
         self.check_capture(&wanted.before, &wanted.source)?;
-        if let Some(topic) = wanted.log.as_ref().and_then(LogPlace::topic) {
-            let owner = self.topic_owner(&change.name);
-            let look = self.logs.look_at_topic(topic, &owner).await;
-            changed.plan.judge_topic(topic, &look);
+        if let Some(log) = &wanted.log {
+            self.check_topic(&change.name, log, &mut changed.plan).await;
         }
         if wanted.asks_database() {
             let checked = self
@@ -216,6 +226,10 @@ impl Sources {
         }
         if dry_run || changed.plan.has_errors() {
             return Ok(changed);
+        }
+        // First: the rest starts the agent anew, and nothing has changed if this fails.
+        if let Some(log) = wanted.log.take_if(|log| log.is_copied) {
+            Box::pin(self.move_log(&change.name, log.place)).await?;
         }
         self.carry_out(wanted, &changed.plan).await?;
         changed.is_done = true;
@@ -234,28 +248,52 @@ impl Sources {
         (wish != known).then_some(wish)
     }
 
-    /// Returns where a topic is now whose brokers have moved. Another log is refused: what consumers have not read yet
-    /// would stay in the old one.
-    fn moved_log(&self, change: &Change) -> Result<Option<LogPlace>, SourceError> {
+    /// Returns what becomes of the log, if anything.
+    async fn other_log(&self, change: &Change) -> Result<Option<OtherLog>, SourceError> {
         let state = Arc::clone(&self.consensus.state().borrow());
         let (name, now) = (&change.name, state.log_place(&change.name));
-        match &change.log {
-            None => return Ok(None),
-            Some(log) if log == now => return Ok(None),
-            Some(log) if now.has_moved_to(log) => {
-                state.check_log(name, log)?;
-                return Ok(Some(log.clone()));
-            }
-            Some(_) => {}
+        let Some(place) = change.log.clone().filter(|log| log != now) else {
+            return Ok(None);
+        };
+        let is_copied = !now.has_moved_to(&place);
+        if is_copied {
+            self.check_move(name, &place).await?;
+        } else {
+            state.check_log(name, &place)?;
         }
-        Err(SourceError::Checks {
-            explanation: &codes::node::CONFLICT,
-            text: format!("the log of source \"{name}\" is {now}, and a log is not moved yet"),
-            next: format!(
-                "add the database as another source with a slot of its own: `pgcapture source add NAME --log PLACE`; \
-                 remove \"{name}\" once its consumers have read what they need"
-            ),
-        })
+        Ok(Some(OtherLog { place, is_copied }))
+    }
+
+    /// Looks whether a topic can be the log. One that it is copied to must hold nothing but what this source wrote.
+    async fn check_topic(&self, name: &str, log: &OtherLog, plan: &mut SourcePlan) {
+        let Some(topic) = log.place.topic() else {
+            return;
+        };
+        let look = self
+            .logs
+            .look_at_topic(topic, &self.topic_owner(name))
+            .await;
+        let is_foreign = |it: &TopicLook| it.last.is_some() && !self.has_written(name, it.epoch);
+        let has_changes = self
+            .logs
+            .get(name)
+            .is_some_and(|it| it.tail().borrow().last.is_some());
+        let (text, next) = if log.is_copied && look.as_ref().is_ok_and(is_foreign) {
+            (
+                "holds changes that this source has not written",
+                "choose an empty topic",
+            )
+        } else if !log.is_copied && has_changes && look.as_ref().is_ok_and(|it| !it.exists) {
+            (
+                "is not at these brokers; a topic of the same name is taken for the same topic",
+                "to copy the log there, choose another name, or move it to embedded first",
+            )
+        } else {
+            return plan.judge_topic(topic, &look);
+        };
+        let text = format!("{} {text}", topic.full_name());
+        let check = Check::found(Verdict::Error, &codes::log::NOT_MOVED, text);
+        plan.checks.push(check.next(next));
     }
 
     /// Two sources would read one slot.
@@ -374,7 +412,7 @@ impl Sources {
         let is_ours = wanted.is_publication_ours;
         self.agree_capture(&wanted.before, &wanted.source, is_ours)
             .await?;
-        if let Some(log) = wanted.log {
+        if let Some(OtherLog { place: log, .. }) = wanted.log {
             let record = self.consensus.state().borrow().record(&name)?;
             let moved = SourceRecord { log, ..record };
             self.consensus.propose(Command::add(moved)).await?;

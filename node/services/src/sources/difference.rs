@@ -47,7 +47,10 @@ impl Difference {
         if said.log && source.log.has_moved_to(&wanted.log) {
             change.log = Some(wanted.log.clone());
         } else if said.log && wanted.log != source.log {
-            fixed.push(format!("its log is {}", source.log));
+            fixed.push(format!(
+                "its log is {}, which `pgcapture source set {} --log PLACE` moves",
+                source.log, source.name
+            ));
         }
         Self { change, fixed }
     }

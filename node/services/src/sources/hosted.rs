@@ -97,6 +97,7 @@ impl Hosting for Hosted<'_> {
 
     async fn settle(&self, name: &str) -> bool {
         let sources = self.sources;
+        let _turn = sources.starts.take(name).await;
         let newest = || Arc::clone(&sources.consensus.state().borrow());
         if self.is_unwanted(name, &newest()) {
             sources.drain(vec![name.to_owned()]).await;
@@ -234,7 +235,7 @@ impl Sources {
 
     /// Returns the epoch of an agent that starts now: the one under which the source was given to
     /// this node, or a new one when an agent has had that already.
-    async fn begin(&self, source: &Source) -> Result<Epoch, Trouble> {
+    pub(super) async fn begin(&self, source: &Source) -> Result<Epoch, Trouble> {
         let used = self.used().get(&source.name).copied();
         let epoch = if used.is_none_or(|used| used < source.epoch) {
             source.epoch
@@ -263,7 +264,7 @@ impl Sources {
     }
 
     /// Drains agents, all at once, and forgets them.
-    async fn drain(&self, names: Vec<String>) {
+    pub(super) async fn drain(&self, names: Vec<String>) {
         let drains = names.iter().filter_map(|name| {
             let running = self.running.borrow().get(name).cloned()?;
             Some(async move {

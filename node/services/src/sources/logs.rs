@@ -1,10 +1,15 @@
 //! The logs of this node's sources: opened for their readers, closed once another node has the source, removed
 //! when it is gone.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use futures_util::StreamExt as _;
-use pgcapture_engine::{checkpoint::Epoch, cluster::Route, log_place::LogPlace};
+use pgcapture_engine::{
+    checkpoint::{Checkpoint, Epoch},
+    cluster::{Route, State},
+    log_place::LogPlace,
+    lsn::Lsn,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{Sources, reconciler::RETRY_AFTER, trouble::log_trouble};
@@ -51,15 +56,18 @@ impl Sources {
     pub(super) async fn sweep_until(&self, stop: &CancellationToken) {
         let mut state = self.consensus.state();
         // For which sources everything was swept; most changes of the state are about something else.
-        let mut swept: Option<BTreeSet<String>> = None;
+        let mut swept: Option<Arc<State>> = None;
         while !stop.is_cancelled() {
             let wanted = Arc::clone(&state.borrow_and_update());
-            let is_same = |swept: &BTreeSet<String>| swept.iter().eq(wanted.sources.keys());
+            let is_same = |swept: &Arc<State>| {
+                swept.sources.keys().eq(wanted.sources.keys())
+                    && swept.added_fifth == wanted.added_fifth
+            };
             let is_done = swept.as_ref().is_some_and(is_same) || self.sweep_logs().await;
             if !is_done {
                 swept = None;
             } else if !swept.as_ref().is_some_and(is_same) {
-                swept = Some(wanted.sources.keys().cloned().collect());
+                swept = Some(Arc::clone(&wanted));
             }
             // A reader has it until it has found the new owner.
             let is_elsewhere = |name: &str| self.is_elsewhere(name);
@@ -86,8 +94,9 @@ impl Sources {
         let is_known = |name: &str| self.consensus.state().borrow().sources.contains_key(name);
         let mut is_done = self.logs.let_go_topics(is_known).await;
         for name in names {
-            // Those of sources that are there are looked at when they are opened.
+            // Whether they are of an earlier source of that name is looked at when they are opened.
             if is_known(&name) {
+                is_done &= self.sweep_left(&name).await;
                 continue;
             }
             let is_former = |epoch| self.is_former_log(&name, epoch);
@@ -103,6 +112,26 @@ impl Sources {
             }
         }
         is_done
+    }
+
+    /// Removes the files of a log that has moved to a topic; returns whether nothing is left to try again.
+    async fn sweep_left(&self, name: &str) -> bool {
+        let state = Arc::clone(&self.consensus.state().borrow());
+        let (Ok(source), Some(_)) = (state.source(name), state.log_place(name).topic()) else {
+            return true;
+        };
+        // A reader may be on its way around a hole, through these files.
+        let end = Checkpoint::new(Lsn(u64::MAX), u32::MAX);
+        let floor = self.floors.floor(&source.stream).unwrap_or(end);
+        if state.first_hole(name, None, floor, end).is_some() {
+            return false;
+        }
+        let is_left = |epoch| self.consensus.state().borrow().is_left_log(name, epoch);
+        let removed = self.logs.remove_left(name, is_left).await;
+        removed.unwrap_or_else(|error| {
+            tracing::warn!(source = name, %error, "the files of a log that has moved cannot be removed");
+            false
+        })
     }
 
     /// Tells by the newest state whether another node has the source.

@@ -249,7 +249,7 @@ async fn a_place_for_a_log_is_checked_before_anything_is_made() {
 }
 
 #[tokio::test]
-async fn a_log_stays_where_it_is() {
+async fn a_log_is_not_moved_to_where_somebody_else_writes() {
     let consensus = Arc::<Given>::default();
     let (_folder, sources) = sources(&consensus);
     consensus.apply([add("shop")]);
@@ -260,9 +260,11 @@ async fn a_log_stays_where_it_is() {
     };
     let same = sources.change(change("embedded"), false).await.unwrap();
     assert!(same.is_done && same.lines.is_empty());
-    let refused = sources.change(change("pulsar://broker/shop"), true).await;
+    let refused = sources
+        .change(change("follow:pulsar://broker/shop"), true)
+        .await;
     let refused = refused.unwrap_err();
-    assert!(refused.to_string().contains("not moved yet"), "{refused}");
+    assert!(refused.to_string().contains("is not moved"), "{refused}");
 }
 
 #[tokio::test]

@@ -58,6 +58,7 @@ pub(super) const NAMES: [&str; 36] = [
     "add_follower",
     "remove_follower",
     "act_on_follower",
+    "move_log",
 ];
 
 /// Returns the name of a kind of request.
@@ -88,6 +89,7 @@ pub(super) fn name(proposal: &Proposal) -> String {
             Command::ChangeSource { .. } => "change_source",
             Command::NoteHole { .. } => "note_hole",
             Command::AddRecord(_) => "add_record",
+            Command::MoveLog { .. } => "move_log",
             Command::AddFollower(_) => "add_follower",
             Command::RemoveFollower { .. } => "remove_follower",
             Command::ActOnFollower { .. } => "act_on_follower",
@@ -189,6 +191,15 @@ pub(super) fn proposals_of_6() -> Vec<Proposal> {
         act(FollowerAction::Pause),
         act(FollowerAction::Resume),
         act(FollowerAction::Copied { epoch: Epoch(2) }),
+        Command::MoveLog {
+            name: "placed".to_owned(),
+            epoch: Epoch(0),
+            to: "pulsar://b1.internal:6650/acme/cdc/moved".parse().unwrap(),
+            end: confirm::Origin {
+                previous: Some(Checkpoint::new(Lsn(900), 3)),
+                resume_lsn: Lsn(950),
+            },
+        },
     ])
 }
 

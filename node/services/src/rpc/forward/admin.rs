@@ -13,6 +13,7 @@ use pgcapture_agreed::{
     homes::Homes,
     resolver::{subscription_of, uri_of},
 };
+use pgcapture_engine::cluster::PROTOCOL_SIXTH;
 use pgcapture_proto::admin::v1::{
     AddSourceRequest, ChangeSourceRequest, ChangeSourceResponse, Consumer, ExplainOidsRequest,
     ExplainOidsResponse, Failover, GetConsumerRequest, GetNodeRequest, GetSetupRequest,
@@ -270,7 +271,8 @@ impl Admin for ForwardingAdmin {
     ) -> Result<Response<ChangeSourceResponse>, Status> {
         let target = self.forward.owner(&request, &request.get_ref().name);
         // An owner of an older version would not hear of a place for the log.
-        let target = target.filter(|_| request.get_ref().log.is_empty());
+        let hears = self.forward.state().protocol() >= PROTOCOL_SIXTH;
+        let target = target.filter(|_| hears || request.get_ref().log.is_empty());
         let (again, is_elsewhere) = (request.get_ref().clone(), target.is_some());
         match answer!(self, target, request, change_source) {
             // It is agreed on: an owner that cannot be asked, or is of an older version, obeys as well.

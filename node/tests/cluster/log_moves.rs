@@ -1,0 +1,141 @@
+//! `source set --log`: a log moves to a topic and back, and no consumer misses a change or gets one twice.
+
+use pgcapture_world::{
+    Consumer, Load, Node, Numbers, Port, Pulsar, Result, Running, SOURCE, World, Writer, id, until,
+};
+
+use crate::{PROGRAM, T, captured, take_in_order, topics::topic};
+
+const SLOW: &str = "shop/slow";
+
+/// Has a consumer that comes now and then take the next rows, and leave.
+async fn visit(node: &Node, from: i64, last: i64) -> Result<()> {
+    let mut consumer = node.join(SLOW, &[("Start", "earliest".into())]).await?;
+    take_in_order(&mut consumer, from, last).await?;
+    consumer.close().await
+}
+
+async fn move_to(node: &Node, log: &str) -> Result<()> {
+    let moved = node.rows(&format!("source set shop --log {log}")).await?;
+    assert_eq!(moved[0]["log"], log);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_goes_to_a_topic_and_back_under_load() -> Result<()> {
+    let Some(pulsar) = Pulsar::shared().await? else {
+        return Ok(());
+    };
+    let world = World::start(PROGRAM).await?;
+    let (node, server) = (&world.node, &world.server);
+    let awake = world.consumer().await?;
+    Consumer::of(SLOW).open(&[node]).await?.leave().await;
+    let mut writer = Writer::start(&server.url("postgres"), Load::default());
+    let (first, second) = (topic(pulsar), topic(pulsar));
+    for log in [&first, "embedded", &first, &second] {
+        writer.commits(30).await?;
+        move_to(node, log).await?;
+    }
+    writer.commits(30).await?;
+    writer.stop().await?;
+    awake.compare(&writer, server).await?;
+    assert!(
+        awake.received().iter().all(|it| it.session == 1),
+        "a session was ended"
+    );
+    let slow = Consumer::of(SLOW).open(&[node]).await?;
+    slow.compare(&writer, server).await?;
+    let files = node.data().join("logs").join(SOURCE);
+    let is_gone = async || {
+        (!files.exists())
+            .then_some(())
+            .ok_or("they are there".to_owned())
+    };
+    until("the files of the log to go", is_gone).await?;
+
+    let nobody = Port::reserve()?;
+    let refused = format!(
+        "source add other --url '{}'
+         source set other --log {first} # 3: PGC-L11 … has not written
+         source set other --log {second} # 7: PGC-N11
+         source set other --log pulsar://{}/t # 3: PGC-P01
+         source pause shop
+         source set shop --log embedded # 3: PGC-L11 … paused",
+        server.url("postgres"),
+        nobody.address()
+    );
+    node.run(&refused).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_killed_while_it_moves_a_log_loses_nothing() -> Result<()> {
+    let Some(pulsar) = Pulsar::shared().await? else {
+        return Ok(());
+    };
+    let mut world = World::of(PROGRAM, T).await?;
+    let mut numbers = Numbers::start(&world.server.url("postgres"));
+    let (topic, mut next) = (topic(pulsar), 1);
+    // Each is logged at the beginning of a step.
+    for step in ["copying the log", "draining the agent"] {
+        for log in [&topic, "embedded"] {
+            visit(&world.node, next, next).await?;
+            next += 1;
+            numbers.more().await?;
+            let _command = begin_move(&world.node, log, step).await?;
+            world.node.crash().await?;
+            world.node.until_state(SOURCE, "following").await?;
+            move_to(&world.node, log).await?;
+        }
+    }
+    visit(&world.node, next, numbers.stop().await?).await
+}
+
+/// Starts the command at the owner, and returns once that has logged a step.
+async fn begin_move(owner: &Node, log: &str, step: &str) -> Result<Running> {
+    let count = || owner.log().matches(step).count();
+    let before = count();
+    let command = owner.start(&format!("source set shop --log {log}"))?;
+    until(step, async || {
+        (count() > before)
+            .then_some(())
+            .ok_or_else(|| command.said())
+    })
+    .await?;
+    Ok(command)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_that_is_behind_outlives_moves_and_their_owners() -> Result<()> {
+    let Some(pulsar) = Pulsar::shared().await? else {
+        return Ok(());
+    };
+    let (mut cluster, first, other) = captured("").await?;
+    let mut numbers = Numbers::start(&cluster.server.url("postgres"));
+    visit(cluster.node(other), 1, 2).await?;
+    let log = topic(pulsar);
+    let _command = begin_move(cluster.node(first), &log, "draining the agent").await?;
+    cluster.nodes[first].kill().await?;
+    let second = cluster.owner_after(first).await?;
+    cluster.nodes[first].start_again().await?;
+    cluster
+        .node(second)
+        .until_state(SOURCE, "following")
+        .await?;
+    let third = cluster.node(3 - first - second);
+    let mut awake = third.join(SOURCE, &[]).await?;
+    let began = id(&awake.take().await?);
+    for log in [&log, "embedded"] {
+        move_to(third, log).await?;
+        numbers.more().await?;
+    }
+    // The slot has not waited for the slow one: what it lacks is on the disk of the owner before.
+    cluster.move_source(second, first).await?;
+    cluster.node(first).until_state(SOURCE, "following").await?;
+    visit(third, 3, 4).await?;
+    move_to(third, &topic(pulsar)).await?;
+    numbers.more().await?;
+    let last = numbers.stop().await?;
+    take_in_order(&mut awake, began + 1, last).await?;
+    cluster.nodes[second].stop().await?;
+    visit(cluster.node(first), 5, last).await
+}
