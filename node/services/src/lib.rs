@@ -6,6 +6,8 @@ mod doors;
 
 pub mod sources;
 
+pub mod topic_apply;
+
 pub mod replicas;
 
 pub mod followers;

@@ -3,24 +3,17 @@
 //! Keeps nothing but its position, in the database, where the Go program keeps its own: either program goes on where the
 //! other one has ended.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::path::PathBuf;
 
 use clap::Args;
 use pgcapture_actors::{
-    apply::{Applier, ApplyOptions, ApplyStatus, OnConflict},
-    postgres::{Config as Database, apply::position::Position},
+    apply::{ApplyStatus, OnConflict},
+    postgres::Config as Database,
 };
 use pgcapture_agreed::logs::Logs;
 use pgcapture_commands::{Failure, Global, address, interrupt::Interrupt, show::output};
-use pgcapture_engine::{
-    apply::recovery::recovered_until,
-    codes::{self, Explanation, source},
-    log_place::{LogPlace, PulsarTopic, object_name},
-};
+use pgcapture_engine::codes::{self, Explanation, source};
+use pgcapture_services::topic_apply::TopicApply;
 
 use super::{config::FileArgs, own_node::ignored, start::start_telemetry};
 
@@ -98,37 +91,25 @@ pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Fail
             ignored(flag, why);
         }
     }
-    let name = object_name(&args.topic);
     let url = address::complete(&args.url).map_err(|failure| Failure { exit: 1, ..failure })?;
     let target = Database::parse(&url).map_err(|error| failed(&source::BAD_URL, &error))?;
-    let topic = PulsarTopic::new(&args.service, &args.topic);
-    let topic = topic.map_err(|error| failed(&codes::node::BAD_REQUEST, &error))?;
-    let config = args.files.load(&[])?;
-    let logs = Arc::new(Logs::new(&config));
-    let place = LogPlace::Followed(topic);
-    let opened = logs.open_topic(&name, &place, "pgcapture/pulsar2pg");
-    tokio::select! {
-        () = interrupt.heard() => return Ok(()),
-        opened = opened => opened.map_err(|error| {
-            failed(error.explanation().unwrap_or(&codes::pulsar::UNREACHABLE), &error)
-        })?,
-    }
-    let Some(log) = logs.get(&name) else {
-        return Err(Failure::new(
-            1,
-            &codes::pulsar::UNREACHABLE,
-            "the topic was closed",
-        ));
+    let logs = Logs::new(&args.files.load(&[])?);
+    let wish = TopicApply {
+        target,
+        service: args.service,
+        topic: args.topic,
+        server_log: args.server_log,
+        transactions_max: args.transactions_max,
+        on_conflict: args.on_conflict,
     };
-    let mut options = ApplyOptions::new(log, target, name);
-    options.on_conflict = args.on_conflict;
-    options.transactions_max = args.transactions_max;
-    // Without a position the Go program begins with the oldest message.
-    options.start = Some(match &args.server_log {
-        None => Position::default(),
-        Some(file) => recovered(file)?,
-    });
-    let mut applier = Applier::start(options);
+    let started = tokio::select! {
+        () = interrupt.heard() => return Ok(()),
+        started = wish.start(&logs) => started,
+    };
+    let mut applier = started.map_err(|trouble| {
+        let explanation = codes::find(trouble.code).unwrap_or(&codes::node::BAD_REQUEST);
+        Failure::new(1, explanation, trouble.text)
+    })?;
     let ended = tokio::select! {
         () = interrupt.heard() => {
             applier.stop();
@@ -142,17 +123,6 @@ pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Fail
         Ok(Err(error)) => Err(failed(error.explanation(), &error)),
         Err(end) => Err(failed(&codes::node::STORE_FAILED, &end)),
     }
-}
-
-/// Reads from the log of a promoted standby up to where it has its source's changes.
-fn recovered(file: &Path) -> Result<Position, Failure> {
-    let bad = |text: String| Failure::new(1, &codes::node::BAD_REQUEST, text);
-    let text =
-        fs::read(file).map_err(|error| bad(format!("cannot read {}: {error}", file.display())))?;
-    let text = String::from_utf8_lossy(&text);
-    let until = recovered_until(&text);
-    let until = until.ok_or_else(|| bad(format!("{} tells of no recovery", file.display())))?;
-    Ok(Position::through(until))
 }
 
 fn tell(global: &Global, status: &ApplyStatus) {

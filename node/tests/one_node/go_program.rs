@@ -11,7 +11,7 @@ use pgcapture_proto::{
 };
 use pgcapture_world::{
     Capture, Consumer, Load, Node, Port, Pulsar, Result, Running, SOURCE, Server, Shell, Writer,
-    id, until,
+    id, page, until,
 };
 use prost_types::Value;
 use rustix::process::Signal;
@@ -174,7 +174,7 @@ async fn an_agent_is_told_what_to_capture_and_never_says_a_password() -> Result<
                $TOPIC --AgentCommand";
     let lines = format!(
         "{say} status # {{}}
-         {say} pulsar2pg # 1: the Go program
+         {say} pulsar2pg --PGLogPath $STATE_DIRECTORY # 2: no regular file
          {say} other # 2: PGC-N12"
     );
     old.shell.run(&lines).await?;
@@ -450,4 +450,60 @@ async fn a_slot_of_pglogical_is_gone_on_with_though_it_has_no_publication() -> R
         .await?;
     assert_eq!(consumer.take_until(2).await?, [1, 2]);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_is_told_what_to_apply() -> Result<()> {
+    let Some(mut old) = old().await? else {
+        return Ok(());
+    };
+    let replica = Server::start().await?;
+    tokio::try_join!(old.server.sql(T), replica.sql(T))?;
+    let _capture = old.capture().await?;
+    let (port, metrics) = (Port::reserve()?, Port::reserve()?);
+    old.shell.set("AGENT", &port.address());
+    old.shell.set("METRICS", &metrics.address());
+    old.shell.set(
+        "REPLICA",
+        &replica.url("postgres").replacen("@", ":canary@", 1),
+    );
+    let mut agent = old
+        .shell
+        .start("agent --ListenAddr $AGENT --ExportPrometheus --PrometheusAddr $METRICS")?;
+    agent.until_said("is ready").await?;
+    assert!(
+        page(&metrics.address(), "/metrics")
+            .await?
+            .contains("pgcapture_")
+    );
+    let say = "configure --once --AgentAddr $AGENT --AgentCommand pulsar2pg --PGConnURL $REPLICA --PulsarURL $PULSAR \
+               --PulsarTopic $TOPIC";
+    let lag = |report: &serde_json::Value| report["ReplicationLagMilliseconds"].as_f64();
+    let report = old.shell.json(say).await?;
+    assert_eq!(lag(&report), Some(-1.0));
+    assert!(!report.to_string().contains("canary"), "{report}");
+    old.server.sql("INSERT INTO t VALUES (1)").await?;
+    old.shell
+        .until(say, |report| lag(report) >= Some(0.0))
+        .await?;
+
+    // What halts it is told once, and the next call begins anew.
+    replica
+        .sql("INSERT INTO t VALUES (2, 'in the way')")
+        .await?;
+    old.server.sql("INSERT INTO t VALUES (2)").await?;
+    agent.until_said("the applier has halted").await?;
+    assert!(!old.shell.ask(say).await?.is_good());
+    replica.sql("DELETE FROM t WHERE id = 2").await?;
+    old.shell
+        .until(say, |report| lag(report) >= Some(0.0))
+        .await?;
+    assert_eq!(
+        replica
+            .value("SELECT count(*) FROM t WHERE v IS NULL")
+            .await?,
+        "2"
+    );
+    assert_eq!(agent.end(Signal::TERM).await?, Some(0));
+    old.shell.run("version # version: ").await.map(drop)
 }

@@ -135,7 +135,11 @@ impl Context {
         );
         let orders = TaskTracker::new();
         Self {
-            configurer: Arc::new(Configurer::new(Arc::clone(&sources), orders.clone())),
+            configurer: Arc::new(Configurer::new(
+                Arc::clone(&sources),
+                Arc::clone(&logs),
+                orders.clone(),
+            )),
             wish: wish.clone(),
             cluster: cluster.to_string(),
             raft: raft.clone(),

@@ -2,14 +2,16 @@
 //!
 //! That agent keeps nothing; a node keeps its sources, and goes on with them by itself. So the first call adds a
 //! source, and every later one is answered with how it does, unless it says that the brokers have moved. What comes back
-//! never holds a password.
+//! never holds a password. An applier is not kept: it lives until the node stops, and the next call starts it again.
 
 use std::sync::Arc;
 
 use pgcapture_actors::{
     agent::{AgentState, Trouble},
+    apply::{Applier, ApplyState, OnConflict},
     postgres::Config,
 };
+use pgcapture_agreed::logs::Logs;
 use pgcapture_engine::{
     cluster::{Origin, SourceRecord},
     codes,
@@ -19,20 +21,25 @@ use pgcapture_settings::config::SourceSection;
 use prost_types::{Struct, Value, value::Kind};
 use tokio::sync::Mutex;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::{
     rpc::order,
     sources::{SourceError, Sources, TopicCapture},
+    topic_apply::TopicApply,
 };
 
 /// How the source was tracked that an agent left behind a subscription for.
 const TRACKERS: [&str; 3] = ["", "pulsar", "pulsarSub"];
 
+/// Transactions that are applied together when nothing is said.
+const BATCH_SIZE: u32 = 100;
+
 /// What configures the sources of a node.
 #[derive(Debug)]
 pub(crate) struct Configurer {
     sources: Arc<Sources>,
+    logs: Arc<Logs>,
     orders: TaskTracker,
     /// What was asked first, without passwords. Held while a source is added: the next call comes soon.
     first: Mutex<Option<Configured>>,
@@ -40,26 +47,44 @@ pub(crate) struct Configurer {
 
 #[derive(Clone, Debug)]
 struct Configured {
-    source: String,
+    work: Work,
     parameters: Struct,
 }
 
+#[derive(Clone, Debug)]
+enum Work {
+    /// The source of this name.
+    Capture(String),
+    Apply(Arc<Applier>),
+}
+
 impl Configured {
+    /// Tells whether it is an applier that has worked, and will again by itself. One that never has may have been
+    /// given a wrong address.
+    fn tries_again(&self) -> bool {
+        let Work::Apply(applier) = &self.work else {
+            return false;
+        };
+        let now = applier.status().borrow().clone();
+        now.state != ApplyState::Halted && now.applied.is_some()
+    }
+
     /// Tells whether somebody says that the brokers of the same topic are at another address. Whatever else is said
     /// again has no effect, as ever.
     fn has_moved(&self, parameters: Option<&Struct>) -> bool {
         parameters.is_some_and(|said| {
             let is_same = |name| text(said, name) == text(&self.parameters, name);
-            text(said, "Command") == "pg2pulsar" && is_same("PulsarTopic") && !is_same("PulsarURL")
+            is_same("Command") && is_same("PulsarTopic") && !is_same("PulsarURL")
         })
     }
 }
 
 impl Configurer {
     /// `orders` are awaited when the node stops.
-    pub(crate) fn new(sources: Arc<Sources>, orders: TaskTracker) -> Self {
+    pub(crate) fn new(sources: Arc<Sources>, logs: Arc<Logs>, orders: TaskTracker) -> Self {
         Self {
             sources,
+            logs,
             orders,
             first: Mutex::default(),
         }
@@ -71,7 +96,7 @@ impl Configurer {
         let has_moved = |configured: &Configured| configured.has_moved(parameters.as_ref());
         if let Some(configured) = first.clone().filter(|first| !has_moved(first)) {
             let report = self.report(&configured);
-            if report.is_err() {
+            if report.is_err() && !configured.tries_again() {
                 // Somebody has to act; the next call tells the node anew.
                 *first = None;
             }
@@ -79,17 +104,20 @@ impl Configurer {
         }
         let parameters = parameters.ok_or_else(|| bad("parameters are needed".to_owned()))?;
         let commands = "\"Command\" is one of pg2pulsar, pulsar2pg and status";
-        match text(&parameters, "Command") {
-            "pg2pulsar" => {}
-            "pulsar2pg" => return Err(no_applier()),
+        let configured = match text(&parameters, "Command") {
+            "pg2pulsar" => self.add(parameters).await?,
+            "pulsar2pg" => {
+                // One whose brokers have moved holds the lock of the database.
+                *first = None;
+                self.apply(parameters).await?
+            }
             "status" => {
                 return self
                     .kept()
                     .map_or_else(|| Ok(Struct::default()), |it| self.report(&it));
             }
             _ => return Err(bad(commands.to_owned())),
-        }
-        let configured = self.add(parameters).await?;
+        };
         let report = self.report(&configured)?;
         *first = Some(configured);
         Ok(report)
@@ -109,7 +137,31 @@ impl Configurer {
         })
         .await?;
         let parameters = without_passwords(parameters);
-        Ok(Configured { source, parameters })
+        Ok(Configured {
+            work: Work::Capture(source),
+            parameters,
+        })
+    }
+
+    /// Begins to apply a topic to a database.
+    async fn apply(&self, parameters: Struct) -> Result<Configured, Status> {
+        let url = needed(&parameters, "PGConnURL")?;
+        let named = self.sources.check_named(&url, None).await;
+        named.map_err(crate::rpc::IntoStatus::into_status)?;
+        let server_log = text(&parameters, "PGLogPath");
+        let wish = TopicApply {
+            target: Config::parse(&url).map_err(|error| bad(error.to_string()))?,
+            service: needed(&parameters, "PulsarURL")?,
+            topic: needed(&parameters, "PulsarTopic")?,
+            server_log: (!server_log.is_empty()).then(|| server_log.into()),
+            transactions_max: batch_size(&parameters)?,
+            on_conflict: OnConflict::Halt,
+        };
+        let applier = wish.start(&self.logs).await.map_err(told)?;
+        Ok(Configured {
+            work: Work::Apply(Arc::new(applier)),
+            parameters: without_passwords(parameters),
+        })
     }
 
     /// Returns a source that was added in an earlier life of this node, as parameters would say it.
@@ -131,37 +183,72 @@ impl Configurer {
         ];
         let fields = fields.map(|(name, value)| (name.to_owned(), string(value)));
         Some(Configured {
-            source: record.name.clone(),
+            work: Work::Capture(record.name.clone()),
             parameters: Struct {
                 fields: fields.into(),
             },
         })
     }
 
-    /// The parameters with the count of transactions, or why nothing goes on.
+    /// The parameters with the count of transactions or the lag, or why nothing goes on.
     fn report(&self, configured: &Configured) -> Result<Struct, Status> {
-        let source = self.sources.get(&configured.source);
-        let source = source.map_err(crate::rpc::IntoStatus::into_status)?;
-        let (_, agent) = self.sources.status(&source);
-        if let (AgentState::Halted, Some(Trouble { code, text, next })) =
-            (agent.state, agent.trouble)
-        {
-            return Err(status(code, text, &next));
-        }
-        let mut report = configured.parameters.clone();
-        let count = Value {
-            kind: Some(Kind::NumberValue(agent.transaction_count as f64)),
+        let (name, number) = match &configured.work {
+            Work::Capture(source) => ("SourceTxCounter", self.transactions(source)?),
+            Work::Apply(applier) => ("ReplicationLagMilliseconds", lag(applier)?),
         };
-        report.fields.insert("SourceTxCounter".to_owned(), count);
+        let mut report = configured.parameters.clone();
+        report.fields.insert(name.to_owned(), number.into());
         Ok(report)
+    }
+
+    fn transactions(&self, source: &str) -> Result<f64, Status> {
+        let source = self
+            .sources
+            .get(source)
+            .map_err(crate::rpc::IntoStatus::into_status)?;
+        let (_, agent) = self.sources.status(&source);
+        match (agent.state, agent.trouble) {
+            (AgentState::Halted, Some(trouble)) => Err(told(trouble)),
+            _ => Ok(agent.transaction_count as f64),
+        }
+    }
+}
+
+/// Returns milliseconds, and -1 before the first commit. Any trouble is told, as the Go agent ends at any.
+fn lag(applier: &Applier) -> Result<f64, Status> {
+    let now = applier.status().borrow().clone();
+    match now.trouble {
+        Some(trouble) => Err(told(trouble)),
+        None if now.transaction_count == 0 => Ok(-1.0),
+        None => Ok(now.lag.as_millis() as f64),
+    }
+}
+
+fn told(Trouble { code, text, next }: Trouble) -> Status {
+    status(code, text, &next)
+}
+
+fn needed(parameters: &Struct, name: &str) -> Result<String, Status> {
+    match text(parameters, name) {
+        "" => Err(bad(format!("\"{name}\" is needed in the parameters"))),
+        text => Ok(text.to_owned()),
+    }
+}
+
+fn batch_size(parameters: &Struct) -> Result<u32, Status> {
+    match parameters
+        .fields
+        .get("BatchTxSize")
+        .and_then(|it| it.kind.as_ref())
+    {
+        None => Ok(BATCH_SIZE),
+        Some(Kind::NumberValue(size)) if *size >= 0.0 => Ok((*size as u32).max(1)),
+        Some(_) => Err(bad("\"BatchTxSize\" is a number of transactions".to_owned())),
     }
 }
 
 fn read(parameters: &Struct) -> Result<TopicCapture, Status> {
-    let needed = |name: &str| match text(parameters, name) {
-        "" => Err(bad(format!("\"{name}\" is needed in the parameters"))),
-        text => Ok(text.to_owned()),
-    };
+    let needed = |name| needed(parameters, name);
     let tables = text(parameters, "Tables").split(',');
     let capture = TopicCapture {
         url: needed("PGConnURL")?,
@@ -223,9 +310,4 @@ fn without_passwords(mut parameters: Struct) -> Struct {
 fn bad(what: String) -> Status {
     let bad = &codes::node::BAD_REQUEST;
     status(bad.code, what, bad.next)
-}
-
-fn no_applier() -> Status {
-    let what = "an agent does not apply a topic to a database; next: run pulsar2pg as a command, with the flags of the Go program";
-    Status::new(Code::Unimplemented, what)
 }
