@@ -108,7 +108,7 @@ async fn go_on_after(target: &mut dyn LogWriter, after: Checkpoint) -> Result<Ta
     step(target.reset(origin)).await
 }
 
-/// Returns a cursor from which `source` can be read and `target` cannot.
+/// Returns a cursor from which `source` can be read and `target` cannot, whatever is appended to it.
 ///
 /// # Errors
 ///

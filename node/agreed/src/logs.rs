@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use pgcapture_actors::log::{
     ChangeLog, LogError,
     embedded::{Consumers, EmbeddedLog, EmbeddedLogOptions, UnknownConsumers},
-    pulsar::{self, PulsarError, PulsarLogOptions, TopicLook},
+    pulsar::{self, PulsarError, PulsarLog, PulsarLogOptions, TopicLook},
 };
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
@@ -133,7 +133,7 @@ impl Logs {
     ///
     /// # Errors
     ///
-    /// As [`pulsar::PulsarLog::open`].
+    /// As [`PulsarLog::open`].
     pub async fn open_topic(
         &self,
         source: &str,
@@ -152,6 +152,42 @@ impl Logs {
         self.close_one(source).await;
         self.insert(source, log);
         Ok(())
+    }
+
+    /// Opens the log of a source at a place where it is not yet; nobody else gets it. The caller closes it.
+    ///
+    /// # Errors
+    ///
+    /// As [`EmbeddedLog::open`] and [`PulsarLog::open`].
+    pub async fn open_beside(
+        &self,
+        source: &str,
+        place: &LogPlace,
+        owner: &str,
+    ) -> Result<Open, LogError> {
+        let Some(topic) = place.topic() else {
+            let slot = self.slot(source);
+            let _judging = slot.judging.lock().await;
+            return self.open_files(source).await.map(Open::Embedded);
+        };
+        let options = PulsarLogOptions {
+            source: source.to_owned(),
+            is_followed: place.is_followed(),
+            ..self.topic_options(topic, owner)
+        };
+        PulsarLog::open(options).await.map(Open::Pulsar)
+    }
+
+    async fn open_files(&self, source: &str) -> Result<Arc<EmbeddedLog>, LogError> {
+        let (directory, options) = (self.directory.join(source), self.embedded_options(source));
+        let opened = tokio::task::spawn_blocking(|| EmbeddedLog::open(directory, options)).await;
+        opened.map_err(|error| self.io("open", source, std::io::Error::other(error)))?
+    }
+
+    /// Returns the log of a source as it is open now.
+    #[must_use]
+    pub fn opened(&self, source: &str) -> Option<Open> {
+        self.lock().get(source).cloned()
     }
 
     fn topic_options(&self, topic: &PulsarTopic, owner: &str) -> PulsarLogOptions {

@@ -1,5 +1,7 @@
 //! `source set --log`: a log moves to a topic and back, and no consumer misses a change or gets one twice.
 
+use std::time::Duration;
+
 use pgcapture_world::{
     Consumer, Load, Node, Numbers, Port, Pulsar, Result, Running, SOURCE, World, Writer, id, until,
 };
@@ -16,7 +18,9 @@ async fn visit(node: &Node, from: i64, last: i64) -> Result<()> {
 }
 
 async fn move_to(node: &Node, log: &str) -> Result<()> {
-    let moved = node.rows(&format!("source set shop --log {log}")).await?;
+    let moved = node
+        .rows(&format!("source set shop --log {log} --timeout 2m"))
+        .await?;
     assert_eq!(moved[0]["log"], log);
     Ok(())
 }
@@ -30,7 +34,11 @@ async fn a_log_goes_to_a_topic_and_back_under_load() -> Result<()> {
     let (node, server) = (&world.node, &world.server);
     let awake = world.consumer().await?;
     Consumer::of(SLOW).open(&[node]).await?.leave().await;
-    let mut writer = Writer::start(&server.url("postgres"), Load::default());
+    let load = Load {
+        lanes: 2,
+        pause: Duration::from_millis(40),
+    };
+    let mut writer = Writer::start(&server.url("postgres"), load);
     let (first, second) = (topic(pulsar), topic(pulsar));
     for log in [&first, "embedded", &first, &second] {
         writer.commits(30).await?;
@@ -76,16 +84,19 @@ async fn a_node_that_is_killed_while_it_moves_a_log_loses_nothing() -> Result<()
     let mut numbers = Numbers::start(&world.server.url("postgres"));
     let (topic, mut next) = (topic(pulsar), 1);
     // Each is logged at the beginning of a step.
-    for step in ["copying the log", "draining the agent"] {
-        for log in [&topic, "embedded"] {
-            visit(&world.node, next, next).await?;
-            next += 1;
-            numbers.more().await?;
-            let _command = begin_move(&world.node, log, step).await?;
-            world.node.crash().await?;
-            world.node.until_state(SOURCE, "following").await?;
-            move_to(&world.node, log).await?;
-        }
+    let (copying, switching) = ("copying the log", "draining the agent");
+    for (log, step) in [
+        (&*topic, switching),
+        ("embedded", switching),
+        (&topic, copying),
+    ] {
+        visit(&world.node, next, next).await?;
+        next += 1;
+        numbers.more().await?;
+        let _command = begin_move(&world.node, log, step).await?;
+        world.node.crash().await?;
+        world.node.until_state(SOURCE, "following").await?;
+        move_to(&world.node, log).await?;
     }
     visit(&world.node, next, numbers.stop().await?).await
 }

@@ -10,7 +10,7 @@ use pgcapture_engine::{batch::Batch, checkpoint::Checkpoint, lsn::Lsn};
 use tokio::sync::watch;
 
 use super::{
-    cursor::{Cursor, Found, From},
+    cursor::{Cursor, Found, From, message_id},
     entry::{Decoder, Stored},
     error::PulsarError,
     seek::seek,
@@ -127,8 +127,15 @@ impl TopicReader {
                     let ago = seconds_since(time) + CLOCKS_DIFFER_SECS;
                     Cursor::open(service, &From::Ago(ago as u64)).await
                 }
-                (Some(passed), _) => seek(service, passed, shared.idle()).await,
-                (None, _) => Cursor::open(service, &From::Earliest).await,
+                (Some(passed), _) if !shared.is_near_beginning(passed) => {
+                    match shared.place_near(passed) {
+                        Some((ledger, entry)) => {
+                            Cursor::open(service, &From::Entry(message_id(ledger, entry))).await
+                        }
+                        None => seek(service, passed, shared.idle()).await,
+                    }
+                }
+                _ => Cursor::open(service, &From::Earliest).await,
             }
         })
     }

@@ -34,6 +34,9 @@ const MARKS_MAX: usize = 1_000;
 /// Places that are remembered; beyond it every second one is forgotten, and the subscriptions move in longer steps.
 const PLACES_MAX: usize = 8_192;
 
+/// So many entries are read sooner than a place is searched.
+const NEAR_ENTRIES_MAX: u64 = 256;
+
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -208,6 +211,19 @@ impl Shared {
         let state = self.lock();
         let mut before = state.places.range(..=done);
         before.next_back().map(|(_, place)| *place)
+    }
+
+    /// Tells whether what follows a log entry is known to be among the first entries of the topic.
+    pub(super) fn is_near_beginning(&self, done: Checkpoint) -> bool {
+        let state = self.lock();
+        state.floor.is_none() && state.earliest.is_some_and(|(first, _)| done <= first)
+    }
+
+    /// Returns a known place shortly before what follows a log entry.
+    pub(super) fn place_near(&self, done: Checkpoint) -> Option<(u64, u64)> {
+        let before = self.place_of(done)?;
+        let (ledger, entry) = *self.lock().places.range(done..).next()?.1;
+        (ledger == before.0 && entry.abs_diff(before.1) <= NEAR_ENTRIES_MAX).then_some(before)
     }
 
     /// Returns the known places of entries of the topic that lie wholly in a run of log entries.

@@ -1,13 +1,9 @@
-//! The second log that a source has while its log is moved, and the one that it leaves behind.
+//! The end of a move: the copy becomes the log of its source, and the old place is cleared.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use pgcapture_actors::log::{
-    ChangeLog, LogError,
-    embedded::EmbeddedLog,
-    pulsar::{PulsarLog, PulsarLogOptions},
-};
-use pgcapture_engine::{checkpoint::Epoch, log_place::LogPlace};
+use pgcapture_actors::log::{ChangeLog as _, LogError};
+use pgcapture_engine::checkpoint::Epoch;
 use tokio::time::{Instant, sleep};
 
 use super::{Logs, open::Open};
@@ -19,36 +15,6 @@ const LEFT_AFTER: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 impl Logs {
-    /// Opens the log of a source at a place where it is not yet; nobody else gets it. The caller closes it.
-    ///
-    /// # Errors
-    ///
-    /// As [`EmbeddedLog::open`] and [`PulsarLog::open`].
-    pub async fn open_beside(
-        &self,
-        source: &str,
-        place: &LogPlace,
-        owner: &str,
-    ) -> Result<Open, LogError> {
-        let Some(topic) = place.topic() else {
-            let slot = self.slot(source);
-            let _judging = slot.judging.lock().await;
-            return self.open_files(source).await.map(Open::Embedded);
-        };
-        let options = PulsarLogOptions {
-            source: source.to_owned(),
-            is_followed: place.is_followed(),
-            ..self.topic_options(topic, owner)
-        };
-        PulsarLog::open(options).await.map(Open::Pulsar)
-    }
-
-    async fn open_files(&self, source: &str) -> Result<Arc<EmbeddedLog>, LogError> {
-        let (directory, options) = (self.directory.join(source), self.embedded_options(source));
-        let opened = tokio::task::spawn_blocking(|| EmbeddedLog::open(directory, options)).await;
-        opened.map_err(|error| self.io("open", source, std::io::Error::other(error)))?
-    }
-
     /// Removes the files of a source's log when `is_left` tells by their newest epoch that it has moved away from
     /// them; tells whether none are left. Files that are open stay.
     ///
@@ -81,10 +47,12 @@ impl Logs {
         self.remove_files(source).await.map(|()| true)
     }
 
-    /// Returns the log of a source as it is open now.
-    #[must_use]
-    pub fn opened(&self, source: &str) -> Option<Open> {
-        self.lock().get(source).cloned()
+    /// Makes a copy the log of its source, which it has moved to. A topic stays open, and so knows where its entries are.
+    pub async fn adopt(&self, source: &str, copy: Open) {
+        let slot = self.slot(source);
+        let _judging = slot.judging.lock().await;
+        self.close_one(source).await;
+        self.insert(source, copy);
     }
 
     /// Removes our subscriptions from a topic that a log has moved away from: its brokers would keep it for them.

@@ -123,17 +123,14 @@ impl Sources {
             whole: routes.log(name),
             target: target.log(),
         };
-        let copied = self.leaving.run_until_cancelled(self.copy_log(logs)).await;
-        target.close().await;
-        drop(target);
-        let (end, stopped) = copied.unwrap_or_else(|| Err(not_moved("the node stops")))?;
-        let moved = Command::MoveLog {
-            name: name.to_owned(),
-            epoch: end.epoch,
-            to,
-            end: end.origin(),
+        let stopped = match self.switch(logs, to).await {
+            Ok(stopped) => stopped,
+            Err(error) => {
+                target.close().await;
+                return Err(error);
+            }
         };
-        self.consensus.propose(moved).await?;
+        self.logs.adopt(name, target).await;
         drop(stopped);
         let cursors = self.floors.cursors(&source.stream).into_iter();
         let consumers: Vec<_> = cursors.map(|(consumer, _)| consumer).collect();
@@ -163,6 +160,30 @@ impl Sources {
         Ok(source)
     }
 
+    /// Copies a log and has its new place agreed on; returns what keeps the agent from starting again.
+    async fn switch(
+        &self,
+        logs: Move<'_>,
+        to: LogPlace,
+    ) -> Result<OwnedMutexGuard<()>, SourceError> {
+        let name = logs.source.name.clone();
+        let copied = self
+            .leaving
+            .run_until_cancelled(Box::pin(self.copy_log(logs)))
+            .await;
+        let (end, stopped) = copied.unwrap_or_else(|| Err(not_moved("the node stops")))?;
+        let (epoch, end) = (end.epoch, end.origin());
+        self.consensus
+            .propose(Command::MoveLog {
+                name,
+                epoch,
+                to,
+                end,
+            })
+            .await?;
+        Ok(stopped)
+    }
+
     /// Copies everything; returns the end of the copy, and what keeps the agent from starting again.
     async fn copy_log(&self, logs: Move<'_>) -> Result<(Tail, OwnedMutexGuard<()>), SourceError> {
         let Move {
@@ -176,6 +197,11 @@ impl Sources {
             cursors.map(|(_, cursor)| cursor.floor).collect()
         };
         let mut writer = step(target.open_writer(source.epoch)).await?;
+        if let Some(cursor) = transfer::left_behind(&*whole, &*target, &cursors()).await? {
+            return Err(not_moved(format!(
+                "the new place has removed what a consumer at {cursor} has yet to get; choose an empty topic"
+            )));
+        }
         for _ in 0..ROUNDS_MAX {
             let end = *own.tail().borrow();
             transfer::copy(&*whole, &mut *writer, end, &cursors()).await?;
@@ -183,11 +209,14 @@ impl Sources {
                 break;
             }
         }
-        drop(writer);
         let stopped = self.starts.take(&source.name).await;
         // The new epoch also has the reconciler start an agent, however this ends.
         let epoch = self.begin(source).await.map_err(|it| not_moved(it.text))?;
         self.drain(vec![source.name.clone()]).await;
+        // Before the fence, while a topic still has its newest entries in memory.
+        let end = *own.tail().borrow();
+        transfer::copy(&*whole, &mut *writer, end, &cursors()).await?;
+        drop(writer);
         // Fences an agent that did not drain in time.
         let end = step(async { own.open_writer(epoch).await?.flush().await }).await?;
         if end.is_of_go_program() && end.last.is_some_and(|last| end.resume_lsn <= last.lsn) {
@@ -197,11 +226,6 @@ impl Sources {
         }
         let mut writer = step(target.open_writer(epoch)).await?;
         let end = transfer::copy(&*whole, &mut *writer, end, &cursors()).await?;
-        if let Some(cursor) = transfer::left_behind(&*whole, &*target, &cursors()).await? {
-            return Err(not_moved(format!(
-                "the new place has removed what a consumer at {cursor} has yet to get; choose an empty topic"
-            )));
-        }
         Ok((Tail { epoch, ..end }, stopped))
     }
 }
