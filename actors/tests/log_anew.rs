@@ -20,6 +20,8 @@ use std::{
 use pgcapture_actors::log::{
     ChangeLog as _, LogError, Start,
     embedded::{EmbeddedLog, EmbeddedLogOptions},
+    memory::{MemoryLog, MemoryLogOptions},
+    transfer,
 };
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
@@ -163,4 +165,44 @@ fn run_and_kill(directory: &Path, lines: usize) -> u64 {
     child.kill().unwrap();
     child.wait().unwrap();
     told
+}
+
+#[tokio::test]
+async fn a_copy_is_started_anew_at_the_first_cursor_that_its_source_still_serves() {
+    let (source, folder) = (
+        MemoryLog::new(MemoryLogOptions::default()),
+        tempfile::tempdir().unwrap(),
+    );
+    let target = open(folder.path()).unwrap();
+    let mut writer = source.open_writer(Epoch(1)).await.unwrap();
+    let mut copier = target.open_writer(Epoch(1)).await.unwrap();
+    let behind = |number| Checkpoint::new(commit_lsn(number), 3);
+    let cursors = [behind(7), behind(15)].into();
+    for numbers in [1..=5, 6..=20] {
+        for number in numbers {
+            writer.append(rows::transaction(number, 2)).await.unwrap();
+        }
+        let end = writer.flush().await.unwrap();
+        source.retain(5);
+        let copied = transfer::copy(&*source, &mut *copier, end, &cursors).await;
+        assert_eq!(copied.unwrap().origin(), end.origin());
+    }
+    let mut reader = target.open_reader(Start::After(behind(15))).await.unwrap();
+    assert_eq!(
+        read_durable(&mut reader).await,
+        rows::checkpoints(16..=20, 2)
+    );
+    let lost = target.open_reader(Start::After(behind(7))).await;
+    assert!(matches!(lost, Err(LogError::Removed { .. })));
+    let left_behind = async || {
+        transfer::left_behind(&*source, &*target, &cursors)
+            .await
+            .unwrap()
+    };
+    assert_eq!(left_behind().await, None);
+    copier
+        .reset(writer.flush().await.unwrap().origin())
+        .await
+        .unwrap();
+    assert_eq!(left_behind().await, Some(behind(15)));
 }

@@ -119,9 +119,13 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{
-        AddedFifth, Command, Proposal,
-        tests::{add_nodes, raise, source},
+    use crate::{
+        checkpoint::Epoch,
+        cluster::{
+            AddedFifth, Command, Proposal,
+            tests::{add_nodes, raise, source},
+        },
+        confirm::Origin,
     };
 
     fn record(name: &str, log: &str) -> SourceRecord {
@@ -145,6 +149,30 @@ mod tests {
     }
 
     const SHOP: &str = "pulsar://b/cdc/shop/changes";
+
+    #[test]
+    fn a_log_moves_only_while_no_agent_has_started_since_it_was_copied() {
+        let moved = |epoch| Command::MoveLog {
+            name: "shop".to_owned(),
+            epoch: Epoch(epoch),
+            to: SHOP.parse().unwrap(),
+            end: Origin::CAPTURED,
+        };
+        let mut state = state(6);
+        add(&mut state, "shop", "embedded").unwrap();
+        state.assign("shop", "n1".to_owned(), Epoch(0)).unwrap();
+        assert!(matches!(
+            state.apply(moved(0)),
+            Err(Refusal::EpochMoved { .. })
+        ));
+        assert!(!state.is_left_log("shop", Epoch(0)));
+        assert_eq!(state.apply(moved(1)), Ok(Answer::Done));
+        assert!(state.is_left_log("shop", Epoch(1)));
+        assert!(
+            !state.is_left_log("shop", Epoch(2)),
+            "a copy on its way back"
+        );
+    }
 
     #[test]
     fn a_topic_is_named_once_every_node_knows_of_topics() {

@@ -197,17 +197,18 @@ impl Sources {
             cursors.map(|(_, cursor)| cursor.floor).collect()
         };
         let mut writer = step(target.open_writer(source.epoch)).await?;
-        if let Some(cursor) = transfer::left_behind(&*whole, &*target, &cursors()).await? {
-            return Err(not_moved(format!(
-                "the new place has removed what a consumer at {cursor} has yet to get; choose an empty topic"
-            )));
-        }
         for _ in 0..ROUNDS_MAX {
             let end = *own.tail().borrow();
             transfer::copy(&*whole, &mut *writer, end, &cursors()).await?;
             if own.tail().borrow().offset.saturating_sub(end.offset) <= REST_BYTES_MAX {
                 break;
             }
+        }
+        if let Some(cursor) = transfer::left_behind(&*whole, &*target, &cursors()).await? {
+            return Err(not_moved(format!(
+                "the new place does not keep what a consumer at {cursor} has yet to get: let it catch up, raise \
+                 log.retention, or choose an empty topic"
+            )));
         }
         let stopped = self.starts.take(&source.name).await;
         // The new epoch also has the reconciler start an agent, however this ends.
