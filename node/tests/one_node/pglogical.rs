@@ -146,6 +146,12 @@ async fn the_replication_set_follows_the_source_and_what_it_lacks_is_said() -> R
     ))
     .await?;
     let consumer = Consumer::of("other").open(&[node]).await?;
+    server.sql("CREATE DATABASE copy").await?;
+    let follow = format!(
+        "replica add copy --source other --follow --url '{}' # 3: PGC-S15",
+        server.url("copy")
+    );
+    node.run(&follow).await?;
     let members = "SELECT string_agg(set_reloid::text, ' ' ORDER BY set_reloid::text) FROM pglogical.replication_set_table";
     server
         .sql("CREATE TABLE later (id int PRIMARY KEY)")
