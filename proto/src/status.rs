@@ -90,6 +90,8 @@ const TABLE: &[(&str, Code)] = &[
     ("PGC-U02", Code::Aborted),
     ("PGC-U06", Code::FailedPrecondition),
     ("PGC-U09", Code::FailedPrecondition),
+    // A log that stays where it is.
+    ("PGC-L11", Code::FailedPrecondition),
     // A secret that cannot be read.
     ("PGC-C007", Code::FailedPrecondition),
     // A secret that a command may not name.

@@ -33,6 +33,8 @@ mod capture;
 
 mod hole;
 
+mod log_move;
+
 mod node;
 
 mod home;
@@ -269,6 +271,18 @@ pub enum Command {
         /// What.
         action: FollowerAction,
     },
+    /// Gives the log of a source another place, to which its owner has copied it, and begins a new epoch. Refused for
+    /// another epoch than the newest, and before version 6 of the protocol.
+    MoveLog {
+        /// Of which source.
+        name: String,
+        /// The epoch under which the copy was ended.
+        epoch: Epoch,
+        /// The place.
+        to: LogPlace,
+        /// Where the copy ends.
+        end: confirm::Origin,
+    },
     /// Does something about the upgrade of a source. Refused before version 6 of the protocol.
     Upgrade {
         /// Which source.
@@ -312,6 +326,7 @@ impl Command {
             Self::NoteHole { .. } => PROTOCOL_FOURTH,
             Self::AddRecord(_) => PROTOCOL_FIFTH,
             Self::Upgrade { .. }
+            | Self::MoveLog { .. }
             | Self::AddFollower(_)
             | Self::RemoveFollower { .. }
             | Self::ActOnFollower { .. } => PROTOCOL_SIXTH,
@@ -354,6 +369,12 @@ impl State {
                 log: LogPlace::Embedded,
             }),
             Command::AddRecord(record) => self.add_record(*record),
+            Command::MoveLog {
+                name,
+                epoch,
+                to,
+                end,
+            } => self.move_log(&name, epoch, to, end),
             Command::RemoveSource { name } => self.remove_source(&name),
             Command::SetPaused { name, paused } => {
                 let source = self.source_mut(&name)?;

@@ -3,6 +3,7 @@
 //! Opens each log once and hands out shares of it. Each has a slot of its own, so that one that takes long
 //! to open, or does not come to an end, holds up no other. Does not know who writes or reads.
 
+mod moving;
 mod open;
 
 use std::{
@@ -27,7 +28,8 @@ use pgcapture_engine::{
 use pgcapture_settings::config::{Config, PulsarAccess};
 use tokio::sync::watch;
 
-use self::open::{Login, Open};
+use self::open::Login;
+pub use self::open::Open;
 
 /// All logs of a node.
 #[derive(Debug)]
@@ -104,6 +106,13 @@ impl Logs {
         if let Some(open) = open.filter(|open| !open.has_failed()) {
             return Ok(open.log());
         }
+        let directory = self.directory.join(source);
+        let log = EmbeddedLog::open(directory, self.embedded_options(source))?;
+        self.insert(source, Open::Embedded(Arc::clone(&log)));
+        Ok(log)
+    }
+
+    fn embedded_options(&self, source: &str) -> EmbeddedLogOptions {
         let mut options = EmbeddedLogOptions {
             source: source.to_owned(),
             ..self.options.clone()
@@ -111,10 +120,7 @@ impl Logs {
         if let Some(consumers) = self.consumers.get() {
             options.consumers = Arc::clone(consumers);
         }
-        let directory = self.directory.join(source);
-        let log = EmbeddedLog::open(directory, options)?;
-        self.insert(source, Open::Embedded(Arc::clone(&log)));
-        Ok(log)
+        options
     }
 
     fn insert(&self, source: &str, open: Open) {
@@ -134,22 +140,54 @@ impl Logs {
         place: &LogPlace,
         owner: &str,
     ) -> Result<(), LogError> {
-        let Some(topic) = place.topic() else {
+        if place.topic().is_none() {
             return Ok(());
-        };
+        }
         let slot = self.slot(source);
         let _judging = slot.judging.lock().await;
         if self.is_usable(source) && self.is_at(source, place) {
             return Ok(());
         }
+        let log = self.open_beside(source, place, owner).await?;
+        self.close_one(source).await;
+        self.insert(source, log);
+        Ok(())
+    }
+
+    /// Opens the log of a source at a place where it is not yet; nobody else gets it. The caller closes it.
+    ///
+    /// # Errors
+    ///
+    /// As [`EmbeddedLog::open`] and [`PulsarLog::open`].
+    pub async fn open_beside(
+        &self,
+        source: &str,
+        place: &LogPlace,
+        owner: &str,
+    ) -> Result<Open, LogError> {
+        let Some(topic) = place.topic() else {
+            let slot = self.slot(source);
+            let _judging = slot.judging.lock().await;
+            return self.open_files(source).await.map(Open::Embedded);
+        };
         let options = PulsarLogOptions {
             source: source.to_owned(),
             is_followed: place.is_followed(),
             ..self.topic_options(topic, owner)
         };
-        let log = PulsarLog::open(options).await?;
-        self.insert(source, Open::Pulsar(log));
-        Ok(())
+        PulsarLog::open(options).await.map(Open::Pulsar)
+    }
+
+    async fn open_files(&self, source: &str) -> Result<Arc<EmbeddedLog>, LogError> {
+        let (directory, options) = (self.directory.join(source), self.embedded_options(source));
+        let opened = tokio::task::spawn_blocking(|| EmbeddedLog::open(directory, options)).await;
+        opened.map_err(|error| self.io("open", source, std::io::Error::other(error)))?
+    }
+
+    /// Returns the log of a source as it is open now.
+    #[must_use]
+    pub fn opened(&self, source: &str) -> Option<Open> {
+        self.lock().get(source).cloned()
     }
 
     fn topic_options(&self, topic: &PulsarTopic, owner: &str) -> PulsarLogOptions {
@@ -229,6 +267,9 @@ impl Logs {
     ) -> Result<(), LogError> {
         let slot = self.slot(source);
         let _judging = slot.judging.lock().await;
+        if !self.is_at(source, &LogPlace::Embedded) {
+            self.close_one(source).await;
+        }
         let epoch = self.epoch_of(source).await?;
         if is_former(epoch) {
             tracing::warn!(source, %epoch, "removing the log of an earlier source of that name");
@@ -391,6 +432,10 @@ impl Logs {
 
     async fn close_and_remove(&self, source: &str) -> Result<(), LogError> {
         self.close_one(source).await;
+        self.remove_files(source).await
+    }
+
+    async fn remove_files(&self, source: &str) -> Result<(), LogError> {
         match tokio::fs::remove_dir_all(self.directory.join(source)).await {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 Err(self.io("remove", source, error))
@@ -415,12 +460,17 @@ impl Logs {
             .is_some_and(|open| !open.has_failed())
     }
 
-    /// Tells whether a source's log, if it is open, is where a place says: brokers may have moved.
+    /// Tells whether a source's log, if it is open, is where a place says: it, or its brokers, may have moved.
     #[must_use]
     pub fn is_at(&self, source: &str, place: &LogPlace) -> bool {
-        let open = self.lock();
-        let topic = open.get(source).and_then(Open::topic);
-        topic.is_none_or(|log| Some(log.topic()) == place.topic())
+        self.lock().get(source).is_none_or(|open| open.is_at(place))
+    }
+
+    /// Returns a source's log if it is open at a place: the one that it has moved from gets no more changes.
+    #[must_use]
+    pub fn get_at(&self, source: &str, place: &LogPlace) -> Option<Arc<dyn ChangeLog>> {
+        let open = self.opened(source).filter(|open| open.is_at(place));
+        open.as_ref().map(Open::log)
     }
 
     /// Returns why a source's log takes nothing now, although it has not failed: `PGC-L01: …`.

@@ -124,6 +124,7 @@ impl Context {
             DumpControllerHandle::start_on(reader, Arc::clone(&consensus), Arc::clone(&rows));
         let ranges = ranges(begun, &dumps, leader.clone());
         let routes = routes(begun, &logs);
+        sources.read_by(routes.clone());
         let gateway = gateway(config, begun, routes.clone(), Arc::clone(&ranges));
         let cursors = Arc::new(raft.clone());
         let agreed = (Arc::clone(&consensus), cursors as Arc<dyn CursorStore>);
@@ -137,7 +138,11 @@ impl Context {
         );
         let orders = TaskTracker::new();
         Self {
-            configurer: Arc::new(Configurer::new(Arc::clone(&sources), orders.clone())),
+            configurer: Arc::new(Configurer::new(
+                Arc::clone(&sources),
+                Arc::clone(&logs),
+                orders.clone(),
+            )),
             wish: wish.clone(),
             cluster: cluster.to_string(),
             raft: raft.clone(),
