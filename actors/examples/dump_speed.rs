@@ -121,6 +121,7 @@ async fn options(
         binary: true,
         connections_max: 2,
         limits: ReadLimits::default(),
+        applied: None,
     })
 }
 
@@ -136,6 +137,7 @@ fn request(table: &DumpTable, first: u32, last: u32) -> RangeRequest {
         extent: Extent::Pages(PageRange { first, last }),
         at_least: Lsn::ZERO,
         bytes_per_second: None,
+        keys: None,
     }
 }
 

@@ -12,6 +12,8 @@ mod plan;
 
 mod targets;
 
+mod spread;
+
 mod hub;
 
 mod controller;
@@ -33,7 +35,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use pgcapture_engine::{
     codes::Explanation,
-    dump::{DumpId, Extent, Heap},
+    dump::{DumpId, Extent, Heap, KeyRange},
     lsn::Lsn,
 };
 use tokio::sync::{mpsc, watch};
@@ -183,6 +185,8 @@ pub struct RangeTicket {
     pub heap: Heap,
     /// Which of its rows.
     pub extent: Extent,
+    /// Only the rows with these keys; a sweep takes all.
+    pub keys: Option<KeyRange>,
     /// From which replica.
     pub replica: String,
     /// The node that shall read it; empty for the one that is asked, which is alone.

@@ -58,7 +58,7 @@ pub use self::{
     dump::{
         COOL_DOWN_MAX, COOL_DOWNS_MAX, DUMP_RANGES_MAX, DUMP_TABLES_MAX, DUMPS_KEPT_MAX,
         DUMPS_OPEN_MAX, Dump, DumpAction, DumpCommand, DumpOptions, DumpRefusal, DumpRule,
-        DumpState, DumpTable, FinishedRange, NewDump, NewLayout, PlannedTable, REPLANS_MAX,
+        DumpState, DumpTable, FinishedRange, NewDump, NewLayout, Pin, PlannedTable, REPLANS_MAX,
         TableFailure, TableLayout, WantedPages,
     },
     follower::{ConflictRule, FOLLOWERS_MAX, Follower, FollowerAction, UnknownConflictRule},
@@ -298,6 +298,8 @@ impl Command {
             Self::KeepHistory { .. } | Self::ChangeSource { .. } => PROTOCOL_THIRD,
             Self::NoteHole { .. } => PROTOCOL_FOURTH,
             Self::AddRecord(_) => PROTOCOL_FIFTH,
+            Self::AddReplica(replica) if replica.is_logical() => PROTOCOL_SIXTH,
+            Self::Dump(command) if command.is_about_pins() => PROTOCOL_SIXTH,
             Self::AddFollower(_) | Self::RemoveFollower { .. } | Self::ActOnFollower { .. } => {
                 PROTOCOL_SIXTH
             }

@@ -7,6 +7,8 @@
 
 mod pages;
 
+mod keys;
+
 pub mod cut;
 
 pub mod pace;
@@ -22,6 +24,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    keys::KeyRange,
     pages::PageSet,
     replica::{ReplayStand, ReplicaFacts},
     status::{

@@ -68,6 +68,17 @@ pub struct InvalidLogPlace {
 const EXAMPLE: &str = "pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC";
 
 impl LogPlace {
+    /// Returns what `pulsar2pg` may call the log in a replica: that depends on how the topic was written for it.
+    #[must_use]
+    pub fn applied_ids(&self) -> Vec<String> {
+        let Some(full) = self.topic().map(PulsarTopic::full_name) else {
+            return Vec::new();
+        };
+        let prefixes = ["persistent://public/default/", "persistent://", ""];
+        let spellings = prefixes.iter().filter_map(|it| full.strip_prefix(it));
+        spellings.map(object_name).collect()
+    }
+
     /// Returns the topic, if it is one.
     #[must_use]
     pub const fn topic(&self) -> Option<&PulsarTopic> {

@@ -54,6 +54,11 @@ impl Transcoder {
         }
     }
 
+    /// Has arrays and composites name a type by another OID: that of the source, in rows of a logical replica.
+    pub fn renumber(&mut self, oid: u32, to: u32) {
+        self.shapes.renumbered.insert(oid, to);
+    }
+
     /// Returns a message of pgoutput in the usual form. One that is damaged is returned as it is:
     /// the decoder says what is wrong with it.
     ///

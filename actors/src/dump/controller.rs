@@ -148,8 +148,7 @@ impl DumpController {
                 consumer: dump.consumer.clone(),
             });
             self.hub.set_asking(asking.collect());
-            self.facts
-                .retain(|name, _| state.replicas.contains_key(name));
+            self.facts.retain(|name, _| state.readable(name).is_some());
             self.hub.forget_replicas(&state);
         }
         let others = self.others.borrow_and_update();
@@ -318,6 +317,7 @@ impl DumpController {
             rate_bytes_per_second: assignment.rate_bytes_per_second,
             parallel: assignment.parallel,
             needs_updates: !is_whole && table.is_some_and(|table| !table.needs_sweep),
+            keys: assignment.keys,
         }
     }
 }

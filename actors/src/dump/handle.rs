@@ -21,7 +21,9 @@ use super::{
     TablesFound,
     controller::{self, Drain, Finish, GiveUp, Pull, ReplicaStatuses, Status, Statuses, Watch},
     hub::Hub,
-    plan, targets, worker,
+    plan,
+    spread::{self, Spread},
+    targets, worker,
 };
 use crate::{clock, consensus::Consensus, cursors::SubscriptionId};
 
@@ -75,8 +77,9 @@ impl DumpControllerHandle {
     pub async fn create(&self, request: DumpRequest) -> Result<DumpId, DumpError> {
         let patterns = request.tables.iter().map(|table| table.pattern.clone());
         let names: Vec<_> = patterns.collect();
-        let (source, found) = self.look(&request.subscription, &names).await?;
-        let tables = plan::tables(&request.tables, found)?;
+        let by_hand = request.tables.iter().any(|table| !table.pages.is_empty());
+        let (source, found, spread) = self.look(&request.subscription, &names, by_hand).await?;
+        let tables = spread.pin(plan::tables(&request.tables, found)?);
         let dump = new_dump(request.uri, request.subscription, source, tables);
         let options = request.options;
         self.propose_new(NewDump { options, ..dump }, DumpRule::NoSharedTable)
@@ -95,8 +98,8 @@ impl DumpControllerHandle {
         subscription: &SubscriptionId,
         ranges: &[ScheduledRange],
     ) -> Result<DumpId, DumpError> {
-        let (source, found) = self.look(subscription, &plan::names(ranges)).await?;
-        let tables = plan::scheduled(ranges, found)?;
+        let (source, found, spread) = self.look(subscription, &plan::names(ranges), true).await?;
+        let tables = spread.pin(plan::scheduled(ranges, found)?);
         let dump = new_dump(uri.to_owned(), subscription.clone(), source, tables);
         self.propose_new(dump, DumpRule::Idle).await
     }
@@ -224,12 +227,13 @@ impl DumpControllerHandle {
         &self,
         subscription: &SubscriptionId,
         names: &[String],
-    ) -> Result<(Source, TablesFound), DumpError> {
+        by_hand: bool,
+    ) -> Result<(Source, TablesFound, Spread), DumpError> {
         let state = self.hub.state();
         let source = source_of(&state, subscription)?;
         let targets = targets::of_source(&state, &source.name, None)?;
-        let found = targets::look(&self.hub, &targets, names).await?;
-        Ok((source.clone(), found))
+        let (found, spread) = spread::look(&self.hub, targets, names, by_hand).await?;
+        Ok((source.clone(), found, spread))
     }
 
     /// A pause was meant for the dumps that ran when it was set.
@@ -378,8 +382,9 @@ impl RangeReader for DumpControllerHandle {
             what,
             remedy: RangeRemedy::Elsewhere,
         };
-        let replica = state.replica(&ticket.replica);
-        let replica = replica.map_err(|refusal| unknown(refusal.to_string()))?;
+        let replica = state.readable(&ticket.replica);
+        let replica =
+            replica.ok_or_else(|| unknown(format!("unknown replica \"{}\"", ticket.replica)))?;
         let source = state.source(&ticket.source);
         let source = source.map_err(|refusal| unknown(refusal.to_string()))?;
         if replica.source != source.name {
@@ -387,7 +392,7 @@ impl RangeReader for DumpControllerHandle {
             return Err(unknown(what));
         }
         let target = ReadTarget {
-            replica: replica.clone(),
+            replica: replica.into_owned(),
             source: source.clone(),
         };
         let order = RangeOrder {
@@ -396,6 +401,7 @@ impl RangeReader for DumpControllerHandle {
             extent: ticket.extent,
             at_least: at_least.max(ticket.at_least),
             bytes_per_second: ticket.rate_bytes_per_second,
+            keys: ticket.keys,
         };
         self.worker.open(target, order, (stop, on_read)).await
     }

@@ -146,7 +146,7 @@ impl Hub {
     /// Forgets replicas that are not known any more.
     pub(super) fn forget_replicas(&self, state: &State) {
         self.readable.send_if_modified(|known| {
-            let is_known = |name: &String| state.replicas.contains_key(name);
+            let is_known = |name: &String| state.readable(name).is_some();
             let is_new = !known.iter().all(is_known);
             if is_new {
                 Arc::make_mut(known).retain(is_known);

@@ -213,6 +213,7 @@ mod tests {
                 ..TableLayout::default()
             },
             has_toast: table.starts_with("wide"),
+            sharing: Default::default(),
         };
         TablesFound {
             tables: tables.iter().map(table).collect(),

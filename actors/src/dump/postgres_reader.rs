@@ -22,7 +22,7 @@ use super::{
 };
 use crate::postgres::{
     Config,
-    dump::{self as postgres, RangeReader, RangeRequest, ReadLimits, ReplicaOptions},
+    dump::{self as postgres, Applied, RangeReader, RangeRequest, ReadLimits, ReplicaOptions},
 };
 
 /// Finds out how to connect to a replica: reads the secret that its definition names.
@@ -36,6 +36,9 @@ pub trait ReplicaConfigs: Debug + Send + Sync {
 
     /// Returns the history that a source is read from: what the positions of its stream mean.
     fn history(&self, source: &str) -> History;
+
+    /// Returns how a logical replica stands to its source.
+    fn applied(&self, target: &ReadTarget) -> Applied;
 }
 
 /// Reads rows from PostgreSQL.
@@ -43,7 +46,7 @@ pub trait ReplicaConfigs: Debug + Send + Sync {
 pub struct PostgresReader {
     configs: Arc<dyn ReplicaConfigs>,
     limits: ReadLimits,
-    /// By name; at most as many as there are replicas, and those that were removed lately.
+    /// By name; at most as many as there are replicas.
     known: Mutex<BTreeMap<String, Known>>,
 }
 
@@ -65,14 +68,36 @@ impl PostgresReader {
         }
     }
 
+    /// Returns what a replica's positions mean; those of a logical one are the log's already.
+    fn history(&self, target: &ReadTarget) -> History {
+        match target.replica.is_logical() {
+            true => History::default(),
+            false => self.configs.history(&target.source.name),
+        }
+    }
+
     fn replica(&self, target: &ReadTarget) -> Result<postgres::Replica, DumpError> {
         let name = &target.replica.name;
-        let history = self.configs.history(&target.source.name);
+        let history = self.history(target);
         let server = (history != History::default()).then_some(history.server);
+        let applied = target
+            .replica
+            .is_logical()
+            .then(|| self.configs.applied(target));
+        let is_applied_alike = |known: &&Known| {
+            let both = known
+                .replica
+                .options()
+                .applied
+                .as_ref()
+                .zip(applied.as_ref());
+            both.is_none_or(|(known, now)| known.is_same(now))
+        };
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = known
             .get(name)
             .filter(|known| is_same(&known.target, target) && known.server == server)
+            .filter(is_applied_alike)
         {
             return Ok(known.replica.clone());
         }
@@ -91,6 +116,7 @@ impl PostgresReader {
             binary: true,
             connections_max: target.replica.ranges_max,
             limits: self.limits,
+            applied,
         });
         let target = target.clone();
         let entry = Known {
@@ -105,8 +131,7 @@ impl PostgresReader {
     /// Forgets a replica that cannot be reached, so that a new secret is read the next time.
     fn forget(&self, target: &ReadTarget, error: &DumpError) {
         if error.explanation.code == codes::existing_rows::REPLICA_UNREACHABLE.code {
-            let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-            known.remove(&target.replica.name);
+            self.release(&target.replica.name);
         }
     }
 }
@@ -123,7 +148,7 @@ impl RowReader for PostgresReader {
         let planned = replica.plan(tables).await.map_err(DumpError::from);
         let plan = planned.inspect_err(|error| self.forget(target, error))?;
         let position = plan.position;
-        let history = self.configs.history(&target.source.name);
+        let history = self.history(target);
         let table = |table: postgres::DumpTable| FoundTable {
             layout: TableLayout {
                 filenode: table.heap.filenode,
@@ -135,6 +160,7 @@ impl RowReader for PostgresReader {
             },
             heap: table.heap,
             has_toast: table.has_toast,
+            sharing: table.sharing,
         };
         let problems = plan.problems.into_iter();
         Ok(TablesFound {
@@ -145,13 +171,14 @@ impl RowReader for PostgresReader {
 
     async fn open(&self, target: &ReadTarget, order: &RangeOrder) -> Result<OpenedRows, DumpError> {
         let replica = self.replica(target)?;
-        let history = self.configs.history(&target.source.name);
+        let history = self.history(target);
         let request = RangeRequest {
             dump: order.dump,
             heap: order.heap.clone(),
             extent: order.extent,
             at_least: history.lsn(order.at_least),
             bytes_per_second: order.bytes_per_second,
+            keys: order.keys.clone(),
         };
         let opened = replica.open(request).await.map_err(DumpError::from);
         let reader = opened.inspect_err(|error| self.forget(target, error))?;
@@ -159,6 +186,11 @@ impl RowReader for PostgresReader {
             at: history.position(reader.at()),
             rows: Box::new(Rows(reader)),
         })
+    }
+
+    fn release(&self, replica: &str) {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        known.remove(replica);
     }
 
     async fn health(&self, target: &ReadTarget) -> Result<ReplicaFacts, DumpError> {

@@ -9,11 +9,12 @@ use std::fmt::Debug;
 use async_trait::async_trait;
 use pgcapture_engine::{
     cluster::{Replica, Source, TableLayout},
-    dump::{DumpId, Extent, Heap, ReplicaFacts},
+    dump::{DumpId, Extent, Heap, KeyRange, ReplicaFacts},
     lsn::Lsn,
 };
 
 use super::{DumpError, RowBatch};
+use crate::postgres::dump::Sharing;
 
 /// Reads rows and catalogs of replicas.
 #[async_trait]
@@ -41,6 +42,9 @@ pub trait RowReader: Debug + Send + Sync {
     ///
     /// [`DumpError`] when it cannot be asked, or is none of this source.
     async fn health(&self, target: &ReadTarget) -> Result<ReplicaFacts, DumpError>;
+
+    /// Closes what is kept for a replica that was removed.
+    fn release(&self, _replica: &str) {}
 }
 
 /// Which replica to read, and what it is a replica of.
@@ -70,6 +74,8 @@ pub struct FoundTable {
     pub layout: TableLayout,
     /// Whether changes of its rows may leave values out, because they lie in TOAST.
     pub has_toast: bool,
+    /// By what it is shared among logical replicas.
+    pub sharing: Sharing,
 }
 
 /// What to read.
@@ -81,6 +87,8 @@ pub struct RangeOrder {
     pub heap: Heap,
     /// Which of its rows.
     pub extent: Extent,
+    /// Only the rows with these keys; a sweep takes all.
+    pub keys: Option<KeyRange>,
     /// Every transaction that commits before this position must be in.
     pub at_least: Lsn,
     /// At what rate (bytes/s of encoded rows) they are taken; `None` as fast as they come.

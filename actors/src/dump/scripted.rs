@@ -128,6 +128,7 @@ impl Script {
             rate_bytes_per_second: None,
             parallel: self.parallel,
             needs_updates: self.needs_updates,
+            keys: None,
         };
         self.ranges.due().push_back((id.clone(), ticket));
         self.ranges.changes.send_modify(|number| *number += 1);

@@ -41,7 +41,8 @@ pub(super) fn of_source(
         replica: replica.clone(),
         source: definition.clone(),
     };
-    let mut targets: Vec<_> = state.replicas_of(source).map(target).collect();
+    let replicas = state.all_readable().filter(|it| it.source == source);
+    let mut targets: Vec<_> = replicas.map(|it| target(&it)).collect();
     targets.sort_by_key(|target| Some(target.replica.name.as_str()) != first);
     if targets.is_empty() {
         return Err(TargetError::NoReplica(DumpError {

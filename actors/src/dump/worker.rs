@@ -174,9 +174,14 @@ impl DumpWorker {
     fn watch_replicas(&mut self) {
         let state = self.hub.state();
         self.watches.retain(|name, (definition, task)| {
-            state.replicas.get(name) == Some(definition) && !task.is_finished()
+            let is_same = state.readable(name).as_deref() == Some(&*definition);
+            if !is_same {
+                self.hub.reader.release(name);
+            }
+            is_same && !task.is_finished()
         });
-        for (name, replica) in &state.replicas {
+        for replica in state.all_readable() {
+            let (name, replica) = (&replica.name, &*replica);
             if self.watches.contains_key(name) {
                 continue;
             }

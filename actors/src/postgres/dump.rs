@@ -2,8 +2,8 @@
 //!
 //! The modules stand in the order of use: `options` says what and where, `check` looks whether a
 //! replica can be used and how it is, `plan` lists the tables, `range` reads one range in one
-//! snapshot whose position is known (`position` for a standby, `slot_snapshot` for the source) and
-//! whose columns are those of the stream (`facts`).
+//! snapshot whose position is known (`position` for a standby, `slot_snapshot` for the source,
+//! `logical_snapshot` for a replica to which the log is `applied`) and whose columns are those of the stream (`facts`).
 //!
 //! # Doors
 //!
@@ -23,9 +23,11 @@
 //! Dropping a reader before its end cancels the reading. The replica's connections are kept and used
 //! again; [`ReadError::is_about_replica`] tells whether another replica may do better.
 
+mod applied;
 mod check;
 mod error;
 mod facts;
+mod logical_snapshot;
 mod options;
 mod plan;
 mod position;
@@ -33,10 +35,12 @@ mod range;
 mod replica;
 mod session;
 mod slot_snapshot;
+mod source_catalog;
 mod status;
 mod steps;
 
 pub use self::{
+    applied::{Applied, Published, applied_position},
     error::ReadError,
     options::{
         BEHIND_MAX, IDLE_TRANSACTION_MAX, LOCK_MAX, RangeRequest, ReadLimits, ReplicaKind,
@@ -45,5 +49,8 @@ pub use self::{
     position::Place,
     range::RangeReader,
     replica::Replica,
-    status::{DumpTable, PlanPosition, ReplicaHealth, ReplicaStatus, TablePlan, TableProblem},
+    source_catalog::SourceCatalog,
+    status::{
+        DumpTable, PlanPosition, ReplicaHealth, ReplicaStatus, Sharing, TablePlan, TableProblem,
+    },
 };

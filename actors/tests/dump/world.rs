@@ -92,7 +92,7 @@ impl World {
     pub(crate) async fn options(&mut self, kind: ReplicaKind) -> ReplicaOptions {
         let server = match kind {
             ReplicaKind::Standby => self.standby(),
-            ReplicaKind::Source => &self.source,
+            ReplicaKind::Source | ReplicaKind::Logical => &self.source,
         };
         let config = server.config("postgres");
         let info = catalog::server_info(&mut self.sql).await.unwrap();
@@ -111,6 +111,7 @@ impl World {
                 row_bytes_max: 1 << 20,
                 ..ReadLimits::default()
             },
+            applied: None,
         }
     }
 
@@ -145,6 +146,7 @@ pub(crate) fn request(table: &DumpTable, extent: Extent) -> RangeRequest {
         extent,
         at_least: Lsn::ZERO,
         bytes_per_second: None,
+        keys: None,
     }
 }
 

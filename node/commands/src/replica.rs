@@ -20,7 +20,7 @@ use crate::{
 /// Commands about replicas.
 #[derive(Debug, Subcommand)]
 pub enum ReplicaCommand {
-    /// Check a physical standby, or the source itself, and read existing rows from it; with --follow, copy a source
+    /// Check a standby, a logical replica or the source itself, and read existing rows from it; with --follow, copy a source
     /// to an empty database and keep that up to date.
     Add(add::AddArgs),
     /// List replicas.

@@ -4,6 +4,7 @@
 //! operator asks for, `hosted` starts and stops what runs as the state wants, `worker` is the life of one replica:
 //! its first copy, then its changes.
 
+mod catalog;
 mod checks;
 mod hosted;
 mod operations;

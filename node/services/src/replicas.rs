@@ -11,7 +11,9 @@ mod login;
 use std::sync::Arc;
 
 use pgcapture_actors::{clock, consensus::Consensus};
-use pgcapture_engine::cluster::{Command, Dump, Proposal, Refusal, Replica, ReplicaRefusal, State};
+use pgcapture_engine::cluster::{
+    Command, Dump, PROTOCOL_SIXTH, Proposal, Refusal, Replica, ReplicaRefusal, State,
+};
 use pgcapture_settings::{
     check::Check,
     config::{Config, ReplicaSection},
@@ -108,8 +110,14 @@ impl Replicas {
             self.sources.check_named(&definition.url, password).await?;
         }
         let config = definition.connection()?;
-        let source_config = self.sources.connection_of(&source)?;
-        let found = checks::run(&definition, &config, &source, &source_config).await;
+        let found = if definition.is_logical() {
+            self.sources.wait_for_protocol(PROTOCOL_SIXTH).await;
+            let ids = self.state().log_place(&source.name).applied_ids();
+            checks::run_logical(&config, &source, &ids).await
+        } else {
+            let source_config = self.sources.connection_of(&source)?;
+            checks::run(&definition, &config, &source, &source_config).await
+        };
         let is_good = !found.plan.has_errors();
         let checks = found.plan.checks;
         let Some(system_identifier) = found.system_identifier.filter(|_| is_good && !dry_run)
@@ -218,7 +226,11 @@ impl Replicas {
         let is_reading = |dump: &&Arc<Dump>| dump.source == replica.source && !dump.is_over();
         let dumps: Vec<_> = state.dumps.values().filter(is_reading).collect();
         let mut actions = vec![format!("read no more rows from replica {name}")];
-        let is_last = state.replicas_of(&replica.source).count() == 1;
+        let is_last = state
+            .all_readable()
+            .filter(|it| it.source == replica.source)
+            .count()
+            == 1;
         if is_last {
             let waiting = dumps.iter().map(|dump| dump.id.to_string());
             let waiting: Vec<_> = waiting.collect();

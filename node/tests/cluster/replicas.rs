@@ -23,5 +23,10 @@ async fn the_next_owner_goes_on_where_the_replica_is() -> Result<()> {
     replica.until(all, &format!("{last} to {last}")).await?;
     let follows = "replica show r1 --until caught-up";
     cluster.node(other).run(follows).await?;
+    let node = cluster.node(other);
+    let mut consumer = node.join("shop/rows", &[]).await?;
+    node.run("dump start shop --table t --consumer rows --detach")
+        .await?;
+    assert!(consumer.take_until(last).await?.into_iter().eq(1..=last));
     Ok(())
 }

@@ -21,6 +21,7 @@ mod go_program;
 mod history;
 mod judge;
 mod log_lines;
+mod logical_dumps;
 mod login;
 mod lost_changes;
 mod outages;

@@ -1,6 +1,8 @@
 //! `replica verify`, as its page says: no false alarm, every difference, and their repair.
 
-use pgcapture_world::{Node, Result, Server, World, Writer};
+use std::time::Duration;
+
+use pgcapture_world::{Load, Node, Result, Server, World, Writer};
 use serde_json::{Value, json};
 
 use crate::{PROGRAM, strangers};
@@ -55,7 +57,12 @@ async fn differences_are_found_and_repaired_while_writes_go_on() -> Result<()> {
     world.node.set("REPLICA", &replica.url("postgres"));
     let (node, equal) = (&world.node, "replica verify r1 # all equal");
     node.run(&format!("{ADD}\n{equal}")).await?;
-    let mut writer = world.writer().await?;
+    let load = Load {
+        lanes: 2,
+        pause: Duration::from_millis(40),
+    };
+    let mut writer = Writer::start(&world.server.url("postgres"), load);
+    writer.commits(10).await?;
     for _ in 0..3 {
         node.run(equal).await?;
     }

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 pub use self::refusal::DumpRefusal;
 
 use crate::{
-    dump::{DumpId, Extent, Heap, PageRange, PageSet},
+    dump::{DumpId, Extent, Heap, KeyRange, PageRange, PageSet},
     lsn::{Lsn, PgTime},
 };
 
@@ -228,10 +228,10 @@ impl DumpTable {
     /// Tells whether every wanted page is finished.
     #[must_use]
     pub fn is_read(&self) -> bool {
-        match &self.wanted {
-            WantedPages::Whole => self.done.contains(PageRange::ALL),
+        match self.wanted.ranges() {
+            None => self.done.contains(PageRange::ALL),
             // Ranges end in about the order they are given: the last one says it soonest.
-            WantedPages::Ranges(ranges) => {
+            Some(ranges) => {
                 let mut ranges = ranges.iter().rev();
                 ranges.all(|pages| self.done.contains(*pages))
             }
@@ -265,6 +265,46 @@ pub enum WantedPages {
     Whole,
     /// These ranges, each handed out exactly as it is given.
     Ranges(Vec<PageRange>),
+    /// Pages of one logical replica; the other two mean those that the source shares with its standbys.
+    Pinned(Box<Pin>),
+}
+
+impl WantedPages {
+    /// Returns the ranges that were given by hand; `None` when all pages are wanted.
+    #[must_use]
+    pub fn ranges(&self) -> Option<&[PageRange]> {
+        match self {
+            Self::Whole => None,
+            Self::Ranges(ranges) => Some(ranges),
+            Self::Pinned(pin) => pin.ranges.as_deref(),
+        }
+    }
+
+    /// Returns what ties them to a logical replica.
+    #[must_use]
+    pub fn pin(&self) -> Option<&Pin> {
+        match self {
+            Self::Whole | Self::Ranges(_) => None,
+            Self::Pinned(pin) => Some(pin),
+        }
+    }
+
+    /// Returns the keys that are wanted of these pages; `None` for all.
+    #[must_use]
+    pub fn keys(&self) -> Option<&KeyRange> {
+        self.pin()?.keys.as_ref()
+    }
+}
+
+/// What is read of a table from one logical replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pin {
+    /// The replica.
+    pub replica: String,
+    /// Ranges given by hand; `None` for all pages.
+    pub ranges: Option<Vec<PageRange>>,
+    /// Its share of the rows; the others stand in the dump as tables of the same name. `None` for all.
+    pub keys: Option<KeyRange>,
 }
 
 /// How a table lay when it was planned.
@@ -393,6 +433,31 @@ pub enum DumpCommand {
         /// How long.
         cool_down: Duration,
     },
+    /// As [`Self::ReplanTable`], for a table that is pinned. It is read whole then, and its other shares end: a row
+    /// that has left this one for a finished one would be in nobody's sweep.
+    RepinTable {
+        /// Of which dump.
+        dump: DumpId,
+        /// Index of the table.
+        table: u32,
+        /// The generation that ends.
+        generation: u32,
+        /// What it is and how it lies now.
+        plan: Box<NewLayout>,
+        /// On which logical replica; `None` for the pages of the source.
+        replica: Option<String>,
+        /// When.
+        at: PgTime,
+    },
+}
+
+impl DumpCommand {
+    /// Tells whether only nodes that know of logical replicas can read it.
+    pub(super) fn is_about_pins(&self) -> bool {
+        let is_pinned = |table: &PlannedTable| table.wanted.pin().is_some();
+        matches!(self, Self::RepinTable { .. })
+            || matches!(self, Self::Create { dump, .. } if dump.tables.iter().any(is_pinned))
+    }
 }
 
 /// When a new dump is refused because of another one of the same subscription.

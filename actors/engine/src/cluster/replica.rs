@@ -1,6 +1,6 @@
 //! The definition of one replica, as it lies in the replicated state: where dumps are read from.
 //!
-//! All replicas of a source here share its page numbers: physical standbys do, and the source itself.
+//! Physical standbys share the page numbers of their source; a logical replica has its own.
 //! Holds where the password is, never the password; the url in it has none.
 
 mod apply;
@@ -52,6 +52,12 @@ pub struct Replica {
 }
 
 impl Replica {
+    /// Tells whether it has pages of its own.
+    #[must_use]
+    pub fn is_logical(&self) -> bool {
+        self.kind == ReplicaKind::Logical
+    }
+
     /// Tells whether both mean the same, whenever they were added.
     #[must_use]
     pub fn is_same_definition(&self, other: &Self) -> bool {
@@ -71,6 +77,8 @@ pub enum ReplicaKind {
     Standby,
     /// The source itself, for small set-ups.
     Source,
+    /// A database to which the source's log is applied.
+    Logical,
 }
 
 impl ReplicaKind {
@@ -80,6 +88,7 @@ impl ReplicaKind {
         match self {
             Self::Standby => "standby",
             Self::Source => "source",
+            Self::Logical => "logical",
         }
     }
 }

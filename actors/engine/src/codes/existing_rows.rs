@@ -172,10 +172,12 @@ pub const ROW_UNREADABLE: Explanation = Explanation {
 /// A logical replica.
 pub const LOGICAL_REPLICA: Explanation = Explanation {
     code: "PGC-E35",
-    title: "logical replicas come later",
-    text: "The server is a subscriber: it has rows of its own making, on other pages. Reading from \
-           such a replica is not there yet.",
-    next: "add a physical standby of the source",
+    title: "the logical replica cannot be read",
+    text: "A logical replica is read when the source's log is applied to it: by a node, by pulsar2pg or by the Go \
+           program, which all note their position in pgcapture.sources. This one has no such position, lacks a \
+           table, or was added as another kind. A subscriber of PostgreSQL's own has no exact position.",
+    next: "add it with --kind logical and a role that may read the tables of schema pgcapture; for one that follows \
+           look at `pgcapture replica show NAME`",
 };
 
 /// The server refused for another reason.

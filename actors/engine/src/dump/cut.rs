@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::{PageRange, PageSet};
 use crate::{
-    cluster::{DumpOptions, DumpTable, WantedPages},
+    cluster::{DumpOptions, DumpTable},
     splice::RANGES_OPEN_MAX,
 };
 
@@ -66,24 +66,24 @@ impl Cutter {
 
     /// Leaves out a range that someone is reading already.
     pub fn leave_out(&mut self, table: &DumpTable, pages: PageRange) {
-        match &table.wanted {
-            WantedPages::Whole => drop(self.taken.insert(pages)),
-            WantedPages::Ranges(_) => self.left_out.push(pages),
+        match table.wanted.ranges() {
+            None => drop(self.taken.insert(pages)),
+            Some(_) => self.left_out.push(pages),
         }
     }
 
     /// Leaves out what was finished meanwhile, whoever had handed it out.
     pub fn leave_out_done(&mut self, table: &DumpTable) {
-        if table.wanted == WantedPages::Whole {
+        if table.wanted.ranges().is_none() {
             self.taken.insert_all(&table.done);
         }
     }
 
     /// Cuts the next range; `None` when nothing is left.
     pub fn next(&mut self, table: &DumpTable, range_bytes: u64) -> Option<PageRange> {
-        match &table.wanted {
-            WantedPages::Whole => self.next_of_whole(table, range_bytes),
-            WantedPages::Ranges(ranges) => loop {
+        match table.wanted.ranges() {
+            None => self.next_of_whole(table, range_bytes),
+            Some(ranges) => loop {
                 let pages = *ranges.get(self.looked_at)?;
                 self.looked_at += 1;
                 let left_out = self.left_out.iter().position(|known| *known == pages);
@@ -99,9 +99,9 @@ impl Cutter {
     /// Tells whether something is left to cut.
     #[must_use]
     pub fn has_next(&self, table: &DumpTable) -> bool {
-        match &table.wanted {
-            WantedPages::Whole => self.taken.first_gap(0).is_some(),
-            WantedPages::Ranges(ranges) => {
+        match table.wanted.ranges() {
+            None => self.taken.first_gap(0).is_some(),
+            Some(ranges) => {
                 let mut left_out = self.left_out.clone();
                 let mut rest = ranges.get(self.looked_at..).unwrap_or_default().iter();
                 rest.any(|pages| {
@@ -207,9 +207,9 @@ pub fn guess_bytes_left(table: &DumpTable) -> u64 {
 #[must_use]
 pub fn page_counts(table: &DumpTable) -> (u64, u64) {
     let end = table.layout.pages_end;
-    let total = match &table.wanted {
-        WantedPages::Whole => u64::from(end),
-        WantedPages::Ranges(ranges) => {
+    let total = match table.wanted.ranges() {
+        None => u64::from(end),
+        Some(ranges) => {
             let mut wanted = PageSet::new();
             for pages in ranges {
                 wanted.insert(*pages);
@@ -245,6 +245,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::{super::schedule::fixtures::table, *};
+    use crate::cluster::WantedPages;
 
     const MIB: u64 = 1 << 20;
 

@@ -13,6 +13,7 @@
 //! - A page is never handed out while it is running, being recorded or finished in its generation.
 //! - The sweep of a table is handed out only when the agreed state has all its pages.
 //! - No more ranges are read at once than a replica, a node, or a dump, allows.
+//! - A range is read only from a replica that has the pages it was planned on.
 //! - A range that waits for its next try holds up nothing else.
 
 mod books;
@@ -22,6 +23,7 @@ mod look;
 mod outcome;
 mod places;
 mod rates;
+mod stranded;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -39,7 +41,7 @@ use self::{
     places::{Nodes, Place},
     rates::Share,
 };
-use super::{DumpId, Extent, Heap, ReplicaHealth};
+use super::{DumpId, Extent, Heap, KeyRange, ReplicaHealth};
 use crate::{
     cluster::{Dump, DumpState, State},
     lsn::Lsn,
@@ -81,6 +83,8 @@ pub struct Assignment {
     pub heap: Heap,
     /// Which of its rows.
     pub extent: Extent,
+    /// Only the rows with these keys.
+    pub keys: Option<KeyRange>,
     /// From which replica.
     pub replica: String,
     /// The node that reads it.
@@ -157,8 +161,9 @@ impl Schedule {
             job.cool_down = dump.cool_down(state);
         }
         self.replicas
-            .retain(|name, _| state.replicas.contains_key(name));
-        for (name, replica) in &state.replicas {
+            .retain(|name, _| state.readable(name).is_some());
+        for replica in state.all_readable() {
+            let (name, replica) = (&replica.name, &*replica);
             let book = self.replicas.entry(name.clone()).or_default();
             // Another server under an old name is asked anew.
             if book.definition.as_ref() != Some(replica) {
@@ -173,7 +178,7 @@ impl Schedule {
             book.rates.set_limit(state.replica_rate(name));
         }
         self.nodes
-            .forget_replicas(|name| state.replicas.contains_key(name));
+            .forget_replicas(|name| state.readable(name).is_some());
         self.drop_done_errands();
     }
 
@@ -220,7 +225,7 @@ impl Schedule {
         };
         let share = self.share(&place.replica, now);
         let job = self.jobs.get_mut(&id)?;
-        let work = job.take_work(share, now)?;
+        let work = job.take_work(self.replicas.get(&place.replica)?, share, now)?;
         let charged = job.charge(&work, now);
         self.last_ticket += 1;
         job.hungry_until = None;
@@ -258,6 +263,7 @@ impl Schedule {
             source: dump.source.clone(),
             heap: table.heap.clone(),
             extent: work.extent,
+            keys: table.wanted.keys().cloned(),
             replica: place.replica,
             node: place.node,
             rate_bytes_per_second: rates.min(),
@@ -384,7 +390,6 @@ impl Schedule {
         now: Duration,
     ) -> Option<Place> {
         let job = self.jobs.get(&id)?;
-        let source = job.dump.source.as_str();
         let taken = self.reading_by_node();
         let is_reached = |replica: &str| {
             let mut nodes = self.nodes.reaching(replica);
@@ -393,7 +398,7 @@ impl Schedule {
         let usable = || {
             let books = self.replicas.iter();
             books.filter(|(name, book)| {
-                book.is_of(source) && self.free_now(name, book, now) > 0 && is_reached(name)
+                job.has_work_on(book, now) && self.free_now(name, book, now) > 0 && is_reached(name)
             })
         };
         let free: u32 = usable()
@@ -453,7 +458,7 @@ impl Schedule {
         };
         let mut books = self.replicas.iter();
         let may_come =
-            books.any(|(name, book)| book.is_of(&job.dump.source) && self.is_ready(name, book));
+            books.any(|(name, book)| job.has_work_on(book, now) && self.is_ready(name, book));
         if may_come && let Some(job) = self.jobs.get_mut(&id) {
             job.hungry_until = Some(now + HUNGER);
         }

@@ -59,26 +59,33 @@ impl Shape {
 
 /// The layouts of a database's types.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shapes(HashMap<u32, Shape>);
+pub struct Shapes {
+    known: HashMap<u32, Shape>,
+    /// Types that are to be named by another OID.
+    pub(super) renumbered: HashMap<u32, u32>,
+}
 
 impl Shapes {
     /// Tells whether a type is known.
     #[must_use]
     pub fn has(&self, oid: u32) -> bool {
-        self.0.contains_key(&oid)
+        self.known.contains_key(&oid)
     }
 
     pub(super) fn insert(&mut self, oid: u32, shape: Shape) {
-        self.0.insert(oid, shape);
+        self.known.insert(oid, shape);
     }
 
     pub(super) fn of(&self, oid: u32) -> Shape {
-        self.0.get(&oid).copied().unwrap_or(Shape::Opaque)
+        self.known.get(&oid).copied().unwrap_or(Shape::Opaque)
     }
 }
 
 impl FromIterator<(u32, Shape)> for Shapes {
     fn from_iter<T: IntoIterator<Item = (u32, Shape)>>(types: T) -> Self {
-        Self(types.into_iter().collect())
+        Self {
+            known: types.into_iter().collect(),
+            renumbered: HashMap::new(),
+        }
     }
 }

@@ -120,6 +120,11 @@ impl Writer<'_> {
         self.out.extend_from_slice(&self.charset.text(text));
     }
 
+    fn type_oid(&mut self, oid: u32) {
+        let oid = self.shapes.renumbered.get(&oid).unwrap_or(&oid);
+        self.out.extend_from_slice(&oid.to_be_bytes());
+    }
+
     fn word(&mut self, pieces: &mut Pieces<'_>) -> Option<()> {
         self.text(pieces.ended_by_zero()?);
         self.out.push(0);
@@ -153,9 +158,10 @@ impl Writer<'_> {
 
     fn array(&mut self, pieces: &mut Pieces<'_>) -> Option<()> {
         let head = pieces.take(12)?;
-        self.out.extend_from_slice(head);
+        self.out.extend_from_slice(head.get(..8)?);
         let dimensions = usize::try_from(Pieces(head).u32()?).ok()?;
         let element = u32::from_be_bytes(*head.last_chunk()?);
+        self.type_oid(element);
         self.copy(pieces, dimensions.checked_mul(8)?)?;
         if self.shapes.of(element) == Shape::Opaque {
             return self.copy(pieces, pieces.0.len());
@@ -170,7 +176,7 @@ impl Writer<'_> {
         self.copy(pieces, 4)?;
         while !pieces.0.is_empty() {
             let oid = pieces.u32()?;
-            self.out.extend_from_slice(&oid.to_be_bytes());
+            self.type_oid(oid);
             self.member(Some(oid), pieces.counted()?)?;
         }
         Some(())

@@ -53,7 +53,7 @@ impl Chronicle {
         }
         self.dumps = Some(new);
         self.replicas
-            .retain(|name, _| state.replicas.contains_key(name));
+            .retain(|name, _| state.readable(name).is_some());
     }
 
     #[expect(clippy::unused_self, reason = "tells nothing twice by itself")]
@@ -117,10 +117,6 @@ impl Chronicle {
 
     /// Tells how a replica is; returns whether that is another word than before.
     pub(super) fn replica_seen(&mut self, replica: &str, health: &ReplicaHealth) -> bool {
-        if let Some(lag) = health.lag() {
-            gauge!("pgcapture_replica_lag_seconds", "replica" => replica.to_owned())
-                .set(lag.as_secs_f64());
-        }
         let word = health.as_str();
         let before = self.replicas.insert(replica.to_owned(), word);
         if before == Some(word) {

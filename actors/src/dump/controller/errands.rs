@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pgcapture_engine::{
-    cluster::{Command, Dump, DumpCommand, NewLayout, State, TableFailure},
+    cluster::{Command, Dump, DumpCommand, DumpTable, NewLayout, State, TableFailure},
     codes,
     dump::{DumpId, schedule::Errand},
 };
@@ -13,6 +13,7 @@ use crate::{
     dump::{
         DumpError, FoundTable, RangeRemedy, ReadTarget,
         hub::Hub,
+        spread,
         targets::{self, TargetError},
     },
 };
@@ -34,9 +35,9 @@ pub(super) async fn run(
             let Some(table) = dump.table(index) else {
                 return Ok(());
             };
-            let looked = look_again(&hub, &state, dump, table.heap.oid, &table.heap.name, first);
-            match looked.await {
-                Ok(found) => replan((id, index, generation), found),
+            let about = (id, index, generation);
+            match look_again(&hub, &state, dump, table, first).await {
+                Ok((found, replica)) => replan(about, table, found, replica),
                 Err(error) if error.remedy == RangeRemedy::Fail => {
                     fail((id, index, generation), error.into())
                 }
@@ -48,16 +49,16 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Finds the same table again.
+/// Finds the same table again, and the logical replica that has it so.
 async fn look_again(
     hub: &Hub,
     state: &State,
     dump: &Dump,
-    oid: u32,
-    name: &pgcapture_engine::dump::TableName,
+    table: &DumpTable,
     first: Option<String>,
-) -> Result<FoundTable, DumpError> {
-    let targets: Vec<ReadTarget> = targets::of_source(state, &dump.source, first.as_deref())
+) -> Result<(FoundTable, Option<String>), DumpError> {
+    let (name, pin) = (&table.heap.name, table.wanted.pin());
+    let mut targets: Vec<ReadTarget> = targets::of_source(state, &dump.source, first.as_deref())
         .map_err(|error| match error {
             // It may be added again; the dump waits.
             TargetError::NoReplica(error) => DumpError {
@@ -66,10 +67,15 @@ async fn look_again(
             },
             TargetError::NoSource(error) => error,
         })?;
-    let mut found = targets::look(hub, &targets, &[name.to_string()]).await?;
-    let same = found.tables.iter().position(|table| table.heap.oid == oid);
+    targets.retain(|target| pin.is_some() || !target.replica.is_logical());
+    let (mut found, spread) = spread::look(hub, targets, &[name.to_string()], false).await?;
+    let same = found.tables.iter().position(|found| match pin {
+        Some(_) => found.heap.name == *name,
+        None => found.heap.oid == table.heap.oid,
+    });
     if let Some(index) = same {
-        return Ok(found.tables.swap_remove(index));
+        let replica = spread.first().map(str::to_owned);
+        return Ok((found.tables.swap_remove(index), replica));
     }
     let problem = found.problems.into_iter().next();
     Err(problem.unwrap_or_else(|| DumpError {
@@ -79,7 +85,12 @@ async fn look_again(
     }))
 }
 
-fn replan((dump, table, generation): (DumpId, u32, u32), found: FoundTable) -> DumpCommand {
+fn replan(
+    (dump, table, generation): (DumpId, u32, u32),
+    before: &DumpTable,
+    found: FoundTable,
+    replica: Option<String>,
+) -> DumpCommand {
     tracing::info!(
         %dump,
         table = %found.heap.name,
@@ -87,16 +98,28 @@ fn replan((dump, table, generation): (DumpId, u32, u32), found: FoundTable) -> D
         filenode = found.layout.filenode,
         "dump table planned anew"
     );
-    DumpCommand::ReplanTable {
-        dump,
-        table,
-        generation,
-        plan: Box::new(NewLayout {
-            heap: found.heap,
-            layout: found.layout,
-            needs_sweep: found.has_toast,
-        }),
-        at: clock::now(),
+    let plan = Box::new(NewLayout {
+        heap: found.heap,
+        layout: found.layout,
+        needs_sweep: found.has_toast || replica.is_some(),
+    });
+    let at = clock::now();
+    match before.wanted.pin() {
+        Some(_) => DumpCommand::RepinTable {
+            dump,
+            table,
+            generation,
+            plan,
+            replica,
+            at,
+        },
+        None => DumpCommand::ReplanTable {
+            dump,
+            table,
+            generation,
+            plan,
+            at,
+        },
     }
 }
 

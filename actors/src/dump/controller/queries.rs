@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use actix::{Handler, Message, MessageResult};
+use metrics::gauge;
 use pgcapture_engine::{
     cluster::DumpRefusal,
     dump::{DumpId, DumpStatus, ReplicaFacts, ReplicaHealth, ReplicaStatus},
@@ -39,13 +40,20 @@ impl Handler<ReplicaSeen> for DumpController {
                 }
             }
         };
+        // The lag of one that follows is told by the node that writes it.
+        if let Some(lag) = health.lag()
+            && self.state.borrow().replicas.contains_key(&event.replica)
+        {
+            gauge!("pgcapture_replica_lag_seconds", "replica" => event.replica.clone())
+                .set(lag.as_secs_f64());
+        }
         let is_news = self.chronicle.replica_seen(&event.replica, &health);
         let may_read = matches!(health, ReplicaHealth::Ready { .. });
-        if self.state.borrow().replicas.contains_key(&event.replica) {
+        if self.state.borrow().readable(&event.replica).is_some() {
             self.hub.set_readable(&event.replica, may_read);
         }
         self.schedule.set_health(&event.replica, health);
-        if is_news {
+        if self.schedule.move_stranded(self.hub.now()) || is_news {
             self.follow_up(ctx);
         }
     }

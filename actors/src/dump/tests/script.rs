@@ -89,6 +89,7 @@ pub(super) fn found(oid: u32, filenode: u32, pages_end: u32) -> FoundTable {
             planned_at: Lsn(50),
         },
         has_toast: true,
+        sharing: Default::default(),
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{
     ReadError, Replica, ReplicaHealth, ReplicaKind, ReplicaOptions, ReplicaStatus,
+    applied::applied_position,
     session::{IDENTITY, identity, unreachable},
 };
 use crate::postgres::{
@@ -134,12 +135,19 @@ async fn health(
     let row = rows
         .first()
         .ok_or_else(|| unreachable(options, nothing()))?;
-    if flag(row, 7) != (options.kind == ReplicaKind::Standby) {
-        let target = options.config.redacted();
-        return Err(match options.kind {
-            ReplicaKind::Standby => ReadError::NotAStandby { target },
-            ReplicaKind::Source => ReadError::NotTheSource { target },
-        });
+    let target = options.config.redacted();
+    match (options.kind, flag(row, 7)) {
+        (ReplicaKind::Standby, false) => return Err(ReadError::NotAStandby { target }),
+        (ReplicaKind::Source, true) => return Err(ReadError::NotTheSource { target }),
+        _ => {}
+    }
+    let mut apply_delay = None;
+    if let Some(applied) = &options.applied {
+        let failed = |source| unreachable(options, source);
+        let position = applied_position(connection, &applied.ids)
+            .await
+            .map_err(failed)?;
+        apply_delay = Some(applied.lag(position).await.map_err(failed)?);
     }
     let seconds = |column| {
         let seconds: Option<f64> = parsed(row, column);
@@ -149,7 +157,7 @@ async fn health(
     Ok(ReplicaHealth {
         replayed: parsed(row, 0).unwrap_or_default(),
         received: parsed(row, 1),
-        replay_delay: seconds(2),
+        replay_delay: apply_delay.or(seconds(2)),
         is_replay_paused: flag(row, 3),
         active_count: parsed(row, 4).unwrap_or_default(),
         waiting_count: parsed(row, 5).unwrap_or_default(),

@@ -67,6 +67,9 @@ pub enum ReadError {
         /// Its URL without password.
         target: String,
     },
+    /// A logical replica whose rows have no known place in the stream.
+    #[error(transparent)]
+    NotApplied(PgError),
     /// Before PostgreSQL 14.
     #[error("replica {target} is PostgreSQL {major}")]
     TooOld {
@@ -210,7 +213,7 @@ impl ReadError {
             Self::NotAStandby { .. } => &codes::NOT_A_STANDBY,
             Self::NotTheSource { .. } => &source_codes::READ_ONLY,
             Self::OtherSystem { .. } | Self::OtherHistory { .. } => &codes::OTHER_SYSTEM,
-            Self::LogicalReplica { .. } => &codes::LOGICAL_REPLICA,
+            Self::LogicalReplica { .. } | Self::NotApplied(_) => &codes::LOGICAL_REPLICA,
             Self::TooOld { .. } => &codes::REPLICA_TOO_OLD,
             Self::Behind { .. } => &codes::REPLICA_BEHIND,
             Self::SnapshotWaits { .. } => &codes::SNAPSHOT_WAITS,
@@ -240,6 +243,7 @@ impl ReadError {
             | Self::OtherSystem { .. }
             | Self::OtherHistory { .. }
             | Self::LogicalReplica { .. }
+            | Self::NotApplied(_)
             | Self::TooOld { .. }
             | Self::Behind { .. }
             | Self::SnapshotWaits { .. }
@@ -270,6 +274,7 @@ impl ReadError {
                 | Self::OtherSystem { .. }
                 | Self::OtherHistory { .. }
                 | Self::LogicalReplica { .. }
+                | Self::NotApplied(_)
                 | Self::TooOld { .. }
                 | Self::Behind { .. }
                 | Self::SnapshotWaits { .. }
@@ -281,6 +286,9 @@ impl ReadError {
     /// Sorts what went wrong while `table` was read.
     #[must_use]
     pub(super) fn while_reading(table: &TableName, source: PgError) -> Self {
+        if source.explanation() == &codes::LOGICAL_REPLICA {
+            return Self::NotApplied(source);
+        }
         let table = table.clone();
         if matches!(source, PgError::MessageTooLarge { .. }) {
             let what = source.to_string();

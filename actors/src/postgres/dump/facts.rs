@@ -8,14 +8,21 @@
 //! a binary form, or one that holds such a type, comes as text, alone among binary ones.
 
 use pgcapture_engine::{
+    charset::Charset,
     copy_row::{RowColumn, ValueForm},
     coverage::sql_name,
-    dump::{Extent, Heap, TableName},
+    dump::{Extent, Heap, KeyRange, TableName},
+    transcode::{Shape, Shapes, Transcoder},
 };
 
-use super::{RangeRequest, ReadError, ReplicaOptions, steps::CURSOR};
+use super::{
+    RangeRequest, ReadError, ReplicaOptions,
+    applied::{hash_sql, unfit},
+    source_catalog::TYPE_NAME,
+    steps::CURSOR,
+};
 use crate::postgres::{
-    catalog::{Row, flag, is_key, lacks_binary, owned, parsed, text},
+    catalog::{PARTS, Row, flag, is_key, lacks_binary, owned, parsed, text},
     quote_ident, quote_literal,
 };
 
@@ -35,18 +42,32 @@ pub(super) struct Facts {
     row_filter: Option<String>,
     /// Every row is older than the sweep's transaction can tell: read all.
     since_is_too_old: bool,
+    /// Condition of the range's share of the keys.
+    key_filter: Option<String>,
+    /// The types in its rows that have other OIDs on the source.
+    types: Vec<UsersType>,
+}
+
+#[derive(Debug)]
+struct UsersType {
+    oid: u32,
+    source_oid: u32,
+    shape: Shape,
 }
 
 /// Returns the statements that prepare a new session for [`questions`]: to plan them anew for each
 /// range would take longer than to read a small one.
-pub(super) fn preparation(version: u32, publication: &str) -> String {
-    let publication = quote_literal(publication);
-    let (filter, listed) = if version >= FILTERS_SINCE {
+pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
+    let publication = quote_literal(&options.publication);
+    let is_physical = options.applied.is_none();
+    let (filter, listed) = if options.has_notes() {
+        ("NULL", "AND a.attname <> ALL (p.omitted)")
+    } else if is_physical && version >= FILTERS_SINCE {
         ("p.rowfilter", "AND a.attname = ANY (p.attnames)")
     } else {
         ("NULL", "")
     };
-    let generated = if version >= GENERATED_SINCE {
+    let generated = if options.has_notes() || (is_physical && version >= GENERATED_SINCE) {
         "a.attgenerated <> 'v'"
     } else {
         "a.attgenerated = ''"
@@ -58,18 +79,24 @@ pub(super) fn preparation(version: u32, publication: &str) -> String {
         lacks_binary("a.atttypid")
     );
     // The relation that the publication lists: the heap, or the root above it.
+    let published = options.published_sql();
     let label = format!(
-        "pg_catalog.pg_publication_tables p \
+        "{published} p \
          JOIN pg_catalog.pg_namespace n ON n.nspname = p.schemaname \
          JOIN pg_catalog.pg_class c ON c.relname = p.tablename AND c.relnamespace = n.oid \
          WHERE p.pubname = {publication} AND (c.oid = $1 \
          OR c.oid IN (SELECT relid FROM pg_catalog.pg_partition_ancestors($1)))"
     );
     let is_key = is_key("p.relreplident");
+    let then = options.layout_sql("c.relfilenode");
+    let now = options.layout_sql("pg_catalog.pg_relation_filenode(c.oid)");
+    let types = match options.has_notes() {
+        true => types_preparation(),
+        false => String::new(),
+    };
     format!(
         "SET plan_cache_mode = force_generic_plan; PREPARE pgcapture_heap (oid) AS \
-         SELECT 'heap', n.nspname, c.relname, c.relkind, c.relfilenode, \
-         pg_catalog.pg_relation_filenode(c.oid) FROM pg_catalog.pg_class c \
+         SELECT 'heap', n.nspname, c.relname, c.relkind, {then}, {now} FROM pg_catalog.pg_class c \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = $1; \
          PREPARE pgcapture_label (oid) AS \
          SELECT 'label', n.nspname, c.relname, {filter} FROM {label}; \
@@ -79,8 +106,52 @@ pub(super) fn preparation(version: u32, publication: &str) -> String {
          FROM (SELECT c.oid, c.relreplident, p.* FROM {label}) p JOIN pg_catalog.pg_attribute a \
          ON a.attrelid = p.oid AND a.attnum > 0 AND NOT a.attisdropped \
          JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
-         WHERE {generated} {listed} ORDER BY a.attnum; "
+         WHERE {generated} {listed} ORDER BY a.attnum; {types}"
     )
+}
+
+/// Finds the types of users in a heap's rows, however deep, with their OIDs on the source.
+fn types_preparation() -> String {
+    format!(
+        "PREPARE pgcapture_types (oid) AS WITH RECURSIVE part (oid) AS (\
+           SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = $1 AND atttypid >= 16384 \
+           UNION SELECT x.oid FROM part p JOIN pg_catalog.pg_type t ON t.oid = p.oid \
+           CROSS JOIN LATERAL ({PARTS}) x (oid) WHERE x.oid >= 16384) \
+         SELECT 'type', t.oid, (SELECT source_oid FROM pgcapture.source_catalog \
+           WHERE kind = 'type' AND schema = n.nspname AND name = {TYPE_NAME}), t.typtype, t.typsend, \
+         coalesce((SELECT rngsubtype FROM pg_catalog.pg_range WHERE t.oid IN (rngtypid, rngmultitypid)), \
+           t.typbasetype), t.typname FROM part JOIN pg_catalog.pg_type t ON t.oid = part.oid \
+         JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace; "
+    )
+}
+
+/// Returns what is asked after [`questions`] where the source's types are noted.
+pub(super) fn types_question(request: &RangeRequest, options: &ReplicaOptions) -> String {
+    match options.has_notes() {
+        true => format!("; EXECUTE pgcapture_types ({})", request.heap.oid),
+        false => String::new(),
+    }
+}
+
+impl UsersType {
+    fn read(row: &Row) -> Result<Self, ReadError> {
+        let unknown = || {
+            let what = format!(
+                "the source's OID of type {} is not noted yet",
+                owned(row, 6)
+            );
+            ReadError::NotApplied(unfit(what))
+        };
+        Ok(Self {
+            oid: parsed(row, 1).unwrap_or_default(),
+            source_oid: parsed(row, 2).ok_or_else(unknown)?,
+            shape: Shape::of(
+                &owned(row, 3),
+                &owned(row, 4),
+                parsed(row, 5).unwrap_or_default(),
+            ),
+        })
+    }
 }
 
 /// Returns the questions, whose rows [`Facts::read`] understands. The table must be locked.
@@ -106,7 +177,13 @@ impl Facts {
         let of_kind =
             |kind: &'static str| rows.iter().filter(move |row| text(row, 0) == Some(kind));
         let heap_row = of_kind("heap").next();
-        check_heap(heap_row, &request.heap)?;
+        match check_heap(heap_row, &request.heap) {
+            Err(ReadError::Rewritten { table, .. }) if options.applied.is_some() => {
+                let what = "it was rewritten, or its server has started again".to_owned();
+                return Err(ReadError::Changed { table, what });
+            }
+            checked => checked?,
+        }
         let label = of_kind("label").next();
         check_label(label, &request.heap, options)?;
         let mut facts = Self {
@@ -114,6 +191,10 @@ impl Facts {
             expressions: Vec::new(),
             row_filter: label.and_then(|row| text(row, 3)).map(str::to_owned),
             since_is_too_old: of_kind("age").any(|row| flag(row, 1)),
+            key_filter: None,
+            types: of_kind("type")
+                .map(UsersType::read)
+                .collect::<Result<_, _>>()?,
         };
         for row in of_kind("column") {
             let (has_binary, is_text) = (flag(row, 3), flag(row, 4));
@@ -139,7 +220,60 @@ impl Facts {
                 is_key: flag(row, 5),
             });
         }
+        if let Some(keys) = &request.keys {
+            let filter = facts.filter_of(keys).ok_or_else(|| ReadError::Changed {
+                table: request.heap.name.clone(),
+                what: "it has another key now".to_owned(),
+            });
+            facts.key_filter = Some(filter?);
+        }
         Ok(facts)
+    }
+
+    fn filter_of(&self, keys: &KeyRange) -> Option<String> {
+        let hashes = keys.columns.iter().map(|name| {
+            let column = self
+                .columns
+                .iter()
+                .find(|it| it.is_key && it.name == *name)?;
+            hash_sql(&quote_ident(name), column.type_oid)
+        });
+        let sum = hashes.collect::<Option<Vec<_>>>()?.join("::int8 + ");
+        // One comparison, so that the hash is computed once.
+        let (first, width) = (keys.first, keys.last.checked_sub(keys.first)?);
+        Some(format!(
+            "(({sum} - {first}::int8) & {}) <= {width}",
+            u16::MAX
+        ))
+    }
+
+    /// Returns the columns with the type OIDs that they have on the source.
+    pub(super) fn source_columns(&self) -> Vec<RowColumn> {
+        let mut columns = self.columns.clone();
+        for column in &mut columns {
+            if let Some(known) = self.types.iter().find(|it| it.oid == column.type_oid) {
+                column.type_oid = known.source_oid;
+            }
+        }
+        columns
+    }
+
+    /// Has values name the source's type OIDs as well, where they name any.
+    pub(super) fn renumbering(&self, transcoder: Option<Transcoder>) -> Option<Transcoder> {
+        if !self
+            .types
+            .iter()
+            .any(|it| matches!(it.shape, Shape::Array | Shape::Composite))
+        {
+            return transcoder;
+        }
+        let mut transcoder =
+            transcoder.unwrap_or_else(|| Transcoder::new(Charset::NONE, Shapes::default()));
+        for known in &self.types {
+            transcoder.settle(known.oid, known.shape);
+            transcoder.renumber(known.oid, known.source_oid);
+        }
+        Some(transcoder)
     }
 
     /// Returns the COPY of the range and the end of its transaction; at a rate, the cursor over its
@@ -149,6 +283,7 @@ impl Facts {
         let mut conditions = Vec::new();
         match request.extent {
             Extent::Pages(pages) => {
+                conditions.extend(self.key_filter.clone());
                 if pages.first > 0 {
                     conditions.push(format!("ctid >= '({},0)'", pages.first));
                 }

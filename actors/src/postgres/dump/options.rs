@@ -4,11 +4,12 @@ use std::time::Duration;
 
 pub use pgcapture_engine::cluster::ReplicaKind;
 use pgcapture_engine::{
-    dump::{DumpId, Extent, Heap},
+    dump::{DumpId, Extent, Heap, KeyRange},
     history::Server,
     lsn::Lsn,
 };
 
+use super::applied::{Applied, Published};
 use crate::postgres::Config;
 
 /// Time that a range waits for a replica to reach the position it needs. A standby that streams is
@@ -48,6 +49,33 @@ pub struct ReplicaOptions {
     pub connections_max: u32,
     /// Limits.
     pub limits: ReadLimits,
+    /// Of a logical replica. Its positions are those of the log, not of a server.
+    pub applied: Option<Applied>,
+}
+
+impl ReplicaOptions {
+    /// Returns the relation that lists what is published.
+    pub(super) fn published_sql(&self) -> String {
+        match &self.applied {
+            Some(applied) => applied.published.sql(&self.publication),
+            None => "pg_catalog.pg_publication_tables".to_owned(),
+        }
+    }
+
+    /// Tells whether the replica has notes of its source's catalog.
+    pub(super) fn has_notes(&self) -> bool {
+        self.applied
+            .as_ref()
+            .is_some_and(|it| it.published == Published::Noted)
+    }
+
+    /// Returns the expression whose value changes when the pages of a file mean other rows.
+    pub(super) fn layout_sql(&self, filenode: &str) -> String {
+        match self.applied {
+            Some(_) => super::applied::layout_sql(filenode),
+            None => filenode.to_owned(),
+        }
+    }
 }
 
 /// Limits of reading; the defaults are the constants of this module.
@@ -89,6 +117,8 @@ pub struct RangeRequest {
     pub heap: Heap,
     /// Which of its rows.
     pub extent: Extent,
+    /// Only the rows with these keys; a sweep takes all.
+    pub keys: Option<KeyRange>,
     /// Every transaction that commits before this position must be in.
     pub at_least: Lsn,
     /// The rate (bytes/s of encoded rows) at which it is read, if there is one: the server is then

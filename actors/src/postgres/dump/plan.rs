@@ -1,25 +1,33 @@
 //! Which heaps a dump of some tables reads, how large they are, and when that was so.
 //!
 //! Everything is asked in one snapshot on the replica; the source is not asked when the replica is
-//! a standby. A partitioned table leads to its leaves, each under the label that the publication
+//! another server. A partitioned table leads to its leaves, each under the label that the publication
 //! gives its rows. Only tables of the publication are dumped: rows without changes would be a
 //! picture that nobody keeps up to date.
+
+use std::time::Duration;
 
 use pgcapture_engine::{
     dump::{Heap, TableName},
     table_pattern::TablePattern,
 };
+use tokio::time::{Instant, sleep};
 
 use super::{
-    DumpTable, PlanPosition, ReadError, Replica, ReplicaKind, ReplicaOptions, TablePlan,
-    TableProblem, check,
+    DumpTable, PlanPosition, ReadError, Replica, ReplicaKind, ReplicaOptions, Sharing, TablePlan,
+    TableProblem,
+    applied::{applied_position, behind, hash_sql, unfit},
+    check,
     session::{IDENTITY, check_history, identity, unreachable},
 };
 use crate::postgres::{
     Connection,
-    catalog::{Row, flag, owned, parsed, text},
+    catalog::{Row, flag, is_key, owned, parsed, text},
     quote_literal,
 };
+
+/// How often it is looked whether a new replica has its notes of the source's catalog.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// A heap of the publication.
 struct Candidate {
@@ -44,7 +52,7 @@ impl Replica {
         let position = catalog.position().await?;
         let candidates = catalog.candidates().await?;
         let mut chosen = Vec::new();
-        let mut problems = Vec::new();
+        let mut problems = catalog.lacking(names).await?;
         for name in names {
             let pattern = TablePattern::lenient(name);
             let matches = |candidate: &&Candidate| {
@@ -79,6 +87,9 @@ impl Replica {
                 Err(error) => problems.push(TableProblem { name, error }),
             }
         }
+        if options.applied.is_some() {
+            catalog.add_sharing(&mut tables).await?;
+        }
         Ok(TablePlan {
             tables,
             problems,
@@ -105,6 +116,9 @@ impl<'a> Catalog<'a> {
         let rows = catalog.ask(IDENTITY).await?;
         identity(rows.first(), version, options)?;
         check_history(options).await?;
+        if options.has_notes() {
+            catalog.wait_for_notes().await?;
+        }
         let lock_timeout = options.limits.lock_max.as_millis().max(1);
         catalog
             .ask(&format!(
@@ -126,6 +140,7 @@ impl<'a> Catalog<'a> {
         let at = match self.options.kind {
             ReplicaKind::Standby => "greatest(pg_last_wal_replay_lsn(), pg_last_wal_receive_lsn())",
             ReplicaKind::Source => "pg_current_wal_insert_lsn()",
+            ReplicaKind::Logical => "NULL",
         };
         let xmin = "SELECT pg_snapshot_xmin(pg_current_snapshot())";
         let rows = self.ask(&format!("{xmin}; SELECT {at}")).await?;
@@ -133,11 +148,18 @@ impl<'a> Catalog<'a> {
             .first()
             .and_then(|row| parsed(row, 0))
             .unwrap_or_default();
-        Ok(PlanPosition {
-            at: rows
+        let at = match &self.options.applied {
+            Some(applied) => {
+                let position = applied_position(&mut self.connection, &applied.ids).await;
+                behind(position.map_err(|source| unreachable(self.options, source))?)
+            }
+            None => rows
                 .get(1)
                 .and_then(|row| parsed(row, 0))
                 .unwrap_or_default(),
+        };
+        Ok(PlanPosition {
+            at,
             // Rows carry the lower half.
             since_xid: (xmin & u64::from(u32::MAX)) as u32,
         })
@@ -150,13 +172,14 @@ impl<'a> Catalog<'a> {
              (SELECT string_agg(an.nspname || E'\\n' || a.relname, E'\\n\\n') \
                FROM pg_partition_ancestors(h.oid) t JOIN pg_class a ON a.oid = t.relid \
                JOIN pg_namespace an ON an.oid = a.relnamespace WHERE h.relispartition) \
-             FROM pg_publication_tables p \
+             FROM {} p \
              JOIN pg_namespace ln ON ln.nspname = p.schemaname \
              JOIN pg_class l ON l.relname = p.tablename AND l.relnamespace = ln.oid \
              CROSS JOIN LATERAL (SELECT l.oid AS oid WHERE l.relkind <> 'p' \
                UNION SELECT relid FROM pg_partition_tree(l.oid) WHERE isleaf) heap \
              JOIN pg_class h ON h.oid = heap.oid JOIN pg_namespace hn ON hn.oid = h.relnamespace \
              WHERE p.pubname = {} ORDER BY 3, 4, 1, 2",
+            self.options.published_sql(),
             quote_literal(&self.options.publication)
         );
         let name = |row: &Row, column| TableName {
@@ -179,7 +202,76 @@ impl<'a> Catalog<'a> {
             oid: parsed(row, 4).unwrap_or_default(),
             above: above(row),
         };
-        Ok(rows.iter().map(candidate).collect())
+        let applied = self.options.applied.as_ref();
+        let is_published =
+            |it: &Candidate| applied.is_none_or(|applied| applied.published.has(&it.label));
+        Ok(rows.iter().map(candidate).filter(is_published).collect())
+    }
+
+    /// The notes are written beside the first copy, which may be through a moment before them.
+    async fn wait_for_notes(&mut self) -> Result<(), ReadError> {
+        let deadline = Instant::now() + self.options.limits.behind_max;
+        let noted = "SELECT 1 WHERE to_regclass('pgcapture.source_catalog') IS NOT NULL";
+        while self.ask(noted).await?.is_empty() {
+            if Instant::now() >= deadline {
+                let what = "pgcapture.source_catalog is not there; the node's log says why";
+                return Err(ReadError::NotApplied(unfit(what.to_owned())));
+            }
+            sleep(LOOK_EVERY).await;
+        }
+        Ok(())
+    }
+
+    /// Names the published tables that are asked for and that a follower does not hold: a pattern must not lead to
+    /// fewer tables here than on the source.
+    async fn lacking(&mut self, names: &[String]) -> Result<Vec<TableProblem>, ReadError> {
+        if !self.options.has_notes() {
+            return Ok(Vec::new());
+        }
+        let sql = "SELECT schema, name FROM pgcapture.source_catalog WHERE kind = 'other' \
+             OR kind = 'table' AND to_regclass(format('%I.%I', schema, name)) IS NULL ORDER BY 1, 2";
+        let rows = self.ask(sql).await?;
+        let patterns: Vec<_> = names.iter().map(|it| TablePattern::lenient(it)).collect();
+        let names = rows.iter().map(|row| TableName {
+            schema: owned(row, 0),
+            table: owned(row, 1),
+        });
+        let wanted = names.filter(|name| {
+            patterns
+                .iter()
+                .any(|it| it.matches(&name.schema, &name.table))
+        });
+        let problem = |name| TableProblem {
+            error: ReadError::NotApplied(unfit(format!("the replica does not follow {name}"))),
+            name,
+        };
+        Ok(wanted.map(problem).collect())
+    }
+
+    /// Finds by what each heap can be shared with other logical replicas. The key is that of its root, which is the
+    /// one that ranges know.
+    async fn add_sharing(&mut self, tables: &mut [DumpTable]) -> Result<(), ReadError> {
+        let oids: Vec<_> = tables.iter().map(|it| it.heap.oid.to_string()).collect();
+        let sql = format!(
+            "SELECT h.number - 1, concat_ws(' ', current_setting('server_encoding'), hashtext('byte order'), \
+               regexp_replace(pg_get_partition_constraintdef(h.oid), '[0-9]+''::oid', '', 'g'), \
+               least(a.atttypid, 16384)), a.attname, a.atttypid \
+             FROM unnest('{{{}}}'::oid[]) WITH ORDINALITY h (oid, number) \
+             JOIN pg_class c ON c.oid = coalesce(pg_partition_root(h.oid), h.oid) \
+             LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attgenerated = '' AND {} ORDER BY 1, 3",
+            oids.join(","),
+            is_key("c.relreplident")
+        );
+        for row in self.ask(&sql).await? {
+            let Some(table) = parsed::<usize>(&row, 0).and_then(|at| tables.get_mut(at)) else {
+                continue;
+            };
+            table.sharing.likeness.push_str(&owned(&row, 1));
+            if parsed(&row, 3).is_some_and(|oid| hash_sql("", oid).is_some()) {
+                table.sharing.key.push(owned(&row, 2));
+            }
+        }
+        Ok(())
     }
 
     /// Measures heaps; returns also the bytes of a page.
@@ -187,11 +279,12 @@ impl<'a> Catalog<'a> {
         let list: Vec<String> = oids.iter().map(u32::to_string).collect();
         let sql = format!(
             "SELECT current_setting('block_size'); \
-             SELECT c.oid, pg_relation_filenode(c.oid), c.relkind, c.relpersistence, \
+             SELECT c.oid, {}, c.relkind, c.relpersistence, \
              pg_relation_size(c.oid), pg_table_size(c.oid), c.reltuples::int8, \
              c.reltoastrelid <> 0, has_table_privilege(c.oid, 'SELECT') \
              AND has_schema_privilege(c.relnamespace, 'USAGE') \
              FROM pg_class c WHERE c.oid = ANY ('{{{}}}')",
+            self.options.layout_sql("pg_relation_filenode(c.oid)"),
             list.join(",")
         );
         let mut rows = self.ask(&sql).await?;
@@ -292,6 +385,7 @@ fn measured(candidate: Candidate, row: &Row, page_bytes: u32) -> Result<DumpTabl
         // -1 means that nobody has looked.
         row_estimate: estimate.and_then(|rows| u64::try_from(rows).ok()),
         has_toast: flag(row, 7),
+        sharing: Sharing::default(),
     })
 }
 

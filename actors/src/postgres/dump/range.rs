@@ -15,6 +15,7 @@ use pgcapture_engine::{
 
 use super::{
     RangeRequest, ReadError, Replica, ReplicaKind,
+    logical_snapshot::logical_snapshot,
     options::PAGES_SILENCE_MAX,
     position::{Place, Snapshot, standby_snapshot},
     session::{Lease, LeaseRest},
@@ -104,9 +105,13 @@ impl Replica {
         request: &RangeRequest,
     ) -> Result<Snapshot, ReadError> {
         let session = &mut lease.session;
-        match self.options().kind {
-            ReplicaKind::Standby => standby_snapshot(session, self, request).await,
-            ReplicaKind::Source => source_snapshot(session, self, request).await,
+        let options = self.options();
+        match &options.applied {
+            Some(applied) => logical_snapshot(session, (options, applied), request).await,
+            None if options.kind == ReplicaKind::Source => {
+                source_snapshot(session, self, request).await
+            }
+            None => standby_snapshot(session, self, request).await,
         }
     }
 }
@@ -123,7 +128,7 @@ impl RangeReader {
         let (mut wire, rest) = lease.split();
         let frame_bytes_max = limits.row_bytes_max.saturating_add(FRAME_BYTES_MORE);
         wire.inbound.limit_frames(frame_bytes_max);
-        let (label, columns) = (&request.heap.label, &snapshot.facts.columns);
+        let (label, columns) = (&request.heap.label, &snapshot.facts.source_columns());
         let mut sql = snapshot.facts.statement(&request);
         let mut transcoder = None;
         if replica.reads_as_stored() {
@@ -142,8 +147,8 @@ impl RangeReader {
             (began, encoder, ReadPaceOptions::TCP)
         };
         began.map_err(|source| request.while_reading(source))?;
-        let encoder = match transcoder {
-            Some(transcoder) => encoder.with_transcoder(transcoder, columns),
+        let encoder = match snapshot.facts.renumbering(transcoder) {
+            Some(transcoder) => encoder.with_transcoder(transcoder, &snapshot.facts.columns),
             None => encoder,
         };
         let silence_max = match request.extent {

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use pgcapture_engine::{dump::DumpId, lsn::Lsn};
+use pgcapture_engine::{codes::existing_rows::LOGICAL_REPLICA, dump::DumpId, lsn::Lsn};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::Instant,
@@ -231,7 +231,7 @@ pub(super) fn identity(
         return Err(ReadError::TooOld { target, major });
     }
     let expected = options.system_identifier;
-    if found != expected {
+    if found != expected && options.kind != ReplicaKind::Logical {
         return Err(if is_subscriber && !in_recovery {
             ReadError::LogicalReplica { target }
         } else {
@@ -245,7 +245,7 @@ pub(super) fn identity(
     match options.kind {
         ReplicaKind::Standby if !in_recovery => Err(ReadError::NotAStandby { target }),
         ReplicaKind::Source if in_recovery => Err(ReadError::NotTheSource { target }),
-        ReplicaKind::Standby | ReplicaKind::Source => Ok(()),
+        ReplicaKind::Standby | ReplicaKind::Source | ReplicaKind::Logical => Ok(()),
     }
 }
 
@@ -294,7 +294,7 @@ async fn place(options: &ReplicaOptions) -> Result<(u32, Lsn), PgError> {
 /// A snapshot with a known position takes a walsender on the source.
 const fn protocol(kind: ReplicaKind) -> Replication {
     match kind {
-        ReplicaKind::Standby => Replication::Off,
+        ReplicaKind::Standby | ReplicaKind::Logical => Replication::Off,
         ReplicaKind::Source => Replication::Database,
     }
 }
@@ -308,7 +308,7 @@ fn settings(version: u32, options: &ReplicaOptions) -> String {
     } = options.limits;
     // A snapshot on the source waits for transactions by their locks.
     let lock_timeout = match options.kind {
-        ReplicaKind::Standby => lock_max,
+        ReplicaKind::Standby | ReplicaKind::Logical => lock_max,
         ReplicaKind::Source => snapshot_max,
     };
     let mut settings = format!(
@@ -328,12 +328,15 @@ fn settings(version: u32, options: &ReplicaOptions) -> String {
         // In text form it decides how names of tables and types are printed: as in the stream.
         settings.push_str("SET search_path = ''; ");
     }
-    settings.push_str(&super::facts::preparation(version, &options.publication));
+    settings.push_str(&super::facts::preparation(version, options));
     settings.push_str(IDENTITY);
     settings
 }
 
 pub(super) fn unreachable(options: &ReplicaOptions, source: PgError) -> ReadError {
+    if source.explanation() == &LOGICAL_REPLICA {
+        return ReadError::NotApplied(source);
+    }
     let target = options.config.redacted();
     ReadError::Unreachable { target, source }
 }

@@ -86,6 +86,17 @@ pub struct DumpTable {
     /// It has a TOAST table. Changes may leave values out that lie there, so that a row which moves
     /// from an unread page to a read one is completed by the final sweep only.
     pub has_toast: bool,
+    /// Of a logical replica.
+    pub sharing: Sharing,
+}
+
+/// Logical replicas may share the reading of a heap when this is equal on them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sharing {
+    /// The columns of its key that can be hashed.
+    pub key: Vec<String>,
+    /// What else decides which rows a range of keys has: their types, encoding, byte order, partition bounds.
+    pub likeness: String,
 }
 
 /// A table that was asked for and cannot be dumped.

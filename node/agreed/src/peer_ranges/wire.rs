@@ -5,7 +5,7 @@ use pgcapture_actors::dump::{DumpError, GivenUp, RangeRemedy, RangeTicket, RowBa
 use pgcapture_engine::{
     cluster::DumpOptions,
     codes::{self, dump as dump_codes},
-    dump::{DumpId, Extent, Heap, PageRange, TableName},
+    dump::{DumpId, Extent, Heap, KeyRange, PageRange, TableName},
     lsn::Lsn,
 };
 use pgcapture_proto::peer::v1::{
@@ -107,6 +107,11 @@ pub fn ticket(ticket: &RangeTicket) -> Ticket {
         bytes_per_second: ticket.rate_bytes_per_second.unwrap_or(0),
         parallel: ticket.parallel,
         needs_updates: ticket.needs_updates,
+        keys: ticket.keys.as_ref().map(|keys| ticket::Keys {
+            columns: keys.columns.clone(),
+            first: keys.first.into(),
+            last: keys.last.into(),
+        }),
     }
 }
 
@@ -128,6 +133,14 @@ pub fn to_ticket(sent: Ticket) -> Option<RangeTicket> {
                 Extent::Pages(PageRange { first, last })
             }
             ticket::Extent::SweepSinceXid(since_xid) => Extent::Sweep { since_xid },
+        },
+        keys: match sent.keys {
+            Some(keys) => Some(KeyRange {
+                columns: keys.columns,
+                first: keys.first.try_into().ok()?,
+                last: keys.last.try_into().ok()?,
+            }),
+            None => None,
         },
         replica: sent.replica,
         node: sent.node,
@@ -231,6 +244,7 @@ mod tests {
                 rate_bytes_per_second: Some(9),
                 parallel: 5,
                 needs_updates: true,
+                keys: KeyRange::cut(&["id".to_owned()], 1_000, 2).pop(),
             };
             assert_eq!(to_ticket(ticket(&sent)), Some(sent));
         }

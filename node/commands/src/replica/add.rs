@@ -80,6 +80,8 @@ enum Kind {
     Standby,
     /// The source itself, for small set-ups: its reads cost the source.
     Source,
+    /// A database to which pulsar2pg, ours or the Go program's, applies the source's topic.
+    Logical,
 }
 
 impl Kind {
@@ -87,6 +89,7 @@ impl Kind {
         match self {
             Self::Standby => "standby",
             Self::Source => "source",
+            Self::Logical => "logical",
         }
     }
 }

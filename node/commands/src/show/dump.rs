@@ -74,6 +74,7 @@ struct TableView {
     ranges_running: u32,
     ranges_waiting: u32,
     replans: u32,
+    replica: Option<String>,
     trouble: Option<TroubleView>,
 }
 
@@ -141,6 +142,7 @@ impl From<DumpTable> for TableView {
             ranges_running: table.ranges_running,
             ranges_waiting: table.ranges_waiting,
             replans: table.replan_count,
+            replica: Some(table.replica).filter(|name| !name.is_empty()),
             trouble: table.trouble.map(TroubleView::from),
         }
     }

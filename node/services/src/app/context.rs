@@ -111,7 +111,9 @@ impl Context {
         ));
         sources.open_logs().await;
         let replicas = Replicas::new(config, Arc::clone(&consensus), Arc::clone(&sources));
-        let rows: Arc<dyn RowReader> = Arc::new(replicas::reader(config, Arc::clone(&consensus)));
+        let routes = routes(begun, &logs);
+        let rows = replicas::reader(config, Arc::clone(&consensus), routes.clone());
+        let rows: Arc<dyn RowReader> = Arc::new(rows);
         let (others, known) = watch::channel(OtherNodes::default());
         let reader = ReaderNode {
             name: wish.name.clone(),
@@ -121,7 +123,6 @@ impl Context {
         let dumps =
             DumpControllerHandle::start_on(reader, Arc::clone(&consensus), Arc::clone(&rows));
         let ranges = ranges(begun, &dumps, leader.clone());
-        let routes = routes(begun, &logs);
         let gateway = gateway(config, begun, routes.clone(), Arc::clone(&ranges));
         let cursors = Arc::new(raft.clone());
         let agreed = (Arc::clone(&consensus), cursors as Arc<dyn CursorStore>);

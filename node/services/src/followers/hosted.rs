@@ -10,7 +10,7 @@ use pgcapture_engine::cluster::{Follower, State};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{Followers, running::Running, worker::Worker};
+use super::{Followers, catalog, running::Running, worker::Worker};
 
 impl Followers {
     /// Serves this node's followers until `stop`. In a cluster they are written to only while the node holds its
@@ -77,12 +77,18 @@ impl Followers {
             copy: copy_tx,
             gate: Default::default(),
         };
+        let notes = catalog::keep(
+            follower.clone(),
+            Arc::clone(&self.sources),
+            self.secrets.clone(),
+        );
         Running {
             follower: follower.clone(),
             status,
             copy,
             gate: worker.gate.clone(),
             _task: spawn(TaskKind::Followers, &follower.name, worker.run()),
+            _catalog: spawn(TaskKind::Followers, &follower.name, notes),
         }
     }
 }

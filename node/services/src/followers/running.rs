@@ -14,6 +14,7 @@ pub(super) struct Running {
     pub(super) copy: watch::Receiver<CopyProgress>,
     pub(super) gate: Gate,
     pub(super) _task: Task<()>,
+    pub(super) _catalog: Task<()>,
 }
 
 impl Running {

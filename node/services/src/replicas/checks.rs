@@ -3,6 +3,7 @@
 use pgcapture_actors::postgres::{
     Config, Connection, PgError, Replication,
     catalog::{ServerInfo, server_info},
+    dump::applied_position,
     quote_literal,
 };
 use pgcapture_engine::{
@@ -33,6 +34,28 @@ pub(super) async fn run(
     found
 }
 
+/// Looks whether the source's topic is applied to a database, under one of these `ids`. The source is not asked.
+pub(super) async fn run_logical(config: &Config, source: &Source, ids: &[String]) -> Found {
+    let (mut plan, name) = (SourcePlan::default(), &source.name);
+    if ids.is_empty() {
+        let text = format!("source {name} has no topic that pulsar2pg could apply");
+        let next = "use --follow with an empty database: dumps read such a replica by themselves";
+        plan.checks
+            .push(Check::found(Verdict::Error, &codes::LOGICAL_REPLICA, text).next(next));
+    } else if let Some(mut connection) = connect(&mut plan, config).await {
+        match applied_position(&mut connection, ids).await {
+            Ok(at) => plan.passed(format!("a logical replica of source {name}, at {at}")),
+            Err(error) => plan.fail(error.explanation(), chain(&error)),
+        }
+    }
+    // It is known by its position, whichever server it is on.
+    let system_identifier = Some(0);
+    Found {
+        plan,
+        system_identifier,
+    }
+}
+
 /// What was found.
 #[derive(Debug, Default)]
 pub(super) struct Found {
@@ -42,13 +65,8 @@ pub(super) struct Found {
     pub(super) system_identifier: Option<u64>,
 }
 
-async fn look(
-    plan: &mut SourcePlan,
-    definition: &ReplicaDefinition,
-    (config, source_config): (&Config, &Config),
-    source: &Source,
-) -> Option<u64> {
-    let mut connection = match Connection::connect(config, Replication::Off).await {
+async fn connect(plan: &mut SourcePlan, config: &Config) -> Option<Connection> {
+    let connection = match Connection::connect(config, Replication::Off).await {
         Ok(connection) => connection,
         Err(error) => {
             plan.fail(error.explanation(), chain(&error));
@@ -62,6 +80,16 @@ async fn look(
         plan.fail(&codes::REPLICA_TOO_OLD, text);
         return None;
     }
+    Some(connection)
+}
+
+async fn look(
+    plan: &mut SourcePlan,
+    definition: &ReplicaDefinition,
+    (config, source_config): (&Config, &Config),
+    source: &Source,
+) -> Option<u64> {
+    let mut connection = connect(plan, config).await?;
     let looked = async {
         let replica = server_info(&mut connection).await?;
         let mut on_source = Connection::connect(source_config, Replication::Off).await?;
@@ -125,7 +153,9 @@ fn judge(
             "it is in recovery: a standby, not the source",
             "leave --kind source out",
         )),
-        (ReplicaKind::Standby, true) | (ReplicaKind::Source, false) => None,
+        (ReplicaKind::Standby, true) | (ReplicaKind::Source, false) | (ReplicaKind::Logical, _) => {
+            None
+        }
     };
     if let Some((text, next)) = wrong_kind {
         let check = Check::found(Verdict::Error, &codes::NOT_A_STANDBY, text).next(next);

@@ -59,7 +59,7 @@ impl ReplicaDefinition {
         let kind = parse_kind(&section.kind).ok_or_else(|| {
             let kind = &section.kind;
             invalid(format!(
-                "\"{kind}\" is no kind of replica; use standby or source"
+                "\"{kind}\" is no kind of replica; use standby, source or logical"
             ))
         })?;
         let replica = Replica {

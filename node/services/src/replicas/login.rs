@@ -4,10 +4,14 @@ use std::sync::Arc;
 
 use pgcapture_actors::{
     consensus::Consensus,
-    dump::{PostgresReader, ReplicaConfigs},
-    postgres::{self, dump::ReadLimits},
+    dump::{PostgresReader, ReadTarget, ReplicaConfigs},
+    postgres::{
+        self,
+        dump::{Applied, Published, ReadLimits},
+    },
 };
-use pgcapture_engine::{cluster::Replica, history::History};
+use pgcapture_agreed::routes::Routes;
+use pgcapture_engine::{cluster::Replica, history::History, table_pattern::TablePattern};
 use pgcapture_settings::config::Config;
 
 use crate::sources::{Secrets, connection};
@@ -15,19 +19,25 @@ use crate::sources::{Secrets, connection};
 /// Makes the reader of rows; it connects when it is asked. A larger row than the limit is an error,
 /// as it is for the source's agent.
 #[must_use]
-pub fn reader(config: &Config, consensus: Arc<dyn Consensus>) -> PostgresReader {
+pub fn reader(config: &Config, consensus: Arc<dyn Consensus>, routes: Routes) -> PostgresReader {
     let limits = ReadLimits {
         row_bytes_max: config.limits.max_row.as_len(),
         ..ReadLimits::default()
     };
     let secrets = super::secrets(config);
-    PostgresReader::new(Arc::new(Login { consensus, secrets }), limits)
+    let login = Login {
+        consensus,
+        secrets,
+        routes,
+    };
+    PostgresReader::new(Arc::new(login), limits)
 }
 
 #[derive(Clone, Debug)]
 struct Login {
     consensus: Arc<dyn Consensus>,
     secrets: Secrets,
+    routes: Routes,
 }
 
 impl ReplicaConfigs for Login {
@@ -37,6 +47,23 @@ impl ReplicaConfigs for Login {
             .locate(&replica.name, replica.password.as_ref());
         let config = connection(&replica.url, None, password.as_ref());
         config.map_err(|error| error.to_string())
+    }
+
+    fn applied(&self, ReadTarget { replica, source }: &ReadTarget) -> Applied {
+        let state = Arc::clone(&self.consensus.state().borrow());
+        let log = self.routes.log(&source.name);
+        if let Ok(follower) = state.follower(&replica.name) {
+            return Applied::new(vec![follower.log_id()], Published::Noted, log);
+        }
+        let patterns =
+            |texts: &[String]| texts.iter().map(|it| TablePattern::lenient(it)).collect();
+        let published = Published::Matching {
+            tables: patterns(&source.tables),
+            exclude: patterns(&source.exclude),
+            // Ours are made so; those of the Go program are not.
+            via_root: source.owns_publication,
+        };
+        Applied::new(state.log_place(&source.name).applied_ids(), published, log)
     }
 
     fn history(&self, source: &str) -> History {

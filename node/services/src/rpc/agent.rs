@@ -14,7 +14,7 @@
 
 mod configure;
 
-use std::{pin::Pin, sync::Arc};
+use std::{borrow::Cow, pin::Pin, sync::Arc};
 
 use futures_util::{Stream, StreamExt as _, stream};
 use http::uri::Authority;
@@ -119,6 +119,7 @@ impl AgentService {
             extent: Extent::Pages(PageRange { first, last }),
             at_least: after(request.min_lsn),
             bytes_per_second: None,
+            keys: None,
         };
         let opened = self.reader.open(&target, &order).await;
         Ok(Reading {
@@ -164,7 +165,12 @@ impl AgentService {
             };
             status.map(|status| (is_bad(&status.health), status.running_count))
         };
-        let replica = state.replicas_of(&source.name).min_by_key(rank);
+        let physical = state
+            .replicas_of(&source.name)
+            .filter(|it| !it.is_logical());
+        let replica = physical.min_by_key(rank).map(Cow::Borrowed);
+        // Of logical ones always the same, or page numbers would mean other rows from call to call.
+        let replica = replica.or_else(|| state.all_readable().find(|it| it.source == source.name));
         let replica = replica.ok_or_else(|| {
             let name = &source.name;
             not_ready(format!(
@@ -172,7 +178,7 @@ impl AgentService {
             ))
         })?;
         Ok(ReadTarget {
-            replica: replica.clone(),
+            replica: replica.into_owned(),
             source: source.clone(),
         })
     }
@@ -202,7 +208,7 @@ fn after(min_lsn: u64) -> Lsn {
     Lsn(min_lsn.saturating_add(u64::from(min_lsn > 0)))
 }
 
-/// Returns the sources that a call may mean: one where it says so, else all that have a database.
+/// Returns the sources that a call may mean: one where it says so, else all that have a database or a replica.
 fn wanted_sources<'a>(
     state: &'a State,
     metadata: &MetadataMap,
@@ -220,7 +226,13 @@ fn wanted_sources<'a>(
         return Ok(vec![source]);
     }
     let sources = state.sources.values();
-    Ok(sources.filter(|source| source.has_database()).collect())
+    let has_rows = |it: &&Source| {
+        it.has_database()
+            || state
+                .all_readable()
+                .any(|replica| replica.source == it.name)
+    };
+    Ok(sources.filter(has_rows).collect())
 }
 
 fn is_missing(error: &DumpError) -> bool {

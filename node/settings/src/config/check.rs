@@ -354,7 +354,10 @@ impl Checker<'_> {
                 code,
                 &key("kind"),
                 (
-                    format!("\"{}\" is neither standby nor source", replica.kind),
+                    format!(
+                        "\"{}\" is neither standby nor source nor logical",
+                        replica.kind
+                    ),
                     "use \"standby\" for a physical standby".to_owned(),
                 ),
             );
@@ -402,6 +405,10 @@ impl Checker<'_> {
 
 /// Reads the kind of a replica.
 pub fn parse_kind(text: &str) -> Option<ReplicaKind> {
-    let kinds = [ReplicaKind::Standby, ReplicaKind::Source];
+    let kinds = [
+        ReplicaKind::Standby,
+        ReplicaKind::Source,
+        ReplicaKind::Logical,
+    ];
     kinds.into_iter().find(|kind| kind.as_str() == text)
 }

@@ -218,7 +218,7 @@ pub struct ReplicaSection {
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
     pub password: Option<SecretRef>,
-    /// `standby` (a physical standby) or `source` (the source itself).
+    /// `standby` (a physical standby), `source` (the source itself) or `logical` (written by `pulsar2pg`).
     pub kind: String,
     /// Ranges that are read from it at a time.
     pub max_ranges: u32,

@@ -72,6 +72,7 @@ fn table(heap: &str, label: &str, has_toast: bool) -> FoundTable {
             planned_at: Lsn(1),
         },
         has_toast,
+        sharing: Default::default(),
     }
 }
 

@@ -1,11 +1,12 @@
 //! What the commands about dumps do to the agreed state.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use super::{
     COOL_DOWN_MAX, COOL_DOWNS_MAX, DUMP_RANGES_MAX, DUMP_TABLES_MAX, DUMPS_KEPT_MAX,
     DUMPS_OPEN_MAX, Dump, DumpAction, DumpCommand, DumpOptions, DumpRefusal, DumpRule, DumpState,
-    DumpTable, FinishedRange, NewDump, NewLayout, PageSet, REPLANS_MAX, TableFailure, WantedPages,
+    DumpTable, FinishedRange, NewDump, NewLayout, PageSet, Pin, REPLANS_MAX, TableFailure,
+    WantedPages,
 };
 use crate::{
     cluster::{
@@ -52,6 +53,14 @@ impl State {
                 plan,
                 at,
             } => self.replan_table((dump, table, generation), *plan, at),
+            DumpCommand::RepinTable {
+                dump,
+                table,
+                generation,
+                plan,
+                replica,
+                at,
+            } => self.repin_table((dump, table, generation), *plan, replica, at),
             DumpCommand::FailTable {
                 dump,
                 table,
@@ -116,6 +125,42 @@ impl State {
         };
         let is_changed = self.change_table(dump, table, generation, at, work);
         Ok(changed(is_changed))
+    }
+
+    fn repin_table(
+        &mut self,
+        (id, index, generation): (DumpId, u32, u32),
+        plan: NewLayout,
+        replica: Option<String>,
+        at: PgTime,
+    ) -> Result<Answer, Refusal> {
+        let name = plan.heap.name.clone();
+        let work = |table: &mut DumpTable| {
+            replan(table, plan);
+            table.wanted = replica.map_or(WantedPages::Whole, |replica| {
+                WantedPages::Pinned(Box::new(Pin {
+                    replica,
+                    ranges: None,
+                    keys: None,
+                }))
+            });
+            true
+        };
+        if self.dump(id)?.is_over() || !self.change_table(id, index, generation, at, work) {
+            return Ok(Answer::Unchanged);
+        }
+        self.change_dump(id, at, |dump| {
+            let shares = dump
+                .tables
+                .iter_mut()
+                .filter(|it| it.heap.name == name && it.wanted.keys().is_some());
+            for share in shares.map(Arc::make_mut) {
+                share.generation += 1;
+                share.done.insert(PageRange::ALL);
+                (share.sweep_done, share.failure) = (true, None);
+            }
+        });
+        Ok(Answer::Done)
     }
 
     fn fail_table(
@@ -199,15 +244,20 @@ impl State {
     }
 
     fn check_rule(&self, new: &NewDump, rule: DumpRule) -> Result<(), Refusal> {
-        let oids: std::collections::BTreeSet<_> =
-            new.tables.iter().map(|table| table.heap.oid).collect();
+        let oids: BTreeSet<_> = new.tables.iter().map(|table| table.heap.oid).collect();
+        // Each logical replica has OIDs of its own.
+        let names: BTreeSet<_> = new.tables.iter().map(|table| &table.heap.name).collect();
+        let is_pinned = new.tables.iter().any(|table| table.wanted.pin().is_some());
+        let is_shared = |table: &&Arc<DumpTable>| match is_pinned || table.wanted.pin().is_some() {
+            true => names.contains(&table.heap.name),
+            false => oids.contains(&table.heap.oid),
+        };
         for dump in self.dumps.values() {
             let is_same = dump.stream == new.stream && dump.consumer == new.consumer;
             if dump.is_over() || !is_same {
                 continue;
             }
-            let mut tables = dump.tables.iter().map(|table| &table.heap);
-            let shared = tables.find(|heap| oids.contains(&heap.oid));
+            let shared = dump.tables.iter().find(is_shared).map(|table| &table.heap);
             if rule == DumpRule::Idle || shared.is_some() {
                 let table = match rule {
                     DumpRule::Idle => None,
@@ -271,10 +321,8 @@ fn finish(table: &mut DumpTable, range: &FinishedRange) -> bool {
         Extent::Pages(pages) => {
             let is_new = table.done.insert(pages);
             // One snapshot of all that is wanted: nothing can have moved between ranges.
-            table.sweep_done |= match &table.wanted {
-                WantedPages::Whole => pages == PageRange::ALL,
-                WantedPages::Ranges(ranges) => ranges.as_slice() == [pages],
-            };
+            let wanted = table.wanted.ranges().unwrap_or(&[PageRange::ALL]);
+            table.sweep_done |= wanted == [pages] && table.wanted.keys().is_none();
             is_new
         }
         Extent::Sweep { .. } => {
@@ -343,7 +391,7 @@ fn settle(dump: &mut Dump, at: PgTime) {
 fn as_new(dump: &Dump) -> NewDump {
     let plan = |table: &Arc<DumpTable>| super::PlannedTable {
         heap: table.heap.clone(),
-        wanted: WantedPages::Whole,
+        wanted: table.wanted.clone(),
         layout: table.layout,
         needs_sweep: table.needs_sweep,
     };
@@ -365,7 +413,7 @@ fn check(new: &NewDump) -> Result<(), DumpRefusal> {
     at_most("tables", new.tables.len(), DUMP_TABLES_MAX)?;
     let mut range_count = 0;
     for table in &new.tables {
-        if let WantedPages::Ranges(ranges) = &table.wanted {
+        if let Some(ranges) = table.wanted.ranges() {
             if ranges.is_empty() {
                 return Err(DumpRefusal::NoTable);
             }

@@ -1,6 +1,11 @@
 //! What the commands about replicas do to the agreed state, and how replicas are found in it.
 
-use super::{RANGES_MAX_LIMIT, REPLICAS_MAX, Replica, ReplicaRefusal};
+use std::borrow::Cow;
+
+use super::{
+    DEFAULT_LAG_MAX, DEFAULT_RANGES_MAX, RANGES_MAX_LIMIT, REPLICAS_MAX, Replica, ReplicaKind,
+    ReplicaRefusal,
+};
 use crate::cluster::{
     protocol::PROTOCOL_SECOND,
     refusal::Refusal,
@@ -25,6 +30,39 @@ impl State {
         self.replicas
             .values()
             .filter(move |replica| replica.source == source)
+    }
+
+    /// Finds a replica that dumps may read: one that was added for that, or one that follows and has its first copy.
+    #[must_use]
+    pub fn readable(&self, name: &str) -> Option<Cow<'_, Replica>> {
+        if let Some(replica) = self.replicas.get(name) {
+            return Some(Cow::Borrowed(replica));
+        }
+        let follower = self
+            .added_sixth
+            .followers
+            .get(name)
+            .filter(|it| it.is_copied)?;
+        Some(Cow::Owned(Replica {
+            name: follower.name.clone(),
+            source: follower.source.clone(),
+            url: follower.url.clone(),
+            password: follower.password.clone(),
+            kind: ReplicaKind::Logical,
+            system_identifier: 0,
+            ranges_max: DEFAULT_RANGES_MAX,
+            lag_max: DEFAULT_LAG_MAX,
+            created_at: follower.created_at,
+        }))
+    }
+
+    /// Returns all replicas that dumps may read: by name, those that follow last.
+    pub fn all_readable(&self) -> impl Iterator<Item = Cow<'_, Replica>> {
+        let names = self
+            .replicas
+            .keys()
+            .chain(self.added_sixth.followers.keys());
+        names.filter_map(|name| self.readable(name))
     }
 
     /// Returns how many bytes of rows may be read from a replica a second, by all dumps together.

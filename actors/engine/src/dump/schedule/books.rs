@@ -246,24 +246,41 @@ impl Job {
 
     /// Tells whether there is a range to hand out now.
     pub(super) fn has_work(&self, now: Duration) -> bool {
-        self.next_retry(now).is_some() || self.fresh_table().is_some()
+        self.next_retry(now).is_some() || self.fresh_table(None).is_some()
+    }
+
+    /// Tells whether one of them can be read from this replica.
+    pub(super) fn has_work_on(&self, replica: &ReplicaBook, now: Duration) -> bool {
+        let on = Some(replica);
+        replica.is_of(&self.dump.source)
+            && (self.due_retry(on, now).is_some() || self.fresh_table(on).is_some())
     }
 
     /// Returns the retry that is due first.
     pub(super) fn next_retry(&self, now: Duration) -> Option<&Retry> {
-        self.due_retry(now).and_then(|key| self.retries.get(&key))
+        self.due_retry(None, now)
+            .and_then(|key| self.retries.get(&key))
     }
 
-    fn due_retry(&self, now: Duration) -> Option<(Duration, u64)> {
+    fn due_retry(&self, on: Option<&ReplicaBook>, now: Duration) -> Option<(Duration, u64)> {
+        let is_there = |table| {
+            on.zip(self.dump.table(table))
+                .is_none_or(|(on, table)| on.has(table))
+        };
         let mut due = self.retries.range(..=(now, u64::MAX));
-        due.find(|(_, retry)| self.may_read(retry.table))
+        due.find(|(_, retry)| self.may_read(retry.table) && is_there(retry.table))
             .map(|(key, _)| *key)
     }
 
     /// Takes the range to hand out now: first what is tried again, then pages, then the sweep, table by
     /// table. `rate` is what the replica gives it.
-    pub(super) fn take_work(&mut self, rate: Option<u64>, now: Duration) -> Option<Work> {
-        if let Some(key) = self.due_retry(now) {
+    pub(super) fn take_work(
+        &mut self,
+        on: &ReplicaBook,
+        rate: Option<u64>,
+        now: Duration,
+    ) -> Option<Work> {
+        if let Some(key) = self.due_retry(Some(on), now) {
             let retry = self.retries.remove(&key)?;
             return Some(Work {
                 table: retry.table,
@@ -272,7 +289,7 @@ impl Job {
             });
         }
         self.skip_closed();
-        let index = self.fresh_table()?;
+        let index = self.fresh_table(Some(on))?;
         let range_bytes = self.range_bytes(rate);
         let table = self.dump.tables.get(index)?;
         let book = self.tables.get_mut(index)?;
@@ -302,10 +319,10 @@ impl Job {
         wanted.min(step.unwrap_or(u64::MAX).max(least))
     }
 
-    fn fresh_table(&self) -> Option<usize> {
+    fn fresh_table(&self, on: Option<&ReplicaBook>) -> Option<usize> {
         let pairs = self.dump.tables.iter().zip(&self.tables).enumerate();
         let is_fresh = |table: &DumpTable, book: &TableBook| {
-            if table.failure.is_some() || book.has_errand {
+            if table.failure.is_some() || book.has_errand || on.is_some_and(|on| !on.has(table)) {
                 return false;
             }
             let wants_sweep = table.needs_sweep && !table.sweep_done;
@@ -429,9 +446,17 @@ pub(super) struct ReplicaBook {
     pub(super) reading: u32,
     pub(super) last_ticket: u64,
     pub(super) rates: RateBook,
+    /// Since when no node can read it.
+    pub(super) unfit_since: Option<Duration>,
 }
 
 impl ReplicaBook {
+    /// Tells whether it has the pages on which a table of its source was planned.
+    pub(super) fn has(&self, table: &DumpTable) -> bool {
+        let logical = self.definition.as_ref().filter(|it| it.is_logical());
+        logical.map(|it| &it.name) == table.wanted.pin().map(|pin| &pin.replica)
+    }
+
     pub(super) fn is_of(&self, source: &str) -> bool {
         self.definition
             .as_ref()

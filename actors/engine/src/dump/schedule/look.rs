@@ -116,7 +116,11 @@ impl Schedule {
             return Some(WaitsFor::Retry(next - now));
         }
         let source = &job.dump.source;
-        let named = || self.replicas.iter().filter(|(_, book)| book.is_of(source));
+        let named = || {
+            self.replicas
+                .iter()
+                .filter(|(_, book)| job.has_work_on(book, now))
+        };
         if !named().any(|(name, book)| self.is_ready(name, book)) {
             let texts = named().map(|(name, book)| format!("{name}: {}", describe(&book.health)));
             let text = texts.collect::<Vec<_>>().join("; ");

@@ -7,7 +7,7 @@ use super::{
     books::{Errand, Job, Order, ReplicaBook, Retry, back_off},
 };
 use crate::{
-    cluster::{DumpTable, FinishedRange, TableFailure, WantedPages},
+    cluster::{DumpTable, FinishedRange, TableFailure},
     codes,
     dump::{DumpId, cut},
 };
@@ -233,7 +233,7 @@ impl Schedule {
         usable.min_by_key(rank).map(|(name, _)| name.as_str())
     }
 
-    fn order(&mut self, errand: Errand, now: Duration) {
+    pub(super) fn order(&mut self, errand: Errand, now: Duration) {
         let (dump, table, generation) = errand.about();
         let Some(job) = self.jobs.get_mut(&dump) else {
             return;
@@ -293,7 +293,7 @@ fn after_rewrite(
     what: String,
     (dump, table, generation): (DumpId, u32, u32),
 ) -> Errand {
-    let is_whole = found.is_none_or(|found| found.wanted == WantedPages::Whole);
+    let is_whole = found.is_none_or(|found| found.wanted.ranges().is_none());
     if is_whole {
         return Errand::Replan {
             dump,

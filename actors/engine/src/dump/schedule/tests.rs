@@ -2,6 +2,7 @@
 
 mod model;
 mod pace;
+mod pins;
 mod places;
 mod setbacks;
 mod status;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use pgcapture_engine::{
-    cluster::{self, DumpState, State, TableFailure, WantedPages},
+    cluster::{self, DumpState, State, TableFailure},
     codes,
     dump::{
         DumpStatus, PageRange, Progress, RangeReading, RangeRetry, SweepStatus, TableStatus,
@@ -35,6 +35,9 @@ pub(super) fn dump(status: &DumpStatus, state: &State) -> Dump {
     let mut table_progress: Vec<_> = status.tables.iter().map(table).collect();
     if let Some(agreed) = agreed {
         for (wire, table) in table_progress.iter_mut().zip(&agreed.tables) {
+            if let Some(pin) = table.wanted.pin() {
+                wire.replica.clone_from(&pin.replica);
+            }
             if table.is_done() {
                 "finished".clone_into(&mut wire.state);
             }
@@ -133,6 +136,7 @@ fn table(status: &TableStatus) -> DumpTable {
         ranges_running: status.running_count,
         ranges_waiting: status.retry_count,
         replan_count: status.replan_count,
+        replica: String::new(),
     }
 }
 
@@ -189,10 +193,7 @@ fn pages(dump: &cluster::Dump) -> Option<wire::PageRange> {
     let [table] = dump.tables.as_slice() else {
         return None;
     };
-    let WantedPages::Ranges(ranges) = &table.wanted else {
-        return None;
-    };
-    let [PageRange { first, last }] = *ranges.as_slice() else {
+    let [PageRange { first, last }] = *table.wanted.ranges()? else {
         return None;
     };
     let last = (last != PageRange::OPEN).then_some(last);

@@ -18,6 +18,8 @@ pub(super) enum ReadFrom {
     Standby,
     /// The source itself.
     Source,
+    /// Replicas that follow.
+    Follower,
 }
 
 impl ReadFrom {
@@ -25,6 +27,7 @@ impl ReadFrom {
         match self {
             Self::Standby => "standby",
             Self::Source => "source",
+            Self::Follower => "follower",
         }
     }
 }
@@ -59,6 +62,9 @@ pub(in crate::cli::bench) struct DumpArgs {
     /// Where rows are read from.
     #[arg(long, value_enum, default_value_t = ReadFrom::Standby)]
     pub(super) from: ReadFrom,
+    /// With --from follower: so many share the table; give as many --workers. The peer is one COPY from one of them.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=8))]
+    pub(super) followers: Option<u32>,
     /// Rounds; the result is their median.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
@@ -97,6 +103,7 @@ impl DumpArgs {
             .what("seconds", self.latency.then_some(self.seconds))
             .what("workers", self.workers)
             .what("instances", self.instances)
+            .what("followers", self.followers)
             .what("limit_mib", limit)
             .what("from", self.from.as_str())
             .what("socket", "tcp")

@@ -12,7 +12,7 @@ use anyhow::{Context as _, ensure};
 use futures_util::future::try_join_all;
 use pgcapture_engine::cluster::DumpOptions;
 use pgcapture_proto::admin::v1::{ReplicaDefinition, SourceDefinition};
-use pgcapture_world::{Folder, Node, Server};
+use pgcapture_world::{Folder, Node, Server, until_within};
 use tokio::process::Command;
 
 use super::{
@@ -32,6 +32,9 @@ use crate::cli::{
 
 /// Each is a process with some 40 MiB.
 const NODES_MAX: usize = 9;
+
+/// Time for the first copy of a follower.
+const COPY_MAX: Duration = Duration::from_secs(1_800);
 
 /// Rows of a transaction while the table is filled.
 const FILL_ROWS: u64 = 100_000;
@@ -70,7 +73,7 @@ impl Cost {
 pub(super) struct Site {
     // End before the servers that they read.
     pub(super) nodes: Vec<Node>,
-    standbys: Vec<Server>,
+    replicas: Vec<Server>,
     pub(super) source: Server,
     /// Ranges that a dump reads at once; 0 for as many as when nothing is said.
     parallel: u32,
@@ -86,14 +89,23 @@ impl Site {
             count <= NODES_MAX,
             "there are at most {NODES_MAX} worker processes"
         );
+        ensure!(
+            args.followers.is_none() || args.from == ReadFrom::Follower,
+            "--followers needs --from follower"
+        );
         let source = start_server(args.pg_bin.as_deref(), &SETTINGS).await?;
         fill(args, &source).await?;
-        let mut standbys = Vec::new();
+        let mut replicas = Vec::new();
         if args.from == ReadFrom::Standby {
             for _ in 0..args.instances.unwrap_or(1) {
                 let standby = source.standby().await?;
                 standby.caught_up(&source).await?;
-                standbys.push(standby);
+                replicas.push(standby);
+            }
+        }
+        if args.from == ReadFrom::Follower {
+            for _ in 0..args.followers.unwrap_or(1) {
+                replicas.push(start_server(args.pg_bin.as_deref(), &SETTINGS).await?);
             }
         }
         let folder = Folder::new(Some(data))?;
@@ -104,7 +116,7 @@ impl Site {
             } else {
                 node.start_cluster(count).await?
             },
-            standbys,
+            replicas,
             source,
             parallel: if is_single { args.workers } else { 0 },
             _folder: folder,
@@ -121,7 +133,8 @@ impl Site {
 
     /// Declares source and replicas, as an operator would.
     async fn register(&self, args: &DumpArgs) -> anyhow::Result<()> {
-        let first = self.nodes.first().context("a node")?.address();
+        let node = self.nodes.first().context("a node")?;
+        let first = node.address();
         let source = SourceDefinition {
             name: STREAM.to_owned(),
             url: self.source.url("postgres"),
@@ -143,6 +156,19 @@ impl Site {
                 ..ReplicaDefinition::default()
             };
             orders::add_replica(&first, replica).await?;
+            if args.from == ReadFrom::Follower {
+                let show = format!("replica show r{number}");
+                until_within("the first copy", COPY_MAX, async || {
+                    let shown = node.json(&show).await.map_err(|error| error.to_string())?;
+                    let follows = shown.get("state").is_some_and(|it| it == "following");
+                    follows.then_some(()).ok_or_else(|| shown.to_string())
+                })
+                .await?;
+                server
+                    .sql(&format!("VACUUM (ANALYZE) {}", dumped()))
+                    .await?;
+                server.sql("CHECKPOINT").await?;
+            }
         }
         Ok(())
     }
@@ -154,9 +180,9 @@ impl Site {
 
     /// Those that rows are read from.
     fn servers(&self) -> Vec<&Server> {
-        match &self.standbys[..] {
+        match &self.replicas[..] {
             [] => vec![&self.source],
-            standbys => standbys.iter().collect(),
+            replicas => replicas.iter().collect(),
         }
     }
 

@@ -1,0 +1,56 @@
+//! Tables that are pinned to a logical replica which cannot be read any more.
+
+use std::time::Duration;
+
+use super::{Errand, Schedule};
+
+/// A replica that is away or behind for so long loses its tables. They begin anew elsewhere: a short absence is
+/// cheaper to wait for.
+const UNFIT_MAX: Duration = Duration::from_secs(60);
+
+impl Schedule {
+    /// Has tables planned anew whose replica was removed, or has been unfit for long, while another one is ready.
+    /// Tells whether there were any.
+    pub fn move_stranded(&mut self, now: Duration) -> bool {
+        let books = self.replicas.iter();
+        let ready: Vec<_> = books
+            .map(|(name, book)| self.is_ready(name, book))
+            .collect();
+        for (book, is_ready) in self.replicas.values_mut().zip(ready) {
+            book.unfit_since = (!is_ready).then_some(book.unfit_since.unwrap_or(now));
+        }
+        let mut errands = Vec::new();
+        for job in self.jobs.values().filter(|job| job.is_active()) {
+            let source = &job.dump.source;
+            let mut books = self.replicas.values();
+            if !books.any(|book| book.is_of(source) && book.unfit_since.is_none()) {
+                continue;
+            }
+            for (index, table) in (0..).zip(&job.dump.tables) {
+                // Pages that were given by hand mean other rows elsewhere.
+                let Some(pin) = table.wanted.pin().filter(|pin| pin.ranges.is_none()) else {
+                    continue;
+                };
+                let book = self.replicas.get(&pin.replica);
+                let book = book.filter(|book| book.is_of(source) && book.has(table));
+                let is_lost = book.is_none_or(|book| {
+                    book.unfit_since
+                        .is_some_and(|since| since + UNFIT_MAX <= now)
+                });
+                if is_lost && table.failure.is_none() && !table.is_done() && !job.has_errand(index)
+                {
+                    errands.push(Errand::Replan {
+                        dump: job.dump.id,
+                        table: index,
+                        generation: table.generation,
+                    });
+                }
+            }
+        }
+        let is_any = !errands.is_empty();
+        for errand in errands {
+            self.order(errand, now);
+        }
+        is_any
+    }
+}

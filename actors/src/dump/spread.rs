@@ -1,0 +1,156 @@
+//! Which replicas a dump is planned on, and which of them reads what.
+//!
+//! Physical standbys come first, then logical replicas, then the source itself. A logical replica has pages of its
+//! own, so a table is pinned to the one it was planned on; a large one is planned on several, each for a range of keys.
+//!
+//! A row whose key changes may leave a range that is not read yet for one that is finished. So every share is swept
+//! over *all* keys, and none is read before the position at which the last one was planned: whatever a share's pages
+//! lack was changed since its plan, and its sweep finds it.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::join_all;
+use pgcapture_engine::{
+    cluster::{DUMP_TABLES_MAX, Pin, PlannedTable, ReplicaKind, TableLayout, WantedPages},
+    dump::{KeyRange, ReplicaHealth, TableName},
+};
+use tokio::time::timeout;
+
+use super::{DumpError, FoundTable, ReadTarget, TablesFound, hub::Hub, targets};
+
+/// A logical replica that does not say how it is for so long holds up no plan that others can serve.
+const HEALTH_MAX: Duration = Duration::from_secs(5);
+
+/// The logical replicas that have everything that was asked for, the one that was planned on first; none when the
+/// plan is for the source's own pages.
+#[derive(Debug, Default)]
+pub(super) struct Spread(Vec<Holder>);
+
+#[derive(Debug)]
+struct Holder {
+    replica: String,
+    /// By label, then by name.
+    tables: BTreeMap<TableName, BTreeMap<TableName, FoundTable>>,
+}
+
+/// Finds what names lead to. Page numbers that are given `by_hand` must always mean the same: those of the source
+/// where a replica has them, else those of the first logical replica.
+pub(super) async fn look(
+    hub: &Hub,
+    all: Vec<ReadTarget>,
+    names: &[String],
+    by_hand: bool,
+) -> Result<(TablesFound, Spread), DumpError> {
+    let has_standby = all.iter().any(|it| it.replica.kind == ReplicaKind::Standby);
+    let (mut logical, physical): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|it| it.replica.is_logical());
+    if has_standby || (by_hand && !physical.is_empty()) {
+        logical.clear();
+    } else if by_hand {
+        logical.truncate(1);
+    }
+    let mut fit = Vec::new();
+    let looks: Vec<_> = logical.iter().map(|it| is_fit(hub, it)).collect();
+    for (target, is_fit) in logical.iter().zip(join_all(looks).await) {
+        fit.extend(is_fit.then_some(target));
+    }
+    if fit.is_empty() && physical.is_empty() {
+        // The dump waits for them, or says what is wrong.
+        fit.extend(&logical);
+    }
+    let ask = |target| targets::look(hub, std::slice::from_ref(target), names);
+    let looks: Vec<_> = fit.iter().copied().map(ask).collect();
+    let (mut holders, mut first, mut refusal) = (Vec::new(), None, None);
+    for (target, found) in fit.iter().zip(join_all(looks).await) {
+        match found {
+            Ok(found) if found.problems.is_empty() => {
+                holders.push(Holder::new(&target.replica.name, &found));
+                first.get_or_insert(found);
+            }
+            found => refusal = refusal.or(Some(found)),
+        }
+    }
+    let found = match (first, refusal) {
+        (Some(found), _) => found,
+        (None, Some(refusal)) if physical.is_empty() => refusal?,
+        (None, _) => targets::look(hub, &physical, names).await?,
+    };
+    Ok((found, Spread(holders)))
+}
+
+async fn is_fit(hub: &Hub, target: &ReadTarget) -> bool {
+    let Ok(Ok(facts)) = timeout(HEALTH_MAX, hub.reader.health(target)).await else {
+        return false;
+    };
+    matches!(
+        facts.judge(target.replica.lag_max, None),
+        ReplicaHealth::Ready { .. }
+    )
+}
+
+impl Holder {
+    fn new(replica: &str, found: &TablesFound) -> Self {
+        let mut tables: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+        for table in &found.tables {
+            let heaps = tables.entry(table.heap.label.clone()).or_default();
+            heaps.insert(table.heap.name.clone(), table.clone());
+        }
+        let replica = replica.to_owned();
+        Self { replica, tables }
+    }
+
+    fn find(&self, table: &PlannedTable) -> Option<(&str, &FoundTable)> {
+        let found = self.tables.get(&table.heap.label)?.get(&table.heap.name)?;
+        Some((&self.replica, found))
+    }
+}
+
+impl Spread {
+    /// Returns the logical replica that was planned on.
+    pub(super) fn first(&self) -> Option<&str> {
+        self.0.first().map(|holder| holder.replica.as_str())
+    }
+
+    /// Pins tables to replicas: a large one in shares, the others in turn.
+    pub(super) fn pin(&self, tables: Vec<PlannedTable>) -> Vec<PlannedTable> {
+        let mut room = DUMP_TABLES_MAX.saturating_sub(tables.len());
+        let mut pinned = Vec::new();
+        for (turn, table) in tables.into_iter().enumerate() {
+            let mut alike: Vec<_> = self.0.iter().filter_map(|it| it.find(&table)).collect();
+            let Some((_, first)) = alike.first().copied() else {
+                pinned.push(table);
+                continue;
+            };
+            alike.retain(|(_, found)| found.sharing == first.sharing);
+            let count = alike.len();
+            alike.rotate_left(turn % count);
+            let ranges = KeyRange::cut(
+                &first.sharing.key,
+                table.layout.pages_end,
+                count.min(room + 1),
+            );
+            let shares = ranges.len().max(1);
+            room -= shares - 1;
+            alike.truncate(shares);
+            let planned_at = alike.iter().map(|(_, it)| it.layout.planned_at).max();
+            let mut ranges = ranges.into_iter();
+            pinned.extend(alike.into_iter().map(|(replica, found)| PlannedTable {
+                heap: found.heap.clone(),
+                wanted: WantedPages::Pinned(Box::new(Pin {
+                    replica: replica.to_owned(),
+                    ranges: table.wanted.ranges().map(<[_]>::to_vec),
+                    keys: ranges.next(),
+                })),
+                layout: TableLayout {
+                    bytes: found.layout.bytes / shares as u64,
+                    row_estimate: found.layout.row_estimate / shares as u64,
+                    planned_at: planned_at.unwrap_or_default(),
+                    ..found.layout
+                },
+                // With or without TOAST: a repair, or a new copy of the table, moves rows without any change.
+                needs_sweep: true,
+            }));
+        }
+        pinned
+    }
+}

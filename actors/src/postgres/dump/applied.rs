@@ -1,0 +1,217 @@
+//! What is different on a logical replica: its position, and that it has no publication.
+//!
+//! An applier commits whole transactions together with their position, so the row of `pgcapture.sources` in a snapshot
+//! says exactly what else is in that snapshot. It is a position of the log, not of any server.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use pgcapture_engine::{
+    checkpoint::Checkpoint, codes::existing_rows::LOGICAL_REPLICA, dump::TableName, lsn::Lsn,
+    table_pattern::TablePattern,
+};
+
+use crate::{
+    log::{ChangeLog, reach::complete_before},
+    postgres::{
+        Connection, PgError,
+        catalog::{flag, parsed},
+        connection::wire::Wire,
+        quote_literal,
+    },
+};
+
+/// How a logical replica stands to its source.
+#[derive(Clone, Debug)]
+pub struct Applied {
+    /// What the log may be called in `pgcapture.sources`.
+    pub(super) ids: Vec<String>,
+    pub(super) published: Published,
+    log: Arc<dyn ChangeLog>,
+    /// An end of the log that the replica had not reached, and when that was.
+    lacked: Arc<Mutex<Option<(Lsn, Instant)>>>,
+}
+
+/// How it is known which tables of a logical replica are in the stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Published {
+    /// Its node keeps that in the replica: see [`super::SourceCatalog`].
+    Noted,
+    /// Somebody else writes the replica: by the source's definition.
+    Matching {
+        /// These; all when there is none.
+        tables: Vec<TablePattern>,
+        /// But for these.
+        exclude: Vec<TablePattern>,
+        /// Partitions come under the name of their root.
+        via_root: bool,
+    },
+}
+
+impl Published {
+    /// Returns what stands in for `pg_publication_tables`.
+    pub(super) fn sql(&self, publication: &str) -> String {
+        let publication = quote_literal(publication);
+        let kinds = match self {
+            Self::Noted => {
+                return format!(
+                    "(SELECT {publication}::name AS pubname, schema::name AS schemaname, \
+                     name::name AS tablename, omitted FROM pgcapture.source_catalog WHERE kind = 'table')"
+                );
+            }
+            Self::Matching { via_root: true, .. } => "relkind IN ('r', 'p') AND NOT relispartition",
+            Self::Matching { .. } => "relkind = 'r'",
+        };
+        format!(
+            "(SELECT {publication}::name AS pubname, nspname AS schemaname, relname AS tablename \
+             FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace \
+             WHERE {kinds} AND relpersistence = 'p' \
+             AND nspname NOT IN ('pg_catalog', 'information_schema', 'pgcapture'))"
+        )
+    }
+
+    /// Tells whether a table that [`Self::sql`] lists is in the stream.
+    pub(super) fn has(&self, name: &TableName) -> bool {
+        let Self::Matching {
+            tables, exclude, ..
+        } = self
+        else {
+            return true;
+        };
+        let matches = |pattern: &TablePattern| pattern.matches(&name.schema, &name.table);
+        (tables.is_empty() || tables.iter().any(matches)) && !exclude.iter().any(matches)
+    }
+}
+
+impl Applied {
+    /// Describes a replica to which `log` is applied under one of these `ids`.
+    #[must_use]
+    pub fn new(ids: Vec<String>, published: Published, log: Arc<dyn ChangeLog>) -> Self {
+        Self {
+            ids,
+            published,
+            log,
+            lacked: Arc::default(),
+        }
+    }
+
+    /// Tells whether both describe the same.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.ids == other.ids && self.published == other.published
+    }
+
+    /// Tells whether a replica at `position` has every transaction that commits before `wanted`.
+    pub(super) async fn has_all(&self, position: Checkpoint, wanted: Lsn) -> Result<bool, PgError> {
+        if behind(position) >= wanted {
+            return Ok(true);
+        }
+        self.log.ask_progress(wanted);
+        match complete_before(&*self.log, position).await {
+            Ok(complete) => Ok(complete >= wanted),
+            Err(error) => Err(unfit(format!(
+                "the log cannot be read from its position on: {error}"
+            ))),
+        }
+    }
+
+    /// Returns for how long the replica is known to lack something. The time of its last commit would make every
+    /// quiet source look behind.
+    pub(super) async fn lag(&self, position: Checkpoint) -> Result<Duration, PgError> {
+        let lacked = || self.lacked.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = *lacked();
+        if let Some((end, since)) = before
+            && !self.has_all(position, end).await?
+        {
+            return Ok(since.elapsed());
+        }
+        let tail = *self.log.tail().borrow();
+        let has_more = tail.last.is_some_and(|last| last.lsn > position.lsn);
+        *lacked() = has_more.then(|| (tail.resume_lsn, Instant::now()));
+        Ok(Duration::ZERO)
+    }
+}
+
+/// Returns the first position that a replica's last transaction commits before.
+pub(super) const fn behind(position: Checkpoint) -> Lsn {
+    Lsn(position.lsn.0.saturating_add(1))
+}
+
+/// Returns how far a log is applied to a database, under one of these names.
+///
+/// # Errors
+///
+/// Also when it is not applied there.
+pub async fn applied_position(
+    connection: &mut Connection,
+    ids: &[String],
+) -> Result<Checkpoint, PgError> {
+    position(&mut connection.wire, ids).await
+}
+
+pub(super) async fn position(wire: &mut Wire, ids: &[String]) -> Result<Checkpoint, PgError> {
+    let ids: Vec<_> = ids.iter().map(|id| quote_literal(id)).collect();
+    let ids = ids.join(", ");
+    let sql = format!(
+        "SELECT commit, coalesce(seq, 0), to_regclass('pgcapture.stale_tables') IS NOT NULL \
+         FROM pgcapture.sources WHERE id = ANY (ARRAY[{ids}]::text[]) AND commit IS NOT NULL \
+         ORDER BY commit DESC LIMIT 1"
+    );
+    let row = ask(wire, &sql).await?.unwrap_or_default();
+    let Some((lsn, seq)) = parsed(&row, 0).zip(parsed(&row, 1)) else {
+        return Err(unfit(format!(
+            "pgcapture.sources has no position with the id {ids}"
+        )));
+    };
+    let stale = "SELECT 1 FROM pgcapture.stale_tables WHERE is_due LIMIT 1";
+    if flag(&row, 2) && ask(wire, stale).await?.is_some() {
+        return Err(unfit(
+            "some of its tables are being copied again".to_owned(),
+        ));
+    }
+    Ok(Checkpoint::new(lsn, seq))
+}
+
+/// Asks for one row. A table of ours that is missing or forbidden must not pass for the table that is dumped.
+async fn ask(wire: &mut Wire, sql: &str) -> Result<Option<Vec<Option<String>>>, PgError> {
+    match wire.query(sql).await {
+        Err(PgError::Server(server))
+            if matches!(server.sqlstate.as_str(), "42P01" | "3F000" | "42501") =>
+        {
+            Err(unfit(format!(
+                "its position cannot be read: {}",
+                server.message
+            )))
+        }
+        rows => Ok(rows?.pop()),
+    }
+}
+
+pub(super) fn unfit(what: String) -> PgError {
+    PgError::check(&LOGICAL_REPLICA, what)
+}
+
+/// Returns what stands for the number of a table's file on a logical replica. The same file holds rows on other pages
+/// once the server has lost its last commits, or was restored, and they were applied again; and another database may
+/// have given the same number. So the start of the server and the database count as well.
+pub(super) fn layout_sql(filenode: &str) -> String {
+    format!(
+        "(pg_catalog.hashtext({filenode}::text || ' ' || \
+         extract(epoch FROM pg_catalog.pg_postmaster_start_time()) || ' ' || (SELECT d.oid \
+         FROM pg_catalog.pg_database d WHERE datname = pg_catalog.current_database())) & 2147483647)"
+    )
+}
+
+/// Returns the expression that hashes a column of a key alike in every major, for types where that is cheap.
+pub(super) fn hash_sql(quoted: &str, type_oid: u32) -> Option<String> {
+    match type_oid {
+        // bigint, smallint, integer
+        20 | 21 | 23 => Some(format!("pg_catalog.hashint8({quoted})")),
+        // text, char, varchar
+        25 | 1042 | 1043 => Some(format!("pg_catalog.hashtext({quoted}::text COLLATE \"C\")")),
+        2950 => Some(format!("pg_catalog.uuid_hash({quoted})")),
+        _ => None,
+    }
+}

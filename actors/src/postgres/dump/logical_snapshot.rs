@@ -1,0 +1,73 @@
+//! A snapshot on a logical replica, and its position: read in the snapshot itself, so always exact.
+
+use std::time::Duration;
+
+use pgcapture_engine::{backoff::Backoff, coverage::sql_name};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    RangeRequest, ReadError, ReplicaOptions,
+    applied::{self, Applied},
+    facts::{self, Facts},
+    position::{Place, Snapshot, missing},
+    session::Session,
+};
+
+/// First pause while the applier is behind.
+const LOOK_FIRST: Duration = Duration::from_millis(1);
+/// Longest pause: what a range waits too long at most.
+const LOOK_MAX: Duration = Duration::from_millis(50);
+
+/// Takes a snapshot at or after what is needed. Waits for the applier first, and without a lock: that may have to
+/// alter the table to get there.
+pub(super) async fn logical_snapshot(
+    session: &mut Session,
+    (options, applied): (&ReplicaOptions, &Applied),
+    request: &RangeRequest,
+) -> Result<Snapshot, ReadError> {
+    let table = &request.heap.name;
+    let lost = |source| ReadError::while_reading(table, source);
+    let (started, mut backoff) = (Instant::now(), Backoff::new(LOOK_FIRST, LOOK_MAX));
+    let (wanted, waited) = (request.at_least, options.limits.behind_max);
+    let behind = |replayed| ReadError::Behind {
+        replayed,
+        wanted,
+        waited,
+    };
+    let enough = loop {
+        let position = applied::position(&mut session.wire, &applied.ids)
+            .await
+            .map_err(lost)?;
+        if applied.has_all(position, wanted).await.map_err(lost)? {
+            break position;
+        }
+        if started.elapsed() >= waited {
+            return Err(behind(position.lsn));
+        }
+        sleep(backoff.next_delay(rand::random())).await;
+    };
+    // The lock comes before the snapshot: whoever rewrote the table has committed before it.
+    let sql = format!(
+        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {}LOCK TABLE ONLY {} IN ACCESS SHARE MODE; {}{}",
+        session.name_for(request.dump),
+        sql_name(table),
+        facts::questions(request),
+        facts::types_question(request, options)
+    );
+    let inside = match session.wire.query(&sql).await.map_err(lost) {
+        Err(ReadError::Missing { .. }) => return Err(missing(session, request).await),
+        inside => inside?,
+    };
+    let position = applied::position(&mut session.wire, &applied.ids)
+        .await
+        .map_err(lost)?;
+    if position < enough {
+        return Err(behind(position.lsn));
+    }
+    Ok(Snapshot {
+        at: applied::behind(position).max(wanted),
+        place: Place::Exact,
+        tries: 1,
+        facts: Facts::read(&inside, request, options)?,
+    })
+}

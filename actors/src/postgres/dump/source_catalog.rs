@@ -1,0 +1,123 @@
+//! What a dump must know of the source's catalog, kept in a replica that follows: `pgcapture.source_catalog`.
+//!
+//! Rows must look like the changes around them, and a dump asks the source nothing. But a replica has no publication,
+//! and other OIDs for the types that users have made. So its node notes there what is published, with the columns
+//! that are left out (`table`; `other` when the replica does not hold it), and the OID of each `type`.
+
+use pgcapture_engine::table_pattern::TablePattern;
+
+use crate::postgres::{
+    Config, Connection, PgError, Replication,
+    catalog::{Row, flag, owned, tables_mark},
+    quote_literal,
+};
+
+/// What both databases call the type `t`. The names of array types are made up, and not the same everywhere.
+pub(super) const TYPE_NAME: &str = "coalesce((SELECT e.typname || '[]' FROM pg_catalog.pg_type e \
+     WHERE e.oid = t.typelem AND e.typarray = t.oid), t.typname::text)";
+
+const USERS_TYPES: &str = "pg_type t JOIN pg_namespace n ON n.oid = t.typnamespace \
+     WHERE t.oid >= 16384 AND n.nspname NOT LIKE 'pg\\_%'";
+
+const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.source_catalog \
+     (kind text, schema text, name text, source_oid oid, omitted name[], PRIMARY KEY (kind, schema, name))";
+
+/// A session on the source, and what was noted of it last.
+#[derive(Debug)]
+pub struct SourceCatalog {
+    source: Connection,
+    noted: Option<String>,
+}
+
+impl SourceCatalog {
+    /// Connects to the source.
+    ///
+    /// # Errors
+    ///
+    /// When it cannot be reached.
+    pub async fn open(source: &Config) -> Result<Self, PgError> {
+        let mut source = connect(source).await?;
+        source.query("SET jit = off").await?;
+        Ok(Self {
+            source,
+            noted: None,
+        })
+    }
+
+    /// Brings the replica's notes up to date if the source's catalog has changed; it holds the tables that match `held`,
+    /// or all. Returns false while the replica has no schema of ours yet.
+    ///
+    /// # Errors
+    ///
+    /// What either side refuses.
+    pub async fn keep(
+        &mut self,
+        replica: &Config,
+        publication: &str,
+        held: &[TablePattern],
+    ) -> Result<bool, PgError> {
+        let types = format!("SELECT count(*), sum(t.xmin::text::int8) FROM {USERS_TYPES}");
+        let types = self.source.query(&types).await?;
+        let tables = tables_mark(&mut self.source).await?;
+        let mark = Some(format!("{publication} {tables} {types:?}"));
+        if mark == self.noted {
+            return Ok(true);
+        }
+        let mut replica = connect(replica).await?;
+        let is_ours = replica
+            .query("SELECT to_regclass('pgcapture.sources') IS NOT NULL")
+            .await?;
+        if !is_ours.first().is_some_and(|row| flag(row, 0)) {
+            return Ok(false);
+        }
+        let sql = catalog_sql(self.source.server_version(), publication);
+        let rows = self.source.query(&sql).await?;
+        let values: Vec<_> = rows.iter().map(|row| values(row, held)).collect();
+        let insert = match values.is_empty() {
+            true => String::new(),
+            false => format!(
+                "INSERT INTO pgcapture.source_catalog VALUES {} ON CONFLICT DO NOTHING",
+                values.join(",")
+            ),
+        };
+        // One message is one transaction. As an applier, so that no event trigger there records it.
+        let sql = format!(
+            "SET session_replication_role = replica; {TABLE}; DELETE FROM pgcapture.source_catalog; {insert}"
+        );
+        replica.query(&sql).await?;
+        self.noted = mark;
+        Ok(true)
+    }
+}
+
+async fn connect(config: &Config) -> Result<Connection, PgError> {
+    let config = config.clone().with_application_name("pgcapture/catalog");
+    Connection::connect(&config, Replication::Off).await
+}
+
+fn catalog_sql(version: u32, publication: &str) -> String {
+    // Column lists came with 15; from 18 on generated columns may be among them.
+    let is_omitted = match version {
+        ..150_000 => "a.attgenerated <> ''",
+        150_000..180_000 => "a.attgenerated <> '' OR a.attname <> ALL (p.attnames)",
+        _ => "a.attname <> ALL (p.attnames)",
+    };
+    format!(
+        "SELECT 'table', p.schemaname::text, p.tablename::text, c.oid, ARRAY(SELECT a.attname FROM pg_attribute a \
+           WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND ({is_omitted})) \
+         FROM pg_publication_tables p JOIN pg_namespace n ON n.nspname = p.schemaname \
+         JOIN pg_class c ON c.relname = p.tablename AND c.relnamespace = n.oid \
+         WHERE p.pubname = {} AND p.schemaname <> 'pgcapture' \
+         UNION ALL SELECT 'type', n.nspname::text, {TYPE_NAME}, t.oid, '{{}}' FROM {USERS_TYPES}",
+        quote_literal(publication)
+    )
+}
+
+fn values(row: &Row, held: &[TablePattern]) -> String {
+    let [mut kind, schema, name, oid, omitted] = [0, 1, 2, 3, 4].map(|at| owned(row, at));
+    if kind == "table" && !held.is_empty() && !held.iter().any(|it| it.matches(&schema, &name)) {
+        "other".clone_into(&mut kind);
+    }
+    let values = [kind, schema, name, oid, omitted].map(|text| quote_literal(&text));
+    format!("({})", values.join(","))
+}

@@ -1,0 +1,65 @@
+//! Keeps in a follower what dumps must know of its source's catalog. Changes are applied whatever becomes of this.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use pgcapture_actors::postgres::dump::SourceCatalog;
+use pgcapture_engine::cluster::Follower;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::wish::patterns;
+use crate::sources::{Secrets, SourceError, Sources, connection};
+
+/// Pause between two looks at the source's catalog.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// The same until the copy has begun to write the replica.
+const FIRST_LOOK_EVERY: Duration = Duration::from_millis(250);
+/// A large catalog is looked at for one part of the time in so many.
+const LOOK_PART: u32 = 20;
+/// A look that takes longer is begun again, and no pause is longer.
+const LOOK_MAX: Duration = Duration::from_secs(30);
+
+/// Runs until it is dropped.
+pub(super) async fn keep(follower: Follower, sources: Arc<Sources>, secrets: Secrets) {
+    let mut told = String::new();
+    loop {
+        let Err(error) = look_on(&follower, &sources, &secrets).await;
+        let (replica, code, error) = (&follower.name, error.explanation().code, error.to_string());
+        if error != told {
+            tracing::warn!(
+                replica,
+                code,
+                error,
+                "dumps from a replica do not learn of new tables and types for now"
+            );
+            told = error;
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+async fn look_on(
+    follower: &Follower,
+    sources: &Sources,
+    secrets: &Secrets,
+) -> Result<Infallible, SourceError> {
+    let password = secrets.locate(&follower.name, follower.password.as_ref());
+    let replica = connection(&follower.url, None, password.as_ref())?;
+    let held = patterns(follower);
+    loop {
+        let source = sources.get(&follower.source)?;
+        let mut catalog = SourceCatalog::open(&sources.connection_of(&source)?).await?;
+        while sources.get(&follower.source)? == source {
+            let began = Instant::now();
+            let kept = timeout(LOOK_MAX, catalog.keep(&replica, &source.publication, &held)).await;
+            let kept = kept.map_err(|_elapsed| SourceError::Postgres {
+                explanation: &pgcapture_engine::codes::existing_rows::REPLICA_UNREACHABLE,
+                text: format!("source or replica did not answer within {LOOK_MAX:?}"),
+            })?;
+            let pause = match kept? {
+                true => (began.elapsed() * LOOK_PART).clamp(LOOK_EVERY, LOOK_MAX),
+                false => FIRST_LOOK_EVERY,
+            };
+            sleep(pause).await;
+        }
+    }
+}
