@@ -21,6 +21,7 @@ use pgcapture_chaos_tests::{
     dump::{self, scenario::DumpPlan, verdict::Verdict as DumpVerdict},
     nemesis::Menu,
     postgres::{fault::Fault, scenario as postgres_scenario, verdict::Verdict as PostgresVerdict},
+    replica::scenario as replica_scenario,
     report::{Verdict, judge_files},
     scenario::{RunPlan, run},
 };
@@ -43,6 +44,8 @@ enum Command {
     Run(RunArgs),
     /// Dump a table into a live stream while it is rewritten and everything is killed; compare.
     Dump(DumpArgs),
+    /// Break node, source and replica in copy and apply, under load and DDL; compare the two databases.
+    Replica(ReplicaArgs),
     /// Kill, restart and freeze two nodes of three in turn under load; compare the stream of the third.
     Cluster(ClusterArgs),
     /// Restart, restore and fail over PostgreSQL in turn under load; compare what came with what survived.
@@ -97,10 +100,35 @@ struct RunArgs {
 }
 
 #[derive(Debug, Args)]
+struct ReplicaArgs {
+    /// How long, in minutes; at least one round.
+    #[arg(long, default_value_t = 10.0, value_parser = parse_minutes)]
+    minutes: f64,
+    /// Rows that each first copy brings.
+    #[arg(long, default_value_t = 200_000)]
+    rows: u32,
+    /// Seed of all random choices; drawn and printed when not given.
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Only these faults, separated by commas; otherwise all.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    faults: Vec<replica_scenario::Fault>,
+    /// The built node; otherwise the `pgcapture` beside this program.
+    #[arg(long, env = "PGCAPTURE_BIN")]
+    binary: Option<PathBuf>,
+    /// Directory of PostgreSQL's programs; otherwise the newest installed.
+    #[arg(long)]
+    pg_bin: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
 struct DumpArgs {
     /// Rows of the table.
     #[arg(long, default_value_t = 20_000_000)]
     rows: u64,
+    /// Read from so many replicas that follow, instead of a physical standby.
+    #[arg(long, default_value_t = 0)]
+    followers: u32,
     /// Dumps, one after the other, each to a fresh consumer.
     #[arg(long, default_value_t = 1)]
     runs: u32,
@@ -202,6 +230,7 @@ const TRANSACTIONS_PER_SECOND_MIN: u32 = 5;
 #[tokio::main]
 async fn main() -> ExitCode {
     let verdict = match Cli::parse().command {
+        Command::Replica(args) => return run_replica(args).await,
         Command::Dump(args) => {
             let verdict = run_dump(args).await;
             return finish(verdict.to_line(), verdict.exit_code());
@@ -221,6 +250,53 @@ async fn main() -> ExitCode {
     finish(verdict.to_line(), verdict.exit_code())
 }
 
+/// Breaks what a replica depends on; the node's log stays unless it passes.
+async fn run_replica(args: ReplicaArgs) -> ExitCode {
+    #[derive(serde::Serialize)]
+    struct Line {
+        verdict: &'static str,
+        seed: u64,
+        #[serde(flatten)]
+        tally: replica_scenario::Tally,
+        error: Option<String>,
+    }
+    let seed = args.seed.unwrap_or_else(rand::random);
+    eprintln!("seed {seed}");
+    let mut tally = replica_scenario::Tally::default();
+    let ran = async {
+        let dir = run_dir()?;
+        let plan = replica_scenario::ReplicaPlan {
+            time: Duration::from_secs_f64(args.minutes * 60.0),
+            seed,
+            faults: args.faults,
+            rows: args.rows,
+            binary: find_node(args.binary)?,
+            pg_bin: args.pg_bin,
+        };
+        let ran = tokio::select! {
+            ran = replica_scenario::run(&plan, dir.path(), &mut tally) => ran,
+            error = interrupted() => Err(error),
+        };
+        if ran.is_err() || !tally.findings.is_empty() {
+            eprintln!("log of the node: {}", dir.keep().display());
+        }
+        ran
+    };
+    let error = ran.await.err().map(|error| format!("{error:#}"));
+    let (verdict, exit) = match (tally.findings.is_empty(), &error) {
+        (false, _) => ("fail", 1),
+        (true, Some(_)) => ("error", 2),
+        (true, None) => ("pass", 0),
+    };
+    let line = serde_json::to_string(&Line {
+        verdict,
+        seed,
+        tally,
+        error,
+    });
+    finish(line.map_err(Into::into), ExitCode::from(exit))
+}
+
 /// Dumps in a directory of its own and decides whether it stays.
 async fn run_dump(args: DumpArgs) -> DumpVerdict {
     let seed = args.seed.unwrap_or_else(rand::random);
@@ -232,6 +308,7 @@ async fn run_dump(args: DumpArgs) -> DumpVerdict {
     };
     let plan = DumpPlan {
         rows: args.rows,
+        followers: args.followers,
         runs: args.runs,
         kills: args.kills,
         pause_ms: args.seconds_between,

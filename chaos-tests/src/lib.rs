@@ -16,6 +16,7 @@ pub mod dump;
 pub mod history;
 pub mod nemesis;
 pub mod postgres;
+pub mod replica;
 pub mod report;
 pub mod scenario;
 pub mod workload;

@@ -26,3 +26,23 @@ fn copies_built_from_the_stream_alone_equal_the_table_after_kills() {
     let compared = verdict["rows_compared"].as_u64();
     assert!(compared > Some(50_000), "{verdict}");
 }
+
+#[test]
+fn a_copy_from_two_followers_equals_the_table_that_was_rewritten_meanwhile() {
+    let mut args = vec![
+        "dump",
+        "--followers",
+        "2",
+        "--rows",
+        "15000",
+        "--kills",
+        "1",
+    ];
+    args.extend(["--pace", "6000", "--seconds-between", "0.2-0.8"]);
+    args.extend(["--rate", "300", "--min-rate", "30", "--within", "240"]);
+    let verdict = harness::passes(&args);
+    assert!(
+        verdict["rows_compared"].as_u64() > Some(10_000),
+        "{verdict}"
+    );
+}

@@ -10,3 +10,19 @@ fn a_server_that_breaks_under_load_loses_nothing_and_doubles_nothing() {
     assert_eq!(verdict["findings"], serde_json::json!([]));
     assert!(verdict["arrived"].as_u64() > Some(500), "{verdict}");
 }
+
+#[test]
+fn a_replica_equals_its_source_after_faults_in_copy_and_apply() {
+    let faults = "kill-node,crash-source,crash-replica,cut-replica";
+    let verdict = harness::passes(&[
+        "replica",
+        "--minutes",
+        "0.01",
+        "--rows",
+        "5000",
+        "--faults",
+        faults,
+    ]);
+    assert_eq!(verdict["faults_in_copy"]["kill_node"], 1, "{verdict}");
+    assert!(verdict["rows_compared"].as_u64() > Some(5_000), "{verdict}");
+}

@@ -49,6 +49,8 @@ const BATCH: u32 = 500;
 pub struct DumpPlan {
     /// Rows of the table.
     pub rows: u64,
+    /// Replicas that follow and are read; 0 for a physical standby.
+    pub followers: u32,
     /// Dumps, one after the other.
     pub runs: u32,
     /// Faults that must take place while a dump runs, each time.
@@ -105,7 +107,14 @@ impl Running {
 /// Runs all, and judges each. Everything lies below `dir`, which the user `postgres` can traverse.
 pub async fn run(plan: &DumpPlan, dir: &Path) -> Verdict {
     let mut verdict = Verdict::new(plan.seed);
-    let began = World::set_up(dir, &plan.binary, plan.pg_bin.as_deref(), plan.rows).await;
+    let began = World::set_up(
+        dir,
+        &plan.binary,
+        plan.pg_bin.as_deref(),
+        plan.rows,
+        plan.followers,
+    )
+    .await;
     let mut world = match began {
         Ok(world) => world,
         Err(error) => return verdict.failed(&error),

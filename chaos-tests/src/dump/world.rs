@@ -2,7 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use pgcapture_world::{Node, SOURCE, Server, Stop};
 use rand::{Rng, rngs::StdRng};
 use serde::Serialize;
@@ -32,7 +32,7 @@ const AWAY_MS: std::ops::Range<u64> = 0..3_000;
 pub struct World {
     /// The source.
     pub server: Server,
-    /// Its standby.
+    /// Its standby, or the server of its followers.
     pub standby: Server,
     /// The node.
     pub node: Node,
@@ -117,20 +117,42 @@ impl World {
         binary: &Path,
         pg_bin: Option<&Path>,
         rows: u64,
+        followers: u32,
     ) -> Result<Self> {
         let server = nemesis::server(pg_bin, dir).start().await?;
         let sql = server.session("postgres").await?;
         sql.sql(CREATE).await?;
         table::fill(&sql, rows).await?;
         eprintln!("{rows} rows are there");
-        let standby = server.standby().await?;
+        let standby = match followers {
+            0 => server.standby().await?,
+            _ => nemesis::server(pg_bin, dir).start().await?,
+        };
         let node = nemesis::node(binary, dir).start().await?;
         let (source, replica) = (server.url("postgres"), standby.url("postgres"));
         node.run(&format!(
-            "source add {SOURCE} --url {source} --tables public.*
-            replica add standby --source {SOURCE} --url {replica}"
+            "source add {SOURCE} --url {source} --tables public.*"
         ))
         .await?;
+        if followers == 0 {
+            node.run(&format!(
+                "replica add standby --source {SOURCE} --url {replica}"
+            ))
+            .await?;
+        }
+        for number in 1..=followers {
+            let name = format!("f{number}");
+            standby.sql(&format!("CREATE DATABASE {name}")).await?;
+            let url = standby.url(&name);
+            let add = format!("replica add {name} --source {SOURCE} --follow --url {url} --quiet");
+            // A large copy takes longer than commands may.
+            let added = node.command(&add).output().await?;
+            ensure!(added.status.success(), "{add}: {added:?}");
+        }
+        // What the copies have read is counted once their sessions have ended.
+        let copying =
+            "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pgcapture/copy'";
+        server.until(copying, "0").await?;
         let keys = i64::try_from(rows)?;
         Ok(Self {
             server,

@@ -1,0 +1,99 @@
+//! A source, a server for its replicas, a node with a link to each, and the faults that strike them.
+
+use std::{ops::Range, path::Path, time::Duration};
+
+use anyhow::{Result, bail};
+use clap::ValueEnum;
+use pgcapture_world::{Link, Server, Stop, World};
+use rand::{Rng as _, rngs::StdRng};
+use serde::Serialize;
+use tokio::time::sleep;
+
+use super::load::{self, DDL};
+use crate::nemesis;
+
+/// How long a way is cut.
+const AWAY_MS: Range<u64> = 50..1_500;
+
+/// One fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum Fault {
+    /// SIGKILL to the node.
+    KillNode,
+    /// The source restarts as after a crash.
+    CrashSource,
+    /// The replica does, and loses its last commits.
+    CrashReplica,
+    /// All three at once.
+    CrashAll,
+    /// The node's connections to the source are closed and refused for a moment.
+    CutSource,
+    /// The same to the replica.
+    CutReplica,
+    /// The replica answers nothing for a moment, and closes nothing.
+    SilenceReplica,
+}
+
+#[derive(Debug)]
+pub(super) struct Site {
+    pub(super) world: World,
+    pub(super) replica: Server,
+    pub(super) link: Link,
+    /// Changes of the schema so far.
+    pub(super) ddl_count: usize,
+}
+
+impl Site {
+    pub(super) async fn open(
+        binary: &Path,
+        pg_bin: Option<&Path>,
+        dir: &Path,
+        rows: u32,
+    ) -> Result<Self> {
+        let server = nemesis::server(pg_bin, dir);
+        let world = World::bare(server.clone(), nemesis::node(binary, dir));
+        let (world, replica) = tokio::try_join!(world, server.start())?;
+        world.captures(&load::schema(rows), "").await?;
+        let link = Link::to(replica.port())?;
+        Ok(Self {
+            world,
+            replica,
+            link,
+            ddl_count: 0,
+        })
+    }
+
+    /// Makes the next change of the schema.
+    pub(super) async fn alter(&mut self) -> Result<()> {
+        let ddl = DDL.get(self.ddl_count % DDL.len()).unwrap_or(&"");
+        self.ddl_count += 1;
+        self.world.server.sql(ddl).await.map(drop)
+    }
+
+    /// Brings a fault about, and heals it.
+    pub(super) async fn strike(&mut self, fault: Fault, random: &mut StdRng) -> Result<()> {
+        let World { server, link, node } = &mut self.world;
+        if let Some(status) = node.status()? {
+            bail!("the node ended by itself, with {status}");
+        }
+        let link = match fault {
+            Fault::KillNode => return node.crash().await,
+            Fault::CrashSource => return server.restart(Stop::Immediate).await,
+            Fault::CrashReplica => return self.replica.restart(Stop::Immediate).await,
+            Fault::CrashAll => {
+                let replica = self.replica.restart(Stop::Immediate);
+                return tokio::try_join!(node.crash(), server.restart(Stop::Immediate), replica)
+                    .map(drop);
+            }
+            Fault::CutSource => &*link,
+            Fault::CutReplica | Fault::SilenceReplica => &self.link,
+        };
+        match fault == Fault::SilenceReplica {
+            true => link.silence().await?,
+            false => link.refuse().await?,
+        }
+        sleep(Duration::from_millis(random.random_range(AWAY_MS))).await;
+        link.heal().await
+    }
+}
