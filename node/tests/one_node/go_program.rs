@@ -418,16 +418,10 @@ async fn a_topic_is_applied_to_a_database_from_where_either_program_has_ended() 
 
 /// A node that knows only the topic reads the 60 rows of the replica.
 async fn is_dumped_from(old: &Old) -> Result<()> {
-    let node = pgcapture_world::Node::start(PROGRAM).await?;
-    let log = format!(
-        "follow:{}/{}",
-        old.pulsar.url(),
-        old.topic.trim_start_matches("persistent://")
-    );
+    let node = old.reader().await?;
     let [other, replica] = ["postgres", "replica"].map(|name| old.server.url(name));
     node.run(&format!(
-        "source add shop --log {log}
-         replica add r1 --source shop --kind logical --url {other} # 3: PGC-E35
+        "replica add r1 --source shop --kind logical --url {other} # 3: PGC-E35
          replica add r1 --source shop --kind logical --url {replica}
          dump start shop --table t --detach"
     ))

@@ -117,6 +117,12 @@ impl Applied {
         }
     }
 
+    /// Tells whether [`Self::has_all`] would have to read the log, which in a topic begins with a search.
+    pub(super) fn must_read(&self, position: Checkpoint, wanted: Lsn) -> bool {
+        let last = self.log.tail().borrow().last;
+        behind(position) < wanted && last.is_some_and(|last| last.lsn > position.lsn)
+    }
+
     /// Returns for how long the replica is known to lack something. The time of its last commit would make every
     /// quiet source look behind.
     pub(super) async fn lag(&self, position: Checkpoint) -> Result<Duration, PgError> {
@@ -129,7 +135,8 @@ impl Applied {
         }
         let tail = *self.log.tail().borrow();
         let has_more = tail.last.is_some_and(|last| last.lsn > position.lsn);
-        *lacked() = has_more.then(|| (tail.resume_lsn, Instant::now()));
+        let end = behind(tail.last.unwrap_or_default()).min(tail.resume_lsn);
+        *lacked() = has_more.then(|| (end, Instant::now()));
         Ok(Duration::ZERO)
     }
 }

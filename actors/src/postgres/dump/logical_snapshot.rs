@@ -17,6 +17,8 @@ use super::{
 const LOOK_FIRST: Duration = Duration::from_millis(1);
 /// Longest pause: what a range waits too long at most.
 const LOOK_MAX: Duration = Duration::from_millis(50);
+/// An applier that has not moved for so long may have nothing to apply: only then is the log read to find out.
+const STANDSTILL: Duration = Duration::from_millis(500);
 
 /// Takes a snapshot at or after what is needed. Waits for the applier first, and without a lock: that may have to
 /// alter the table to get there.
@@ -34,11 +36,16 @@ pub(super) async fn logical_snapshot(
         wanted,
         waited,
     };
+    let mut stands = (None, started);
     let enough = loop {
         let position = applied::position(&mut session.wire, &applied.ids)
             .await
             .map_err(lost)?;
-        if applied.has_all(position, wanted).await.map_err(lost)? {
+        if stands.0 != Some(position) {
+            stands = (Some(position), Instant::now());
+        }
+        let is_coming = stands.1.elapsed() < STANDSTILL && applied.must_read(position, wanted);
+        if !is_coming && applied.has_all(position, wanted).await.map_err(lost)? {
             break position;
         }
         if started.elapsed() >= waited {

@@ -32,6 +32,9 @@ const NEXT: &str = "\
 /// Every request of the samples, and how it ended.
 const REQUESTS: &str = "form-1-requests.txt";
 
+/// Requests about dumps from logical replicas.
+const PINNED_DUMPS: &str = "protocol-6-dump-requests.txt";
+
 /// What Raft itself keeps.
 const MARKS: &str = "form-1-raft.txt";
 
@@ -133,11 +136,16 @@ fn requests_since() -> [Vec<(String, Request)>; 5] {
     })
 }
 
+fn pinned_dumps() -> Vec<(String, Request)> {
+    named(samples::pinned_dumps(), 1_000)
+}
+
 #[test]
 fn every_command_has_a_sample() {
     let all = requests()
         .into_iter()
-        .chain(requests_since().into_iter().flatten());
+        .chain(requests_since().into_iter().flatten())
+        .chain(pinned_dumps());
     let sampled: BTreeSet<String> = all.map(|(name, _)| name).collect();
     let known: BTreeSet<String> = samples::NAMES.iter().map(|it| (*it).to_owned()).collect();
     assert_eq!(sampled, known);
@@ -192,6 +200,7 @@ fn requests_and_answers_keep_their_form() {
         assert_eq!(agreed.state.protocol(), protocol);
     }
     assert_eq!(agreed.state.protocol(), formats::PROTOCOL, "{NEXT}");
+    check_requests(PINNED_DUMPS, &mut agreed, &pinned_dumps(), Vec::new());
 }
 
 /// What the requests make of an empty store, as rows.

@@ -7,12 +7,12 @@ use pgcapture_engine::{
     cluster::{
         Command, ConflictRule, Cursor, CursorCommand, DumpAction, DumpCommand, DumpOptions,
         DumpRefusal, DumpRule, FinishedRange, Follower, FollowerAction, Gap, HomeClaim,
-        HomeCommand, LetGo, NewDump, NewLayout, NewPublication, Node, OnGap, Origin, PlannedTable,
-        Proposal, Refusal, Replica, ReplicaKind, SecretRef, Source, SourceChange, SourceRecord,
-        SubscriptionId, TableFailure, TableLayout, WantedPages,
+        HomeCommand, LetGo, NewDump, NewLayout, NewPublication, Node, OnGap, Origin, Pin,
+        PlannedTable, Proposal, Refusal, Replica, ReplicaKind, SecretRef, Source, SourceChange,
+        SourceRecord, SubscriptionId, TableFailure, TableLayout, WantedPages,
     },
     confirm,
-    dump::{DumpId, Extent, Heap, PageRange, TableName},
+    dump::{DumpId, Extent, Heap, KeyRange, PageRange, TableName},
     history::{Branch, History, Server, Switch},
     log_place::{LogPlace, PulsarTopic},
     lsn::{Lsn, PgTime},
@@ -21,7 +21,7 @@ use pgcapture_engine::{
 
 /// Names of all kinds of requests. [`name`] does not build when there is a new one: it is named there
 /// and here, and gets a sample.
-pub(super) const NAMES: [&str; 36] = [
+pub(super) const NAMES: [&str; 37] = [
     "add_source",
     "remove_source",
     "set_paused",
@@ -34,6 +34,7 @@ pub(super) const NAMES: [&str; 36] = [
     "dump_create",
     "dump_finish_ranges",
     "dump_replan_table",
+    "dump_repin_table",
     "dump_fail_table",
     "dump_act",
     "dump_remove",
@@ -97,6 +98,7 @@ pub(super) fn name(proposal: &Proposal) -> String {
                 DumpCommand::Create { .. } => "dump_create",
                 DumpCommand::FinishRanges { .. } => "dump_finish_ranges",
                 DumpCommand::ReplanTable { .. } => "dump_replan_table",
+                DumpCommand::RepinTable { .. } => "dump_repin_table",
                 DumpCommand::FailTable { .. } => "dump_fail_table",
                 DumpCommand::Act { .. } => "dump_act",
                 DumpCommand::Remove { .. } => "dump_remove",
@@ -487,6 +489,50 @@ fn create(consumer: &str, rule: DumpRule) -> DumpCommand {
         }),
         rule,
     }
+}
+
+/// Returns what version 6 of the protocol has added for dumps from logical replicas.
+pub(super) fn pinned_dumps() -> Vec<Proposal> {
+    let replica = Replica {
+        name: "l1".to_owned(),
+        source: "shop".to_owned(),
+        url: "postgres://pgcapture@logical.internal/shop".to_owned(),
+        password: None,
+        kind: ReplicaKind::Logical,
+        system_identifier: 0,
+        ranges_max: 4,
+        lag_max: Duration::from_secs(30),
+        created_at: PgTime(7_000),
+    };
+    let mut create = create("pinned", DumpRule::NoSharedTable);
+    if let DumpCommand::Create { dump, .. } = &mut create {
+        let mut keys = KeyRange::cut(&["id".to_owned()], 1_000, 2).into_iter();
+        for table in &mut dump.tables {
+            let ranges = table.wanted.ranges().map(<[_]>::to_vec);
+            table.wanted = WantedPages::Pinned(Box::new(Pin {
+                replica: replica.name.clone(),
+                ranges,
+                keys: keys.next(),
+            }));
+        }
+    }
+    let repin = DumpCommand::RepinTable {
+        dump: DumpId(4),
+        table: 0,
+        generation: 0,
+        plan: Box::new(NewLayout {
+            heap: heap(17_000, 17_001),
+            layout: LAYOUT,
+            needs_sweep: true,
+        }),
+        replica: Some("f1".to_owned()),
+        at: PgTime(7_500),
+    };
+    state(vec![
+        Command::AddReplica(Box::new(replica)),
+        Command::Dump(create),
+        Command::Dump(repin),
+    ])
 }
 
 fn finished(table: u32, extent: Extent) -> FinishedRange {
