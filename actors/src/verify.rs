@@ -192,6 +192,10 @@ impl Verifier<'_> {
             let what = format!("the replica has not reached {at} within {wait_max:?}");
             refused(&codes::NOT_THERE, what)
         })??;
+        if replica.has_stale_tables().await? {
+            let what = "a table of the replica is being copied again".to_owned();
+            return Err(refused(&codes::NOT_THERE, what));
+        }
         Pair::new(source, replica, at).await
     }
 

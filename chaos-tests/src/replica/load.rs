@@ -39,7 +39,7 @@ pub(super) const DDL: [&str; 9] = [
     "ALTER TABLE shifting RENAME a TO b; UPDATE shifting SET b = account",
     "ALTER TABLE shifting ALTER b TYPE numeric USING b * 1.5",
     "CREATE INDEX CONCURRENTLY by_b ON shifting (b)",
-    "UPDATE later SET id = -id; ALTER TABLE later ADD note text",
+    "UPDATE later SET id = -id; ALTER TABLE later ADD luck float8 DEFAULT random()",
     "TRUNCATE shifting",
     "ALTER TABLE shifting DROP b",
     "DROP TABLE later",

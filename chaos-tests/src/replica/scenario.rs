@@ -211,8 +211,7 @@ impl Run<'_> {
         Ok(false)
     }
 
-    /// A table that was made during the round is captured, and copied, a moment after the mark may have come: so a
-    /// difference is one that stays.
+    /// A table that is copied again may get its rows after the mark has come: a difference is one that stays.
     async fn compare(&mut self) -> Result<()> {
         let source = Content::read(&self.site.world.server.session("postgres").await?).await?;
         self.tally.rows_compared += source.count();

@@ -73,6 +73,20 @@ impl Side {
         Ok(position.map(|position| position.checkpoint))
     }
 
+    /// Tells whether, in the replica's snapshot, a table waits to be copied again.
+    pub(crate) async fn has_stale_tables(&mut self) -> Result<bool, CopyError> {
+        // The list is made by the first applier, a moment after the copy.
+        for sql in [
+            "SELECT 1 WHERE to_regclass('pgcapture.stale_tables') IS NOT NULL",
+            "SELECT 1 FROM pgcapture.stale_tables WHERE is_due LIMIT 1",
+        ] {
+            if self.ask("read its position", sql).await?.is_empty() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Ends the transaction.
     pub(crate) async fn commit(&mut self) -> Result<(), CopyError> {
         self.ask("commit", "COMMIT").await.map(drop)

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use pgcapture_actors::postgres::dump::SourceCatalog;
-use pgcapture_engine::cluster::Follower;
+use pgcapture_engine::{cluster::Follower, codes::existing_rows::REPLICA_UNREACHABLE};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::wish::patterns;
@@ -52,7 +52,7 @@ async fn look_on(
             let began = Instant::now();
             let kept = timeout(LOOK_MAX, catalog.keep(&replica, &source.publication, &held)).await;
             let kept = kept.map_err(|_elapsed| SourceError::Postgres {
-                explanation: &pgcapture_engine::codes::existing_rows::REPLICA_UNREACHABLE,
+                explanation: &REPLICA_UNREACHABLE,
                 text: format!("source or replica did not answer within {LOOK_MAX:?}"),
             })?;
             let pause = match kept? {
