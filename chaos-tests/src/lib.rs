@@ -17,6 +17,7 @@ pub mod history;
 pub mod nemesis;
 pub mod postgres;
 pub mod pulsar;
+pub mod replica;
 pub mod report;
 pub mod scenario;
 pub mod workload;
