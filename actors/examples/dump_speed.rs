@@ -12,7 +12,7 @@ use std::{
 
 use pgcapture_actors::{
     postgres::{
-        Connection, LocalServer, LocalServerOptions, Replication, StandbyOptions, catalog,
+        Connection, Replication, catalog,
         dump::{
             DumpTable, Place, RangeRequest, ReadError, ReadLimits, Replica, ReplicaKind,
             ReplicaOptions,
@@ -24,6 +24,7 @@ use pgcapture_engine::{
     dump::{DumpId, Extent, PageRange},
     lsn::Lsn,
 };
+use pgcapture_world::Server;
 
 type Failure = Box<dyn std::error::Error>;
 
@@ -44,13 +45,8 @@ async fn run() -> Result<(), Failure> {
         .next()
         .map_or(Ok(2_000_000), |text| text.parse())?;
     let settings = [("max_wal_size", "8GB"), ("shared_buffers", "1GB")];
-    let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let source = LocalServer::start(LocalServerOptions {
-        settings: settings.to_vec(),
-        ..LocalServerOptions::default()
-    })
-    .await?;
-    let config = source.config("postgres");
+    let source = Server::setup().settings(&settings).start().await?;
+    let config = pgcapture_actors::postgres::Config::parse(&source.url("postgres"))?;
     let mut sql = Connection::connect(&config, Replication::Off).await?;
     for statement in [
         "CREATE TABLE narrow (id bigint, a int, b int)",
@@ -69,7 +65,7 @@ async fn run() -> Result<(), Failure> {
         }
         "pages" => {
             fill(&mut sql, 200_000).await?;
-            let standby = source.start_standby(StandbyOptions::default()).await?;
+            let standby = source.standby().await?;
             for (server, kind) in [
                 (&standby, ReplicaKind::Standby),
                 (&source, ReplicaKind::Source),
@@ -108,13 +104,13 @@ async fn fill(sql: &mut Connection, rows: u64) -> Result<(), Failure> {
 }
 
 async fn options(
-    server: &LocalServer,
+    server: &Server,
     kind: ReplicaKind,
     sql: &mut Connection,
 ) -> Result<ReplicaOptions, Failure> {
     Ok(ReplicaOptions {
         server: None,
-        config: server.config("postgres"),
+        config: pgcapture_actors::postgres::Config::parse(&server.url("postgres"))?,
         kind,
         system_identifier: catalog::server_info(sql).await?.system_identifier,
         publication: "p".to_owned(),
@@ -154,7 +150,7 @@ async fn read(replica: &Replica, request: RangeRequest) -> Result<(u64, u64), Fa
     Ok(task.join().await??)
 }
 
-async fn beside_psql(server: &LocalServer, replica: &Replica, name: &str) -> Result<(), Failure> {
+async fn beside_psql(server: &Server, replica: &Replica, name: &str) -> Result<(), Failure> {
     let t = table(replica, name).await?;
     let whole = || request(&t, 0, PageRange::OPEN);
     read(replica, whole()).await?;
@@ -184,8 +180,8 @@ fn median(mut values: Vec<f64>) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-async fn psql(server: &LocalServer, table: &str) -> Result<f64, Failure> {
-    let mut command = Command::new(server.bin_dir().join("psql"));
+async fn psql(server: &Server, table: &str) -> Result<f64, Failure> {
+    let mut command = Command::new(server.programs().join("psql"));
     command.args(["-h", "127.0.0.1", "-p", &server.port().to_string()]);
     command.args(["-U", "postgres", "-d", "postgres", "-q", "-c"]);
     command.arg(format!(
@@ -217,12 +213,12 @@ async fn small_ranges(replica: &Replica, kind: ReplicaKind) -> Result<(), Failur
     Ok(())
 }
 
-async fn snapshots(source: &LocalServer, sql: &mut Connection) -> Result<(), Failure> {
+async fn snapshots(source: &Server, sql: &mut Connection) -> Result<(), Failure> {
     pgbench(source, &["-i", "-s", "5", "-q"])?.wait()?;
-    let standby = source.start_standby(StandbyOptions::default()).await?;
+    let standby = source.standby().await?;
     let on_standby = Replica::new(options(&standby, ReplicaKind::Standby, sql).await?);
     let on_source = Replica::new(options(source, ReplicaKind::Source, sql).await?);
-    standby.catch_up_with(source).await?;
+    standby.caught_up(source).await?;
     for load in ["idle", "8 clients"] {
         let clients = match load {
             "idle" => None,
@@ -242,9 +238,9 @@ async fn snapshots(source: &LocalServer, sql: &mut Connection) -> Result<(), Fai
     Ok(())
 }
 
-fn pgbench(server: &LocalServer, arguments: &[&str]) -> Result<Child, Failure> {
-    let mut command = Command::new(server.bin_dir().join("pgbench"));
-    command.args(["-h", &server.socket_dir().display().to_string()]);
+fn pgbench(server: &Server, arguments: &[&str]) -> Result<Child, Failure> {
+    let mut command = Command::new(server.programs().join("pgbench"));
+    command.args(["-h", &server.socket_folder().display().to_string()]);
     command.args(["-p", &server.port().to_string(), "-U", "postgres"]);
     command.args(arguments).arg("postgres");
     command.stdout(Stdio::null()).stderr(Stdio::null());
@@ -303,8 +299,8 @@ async fn opened(replica: &Replica, t: &DumpTable, count: u32, what: &str) -> Res
 }
 
 /// What pausing and resuming replay around a snapshot costs.
-async fn paused(standby: &LocalServer, count: u32, what: &str) -> Result<(), Failure> {
-    let config = standby.config("postgres");
+async fn paused(standby: &Server, count: u32, what: &str) -> Result<(), Failure> {
+    let config = pgcapture_actors::postgres::Config::parse(&standby.url("postgres"))?;
     let mut sql = Connection::connect(&config, Replication::Off).await?;
     let mut times = Vec::new();
     for _ in 0..count {

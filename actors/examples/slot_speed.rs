@@ -11,12 +11,13 @@ use std::{
 
 use pgcapture_actors::{
     postgres::{
-        Config, Connection, LocalServer, LocalServerOptions, PgError, Replication,
-        ReplicationEvent, ReplicationOptions, SlotCopy, SlotCopyOptions,
+        Config, Connection, PgError, Replication, ReplicationEvent, ReplicationOptions, SlotCopy,
+        SlotCopyOptions,
     },
     supervise::{self, TaskKind},
 };
 use pgcapture_engine::{lsn::Lsn, read_pace::ReadPaceOptions};
+use pgcapture_world::Server;
 
 type Failure = Box<dyn std::error::Error>;
 
@@ -41,14 +42,9 @@ async fn run() -> Result<(), Failure> {
         .map(|text| text.parse())
         .collect::<Result<_, _>>()?;
     let settings = [("max_wal_size", "8GB"), ("checkpoint_timeout", "1h")];
-    let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let server = LocalServer::start(LocalServerOptions {
-        settings: settings.to_vec(),
-        ..LocalServerOptions::default()
-    })
-    .await?;
-    let tcp = server.config("postgres");
-    let unix = server.unix_config("postgres");
+    let server = Server::setup().settings(&settings).start().await?;
+    let tcp = Config::parse(&server.url("postgres"))?;
+    let unix = Config::parse(&server.unix_url("postgres"))?;
     let end = fill(&tcp, changes).await?;
     say(&format!("{changes} changes, end of WAL {end}"));
     for _ in 0..rounds {
@@ -72,7 +68,7 @@ async fn run() -> Result<(), Failure> {
             ));
         }
         let (seconds, ..) = follow(&unix, end, ReadPaceOptions::TCP).await?;
-        let host = server.socket_dir().display().to_string();
+        let host = server.socket_folder().display().to_string();
         let peer_unix = self::peer(&server, &tcp, end, &host).await?;
         say(&format!("pg_recvlogical unix  {:7.0} k/s", rate(peer_unix)));
         say(&format!(
@@ -169,9 +165,9 @@ async fn drop_slot(config: &Config, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn peer(server: &LocalServer, config: &Config, end: Lsn, host: &str) -> Result<f64, Failure> {
+async fn peer(server: &Server, config: &Config, end: Lsn, host: &str) -> Result<f64, Failure> {
     copy_slot(config, "peer").await?;
-    let mut command = Command::new(server.bin_dir().join("pg_recvlogical"));
+    let mut command = Command::new(server.programs().join("pg_recvlogical"));
     command.args([
         "-h",
         host,

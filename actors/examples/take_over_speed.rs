@@ -22,13 +22,11 @@ use pgcapture_actors::{
         ChangeLog,
         embedded::{EmbeddedLog, EmbeddedLogOptions},
     },
-    postgres::{
-        Config, Connection, LocalServer, LocalServerOptions, PgError, Replication,
-        ReplicationOptions,
-    },
+    postgres::{Config, Connection, PgError, Replication, ReplicationOptions},
     supervise::{self, Task, TaskKind},
 };
 use pgcapture_engine::{checkpoint::Epoch, fence::ClusterId, lsn::Lsn};
+use pgcapture_world::Server;
 
 type Failure = Box<dyn std::error::Error>;
 
@@ -51,8 +49,8 @@ fn main() -> Result<(), Failure> {
 async fn run() -> Result<(), Failure> {
     let rounds = std::env::args().nth(1);
     let rounds: usize = rounds.map_or(Ok(10), |text| text.parse())?;
-    let server = LocalServer::start(LocalServerOptions::default()).await?;
-    let config = server.config("postgres");
+    let server = Server::start().await?;
+    let config = Config::parse(&server.url("postgres"))?;
     let mut sql = Connection::connect(&config, Replication::Off).await?;
     for statement in [
         "CREATE TABLE t (id bigserial PRIMARY KEY, v text)",

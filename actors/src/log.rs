@@ -2,7 +2,7 @@
 //!
 //! Three traits are the seam between the publisher and the gateway: [`ChangeLog`], and the
 //! [`LogWriter`] and [`LogReader`] that it opens. `node/agreed/src/logs.rs` chooses the backend.
-//! Every backend passes the same contract test (`actors/tests/log_contract.rs`). A batch that
+//! Every backend passes the same contract test (`actors/tests/log/contract.rs`). A batch that
 //! was *accepted* may be lost by a crash; a batch that is *durable* may not. Readers see durable batches only.
 
 pub mod embedded;

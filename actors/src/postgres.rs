@@ -4,7 +4,7 @@
 //! protocol; [`ReplicationStream`] follows a slot by walsender, [`SlotCopy`] drains a backlog by
 //! COPY; [`catalog`] looks and manages by SQL; [`ddl`] has the statements recorded that change the schema;
 //! [`dump`] reads existing rows; [`copy`] brings them all to another database and [`apply`] writes the changes of
-//! a log there; [`LocalServer`] is a throw-away server for trying, measuring and testing. Decides nothing about
+//! a log there; [`upgrade`] has two databases change places. Decides nothing about
 //! positions: what is confirmed is the caller's word.
 
 pub mod apply;
@@ -20,7 +20,6 @@ mod replication;
 
 mod secret;
 pub mod sequences;
-mod server;
 mod slot_copy;
 pub mod upgrade;
 pub(crate) mod verify;
@@ -38,9 +37,6 @@ pub use self::{
         Received, ReplicationEvent, ReplicationOptions, ReplicationStream, StatusHandle,
     },
     secret::Secret,
-    server::{
-        Caretaker, LocalServer, LocalServerError, LocalServerOptions, StandbyOptions, StopMode,
-    },
     slot_copy::{
         ChunkReader, NextChunk, Rows, SlotCopies, SlotCopy, SlotCopyError, SlotCopyOptions,
         SlotRow, advance_slot,

@@ -130,24 +130,6 @@ impl Config {
         }
     }
 
-    /// Makes one from its parts, all else by default.
-    pub(super) fn at(
-        host: Host,
-        user: &str,
-        database: &str,
-        password: Option<Secret>,
-        ssl_mode: SslMode,
-    ) -> Self {
-        let mut config = Self::empty();
-        config.hosts.push(host);
-        user.clone_into(&mut config.user);
-        database.clone_into(&mut config.database);
-        config.password = password;
-        config.tls.mode = ssl_mode;
-        DEFAULT_APPLICATION_NAME.clone_into(&mut config.application_name);
-        config
-    }
-
     /// Sets the password.
     #[must_use]
     pub fn with_password(mut self, password: Secret) -> Self {

@@ -9,6 +9,7 @@
 mod archive;
 mod error;
 mod look;
+mod places;
 mod programs;
 mod resume;
 mod rows;

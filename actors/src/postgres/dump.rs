@@ -16,8 +16,6 @@
 //! RangeReader::at(&self) -> Lsn                               position of the snapshot, exclusive
 //! RangeReader::place(&self) -> Place                          whether more may be in it
 //! RangeReader::next(&mut self) -> Result<Option<RowBatch>, ReadError>   None: all rows were read
-//! LocalServer::start_standby(&self, StandbyOptions) -> Result<LocalServer, LocalServerError>
-//! LocalServer::{promote, pause_replay, resume_replay}(&self)
 //! ```
 //!
 //! Dropping a reader before its end cancels the reading. The replica's connections are kept and used

@@ -25,6 +25,7 @@ use pgcapture_engine::{
 use tempfile::TempDir;
 use tokio::sync::watch;
 
+use crate::address::Address as _;
 use crate::world::{PATIENCE, World};
 
 /// The cluster of these tests.

@@ -12,7 +12,7 @@ use pgcapture_actors::{
         ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail,
         memory::MemoryLog,
     },
-    postgres::{Connection, Replication, StopMode},
+    postgres::{Connection, Replication},
 };
 use pgcapture_engine::{
     batch::{Batch, EntryKind},
@@ -20,8 +20,10 @@ use pgcapture_engine::{
     confirm::Origin,
     lsn::Lsn,
 };
+use pgcapture_world::Stop;
 use tokio::sync::watch;
 
+use crate::address::Address as _;
 use crate::world::{PATIENCE, World, on_node_runtime, wait_for};
 
 #[test]
@@ -98,17 +100,13 @@ fn nothing_is_lost_or_doubled_when_the_server_goes_away() {
         world
             .sql("INSERT INTO t SELECT i FROM generate_series(5001, 10000) i")
             .await;
-        world
-            .server
-            .stop(StopMode::Immediate)
-            .await
-            .expect("it stops");
-        world.server.restart().await.expect("it starts");
+        world.server.stop(Stop::Immediate).await.expect("it stops");
+        world.server.start_again().await.expect("it starts");
         world
             .sql("INSERT INTO t SELECT i FROM generate_series(10001, 15000) i")
             .await;
-        world.server.kill_postmaster();
-        world.server.restart().await.expect("it starts");
+        world.server.stop(Stop::Kill).await.expect("it dies");
+        world.server.start_again().await.expect("it starts");
         world
             .sql("INSERT INTO t SELECT i FROM generate_series(15001, 20000) i")
             .await;
@@ -217,14 +215,14 @@ fn a_blocked_log_does_not_delay_a_shutdown_of_the_server() {
             .await;
         wait_for(&agent, AgentState::Blocked).await;
         let started = std::time::Instant::now();
-        world.server.stop(StopMode::Fast).await.expect("it stops");
+        world.server.stop(Stop::Fast).await.expect("it stops");
         let took = started.elapsed();
         assert!(
             took.as_secs() < 10,
             "the default wal_sender_timeout is 60 s; it took {took:?}"
         );
         memory.release();
-        world.server.restart().await.expect("it starts");
+        world.server.start_again().await.expect("it starts");
         world.caught_up().await;
         assert_eq!(world.inserted_ids().await.len(), 300_000);
         agent.drain().await;

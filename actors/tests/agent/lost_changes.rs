@@ -12,6 +12,7 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::{cluster::Gap, codes};
 
+use crate::address::Address as _;
 use crate::world::{World, on_node_runtime, wait_for};
 
 /// An agent that has captured row 1.

@@ -12,6 +12,7 @@ use pgcapture_engine::{
 };
 use tokio::sync::watch;
 
+use crate::address::Address as _;
 use crate::world::{PATIENCE, World, on_node_runtime, wait_for};
 
 fn with_lease() -> (watch::Sender<bool>, pgcapture_actors::agent::AgentSpec) {

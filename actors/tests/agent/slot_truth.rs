@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use pgcapture_actors::{
     agent::{AgentHandle, AgentState, AgentStatus},
     log::{LogError, Start},
-    postgres::StopMode,
 };
 use pgcapture_engine::{
     batch::EntryKind,
@@ -15,6 +14,7 @@ use pgcapture_engine::{
     lsn::Lsn,
     wal_guard::{WalGuard, WalPolicy},
 };
+use pgcapture_world::Stop;
 
 use crate::{
     cluster::Cluster,
@@ -315,7 +315,7 @@ fn a_held_slot_does_not_delay_a_shutdown_of_the_server() {
         cluster
             .world
             .server
-            .stop(StopMode::Fast)
+            .stop(Stop::Fast)
             .await
             .expect("it stops");
         let took = began.elapsed();
@@ -323,7 +323,7 @@ fn a_held_slot_does_not_delay_a_shutdown_of_the_server() {
             took.as_secs() < 10,
             "the default wal_sender_timeout is 60 s; it took {took:?}"
         );
-        cluster.world.server.restart().await.expect("it starts");
+        cluster.world.server.start_again().await.expect("it starts");
         cluster.write("INSERT INTO t VALUES (1001)").await;
         assert_eq!(
             cluster.world.inserted_ids().await,

@@ -9,6 +9,7 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::{checkpoint::Epoch, codes, lsn::Lsn};
 
+use crate::address::Address as _;
 use crate::{
     cluster::Cluster,
     world::{World, on_node_runtime, wait_for},

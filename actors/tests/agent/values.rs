@@ -9,8 +9,10 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::batch::EntryKind;
 use pgcapture_proto::pgcapture::{Change, field::Value};
+use pgcapture_world::Stop;
 use prost::Message as _;
 
+use crate::address::Address as _;
 use crate::world::{World, on_node_runtime, wait_for};
 
 /// Sizes at which every backlog is caught up by COPY, and its end is followed.
@@ -301,7 +303,7 @@ fn prepared_transactions_come_when_they_are_committed() {
             world
                 .sql("ALTER SYSTEM SET max_prepared_transactions = 5")
                 .await;
-            world.server.restart().await.expect("it starts");
+            world.server.restart(Stop::Fast).await.expect("it starts");
             world
                 .sql("SELECT pg_create_logical_replication_slot('two', 'pgoutput', false, true)")
                 .await;

@@ -11,7 +11,7 @@ use pgcapture_actors::{
         ChangeLog, LogError, Start,
         embedded::{Disk, EmbeddedLog, EmbeddedLogOptions, RealDisk},
     },
-    postgres::{Connection, LocalServer, LocalServerOptions, Replication},
+    postgres::{Connection, Replication},
 };
 use pgcapture_engine::{
     batch::EntryKind,
@@ -20,8 +20,11 @@ use pgcapture_engine::{
     lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::{Change, Gap, field};
+use pgcapture_world::Server;
 use prost::Message as _;
 use tempfile::TempDir;
+
+use crate::address::Address as _;
 
 /// Longest wait for a fact. Far beyond what any step takes, so that it only ends a hung test.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
@@ -40,7 +43,7 @@ pub(crate) fn on_node_runtime(test: impl Future<Output = ()>) {
 }
 
 pub(crate) struct World {
-    pub(crate) server: LocalServer,
+    pub(crate) server: Server,
     pub(crate) log: Arc<dyn ChangeLog>,
     directory: TempDir,
 }
@@ -55,9 +58,7 @@ impl World {
     pub(crate) async fn on(disk: Arc<dyn Disk>) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let log = open(directory.path(), disk).expect("a new log opens");
-        let server = LocalServer::start(LocalServerOptions::default())
-            .await
-            .expect("it starts");
+        let server = Server::start().await.expect("it starts");
         let world = Self {
             server,
             log,

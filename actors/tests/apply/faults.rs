@@ -1,9 +1,7 @@
 //! Whatever ends a session, an applier or a server: each change is applied once.
 
-use pgcapture_actors::{
-    apply::{Applier, ApplyState},
-    postgres::StopMode,
-};
+use pgcapture_actors::apply::{Applier, ApplyState};
+use pgcapture_world::Stop;
 
 use crate::{
     pair::{LOG, Pair, wait_for},
@@ -92,8 +90,8 @@ fn a_server_that_crashes_is_applied_to_again() {
         let applier = pair.apply();
         for _ in 0..3 {
             pair.run(WORK).await;
-            pair.world.server.stop(StopMode::Immediate).await.unwrap();
-            pair.world.server.restart().await.unwrap();
+            pair.world.server.stop(Stop::Immediate).await.unwrap();
+            pair.world.server.start_again().await.unwrap();
             pair.reconnect().await;
         }
         pair.run(WORK).await;

@@ -8,6 +8,7 @@ use pgcapture_actors::{
     postgres::{Connection, Replication, apply::position::Position},
 };
 
+use crate::address::Address as _;
 use crate::world::{PATIENCE, World};
 
 /// Name of the log in the target.

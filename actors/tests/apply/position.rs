@@ -1,20 +1,23 @@
 //! The table of positions, made by us or by the extension of the Go program, and the lock on it.
 
 use pgcapture_actors::postgres::{
-    Connection, LocalServer, LocalServerOptions, Replication,
+    Connection, Replication,
     apply::position::{self, Position, PositionError},
 };
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     lsn::{Lsn, PgTime},
 };
+use pgcapture_world::Server;
 
-async fn server() -> LocalServer {
-    let server = LocalServer::start(LocalServerOptions::default()).await;
+use crate::address::Address as _;
+
+async fn server() -> Server {
+    let server = Server::start().await;
     server.expect("it starts")
 }
 
-async fn session(server: &LocalServer) -> Connection {
+async fn session(server: &Server) -> Connection {
     let config = server.config("postgres").with_application_name("first");
     let connection = Connection::connect(&config, Replication::Off).await;
     connection.expect("it takes sessions")

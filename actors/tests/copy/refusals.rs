@@ -1,15 +1,17 @@
 //! Databases that are not copied to, and what is said of them.
 
-use pgcapture_actors::postgres::{Config, LocalServer, copy::look};
+use pgcapture_actors::postgres::{Config, copy::look};
 use pgcapture_engine::codes::{apply, initial_copy as codes};
+use pgcapture_world::Server;
 
 use super::world::{World, rows, scope};
+use crate::address::Address as _;
 
 const SCHEMA: &str = "CREATE TABLE orders (id int PRIMARY KEY); CREATE TABLE lines (id int PRIMARY KEY); \
      INSERT INTO orders VALUES (1); CREATE PUBLICATION p FOR TABLE orders, lines";
 
 /// Returns the codes of what would not work.
-async fn refusals(server: &LocalServer, replica: &str) -> Vec<(&'static str, String)> {
+async fn refusals(server: &Server, replica: &str) -> Vec<(&'static str, String)> {
     let found = look(&server.config("shop"), &server.config(replica), &scope()).await;
     let found = found.unwrap().into_iter();
     let failed = found.filter_map(|it| Some((it.explanation?.code, it.text)));

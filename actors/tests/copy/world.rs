@@ -2,21 +2,22 @@
 
 use pgcapture_actors::{
     copy::{CopyError, CopyOptions, Scope, copy},
-    postgres::{
-        Connection, LocalServer, LocalServerOptions, Replication, apply::position::Position,
-    },
+    postgres::{Connection, Replication, apply::position::Position},
 };
 use pgcapture_engine::copy::CopyProgress;
+use pgcapture_world::Server;
 use tokio::sync::watch;
 
+use crate::address::Address as _;
+
 pub(crate) struct World {
-    pub(crate) server: LocalServer,
+    pub(crate) server: Server,
     pub(crate) shop: Connection,
 }
 
 impl World {
     pub(crate) async fn start(schema: &str) -> Self {
-        let server = LocalServer::start(LocalServerOptions::default()).await;
+        let server = Server::start().await;
         let server = server.unwrap();
         let mut admin = connect(&server, "postgres").await;
         admin.query("CREATE DATABASE shop").await.unwrap();
@@ -57,7 +58,7 @@ pub(crate) fn scope() -> Scope {
     }
 }
 
-pub(crate) async fn connect(server: &LocalServer, database: &str) -> Connection {
+pub(crate) async fn connect(server: &Server, database: &str) -> Connection {
     let config = server.config(database);
     let connection = Connection::connect(&config, Replication::Off).await;
     connection.unwrap()

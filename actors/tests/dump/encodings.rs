@@ -9,6 +9,7 @@ use pgcapture_actors::{
 };
 use pgcapture_proto::pgcapture::{Change, field::Value};
 
+use crate::address::Address as _;
 use crate::world::{World, read, rest, table, whole};
 
 /// A database of its own with one table of all that is published.

@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use pgcapture_actors::{
     dump::{DumpError, RangeRemedy},
-    postgres::{
-        LocalServer, LocalServerOptions, StopMode,
-        dump::{RangeReader, RangeRequest, ReadError, Replica, ReplicaKind},
-    },
+    postgres::dump::{RangeReader, RangeRequest, ReadError, Replica, ReplicaKind},
 };
+use pgcapture_world::{Server, Stop};
 
+use crate::address::Address as _;
 use crate::world::{V15, World, connect, in_steps, pages, read, rest, table, whole};
 
 /// 60 MiB: more than fits into the buffers between the server and us.
@@ -168,7 +167,7 @@ async fn a_standby_that_is_killed_ends_the_range_and_serves_the_next_when_it_is_
         .standby
         .as_mut()
         .unwrap()
-        .stop(StopMode::Immediate)
+        .stop(Stop::Immediate)
         .await
         .unwrap();
     assert_is(
@@ -182,7 +181,7 @@ async fn a_standby_that_is_killed_ends_the_range_and_serves_the_next_when_it_is_
         "PGC-E20",
         RangeRemedy::Retry,
     );
-    world.standby.as_mut().unwrap().restart().await.unwrap();
+    world.standby.as_mut().unwrap().start_again().await.unwrap();
     // It serves queries again before it has replayed what it had.
     let mut request = whole(&t);
     request.at_least = position.at;
@@ -192,7 +191,13 @@ async fn a_standby_that_is_killed_ends_the_range_and_serves_the_next_when_it_is_
     };
     assert_eq!(count().await, 1_000);
     // A session that went stale while it was idle is replaced.
-    world.standby.as_mut().unwrap().restart().await.unwrap();
+    world
+        .standby
+        .as_mut()
+        .unwrap()
+        .restart(Stop::Fast)
+        .await
+        .unwrap();
     assert_eq!(count().await, 1_000);
     replica.health().await.unwrap();
 }
@@ -223,9 +228,7 @@ async fn a_promoted_standby_is_read_no_more() {
 async fn a_server_that_is_no_replica_of_the_source_is_refused() {
     let mut world = World::with_standby(&[]).await;
     world.run(SMALL).await;
-    let other = LocalServer::start(LocalServerOptions::default())
-        .await
-        .unwrap();
+    let other = Server::start().await.unwrap();
     let mut options = world.options(ReplicaKind::Standby).await;
     options.config = other.config("postgres");
     let replica = Replica::new(options.clone());

@@ -22,6 +22,7 @@ use pgcapture_engine::{
 use pgcapture_proto::pgcapture::{Message, field::Value, message::Type};
 use prost::Message as _;
 
+use crate::address::Address as _;
 use crate::world::{World, changes_in, connect, table, whole};
 
 const WRITERS: i32 = 6;

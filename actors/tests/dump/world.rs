@@ -5,7 +5,7 @@ use std::time::Duration;
 use pgcapture_actors::{
     dump::RowBatch,
     postgres::{
-        Connection, LocalServer, LocalServerOptions, Replication, StandbyOptions, catalog,
+        Connection, Replication, catalog,
         dump::{
             DumpTable, RangeReader, RangeRequest, ReadError, ReadLimits, Replica, ReplicaKind,
             ReplicaOptions, TablePlan,
@@ -17,7 +17,10 @@ use pgcapture_engine::{
     lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::{Change, Message, message::Type};
+use pgcapture_world::Server;
 use prost::Message as _;
+
+use crate::address::Address as _;
 
 /// From here on publications have column lists and row filters, and counters can be flushed.
 pub(crate) const V15: u32 = 150_000;
@@ -26,20 +29,13 @@ pub(crate) const V18: u32 = 180_000;
 
 pub(crate) struct World {
     pub(crate) sql: Connection,
-    pub(crate) standby: Option<LocalServer>,
-    pub(crate) source: LocalServer,
+    pub(crate) standby: Option<Server>,
+    pub(crate) source: Server,
 }
 
 impl World {
     pub(crate) async fn start(settings: &[(&str, &str)]) -> Self {
-        let settings = settings
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        let options = LocalServerOptions {
-            settings: settings.collect(),
-            ..LocalServerOptions::default()
-        };
-        let source = LocalServer::start(options).await.unwrap();
+        let source = Server::setup().settings(settings).start().await.unwrap();
         let sql = connect(&source).await;
         let standby = None;
         Self {
@@ -51,14 +47,9 @@ impl World {
 
     pub(crate) async fn with_standby(settings: &[(&str, &str)]) -> Self {
         let mut world = Self::start(&[("wal_keep_size", "256MB")]).await;
-        let options = StandbyOptions {
-            settings: settings
-                .iter()
-                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-                .collect(),
-            ..StandbyOptions::default()
-        };
-        world.standby = Some(world.source.start_standby(options).await.unwrap());
+        // As PostgreSQL has it when nobody says: replay may conflict with a query.
+        let settings = [&[("hot_standby_feedback", "off")], settings].concat();
+        world.standby = Some(world.source.standby_with(&settings).await.unwrap());
         world
     }
 
@@ -81,12 +72,17 @@ impl World {
             .unwrap()
     }
 
-    pub(crate) fn standby(&self) -> &LocalServer {
+    pub(crate) fn standby(&self) -> &Server {
         self.standby.as_ref().unwrap()
     }
 
     pub(crate) async fn catch_up(&self) {
-        self.standby().catch_up_with(&self.source).await.unwrap();
+        let end = self.source.value("SELECT pg_current_wal_insert_lsn()");
+        let is_replayed = format!(
+            "SELECT pg_last_wal_replay_lsn() >= '{}'",
+            end.await.unwrap()
+        );
+        self.standby().until(&is_replayed, "t").await.unwrap();
     }
 
     pub(crate) async fn options(&mut self, kind: ReplicaKind) -> ReplicaOptions {
@@ -120,7 +116,7 @@ impl World {
     }
 }
 
-pub(crate) async fn connect(server: &LocalServer) -> Connection {
+pub(crate) async fn connect(server: &Server) -> Connection {
     let config = server.config("postgres");
     Connection::connect(&config, Replication::Off)
         .await

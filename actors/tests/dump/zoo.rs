@@ -13,6 +13,7 @@ use pgcapture_engine::{
 use pgcapture_proto::pgcapture::{Change, Message, field, message::Type};
 use prost::Message as _;
 
+use crate::address::Address as _;
 use crate::world::{V15, V18, World, numbers, pages, plan, read, table, whole};
 
 /// Tables and rows of every kind. Every table has a column `touched`.
@@ -197,11 +198,7 @@ async fn agrees(publication: &str, binary: bool) -> Vec<Message> {
 
 async fn agree(world: &mut World, publication: &str, binary: bool) -> Vec<Message> {
     zoo(world, publication).await;
-    let standby = world
-        .source
-        .start_standby(Default::default())
-        .await
-        .unwrap();
+    let standby = world.source.standby().await.unwrap();
     world.standby = Some(standby);
     let mut options = world.options(ReplicaKind::Source).await;
     options.binary = binary;

@@ -1,26 +1,25 @@
 //! A server with a table `t`, a publication `p` and a slot `s`; a proxy that cuts connections.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-#![allow(dead_code, reason = "each test file uses a part")]
-
 use std::time::Duration;
 
 use pgcapture_actors::{
     postgres::{
-        Config, Connection, LocalServer, LocalServerOptions, PgError, Replication,
-        ReplicationOptions, ReplicationStream, catalog,
+        Config, Connection, PgError, Replication, ReplicationOptions, ReplicationStream, catalog,
     },
     supervise::{self, Task, TaskKind},
 };
 use pgcapture_engine::lsn::Lsn;
+use pgcapture_world::Server;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, copy},
     net::{TcpListener, TcpStream},
 };
 
+use crate::address::Address as _;
+
 pub(crate) struct Source {
     pub(crate) sql: Connection,
-    pub(crate) server: LocalServer,
+    pub(crate) server: Server,
 }
 
 impl Source {
@@ -29,15 +28,7 @@ impl Source {
     }
 
     pub(crate) async fn start_with(settings: &[(&str, &str)]) -> Self {
-        let settings = settings
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        let server = LocalServer::start(LocalServerOptions {
-            settings: settings.collect(),
-            ..LocalServerOptions::default()
-        })
-        .await
-        .unwrap();
+        let server = Server::setup().settings(settings).start().await.unwrap();
         let config = server.config("postgres");
         let mut sql = Connection::connect(&config, Replication::Off)
             .await
@@ -91,6 +82,18 @@ impl Source {
     pub(crate) async fn flush_lsn(&mut self) -> Lsn {
         catalog::server_info(&mut self.sql).await.unwrap().flush_lsn
     }
+}
+
+/// Starts a server whose superuser has a password over TCP.
+pub(crate) async fn with_password(setup: pgcapture_world::ServerSetup, password: &str) -> Server {
+    let server = setup
+        .hba("host all all all scram-sha-256")
+        .start()
+        .await
+        .unwrap();
+    let set = format!("ALTER ROLE postgres PASSWORD $${password}$$");
+    server.sql(&set).await.unwrap();
+    server
 }
 
 /// Passes one connection on to `port` and cuts it after `bytes` from the server.

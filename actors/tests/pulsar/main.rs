@@ -6,7 +6,7 @@
     reason = "a test that cannot go on has failed"
 )]
 
-#[path = "../log_support/rows.rs"]
+#[path = "../log/rows.rs"]
 mod rows;
 
 mod bookie;

@@ -466,5 +466,6 @@ impl Node {
 }
 
 fn is_ours(variable: &OsStr) -> bool {
-    variable.to_string_lossy().starts_with("PGCAPTURE_")
+    // Nodes need the `pg_dump` of the major that is tested.
+    variable.to_string_lossy().starts_with("PGCAPTURE_") && variable != "PGCAPTURE_PG_BIN"
 }

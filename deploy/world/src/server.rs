@@ -95,6 +95,13 @@ impl ServerSetup {
         self
     }
 
+    /// Adds several settings.
+    #[must_use]
+    pub fn settings(self, settings: &[(&str, &str)]) -> Self {
+        let settings = settings.iter();
+        settings.fold(self, |setup, (name, value)| setup.setting(name, value))
+    }
+
     /// Puts a line into `pg_hba.conf`, above those that let everybody in over TCP.
     #[must_use]
     pub fn hba(mut self, line: &str) -> Self {
@@ -226,6 +233,12 @@ impl Server {
     pub fn url_or(&self, other: &Self) -> String {
         let hosts = format!("127.0.0.1:{},127.0.0.1:{}", self.port(), other.port());
         format!("postgres://{USER}@{hosts}/postgres?target_session_attrs=read-write")
+    }
+
+    /// The folder of its unix socket.
+    #[must_use]
+    pub fn socket_folder(&self) -> &Path {
+        self.folder.path()
     }
 
     /// Where PostgreSQL's programs are.

@@ -130,3 +130,28 @@ async fn a_writer_knows_what_a_promotion_has_undone() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test]
+async fn a_panic_leaves_nothing_behind() -> Result<()> {
+    let server = Server::start().await?;
+    let process = std::path::PathBuf::from(format!("/proc/{}", server.process().unwrap_or(0)));
+    let folder = server.socket_folder().to_owned();
+    assert!(process.exists());
+    let owner = std::thread::spawn(move || {
+        let _server = server;
+        panic!("on purpose");
+    });
+    assert!(owner.join().is_err());
+    assert!(!process.exists() && !folder.exists());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_setting_that_cannot_be_is_told_with_the_servers_words() {
+    let started = Server::setup()
+        .setting("wal_level", "sideways")
+        .start()
+        .await;
+    let said = format!("{:#}", started.expect_err("no such level"));
+    assert!(said.contains("sideways"), "{said}");
+}

@@ -1,10 +1,10 @@
 //! Logs of sources read from another node: over real connections, through every change of owner.
 
-#[path = "../../../actors/tests/log_support/apart.rs"]
+#[path = "../../../actors/tests/log/apart.rs"]
 mod apart;
-#[path = "../../../actors/tests/log_support/checks.rs"]
+#[path = "../../../actors/tests/log/checks.rs"]
 mod checks;
-#[path = "../../../actors/tests/log_support/rows.rs"]
+#[path = "../../../actors/tests/log/rows.rs"]
 mod rows;
 
 mod cluster;

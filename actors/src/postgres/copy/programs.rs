@@ -9,7 +9,10 @@ use pgcapture_engine::codes::initial_copy as codes;
 use tokio::process::Command;
 
 use super::CopyError;
-use crate::postgres::server::{client_places, library_path, tail};
+use super::places::{client_places, library_path};
+
+/// Bytes of a program's output in an error.
+const TAIL_BYTES: usize = 2_000;
 
 /// The programs of one version.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,6 +127,12 @@ pub(super) async fn run(name: &'static str, mut command: Command) -> Result<Stri
         program: name,
         output: tail(&String::from_utf8_lossy(&output.stderr)),
     })
+}
+
+/// Returns the end of a text.
+fn tail(text: &str) -> String {
+    let start = text.ceil_char_boundary(text.len().saturating_sub(TAIL_BYTES));
+    text.get(start..).unwrap_or_default().trim().to_owned()
 }
 
 #[cfg(test)]

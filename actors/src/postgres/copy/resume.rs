@@ -118,7 +118,7 @@ impl Target {
                 let note = notes.get(&(Some(piece.table), Some(piece.pages.first)));
                 match note {
                     Some(note) if is_unchanged(source, snapshot, table, piece, note).await? => {
-                        keeps_some = true
+                        keeps_some = true;
                     }
                     Some(_) | None => {
                         changed.extend(note.map(|note| owned(note, 5)));

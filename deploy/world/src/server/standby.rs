@@ -18,6 +18,15 @@ impl Server {
     ///
     /// When the base backup fails or the standby does not start; says why.
     pub async fn standby(&self) -> Result<Self> {
+        self.standby_with(&[]).await
+    }
+
+    /// The same with settings of its own.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::standby`].
+    pub async fn standby_with(&self, own: &[(&str, &str)]) -> Result<Self> {
         let mut standby = Self {
             process: None,
             programs: self.programs.clone(),
@@ -39,6 +48,7 @@ impl Server {
         if self.major() >= FAILOVER_SLOTS_SINCE {
             settings.push(("sync_replication_slots", "on"));
         }
+        settings.extend(own);
         // Not the other file: what ALTER SYSTEM has set, on this server or on one before, counts more.
         standby.configure("postgresql.auto.conf", &settings)?;
         standby.launch().await?;
@@ -66,6 +76,26 @@ impl Server {
         self.follow_at(&primary.conninfo()).await?;
         self.until("SELECT status FROM pg_stat_wal_receiver", "streaming")
             .await
+    }
+
+    /// Has a standby receive what comes, and replay none of it.
+    ///
+    /// # Errors
+    ///
+    /// When it does not pause.
+    pub async fn pause_replay(&self) -> Result<()> {
+        self.sql("SELECT pg_wal_replay_pause()").await?;
+        self.until("SELECT pg_get_wal_replay_pause_state()", "paused")
+            .await
+    }
+
+    /// Has it replay again.
+    ///
+    /// # Errors
+    ///
+    /// What the server says.
+    pub async fn resume_replay(&self) -> Result<()> {
+        self.sql("SELECT pg_wal_replay_resume()").await.map(drop)
     }
 
     async fn follow_at(&self, conninfo: &str) -> Result<()> {

@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use pgcapture_actors::{
     consensus::{Leadership, ProposeError},
-    postgres::{Connection, LocalServer, LocalServerOptions, Replication, catalog},
+    postgres::{Connection, Replication, catalog},
 };
 use pgcapture_engine::{
     batch::Batch,
@@ -17,6 +17,7 @@ use pgcapture_engine::{
     wal_guard::{WalPolicy, WalWish},
 };
 use pgcapture_settings::config::SourceSection;
+use pgcapture_world::Server;
 use tempfile::TempDir;
 
 mod changes;
@@ -205,7 +206,7 @@ async fn the_log_of_a_source_that_others_removed_leaves_the_disk() {
     assert!(!left() && sources.logs.get("shop").is_none());
 }
 
-fn definition_of(server: &LocalServer) -> Definition {
+fn definition_of(server: &Server) -> Definition {
     definition_at(server.url("postgres"))
 }
 
@@ -294,9 +295,9 @@ async fn a_limit_of_kept_wal_changes_in_what_is_named() {
 /// What the server would refuse with its own words after everything was said to be well.
 #[tokio::test]
 async fn a_role_that_may_not_publish_is_told_so_before() {
-    let server = LocalServer::start(LocalServerOptions::default());
+    let server = Server::start();
     let server = server.await.unwrap();
-    let config = server.config("postgres");
+    let config = pgcapture_actors::postgres::Config::parse(&server.url("postgres")).unwrap();
     let connection = Connection::connect(&config, Replication::Off).await;
     let mut owner = connection.unwrap();
     let made = "CREATE TABLE t (id int PRIMARY KEY); CREATE ROLE reader LOGIN REPLICATION";
@@ -329,7 +330,7 @@ async fn a_role_that_may_not_publish_is_told_so_before() {
 
 /// Adds `shop` where the nodes answer so; returns the error, and whether the slot is there afterwards.
 async fn add_where(
-    server: &LocalServer,
+    server: &Server,
     sources: &Sources,
     consensus: &Given,
     refusal: fn() -> ProposeError,
@@ -341,17 +342,17 @@ async fn add_where(
         .add(definition, &CancellationToken::new())
         .await
         .unwrap_err();
-    let config = server.config("postgres");
+    let config = pgcapture_actors::postgres::Config::parse(&server.url("postgres")).unwrap();
     let connection = Connection::connect(&config, Replication::Off).await;
     let slot = catalog::slot(&mut connection.unwrap(), &slot).await;
     (error, slot.unwrap().is_some())
 }
 
 /// A server with a table, and a session on it.
-async fn server_with_table() -> (LocalServer, Connection) {
-    let server = LocalServer::start(LocalServerOptions::default());
+async fn server_with_table() -> (Server, Connection) {
+    let server = Server::start();
     let server = server.await.unwrap();
-    let config = server.config("postgres");
+    let config = pgcapture_actors::postgres::Config::parse(&server.url("postgres")).unwrap();
     let connection = Connection::connect(&config, Replication::Off).await;
     let mut connection = connection.unwrap();
     let table = "CREATE TABLE t (id int PRIMARY KEY)";

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use pgcapture_actors::postgres::{Secret, StopMode};
+use pgcapture_actors::postgres::Secret;
+use pgcapture_world::{Server, Stop};
 
 use super::*;
 
@@ -31,14 +32,14 @@ async fn add_elsewhere(
     }
 }
 
-async fn connect(server: &LocalServer) -> Connection {
-    let config = server.config("postgres");
+async fn connect(server: &Server) -> Connection {
+    let config = pgcapture_actors::postgres::Config::parse(&server.url("postgres")).unwrap();
     Connection::connect(&config, Replication::Off)
         .await
         .unwrap()
 }
 
-async fn left(server: &LocalServer) -> usize {
+async fn left(server: &Server) -> usize {
     let sql = "SELECT 1 FROM pg_replication_slots UNION ALL SELECT 1 FROM pg_publication";
     connect(server).await.query(sql).await.unwrap().len()
 }
@@ -48,11 +49,11 @@ fn code(error: &SourceError) -> &'static str {
 }
 
 /// A server that asks the role `cdc` for a password.
-async fn guarded_server() -> (LocalServer, Connection) {
+async fn guarded_server() -> (Server, Connection) {
     let (server, mut session) = server_with_table().await;
     let role = "CREATE ROLE cdc LOGIN SUPERUSER REPLICATION PASSWORD 'old'";
     session.query(role).await.unwrap();
-    let rules = server.data_dir().join("pg_hba.conf");
+    let rules = server.data().join("pg_hba.conf");
     let open = std::fs::read_to_string(&rules).unwrap();
     std::fs::write(&rules, format!("host all cdc all scram-sha-256\n{open}")).unwrap();
     session.query("SELECT pg_reload_conf()").await.unwrap();
@@ -96,7 +97,7 @@ async fn a_new_password_for_the_same_address_is_taken_once_it_works() {
     assert!(!sources.get("shop").unwrap().url.contains("new"));
 }
 
-async fn connect_as(server: &LocalServer, password: &str) -> Result<Connection, String> {
+async fn connect_as(server: &Server, password: &str) -> Result<Connection, String> {
     let url = format!("postgres://cdc@127.0.0.1:{}/postgres", server.port());
     let config = pgcapture_actors::postgres::Config::parse(&url).unwrap();
     let config = config.with_password(Secret::new(password));
@@ -252,11 +253,9 @@ async fn whoever_adds_a_source_hears_what_it_waits_for_and_leaves_nothing() {
 
 #[tokio::test]
 async fn a_prepared_transaction_is_named_with_the_statement_that_ends_it() {
-    let settings = vec![("max_prepared_transactions".to_owned(), "2".to_owned())];
-    let server = LocalServer::start(LocalServerOptions {
-        settings,
-        ..LocalServerOptions::default()
-    });
+    let server = Server::setup()
+        .setting("max_prepared_transactions", "2")
+        .start();
     let server = server.await.unwrap();
     let mut session = connect(&server).await;
     session
@@ -288,7 +287,7 @@ async fn a_source_whose_server_is_gone_can_be_removed() {
     add_elsewhere(&sources, &consensus, definition_of(&server))
         .await
         .unwrap();
-    server.stop(StopMode::Fast).await.unwrap();
+    server.stop(Stop::Fast).await.unwrap();
     let refused = sources.detach("shop", false).await.unwrap_err();
     assert_eq!(code(&refused), "PGC-S02", "{refused}");
     assert!(

@@ -1,0 +1,395 @@
+//! Preflight, plan and management on real servers; login and TLS.
+
+use std::process::Command;
+
+use pgcapture_actors::postgres::{
+    Config, Connection, PgError, Replication, Secret,
+    catalog::{self, PreflightRequest, SourceRequest},
+};
+
+use pgcapture_engine::coverage::{Why, Wish, judge};
+use pgcapture_world::Server;
+
+use crate::address::Address as _;
+use crate::support::{Source, with_password};
+
+fn request(must_exist: bool) -> PreflightRequest {
+    PreflightRequest {
+        slot: "s".to_owned(),
+        publication: "p".to_owned(),
+        database: "postgres".to_owned(),
+        must_exist,
+        system_identifier: None,
+    }
+}
+
+async fn codes(source: &mut Source, request: &PreflightRequest) -> Vec<&'static str> {
+    let problems = catalog::preflight(&mut source.sql, request).await.unwrap();
+    problems.iter().map(PgError::code).collect()
+}
+
+#[tokio::test]
+async fn a_good_source_has_no_problem_and_each_bad_one_its_code() {
+    let mut source = Source::start_with(&[("max_replication_slots", "1")]).await;
+    assert_eq!(codes(&mut source, &request(true)).await, [""; 0]);
+    let mut other = request(true);
+    other.system_identifier = Some(1);
+    assert_eq!(codes(&mut source, &other).await, ["PGC-S28"]);
+    let mut other = request(true);
+    other.database = "elsewhere".to_owned();
+    assert_eq!(codes(&mut source, &other).await, ["PGC-S16"]);
+    let mut other = request(false);
+    other.slot = "new".to_owned();
+    assert_eq!(codes(&mut source, &other).await, ["PGC-S10"]);
+    source.insert_sql("DROP PUBLICATION p").await;
+    assert_eq!(codes(&mut source, &request(true)).await, ["PGC-S18"]);
+    catalog::drop_slot(&mut source.sql, "s", false)
+        .await
+        .unwrap();
+    catalog::drop_slot(&mut source.sql, "s", false)
+        .await
+        .unwrap();
+    assert_eq!(
+        codes(&mut source, &request(true)).await,
+        ["PGC-S13", "PGC-S18"]
+    );
+    source
+        .insert_sql("SELECT pg_create_logical_replication_slot('s', 'test_decoding')")
+        .await;
+    assert_eq!(codes(&mut source, &request(true)).await[0], "PGC-S15");
+    source.insert_sql("CREATE ROLE nobody LOGIN").await;
+    source.insert_sql("SET ROLE nobody").await;
+    assert_eq!(codes(&mut source, &request(false)).await[0], "PGC-S08");
+}
+
+/// From here on a server raises `wal_level` by itself with the first logical slot.
+const RAISES_WAL_LEVEL_SINCE: u32 = 190_000;
+
+#[tokio::test]
+async fn wal_level_replica_is_told_before_and_by_the_server() {
+    let server = Server::setup()
+        .setting("wal_level", "replica")
+        .start()
+        .await
+        .unwrap();
+    let config = server.config("postgres");
+    let mut sql = Connection::connect(&config, Replication::Off)
+        .await
+        .unwrap();
+    let problems = catalog::preflight(&mut sql, &request(false)).await.unwrap();
+    let created = catalog::create_slot(&mut sql, "s").await;
+    if sql.server_version() >= RAISES_WAL_LEVEL_SINCE {
+        assert!(problems.is_empty(), "{problems:?}");
+        created.unwrap();
+        return;
+    }
+    let error = created.unwrap_err();
+    assert_eq!(error.code(), "PGC-S07", "{error}");
+    assert_eq!(problems[0].code(), "PGC-S07");
+}
+
+#[tokio::test]
+async fn rights_slots_and_walsenders_that_lack_have_their_codes() {
+    let settings = [("max_wal_senders", "1"), ("max_replication_slots", "1")];
+    let mut source = Source::start_with(&settings).await;
+    source.insert_sql("CREATE ROLE plain LOGIN").await;
+    let url = source.server.url("postgres").replace("postgres@", "plain@");
+    let plain = Config::parse(&url).unwrap();
+    let error = Connection::connect(&plain, Replication::Database)
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), "PGC-S08", "{error}");
+    let error = catalog::create_slot(&mut source.sql, "second")
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), "PGC-S10", "{error}");
+    let config = source.server.config("postgres");
+    let _first = Connection::connect(&config, Replication::Database)
+        .await
+        .unwrap();
+    let error = Connection::connect(&config, Replication::Database)
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), "PGC-S11", "{error}");
+}
+
+#[tokio::test]
+async fn a_plan_makes_the_publication_before_the_slot_and_leaves_bad_tables_out() {
+    let mut source = Source::start().await;
+    source
+        .insert_sql(
+            "CREATE TABLE good (id int PRIMARY KEY); CREATE TABLE full_row (a int); \
+             ALTER TABLE full_row REPLICA IDENTITY FULL; CREATE TABLE \"We\"\"ird\" (id int PRIMARY KEY); \
+             CREATE SCHEMA pgcapture; CREATE TABLE pgcapture.ddl_logs (id int PRIMARY KEY); \
+             CREATE TABLE secret (id int PRIMARY KEY); CREATE UNLOGGED TABLE u (id int PRIMARY KEY)",
+        )
+        .await;
+    let request = SourceRequest {
+        plugin: pgcapture_engine::plugin::Plugin::Pgoutput,
+        slot: "new".to_owned(),
+        publication: "all".to_owned(),
+        tables: vec!["public.*".to_owned(), "nowhere.*".to_owned()],
+        excludes: vec!["secret".to_owned()],
+    };
+    let plan = catalog::plan_source(&mut source.sql, &request)
+        .await
+        .unwrap();
+    assert_eq!(plan.statements.len(), 2);
+    assert!(plan.statements[0].starts_with("CREATE PUBLICATION \"all\" FOR TABLE"));
+    assert!(plan.statements[1].contains("pg_create_logical_replication_slot"));
+    let left_out = plan.coverage.missing.iter();
+    let left_out = left_out.filter(|missing| missing.why != Why::NotPublished);
+    let left_out: Vec<_> = left_out.map(|it| it.table.table.as_str()).collect();
+    assert_eq!(left_out, ["t", "u"]);
+    assert_eq!(plan.coverage.unmatched, ["nowhere.*"]);
+    for statement in &plan.statements {
+        source.insert_sql(statement).await;
+    }
+    let held = "SELECT tablename FROM pg_publication_tables WHERE pubname = 'all' ORDER BY 1";
+    let held = source.sql.query(held).await.unwrap();
+    let held: Vec<_> = held
+        .iter()
+        .flatten()
+        .flatten()
+        .map(String::as_str)
+        .collect();
+    assert_eq!(held, ["We\"ird", "ddl_logs", "full_row", "good"]);
+    let again = catalog::plan_source(&mut source.sql, &request)
+        .await
+        .unwrap();
+    assert!(again.statements.is_empty(), "{:?}", again.statements);
+    source
+        .insert_sql("CREATE TABLE late (id int PRIMARY KEY)")
+        .await;
+    let later = catalog::plan_source(&mut source.sql, &request)
+        .await
+        .unwrap();
+    assert_eq!(
+        later.statements,
+        ["ALTER PUBLICATION \"all\" ADD TABLE ONLY \"public\".\"late\""]
+    );
+}
+
+/// Where a publication harms the application already, the server and we say the same, and what is advised
+/// mends it.
+#[tokio::test]
+async fn tables_whose_updates_fail_are_found_and_mended() {
+    let mut source = Source::start().await;
+    let made = "made int GENERATED ALWAYS AS (id + 1) STORED";
+    source
+        .insert_sql(&format!(
+            "CREATE TABLE late (id int PRIMARY KEY DEFERRABLE); CREATE TABLE made (id int, {made}); \
+             ALTER TABLE made REPLICA IDENTITY FULL; \
+             CREATE TABLE keyed (id int PRIMARY KEY, {made}); \
+             CREATE TABLE root (id int) PARTITION BY RANGE (id); \
+             CREATE TABLE leaf PARTITION OF root FOR VALUES FROM (0) TO (9); \
+             ALTER TABLE root REPLICA IDENTITY FULL; \
+             INSERT INTO late VALUES (1); INSERT INTO made VALUES (1); INSERT INTO keyed VALUES (1); \
+             INSERT INTO root VALUES (1); ALTER PUBLICATION p SET TABLE late, made, keyed, root; \
+             ALTER PUBLICATION p SET (publish = 'insert, update')"
+        ))
+        .await;
+    let hides_generated = source.sql.server_version() >= 180_000;
+    let tables = [
+        ("keyed", false),
+        ("late", true),
+        ("made", hides_generated),
+        ("root", true),
+    ];
+    for (table, fails) in tables {
+        let update = format!("UPDATE {table} SET id = 2");
+        assert_eq!(source.sql.query(&update).await.is_err(), fails, "{table}");
+    }
+    let (publication, all) = catalog::published_tables(&mut source.sql, "p")
+        .await
+        .unwrap();
+    let found = judge(publication.as_ref(), &Wish::default(), &all);
+    let harmed = found
+        .captured
+        .iter()
+        .map(|it| (it.table.table.as_str(), !it.harmed.is_empty()));
+    assert_eq!(harmed.collect::<Vec<_>>(), tables);
+    for (_, help) in found.captured.iter().flat_map(|it| &it.harmed) {
+        source.insert_sql(help.as_ref().unwrap()).await;
+    }
+    for (table, _) in tables {
+        source
+            .insert_sql(&format!("UPDATE {table} SET id = 3"))
+            .await;
+    }
+}
+
+/// Statistics come minutes after new tables; without them a join may read the whole catalog for each table.
+#[tokio::test]
+async fn what_a_table_costs_does_not_grow_with_their_number() {
+    const TABLES: i64 = 400;
+    let mut source = Source::start().await;
+    let make = format!(
+        "DO $$BEGIN FOR i IN 1..{TABLES} LOOP \
+         EXECUTE format('CREATE TABLE many_%s (id int PRIMARY KEY)', i); END LOOP; END$$"
+    );
+    source.insert_sql(&make).await;
+    source.sql.query("BEGIN").await.unwrap();
+    let (_, all) = catalog::published_tables(&mut source.sql, "p")
+        .await
+        .unwrap();
+    assert!(all.len() as i64 > TABLES);
+    let read = "SELECT sum(seq_tup_read + idx_tup_fetch)::int8 FROM pg_stat_xact_sys_tables";
+    let rows = source.sql.query(read).await.unwrap();
+    let read: i64 = rows[0][0].as_ref().unwrap().parse().unwrap();
+    assert!(read < 200 * TABLES, "{read} rows of the catalog were read");
+}
+
+#[tokio::test]
+async fn types_that_only_seem_to_have_a_binary_form_are_found() {
+    let mut source = Source::start().await;
+    source
+        .insert_sql(
+            "CREATE TYPE pair AS (n int, who aclitem[]); CREATE DOMAIN pairs AS pair[]; \
+             ALTER TABLE t ADD alone aclitem, ADD many aclitem[], ADD deep pairs, ADD other int[]",
+        )
+        .await;
+    let found = catalog::columns_without_binary(&mut source.sql, "p")
+        .await
+        .unwrap();
+    assert_eq!(found, ["public.t.deep pairs", "public.t.many aclitem[]"]);
+}
+
+#[tokio::test]
+async fn scram_md5_and_clear_passwords_log_in_over_tls_with_every_mode() {
+    let setup = Server::setup()
+        .hba("hostssl postgres hashed all md5")
+        .hba("hostssl postgres clear all password")
+        .hba("host postgres clear all password");
+    let server = with_password(setup, "it's ünïcode").await;
+    let config = server.unix_config("postgres");
+    let mut sql = Connection::connect(&config, Replication::Off)
+        .await
+        .unwrap();
+    let roles = "CREATE ROLE clear LOGIN PASSWORD 'pw'; SET password_encryption = md5; \
+                 CREATE ROLE hashed LOGIN PASSWORD 'pw'";
+    sql.query(roles).await.unwrap();
+    let certificate = certify(&server);
+    sql.query("ALTER SYSTEM SET ssl = on").await.unwrap();
+    sql.query("SELECT pg_reload_conf()").await.unwrap();
+    let password = Secret::new("it's ünïcode");
+    let url = |user: &str, tail: &str| {
+        let url = server
+            .url("postgres")
+            .replace("postgres@127.0.0.1", &format!("{user}@localhost"));
+        format!("{url}?{tail}")
+    };
+    let root = format!("sslrootcert={certificate}");
+    for mode in ["require", "verify-ca", "verify-full"] {
+        let tail = format!("sslmode={mode}&{root}");
+        for (user, password) in [
+            ("postgres", &password),
+            ("clear", &Secret::new("pw")),
+            ("hashed", &Secret::new("pw")),
+        ] {
+            let config = Config::parse(&url(user, &tail))
+                .unwrap()
+                .with_password(password.clone());
+            let connection = loop {
+                // The server rereads its settings when it gets to it.
+                match Connection::connect(&config, Replication::Off).await {
+                    Err(PgError::Tls { what, .. }) if what.contains("has no TLS") => {}
+                    connection => break connection,
+                }
+            };
+            let mut connection =
+                connection.unwrap_or_else(|error| panic!("{mode} {user}: {error}"));
+            let sql = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+            assert_eq!(
+                connection.query(sql).await.unwrap(),
+                [[Some("t".to_owned())]]
+            );
+        }
+    }
+    let untrusted = Config::parse(&url("postgres", "sslmode=verify-full")).unwrap();
+    let error = Connection::connect(&untrusted, Replication::Off)
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), "PGC-S04", "{error}");
+    let by_address = format!("{}?sslmode=verify-full&{root}", server.url("postgres"));
+    let error = Connection::connect(&Config::parse(&by_address).unwrap(), Replication::Off).await;
+    assert_eq!(error.unwrap_err().code(), "PGC-S04");
+    let clear = url("clear", "sslmode=disable");
+    let clear = Config::parse(&clear)
+        .unwrap()
+        .with_password(Secret::new("pw"));
+    let error = Connection::connect(&clear, Replication::Off)
+        .await
+        .unwrap_err();
+    assert!(matches!(error, PgError::Authentication(_)), "{error}");
+}
+
+/// Gives the server a certificate for `localhost` and returns its file.
+fn certify(server: &Server) -> String {
+    let data = server.data();
+    let file = data.join("server.crt").display().to_string();
+    let status = Command::new("openssl")
+        .args([
+            "req",
+            "-new",
+            "-x509",
+            "-nodes",
+            "-days",
+            "2",
+            "-subj",
+            "/CN=localhost",
+        ])
+        .args([
+            "-addext",
+            "subjectAltName=DNS:localhost",
+            "-newkey",
+            "rsa:2048",
+        ])
+        .args(["-addext", "basicConstraints=critical,CA:FALSE"])
+        .arg("-keyout")
+        .arg(data.join("server.key"))
+        .args(["-out", &file])
+        .output()
+        .unwrap();
+    assert!(
+        status.status.success(),
+        "{}",
+        String::from_utf8_lossy(&status.stderr)
+    );
+    let owner = std::fs::metadata(&data).unwrap();
+    for name in ["server.key", "server.crt"] {
+        use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+        let path = data.join(name);
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
+        chown(&path, Some(owner.uid()), Some(owner.gid())).unwrap();
+    }
+    file
+}
+
+#[tokio::test]
+async fn the_mark_of_the_tables_changes_with_them_and_with_nothing_else() {
+    let mut source = Source::start().await;
+    let mut mark = catalog::tables_mark(&mut source.sql).await.unwrap();
+    let steps = [
+        ("CREATE TABLE u (id int NOT NULL)", true),
+        ("INSERT INTO u SELECT generate_series(1, 9)", false),
+        ("ANALYZE u", false),
+        ("CREATE TEMP TABLE x (id int PRIMARY KEY)", false),
+        ("ALTER TABLE u ADD PRIMARY KEY (id)", true),
+        ("ALTER TABLE u REPLICA IDENTITY FULL", true),
+        ("ALTER PUBLICATION p ADD TABLE u", true),
+        ("ALTER PUBLICATION p SET (publish = 'insert, update')", true),
+        // The same number of tables, and of tables of the publication.
+        (
+            "BEGIN; DROP TABLE u; CREATE TABLE u (id int PRIMARY KEY); ALTER PUBLICATION p ADD TABLE u; COMMIT",
+            true,
+        ),
+        ("ALTER TABLE u RENAME TO v", true),
+    ];
+    for (statement, is_change) in steps {
+        source.insert_sql(statement).await;
+        let now = catalog::tables_mark(&mut source.sql).await.unwrap();
+        assert_eq!(now != mark, is_change, "{statement}");
+        mark = now;
+    }
+}

@@ -1,0 +1,382 @@
+//! Logging in as every client of PostgreSQL does: certificates as its manual makes them, files of
+//! passwords, servers that are not the wanted one, settings that a role brings along.
+
+use std::{
+    fs,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use pgcapture_actors::postgres::{Config, Connection, PgError, Replication, catalog};
+use pgcapture_world::{Server, Stop};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional},
+    net::{TcpListener, TcpStream},
+};
+
+use crate::address::Address as _;
+
+fn certificate(name: &str) -> PathBuf {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/postgres/certificates");
+    folder.join(name)
+}
+
+/// Puts a file where the server, who may be another user, can read it.
+fn give(server: &Server, from: &str, to: &str) {
+    let file = server.data().join(to);
+    fs::copy(certificate(from), &file).unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+    let owner = fs::metadata(server.data()).unwrap();
+    chown(&file, Some(owner.uid()), Some(owner.gid())).unwrap();
+}
+
+/// Starts a server that takes connections over TLS alone.
+async fn server_with_tls() -> Server {
+    let mut server = Server::setup()
+        .hba("hostssl all signed all cert map=signed")
+        .hba("hostssl all all all trust")
+        .hba("hostnossl all plain all trust")
+        .hba("host all all all reject")
+        .start()
+        .await
+        .unwrap();
+    let map = server.data().join("pg_ident.conf");
+    fs::write(map, "signed postgres signed\n").unwrap();
+    give(&server, "server.key", "server.key");
+    give(&server, "root.crt", "root.crt");
+    let unix = server.unix_config("postgres");
+    let mut sql = Connection::connect(&unix, Replication::Off).await.unwrap();
+    let statements = [
+        "CREATE ROLE signed LOGIN",
+        "CREATE ROLE plain LOGIN",
+        "ALTER SYSTEM SET ssl = on",
+        "ALTER SYSTEM SET ssl_ca_file = 'root.crt'",
+    ];
+    for statement in statements {
+        sql.query(statement).await.unwrap();
+    }
+    drop(sql);
+    present(&mut server, "server.crt").await;
+    server
+}
+
+/// Has the server show another certificate.
+async fn present(server: &mut Server, certificate: &str) {
+    server.stop(Stop::Fast).await.unwrap();
+    give(server, certificate, "server.crt");
+    server.start_again().await.unwrap();
+}
+
+/// Logs in at `db.example.com` and says by which protocol.
+async fn log_in(server: &Server, more: &str) -> Result<String, PgError> {
+    let port = server.port();
+    let address = format!(
+        "host=db.example.com hostaddr=127.0.0.1 port={port} user=postgres dbname=postgres {more}"
+    );
+    let config = Config::parse(&address).unwrap();
+    let mut connection = Connection::connect(&config, Replication::Off).await?;
+    let sql = "SELECT coalesce(version, 'clear') FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+    let rows = connection.query(sql).await?;
+    Ok(rows.concat().into_iter().flatten().collect())
+}
+
+#[tokio::test]
+async fn certificates_as_the_manual_makes_them_are_taken_and_checked() {
+    let mut server = server_with_tls().await;
+    for (shown, root, is_trusted) in [
+        ("server.crt", "root.crt", true),
+        ("server.crt", "old.crt", false),
+        ("server.crt", "alone.crt", false),
+        ("below.crt", "root.crt", true),
+        ("below.crt", "old.crt", false),
+        ("forged.crt", "root.crt", false),
+        ("of_old.crt", "old.crt", true),
+        ("of_old.crt", "root.crt", false),
+        ("alone.crt", "alone.crt", true),
+        ("alone.crt", "root.crt", false),
+    ] {
+        present(&mut server, shown).await;
+        let root = certificate(root);
+        for mode in ["verify-ca", "verify-full"] {
+            for version in ["TLSv1.2", "TLSv1.3"] {
+                let root = root.display();
+                let more =
+                    format!("sslmode={mode} sslrootcert={root} ssl_max_protocol_version={version}");
+                let found = log_in(&server, &more).await;
+                let is_right = match &found {
+                    Ok(spoken) => is_trusted && spoken == version,
+                    Err(error) => !is_trusted && error.code() == "PGC-S04",
+                };
+                assert!(is_right, "{shown}, {more}: {found:?}");
+            }
+        }
+        // Without a check it is encrypted all the same.
+        assert_eq!(log_in(&server, "sslmode=require").await.unwrap(), "TLSv1.3");
+    }
+    present(&mut server, "server.crt").await;
+    let root = certificate("root.crt");
+    let elsewhere = format!(
+        "host=other.example.com sslrootcert={} sslmode=",
+        root.display()
+    );
+    log_in(&server, &format!("{elsewhere}verify-ca"))
+        .await
+        .unwrap();
+    let error = log_in(&server, &format!("{elsewhere}verify-full")).await;
+    assert_eq!(error.unwrap_err().code(), "PGC-S04");
+    // Nobody signs for the authorities of the machine.
+    let error = log_in(&server, "sslrootcert=system").await.unwrap_err();
+    assert_eq!(error.code(), "PGC-S04", "{error}");
+}
+
+#[tokio::test]
+async fn a_client_logs_in_by_its_own_certificate() {
+    let server = server_with_tls().await;
+    let folder = tempfile::tempdir().unwrap();
+    let copy = |name: &str, rights| {
+        let file = folder.path().join(name);
+        fs::copy(certificate(name), &file).unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(rights)).unwrap();
+        file.display().to_string()
+    };
+    let own = |key: &str, more: &str| {
+        let chain = certificate("client.crt");
+        format!(
+            "user=signed sslmode=require sslcert={} sslkey={key} {more}",
+            chain.display()
+        )
+    };
+    let (open, locked) = (copy("client.key", 0o600), copy("client_locked.key", 0o600));
+    log_in(&server, &own(&open, "")).await.unwrap();
+    log_in(&server, &own(&locked, "sslpassword=geheim"))
+        .await
+        .unwrap();
+    for (more, reason) in [
+        (own(&locked, "sslpassword=falsch"), "does not open the key"),
+        (own(&locked, ""), "set sslpassword"),
+        (own(&open, "sslcertmode=disable"), "certificate"),
+        ("user=signed sslmode=require".to_owned(), "certificate"),
+    ] {
+        let error = log_in(&server, &more).await.unwrap_err().to_string();
+        assert!(error.contains(reason), "{more}: {error}");
+        assert!(!error.contains("falsch"), "{error}");
+    }
+    let shared = copy("client.key", 0o644);
+    let error = log_in(&server, &own(&shared, "")).await.unwrap_err();
+    assert!(error.to_string().contains("chmod 600"), "{error}");
+}
+
+#[tokio::test]
+async fn the_other_way_is_tried_where_tls_is_a_matter_of_taste() {
+    let server = server_with_tls().await;
+    for (more, expected) in [
+        ("sslmode=allow", Ok("TLSv1.3")),
+        ("sslmode=prefer", Ok("TLSv1.3")),
+        ("sslmode=disable", Err("PGC-S03")),
+        ("user=plain sslmode=allow", Ok("clear")),
+        ("user=plain sslmode=disable", Ok("clear")),
+    ] {
+        let found = log_in(&server, more).await;
+        let found = found.as_deref().map_err(PgError::code);
+        assert_eq!(found, expected, "{more}");
+    }
+}
+
+#[tokio::test]
+async fn a_login_goes_as_the_address_allows() {
+    let server = crate::support::with_password(Server::setup(), "pass:word").await;
+    let error = log_in(&server, "password=wrong").await.unwrap_err();
+    assert_eq!(error.code(), "PGC-S03", "{error}");
+    let error = log_in(&server, "").await.unwrap_err();
+    assert!(matches!(error, PgError::NoPassword { .. }), "{error}");
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("pgpass");
+    let port = server.port();
+    let line = format!("other:*:*:*:no\ndb.example.com:{port}:*:postgres:pass\\:word\n");
+    fs::write(&file, line).unwrap();
+    let passfile = format!("passfile={}", file.display());
+    let rights = |mode| fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
+    rights(0o600);
+    log_in(&server, &passfile).await.unwrap();
+    rights(0o640);
+    let error = log_in(&server, &passfile).await.unwrap_err().to_string();
+    assert!(error.contains("chmod 600"), "{error}");
+    let with_password = |more: &str| format!("password=pass:word {more}");
+    for more in [
+        "require_auth=scram-sha-256",
+        "require_auth=!password",
+        "channel_binding=disable",
+    ] {
+        log_in(&server, &with_password(more)).await.unwrap();
+    }
+    for more in [
+        "require_auth=md5,none",
+        "require_auth=!scram-sha-256",
+        "channel_binding=require",
+    ] {
+        let error = log_in(&server, &with_password(more)).await.unwrap_err();
+        assert_eq!(error.code(), "PGC-S03", "{more}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn the_wanted_one_of_several_servers_is_found() {
+    let primary = Server::start().await.unwrap();
+    let standby = primary.standby().await.unwrap();
+    // It takes connections and says nothing.
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let ports = [
+        silent.local_addr().unwrap().port(),
+        standby.port(),
+        primary.port(),
+    ];
+    let [silent_port, standby_port, primary_port] = ports.map(|port| port.to_string());
+    let all = format!("{silent_port},{standby_port},{primary_port}");
+    let only = |port: &str| format!("{silent_port},{port}");
+    for (ports, wanted, found) in [
+        (all.clone(), "any", Ok(&standby_port)),
+        (all.clone(), "primary", Ok(&primary_port)),
+        (all.clone(), "read-write", Ok(&primary_port)),
+        (all.clone(), "standby", Ok(&standby_port)),
+        (
+            format!("{primary_port},{standby_port}"),
+            "read-only",
+            Ok(&standby_port),
+        ),
+        (
+            format!("{primary_port},{standby_port}"),
+            "prefer-standby",
+            Ok(&standby_port),
+        ),
+        (only(&primary_port), "prefer-standby", Ok(&primary_port)),
+        (only(&standby_port), "primary", Err("is a standby")),
+        (only(&primary_port), "standby", Err("is no standby")),
+    ] {
+        let hosts = vec!["127.0.0.1"; ports.split(',').count()].join(",");
+        let address = format!(
+            "host={hosts} port={ports} user=postgres connect_timeout=1 target_session_attrs={wanted}"
+        );
+        let config = Config::parse(&address).unwrap();
+        match (Connection::connect(&config, Replication::Off).await, found) {
+            (Ok(mut connection), Ok(port)) => {
+                let rows = connection.query("SHOW port").await.unwrap();
+                assert_eq!(rows, [[Some(port.clone())]], "{address}");
+            }
+            (Err(error), Err(reason)) => {
+                assert!(error.to_string().contains(reason), "{address}: {error}");
+                assert_eq!(error.remedy(), pgcapture_actors::postgres::Remedy::Retry);
+            }
+            (found, _) => panic!("{address}: {found:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn what_a_role_has_set_changes_nothing() {
+    let server = Server::start().await.unwrap();
+    let config = server.config("postgres");
+    let mut sql = Connection::connect(&config, Replication::Off)
+        .await
+        .unwrap();
+    let wishes = [
+        ("statement_timeout", "'20ms'", "0"),
+        ("lock_timeout", "'1ms'", "0"),
+        ("idle_in_transaction_session_timeout", "'1ms'", "0"),
+        ("idle_session_timeout", "'1ms'", "0"),
+        ("transaction_timeout", "'1ms'", "0"),
+        ("default_transaction_read_only", "on", "off"),
+        (
+            "default_transaction_isolation",
+            "serializable",
+            "read committed",
+        ),
+        ("search_path", "elsewhere", "\"$user\", public"),
+        ("datestyle", "'German'", "ISO, YMD"),
+        ("intervalstyle", "iso_8601", "postgres"),
+        ("extra_float_digits", "0", "3"),
+        ("bytea_output", "escape", "hex"),
+        ("row_security", "off", "on"),
+        ("standard_conforming_strings", "off", "on"),
+    ];
+    let is_known = |name: &str| name != "transaction_timeout" || sql.server_version() >= 170_000;
+    let wishes: Vec<_> = wishes
+        .into_iter()
+        .filter(|(name, ..)| is_known(name))
+        .collect();
+    for (name, value, _) in &wishes {
+        // PostgreSQL 19 has strings of one kind only.
+        let set = sql
+            .query(&format!("ALTER ROLE postgres SET {name} = {value}"))
+            .await;
+        assert!(
+            set.is_ok() || *name == "standard_conforming_strings",
+            "{set:?}"
+        );
+    }
+    for protocol in [Replication::Off, Replication::Database] {
+        let mut connection = Connection::connect(&config, protocol).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        for (name, _, expected) in &wishes {
+            let rows = connection.query(&format!("SHOW {name}")).await.unwrap();
+            assert_eq!(rows, [[Some((*expected).to_owned())]], "{name}");
+        }
+        let slow = "CREATE TABLE IF NOT EXISTS t (); SELECT pg_sleep(0.1)";
+        connection.query(slow).await.unwrap();
+    }
+    catalog::try_replication(&config).await.unwrap();
+}
+
+/// Stands between a client and a server as poolers do: refuses every login that has one of these parameters.
+async fn pass_on(listener: TcpListener, port: u16, unknown: &[&str]) {
+    while let Ok((mut client, _)) = listener.accept().await {
+        let length = client.read_u32().await.unwrap();
+        let mut message = vec![0; length as usize - 4];
+        client.read_exact(&mut message).await.unwrap();
+        let words = message.split(|byte| *byte == 0);
+        let refused = words.map(String::from_utf8_lossy);
+        let refused = refused
+            .into_iter()
+            .find(|word| unknown.contains(&word.as_ref()));
+        if let Some(word) = refused {
+            let text = format!("SFATAL\0C08P01\0Munsupported startup parameter: {word}\0\0");
+            client.write_u8(b'E').await.unwrap();
+            client.write_u32(text.len() as u32 + 4).await.unwrap();
+            client.write_all(text.as_bytes()).await.unwrap();
+            continue;
+        }
+        let mut server = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+        server.write_u32(length).await.unwrap();
+        server.write_all(&message).await.unwrap();
+        // One connection after the other is enough here.
+        drop(copy_bidirectional(&mut client, &mut server).await);
+    }
+}
+
+#[tokio::test]
+async fn a_pooler_is_told_before_anything_is_made() {
+    let server = Server::start().await.unwrap();
+    for (unknown, problem) in [
+        (&["idle_session_timeout"][..], None),
+        (&["idle_session_timeout", "replication"], Some("PGC-S72")),
+    ] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let url = format!("postgres://postgres@127.0.0.1:{port}/postgres?sslmode=disable");
+        let config = Config::parse(&url).unwrap();
+        let asked = async {
+            let connection = Connection::connect(&config, Replication::Off).await;
+            drop(connection.unwrap());
+            catalog::try_replication(&config).await
+        };
+        let asked = tokio::select! {
+            asked = asked => asked,
+            () = pass_on(listener, server.port(), unknown) => panic!("nobody listens"),
+        };
+        assert_eq!(
+            asked.as_ref().err().map(PgError::code),
+            problem,
+            "{asked:?}"
+        );
+    }
+}
