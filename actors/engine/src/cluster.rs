@@ -53,7 +53,6 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use self::state::changed;
 pub use self::{
     agreed::{Agreed, Outcome, Request, Touched},
     answered::{ANSWERED_MAX, Answered, RequestId},
@@ -378,23 +377,13 @@ impl State {
                 end,
             } => self.move_log(&name, epoch, to, end),
             Command::RemoveSource { name } => self.remove_source(&name),
-            Command::SetPaused { name, paused } => {
-                let source = self.source_mut(&name)?;
-                let before = std::mem::replace(&mut source.paused, paused);
-                Ok(changed(before != paused))
-            }
+            Command::SetPaused { name, paused } => self.set_paused(&name, paused),
             Command::Assign { name, node, after } => self.assign(&name, node, after),
             Command::SetConnection {
                 name,
                 url,
                 password,
-            } => {
-                let source = self.source_mut(&name)?;
-                let is_new = source.url != url || source.password != password;
-                source.url = url;
-                source.password = password;
-                Ok(changed(is_new))
-            }
+            } => self.set_connection(&name, url, password),
             Command::DeclareGap { name, gap } => self.declare_gap(&name, gap),
             Command::AddReplica(replica) => self.add_replica(*replica),
             Command::RemoveReplica { name } => self.remove_replica(&name),

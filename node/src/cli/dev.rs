@@ -95,7 +95,7 @@ enum Nodes {
     /// One, in this process.
     One(Box<app::Node>),
     /// Several processes.
-    Several(Cluster),
+    Several(Box<Cluster>),
 }
 
 /// What `dev` runs.
@@ -383,7 +383,7 @@ impl Nodes {
 async fn start_nodes(global: &Global, args: &DevArgs, folder: &Path) -> Result<Nodes, Failure> {
     if args.nodes > 1 {
         let cluster = Cluster::start(folder, args.nodes, args.port, global.verbose).await?;
-        return Ok(Nodes::Several(cluster));
+        return Ok(Nodes::Several(Box::new(cluster)));
     }
     let mut config = Config::from_text("dev", "").map_err(|error| {
         output::talk(&format!("{error}\n"));

@@ -21,7 +21,7 @@ const NEEDED: [(&str, &str); 3] = [
 ];
 
 /// What the letter of an error code stands for.
-const FAMILIES: [(&str, &str); 11] = [
+const FAMILIES: [(&str, &str); 12] = [
     ("C", "configuration and connections"),
     ("R", "nodes that agree with each other"),
     ("S", "sources"),
@@ -31,6 +31,7 @@ const FAMILIES: [(&str, &str); 11] = [
     ("E", "existing rows"),
     ("A", "applying to a database"),
     ("I", "the initial copy of a replica"),
+    ("V", "comparing a replica with its source"),
     ("U", "upgrades of PostgreSQL"),
     ("N", "the node and its commands"),
 ];

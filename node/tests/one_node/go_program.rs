@@ -174,7 +174,7 @@ async fn an_agent_is_told_what_to_capture_and_never_says_a_password() -> Result<
                $TOPIC --AgentCommand";
     let lines = format!(
         "{say} status # {{}}
-         {say} pulsar2pg --PGLogPath $STATE_DIRECTORY # 2: no regular file
+         {say} pulsar2pg --PGLogPath $STATE_DIRECTORY # 5: PGC-C010
          {say} other # 2: PGC-N12"
     );
     old.shell.run(&lines).await?;

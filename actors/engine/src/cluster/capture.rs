@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     protocol::{PROTOCOL_SECOND, PROTOCOL_THIRD},
     refusal::{Refusal, SOURCES_MAX},
-    source::{OnGap, Source, check_name},
+    source::{OnGap, SecretRef, Source, check_name},
     state::{Answer, Gap, LetGo, State, changed},
 };
 use crate::{
@@ -120,6 +120,23 @@ impl State {
         self.dumps.retain(|_, dump| dump.source != name);
         self.homes.retain(|id, _| id.stream != source.stream);
         Ok(Answer::Done)
+    }
+
+    pub(super) fn set_paused(&mut self, name: &str, paused: bool) -> Result<Answer, Refusal> {
+        let before = std::mem::replace(&mut self.source_mut(name)?.paused, paused);
+        Ok(changed(before != paused))
+    }
+
+    pub(super) fn set_connection(
+        &mut self,
+        name: &str,
+        url: String,
+        password: Option<SecretRef>,
+    ) -> Result<Answer, Refusal> {
+        let source = self.source_mut(name)?;
+        let is_new = source.url != url || source.password != password;
+        (source.url, source.password) = (url, password);
+        Ok(changed(is_new))
     }
 
     /// Another publication begins a new epoch: the agent of the old one may still be about to say with which

@@ -114,6 +114,7 @@ impl World {
             is_prepared: false,
             owed: Lsn::ZERO,
             config: listening.config.clone(),
+            host: Arc::new(listening.config.clone()),
         };
         let follower = spawn(TaskKind::SlotReader, "test", reader.run());
         Self {

@@ -138,12 +138,9 @@ impl Context {
             peers.clone(),
         );
         let orders = TaskTracker::new();
+        let configurer = Configurer::new(Arc::clone(&sources), Arc::clone(&logs), orders.clone());
         Self {
-            configurer: Arc::new(Configurer::new(
-                Arc::clone(&sources),
-                Arc::clone(&logs),
-                orders.clone(),
-            )),
+            configurer: Arc::new(configurer),
             wish: wish.clone(),
             cluster: cluster.to_string(),
             raft: raft.clone(),

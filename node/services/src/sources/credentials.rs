@@ -76,6 +76,11 @@ impl Sources {
         Ok(())
     }
 
+    /// Refuses a file of this node that a command may not name.
+    pub(crate) fn check_file(&self, path: &str) -> Result<(), SourceError> {
+        self.named.check(&SecretRef::File(path.to_owned()))
+    }
+
     /// Refuses a new source of a command that names what it may not.
     pub(super) async fn check_login(&self, definition: &Definition) -> Result<(), SourceError> {
         if definition.origin == Origin::Config {

@@ -175,11 +175,8 @@ fn what_is_finished_twice_counts_once() {
 
 #[test]
 fn one_snapshot_of_everything_needs_no_sweep() {
-    for wanted in [WantedPages::Whole, WantedPages::Ranges(vec![pages(3, 9)])] {
-        let only = match &wanted {
-            WantedPages::Whole => PageRange::ALL,
-            WantedPages::Ranges(ranges) => ranges[0],
-        };
+    let some = WantedPages::Ranges(vec![pages(3, 9)]);
+    for (wanted, only) in [(WantedPages::Whole, PageRange::ALL), (some, pages(3, 9))] {
         let mut state = shop();
         let dump = new_dump("shop", vec![table("orders", 1, wanted)]);
         create(&mut state, dump, DumpRule::Idle).unwrap();

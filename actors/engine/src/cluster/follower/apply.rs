@@ -80,11 +80,11 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::checkpoint::Epoch;
     use crate::cluster::{
-        Agreed, Command, ConflictRule, Cursor, CursorCommand, Proposal, Request, RequestId,
+        Agreed, Command, Cursor, CursorCommand, Proposal, Request, RequestId,
         tests::{add_nodes, follower, raise, source},
     };
-    use crate::{checkpoint::Epoch, lsn::PgTime};
 
     fn state(protocol: u32) -> State {
         let mut state = State::default();

@@ -164,17 +164,17 @@ pub(super) fn proposals_of_5() -> Vec<Proposal> {
 /// Returns every kind of request that came with version 6 of the protocol, accepted after
 /// [`proposals_of_5`].
 pub(super) fn proposals_of_6() -> Vec<Proposal> {
-    let follower = |name: &str, tables: &[&str]| {
+    let follower = |name: &str, source: &str, tables: &[&str]| {
         Command::AddFollower(Box::new(Follower {
             name: name.to_owned(),
-            source: "shop".to_owned(),
+            source: source.to_owned(),
             url: "postgres://pgcapture@replica.internal/shop".to_owned(),
             password: Some(SecretRef::Env("REPLICA".to_owned())),
             tables: tables.iter().map(|table| (*table).to_owned()).collect(),
             on_conflict: ConflictRule::Overwrite,
             created_at: PgTime(7_000),
             is_paused: false,
-            is_copied: false,
+            is_copied: tables.is_empty(),
             attempt: 0,
             is_whole: tables.is_empty(),
         }))
@@ -188,8 +188,9 @@ pub(super) fn proposals_of_6() -> Vec<Proposal> {
             to: 6,
             nodes: [1, 2].into(),
         },
-        follower("f1", &["sales.*"]),
-        follower("f2", &[]),
+        follower("f1", "shop", &["sales.*"]),
+        follower("f2", "shop", &[]),
+        follower("f3", "placed", &[]),
         Command::RemoveFollower {
             name: "f2".to_owned(),
         },
@@ -213,7 +214,7 @@ pub(super) fn upgrade() -> Vec<Proposal> {
     let (began_at, password) = (PgTime(8_000), Some(SecretRef::Env("MOVED".to_owned())));
     let advance = |step| UpgradeCommand::Advance { began_at, step };
     let start = UpgradeCommand::Start {
-        replica: "f1".to_owned(),
+        replica: "f3".to_owned(),
         is_partial: true,
     };
     let remark = Remark {
@@ -255,11 +256,11 @@ pub(super) fn upgrade() -> Vec<Proposal> {
             warnings: vec![remark],
         }),
     ];
-    let of_shop = |command| Command::Upgrade {
-        name: "shop".to_owned(),
+    let of_source = |command| Command::Upgrade {
+        name: "placed".to_owned(),
         command,
     };
-    state(commands.map(of_shop).into())
+    state(commands.map(of_source).into())
 }
 
 /// Returns the refusals about upgrades.

@@ -149,6 +149,10 @@ impl Configurer {
         let named = self.sources.check_named(&url, None).await;
         named.map_err(crate::rpc::IntoStatus::into_status)?;
         let server_log = text(&parameters, "PGLogPath");
+        if !server_log.is_empty() {
+            let named = self.sources.check_file(&server_log);
+            named.map_err(crate::rpc::IntoStatus::into_status)?;
+        }
         let wish = TopicApply {
             target: Config::parse(&url).map_err(|error| bad(error.to_string()))?,
             service: needed(&parameters, "PulsarURL")?,
