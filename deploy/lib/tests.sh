@@ -23,6 +23,7 @@ install_test_tools() {
 
 # Upgrades are tested from the system's major to this one, where it can be fetched.
 use_newer_major() {
+    [[ -z ${PGCAPTURE_PG_NEWER_BIN:-} ]] || return 0
     if conda_program >/dev/null; then
         PGCAPTURE_PG_NEWER_BIN=$(fetch_major 18)
         export PGCAPTURE_PG_NEWER_BIN
