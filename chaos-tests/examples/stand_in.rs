@@ -66,7 +66,10 @@ async fn main() -> Result<()> {
     let config = PathBuf::from(config.context("-c or CONFIG")?);
     let url_file = config.with_file_name("url");
     if let Some(url) = after("--url") {
-        return Ok(fs::write(url_file, url)?);
+        // The running one must not read it half written.
+        let unfinished = url_file.with_extension("new");
+        fs::write(&unfinished, url)?;
+        return Ok(fs::rename(unfinished, url_file)?);
     }
     let config = fs::read_to_string(config)?;
     let key = |name: &str| {
