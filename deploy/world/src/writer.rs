@@ -45,6 +45,15 @@ pub struct Load {
     pub pause: Duration,
 }
 
+impl Load {
+    /// For a load that runs beside something slow, such as the start of a broker: the usual one would leave a
+    /// backlog of millions of rows.
+    pub const LIGHT: Self = Self {
+        lanes: 2,
+        pause: Duration::from_millis(80),
+    };
+}
+
 impl Default for Load {
     /// Enough that every fault meets transactions under way, and little enough for a busy machine.
     fn default() -> Self {

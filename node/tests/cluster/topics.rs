@@ -39,7 +39,7 @@ async fn survives(
 ) -> Result<()> {
     let nodes: Vec<_> = cluster.nodes.iter().collect();
     let consumer = Consumer::of(SOURCE).open(&nodes).await?;
-    let mut writer = Writer::start(&cluster.server.url("postgres"), Load::default());
+    let mut writer = Writer::start(&cluster.server.url("postgres"), Load::LIGHT);
     writer.commits(50).await?;
     fault(cluster).await?;
     writer.commits(50).await?;

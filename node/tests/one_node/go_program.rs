@@ -106,7 +106,7 @@ async fn a_slot_of_the_go_program_is_gone_on_with() -> Result<()> {
     let mut running = old.capture().await?;
     let reader = old.reader().await?;
     let consumer = Consumer::of(SOURCE).open(&[&reader]).await?;
-    let mut writer = Writer::start(&server.url("postgres"), Load::default());
+    let mut writer = Writer::start(&server.url("postgres"), Load::LIGHT);
     for signal in [Signal::TERM, Signal::KILL, Signal::INT] {
         writer.commits(30).await?;
         let exit = running.end(signal).await?;
