@@ -31,12 +31,13 @@ async fn a_cutover_survives_its_node_and_a_consumer_that_is_behind() -> Result<(
         .node(other)
         .run(&format!("{healthy}\n{cutover}"))
         .await?;
-    new.sql("INSERT INTO t VALUES (2)").await?;
+    let old = std::mem::replace(&mut cluster.server, new);
+    cluster.server.sql("INSERT INTO t VALUES (2)").await?;
     // Its log ends in the old database.
     cluster.move_source(other, owner).await?;
-    new.sql("INSERT INTO t VALUES (3)").await?;
+    cluster.server.sql("INSERT INTO t VALUES (3)").await?;
     take_in_order(&mut consumer, 1, 3).await?;
     let mut away = cluster.node(other).capture("shop/away", &[]).await?;
     take_in_order(&mut away, 1, 3).await?;
-    cluster.server.until("SELECT count(*) FROM t", "3").await
+    old.until("SELECT count(*) FROM t", "3").await
 }

@@ -1,7 +1,5 @@
 //! An upgrade as its page says: there and back under load, and whatever stands in its way or cuts it off.
 
-use std::time::Duration;
-
 use pgcapture_world::{Load, Node, Outcome, PgBouncer, Result, Server, Session, World, Writer};
 use rustix::process::Signal;
 
@@ -18,11 +16,6 @@ const TICKET: &str = "INSERT INTO tickets DEFAULT VALUES RETURNING id";
 const PATIENT: &str = "--max-downtime 60s";
 
 const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE NOT temporary";
-
-const LIGHT: Load = Load {
-    lanes: 3,
-    pause: Duration::from_millis(30),
-};
 
 /// A source whose upgrade has been started, and the new server.
 async fn upgraded() -> Result<(World, Server)> {
@@ -59,7 +52,7 @@ async fn hold_up(server: &Server) -> Result<Session> {
 async fn a_source_moves_under_load_and_comes_back_with_every_row() -> Result<()> {
     let (mut world, new) = upgraded().await?;
     let consumer = world.consumer().await?;
-    let mut writer = Writer::start(&world.server.url_or(&new), LIGHT);
+    let mut writer = Writer::start(&world.server.url_or(&new), Load::LIGHT);
     writer.commits(20).await?;
     let rehearse = format!(
         "upgrade rollback shop # 7: PGC-U02 … nothing to roll back
@@ -158,7 +151,13 @@ async fn a_cutover_that_is_slow_cancelled_or_killed_lets_writers_in_again() -> R
 async fn behind_pgbouncer_the_application_sees_no_error() -> Result<()> {
     let (world, new) = upgraded().await?;
     let pooler = PgBouncer::before(&world.server).await?;
-    let mut writer = Writer::start(&pooler.url(), Load { lanes: 1, ..LIGHT });
+    let mut writer = Writer::start(
+        &pooler.url(),
+        Load {
+            lanes: 1,
+            ..Load::LIGHT
+        },
+    );
     writer.commits(10).await?;
     let cutover = format!(
         "upgrade cutover shop {PATIENT} --pgbouncer {}",
@@ -196,6 +195,10 @@ async fn the_plan_names_what_would_stay_behind_and_passwords_move_with_their_dat
         world.node.set(name, &url);
     }
     world.captures(T, "").await?;
+    new.sql("CREATE TABLE theirs (id int)").await?;
+    let in_use = "upgrade start shop --to $NEW # 3: PGC-I02 … not empty";
+    world.node.run(in_use).await?;
+    new.sql("DROP TABLE theirs").await?;
     let odd = "CREATE SCHEMA other; CREATE TABLE other.\"left out\" (id int); SELECT lo_create(0); \
                CREATE UNLOGGED TABLE other.cache (id int); ALTER DATABASE postgres SET work_mem = '9MB'";
     world.server.sql(odd).await?;

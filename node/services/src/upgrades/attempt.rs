@@ -96,7 +96,7 @@ impl Run {
         let capture = from.capture(&pair.source.publication).await?;
         let plan = self
             .upgrades
-            .check(&pair.source, &other, pair.upgrade.is_partial);
+            .check(&pair.source, (&other, false), pair.upgrade.is_partial);
         match plan.await?.checks.into_iter().find(|it| it.is_error()) {
             Some(check) => Err(failure(
                 codes::find(&check.code).unwrap_or(&NOT_NOW),

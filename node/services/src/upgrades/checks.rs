@@ -8,7 +8,7 @@ use pgcapture_actors::postgres::{
 };
 use pgcapture_engine::{
     cluster::{Origin, Source},
-    codes::upgrade as codes,
+    codes::{initial_copy::NOT_EMPTY, source::SLOT_OTHER_PLUGIN, upgrade as codes},
     upgrade::{Topic, obstacles},
 };
 
@@ -16,10 +16,11 @@ use super::Upgrades;
 use crate::sources::{SourceError, SourcePlan, chain};
 
 impl Upgrades {
+    /// A database that `is_new` has got nothing from us yet.
     pub(super) async fn check(
         &self,
         source: &Source,
-        other: &Config,
+        (other, is_new): (&Config, bool),
         is_partial: bool,
     ) -> Result<SourcePlan, SourceError> {
         let (slot, publication) = (&source.slot, &source.publication);
@@ -51,10 +52,18 @@ impl Upgrades {
         let plugin = plugin.and_then(|slot| slot.plugin);
         if plugin.as_deref() != Some("pgoutput") {
             let text = format!("an upgrade needs slot \"{slot}\" of the source, with pgoutput");
-            plan.fail(&pgcapture_engine::codes::source::SLOT_OTHER_PLUGIN, text);
+            plan.fail(&SLOT_OTHER_PLUGIN, text);
         }
         let ours = inventory(&mut from, slot, publication).await?;
         let theirs = inventory(&mut to, slot, publication).await?;
+        // A wrong address must not make somebody else's database read only.
+        let tables = theirs.count(Topic::Uncaptured) + theirs.count(Topic::Unlogged);
+        if is_new && tables > 0 {
+            plan.fail(
+                &NOT_EMPTY,
+                format!("the new database is not empty: it has {tables} table(s)"),
+            );
+        }
         for obstacle in obstacles(&ours, &theirs, is_partial) {
             match obstacle.is_error {
                 true => plan.fail(obstacle.explanation, obstacle.text),

@@ -60,7 +60,7 @@ impl Upgrades {
         if self.state().upgrade(name).is_ok() {
             let replica = self.find(name, url)?.replica;
             let other = self.followers.connection_of(&replica)?;
-            let plan = self.check(&source, &other, is_partial).await?;
+            let plan = self.check(&source, (&other, false), is_partial).await?;
             if !dry_run && !plan.has_errors() {
                 self.agree(name, start(replica.name)).await?;
             }
@@ -75,7 +75,8 @@ impl Upgrades {
         // First: it refuses a secret that a command may not name.
         let copy = self.followers.add(wish.clone(), true).await?;
         let other = wish.connection()?;
-        let mut plan = self.check(&source, &other, is_partial).await?;
+        let is_new = copy.follower.is_none();
+        let mut plan = self.check(&source, (&other, is_new), is_partial).await?;
         plan.checks.extend(copy.checks);
         if dry_run || plan.has_errors() {
             return Ok(plan);

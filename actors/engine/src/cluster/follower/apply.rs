@@ -7,6 +7,7 @@ use crate::cluster::{
     refusal::Refusal,
     source::check_name,
     state::{Answer, State, changed},
+    upgrade::UpgradeRefusal,
 };
 
 impl State {
@@ -46,7 +47,10 @@ impl State {
     }
 
     pub(in crate::cluster) fn remove_follower(&mut self, name: &str) -> Result<Answer, Refusal> {
-        self.check_not_upgraded_to(name)?;
+        let mut upgrades = self.added_sixth.upgrades.values();
+        if upgrades.any(|upgrade| upgrade.replica == name) {
+            return Err(UpgradeRefusal::ReplicaInUse(name.to_owned()).into());
+        }
         let unknown = self.unknown_replica(name);
         let removed = self.added_sixth.followers.remove(name);
         removed.map(|_| Answer::Done).ok_or_else(|| unknown.into())

@@ -44,15 +44,6 @@ impl State {
         }
     }
 
-    /// Refuses to let a follower go that an upgrade needs.
-    pub(in crate::cluster) fn check_not_upgraded_to(&self, replica: &str) -> Result<(), Refusal> {
-        let mut upgrades = self.added_sixth.upgrades.values();
-        match upgrades.any(|upgrade| upgrade.replica == replica) {
-            true => Err(UpgradeRefusal::ReplicaInUse(replica.to_owned()).into()),
-            false => Ok(()),
-        }
-    }
-
     pub(in crate::cluster) fn apply_upgrade(
         &mut self,
         source: &str,
