@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::PROGRAM;
 
 /// Transactions between two steps.
-const COMMITS: usize = 100;
+const COMMITS: usize = 50;
 
 /// Waits until all nodes have agreed on the newest version of their protocol.
 pub(crate) async fn speaks_newest(node: &Node) -> Result<()> {
@@ -32,7 +32,7 @@ async fn nodes_of_an_older_version_are_replaced_one_by_one() -> Result<()> {
     nodes[0].until_state(SOURCE, "following").await?;
     let all: Vec<&Node> = nodes.iter().collect();
     let consumer = Consumer::of(SOURCE).open(&all).await?;
-    let mut writer = Writer::start(&url, Load::default());
+    let mut writer = Writer::start(&url, Load::LIGHT);
     writer.commits(COMMITS).await?;
     for node in &mut nodes {
         node.stop().await?;

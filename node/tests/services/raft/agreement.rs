@@ -36,7 +36,7 @@ async fn a_follower_has_what_it_proposed_when_it_is_answered() {
     // It would be agreed on in between.
     for node in &nodes {
         node.wait("all speak the newest version", |status| {
-            status.protocol == 2
+            status.protocol == pgcapture_engine::formats::PROTOCOL
         })
         .await;
     }
