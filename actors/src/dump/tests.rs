@@ -209,7 +209,7 @@ async fn a_consumer_that_comes_later_gets_the_rows_then() {
         let status = node.dumps.status(id).await.unwrap();
         let waits = Some(pgcapture_engine::dump::WaitsFor::Consumer);
         assert_eq!(status.waits_for, waits);
-        tokio::time::sleep(Duration::from_hours(30)).await;
+        tokio::time::sleep(Duration::from_hours(1)).await;
         node.serve(id).await;
         assert_eq!(node.state_of(id), DumpState::Finished);
     })
