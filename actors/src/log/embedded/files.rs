@@ -100,9 +100,21 @@ pub(super) fn spare_path(directory: &Path) -> PathBuf {
     directory.join("next.spare")
 }
 
-/// Creates the directory if it is not there and locks it for this process. The lock lasts as long
-/// as the file that is returned.
-pub(super) fn lock_directory(directory: &Path) -> Result<File, LogError> {
+/// The lock of a directory.
+#[derive(Debug)]
+pub(super) struct Lock(File);
+
+impl Drop for Lock {
+    /// Closing is not enough: a child that is being started has every file open until its `exec`.
+    fn drop(&mut self) {
+        if let Err(error) = flock(&self.0, FlockOperation::Unlock) {
+            tracing::warn!(%error, "the lock of a log ends with its file only");
+        }
+    }
+}
+
+/// Creates the directory if it is not there and locks it for this process.
+pub(super) fn lock_directory(directory: &Path) -> Result<Lock, LogError> {
     create_directory(directory)?;
     let path = directory.join("lock");
     let lock = OpenOptions::new()
@@ -112,7 +124,7 @@ pub(super) fn lock_directory(directory: &Path) -> Result<File, LogError> {
         .open(&path)
         .map_err(io_error("create", &path))?;
     match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(lock),
+        Ok(()) => Ok(Lock(lock)),
         Err(Errno::WOULDBLOCK) => Err(LogError::InUse {
             directory: directory.to_owned(),
         }),

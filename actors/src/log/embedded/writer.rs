@@ -14,7 +14,6 @@
 use std::{
     collections::VecDeque,
     fmt::Debug,
-    fs::File,
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
@@ -29,7 +28,7 @@ use pgcapture_engine::{
 use tokio::sync::watch;
 
 use super::{
-    files::is_full,
+    files::{Lock, is_full},
     index,
     queue::Order,
     segments::{Active, Segments},
@@ -57,7 +56,7 @@ pub(super) struct Writer {
     pub(super) retention: Retention,
     pub(super) room: Room,
     /// Held until the thread ends.
-    pub(super) _lock: File,
+    pub(super) _lock: Lock,
 }
 
 /// What the consumers of logs have done with: a disk that runs short takes no more than that.
