@@ -121,6 +121,8 @@ async fn a_conflict_with_replay_ends_the_range() {
     for reader in &mut readers {
         assert_gave_way(&rest(reader).await.unwrap_err());
     }
+    // Readers whose sessions were ended keep their places in the pool.
+    drop(readers);
     fails(&replica, &whole(&t), "PGC-E25", RangeRemedy::Fail).await;
 }
 
