@@ -167,7 +167,8 @@ mod tests {
         assert_eq!(difference.fixed, ["it reads slot \"shop_pgcapture\""]);
         let log = |text: &str| wanted(|section| section.log = text.parse().ok());
         let fixed = |text| Difference::between(&log(text), &there()).fixed;
-        assert_eq!(fixed("pulsar://broker/shop"), ["its log is embedded"]);
+        let moves = "its log is embedded, which `pgcapture source set shop --log PLACE` moves";
+        assert_eq!(fixed("pulsar://broker/shop"), [moves]);
         assert!(fixed("embedded").is_empty());
         let mut there = there();
         there.log = "pulsar://broker/shop".parse().unwrap();

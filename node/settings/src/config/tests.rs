@@ -210,7 +210,7 @@ fn values_of_every_wrong_kind_are_refused() {
         ("replica.r", "source = \"s\""),
         (
             "replica.r",
-            "source = \"s\"\nurl = \"postgres://h/d\"\nkind = \"logical\"",
+            "source = \"s\"\nurl = \"postgres://h/d\"\nkind = \"mirror\"",
         ),
         (
             "replica.r",

@@ -150,7 +150,7 @@ impl Configurer {
         named.map_err(crate::rpc::IntoStatus::into_status)?;
         let server_log = text(&parameters, "PGLogPath");
         if !server_log.is_empty() {
-            let named = self.sources.check_file(&server_log);
+            let named = self.sources.check_file(server_log);
             named.map_err(crate::rpc::IntoStatus::into_status)?;
         }
         let wish = TopicApply {
