@@ -108,8 +108,8 @@ pub const LEFT_OVER: Explanation = Explanation {
     title: "something of the upgrade is left in a database",
     text: "The source takes writes. A slot that is left keeps WAL; triggers that are left cost each statement some \
            microseconds.",
-    next: "upgrade finish tries again; by hand: SELECT pg_drop_replication_slot(…) in the database that is not the \
-           source, and DROP FUNCTION pgcapture.refuse_writes CASCADE",
+    next: "upgrade finish tries again. By hand, in the source: DROP FUNCTION pgcapture.refuse_writes CASCADE; in the \
+           other database: SELECT pg_drop_replication_slot('SLOT');",
 };
 
 /// Something does not come along.
