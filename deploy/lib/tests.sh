@@ -35,7 +35,7 @@ use_newer_major() {
 # For Debian's PostgreSQL; with any other, the tests of this plugin are left out and say so.
 install_pglogical() {
     local bin major
-    bin=$(postgres_bin)
+    bin=$(dirname "$(readlink -f "$(postgres_bin)/postgres")")
     [[ $bin == /usr/lib/postgresql/*/bin && ! -e $bin/../lib/pglogical_output.so ]] || return 0
     major=$(basename "${bin%/bin}")
     (apt_install "postgresql-$major-pglogical") || say "there is no pglogical: the tests that need it are left out"
