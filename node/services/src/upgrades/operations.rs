@@ -82,7 +82,12 @@ impl Upgrades {
             return Ok(plan);
         }
         Database::take(&other).await?.fence().await?;
-        let added = self.followers.add(wish, false).await?;
+        let added = self.followers.add(wish, false).await;
+        // Without an upgrade nobody would lift the fence; the next start sets it again.
+        if !added.as_ref().is_ok_and(|added| added.follower.is_some()) {
+            Database::take(&other).await?.unfence().await?;
+        }
+        let added = added?;
         match added.follower {
             Some(_) => self.agree(name, start(replica)).await?,
             None => plan.checks = added.checks,
