@@ -4,6 +4,9 @@
 //! [`LogWriter`] and [`LogReader`] that it opens. `node/agreed/src/logs.rs` chooses the backend.
 //! Every backend passes the same contract test (`actors/tests/log/contract.rs`). A batch that
 //! was *accepted* may be lost by a crash; a batch that is *durable* may not. Readers see durable batches only.
+//!
+//! The backends are [`embedded`], [`pulsar`] and, for tests, [`memory`]; [`routed`], [`selected`] and [`gate`] wrap a log. Another
+//! kind also needs a variant of [`pgcapture_engine::log_place::LogPlace`], and a look at who calls its `topic`.
 
 pub mod embedded;
 pub mod memory;
@@ -22,6 +25,7 @@ pub mod transfer;
 mod cache;
 mod merge;
 mod skip;
+mod view;
 
 use std::{fmt::Debug, io, path::PathBuf};
 

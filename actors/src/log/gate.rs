@@ -7,12 +7,11 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use pgcapture_engine::{
     batch::{Batch, EntryKind},
-    checkpoint::Epoch,
     lsn::Lsn,
 };
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
-use super::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail};
+use super::{ChangeLog, LogError, LogReader, view::View};
 
 /// A gate; open unless its one keeper closes it. Clones are the same gate.
 #[derive(Clone, Debug, Default)]
@@ -25,8 +24,17 @@ impl Gate {
     /// Returns the log as it is read through this gate.
     #[must_use]
     pub fn before(&self, log: Arc<dyn ChangeLog>) -> Arc<dyn ChangeLog> {
-        let limit = self.limit.subscribe();
-        Arc::new(GatedLog { log, limit })
+        Arc::new(View {
+            log,
+            with: self.limit.subscribe(),
+            wrap: |reader, limit| {
+                Box::new(GatedReader {
+                    reader,
+                    limit,
+                    held: None,
+                })
+            },
+        })
     }
 
     /// Takes the right to close it; `None` while somebody else has that.
@@ -61,43 +69,6 @@ impl Keeper {
 impl Drop for Keeper {
     fn drop(&mut self) {
         self.open();
-    }
-}
-
-#[derive(Debug)]
-struct GatedLog {
-    log: Arc<dyn ChangeLog>,
-    limit: watch::Receiver<Option<Lsn>>,
-}
-
-#[async_trait]
-impl ChangeLog for GatedLog {
-    async fn open_writer(&self, epoch: Epoch) -> Result<Box<dyn LogWriter>, LogError> {
-        self.log.open_writer(epoch).await
-    }
-
-    async fn open_reader(&self, start: Start) -> Result<Box<dyn LogReader>, LogError> {
-        Ok(Box::new(GatedReader {
-            reader: self.log.open_reader(start).await?,
-            limit: self.limit.clone(),
-            held: None,
-        }))
-    }
-
-    fn tail(&self) -> watch::Receiver<Tail> {
-        self.log.tail()
-    }
-
-    fn health(&self) -> watch::Receiver<LogHealth> {
-        self.log.health()
-    }
-
-    fn extent(&self) -> LogExtent {
-        self.log.extent()
-    }
-
-    fn ask_progress(&self, at: Lsn) {
-        self.log.ask_progress(at);
     }
 }
 

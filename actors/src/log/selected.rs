@@ -9,72 +9,37 @@ use async_trait::async_trait;
 use pgcapture_engine::{
     batch::{Batch, BatchBuilder, EntryKind, MalformedBatch},
     capture_options::CaptureOptions,
-    checkpoint::Epoch,
     filter::Filter,
-    lsn::Lsn,
     table_pattern::TablePattern,
 };
 use pgcapture_proto::pgcapture::{Message, Truncate, message::Type};
 use prost::Message as _;
-use tokio::sync::watch;
 
-use super::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail};
+use super::{ChangeLog, LogError, LogReader, view::View};
 
-/// A log, and the tables that are read of it.
-#[derive(Debug)]
-pub struct SelectedLog {
-    log: Arc<dyn ChangeLog>,
-    tables: Vec<TablePattern>,
+/// Returns a log of which only tables are read that one of the patterns matches.
+#[must_use]
+pub fn selected(log: Arc<dyn ChangeLog>, tables: Vec<TablePattern>) -> Arc<dyn ChangeLog> {
+    Arc::new(View {
+        log,
+        with: tables,
+        wrap,
+    })
 }
 
-impl SelectedLog {
-    /// Reads only tables that one of the patterns matches.
-    #[must_use]
-    pub fn new(log: Arc<dyn ChangeLog>, tables: Vec<TablePattern>) -> Self {
-        Self { log, tables }
-    }
-}
-
-#[async_trait]
-impl ChangeLog for SelectedLog {
-    async fn open_writer(&self, epoch: Epoch) -> Result<Box<dyn LogWriter>, LogError> {
-        self.log.open_writer(epoch).await
-    }
-
-    async fn open_reader(&self, start: Start) -> Result<Box<dyn LogReader>, LogError> {
-        let options = CaptureOptions {
-            tables: self.tables.clone(),
-            with_boundaries: true,
-            with_truncate: true,
-            with_gaps: true,
-            ..CaptureOptions::default()
-        };
-        Ok(Box::new(SelectedReader {
-            reader: self.log.open_reader(start).await?,
-            filter: Filter::new(options),
-            tables: self.tables.clone(),
-        }))
-    }
-
-    fn tail(&self) -> watch::Receiver<Tail> {
-        self.log.tail()
-    }
-
-    fn health(&self) -> watch::Receiver<LogHealth> {
-        self.log.health()
-    }
-
-    fn extent(&self) -> LogExtent {
-        self.log.extent()
-    }
-
-    fn ask_progress(&self, at: Lsn) {
-        self.log.ask_progress(at);
-    }
-
-    fn asked_progress(&self) -> Option<watch::Receiver<Lsn>> {
-        self.log.asked_progress()
-    }
+fn wrap(reader: Box<dyn LogReader>, tables: Vec<TablePattern>) -> Box<dyn LogReader> {
+    let options = CaptureOptions {
+        tables: tables.clone(),
+        with_boundaries: true,
+        with_truncate: true,
+        with_gaps: true,
+        ..CaptureOptions::default()
+    };
+    Box::new(SelectedReader {
+        reader,
+        filter: Filter::new(options),
+        tables,
+    })
 }
 
 struct SelectedReader {
@@ -144,11 +109,17 @@ impl LogReader for SelectedReader {
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_engine::{checkpoint::Checkpoint, lsn::PgTime};
+    use pgcapture_engine::{
+        checkpoint::{Checkpoint, Epoch},
+        lsn::{Lsn, PgTime},
+    };
     use pgcapture_proto::pgcapture::{Begin, Change, Commit, Relation};
 
     use super::*;
-    use crate::log::memory::{MemoryLog, MemoryLogOptions};
+    use crate::log::{
+        Start,
+        memory::{MemoryLog, MemoryLogOptions},
+    };
 
     fn truncate(tables: &[&str]) -> Type {
         let relation = |table: &&str| Relation {
@@ -193,7 +164,7 @@ mod tests {
         writer.append(batch).await.unwrap();
         writer.flush().await.unwrap();
         let tables = vec![TablePattern::parse("public.orders").unwrap()];
-        let selected = SelectedLog::new(log, tables);
+        let selected = selected(log, tables);
         let mut reader = selected.open_reader(Start::Earliest).await.unwrap();
         let batch = reader.next().await.unwrap();
         let entries: Vec<_> = batch.iter().map(Result::unwrap).collect();

@@ -13,7 +13,7 @@ use pgcapture_actors::{
     consensus::Consensus,
     copy::{CopyError, CopyOptions, STREAMS_MAX, copy},
     cursors::{Cursor, CursorStore, SubscriptionId},
-    log::{ChangeLog, gate::Gate, routed::RoutedLog, selected::SelectedLog},
+    log::{ChangeLog, gate::Gate, routed::RoutedLog, selected::selected},
     postgres,
     supervise::{TaskKind, spawn},
 };
@@ -204,7 +204,7 @@ impl Worker {
         let subscription = self.subscription()?;
         let mut log: Arc<dyn ChangeLog> = self.gate.before(Arc::<RoutedLog>::clone(&self.log));
         if !self.follower.tables.is_empty() {
-            log = Arc::new(SelectedLog::new(log, patterns(&self.follower)));
+            log = selected(log, patterns(&self.follower));
         }
         let mut options = ApplyOptions::new(log, self.target()?, self.follower.log_id());
         options.on_conflict = self.follower.on_conflict.into();

@@ -1,0 +1,50 @@
+//! A log whose readers see it in another way; everything else is the log's own.
+
+use std::{fmt::Debug, sync::Arc};
+
+use async_trait::async_trait;
+use pgcapture_engine::{checkpoint::Epoch, lsn::Lsn};
+use tokio::sync::watch;
+
+use super::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail};
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct View<T> {
+    pub(super) log: Arc<dyn ChangeLog>,
+    /// What each reader is made with.
+    pub(super) with: T,
+    pub(super) wrap: fn(Box<dyn LogReader>, T) -> Box<dyn LogReader>,
+}
+
+#[async_trait]
+impl<T: Clone + Debug + Send + Sync + 'static> ChangeLog for View<T> {
+    async fn open_writer(&self, epoch: Epoch) -> Result<Box<dyn LogWriter>, LogError> {
+        self.log.open_writer(epoch).await
+    }
+
+    async fn open_reader(&self, start: Start) -> Result<Box<dyn LogReader>, LogError> {
+        let reader = self.log.open_reader(start).await?;
+        Ok((self.wrap)(reader, self.with.clone()))
+    }
+
+    fn tail(&self) -> watch::Receiver<Tail> {
+        self.log.tail()
+    }
+
+    fn health(&self) -> watch::Receiver<LogHealth> {
+        self.log.health()
+    }
+
+    fn extent(&self) -> LogExtent {
+        self.log.extent()
+    }
+
+    fn ask_progress(&self, at: Lsn) {
+        self.log.ask_progress(at);
+    }
+
+    fn asked_progress(&self) -> Option<watch::Receiver<Lsn>> {
+        self.log.asked_progress()
+    }
+}
