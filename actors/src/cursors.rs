@@ -1,7 +1,8 @@
 //! Durable cursors of subscriptions: the seam between the gateway and what keeps its state.
 //!
 //! The nodes agree on them (`node/agreed/src/raft/propose.rs`), so that a session goes on anywhere. An
-//! acknowledgement counts once [`CursorStore::save`] has returned.
+//! acknowledgement counts once [`CursorStore::save`] has returned. In a cluster the least cursor
+//! (`node/agreed/src/floors.rs`) then lets the slot move (`agent/confirmer.rs`).
 
 use std::{fmt::Debug, time::Duration};
 

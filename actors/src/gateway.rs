@@ -5,6 +5,7 @@
 //! from its subscription while its consumer has room: a consumer that is slow or stuck has nothing
 //! queued, holds up nobody and costs no memory. Nothing here knows gRPC: requests come in through
 //! [`RequestSource`], framed messages go out through [`Deliveries`].
+//! An acknowledgement goes from `session` into the engine's `ledger`, and `hub` saves it in [`crate::cursors`].
 //!
 //! The modules stand in the order in which they build on one another: each uses those above it only.
 //!

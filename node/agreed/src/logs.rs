@@ -165,10 +165,13 @@ impl Logs {
         place: &LogPlace,
         owner: &str,
     ) -> Result<Open, LogError> {
-        let Some(topic) = place.topic() else {
-            let slot = self.slot(source);
-            let _judging = slot.judging.lock().await;
-            return self.open_files(source).await.map(Open::Embedded);
+        let topic = match place {
+            LogPlace::Pulsar(topic) | LogPlace::Followed(topic) => topic,
+            LogPlace::Embedded => {
+                let slot = self.slot(source);
+                let _judging = slot.judging.lock().await;
+                return self.open_files(source).await.map(Open::Embedded);
+            }
         };
         let options = PulsarLogOptions {
             source: source.to_owned(),

@@ -1,4 +1,4 @@
-//! Having a change agreed on, from any node.
+//! Having a request agreed on, from any node; as the store of cursors, this is where acknowledgements become durable.
 //!
 //! The leader proposes by itself; every other node asks the leader over the peer API, again and again
 //! under one id until the deadline, whoever leads meanwhile. What it then answers, its own state
