@@ -6,7 +6,7 @@ use pgcapture_actors::log::{LogError, embedded::Consumers};
 use pgcapture_engine::{
     batch::Batch, checkpoint::Epoch, confirm::Origin, ledger::Cursor, lsn::Lsn,
 };
-use pgcapture_world::until;
+use pgcapture_world::{PATIENCE, until, until_within};
 use serde_json::Value;
 
 use super::*;
@@ -245,4 +245,34 @@ async fn the_broker_shows_how_far_each_consumer_is() {
     backlogs(&[("mail", 0), ("pgcapture:log", 1), ("search", 0)]).await;
     readers.0.lock().unwrap().remove("search");
     backlogs(&[("mail", 0), ("pgcapture:log", 1)]).await;
+}
+
+/// `PGCAPTURE_SUBSCRIPTIONS=10000` is the full size, for which a broker takes minutes.
+#[tokio::test]
+async fn many_idle_consumers_each_have_a_subscription_and_no_connection() {
+    let Some(pulsar) = shared().await else { return };
+    let count = std::env::var("PGCAPTURE_SUBSCRIPTIONS").map_or(100, |it| it.parse().unwrap());
+    let (name, readers) = (name(), Arc::new(Readers::default()));
+    (0..count).for_each(|number| readers.set(&format!("c{number}"), 0));
+    let log = PulsarLog::open(PulsarLogOptions {
+        consumers: readers,
+        ..options(&pulsar.topic(&name))
+    });
+    let log = log.await.unwrap();
+    let mut writer = log.open_writer(Epoch(1)).await.unwrap();
+    let topic = format!("/admin/v2/persistent/public/default/{name}");
+    // They are made in the order of their names.
+    let last = format!("{topic}/subscription/pgcapture:log/properties");
+    let is_made = async || pulsar.get(&last).await.map_err(|error| error.to_string());
+    until_within("the last subscription", 10 * PATIENCE, is_made)
+        .await
+        .unwrap();
+    append_all(&mut writer, 1..=3, 1).await;
+    let stats = pulsar.get(&format!("{topic}/stats")).await.unwrap();
+    let all = stats["subscriptions"].as_object().unwrap().iter();
+    let idle = all.filter(|(name, it)| {
+        name.starts_with('c') && it["msgBacklog"] != 0 && it["consumers"][0].is_null()
+    });
+    assert_eq!(idle.count(), count);
+    assert_eq!(read(&*log, Start::Earliest).await, checkpoints(1..=3, 1));
 }
