@@ -16,7 +16,7 @@ fix:
 test *options:
     deploy/quickstart test --fast {{options}}
 
-# Measure, with the peer beside it: capture, latency, sessions, log.
+# Measure, with the peer beside it: `just bench help` lists what.
 bench kind="capture" *options:
     cargo run --release -p pgcapture-node -- bench {{kind}} {{options}}
 

@@ -58,7 +58,9 @@ pub use self::{
     host::{AgentHost, Behind, HostError, Wanted},
     looks::{Looks, ServerLooks},
     spec::{AgentLimits, AgentSpec, Durability, Lease},
-    status::{AgentState, AgentStatus, TableLeftOut, TableList, TakeOverTimes, Trouble},
+    status::{
+        AgentState, AgentStatus, ReaderStatus, TableLeftOut, TableList, TakeOverTimes, Trouble,
+    },
 };
 use crate::{
     log::ChangeLog,

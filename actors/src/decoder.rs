@@ -1,13 +1,18 @@
 //! Decoder: the actor that owns the reading of one slot.
 //!
-//! Its owned task ([`slot_reader`]) reads pgoutput messages, follows the slot by walsender or
-//! catches up by COPY, decodes with the engine's value and publishes batches. The actor itself is
+//! Its owned task ([`slot_reader`]) reads pgoutput messages, follows the slot by walsender,
+//! catches up by COPY or reads the write-ahead log itself, has [`pgcapture_engine::decoder`] decode
+//! them, and publishes batches. The actor itself is
 //! mailbox, role and lifetime: it is told what may be confirmed to PostgreSQL, which comes from what
 //! became durable and nothing else, and is asked to drain. It never touches the log.
 
 mod follow;
 
 mod catch_up;
+
+mod wal;
+
+mod backlog;
 
 mod value_form;
 
@@ -101,8 +106,10 @@ impl SlotReader {
     ///
     /// Whatever ends the pipeline; what was decoded but is not in the log is read again.
     pub(crate) async fn run(mut self) -> Result<(), AgentError> {
+        self.show_reader(false, self.why_slot());
         loop {
             let ended = match self.mode.mode() {
+                _ if self.takes_log() => Box::pin(self.read_wal()).await,
                 SlotMode::Follow => self.follow().await,
                 SlotMode::CatchUp => self.catch_up().await,
             };

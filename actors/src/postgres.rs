@@ -2,7 +2,7 @@
 //!
 //! The modules stand in the order of use. [`Config`] says where; [`Connection`] speaks the
 //! protocol; [`ReplicationStream`] follows a slot by walsender, [`SlotCopy`] drains a backlog by
-//! COPY; [`catalog`] looks and manages by SQL; [`ddl`] has the statements recorded that change the schema;
+//! COPY, [`wal`] reads the log itself; [`catalog`] looks and manages by SQL; [`ddl`] has the statements recorded that change the schema;
 //! [`dump`] reads existing rows; [`copy`] brings them all to another database and [`apply`] writes the changes of
 //! a log there; [`upgrade`] has two databases change places. Decides nothing about
 //! positions: what is confirmed is the caller's word.
@@ -23,6 +23,7 @@ pub mod sequences;
 mod slot_copy;
 pub mod upgrade;
 pub(crate) mod verify;
+pub mod wal;
 
 pub use pgcapture_engine::coverage::quote_ident;
 

@@ -69,8 +69,8 @@ pub use self::{
     home::{Home, HomeClaim, HomeCommand},
     node::RECOVERY_EPOCHS,
     protocol::{
-        PROTOCOL_FIFTH, PROTOCOL_FIRST, PROTOCOL_FOURTH, PROTOCOL_SECOND, PROTOCOL_SIXTH,
-        PROTOCOL_THIRD, Spoken, next_protocol,
+        PROTOCOL_FIFTH, PROTOCOL_FIRST, PROTOCOL_FOURTH, PROTOCOL_SECOND, PROTOCOL_SEVENTH,
+        PROTOCOL_SIXTH, PROTOCOL_THIRD, Spoken, next_protocol,
     },
     record::SourceRecord,
     refusal::{NODES_MAX, Refusal, SOURCES_MAX},
@@ -83,8 +83,8 @@ pub use self::{
         InvalidName, NotAReference, OnGap, Origin, SecretRef, Source, UnknownOnGap, check_name,
     },
     state::{
-        Added, AddedFifth, AddedFourth, AddedSixth, AddedThird, Answer, Gap, Hole, Homes, LetGo,
-        Node, State,
+        Added, AddedFifth, AddedFourth, AddedSeventh, AddedSixth, AddedThird, Answer, Gap, Hole,
+        Homes, LetGo, Node, State,
     },
     upgrade::{
         Exchange, Phase, Pooler, Remark, Seam, Switchover, SwitchoverKind, SwitchoverStep, Upgrade,
@@ -96,6 +96,7 @@ use crate::{
     confirm,
     history::History,
     log_place::LogPlace,
+    reader_choice::ReaderWish,
     wal_guard::WalWish,
 };
 
@@ -289,6 +290,13 @@ pub enum Command {
         /// What.
         command: UpgradeCommand,
     },
+    /// Says who decodes a source. Refused before version 7 of the protocol. Idempotent.
+    SetReader {
+        /// Which source.
+        name: String,
+        /// Who.
+        reader: ReaderWish,
+    },
 }
 
 /// What nodes agree on, one after the other: an entry of their common log.
@@ -331,6 +339,7 @@ impl Command {
             | Self::AddFollower(_)
             | Self::RemoveFollower { .. }
             | Self::ActOnFollower { .. } => PROTOCOL_SIXTH,
+            Self::SetReader { .. } => PROTOCOL_SEVENTH,
             Self::AddSource(_)
             | Self::RemoveSource { .. }
             | Self::SetPaused { .. }
@@ -420,6 +429,7 @@ impl State {
                 reason,
             } => self.note_hole(&name, epoch, until, reason),
             Command::Upgrade { name, command } => self.apply_upgrade(&name, command),
+            Command::SetReader { name, reader } => self.set_reader(name, reader),
             Command::AddFollower(follower) => self.add_follower(*follower),
             Command::RemoveFollower { name } => self.remove_follower(&name),
             Command::ActOnFollower { name, action } => self.act_on_follower(&name, &action),

@@ -18,7 +18,7 @@
 pub const SEGMENT: u32 = 1;
 
 /// The newest form of the node's store.
-pub const STORE: u32 = 10;
+pub const STORE: u32 = 11;
 
 /// The form of a store whose cluster speaks a version of the protocol; each has added rows of its own. A file
 /// keeps the older form until its cluster agrees on more, so that the older program can go on with it.
@@ -30,6 +30,7 @@ pub const fn store_of(protocol: u32) -> u32 {
         3 => 7,
         4 => 8,
         5 => 9,
+        6 => 10,
         _ => STORE,
     }
 }
@@ -61,7 +62,7 @@ pub const fn snapshot_of(store: u32) -> u8 {
 const STORE_WITH_MESSAGES: u32 = 8;
 
 /// The newest version of the protocol between nodes.
-pub const PROTOCOL: u32 = 6;
+pub const PROTOCOL: u32 = 7;
 
 /// Connections for signs of life: their first byte.
 pub const VITAL: u8 = 1;

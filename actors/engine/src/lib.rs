@@ -4,23 +4,23 @@
 //! tidy test enforce it. The modules stand in the order of the data: from PostgreSQL's positions
 //! through the decoder to the session.
 
+// Positions
 pub mod lsn;
 
 pub mod history;
-
-pub mod wal_commit;
-
-pub mod wal_scan;
 
 pub mod checkpoint;
 
 pub mod batch;
 
+// Decoding
 pub mod charset;
 
 pub mod transcode;
 
 pub mod plugin;
+
+pub mod wal;
 
 pub mod pgoutput;
 
@@ -34,9 +34,12 @@ pub mod encode;
 
 pub mod decoder;
 
+// Reading a slot, and confirming to PostgreSQL
 pub mod read_pace;
 
 pub mod slot_mode;
+
+pub mod reader_choice;
 
 pub mod asked_form;
 
@@ -54,6 +57,7 @@ pub mod synchronous;
 
 pub mod wal_guard;
 
+// Keeping a log
 pub mod log_place;
 
 pub mod uris;
@@ -64,12 +68,14 @@ pub mod segment;
 
 pub mod retention;
 
+// Which tables are captured
 pub mod table_pattern;
 
 pub mod coverage;
 
 pub mod table_watch;
 
+// Replicas, existing rows and upgrades
 pub mod apply;
 
 pub mod dump;
@@ -82,6 +88,7 @@ pub mod upgrade;
 
 pub mod verify;
 
+// Delivering to consumers, and their acknowledgements
 pub mod capture_options;
 
 pub mod readers;
@@ -100,10 +107,12 @@ pub mod backoff;
 
 pub mod follow;
 
+// What operators are told
 pub mod codes;
 
 pub mod metrics;
 
+// What nodes agree on
 pub mod cluster;
 
 pub mod membership;

@@ -77,6 +77,11 @@ pub const PARTS: &[Part] = parts! {
         Gauge pgcapture_source_warning(source code) "1 while the warning of this code stands.";
         Counter pgcapture_catch_up_failures_total(source reason)
             "How often a backlog could not be read by COPY and was followed instead.";
+        Gauge pgcapture_source_reader(source reader) "1 for the reader that is at work: log or slot.";
+        Counter pgcapture_reader_handovers_total(source reason)
+            "How often the log reader has handed over to the slot: calm, slower, doubt, unavailable.";
+        Gauge pgcapture_reader_verified_bytes(source)
+            "Bytes of the log reader's messages that were found equal to pgoutput's since the agent started.";
         Counter pgcapture_decode_rows_total(source op) "Changes that were decoded.";
         Counter pgcapture_decode_bytes_total(source) "Bytes of these changes.";
         Counter pgcapture_decode_transactions_total(source) "Transactions that were decoded.";

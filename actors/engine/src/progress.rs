@@ -124,6 +124,12 @@ impl Progress {
         self.quiet_end = self.quiet_end.max(lsn);
     }
 
+    /// Returns the position before which everything was emitted.
+    #[must_use]
+    pub fn reached(&self) -> Lsn {
+        self.quiet_end.max(self.emitted_resume)
+    }
+
     /// Records that readers of the log wait to hear that nothing is missing up to `lsn`: that is not
     /// held back by the interval. Tells whether the log does not say so yet.
     pub fn want(&mut self, lsn: Lsn) -> bool {

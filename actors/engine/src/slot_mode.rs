@@ -165,7 +165,9 @@ impl SlotModeSwitch {
             .saturating_mul(self.chunk_growth)
     }
 
-    fn may_catch_up(&self, backlog: u64, now: Duration) -> bool {
+    /// Tells whether catching up would begin at the end of the open transaction.
+    #[must_use]
+    pub fn may_catch_up(&self, backlog: u64, now: Duration) -> bool {
         backlog > self.options.catch_up_above && self.not_before.is_none_or(|start| now >= start)
     }
 }

@@ -10,7 +10,7 @@ use pgcapture_engine::{
     checkpoint::Checkpoint,
     history::{History, Server},
     lsn::{Lsn, PgTime},
-    wal_commit::FirstMissing,
+    wal::commit::FirstMissing,
 };
 use pgcapture_proto::pgcapture as wire;
 use prost::Message as _;

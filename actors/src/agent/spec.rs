@@ -3,9 +3,12 @@
 //! Two of these change while it runs: the lease, and the least cursor of the consumers. Both come
 //! from the agreed state; the agent only watches them.
 
+use std::time::Duration;
+
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     fence::ClusterId,
+    reader_choice::ReaderWish,
     wal_guard::WalGuard,
 };
 use tokio::sync::watch;
@@ -55,6 +58,14 @@ pub struct AgentLimits {
     pub follow_below: u64,
     /// WAL distance of one COPY call; bounds the temporary space on the source.
     pub catch_up_chunk: u64,
+    /// Who decodes.
+    pub reader: ReaderWish,
+    /// Backlog from which [`ReaderWish::Auto`] reads the write-ahead log itself.
+    pub read_log_above: u64,
+    /// Changes of open transactions that the log reader holds; it reads larger ones twice.
+    pub reorder_bytes_max: usize,
+    /// So often a sample of the log reader is compared with pgoutput.
+    pub verify_reader: Option<Duration>,
 }
 
 /// A message of pgoutput holds a row twice at most (the old one and the new one), and lengths.
@@ -81,6 +92,10 @@ impl Default for AgentLimits {
             catch_up_above: 256 << 20,
             follow_below: 32 << 20,
             catch_up_chunk: 128 << 20,
+            reader: ReaderWish::Auto,
+            read_log_above: 32 << 20,
+            reorder_bytes_max: 16 << 20,
+            verify_reader: None,
         }
     }
 }

@@ -45,6 +45,21 @@ pub struct AgentStatus {
     pub warnings: Vec<Trouble>,
     /// Which tables come; `None` until they were looked at.
     pub tables: Option<Arc<TableList>>,
+    /// Who decodes.
+    pub reader: ReaderStatus,
+}
+
+/// Who decodes a source: PostgreSQL through the slot, or this node from the write-ahead log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReaderStatus {
+    /// `log` or `slot`; empty before either has begun.
+    pub name: &'static str,
+    /// Why this one.
+    pub reason: String,
+    /// Times the log reader has handed over to the slot.
+    pub handover_count: u64,
+    /// Bytes of its messages that were found equal to pgoutput's.
+    pub verified_bytes: u64,
 }
 
 /// Where an agent stands.
@@ -53,9 +68,9 @@ pub enum AgentState {
     /// Connecting, checking, taking the slot.
     #[default]
     Starting,
-    /// Reading the slot by walsender.
+    /// Reading changes as they are committed.
     Following,
-    /// Reading a backlog by COPY.
+    /// Reading a backlog, by COPY or from the write-ahead log itself.
     CatchingUp,
     /// The log takes nothing; the source waits with it.
     Blocked,

@@ -122,7 +122,7 @@ impl SlotReader {
             let read_end = safe.map_or(server_end, before_records_that_cross);
             let read_end = read_end.max(self.owed);
             if !copies.is_requested() {
-                if self.decide_mode() == SlotMode::Follow {
+                if self.decide_mode() == SlotMode::Follow || self.takes_log() {
                     self.settle(control).await?;
                     return Ok(Ended::SwitchMode);
                 }
@@ -170,7 +170,7 @@ impl SlotReader {
         let (mut chunk, next) = copies.begin().await?;
         let mut next = Some(next);
         while let Some(rows) = chunk.receive().await? {
-            if let Some(next) = next.take() {
+            if let Some(next) = next.take().filter(|_| !self.takes_log()) {
                 self.request_next(next, read_end).await?;
             }
             for row in rows {
@@ -185,14 +185,7 @@ impl SlotReader {
         if reached >= self.owed {
             self.owed = Lsn::ZERO;
         }
-        let reached = self.history.position_of_end(reached);
-        self.decoder.reach(reached);
-        self.publish_decoded().await?;
-        self.progress.passed(reached);
-        self.hear_tail();
-        if let Some(progress) = self.progress.poll(self.started.elapsed()) {
-            self.publish(progress).await?;
-        }
+        self.pass(reached).await?;
         let transaction_count = self.decoder.counters().transaction_count - transactions_before;
         self.mode.chunk_finished(transaction_count > 0);
         Ok(())

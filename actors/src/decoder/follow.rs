@@ -15,8 +15,7 @@ mod walsender;
 use std::{pin::pin, time::Duration};
 
 use pgcapture_engine::{
-    codes::source as codes, history::History, lsn::Lsn, progress::Keepalive, slot_mode::SlotMode,
-    synchronous::SyncPart,
+    codes::source as codes, history::History, lsn::Lsn, progress::Keepalive, synchronous::SyncPart,
 };
 use tokio::{
     sync::watch,
@@ -25,7 +24,10 @@ use tokio::{
 
 use crate::{
     agent::{AgentState, error::AgentError, free_slot},
-    decoder::slot_reader::{Ended, SlotReader},
+    decoder::{
+        backlog::BacklogProbe,
+        slot_reader::{Ended, SlotReader},
+    },
     postgres::{
         Connection, Received, Replication, ReplicationEvent, ReplicationOptions, ReplicationStream,
         StatusHandle, advance_slot,
@@ -55,7 +57,7 @@ const MOVE_BYTES_MIN: u64 = 1 << 20;
 const START_ATTEMPTS_MAX: u32 = 10;
 
 impl SlotReader {
-    /// Follows until drained or until the backlog is better read by COPY.
+    /// Follows until drained or until the backlog is better read in another way.
     pub(super) async fn follow(&mut self) -> Result<Ended, AgentError> {
         let mut stream = self.start_stream().await?;
         crate::failpoint::reach("stream-started");
@@ -69,7 +71,8 @@ impl SlotReader {
         self.set_state(AgentState::Following);
         let hold = sleep_until(self.started);
         let mut hold = pin!(hold);
-        let mut is_holding = false;
+        let (mut is_holding, mut is_leaving) = (false, false);
+        let mut probe = BacklogProbe::new(self.standing().reached);
         loop {
             let is_fast = stream.is_fast();
             // Only the wait may be dropped: a batch that was taken from the decoder and then
@@ -96,7 +99,7 @@ impl SlotReader {
                     self.tell_progress(position, &status).await?;
                 }
                 Step::Received(received) => {
-                    self.take_in(received).await?;
+                    self.take_in(received, is_leaving).await?;
                     if !is_fast {
                         is_holding = false;
                         self.publish_decoded().await?;
@@ -107,12 +110,25 @@ impl SlotReader {
                     self.leave_a_server_that_ends().await?;
                 }
             }
+            is_leaving = is_leaving || self.is_other_way_due(&mut probe).await;
             // Without another mode the next stream begins at once.
-            if self.decide_mode() == SlotMode::CatchUp || self.is_move_due(began) {
+            if (is_leaving && !self.decoder.is_in_transaction()) || self.is_move_due(began) {
+                self.decide_mode();
                 self.let_go(stream).await?;
                 return Ok(Ended::SwitchMode);
             }
         }
+    }
+
+    /// Tells whether to leave at the end of the open transaction.
+    async fn is_other_way_due(&mut self, probe: &mut BacklogProbe) -> bool {
+        let reached = self.standing().reached;
+        if probe.is_due(reached, self.decoder.commit_time()) {
+            let end = Box::pin(probe.ask(&self.config, reached)).await;
+            self.report(self.history.position_of_end(end));
+        }
+        let at = self.standing();
+        self.mode.may_catch_up(at.backlog, at.now) || self.takes_log()
     }
 
     /// Tells whether the stream has to end so that the slot can be moved: nothing else does while we
@@ -165,12 +181,7 @@ impl SlotReader {
                 }
                 started => {
                     let stream = started?;
-                    let took = self.began.elapsed();
-                    self.status.send_modify(|status| {
-                        if status.take_over.streaming.is_zero() {
-                            status.take_over.streaming = took;
-                        }
-                    });
+                    self.show_streaming();
                     return Ok(stream);
                 }
             }
@@ -194,10 +205,17 @@ impl SlotReader {
     }
 
     /// Deals with everything that one read of the socket brought; leaves a batch that is not full
-    /// in the decoder.
-    async fn take_in(&mut self, received: Received<'_>) -> Result<(), AgentError> {
+    /// in the decoder. Who is leaving stops behind a transaction: under load hardly any read ends there.
+    async fn take_in(
+        &mut self,
+        received: Received<'_>,
+        is_leaving: bool,
+    ) -> Result<(), AgentError> {
         let mut server_end = Lsn::ZERO;
         for event in received {
+            if is_leaving && !self.decoder.is_in_transaction() {
+                break;
+            }
             match event {
                 ReplicationEvent::Data {
                     server_end: end,

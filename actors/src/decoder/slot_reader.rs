@@ -1,4 +1,4 @@
-//! What reads one slot: the state that both ways of reading share.
+//! What reads one slot: the state that all ways of reading share.
 //!
 //! Owns the engine's decoder and the door to the publisher. Switches between following and
 //! catching up at transaction boundaries as the engine decides. Never confirms anything by itself:
@@ -11,6 +11,7 @@ use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 use pgcapture_engine::{
     asked_form::AskedForm,
     batch::Batch,
+    codes::source::READER_DIFFERS,
     confirm,
     decoder::{DecodeError, Decoder as PgoutputDecoder},
     fence::AgentName,
@@ -18,6 +19,7 @@ use pgcapture_engine::{
     lsn::Lsn,
     pglogical::Translated,
     progress::Progress,
+    reader_choice::{ReaderChoice, ReaderWish, Standing},
     relations::without_key,
     slot_mode::{SlotMode, SlotModeSwitch},
     synchronous::SyncPart,
@@ -77,6 +79,7 @@ pub(crate) struct SlotReader {
     pub(crate) keys: Keys,
     pub(crate) progress: Progress,
     pub(crate) mode: SlotModeSwitch,
+    pub(crate) choice: ReaderChoice,
     pub(crate) publisher: PublisherHandle,
     /// The durable end of the log.
     pub(crate) tail: watch::Receiver<Tail>,
@@ -96,6 +99,8 @@ pub(crate) struct SlotReader {
     pub(crate) name: Arc<AgentName>,
     /// What the server's positions mean.
     pub(crate) history: History,
+    /// Where the slot stood at the take-over.
+    pub(crate) found_at: Lsn,
     /// Where the first stream begins, as a position.
     pub(crate) first_start: Option<Lsn>,
     /// Where the last stream began: one that must be begun anew in another form begins there again.
@@ -237,9 +242,91 @@ impl SlotReader {
         self.progress.durable(tail.last, tail.resume_lsn);
     }
 
+    /// Takes note, between transactions, that everything before a place of the server was read.
+    pub(super) async fn pass(&mut self, on_server: Lsn) -> Result<(), AgentError> {
+        let reached = self.history.position_of_end(on_server);
+        self.first_start = self.first_start.map(|first| first.max(reached));
+        self.decoder.reach(reached);
+        self.publish_decoded().await?;
+        self.progress.passed(reached);
+        self.hear_tail();
+        match self.progress.poll(self.started.elapsed()) {
+            Some(progress) => self.publish(progress).await,
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn standing(&self) -> Standing {
+        let reached = self.progress.reached().max(self.decoder.resume_lsn());
+        Standing {
+            reached,
+            backlog: self.server_end.bytes_since(reached),
+            now: self.started.elapsed(),
+        }
+    }
+
+    /// Asks the engine whether the log reader is to go on.
+    pub(super) fn takes_log(&mut self) -> bool {
+        self.choice.takes_log(self.standing()) && self.log_is_barred().is_none()
+    }
+
+    /// Says what rules the log reader out, as far as that is known without a try.
+    pub(super) fn log_is_barred(&self) -> Option<&'static str> {
+        let has_differed = self
+            .status
+            .borrow()
+            .warnings
+            .iter()
+            .any(|it| it.code == READER_DIFFERS.code);
+        let bars = [
+            (self.spec.limits.reader == ReaderWish::Slot, "as asked"),
+            (has_differed, READER_DIFFERS.title),
+            (
+                self.pglogical.is_some(),
+                "the slot is one of pglogical_output",
+            ),
+            (self.owed > Lsn::ZERO, "the slot was made with two_phase"),
+            (
+                !self.form.is_binary || !self.form.is_converted,
+                "values cannot be had in the usual form",
+            ),
+            (
+                *self.sync.borrow() == SyncPart::Answer,
+                "commits wait for the slot's answers",
+            ),
+        ];
+        bars.into_iter()
+            .find_map(|(holds, why)| holds.then_some(why))
+    }
+
+    pub(super) fn why_slot(&self) -> &'static str {
+        self.log_is_barred().unwrap_or("it keeps up")
+    }
+
+    pub(super) fn show_reader(&self, is_log: bool, reason: &str) {
+        self.status.send_modify(|status| {
+            status.reader.name = if is_log {
+                ReaderWish::Log
+            } else {
+                ReaderWish::Slot
+            }
+            .as_str();
+            reason.clone_into(&mut status.reader.reason);
+        });
+    }
+
+    /// Shows how long the take-over has taken, when the first stream has begun.
+    pub(super) fn show_streaming(&self) {
+        self.status.send_modify(|status| {
+            if status.take_over.streaming.is_zero() {
+                status.take_over.streaming = self.began.elapsed();
+            }
+        });
+    }
+
     /// Asks the engine how to go on, at the present backlog.
     pub(super) fn decide_mode(&mut self) -> SlotMode {
-        let backlog = self.server_end.bytes_since(self.decoder.resume_lsn());
+        let backlog = self.standing().backlog;
         if self.owed > Lsn::ZERO {
             return SlotMode::CatchUp;
         }
@@ -379,7 +466,7 @@ impl SlotReader {
 }
 
 /// Tells whether the server wants to end: it refuses new sessions then, or is gone already.
-async fn is_shutting_down(config: &Config) -> bool {
+pub(super) async fn is_shutting_down(config: &Config) -> bool {
     match Connection::connect(config, Replication::Off).await {
         Ok(_) => false,
         Err(error) => error.has_sqlstate("57P03") || matches!(error, PgError::Connect { .. }),

@@ -61,8 +61,16 @@ pub(super) fn flag(row: &Row, column: usize) -> bool {
     text(row, column) == Some("t")
 }
 
+/// Returns a column that was encoded as `base64`.
+pub(super) fn bytea(row: &Row, column: usize) -> Option<Vec<u8>> {
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
+    BASE64_STANDARD
+        .decode(text(row, column)?.replace('\n', ""))
+        .ok()
+}
+
 /// Returns the only row.
-fn only(rows: Vec<Row>) -> Result<Row, PgError> {
+pub(super) fn only(rows: Vec<Row>) -> Result<Row, PgError> {
     let row = rows.into_iter().next();
     row.ok_or_else(|| PgError::Protocol("an answer without row".to_owned()))
 }

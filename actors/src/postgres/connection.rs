@@ -293,7 +293,7 @@ impl Place<'_> {
         match with(Settings::All).await {
             Ok(mut connection) => {
                 let more = settings::after_login(connection.server_version());
-                if !more.is_empty() {
+                if !more.is_empty() && replication != Replication::Physical {
                     connection.query(more).await?;
                 }
                 Ok(connection)

@@ -5,8 +5,11 @@
 use pgcapture_engine::{
     history::{Server, Switch},
     lsn::{Lsn, PgTime},
-    wal_commit::{COMMIT_BYTES_MAX, commit_time},
-    wal_scan::{CommitScan, WalLayout},
+    wal::{
+        WalLayout,
+        commit::{COMMIT_BYTES_MAX, commit_time},
+        scan::CommitScan,
+    },
 };
 
 use super::{
@@ -125,13 +128,14 @@ pub async fn commits_between(
 }
 
 /// What is to be known of a server before its log is read.
-struct Place {
-    layout: WalLayout,
-    database: u32,
-    end: Lsn,
+#[derive(Debug)]
+pub(super) struct Place {
+    pub(super) layout: WalLayout,
+    pub(super) database: u32,
+    pub(super) end: Lsn,
 }
 
-async fn place(connection: &mut Connection) -> Result<Place, PgError> {
+pub(super) async fn place(connection: &mut Connection) -> Result<Place, PgError> {
     let asked = "SELECT current_setting('wal_block_size'), \
                  pg_size_bytes(current_setting('wal_segment_size')), \
                  (SELECT oid FROM pg_database WHERE datname = current_database()), \

@@ -115,6 +115,30 @@ impl Connection {
         self,
         options: &ReplicationOptions,
     ) -> Result<ReplicationStream, PgError> {
+        self.start_stream(&options.command(), options).await
+    }
+
+    /// Starts to stream the log as it is, on behalf of a slot. The connection must have been made with
+    /// [`Replication::Physical`](super::Replication). It comes in large pieces, so nothing is gained by naps.
+    pub(super) async fn start_physical(
+        self,
+        slot: &str,
+        start: Lsn,
+    ) -> Result<ReplicationStream, PgError> {
+        let options = ReplicationOptions {
+            start,
+            pace: ReadPaceOptions::READINESS,
+            ..ReplicationOptions::new(slot, "")
+        };
+        self.start_stream(&format!("START_REPLICATION PHYSICAL {start}"), &options)
+            .await
+    }
+
+    async fn start_stream(
+        self,
+        command: &str,
+        options: &ReplicationOptions,
+    ) -> Result<ReplicationStream, PgError> {
         let (mut wire, mut session) = self.into_parts();
         // Up to 18 a walsender does not forget that it was told to end, and a second stream of a
         // logical slot would end with its first message (measured on 15).
@@ -122,7 +146,7 @@ impl Connection {
             let what = "a connection follows a slot once; open another".to_owned();
             return Err(PgError::Protocol(what));
         }
-        wire.send_query(&options.command()).await?;
+        wire.send_query(command).await?;
         let frame = wire.frame().await?;
         // CopyBothResponse is a message that postgres-protocol does not know.
         if frame.tag != b'W' {
@@ -189,14 +213,24 @@ impl ReplicationStream {
             if bytes > 0 {
                 self.status.heard(&seen);
                 self.handed_out = bytes;
-                let unread = self.reader.wire.inbound.unread();
-                return Ok(Received::new(unread.get(..bytes).unwrap_or_default()));
+                return Ok(Received::new(self.handed_out()));
             }
             match other {
                 None => self.reader.fill().await?,
                 Some(tag) => self.take_other(tag).await?,
             }
         }
+    }
+
+    /// Returns the bytes of the events that were received last.
+    #[inline]
+    pub(super) fn handed_out(&self) -> &[u8] {
+        self.reader
+            .wire
+            .inbound
+            .unread()
+            .get(..self.handed_out)
+            .unwrap_or_default()
     }
 
     /// Handles the first unread frame, which is complete and is no event.

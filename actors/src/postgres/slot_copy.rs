@@ -367,7 +367,10 @@ fn name_hash(slot: &str) -> u32 {
     })
 }
 
-async fn take_lock(connection: &mut Connection, slot: &str) -> Result<(), SlotCopyError> {
+pub(super) async fn take_lock(
+    connection: &mut Connection,
+    slot: &str,
+) -> Result<(), SlotCopyError> {
     let key = lock_key(slot);
     let rows = connection
         .query(&format!("SELECT pg_try_advisory_lock({key})"))

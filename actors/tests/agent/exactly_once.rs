@@ -132,6 +132,7 @@ fn a_backlog_is_read_by_copy_and_then_followed() {
         let mut spec = World::spec();
         spec.limits = AgentLimits {
             catch_up_above: 1 << 20,
+            read_log_above: u64::MAX,
             follow_below: 64 << 10,
             catch_up_chunk: 4 << 20,
             ..AgentLimits::default()
@@ -169,6 +170,7 @@ fn a_drain_in_the_middle_of_a_chunk_leaves_nothing_behind_on_the_server() {
         let mut spec = World::spec();
         spec.limits = AgentLimits {
             catch_up_above: 1 << 20,
+            read_log_above: u64::MAX,
             follow_below: 64 << 10,
             catch_up_chunk: 4 << 20,
             ..AgentLimits::default()

@@ -23,5 +23,7 @@ mod rights;
 
 mod values;
 
+mod log_reader;
+
 #[path = "../postgres/address.rs"]
 mod address;

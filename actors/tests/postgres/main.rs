@@ -1,6 +1,10 @@
-//! Our client against real servers: logging in, the catalog, and both ways to read a slot.
+//! Our client against real servers: logging in, the catalog, both ways to read a slot, and the log itself.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a test fails by panicking"
+)]
 
 mod address;
 mod catalog;
@@ -9,3 +13,4 @@ mod login;
 mod replication;
 mod shapes;
 mod support;
+mod wal;

@@ -39,6 +39,7 @@
 //! | [`Writer`], [`History`] | known rows under load, and what of them a server still has |
 //! | [`Consumer`], [`judge()`] | what came, in order, compared with that |
 //! | [`Numbers`], [`Capture`] | rows 1, 2, 3 …, and a stream in the test's own hand |
+//! | [`EDGE_VALUES`], [`Regression`] | SQL for every type; PostgreSQL's own tests |
 //! | [`Disk`], [`Syncs`] | disks that are full, read-only, slow or refuse |
 //! | [`Pulsar`] | Apache Pulsar: brokers and a bookie that stop, crash, come back |
 //! | [`Folder`], [`Caretaker`] | what is gone at the end, also when this process is killed |
@@ -49,7 +50,7 @@
 //!
 //! `PGCAPTURE_PG_BIN` names the directory of PostgreSQL's programs, else those of the system serve; a test
 //! that needs a newer major asks [`Server::major`] and takes the branch that fits. With
-//! `PGCAPTURE_WORLD_KEEP=1` the folders stay, with all logs.
+//! `PGCAPTURE_WORLD_KEEP=1` the folders stay, with all logs. `PGCAPTURE__AGENT__READER=log` reaches the nodes.
 
 mod archive;
 mod capture;
@@ -67,6 +68,7 @@ mod pgbouncer;
 mod port;
 mod process;
 mod pulsar;
+mod samples;
 mod server;
 mod shell;
 mod sql;
@@ -91,6 +93,7 @@ pub use self::{
     pgbouncer::PgBouncer,
     port::Port,
     pulsar::{Pulsar, PulsarSetup, TopicMessage, judge_topic},
+    samples::{EDGE_VALUES, Regression},
     server::{DataCopy, NoPrograms, Server, ServerSetup, Stop},
     shell::{Ended, Running, Shell},
     sql::{Rows, Session, leaves_open},

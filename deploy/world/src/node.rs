@@ -467,5 +467,7 @@ impl Node {
 
 fn is_ours(variable: &OsStr) -> bool {
     // Nodes need the `pg_dump` of the major that is tested.
-    variable.to_string_lossy().starts_with("PGCAPTURE_") && variable != "PGCAPTURE_PG_BIN"
+    variable.to_string_lossy().starts_with("PGCAPTURE_")
+        && variable != "PGCAPTURE_PG_BIN"
+        && variable != "PGCAPTURE__AGENT__READER"
 }

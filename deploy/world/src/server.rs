@@ -3,6 +3,7 @@
 mod copy;
 mod programs;
 mod standby;
+mod template;
 
 use std::{
     fs,
@@ -13,8 +14,8 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, ensure};
 use rustix::process::Signal;
 
-use self::programs::Programs;
 pub use self::{copy::DataCopy, programs::NoPrograms};
+use self::{programs::Programs, template::Template};
 use crate::{
     archive::unpack,
     folder::Folder,
@@ -361,12 +362,24 @@ impl Server {
         process::log_of(&self.folder, NAME)
     }
 
-    async fn initdb(&self) -> Result<()> {
+    async fn make_data(&self) -> Result<()> {
+        let is_usual = self.setup.initdb.is_empty();
+        if let Some(template) = Template::of(&self.programs).filter(|_| is_usual) {
+            return template.write(&self.programs, &self.data());
+        }
         let mut command = self.programs.command("initdb", self.folder.path());
         command.arg("-D").arg(self.data());
         command.args(["-U", USER, "-A", "trust", "-E", "UTF8", "--locale=C"]);
         command.arg("--no-sync").args(&self.setup.initdb);
         process::run("initdb", command).await?;
+        if is_usual {
+            Template::note(&self.programs, &self.data())?;
+        }
+        Ok(())
+    }
+
+    async fn initdb(&self) -> Result<()> {
+        self.make_data().await?;
         let settings = SETTINGS.iter().map(|(name, value)| (*name, *value));
         let given = self.setup.settings.iter();
         let given = given.map(|(name, value)| (name.as_str(), value.as_str()));

@@ -28,6 +28,8 @@ mod news;
 mod of_topic;
 mod operations;
 mod reach;
+
+mod reader;
 mod reconciler;
 mod redact;
 mod removal;
@@ -162,6 +164,10 @@ impl Sources {
                 catch_up_above: agent.catch_up_above.0,
                 follow_below: agent.follow_below.0,
                 catch_up_chunk: agent.catch_up_chunk.0,
+                reader: agent.reader,
+                read_log_above: agent.read_log_above.0,
+                verify_reader: agent.verify_reader.map(|every| every.0),
+                ..AgentLimits::default()
             },
             guard: agent.wal_guard.of_node(),
             running: watch::Sender::default(),

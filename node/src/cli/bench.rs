@@ -9,6 +9,7 @@ mod apply;
 mod capture;
 mod child;
 mod cluster;
+mod compare;
 mod consumer;
 mod copy;
 mod database;
@@ -84,6 +85,8 @@ enum BenchCommand {
     Failover(failover::FailoverArgs),
     /// What three nodes cost, idle, with many sources and under load.
     Cluster(cluster::ClusterArgs),
+    /// Two builds of this program in pairs of runs: whether a figure differs beyond the noise.
+    Compare(compare::CompareArgs),
     /// Work in a process of its own; for the other commands.
     #[command(hide = true)]
     Child,
@@ -135,6 +138,7 @@ async fn measure(
         BenchCommand::Remote(args) => remote::run(&args, data, &progress).await,
         BenchCommand::Failover(args) => failover::run(&args, data, &progress).await,
         BenchCommand::Cluster(args) => cluster::run(&args, data, &progress).await,
+        BenchCommand::Compare(args) => compare::run(&args, data, &progress).await,
         BenchCommand::Child => return Ok(()),
     };
     drop(progress);

@@ -126,3 +126,37 @@ async fn the_place_of_a_log_is_checked_and_shown() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_reader_is_changed_under_load_and_shown() -> Result<()> {
+    let mut world = World::start(PROGRAM).await?;
+    world.node.set("STRAIGHT", &world.server.url("postgres"));
+    let (consumer, mut writer) = (world.consumer().await?, world.writer().await?);
+    for reader in ["log", "slot", "log"] {
+        world
+            .node
+            .run(&format!("source set shop --reader {reader}"))
+            .await?;
+        world
+            .node
+            .until("source show shop", |it| it["reader"] == reader)
+            .await?;
+        writer.commits(50).await?;
+        world.server.restart(pgcapture_world::Stop::Fast).await?;
+        writer.commits(50).await?;
+    }
+    world
+        .node
+        .run(
+            "source add second --url $STRAIGHT --reader log --dry-run # the faster reader
+         source add second --url $STRAIGHT --reader log
+         source set second --reader wal # 2: slot, log, auto",
+        )
+        .await?;
+    world
+        .node
+        .until("source show second", |it| it["reader"] == "log")
+        .await?;
+    writer.stop().await?;
+    consumer.compare(&writer, &world.server).await.map(drop)
+}

@@ -176,6 +176,7 @@ impl Agreed {
             | Command::RemoveReplica { .. }
             | Command::Attest { .. }
             | Command::SetWalGuard { .. }
+            | Command::SetReader { .. }
             | Command::LetGo { .. }
             | Command::RaiseProtocol { .. }
             | Command::KeepPublication { .. }

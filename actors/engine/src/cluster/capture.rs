@@ -16,7 +16,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    protocol::{PROTOCOL_SECOND, PROTOCOL_THIRD},
+    protocol::{PROTOCOL_SECOND, PROTOCOL_SEVENTH, PROTOCOL_THIRD},
     refusal::{Refusal, SOURCES_MAX},
     source::{OnGap, SecretRef, Source, check_name},
     state::{Answer, Gap, LetGo, State, changed},
@@ -25,6 +25,7 @@ use crate::{
     checkpoint::{Checkpoint, Epoch},
     history::History,
     lsn::Lsn,
+    reader_choice::ReaderWish,
     wal_guard::WalWish,
 };
 
@@ -113,6 +114,7 @@ impl State {
         followers.retain(|_, follower| follower.source != name);
         self.added_sixth.upgrades.remove(name);
         self.added_sixth.seams.remove(name);
+        self.added_seventh.readers.remove(name);
         self.reached.remove(&source.stream);
         self.replicas.retain(|_, replica| replica.source != name);
         let (rates, replicas) = (&mut self.added.replica_rates, &self.replicas);
@@ -178,6 +180,24 @@ impl State {
             self.wal_wishes.insert(name.to_owned(), wish)
         };
         Ok(changed(before.unwrap_or_default() != wish))
+    }
+
+    pub(super) fn set_reader(
+        &mut self,
+        name: String,
+        reader: ReaderWish,
+    ) -> Result<Answer, Refusal> {
+        self.check_agreed(PROTOCOL_SEVENTH)?;
+        self.source(&name)?;
+        Ok(changed(
+            self.added_seventh.readers.insert(name, reader) != Some(reader),
+        ))
+    }
+
+    /// Returns who is to decode a source, where that was said of it.
+    #[must_use]
+    pub fn reader(&self, name: &str) -> Option<ReaderWish> {
+        self.added_seventh.readers.get(name).copied()
     }
 
     /// Keeps how far a slot was let go; what was let go stays so.

@@ -33,6 +33,9 @@ pub const PROTOCOL_FIFTH: u32 = 5;
 /// From this version on there may be replicas that follow their source.
 pub const PROTOCOL_SIXTH: u32 = 6;
 
+/// From this version on a source may have a reader of its own choice.
+pub const PROTOCOL_SEVENTH: u32 = 7;
+
 /// The versions that a node speaks: neighbouring ones, so that a cluster can be upgraded node by node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spoken {

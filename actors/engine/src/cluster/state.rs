@@ -29,6 +29,7 @@ use crate::{
     history::History,
     log_place::LogPlace,
     lsn::{Lsn, PgTime},
+    reader_choice::ReaderWish,
     wal_guard::WalWish,
 };
 
@@ -86,6 +87,9 @@ pub struct State {
     /// What the sixth version has added, in the same way.
     #[serde(skip)]
     pub added_sixth: AddedSixth,
+    /// What the seventh version has added, in the same way.
+    #[serde(skip)]
+    pub added_seventh: AddedSeventh,
 }
 
 /// A node of the cluster.
@@ -184,6 +188,13 @@ pub struct AddedSixth {
     pub upgrades: BTreeMap<String, Upgrade>,
     /// Where the log of a source went over to another database last.
     pub seams: BTreeMap<String, Seam>,
+}
+
+/// What the seventh version has added to the state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddedSeventh {
+    /// Who decodes each source; none for one that leaves it to its node.
+    pub readers: BTreeMap<String, ReaderWish>,
 }
 
 /// The home of every subscription that has sessions. A clone shares them until one of both changes:

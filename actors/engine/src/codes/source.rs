@@ -37,6 +37,8 @@ pub const ALL: &[&Explanation] = &[
     &OTHER_SERVER,
     &POSITION_AHEAD,
     &CATCH_UP_UNAVAILABLE,
+    &WAL_UNAVAILABLE,
+    &READER_DIFFERS,
     &NO_BINARIES,
     &LOCAL_SERVER,
     &PUBLICATION_DROPPED,
@@ -408,6 +410,26 @@ pub const CATCH_UP_UNAVAILABLE: Explanation = Explanation {
     text: "Catching up needs a second free slot and the slot functions. The source is \
            followed by walsender instead: slower, nothing is lost.",
     next: "Raise max_replication_slots by one to catch up faster.",
+};
+
+/// The write-ahead log cannot be read.
+pub const WAL_UNAVAILABLE: Explanation = Explanation {
+    code: "PGC-S35",
+    title: "the log reader cannot be used",
+    text: "It needs a physical replication connection, which most managed services refuse, a database in UTF8 \
+           and a slot of pgoutput. The slot decodes instead: slower, nothing is lost.",
+    next: "Add a line `host replication ROLE ADDRESS scram-sha-256` to pg_hba.conf and reload, or choose \
+           --reader slot.",
+};
+
+/// A sample of the log reader is not what pgoutput sends.
+pub const READER_DIFFERS: Explanation = Explanation {
+    code: "PGC-S36",
+    title: "the log reader and pgoutput differ",
+    text: "agent.verify_reader has compared a sample. The slot decodes from now on, until the source is started \
+           anew; changes that the log reader has sent may be wrong.",
+    next: "Run `pgcapture source set NAME --reader slot`, have consumers get the existing rows again, and report \
+           it with the positions and the server's version.",
 };
 
 /// No PostgreSQL programs were found.

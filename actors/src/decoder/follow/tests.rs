@@ -13,6 +13,7 @@ use pgcapture_engine::{
     decoder::{Decoder as PgoutputDecoder, DecoderOptions},
     fence::{AgentName, ClusterId},
     progress::Progress,
+    reader_choice::{ReaderChoice, ReaderWish},
     slot_mode::{SlotModeOptions, SlotModeSwitch},
 };
 use tokio::time::advance;
@@ -88,6 +89,7 @@ impl World {
             keys: Default::default(),
             progress: Progress::new(None, Lsn::ZERO, Default::default()),
             mode: SlotModeSwitch::new(SlotModeOptions::default()),
+            choice: ReaderChoice::new(ReaderWish::Slot, 0),
             publisher,
             tail: log.tail(),
             confirmable,
@@ -97,6 +99,7 @@ impl World {
             started: Instant::now(),
             server_end: Lsn::ZERO,
             history: History::default(),
+            found_at: Lsn::ZERO,
             first_start: None,
             started_at: Lsn::ZERO,
             name: Arc::new(AgentName::new("n1", Epoch(1), ClusterId::default())),

@@ -47,6 +47,8 @@ pub enum Replication {
     Off,
     /// SQL and replication commands on the database of the URL: a walsender.
     Database,
+    /// Replication commands alone, for the whole server.
+    Physical,
 }
 
 /// What the login needs to know of the connection.
@@ -80,8 +82,10 @@ impl Login<'_> {
             ]);
             parameters.extend(settings::at_login(self.config, self.settings));
         }
-        if self.replication == Replication::Database {
-            parameters.push(("replication", "database"));
+        match self.replication {
+            Replication::Off => {}
+            Replication::Database => parameters.push(("replication", "database")),
+            Replication::Physical => parameters.push(("replication", "true")),
         }
         frontend::startup_message(parameters, &mut out).map_err(|error| unwritable(&error))?;
         wire.send(&out).await?;
@@ -89,7 +93,7 @@ impl Login<'_> {
         let session = wire.until_ready().await?;
         // In a database without encoding the server has nothing to convert, but would refuse every text that
         // is no UTF-8, names in its catalog as well.
-        if session.server_encoding == "SQL_ASCII" {
+        if session.server_encoding == "SQL_ASCII" && self.replication != Replication::Physical {
             wire.query(AS_STORED).await?;
         }
         Ok(session)

@@ -42,21 +42,23 @@ const MARKS: &str = "form-1-raft.txt";
 const ROWS: &str = "store-5-rows.txt";
 
 /// What came with each later version of the protocol, and how it ended.
-const REQUESTS_SINCE: [&str; 5] = [
+const REQUESTS_SINCE: [&str; 6] = [
     "protocol-2-requests.txt",
     "protocol-3-requests.txt",
     "protocol-4-requests.txt",
     "protocol-5-requests.txt",
     "protocol-6-requests.txt",
+    "protocol-7-requests.txt",
 ];
 
 /// Every row of the store after these as well.
-const ROWS_SINCE: [&str; 5] = [
+const ROWS_SINCE: [&str; 6] = [
     "store-6-rows.txt",
     "store-7-rows.txt",
     "store-8-rows.txt",
     "store-9-rows.txt",
     "store-10-rows.txt",
+    "store-11-rows.txt",
 ];
 
 /// Reads a file of kept examples.
@@ -120,7 +122,7 @@ fn requests() -> Vec<(String, Request)> {
 }
 
 /// Those of each later version, one after the other.
-fn requests_since() -> [Vec<(String, Request)>; 5] {
+fn requests_since() -> [Vec<(String, Request)>; 6] {
     let mut next = requests().len() as u128 + 1;
     [
         samples::proposals_of_2(),
@@ -128,6 +130,7 @@ fn requests_since() -> [Vec<(String, Request)>; 5] {
         samples::proposals_of_4(),
         samples::proposals_of_5(),
         [samples::proposals_of_6(), samples::upgrade()].concat(),
+        samples::proposals_of_7(),
     ]
     .map(|proposals| {
         let requests = named(proposals, next);
@@ -220,6 +223,7 @@ fn rows(store: &Store) -> Vec<(String, Vec<u8>)> {
             Row::AddedFourth(..) => "added_fourth",
             Row::AddedFifth(..) => "added_fifth",
             Row::AddedSixth(..) => "added_sixth",
+            Row::AddedSeventh(..) => "added_seventh",
         };
         written.push((kind.to_owned(), to_bytes(&row).unwrap()));
         Ok::<_, crate::store::StoreError>(())

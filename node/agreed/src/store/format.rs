@@ -8,7 +8,7 @@
 //!
 //! Version 6 has a row for what the second version of the protocol between nodes has added. A file is
 //! written in it from the moment on in which the cluster agrees on that: until then the program of the
-//! version before can go on with the file. Versions 7 to 10 have one more each, for the third version and
+//! version before can go on with the file. Versions 7 to 11 have one more each, for the third version and
 //! those after it. The numbers stand in [`formats`].
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
@@ -30,8 +30,8 @@ use super::{
     StoreError, dumps,
     error::failed,
     tables::{
-        self, ADDED_FIFTH_KEY, ADDED_FOURTH_KEY, ADDED_KEY, ADDED_SIXTH_KEY, ADDED_THIRD_KEY,
-        ANSWERED, CURSORS, FORMAT_KEY, META, STATE, STATE_KEY,
+        self, ADDED_FIFTH_KEY, ADDED_FOURTH_KEY, ADDED_KEY, ADDED_SEVENTH_KEY, ADDED_SIXTH_KEY,
+        ADDED_THIRD_KEY, ANSWERED, CURSORS, FORMAT_KEY, META, STATE, STATE_KEY,
     },
     value::{decode, encode},
 };
@@ -212,6 +212,9 @@ pub(super) fn added_rows(before: &State, after: &State) -> Result<Option<AddedRo
     if is_due(6, before.added_sixth != after.added_sixth) {
         rows.push((ADDED_SIXTH_KEY, encode(&after.added_sixth)?));
     }
+    if is_due(7, before.added_seventh != after.added_seventh) {
+        rows.push((ADDED_SEVENTH_KEY, encode(&after.added_seventh)?));
+    }
     Ok((!rows.is_empty()).then_some(AddedRows { version, rows }))
 }
 
@@ -284,6 +287,9 @@ fn read_as<T: Default + DeserializeOwned + Into<State>>(
     }
     if let Some(added) = value(ADDED_SIXTH_KEY)? {
         state.added_sixth = decode(&added)?;
+    }
+    if let Some(added) = value(ADDED_SEVENTH_KEY)? {
+        state.added_seventh = decode(&added)?;
     }
     Ok(state)
 }

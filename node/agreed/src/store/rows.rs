@@ -11,8 +11,8 @@ use super::{
     error::failed,
     format, marks,
     tables::{
-        ADDED_FIFTH_KEY, ADDED_FOURTH_KEY, ADDED_KEY, ADDED_SIXTH_KEY, ADDED_THIRD_KEY, ANSWERED,
-        CURSORS, DUMP_TABLES, DUMPS, STATE, STATE_KEY,
+        ADDED_FIFTH_KEY, ADDED_FOURTH_KEY, ADDED_KEY, ADDED_SEVENTH_KEY, ADDED_SIXTH_KEY,
+        ADDED_THIRD_KEY, ANSWERED, CURSORS, DUMP_TABLES, DUMPS, STATE, STATE_KEY,
     },
     value::encode,
 };
@@ -40,6 +40,8 @@ pub(crate) enum Row {
     AddedFifth(Vec<u8>),
     /// What the sixth has added; not there before.
     AddedSixth(Vec<u8>),
+    /// What the seventh has added; not there before.
+    AddedSeventh(Vec<u8>),
 }
 
 /// One look at the file: later writes do not change what it shows.
@@ -128,6 +130,7 @@ fn write(transaction: &WriteTransaction, rows: &[Row]) -> Result<(), redb::Error
             Row::AddedFourth(bytes) => drop(state.insert(ADDED_FOURTH_KEY, bytes.as_slice())?),
             Row::AddedFifth(bytes) => drop(state.insert(ADDED_FIFTH_KEY, bytes.as_slice())?),
             Row::AddedSixth(bytes) => drop(state.insert(ADDED_SIXTH_KEY, bytes.as_slice())?),
+            Row::AddedSeventh(bytes) => drop(state.insert(ADDED_SEVENTH_KEY, bytes.as_slice())?),
         }
     }
     Ok(())
@@ -169,7 +172,8 @@ impl View {
             ADDED_THIRD_KEY => Row::AddedThird(value),
             ADDED_FOURTH_KEY => Row::AddedFourth(value),
             ADDED_FIFTH_KEY => Row::AddedFifth(value),
-            _ => Row::AddedSixth(value),
+            ADDED_SIXTH_KEY => Row::AddedSixth(value),
+            _ => Row::AddedSeventh(value),
         });
         each_of!(CURSORS, |key, value| Row::Cursor(
             key.0.to_owned(),

@@ -27,6 +27,9 @@ pub(super) const ADDED_FIFTH_KEY: &str = "cluster.added.5";
 /// The row of what the sixth version has added, which is not there before version 10.
 pub(super) const ADDED_SIXTH_KEY: &str = "cluster.added.6";
 
+/// The row of what the seventh version has added, which is not there before version 11.
+pub(super) const ADDED_SEVENTH_KEY: &str = "cluster.added.7";
+
 /// How far each subscription is, by stream and consumer.
 pub(super) const CURSORS: TableDefinition<'_, (&str, &str), &[u8]> =
     TableDefinition::new("cursors");

@@ -54,6 +54,9 @@ pub(crate) struct SourceView {
     tables_left_out: Vec<LeftOutView>,
     /// Who records the statements that change the schema; empty when they do not come.
     ddl: String,
+    /// Who decodes now, `log` or `slot`; empty when nobody does.
+    reader: String,
+    reader_reason: String,
     #[serde(skip)]
     status: SourceStatus,
 }
@@ -250,6 +253,8 @@ impl From<Source> for SourceView {
                 })
                 .collect(),
             ddl: tables.ddl,
+            reader: status.reader.clone(),
+            reader_reason: status.reader_reason.clone(),
             status,
         }
     }
@@ -308,6 +313,7 @@ impl View for SourceView {
         ("CAPTURED", true),
         ("LEFT OUT", true),
         ("DDL", true),
+        ("READER", true),
     ];
 
     fn cells(&self) -> Vec<String> {
@@ -336,6 +342,10 @@ impl View for SourceView {
             self.captured_text(),
             self.left_out_text(),
             self.ddl_text(),
+            match self.reader.as_str() {
+                "" => "-".to_owned(),
+                reader => format!("{reader}: {}", self.reader_reason),
+            },
         ]
     }
 

@@ -59,6 +59,10 @@ pub struct AddArgs {
     /// already, else pgoutput.
     #[arg(long)]
     plugin: Option<String>,
+    /// Who decodes: PostgreSQL through the slot, the node from the write-ahead log itself, or the log only while the
+    /// slot would fall behind; default: as the node's agent.reader says.
+    #[arg(long, value_parser = ["slot", "log", "auto"])]
+    reader: Option<String>,
     /// Publication; default: pgcapture_NAME.
     #[arg(long)]
     publication: Option<String>,
@@ -96,6 +100,7 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         wal_guard: args.wal.guard(),
         log: args.log.unwrap_or_default(),
         plugin: args.plugin.unwrap_or_default(),
+        reader: args.reader.unwrap_or_default(),
     };
     let take_slot = args.take_slot;
     let ddl = args.ddl.as_str().to_owned();
@@ -139,22 +144,21 @@ fn is_followed(log: &str) -> bool {
     log.parse().is_ok_and(|place: LogPlace| place.is_followed())
 }
 
-/// A node of an older version does not hear of a place for the log, and would keep it itself; nor of a plugin.
+/// A node of an older version does not hear of a place for the log, and would keep it itself; nor of a plugin or reader.
 fn refuse_unheard(
     wanted: &SourceDefinition,
     heard: Option<&SourceDefinition>,
 ) -> Result<(), Failure> {
-    if heard.is_some_and(|heard| heard.plugin != wanted.plugin) {
-        let text = "the node is of an older version, which reads pgoutput only: nothing was added";
-        let next = "upgrade every node of the cluster, or leave --plugin out";
-        return Err(Failure::new(7, &node::CONFLICT, text).next(next));
-    }
-    let is_heard = heard.is_some_and(|heard| !heard.log.is_empty());
-    if wanted.log.is_empty() || is_heard {
-        return Ok(());
-    }
-    let text = "the node is of an older version, which keeps every log itself: nothing was added";
-    let next = "upgrade every node of the cluster, or leave --log out";
+    let (flag, which) = match heard {
+        Some(heard) if heard.plugin != wanted.plugin => ("plugin", "reads pgoutput only"),
+        Some(heard) if heard.reader != wanted.reader => ("reader", "reads the slot only"),
+        _ if !wanted.log.is_empty() && heard.is_none_or(|heard| heard.log.is_empty()) => {
+            ("log", "keeps every log itself")
+        }
+        _ => return Ok(()),
+    };
+    let text = format!("the node is of an older version, which {which}: nothing was added");
+    let next = format!("upgrade every node of the cluster, or leave --{flag} out");
     Err(Failure::new(7, &node::CONFLICT, text).next(next))
 }
 

@@ -42,6 +42,10 @@ pub struct SetArgs {
     /// What happens when changes are lost.
     #[arg(long, value_enum, value_name = "ACTION")]
     on_gap: Option<OnGapArg>,
+    /// Who decodes: PostgreSQL through the slot, the node from the write-ahead log itself, or the log only while the
+    /// slot would fall behind.
+    #[arg(long, value_parser = ["slot", "log", "auto"])]
+    reader: Option<String>,
     /// Read the slot on although another installation has taken it, which then misses what is read here.
     #[arg(long)]
     take_slot: bool,
@@ -94,6 +98,7 @@ impl From<SetArgs> for ChangeSourceRequest {
             other_server: args.other_server,
             dry_run: args.dry_run,
             log: args.log.unwrap_or_default(),
+            reader: args.reader.unwrap_or_default(),
         }
     }
 }

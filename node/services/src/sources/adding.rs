@@ -30,9 +30,12 @@ impl Sources {
         if !definition.has_database() {
             return Ok(self.plan_followed(definition).await);
         }
+        self.check_reader(definition.reader).await?;
         self.check_login(definition).await?;
         let config = definition.connection()?;
-        Ok(self.plan_new(definition, &config).await?.plan)
+        let mut plan = self.plan_new(definition, &config).await?.plan;
+        self.judge_reader(definition, &config, &mut plan).await?;
+        Ok(plan)
     }
 
     /// Sets a source up and starts capturing. Of a source that is there it changes how to get in and the limit
@@ -58,6 +61,8 @@ impl Sources {
         if !definition.has_database() {
             return self.follow(definition).await;
         }
+        let reader = definition.reader;
+        self.check_reader(reader).await?;
         self.check_login(&definition).await?;
         let config = definition.connection()?;
         let NewSource {
@@ -82,6 +87,7 @@ impl Sources {
             publication = source.publication,
             "added a source"
         );
+        self.agree_reader(&source.name, reader).await?;
         self.wait_for_first_status(&source.name).await;
         Ok(source)
     }

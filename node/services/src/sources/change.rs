@@ -4,6 +4,7 @@ use pgcapture_actors::postgres::Secret;
 use pgcapture_engine::{
     cluster::{OnGap, SecretRef},
     log_place::LogPlace,
+    reader_choice::ReaderWish,
     wal_guard::WalWish,
 };
 
@@ -32,6 +33,8 @@ pub struct Change {
     pub wal: WalWish,
     /// What happens when changes are lost.
     pub on_gap: Option<OnGap>,
+    /// Who decodes it.
+    pub reader: Option<ReaderWish>,
     /// Where the log is: the same topic at another address, or a place that it is moved to.
     pub log: Option<LogPlace>,
     /// The slot is ours from now on, whoever has read it.
@@ -90,6 +93,7 @@ impl Change {
         );
         add("publication", self.publication.clone());
         add("log", self.log.as_ref().map(ToString::to_string));
+        add("reader", self.reader.map(|it| it.to_string()));
         add("on-gap", self.on_gap.map(|it| it.as_str().to_owned()));
         command
     }

@@ -198,6 +198,12 @@ impl Sources {
         if wanted.wal.is_some() {
             wanted.lines.push("its limit of kept WAL".to_owned());
         }
+        let agreed = self.consensus.state().borrow().reader(&change.name);
+        let reader = change.reader.filter(|reader| agreed != Some(*reader));
+        self.check_reader(reader).await?;
+        wanted
+            .lines
+            .extend(reader.map(|it| format!("reader: {it}")));
         if let Some(log) = log {
             wanted.lines.push(format!("log: {}", log.place));
             wanted.log = Some(log);
@@ -231,6 +237,7 @@ impl Sources {
         if let Some(log) = wanted.log.take_if(|log| log.is_copied) {
             Box::pin(self.move_log(&change.name, log.place)).await?;
         }
+        self.agree_reader(&change.name, reader).await?;
         self.carry_out(wanted, &changed.plan).await?;
         changed.is_done = true;
         for line in &changed.lines {

@@ -40,7 +40,7 @@ fn text(section: &SourceSection) -> String {
     // What cannot be written counts as changed, and is applied again.
     let text = serde_json::to_string(section).unwrap_or_default();
     // What was kept before there were these keys is the same without them.
-    ["log", "on_gap"].iter().fold(text, |text, key| {
+    ["log", "on_gap", "reader"].iter().fold(text, |text, key| {
         text.replace(&format!("\"{key}\":null,"), "")
     })
 }

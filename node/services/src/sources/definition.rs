@@ -9,6 +9,7 @@ use pgcapture_engine::{
     log_place::LogPlace,
     lsn::PgTime,
     plugin::{Plugin, UnknownPlugin},
+    reader_choice::ReaderWish,
 };
 use pgcapture_settings::config::{SourceSection, default_publication, default_slot};
 
@@ -30,6 +31,8 @@ pub struct Definition {
     pub(super) takes_slot: bool,
     /// The plugin of the slot, where one was named.
     pub(super) plugin: Option<Plugin>,
+    /// Who decodes it, where that was said.
+    pub(crate) reader: Option<ReaderWish>,
     /// What is made so that DDL comes as well.
     pub(super) ddl: DdlWish,
     /// Whether a new publication holds every table when none is named, and not those of `public` alone.
@@ -141,6 +144,7 @@ impl Definition {
             said,
             takes_slot: false,
             plugin: None,
+            reader: section.reader,
             ddl: DdlWish::Off,
             wants_all: false,
         };

@@ -25,6 +25,7 @@ impl Difference {
             inline: wanted.inline.clone(),
             password: wanted.password.clone(),
             wal: wanted.wal,
+            reader: wanted.reader,
             on_gap: (said.on_gap && wanted.on_gap != source.on_gap).then_some(wanted.on_gap),
             ..Change::default()
         };

@@ -63,7 +63,9 @@ impl Hosted<'_> {
         running.get(name).is_some_and(|running| {
             let guard = self.sources.guard_of(state, name);
             let durability = durability(state, name);
-            let fits = |source: &&Source| running.fits(source, durability, guard);
+            let fits = |source: &&Source| {
+                running.fits(source, durability, guard) && running.reader == state.reader(name)
+            };
             source.filter(fits).is_none() || !self.sources.logs.is_at(name, state.log_place(name))
         })
     }
@@ -194,6 +196,9 @@ impl Sources {
         let epoch = self.begin(source).await?;
         let floor = Floor::follow(Arc::clone(&self.floors), self.readers.clone(), source);
         let durability = durability(&self.consensus.state().borrow(), &source.name);
+        let reader = self.consensus.state().borrow().reader(&source.name);
+        let mut limits = self.limits.clone();
+        limits.reader = reader.unwrap_or(limits.reader);
         let spec = AgentSpec {
             source: source.name.clone(),
             node: self.node.clone(),
@@ -207,7 +212,7 @@ impl Sources {
             floor: floor.least.clone(),
             lease: lease.map_or_else(Lease::permanent, Lease::watched),
             wal_guard: guard,
-            limits: self.limits.clone(),
+            limits,
         };
         tracing::info!(
             source = source.name,
@@ -225,6 +230,7 @@ impl Sources {
             durability,
             _floor: Arc::new(floor),
             guard,
+            reader,
             source: source.clone(),
         };
         let name = source.name.clone();

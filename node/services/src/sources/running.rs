@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use pgcapture_actors::agent::{AgentHandle, Durability};
 use pgcapture_agreed::floors::Floor;
-use pgcapture_engine::{checkpoint::Epoch, cluster::Source, wal_guard::WalGuard};
+use pgcapture_engine::{
+    checkpoint::Epoch, cluster::Source, reader_choice::ReaderWish, wal_guard::WalGuard,
+};
 
 /// A running agent and what it was started for.
 #[derive(Clone, Debug)]
@@ -15,6 +17,7 @@ pub(super) struct Running {
     /// Followed for as long as the agent runs.
     pub(super) _floor: Arc<Floor>,
     pub(super) guard: Option<WalGuard>,
+    pub(super) reader: Option<ReaderWish>,
     /// As it was then.
     pub(super) source: Source,
 }

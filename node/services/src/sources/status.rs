@@ -27,7 +27,8 @@ const STATES: [&str; 8] = [
 ];
 
 /// Codes of what a source is warned of.
-const WARNINGS: [&str; 7] = [
+const WARNINGS: [&str; 8] = [
+    codes::source::READER_DIFFERS.code,
     codes::log::DISK_SHORT.code,
     codes::source::IDENTITY_MISSING.code,
     codes::source::TABLES_MISSING.code,
@@ -194,7 +195,7 @@ impl Sources {
     }
 }
 
-/// Sets the gauges of what a source captures and of what should be mended: 1 while a warning stands.
+/// Sets the gauges of what a source captures, by which reader, and of what should be mended: 1 while a warning stands.
 fn report_tables(source: &str, status: &AgentStatus) {
     let tables = status.tables.as_deref();
     let counts = tables.map_or((0, 0), |it| (it.captured.len(), it.left_out.len()));
@@ -203,6 +204,15 @@ fn report_tables(source: &str, status: &AgentStatus) {
     };
     gauge("pgcapture_source_tables_captured", counts.0);
     gauge("pgcapture_source_tables_left_out", counts.1);
+    gauge(
+        "pgcapture_reader_verified_bytes",
+        status.reader.verified_bytes as usize,
+    );
+    for reader in ["log", "slot"] {
+        let labels = [("source", source.to_owned()), ("reader", reader.to_owned())];
+        metrics::gauge!("pgcapture_source_reader", &labels)
+            .set(u8::from(status.reader.name == reader));
+    }
     for code in WARNINGS {
         let stands = status.warnings.iter().any(|warning| warning.code == code);
         let labels = [("source", source.to_owned()), ("code", code.to_owned())];

@@ -12,6 +12,7 @@ use std::{
 use pgcapture_engine::{
     cluster::{DEFAULT_LAG_MAX, DEFAULT_RANGES_MAX, OnGap, ReplicaKind, SecretRef},
     log_place::LogPlace,
+    reader_choice::ReaderWish,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -163,6 +164,15 @@ pub struct Retention {
 /// The agents that read slots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Agent {
+    /// Who decodes, where a source does not say: `slot` (PostgreSQL), `log` (this node, from the write-ahead log
+    /// itself), or `auto`: the log while the slot would fall behind.
+    #[serde(serialize_with = "reader_word")]
+    #[schemars(with = "String")]
+    pub reader: ReaderWish,
+    /// Backlog of WAL from which `auto` takes the log reader.
+    pub read_log_above: Size,
+    /// So often a sample of the log reader is compared with what PostgreSQL decodes; default: never.
+    pub verify_reader: Option<Span>,
     /// Backlog of WAL from which the slot is read by COPY.
     pub catch_up_above: Size,
     /// Backlog below which the slot is followed by walsender again.
@@ -203,6 +213,10 @@ pub struct SourceSection {
     #[serde(serialize_with = "word")]
     #[schemars(with = "Option<String>")]
     pub on_gap: Option<OnGap>,
+    /// Who decodes it: `auto`, `log` or `slot`; default: as `[agent]` says, or what `source set` said.
+    #[serde(serialize_with = "printed")]
+    #[schemars(with = "Option<String>")]
+    pub reader: Option<ReaderWish>,
     /// How much WAL it may keep for the slot; default: as `[agent]` says.
     pub wal_guard: WalGuardSection,
 }
@@ -259,6 +273,9 @@ impl Config {
             },
         };
         let agent = Agent {
+            reader: reader.get("agent.reader", ReaderWish::Auto),
+            read_log_above: reader.get("agent.read_log_above", Size(32 << 20)),
+            verify_reader: reader.find("agent.verify_reader"),
             catch_up_above: reader.get("agent.catch_up_above", Size(256 << 20)),
             follow_below: reader.get("agent.follow_below", Size(32 << 20)),
             catch_up_chunk: reader.get("agent.catch_up_chunk", Size(128 << 20)),
@@ -328,6 +345,7 @@ impl SourceSection {
             exclude: reader.get(&key("exclude"), Vec::new()),
             log: reader.find(&key("log")),
             on_gap: reader.find(&key("on_gap")),
+            reader: reader.find(&key("reader")),
             wal_guard: WalGuardSection::take(reader, &format!("source.{name}")),
         }
     }
@@ -381,4 +399,11 @@ fn host_name() -> String {
 #[expect(clippy::ref_option, reason = "the signature that serde asks for")]
 fn word<S: serde::Serializer>(on_gap: &Option<OnGap>, serializer: S) -> Result<S::Ok, S::Error> {
     on_gap.map(OnGap::as_str).serialize(serializer)
+}
+
+fn reader_word<S: serde::Serializer>(
+    reader: &ReaderWish,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(reader)
 }

@@ -13,6 +13,7 @@ use pgcapture_engine::{
     cluster::{OnGap, SecretRef},
     codes,
     log_place::LogPlace,
+    reader_choice::ReaderWish,
 };
 
 use super::{
@@ -233,6 +234,13 @@ impl FromValue for LogPlace {
 
 impl FromValue for OnGap {
     const EXPECTED: &'static str = "one of \"halt\", \"continue\"";
+    fn from_value(value: &Value) -> Option<Self> {
+        value.text()?.parse().ok()
+    }
+}
+
+impl FromValue for ReaderWish {
+    const EXPECTED: &'static str = "one of \"auto\", \"log\", \"slot\"";
     fn from_value(value: &Value) -> Option<Self> {
         value.text()?.parse().ok()
     }

@@ -4,24 +4,30 @@
 //! copy of one slot. Our clock starts with the agent and stops when the row that marks the end is
 //! durable in the log, or acknowledged by the consumer.
 
-use std::{path::Path, time::Instant};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use clap::{Args, ValueEnum};
 use pgcapture_actors::{agent::AgentLimits, log::ChangeLog};
-use pgcapture_engine::lsn::Lsn;
+use pgcapture_engine::{lsn::Lsn, reader_choice::ReaderWish};
 
 use super::{
     consumer::{self, ClientKind, Done, Wants},
     database::{Database, DatabaseArgs, RUN_SLOT, measured},
     keeper::{Keeper, LogPlaceArgs},
-    measure::{Spread, own_cpu, resident_mib},
+    measure::{Spread, own_cpu, resident_mib, server_cpu},
     node_side::{NodeSide, STREAM, trouble},
     peer::{self, Cost},
     progress::Progress,
     report::Report,
     workload::Table,
 };
+
+/// Between two questions whether the slot was moved: PostgreSQL tells nobody.
+const MOVE_LOOK: Duration = Duration::from_millis(200);
 
 /// What is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -43,8 +49,11 @@ impl Mode {
         }
     }
 
-    fn limits(self) -> AgentLimits {
-        let limits = AgentLimits::default();
+    fn limits(self, reader: ReaderWish) -> AgentLimits {
+        let limits = AgentLimits {
+            reader,
+            ..AgentLimits::default()
+        };
         match self {
             Self::CatchUp => limits,
             Self::Follow | Self::EndToEnd => AgentLimits {
@@ -61,6 +70,9 @@ pub(super) struct CaptureArgs {
     /// What to measure.
     #[arg(long, value_enum, default_value_t = Mode::Follow)]
     mode: Mode,
+    /// Who decodes: slot, log (the write-ahead log itself, in whichever mode) or auto.
+    #[arg(long, default_value_t = ReaderWish::Slot)]
+    reader: ReaderWish,
     /// Which table.
     #[arg(long, value_enum, default_value_t = Table::Narrow)]
     table: Table,
@@ -109,10 +121,6 @@ async fn measure(
     progress: &Progress,
 ) -> anyhow::Result<Report> {
     let load = fill(args, database, progress).await?;
-    let has_peer = peer::is_there(database).await;
-    if !has_peer {
-        progress.result("pg_recvlogical was not found: no peer beside our figures (see --pg-bin)");
-    }
     let keeper = Keeper::start(&args.log, progress).await?;
     let mut bare = None;
     if let Some(pulsar) = keeper.own() {
@@ -129,28 +137,17 @@ async fn measure(
             bare = Some(pulsar.bare_producer(message_bytes).await?);
         }
     }
-    let (mut ours, mut peers, mut brokers) = (Vec::new(), Vec::new(), Vec::new());
-    for number in 1..=args.runs {
-        if has_peer {
-            progress.step(format!("round {number} of {}: pg_recvlogical", args.runs));
-            let cost = peer::receive(database, load.end).await?;
-            progress.result(&load.line(peer::RECEIVER, cost));
-            peers.push(cost);
-        }
-        progress.step(format!("round {number} of {}: pgcapture", args.runs));
-        let node = keeper.open(data).await?;
-        let before = keeper.cpu().unwrap_or_default();
-        let cost = round(args, database, node, load).await?;
-        brokers.extend(keeper.cpu().map(|cpu| Cost {
-            cpu_seconds: cpu.saturating_sub(before).as_secs_f64(),
-            ..cost
-        }));
-        progress.result(&load.line("pgcapture", cost));
-        ours.push(cost);
-    }
+    let Rounds {
+        ours,
+        peers,
+        brokers,
+        server,
+        peer_server,
+    } = rounds(args, (database, &keeper), data, load, progress).await?;
     let is_consumed = args.mode == Mode::EndToEnd;
     Ok(Report::new("capture")
         .what("mode", args.mode.as_str())
+        .what("reader", args.reader.as_str())
         .what("log", keeper.as_str())
         .what("client", is_consumed.then_some(args.client.as_str()))
         .what("table", args.table.as_str())
@@ -167,8 +164,67 @@ async fn measure(
             "broker_cpu_seconds_per_million",
             load.cpu_per_million(&brokers),
         )
+        .figure(
+            "server_cpu_seconds_per_million",
+            load.cpu_per_million(&server),
+        )
         .figure("peer_cpu_seconds_per_million", load.cpu_per_million(&peers))
+        .figure(
+            "peer_server_cpu_seconds_per_million",
+            load.cpu_per_million(&peer_server),
+        )
         .figure("rss_mib", resident_mib()))
+}
+
+/// What each round has cost whom.
+#[derive(Debug, Default)]
+struct Rounds {
+    ours: Vec<Cost>,
+    peers: Vec<Cost>,
+    brokers: Vec<Cost>,
+    server: Vec<Cost>,
+    peer_server: Vec<Cost>,
+}
+
+async fn rounds(
+    args: &CaptureArgs,
+    (database, keeper): (&Database, &Keeper),
+    data: &Path,
+    load: Load,
+    progress: &Progress,
+) -> anyhow::Result<Rounds> {
+    let has_peer = peer::is_there(database).await;
+    if !has_peer {
+        progress.result("pg_recvlogical was not found: no peer beside our figures (see --pg-bin)");
+    }
+    let server = || database.server.as_ref()?.process().map(server_cpu);
+    let since = |before: Option<Duration>, now: Option<Duration>, cost: Cost| {
+        let cpu_seconds = now?.saturating_sub(before?).as_secs_f64();
+        Some(Cost {
+            cpu_seconds,
+            ..cost
+        })
+    };
+    let mut all = Rounds::default();
+    for number in 1..=args.runs {
+        if has_peer {
+            progress.step(format!("round {number} of {}: pg_recvlogical", args.runs));
+            let before = server();
+            let cost = peer::receive(database, load.end).await?;
+            progress.result(&load.line(peer::RECEIVER, cost));
+            all.peers.push(cost);
+            all.peer_server.extend(since(before, server(), cost));
+        }
+        progress.step(format!("round {number} of {}: pgcapture", args.runs));
+        let node = keeper.open(data).await?;
+        let before = (keeper.cpu(), server());
+        let cost = round(args, database, node, load).await?;
+        all.brokers.extend(since(before.0, keeper.cpu(), cost));
+        all.server.extend(since(before.1, server(), cost));
+        progress.result(&load.line("pgcapture", cost));
+        all.ours.push(cost);
+    }
+    Ok(all)
 }
 
 impl Load {
@@ -234,7 +290,7 @@ async fn round(
     let cost = match args.mode {
         Mode::Follow | Mode::CatchUp => {
             let durable = reached(node.log.as_ref(), load.end);
-            capture(args.mode, database, &node, durable).await?
+            capture(args, database, &node, durable).await?
         }
         Mode::EndToEnd => {
             let served = node.serve().await?;
@@ -249,7 +305,7 @@ async fn round(
             };
             let mut consumer = consumer::start(&order).await?;
             let received = async { consumer.answer::<Done>().await.map(drop) };
-            let cost = capture(args.mode, database, &node, received).await?;
+            let cost = capture(args, database, &node, received).await?;
             consumer.end().await?;
             served.stop().await?;
             cost
@@ -262,13 +318,13 @@ async fn round(
 
 /// Runs an agent until something is done, and drains it, which is not measured.
 async fn capture(
-    mode: Mode,
+    args: &CaptureArgs,
     database: &Database,
     node: &NodeSide,
     done: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<Cost> {
     let (cpu, began) = (own_cpu(), Instant::now());
-    let agent = node.capture(database.config.clone(), mode.limits());
+    let agent = node.capture(database.config.clone(), args.mode.limits(args.reader));
     tokio::select! {
         done = done => done?,
         trouble = trouble(&agent) => return Err(trouble),
@@ -277,6 +333,25 @@ async fn capture(
         seconds: began.elapsed().as_secs_f64(),
         cpu_seconds: own_cpu().saturating_sub(cpu).as_secs_f64(),
     };
+    let reader = agent.status().borrow().reader.clone();
+    ensure!(
+        args.reader != ReaderWish::Log || reader.handover_count == 0,
+        "the slot has decoded: {}",
+        reader.reason
+    );
+    if reader.name == ReaderWish::Log.as_str() {
+        // Moving the slot is part of what the log reader costs the server, and a drain does not wait for it.
+        let end = node.log.tail().borrow().resume_lsn;
+        let moved = format!(
+            "SELECT confirmed_flush_lsn >= '{end}' FROM pg_replication_slots WHERE slot_name = '{RUN_SLOT}'"
+        );
+        if let Some(server) = &database.server {
+            let session = server.session("postgres").await?;
+            while session.value(&moved).await? == "f" && agent.status().borrow().trouble.is_none() {
+                tokio::time::sleep(MOVE_LOOK).await;
+            }
+        }
+    }
     agent.drain().await;
     Ok(cost)
 }

@@ -12,6 +12,7 @@ use pgcapture_actors::{
     agent::{AgentLimits, AgentState},
     postgres::Secret,
 };
+use pgcapture_engine::reader_choice::ReaderWish;
 
 use super::{
     child::Child,
@@ -41,6 +42,9 @@ pub(super) struct LatencyArgs {
     /// Rounds; the result is their median.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
+    /// Who decodes: slot, log (the write-ahead log itself) or auto.
+    #[arg(long, default_value_t = ReaderWish::Slot)]
+    reader: ReaderWish,
     #[command(flatten)]
     log: LogPlaceArgs,
     #[command(flatten)]
@@ -139,6 +143,7 @@ async fn measure(
     let median = |of: fn(&(Latency, f64)) -> f64| Spread::median(rounds.iter().map(of));
     Ok(Report::new("latency")
         .what("log", keeper.as_str())
+        .what("reader", args.reader.as_str())
         .what("table", Table::Narrow.as_str())
         .what("transaction_rows", 1)
         .what("written_rate", median(|round| round.0.written_rate))
@@ -162,7 +167,13 @@ async fn round(
     database.prepare(Table::Narrow).await?;
     database.copy_slot().await?;
     let served = node.serve().await?;
-    let agent = node.capture(database.config.clone(), AgentLimits::default());
+    let agent = node.capture(
+        database.config.clone(),
+        AgentLimits {
+            reader: args.reader,
+            ..AgentLimits::default()
+        },
+    );
     let followed = async {
         let mut status = agent.status();
         let following = status.wait_for(|status| status.state == AgentState::Following);

@@ -21,6 +21,7 @@ use super::{
 const FIGURES: &[(&str, &str)] = &[
     ("rate", "ours, per second"),
     ("ratio", "ratio"),
+    ("ratio_interval", "now / before, 95 % interval"),
     ("bare_producer_rate", "pulsar-perf, per second"),
     ("cpu_seconds_per_million", "CPU s per 1 M, ours"),
     ("broker_cpu_seconds_per_million", "  broker and bookie"),
@@ -240,7 +241,7 @@ fn words(name: &str, value: &Value) -> Option<String> {
     let text = value.as_str().unwrap_or_default();
     Some(match name {
         "mode" | "delivery" => text.to_owned(),
-        "client" | "log" | "table" => format!("{text} {name}"),
+        "client" | "log" | "reader" | "table" => format!("{text} {name}"),
         "rows" => format!("{number} changes"),
         "transaction_rows" => format!("{number} rows a transaction"),
         "wal_bytes" => format!("{mib} MiB of WAL"),

@@ -1,29 +1,17 @@
 //! PostgreSQL's own regression SQL runs on a source, and a replica follows. Whatever does not fit on the way, or differs at
 //! the end, must be named in the docs.
-//!
-//! `deploy/lib/regress.sh` fetches the SQL. `PGCAPTURE_REGRESS` names the files to run, or is `all`.
 
-use std::{
-    collections::BTreeSet,
-    env, fs,
-    io::{self, Write as _},
-    path::{Path, PathBuf},
-    process::Stdio,
-    time::Duration,
-};
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::ensure;
 use pgcapture_proto::admin::v1::SourceStatus;
-use pgcapture_world::{Folder, Result, Server, until_within};
-use tokio::{process::Command, time::timeout};
+use pgcapture_world::{Regression, Result, Server, until_within};
+use tokio::time::timeout;
 
 use super::pair::Pair;
 
 /// Files with many kinds of DDL and few rows.
 const USUAL: &str = "enum typed_table select_into truncate";
-
-/// It tries to connect to servers that are not the test's.
-const NEVER: &str = "subscription";
 
 /// Where differences are explained.
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/replica-limits.md");
@@ -32,10 +20,12 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/replica-limits.
 const STEP_MAX: Duration = Duration::from_secs(900);
 
 /// Roles and tablespaces belong to a server: they are made by its administrator.
-async fn prepare(replica: &Server, scripts: &[(&str, String)]) -> Result<()> {
-    let words = scripts
-        .iter()
-        .flat_map(|(_, sql)| sql.split(|c: char| !c.is_ascii_alphanumeric() && c != '_'));
+async fn prepare(replica: &Server, regression: &Regression) -> Result<()> {
+    let mut sql = String::new();
+    for name in &regression.names {
+        sql += &String::from_utf8_lossy(&fs::read(regression.script(name))?);
+    }
+    let words = sql.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let roles: BTreeSet<_> = words
         .filter(|word| word.starts_with("regress_"))
         .map(str::to_lowercase)
@@ -52,46 +42,6 @@ async fn prepare(replica: &Server, scripts: &[(&str, String)]) -> Result<()> {
         .sql("CREATE TABLESPACE regress_tblspace LOCATION ''")
         .await
         .map(drop)
-}
-
-/// Runs a file as `pg_regress` does. Many of its statements are meant to fail.
-async fn run(source: &Server, script: &Path, files: &Path) -> Result<()> {
-    let mut psql = Command::new(source.programs().join("psql"));
-    psql.args(["-X", "-d", &source.url("postgres"), "-f"])
-        .arg(script);
-    psql.envs(["PG_ABS_SRCDIR", "PG_ABS_BUILDDIR", "PG_LIBDIR"].map(|name| (name, files)));
-    psql.envs([
-        ("PG_DLSUFFIX", ".so"),
-        ("PGTZ", "America/Los_Angeles"),
-        ("PGDATESTYLE", "Postgres, MDY"),
-    ]);
-    psql.current_dir(files)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
-    let status = timeout(STEP_MAX, psql.kill_on_drop(true).status()).await??;
-    ensure!(
-        status.success(),
-        "psql ended with {status} in {}",
-        script.display()
-    );
-    Ok(())
-}
-
-/// Returns a folder where the server can read the tests' data and write their results.
-async fn files(home: &Path) -> Result<Folder> {
-    let folder = Folder::new(None)?;
-    let mut copy = Command::new("sh");
-    copy.args([
-        "-c",
-        "cp -r \"$0/data\" . && mkdir -m 777 results && chmod -R a+rX .",
-    ])
-    .arg(home);
-    ensure!(
-        copy.current_dir(folder.path()).status().await?.success(),
-        "the data were not copied"
-    );
-    Ok(folder)
 }
 
 /// Returns what differs once everything is applied, unless the page names it.
@@ -124,39 +74,17 @@ async fn unexplained(pair: &Pair, page: &str) -> Result<Vec<String>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_follows_the_regression_tests_of_postgres() -> Result<()> {
-    let pair = Pair::of(include_str!("regression.sql"), "--tables *.*").await?;
+    let pair = Pair::of(Regression::HARNESS, "--tables *.*").await?;
     let source = &pair.world.server;
-    let home = env::var_os("PGCAPTURE_REGRESS_HOME")
-        .map(|home| PathBuf::from(home).join(source.major().to_string()));
-    let Some(home) = home.filter(|home| home.is_dir()) else {
-        // Past the harness, which keeps to itself what a passing test prints.
-        return Ok(writeln!(
-            io::stderr(),
-            "left out: there is no regression SQL of PostgreSQL {}",
-            source.major()
-        )?);
+    let Some(regression) = Regression::of(source, USUAL).await? else {
+        return Ok(());
     };
-    let wanted = env::var("PGCAPTURE_REGRESS").unwrap_or_else(|_| USUAL.to_owned());
-    let schedule = fs::read_to_string(home.join("parallel_schedule"))?;
-    let names = schedule
-        .lines()
-        .filter_map(|line| line.strip_prefix("test:"))
-        .flat_map(str::split_whitespace);
-    let script = |name: &str| home.join(format!("sql/{name}.sql"));
-    let mut scripts = Vec::new();
-    for name in names.filter(|name| *name != NEVER) {
-        if name == "test_setup" || wanted.split(' ').any(|it| it == "all" || it == name) {
-            scripts.push((
-                name,
-                String::from_utf8_lossy(&fs::read(script(name))?).into_owned(),
-            ));
-        }
-    }
-    prepare(&pair.replica, &scripts).await?;
+    prepare(&pair.replica, &regression).await?;
     pair.follow("--whole-schema --on-conflict skip").await?;
-    let (files, mut ends) = (files(&home).await?, Vec::new());
-    for (name, _) in &scripts {
-        run(source, &script(name), files.path()).await?;
+    let mut ends = Vec::new();
+    for name in &regression.names {
+        let status = timeout(STEP_MAX, regression.psql(source, name).status()).await??;
+        ensure!(status.success(), "psql ended with {status} in {name}");
         let end = source.value("SELECT pg_current_wal_insert_lsn()").await?;
         ends.push(format!("('{name}', '{end}'::pg_lsn)"));
     }

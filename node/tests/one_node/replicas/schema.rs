@@ -137,7 +137,7 @@ async fn without_event_triggers_a_change_is_noticed_and_never_guessed() -> Resul
 
 #[tokio::test(flavor = "multi_thread")]
 async fn edge_values_of_every_type_are_copied_written_and_found_again() -> Result<()> {
-    let pair = Pair::of(include_str!("types.sql"), "").await?;
+    let pair = Pair::of(pgcapture_world::EDGE_VALUES, "").await?;
     let source = &pair.world.server;
     // Types of indexes and of the planner take no input.
     let untried = "SELECT string_agg(typname, ' ') FROM pg_type WHERE typtype IN ('b', 'r', 'm') AND typarray <> 0 \

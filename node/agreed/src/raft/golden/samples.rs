@@ -17,12 +17,14 @@ use pgcapture_engine::{
     history::{Branch, History, Server, Switch},
     log_place::{LogPlace, PulsarTopic},
     lsn::{Lsn, PgTime},
+    reader_choice::ReaderWish,
     wal_guard::{WalPolicy, WalWish},
 };
 
 /// Names of all kinds of requests. [`name`] does not build when there is a new one: it is named there
 /// and here, and gets a sample.
-pub(super) const NAMES: [&str; 39] = [
+pub(super) const NAMES: [&str; 40] = [
+    "set_reader",
     "add_source",
     "remove_source",
     "set_paused",
@@ -84,6 +86,7 @@ pub(super) fn name(proposal: &Proposal) -> String {
             Command::RemoveNode { .. } => "remove_node",
             Command::AddGuardedSource { .. } => "add_guarded_source",
             Command::SetWalGuard { .. } => "set_wal_guard",
+            Command::SetReader { .. } => "set_reader",
             Command::LetGo { .. } => "let_go",
             Command::RaiseProtocol { .. } => "raise_protocol",
             Command::KeepPublication { .. } => "keep_publication",
@@ -574,6 +577,21 @@ fn create(consumer: &str, rule: DumpRule) -> DumpCommand {
         }),
         rule,
     }
+}
+
+/// Returns every kind of request that came with version 7 of the protocol.
+pub(super) fn proposals_of_7() -> Vec<Proposal> {
+    let set = |reader| Command::SetReader {
+        name: "shop".to_owned(),
+        reader,
+    };
+    let nodes = [1, 2].into();
+    state(vec![
+        Command::RaiseProtocol { to: 7, nodes },
+        set(ReaderWish::Auto),
+        set(ReaderWish::Slot),
+        set(ReaderWish::Log),
+    ])
 }
 
 /// Returns what version 6 of the protocol has added for dumps from logical replicas.

@@ -48,10 +48,18 @@ pub(in crate::rpc) fn source(
         wal,
         warnings: agent.warnings.into_iter().map(trouble).collect(),
         tables: agent.tables.as_deref().map(tables),
+        reader: agent.reader.name.to_owned(),
+        reader_reason: agent.reader.reason,
     };
     let gaps = state.gaps.get(&source.name).map(Vec::as_slice);
     Source {
-        definition: Some(definition::answer(source)),
+        definition: Some(SourceDefinition {
+            reader: state
+                .reader(&source.name)
+                .map(|it| it.to_string())
+                .unwrap_or_default(),
+            ..definition::answer(source)
+        }),
         paused: source.paused,
         epoch: source.epoch.0,
         created_at: unix_micros(source.created_at),
@@ -121,6 +129,7 @@ pub(in crate::rpc) fn plan(asked: &Definition, plan: sources::SourcePlan) -> Sou
         definition: Some(SourceDefinition {
             tables: plan.patterns,
             plugin: asked.plugin().to_owned(),
+            reader: asked.reader.map(|it| it.to_string()).unwrap_or_default(),
             ..definition::answer(asked)
         }),
     }

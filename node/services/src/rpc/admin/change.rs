@@ -1,6 +1,5 @@
 //! Changes of a source between the administration API and the node's values.
 
-use pgcapture_engine::cluster::UnknownOnGap;
 use pgcapture_proto::admin::v1::{ChangeSourceRequest, ChangeSourceResponse, Source};
 
 use super::{answer, definition, wal};
@@ -9,21 +8,15 @@ use crate::sources::{Change, Changed, SourceError};
 /// What a request wants changed.
 pub(super) fn read(request: ChangeSourceRequest) -> Result<Change, SourceError> {
     let text = |text: String| Some(text).filter(|text| !text.is_empty());
-    let on_gap = match text(request.on_gap) {
-        None => None,
-        Some(word) => Some(word.parse().map_err(|error: UnknownOnGap| {
-            let text = error.to_string();
-            SourceError::Invalid { text }
-        })?),
-    };
     let change = Change {
         name: request.name,
         tables: request.tables.map(|tables| tables.patterns),
         exclude: request.exclude.map(|exclude| exclude.patterns),
         publication: text(request.publication),
         wal: wal::section(request.wal_guard.unwrap_or_default())?.wish(),
-        on_gap,
-        log: definition::log(&request.log)?,
+        on_gap: definition::word(&request.on_gap)?,
+        reader: definition::word(&request.reader)?,
+        log: definition::word(&request.log)?,
         takes_slot: request.take_slot,
         other_server: request.other_server,
         ..Change::default()

@@ -1,9 +1,8 @@
 //! A source's definition between the administration API and the node's values, in both directions.
 
-use pgcapture_engine::{
-    cluster::{Origin, SecretRef, SourceRecord},
-    log_place::{InvalidLogPlace, LogPlace},
-};
+use std::{fmt::Display, str::FromStr};
+
+use pgcapture_engine::cluster::{Origin, SecretRef, SourceRecord};
 use pgcapture_proto::admin::v1::SourceDefinition;
 use pgcapture_settings::config::SourceSection;
 
@@ -25,8 +24,9 @@ pub(super) fn read(
         publication: wanted.publication,
         tables: wanted.tables,
         exclude: wanted.exclude,
-        log: log(&wanted.log)?,
+        log: word(&wanted.log)?,
         on_gap: None,
+        reader: word(&wanted.reader)?,
         wal_guard: wal::section(wanted.wal_guard.unwrap_or_default())?,
     };
     let definition = Definition::new(&wanted.name, section, &wanted.password, Origin::Command)?;
@@ -34,10 +34,10 @@ pub(super) fn read(
     Ok(definition.taking_slot(takes_slot).with_ddl(ddl.parse()?))
 }
 
-/// What a request says of the place of a log; nothing for an empty text.
-pub(super) fn log(text: &str) -> Result<Option<LogPlace>, SourceError> {
-    let place = (!text.is_empty()).then(|| text.parse()).transpose();
-    place.map_err(|error: InvalidLogPlace| SourceError::Invalid {
+/// What a request says by a word; nothing for an empty text.
+pub(super) fn word<T: FromStr<Err: Display>>(text: &str) -> Result<Option<T>, SourceError> {
+    let said = (!text.is_empty()).then(|| text.parse()).transpose();
+    said.map_err(|error: T::Err| SourceError::Invalid {
         text: error.to_string(),
     })
 }
@@ -56,6 +56,7 @@ pub(super) fn answer(record: &SourceRecord) -> SourceDefinition {
         wal_guard: wal::guard(&record.wal),
         log: record.log.to_string(),
         plugin: String::new(),
+        reader: String::new(),
     }
 }
 
@@ -83,6 +84,7 @@ mod tests {
             wal_guard: None,
             log: log.to_owned(),
             plugin: String::new(),
+            reader: String::new(),
         }
     }
 

@@ -13,7 +13,7 @@ use pgcapture_agreed::{
     homes::Homes,
     resolver::{subscription_of, uri_of},
 };
-use pgcapture_engine::cluster::PROTOCOL_SIXTH;
+use pgcapture_engine::cluster::{PROTOCOL_SEVENTH, PROTOCOL_SIXTH};
 use pgcapture_proto::admin::v1::{
     AddSourceRequest, ChangeSourceRequest, ChangeSourceResponse, Consumer, ExplainOidsRequest,
     ExplainOidsResponse, Failover, GetConsumerRequest, GetNodeRequest, GetSetupRequest,
@@ -270,9 +270,11 @@ impl Admin for ForwardingAdmin {
         request: Request<ChangeSourceRequest>,
     ) -> Result<Response<ChangeSourceResponse>, Status> {
         let target = self.forward.owner(&request, &request.get_ref().name);
-        // An owner of an older version would not hear of a place for the log.
-        let hears = self.forward.state().protocol() >= PROTOCOL_SIXTH;
-        let target = target.filter(|_| hears || request.get_ref().log.is_empty());
+        // An owner of an older version would not hear of a place for the log, or of a reader.
+        let hears = |said: &str, since| said.is_empty() || self.forward.state().protocol() >= since;
+        let ChangeSourceRequest { log, reader, .. } = request.get_ref();
+        let target =
+            target.filter(|_| hears(log, PROTOCOL_SIXTH) && hears(reader, PROTOCOL_SEVENTH));
         let (again, is_elsewhere) = (request.get_ref().clone(), target.is_some());
         match answer!(self, target, request, change_source) {
             // It is agreed on: an owner that cannot be asked, or is of an older version, obeys as well.

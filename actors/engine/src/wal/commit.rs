@@ -5,46 +5,34 @@
 //! one record is read, in the form that all supported versions of PostgreSQL share; anything that is not
 //! surely a commit is none.
 
+use super::{
+    event::{DATA_LONG, DATA_SHORT, ORIGIN, TOPLEVEL_XID, is_commit},
+    records::{LONG_PAGE_HEADER_BYTES, PAGE_HEADER_BYTES},
+};
 use crate::lsn::{Lsn, PgTime};
 
 /// Bytes of the log that hold the head of a commit record, wherever pages end.
 pub const COMMIT_BYTES_MAX: usize = 256;
 
-/// Header of a page, and of the first one of a segment.
-const PAGE_HEADER_BYTES: usize = 24;
-const LONG_PAGE_HEADER_BYTES: usize = 40;
+/// The flag of a page whose header is the long one.
 const LONG_PAGE_HEADER: u16 = 0x0002;
 
-pub(crate) const RECORD_HEADER_BYTES: usize = 24;
-/// The resource manager of transactions.
-pub(crate) const RM_XACT: u8 = 1;
-pub(crate) const XACT_KIND: u8 = 0x70;
-pub(crate) const COMMIT: u8 = 0x00;
-pub(crate) const COMMIT_PREPARED: u8 = 0x30;
-
-/// Heads of the parts of a record that are no data blocks.
-const DATA_SHORT: u8 = 255;
-const DATA_LONG: u8 = 254;
-const ORIGIN: u8 = 253;
-const TOPLEVEL_XID: u8 = 252;
+const RECORD_HEADER_BYTES: usize = 24;
 
 /// Returns the time of the commit whose record begins at `at`; `bytes` is the log from there on. `None`
 /// when something else stands there.
 #[must_use]
 pub fn commit_time(at: Lsn, page_bytes: u64, bytes: &[u8]) -> Option<PgTime> {
     let record = without_page_headers(at, page_bytes, bytes);
-    let info = *record.get(16)?;
-    let is_commit = matches!(info & XACT_KIND, COMMIT | COMMIT_PREPARED);
-    if record.get(17) != Some(&RM_XACT) || !is_commit {
+    if !is_commit(*record.get(17)?, *record.get(16)?) {
         return None;
     }
-    let time = main_data(&record)?.first_chunk()?;
+    let time = main_data(record.get(RECORD_HEADER_BYTES..)?)?.first_chunk()?;
     Some(PgTime(i64::from_le_bytes(*time)))
 }
 
-/// Returns the data of a record that belongs to no block.
-pub(crate) fn main_data(record: &[u8]) -> Option<&[u8]> {
-    let mut rest = record.get(RECORD_HEADER_BYTES..)?;
+/// Returns the data of a record without blocks, of which the beginning behind its header is given.
+pub(super) fn main_data(mut rest: &[u8]) -> Option<&[u8]> {
     loop {
         let (head, after) = rest.split_first()?;
         let skipped = match *head {
@@ -144,6 +132,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    const RM_XACT: u8 = 1;
+    const COMMIT: u8 = 0x00;
+    const COMMIT_PREPARED: u8 = 0x30;
 
     const PAGE_BYTES: u64 = 8_192;
 

@@ -1,0 +1,210 @@
+//! What to do with the rows of each file: the facts, prepared so that a row costs one look.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::BufMut as _;
+
+use super::{
+    event::End,
+    facts::{Attribute, Class, Facts, FileNode, Scope, Snapshot},
+    send::{Column, Senders},
+    validity::Validity,
+};
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Catalog {
+    pub(super) snapshot: Snapshot,
+    pub(super) files: BTreeMap<FileNode, File>,
+    classes: BTreeSet<u32>,
+}
+
+/// The file of a relation.
+#[derive(Debug)]
+pub(super) struct File {
+    /// For people.
+    pub(super) name: String,
+    pub(super) rows: Rows,
+    pub(super) validity: Validity,
+    scope: Scope,
+}
+
+/// What its rows are.
+#[derive(Debug)]
+pub(super) enum Rows {
+    Published(Box<Table>),
+    Unpublished,
+    /// Chunks of values.
+    Toast,
+    /// Only the server can tell, for this reason.
+    Unknown(&'static str),
+}
+
+/// A published table.
+#[derive(Debug)]
+pub(super) struct Table {
+    /// Of the table under whose name it is published.
+    pub(super) oid: u32,
+    /// pgoutput's Relation message.
+    pub(super) description: Vec<u8>,
+    pub(super) is_described: bool,
+    /// The letters of the published operations.
+    pub(super) operations: Vec<u8>,
+    /// The letter before an old tuple.
+    pub(super) old_letter: u8,
+    /// As they are stored.
+    pub(super) columns: Vec<Column>,
+    /// Those of them that are sent, in that order.
+    pub(super) sent: Vec<usize>,
+}
+
+impl Catalog {
+    pub(super) fn new(facts: &Facts) -> Self {
+        let mut senders = Senders::new(facts);
+        let stored = facts.classes.values().filter(|it| it.file.number != 0);
+        Self {
+            snapshot: facts.snapshot.clone(),
+            files: stored
+                .map(|it| (it.file, file(facts, it, &mut senders)))
+                .collect(),
+            classes: facts.classes.keys().copied().collect(),
+        }
+    }
+
+    /// Says what it means that a row of a catalog was written. A file that is not known may be any catalog, rewritten.
+    pub(super) fn scope_of(&self, file: FileNode) -> Scope {
+        self.files.get(&file).map_or(Scope::Anything, |it| it.scope)
+    }
+
+    /// Tells whether a commit may have changed something that this does not show. A new table does not count: its first
+    /// row names a file that is not known. So temporary tables cost nothing.
+    pub(super) fn is_outdated_by(&self, commit: &End<'_>, scope: Scope) -> bool {
+        let is_known = |oid| oid == 0 || self.classes.contains(&oid);
+        let matters = match scope {
+            Scope::Nothing => false,
+            Scope::Relations => commit.invalidated().any(is_known),
+            Scope::Anything => true,
+        };
+        matters && !self.snapshot.sees(commit.xid)
+    }
+
+    /// Has every table described again before its next row.
+    pub(super) fn describe_again(&mut self) {
+        for file in self.files.values_mut() {
+            if let Rows::Published(table) = &mut file.rows {
+                table.is_described = false;
+            }
+        }
+    }
+}
+
+fn file(facts: &Facts, class: &Class, senders: &mut Senders<'_>) -> File {
+    let (rows, writers) = match class.kind {
+        't' => (Rows::Toast, Some(Vec::new())),
+        _ if class.is_publishable() => publishable(facts, class, senders),
+        _ => (Rows::Unpublished, Some(Vec::new())),
+    };
+    File {
+        name: format!("{}.{}", class.schema, class.name),
+        rows,
+        validity: Validity::new(facts.snapshot.horizon, writers),
+        scope: class.scope(),
+    }
+}
+
+/// Returns what the rows of a table are, and the transactions since which that holds, where those are known.
+fn publishable(
+    facts: &Facts,
+    class: &Class,
+    senders: &mut Senders<'_>,
+) -> (Rows, Option<Vec<u32>>) {
+    let publication = &facts.publication;
+    let mut writers = publication.writers.clone();
+    let mut unknown = None;
+    for level in facts.lineage(class) {
+        writers.extend(&level.writers);
+        unknown = unknown.or(level
+            .is_unsettled
+            .then_some("is half detached, or its key is not valid"));
+        for member in facts.members(level) {
+            writers.extend(&member.writers);
+            unknown = unknown.or(member.is_filtered.then_some("has a row filter"));
+            unknown = unknown.or(publication
+                .is_for_all
+                .then_some("is excepted from the publication"));
+        }
+    }
+    let target = facts.published_as(class);
+    let rows = match (target, unknown) {
+        (None, _) => Rows::Unpublished,
+        (Some(_), Some(what)) => Rows::Unknown(what),
+        (Some(target), None) => match table(facts, (class, target), senders, &mut writers) {
+            Some(table) => Rows::Published(Box::new(table)),
+            None => Rows::Unknown("has other columns than its parent"),
+        },
+    };
+    // What else the publication has held means nothing for a table that it names itself.
+    let is_named = class.parent.is_none() && publication.tables.contains_key(&class.oid);
+    let may_have_lost_key =
+        target.is_some_and(|it| matches!(it.identity, 'd' | 'i') && it.key.is_none());
+    let is_provable = (is_named || publication.has_lost_none) && !may_have_lost_key;
+    (rows, is_provable.then_some(writers))
+}
+
+fn table(
+    facts: &Facts,
+    (class, target): (&Class, &Class),
+    senders: &mut Senders<'_>,
+    writers: &mut Vec<u32>,
+) -> Option<Table> {
+    let publication = &facts.publication;
+    let list = publication
+        .tables
+        .get(&target.oid)
+        .and_then(|it| it.columns.as_ref());
+    let is_sent = |(number, attribute): &(u32, &Attribute)| match (list, attribute.generated) {
+        _ if attribute.type_oid == 0 => false,
+        (Some(list), _) => list.contains(number),
+        (None, generated) => generated.is_none_or(|it| it == 's' && publication.has_generated),
+    };
+    let attributes = facts.attributes.get(&target.oid)?;
+    writers.extend(attributes.iter().flat_map(|it| &it.writers));
+    let described: Vec<_> = (1..).zip(attributes).filter(is_sent).collect();
+    let columns = senders.columns(class.oid, writers);
+    let place =
+        |(_, wanted): &(u32, &Attribute)| columns.iter().position(|it| it.name == wanted.name);
+    Some(Table {
+        oid: target.oid,
+        description: description(target, &described),
+        is_described: false,
+        operations: publication.operations.clone().into_bytes(),
+        old_letter: if target.identity == 'f' { b'O' } else { b'K' },
+        sent: described.iter().map(place).collect::<Option<_>>()?,
+        columns,
+    })
+}
+
+fn description(class: &Class, attributes: &[(u32, &Attribute)]) -> Vec<u8> {
+    let put_name = |message: &mut Vec<u8>, name: &str| message.extend(name.bytes().chain([0]));
+    let mut message = vec![b'R'];
+    message.put_u32(class.oid);
+    put_name(
+        &mut message,
+        if class.schema == "pg_catalog" {
+            ""
+        } else {
+            &class.schema
+        },
+    );
+    put_name(&mut message, &class.name);
+    message.put_u8(class.identity as u8);
+    message.put_u16(attributes.len() as u16);
+    for (number, attribute) in attributes {
+        let is_key = class.key.as_ref().is_some_and(|key| key.contains(number));
+        message.put_u8(u8::from(is_key || class.identity == 'f'));
+        put_name(&mut message, &attribute.name);
+        message.put_u32(attribute.type_oid);
+        message.put_i32(attribute.modifier);
+    }
+    message
+}

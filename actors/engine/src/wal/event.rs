@@ -1,0 +1,389 @@
+//! What a record means for logical decoding (`decode.c`): most mean nothing.
+
+use super::{
+    facts::FileNode,
+    fields::{Fields, words},
+    format::Format,
+    records::Record,
+};
+use crate::lsn::{Lsn, PgTime};
+
+/// Resource managers.
+const RM_XACT: u8 = 1;
+const RM_STANDBY: u8 = 8;
+const RM_HEAP2: u8 = 9;
+const RM_HEAP: u8 = 10;
+const RM_MESSAGE: u8 = 21;
+
+/// The bits of a record's `info` that say which of its manager's records it is.
+const OPERATION: u8 = 0x70;
+const COMMIT: (u8, u8) = (RM_XACT, 0x00);
+const ABORT: (u8, u8) = (RM_XACT, 0x20);
+const COMMIT_PREPARED: (u8, u8) = (RM_XACT, 0x30);
+const ABORT_PREPARED: (u8, u8) = (RM_XACT, 0x40);
+const RUNNING: (u8, u8) = (RM_STANDBY, 0x10);
+const MULTI_INSERT: (u8, u8) = (RM_HEAP2, 0x50);
+const NEW_CID: (u8, u8) = (RM_HEAP2, 0x70);
+const INSERT: (u8, u8) = (RM_HEAP, 0x00);
+const DELETE: (u8, u8) = (RM_HEAP, 0x10);
+const UPDATE: (u8, u8) = (RM_HEAP, 0x20);
+const TRUNCATE: (u8, u8) = (RM_HEAP, 0x30);
+const HOT_UPDATE: (u8, u8) = (RM_HEAP, 0x40);
+const CONFIRM: (u8, u8) = (RM_HEAP, 0x50);
+const MESSAGE: (u8, u8) = (RM_MESSAGE, 0x00);
+
+/// Flags of rows (`heapam_xlog.h`).
+const INSERT_IS_LAST: u8 = 1 << 1;
+const INSERT_IS_SPECULATIVE: u8 = 1 << 2;
+const INSERT_HAS_NEW: u8 = 1 << 3;
+const UPDATE_HAS_OLD: u8 = 1 << 2 | 1 << 3;
+const UPDATE_HAS_NEW: u8 = 1 << 4;
+const DELETE_HAS_OLD: u8 = 1 << 1 | 1 << 2;
+const DELETE_IS_SUPER: u8 = 1 << 3;
+
+/// Which parts the end of a transaction has (`xact.h`).
+pub(super) const HAS_INFO: u8 = 0x80;
+pub(super) const HAS_DATABASE: u32 = 1 << 0;
+const HAS_SUBTRANSACTIONS: u32 = 1 << 1;
+const HAS_FILES: u32 = 1 << 2;
+const HAS_INVALIDATIONS: u32 = 1 << 3;
+const HAS_TWO_PHASE: u32 = 1 << 4;
+const HAS_ORIGIN: u32 = 1 << 5;
+const HAS_GID: u32 = 1 << 7;
+const HAS_STATISTICS: u32 = 1 << 8;
+
+/// `SharedInvalidationMessage`, and the first byte of one that names a relation.
+const INVALIDATION_BYTES: usize = 16;
+const OF_RELATION: u8 = 0xFE;
+
+/// Heads of the parts of a record, and flags of a block (`xlogrecord.h`).
+pub(super) const DATA_SHORT: u8 = 255;
+pub(super) const DATA_LONG: u8 = 254;
+pub(super) const ORIGIN: u8 = 253;
+pub(super) const TOPLEVEL_XID: u8 = 252;
+const BLOCK_MAX: u8 = 32;
+const HAS_IMAGE: u8 = 0x10;
+const SAME_RELATION: u8 = 0x80;
+const IMAGE_HAS_HOLE: u8 = 0x01;
+
+/// `xl_heap_header`, with which a tuple of the log begins.
+const TUPLE_HEADER_BYTES: usize = 5;
+
+/// Tells whether a record commits a transaction.
+pub(super) const fn is_commit(manager: u8, info: u8) -> bool {
+    matches!((manager, info & OPERATION), COMMIT | COMMIT_PREPARED)
+}
+
+/// What a record says of one database.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Event<'a> {
+    Nothing,
+    Change(Change<'a>),
+    Inserts(Inserts<'a>),
+    /// A logical message outside any transaction.
+    Message(Change<'a>),
+    /// A transaction has written a row of a catalog.
+    Catalog {
+        top_xid: u32,
+        file: FileNode,
+    },
+    Commit(End<'a>),
+    Abort(End<'a>),
+    /// Every transaction before `oldest` has ended; `xids` are those that others do not see yet.
+    Running {
+        oldest: u32,
+        xids: &'a [u8],
+    },
+}
+
+/// One step of a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Change<'a> {
+    /// Where its record ends.
+    pub(super) lsn: Lsn,
+    pub(super) kind: Kind,
+    pub(super) file: FileNode,
+    /// The old key or row, or the prefix of a message; empty when there is none.
+    pub(super) old: &'a [u8],
+    /// The new row, or the content of a message.
+    pub(super) new: &'a [u8],
+}
+
+/// What a [`Change`] does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Insert,
+    /// More rows follow whose TOAST values came before this one.
+    InsertOfMany,
+    /// The try of an `ON CONFLICT`: counts when it is confirmed.
+    Speculative,
+    Confirm,
+    Withdraw,
+    Update,
+    Delete,
+    Truncate,
+    Message,
+}
+
+impl Kind {
+    /// In the order of their numbers.
+    pub(super) const ALL: [Self; 9] = [
+        Self::Insert,
+        Self::InsertOfMany,
+        Self::Speculative,
+        Self::Confirm,
+        Self::Withdraw,
+        Self::Update,
+        Self::Delete,
+        Self::Truncate,
+        Self::Message,
+    ];
+}
+
+/// The rows that `COPY` has put on one page.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Inserts<'a> {
+    /// `new` has the rows that are left, `kind` is that of the last one.
+    rest: Change<'a>,
+}
+
+impl<'a> Iterator for Inserts<'a> {
+    type Item = Change<'a>;
+
+    fn next(&mut self) -> Option<Change<'a>> {
+        let mut fields = Fields(self.rest.new);
+        let length = usize::from(fields.u16()?) + TUPLE_HEADER_BYTES;
+        let new = fields.take(length)?;
+        self.rest.new = fields.0.get(length % 2..).unwrap_or_default();
+        let kind = match self.rest.new {
+            [] => self.rest.kind,
+            _ => Kind::InsertOfMany,
+        };
+        Some(Change {
+            kind,
+            new,
+            ..self.rest
+        })
+    }
+}
+
+/// The end of a transaction.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct End<'a> {
+    pub(super) xid: u32,
+    /// That of its origin, where it has one.
+    pub(super) time: PgTime,
+    subtransactions: &'a [u8],
+    invalidations: &'a [u8],
+}
+
+impl End<'_> {
+    /// Returns its id and those of the subtransactions that end with it.
+    pub(super) fn xids(&self) -> impl Iterator<Item = u32> {
+        std::iter::once(self.xid).chain(words(self.subtransactions))
+    }
+
+    /// Tells whether it has changed a catalog.
+    pub(super) const fn has_invalidations(&self) -> bool {
+        !self.invalidations.is_empty()
+    }
+
+    /// Returns the relations whose description it may have changed; 0 stands for all.
+    pub(super) fn invalidated(&self) -> impl Iterator<Item = u32> {
+        let all = self.invalidations.chunks_exact(INVALIDATION_BYTES);
+        all.filter(|message| message.first() == Some(&OF_RELATION))
+            .filter_map(|message| words(message).nth(2))
+    }
+}
+
+/// The parts of a record that are read.
+#[derive(Clone, Copy, Debug, Default)]
+struct Parts<'a> {
+    /// Of block 0.
+    database: u32,
+    file: FileNode,
+    block: &'a [u8],
+    main: &'a [u8],
+}
+
+impl<'a> Event<'a> {
+    /// Reads a record; `None` when it does not have the form of its kind.
+    #[inline]
+    pub(super) fn of(record: &Record<'a>, format: Format, database: u32) -> Option<Self> {
+        let main = || Some(Fields(Parts::of(record.body, format)?.main));
+        let (of, event) = match (record.manager, record.info & OPERATION) {
+            kind @ (INSERT | MULTI_INSERT | UPDATE | HOT_UPDATE | DELETE | CONFIRM) => {
+                let parts = Parts::of(record.body, format)?;
+                (parts.database, row(kind, record.end, parts)?)
+            }
+            // Of another database nothing was kept: their ends find nothing to do.
+            COMMIT | COMMIT_PREPARED => (database, Self::Commit(end(record, main()?, format)?)),
+            ABORT | ABORT_PREPARED => (database, Self::Abort(end(record, main()?, format)?)),
+            RUNNING => (database, running(main()?)?),
+            TRUNCATE => (
+                main()?.u32()?,
+                Self::Change(bare(Kind::Truncate, record.end)),
+            ),
+            MESSAGE => message(record.end, main()?)?,
+            NEW_CID => {
+                let mut main = main()?;
+                let top_xid = main.u32()?;
+                let (of, file) = locator(main.skip(12)?)?;
+                (of, Self::Catalog { top_xid, file })
+            }
+            _ => return Some(Self::Nothing),
+        };
+        Some(if of == database { event } else { Self::Nothing })
+    }
+}
+
+impl<'a> Parts<'a> {
+    #[inline]
+    fn of(body: &'a [u8], format: Format) -> Option<Self> {
+        let (mut fields, mut parts) = (Fields(body), Self::default());
+        let (mut blocks, mut main, mut first) = (0, 0, 0..0);
+        while fields.0.len() > blocks + main {
+            match fields.u8()? {
+                DATA_SHORT => main = usize::from(fields.u8()?),
+                DATA_LONG => main = fields.u32()? as usize,
+                ORIGIN => drop(fields.u16()?),
+                TOPLEVEL_XID => drop(fields.u32()?),
+                id @ 0..=BLOCK_MAX => {
+                    let (flags, length) = (fields.u8()?, usize::from(fields.u16()?));
+                    if flags & HAS_IMAGE != 0 {
+                        blocks += usize::from(fields.u16()?);
+                        let image = fields.skip(2)?.u8()?;
+                        if image & IMAGE_HAS_HOLE != 0 && image & format.compressed_image != 0 {
+                            fields.skip(2)?;
+                        }
+                    }
+                    if id == 0 {
+                        (parts.database, parts.file) = locator(&mut fields)?;
+                        first = blocks..blocks + length;
+                    } else if flags & SAME_RELATION == 0 {
+                        locator(&mut fields)?;
+                    }
+                    fields.skip(4)?;
+                    blocks += length;
+                }
+                _ => return None,
+            }
+        }
+        parts.block = fields.take(blocks)?.get(first)?;
+        parts.main = fields.take(main)?;
+        Some(parts)
+    }
+}
+
+/// Reads a `RelFileLocator`: a database and a file in it.
+#[inline]
+fn locator(fields: &mut Fields<'_>) -> Option<(u32, FileNode)> {
+    let (tablespace, database, number) = (fields.u32()?, fields.u32()?, fields.u32()?);
+    Some((database, FileNode { number, tablespace }))
+}
+
+fn bare(kind: Kind, lsn: Lsn) -> Change<'static> {
+    Change {
+        lsn,
+        kind,
+        file: FileNode::default(),
+        old: &[],
+        new: &[],
+    }
+}
+
+/// Rows without a tuple are those of catalogs, of rewrites, and deletions without a replica identity.
+#[inline]
+fn row(operation: (u8, u8), lsn: Lsn, parts: Parts<'_>) -> Option<Event<'_>> {
+    let (mut main, file, new) = (Fields(parts.main), parts.file, parts.block);
+    let (kind, old): (_, &[u8]) = match operation {
+        INSERT => match main.skip(2)?.u8()? {
+            flags if flags & INSERT_HAS_NEW == 0 => return Some(Event::Nothing),
+            flags if flags & INSERT_IS_SPECULATIVE != 0 => (Kind::Speculative, &[]),
+            _ => (Kind::Insert, &[]),
+        },
+        MULTI_INSERT => match main.u8()? {
+            flags if flags & INSERT_HAS_NEW == 0 => return Some(Event::Nothing),
+            flags if flags & INSERT_IS_LAST == 0 => (Kind::InsertOfMany, &[]),
+            _ => (Kind::Insert, &[]),
+        },
+        UPDATE | HOT_UPDATE => match main.skip(7)?.u8()? {
+            flags if flags & UPDATE_HAS_NEW == 0 => return Some(Event::Nothing),
+            flags if flags & UPDATE_HAS_OLD == 0 => (Kind::Update, &[]),
+            _ => (Kind::Update, main.skip(6)?.0),
+        },
+        DELETE => match main.skip(7)?.u8()? {
+            flags if flags & DELETE_IS_SUPER != 0 => (Kind::Withdraw, &[]),
+            flags if flags & DELETE_HAS_OLD == 0 => return Some(Event::Nothing),
+            _ => (Kind::Delete, main.0),
+        },
+        _ => (Kind::Confirm, &[]),
+    };
+    let change = Change {
+        lsn,
+        kind,
+        file,
+        old,
+        new,
+    };
+    if operation != MULTI_INSERT {
+        return Some(Event::Change(change));
+    }
+    let inserts = Inserts { rest: change };
+    (inserts.count() == usize::from(main.skip(1)?.u16()?)).then_some(Event::Inserts(inserts))
+}
+
+fn end<'a>(record: &Record<'_>, mut main: Fields<'a>, format: Format) -> Option<End<'a>> {
+    let (mut time, mut xid) = (main.u64()?, record.xid);
+    let has = if record.info & HAS_INFO == 0 {
+        0
+    } else {
+        main.u32()?
+    };
+    if has & HAS_DATABASE != 0 {
+        main.skip(8)?;
+    }
+    let mut list = |part: u32, item_bytes| match has & part {
+        0 => Some([].as_slice()),
+        _ => main.list(item_bytes),
+    };
+    let subtransactions = list(HAS_SUBTRANSACTIONS, 4)?;
+    list(HAS_FILES, 12)?;
+    list(HAS_STATISTICS, format.statistic_bytes)?;
+    let invalidations = list(HAS_INVALIDATIONS, INVALIDATION_BYTES)?;
+    if has & HAS_TWO_PHASE != 0 {
+        xid = main.u32()?;
+    }
+    if has & HAS_GID != 0 {
+        main.c_string()?;
+    }
+    if has & HAS_ORIGIN != 0 {
+        time = main.skip(8)?.u64()?;
+    }
+    main.0.is_empty().then_some(End {
+        xid,
+        time: PgTime(time.cast_signed()),
+        subtransactions,
+        invalidations,
+    })
+}
+
+fn running(mut main: Fields<'_>) -> Option<Event<'_>> {
+    let (count, subtransactions) = (main.u32()? as usize, main.u32()? as usize);
+    let (oldest, xids) = (main.skip(8)?.u32()?, main.skip(4)?.take(4 * count)?);
+    (main.0.len() == 4 * subtransactions).then_some(Event::Running { oldest, xids })
+}
+
+fn message(lsn: Lsn, mut main: Fields<'_>) -> Option<(u32, Event<'_>)> {
+    let (database, is_transactional) = (main.u32()?, main.u8()? != 0);
+    let (prefix, content) = (main.skip(3)?.u64()?, main.u64()?);
+    let change = Change {
+        old: main.take(usize::try_from(prefix).ok()?)?,
+        new: main.take(usize::try_from(content).ok()?)?,
+        ..bare(Kind::Message, lsn)
+    };
+    Some(match is_transactional {
+        true => (database, Event::Change(change)),
+        false => (database, Event::Message(change)),
+    })
+}

@@ -1,0 +1,242 @@
+//! Writes the changes of a committed transaction as messages of pgoutput (`pgoutput.c`, `proto.c`).
+//!
+//! Origin and Type messages are not written, nor the description of a partition that is published as its root: the
+//! decoder has no use for them.
+
+use std::mem;
+
+use bytes::BufMut as _;
+
+use super::{
+    catalog::{Catalog, Rows, Table},
+    doubt::Doubt,
+    event::{Change, Kind},
+    reorder::Changes,
+    toast::{Toast, VALUE_BYTES_MAX},
+    tuple::{Datum, Tuple},
+    validity::Ended,
+};
+use crate::pgoutput::{Begin, Commit};
+
+/// Memory that stays after a larger message.
+const KEPT_BYTES_MAX: usize = 1 << 20;
+
+/// What has become of a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Written {
+    /// It makes no message.
+    Nothing,
+    /// Its message.
+    Message,
+    /// A message that must come before it: give it again.
+    Preface,
+    /// Nothing: the catalog does not have its file.
+    UnknownFile,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Output {
+    /// What was written last.
+    pub(super) message: Vec<u8>,
+    /// Waits for the first change that makes a message.
+    begin: Option<Begin>,
+    toast: Toast,
+    /// The row that waits to be confirmed.
+    speculative: Changes,
+}
+
+impl Output {
+    pub(super) const fn begin(&mut self, begin: Begin) {
+        self.begin = Some(begin);
+    }
+
+    /// Ends the transaction; tells whether that makes a message.
+    pub(super) fn commit(&mut self, commit: Commit) -> bool {
+        self.toast.clear();
+        self.speculative.clear();
+        self.start(b'C').put_u8(0);
+        self.message.shrink_to(KEPT_BYTES_MAX);
+        self.message.put_u64(commit.commit_lsn.0);
+        self.message.put_u64(commit.end_lsn.0);
+        self.message.put_i64(commit.commit_time.0);
+        self.begin.take().is_none()
+    }
+
+    #[inline]
+    pub(super) fn change(
+        &mut self,
+        change: &Change<'_>,
+        catalog: &mut Catalog,
+        ended: &Ended,
+    ) -> Result<Written, Doubt> {
+        match change.kind {
+            Kind::Insert | Kind::InsertOfMany => self.row(b'I', change, catalog, ended),
+            Kind::Update => self.row(b'U', change, catalog, ended),
+            Kind::Delete => self.row(b'D', change, catalog, ended),
+            Kind::Speculative => {
+                self.speculative.clear();
+                self.speculative.push(change);
+                Ok(Written::Nothing)
+            }
+            Kind::Confirm => {
+                let speculative = mem::take(&mut self.speculative);
+                let (row, _) = speculative.peek().ok_or_else(|| malformed(change))?;
+                let written = self.row(b'I', &row, catalog, ended);
+                self.speculative = speculative;
+                written
+            }
+            Kind::Withdraw => {
+                self.speculative.clear();
+                self.toast.clear();
+                Ok(Written::Nothing)
+            }
+            Kind::Message if self.write_begin() => Ok(Written::Preface),
+            Kind::Message => {
+                self.logical(change, true);
+                Ok(Written::Message)
+            }
+            Kind::Truncate => Err(Doubt::Truncate),
+        }
+    }
+
+    pub(super) fn logical(&mut self, change: &Change<'_>, is_transactional: bool) {
+        self.start(b'M').put_u8(is_transactional.into());
+        self.message.put_u64(change.lsn.0);
+        self.message.put_slice(change.old);
+        self.message.put_u32(change.new.len() as u32);
+        self.message.put_slice(change.new);
+    }
+
+    fn row(
+        &mut self,
+        letter: u8,
+        change: &Change<'_>,
+        catalog: &mut Catalog,
+        ended: &Ended,
+    ) -> Result<Written, Doubt> {
+        let Some(file) = catalog.files.get_mut(&change.file) else {
+            return Ok(Written::UnknownFile);
+        };
+        let name = || file.name.clone();
+        if !file.validity.holds(change.lsn, ended) {
+            return Err(Doubt::TableChanged(name()));
+        }
+        let written = match &mut file.rows {
+            Rows::Published(table) if table.operations.contains(&letter) => {
+                if self.write_begin() {
+                    return Ok(Written::Preface);
+                }
+                if !mem::replace(&mut table.is_described, true) {
+                    self.message.clone_from(&table.description);
+                    return Ok(Written::Preface);
+                }
+                self.write_row(letter, change, table)
+                    .map_err(|column| match column {
+                        Some(column) => Doubt::Value {
+                            table: name(),
+                            column: column.to_owned(),
+                        },
+                        None => malformed(change),
+                    })?;
+                Written::Message
+            }
+            Rows::Published(_) | Rows::Unpublished => Written::Nothing,
+            Rows::Toast => {
+                let added = self.toast.add(change.new).map(|()| Written::Nothing);
+                return added.ok_or(Doubt::Limit("the values of a row are"));
+            }
+            Rows::Unknown(what) => {
+                return Err(Doubt::Table {
+                    table: name(),
+                    what,
+                });
+            }
+        };
+        if change.kind != Kind::InsertOfMany {
+            self.toast.clear();
+        }
+        Ok(written)
+    }
+
+    /// Tells whether the Begin was still to be written.
+    #[inline]
+    fn write_begin(&mut self) -> bool {
+        let Some(begin) = self.begin.take() else {
+            return false;
+        };
+        self.start(b'B').put_u64(begin.final_lsn.0);
+        self.message.put_i64(begin.commit_time.0);
+        self.message.put_u32(begin.xid);
+        true
+    }
+
+    /// Fails with the column whose value cannot be sent, or with none when a tuple does not fit the table.
+    fn write_row<'t>(
+        &mut self,
+        letter: u8,
+        change: &Change<'_>,
+        table: &'t Table,
+    ) -> Result<(), Option<&'t str>> {
+        self.start(letter).put_u32(table.oid);
+        if !change.old.is_empty() {
+            self.message.push(table.old_letter);
+            self.write_tuple(change.old, table)?;
+        }
+        if letter != b'D' {
+            self.message.push(b'N');
+            self.write_tuple(change.new, table)?;
+        }
+        Ok(())
+    }
+
+    fn write_tuple<'t>(&mut self, bytes: &[u8], table: &'t Table) -> Result<(), Option<&'t str>> {
+        let whole = Tuple::new(bytes)
+            .filter(|it| it.count <= table.columns.len())
+            .ok_or(None)?;
+        let (mut tuple, out) = (whole, &mut self.message);
+        out.put_u16(table.sent.len() as u16);
+        for &place in &table.sent {
+            // A partition may have its columns in another order than its root.
+            if place < tuple.place {
+                tuple = whole;
+            }
+            let (column, mut datum) = loop {
+                let column = table.columns.get(tuple.place).ok_or(None)?;
+                let datum = tuple.next(column.storage).ok_or(None)?;
+                if tuple.place > place {
+                    break (column, datum);
+                }
+            };
+            if let Datum::External(pointer) = datum {
+                datum = self.toast.resolve(pointer).ok_or(None)?;
+            }
+            if column.is_null(datum) {
+                out.push(b'n');
+            } else if matches!(datum, Datum::External(_)) {
+                out.push(b'u');
+            } else {
+                out.push(b'b');
+                let put = column
+                    .put(datum, out)
+                    .filter(|()| out.len() <= VALUE_BYTES_MAX);
+                put.ok_or(Some(column.name.as_str()))?;
+            }
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn start(&mut self, letter: u8) -> &mut Vec<u8> {
+        self.message.clear();
+        self.message.push(letter);
+        &mut self.message
+    }
+}
+
+const fn malformed(change: &Change<'_>) -> Doubt {
+    Doubt::Malformed {
+        what: "the row that ends",
+        at: change.lsn,
+    }
+}

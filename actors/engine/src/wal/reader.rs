@@ -1,0 +1,331 @@
+//! The log reader: bytes of the log in, messages of pgoutput out, one [`Step`] at a time.
+//!
+//! # Invariants
+//!
+//! - Its messages are pgoutput's for the same log, in their order, up to a [`Doubt`].
+//! - Memory is bounded however long a transaction is.
+
+use std::{collections::BTreeSet, mem};
+
+use super::{
+    catalog::Catalog,
+    doubt::Doubt,
+    event::{End, Event},
+    facts::{Facts, Scope},
+    fields::words,
+    format::{Format, WalLayout},
+    output::{Output, Written},
+    records::{Record, Records},
+    reorder::{Changes, ReorderBuffer},
+    validity::Ended,
+};
+use crate::{
+    lsn::Lsn,
+    pgoutput::{Begin, Commit},
+};
+
+/// What a log reader is to read.
+#[derive(Clone, Copy, Debug)]
+pub struct WalReaderOptions {
+    /// Of the server's version.
+    pub format: Format,
+    /// Of the server.
+    pub layout: WalLayout,
+    /// OID of the database; nothing of another one is kept.
+    pub database: u32,
+    /// The slot's `restart_lsn`: no transaction that is wanted has a change before.
+    pub restart: Lsn,
+    /// Transactions that commit before are left out.
+    pub start: Lsn,
+    /// Bytes of changes of open transactions that are held.
+    pub buffer_bytes_max: usize,
+}
+
+/// What the caller does next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Takes [`WalReader::message`].
+    Message,
+    /// Brings the next bytes.
+    Read,
+    /// Forgets the bytes that are left, and brings the log from [`WalReader::wanted`] on.
+    Rewind,
+    /// Gives [`WalReader::learn`] facts whose snapshot sees this transaction.
+    Learn(u32),
+}
+
+/// See the module.
+#[derive(Debug)]
+pub struct WalReader {
+    records: Records,
+    decoding: Decoding,
+}
+
+/// What is made of records; apart from them, since they are borrowed.
+#[derive(Debug)]
+struct Decoding {
+    options: WalReaderOptions,
+    catalog: Catalog,
+    /// Transactions that it must see before anything more is sent.
+    outdated_by: Vec<u32>,
+    ended: Ended,
+    open: ReorderBuffer,
+    sending: Option<Sending>,
+    output: Output,
+    /// End of the furthest record that was read.
+    furthest: Lsn,
+}
+
+/// The transaction whose messages are due.
+#[derive(Debug)]
+struct Sending {
+    xid: u32,
+    commit: Commit,
+    first: Lsn,
+    changes: Changes,
+    /// Its ids, while the log is read again for its changes.
+    replayed: Option<BTreeSet<u32>>,
+}
+
+impl WalReaderOptions {
+    /// From the beginning of a page on, which names the format.
+    const fn records_from(&self, first: Lsn) -> Records {
+        let page = Lsn(first.0 - first.0 % self.layout.page_bytes);
+        Records::new(self.layout, Some(self.format.magic), page, first)
+    }
+}
+
+impl WalReader {
+    /// Makes one; it needs the log from [`Self::wanted`] on.
+    #[must_use]
+    pub fn new(options: WalReaderOptions, facts: &Facts) -> Self {
+        Self {
+            records: options.records_from(options.restart),
+            decoding: Decoding {
+                options,
+                catalog: Catalog::new(facts),
+                outdated_by: Vec::new(),
+                ended: Ended::default(),
+                open: ReorderBuffer::new(options.buffer_bytes_max),
+                sending: None,
+                output: Output::default(),
+                furthest: options.restart,
+            },
+        }
+    }
+
+    /// Returns the position of the next byte that it needs.
+    #[must_use]
+    pub const fn wanted(&self) -> Lsn {
+        self.records.at()
+    }
+
+    /// Returns the position before which every transaction was sent or is not wanted.
+    #[must_use]
+    pub fn passed(&self) -> Lsn {
+        let sending = self.decoding.sending.as_ref();
+        sending.map_or(self.decoding.furthest, |it| it.commit.commit_lsn)
+    }
+
+    /// Tells whether messages of a transaction are still to come.
+    #[must_use]
+    pub const fn is_in_transaction(&self) -> bool {
+        self.decoding.sending.is_some()
+    }
+
+    /// Returns the end of the furthest record that was read: the slot decodes at least so far after a doubt.
+    #[must_use]
+    pub const fn furthest(&self) -> Lsn {
+        self.decoding.furthest
+    }
+
+    /// Returns the message of the last [`Step::Message`].
+    #[must_use]
+    pub fn message(&self) -> &[u8] {
+        &self.decoding.output.message
+    }
+
+    /// Takes newer facts.
+    pub fn learn(&mut self, facts: &Facts) {
+        self.decoding.catalog = Catalog::new(facts);
+        self.decoding
+            .outdated_by
+            .retain(|xid| !facts.snapshot.sees(*xid));
+    }
+
+    /// Has every table described again before its next row, as on a new connection.
+    pub fn describe_again(&mut self) {
+        self.decoding.catalog.describe_again();
+    }
+
+    /// Leaves out the rest of the transaction in which there was a doubt, and returns where it commits; `None` when the
+    /// doubt was about the log itself.
+    pub fn skip_transaction(&mut self) -> Option<Lsn> {
+        let sending = self.decoding.sending.take_if(|it| it.replayed.is_none())?;
+        self.decoding.output.commit(sending.commit);
+        Some(sending.commit.commit_lsn)
+    }
+
+    /// Goes on until the caller is needed; takes off `input` what it has read.
+    ///
+    /// # Errors
+    ///
+    /// [`Doubt`], in the middle of a transaction too. It is of no further use then, unless that one is skipped.
+    pub fn step(&mut self, input: &mut &[u8]) -> Result<Step, Doubt> {
+        let decoding = &mut self.decoding;
+        loop {
+            if let Some(step) = decoding.send()? {
+                return Ok(step);
+            }
+            let Some(record) = self.records.next(input)? else {
+                return Ok(Step::Read);
+            };
+            if let Some(step) = decoding.take(&record)? {
+                if let (Step::Rewind, Some(sending)) = (step, &decoding.sending) {
+                    self.records = decoding.options.records_from(sending.first);
+                }
+                return Ok(step);
+            }
+        }
+    }
+}
+
+impl Decoding {
+    /// Writes the next message that is due.
+    #[inline]
+    fn send(&mut self) -> Result<Option<Step>, Doubt> {
+        if let Some(&xid) = self.outdated_by.first() {
+            return Ok(Some(Step::Learn(xid)));
+        }
+        let Some(sending) = &mut self.sending else {
+            return Ok(None);
+        };
+        while let Some((change, next)) = sending.changes.peek() {
+            match self
+                .output
+                .change(&change, &mut self.catalog, &self.ended)?
+            {
+                Written::Nothing => sending.changes.take(next),
+                Written::Message => {
+                    sending.changes.take(next);
+                    return Ok(Some(Step::Message));
+                }
+                Written::Preface => return Ok(Some(Step::Message)),
+                Written::UnknownFile if self.catalog.snapshot.sees(sending.xid) => {
+                    return Err(Doubt::TableGone);
+                }
+                Written::UnknownFile => return Ok(Some(Step::Learn(sending.xid))),
+            }
+        }
+        if sending.replayed.is_some() {
+            sending.changes.clear();
+            return Ok(None);
+        }
+        self.open.recycle(&mut sending.changes);
+        let is_written = self.output.commit(sending.commit);
+        self.sending = None;
+        Ok(is_written.then_some(Step::Message))
+    }
+
+    #[inline]
+    fn take(&mut self, record: &Record<'_>) -> Result<Option<Step>, Doubt> {
+        let Some(event) = Event::of(record, self.options.format, self.options.database) else {
+            return Err(Doubt::Malformed {
+                what: "the content of a record",
+                at: record.lsn,
+            });
+        };
+        if let Some(sending) = &mut self.sending {
+            sending.replay(record, event);
+            return Ok(None);
+        }
+        let (xid, at) = (record.xid, record.lsn);
+        let is_first = mem::replace(&mut self.furthest, record.end) == self.options.restart;
+        match event {
+            Event::Change(change) => self.open.push(xid, at, &change)?,
+            Event::Inserts(mut rows) => rows.try_for_each(|row| self.open.push(xid, at, &row))?,
+            Event::Commit(commit) => return self.commit(record, &commit),
+            Event::Abort(abort) => self.open.abort(&abort),
+            Event::Catalog { top_xid, file } => {
+                let transaction = self.open.open(top_xid, at)?;
+                transaction.scope = transaction.scope.max(self.catalog.scope_of(file));
+            }
+            Event::Running { oldest, xids } => {
+                // A slot restarts at such a note. One that is still not visible may have committed a change of the
+                // schema before it, and wait for a synchronous standby.
+                let unseen = |xid: &u32| is_first && !self.catalog.snapshot.sees(*xid);
+                self.outdated_by.extend(words(xids).filter(unseen));
+                self.open.abort_before(oldest);
+                self.ended.all_before(oldest, at);
+            }
+            Event::Message(message) if at >= self.options.start => {
+                self.output.logical(&message, false);
+                return Ok(Some(Step::Message));
+            }
+            Event::Message(_) | Event::Nothing => {}
+        }
+        Ok(None)
+    }
+
+    fn commit(&mut self, record: &Record<'_>, end: &End<'_>) -> Result<Option<Step>, Doubt> {
+        let transaction = self.open.commit(end);
+        let is_wanted = record.lsn >= self.options.start;
+        let scope = match &transaction {
+            // It may have begun before the first record that was read.
+            _ if !is_wanted && end.has_invalidations() => Scope::Anything,
+            Some(transaction) => transaction.scope,
+            None => Scope::Nothing,
+        };
+        if scope > Scope::Nothing {
+            end.xids()
+                .for_each(|xid| self.ended.commit(xid, record.lsn));
+            self.outdated_by
+                .extend(self.catalog.is_outdated_by(end, scope).then_some(end.xid));
+        }
+        let Some(transaction) = transaction.filter(|_| is_wanted) else {
+            return Ok(None);
+        };
+        let is_ordered = transaction.ties.is_empty();
+        let is_evicted = transaction.changes.is_none() && is_ordered;
+        self.output.begin(Begin {
+            final_lsn: record.lsn,
+            commit_time: end.time,
+            xid: end.xid,
+        });
+        self.sending = Some(Sending {
+            xid: end.xid,
+            commit: Commit {
+                commit_lsn: record.lsn,
+                end_lsn: record.end,
+                commit_time: end.time,
+            },
+            first: transaction.first,
+            changes: transaction.changes.unwrap_or_default(),
+            replayed: is_evicted.then(|| end.xids().collect()),
+        });
+        if !is_ordered {
+            return Err(Doubt::Order);
+        }
+        Ok(is_evicted.then_some(Step::Rewind))
+    }
+}
+
+impl Sending {
+    /// Takes a record for the second time: everything but this transaction's changes was dealt with.
+    fn replay(&mut self, record: &Record<'_>, event: Event<'_>) {
+        self.replayed
+            .take_if(|_| record.lsn >= self.commit.commit_lsn);
+        if !self
+            .replayed
+            .as_ref()
+            .is_some_and(|xids| xids.contains(&record.xid))
+        {
+            return;
+        }
+        if let Event::Change(change) = event {
+            self.changes.push(&change);
+        } else if let Event::Inserts(rows) = event {
+            rows.for_each(|row| self.changes.push(&row));
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Turns stored values into their binary form, as the send functions of their types do.
+//!
+//! Here are the types that are made of others. `None` always means that only the server can send this value.
+
+mod jsonb;
+mod numeric;
+mod scalar;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::BufMut as _;
+
+use self::scalar::Scalar;
+use super::{
+    facts::{Attribute, Facts, Storage, Type},
+    fields::{Fields, words},
+    toast::{VALUE_BYTES_MAX, decompress},
+    tuple::{Data, Datum, Tuple, has_value},
+};
+
+/// Types in types; deeper ones are left to the slot.
+const DEPTH_MAX: usize = 32;
+
+/// Offsets inside a value count this header, which [`Datum`] has taken off.
+const VARLENA_HEADER_BYTES: usize = 4;
+
+/// What a composite has before its `t_infomask2`.
+const COMPOSITE_HEADER_BYTES: usize = 14;
+
+/// Flags of a range by which it has no lower, no upper bound.
+const WITHOUT_BOUND: [u8; 2] = [0x01 | 0x08 | 0x20, 0x01 | 0x10 | 0x40];
+
+/// The send function of a type.
+#[derive(Clone, Debug)]
+enum Sender {
+    Scalar(Scalar),
+    Enum(Arc<BTreeMap<u32, String>>),
+    Array(Arc<Element>),
+    Range(Arc<Element>),
+    Multirange(Arc<Element>),
+    Composite(Arc<Vec<Column>>),
+    Unknown,
+}
+
+#[derive(Debug)]
+struct Element {
+    storage: Storage,
+    sender: Sender,
+}
+
+/// A column of a table or composite.
+#[derive(Debug)]
+pub(super) struct Column {
+    pub(super) name: String,
+    pub(super) storage: Storage,
+    type_oid: u32,
+    missing: Option<Vec<u8>>,
+    sender: Sender,
+}
+
+/// Finds the senders of types, each once.
+pub(super) struct Senders<'a> {
+    facts: &'a Facts,
+    /// With the writers of everything that they are made of.
+    known: BTreeMap<u32, (Sender, Vec<u32>)>,
+    depth: usize,
+}
+
+impl<'a> Senders<'a> {
+    pub(super) const fn new(facts: &'a Facts) -> Self {
+        Self {
+            facts,
+            known: BTreeMap::new(),
+            depth: 0,
+        }
+    }
+
+    /// Returns the columns of a class, and adds to `writers` those of all that they depend on.
+    pub(super) fn columns(&mut self, class: u32, writers: &mut Vec<u32>) -> Vec<Column> {
+        let attributes = self.facts.attributes.get(&class).into_iter().flatten();
+        let column = |attribute: &Attribute| {
+            writers.extend(&attribute.writers);
+            Column {
+                name: attribute.name.clone(),
+                storage: attribute.storage,
+                type_oid: attribute.type_oid,
+                missing: attribute.missing.clone(),
+                sender: self.of(attribute.type_oid, writers),
+            }
+        };
+        let columns = attributes.map(column).collect();
+        writers.sort_unstable();
+        writers.dedup();
+        columns
+    }
+
+    fn of(&mut self, oid: u32, writers: &mut Vec<u32>) -> Sender {
+        if let Some((sender, own)) = self.known.get(&oid) {
+            writers.extend(own);
+            return sender.clone();
+        }
+        let Some(found) = self
+            .facts
+            .types
+            .get(&oid)
+            .filter(|_| self.depth < DEPTH_MAX)
+        else {
+            return Sender::Unknown;
+        };
+        let mut own = found.writers.clone();
+        self.depth += 1;
+        let sender = self.make(found, &mut own).unwrap_or(Sender::Unknown);
+        self.depth -= 1;
+        writers.extend(&own);
+        self.known.insert(oid, (sender.clone(), own));
+        sender
+    }
+
+    fn make(&mut self, of: &Type, writers: &mut Vec<u32>) -> Option<Sender> {
+        Some(match of.send.as_str() {
+            "domain" => self.of(of.inner?, writers),
+            "enum_send" => Sender::Enum(Arc::new(of.labels.clone())),
+            "array_send" | "int2vectorsend" | "oidvectorsend" => {
+                Sender::Array(self.element(of.inner?, writers)?)
+            }
+            "range_send" => Sender::Range(self.element(of.inner?, writers)?),
+            "multirange_send" => Sender::Multirange(self.element(of.inner?, writers)?),
+            "record_send" => Sender::Composite(Arc::new(self.columns(of.class?, writers))),
+            function => Sender::Scalar(Scalar::of(function)?),
+        })
+    }
+
+    /// The server refuses even an empty array of a type that it cannot send.
+    fn element(&mut self, oid: u32, writers: &mut Vec<u32>) -> Option<Arc<Element>> {
+        let (storage, sender) = (self.facts.types.get(&oid)?.storage, self.of(oid, writers));
+        (!matches!(sender, Sender::Unknown)).then(|| Arc::new(Element { storage, sender }))
+    }
+}
+
+impl Column {
+    #[inline]
+    pub(super) const fn is_null(&self, datum: Datum<'_>) -> bool {
+        matches!(
+            (datum, &self.missing),
+            (Datum::Null, _) | (Datum::Missing, None)
+        )
+    }
+
+    /// Writes a value behind its length.
+    #[inline]
+    pub(super) fn put(&self, datum: Datum<'_>, out: &mut Vec<u8>) -> Option<()> {
+        match (datum, &self.missing) {
+            (Datum::Missing, Some(value)) => Scalar::Bytes.put(value, out),
+            _ => self.sender.put(datum, out),
+        }
+    }
+}
+
+impl Sender {
+    #[inline]
+    fn put(&self, datum: Datum<'_>, out: &mut Vec<u8>) -> Option<()> {
+        match (datum, self) {
+            (Datum::Plain(bytes), Self::Scalar(scalar)) => scalar.put(bytes, out),
+            (Datum::Plain(bytes), _) => self.put_plain(bytes, out),
+            (Datum::Compressed(_), _) if out.len() > VALUE_BYTES_MAX => None,
+            (Datum::Compressed(bytes), _) => self.put_plain(&decompress(bytes)?, out),
+            (Datum::Null | Datum::Missing, _) => {
+                out.put_i32(-1);
+                Some(())
+            }
+            (Datum::External(_), _) => None,
+        }
+    }
+
+    #[inline(never)]
+    fn put_plain(&self, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
+        use scalar::with_length;
+        match self {
+            Self::Scalar(scalar) => scalar.put(bytes, out),
+            Self::Enum(labels) => {
+                Scalar::Bytes.put(labels.get(&Fields(bytes).u32()?)?.as_bytes(), out)
+            }
+            Self::Array(element) => with_length(out, |out| element.array(bytes, out)),
+            Self::Range(element) => {
+                let (flags, bounds) = bytes.get(4..)?.split_last()?;
+                element.range(*flags, &mut Data::new(bounds), out)
+            }
+            Self::Multirange(element) => with_length(out, |out| element.multirange(bytes, out)),
+            Self::Composite(columns) => with_length(out, |out| composite(columns, bytes, out)),
+            Self::Unknown => None,
+        }
+    }
+}
+
+impl Element {
+    fn array(&self, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
+        let mut fields = Fields(bytes);
+        let (rank, offset, type_oid) = (fields.u32()?, fields.u32()? as usize, fields.u32()?);
+        let (sizes, lowest) = (
+            fields.take(4 * rank as usize)?,
+            fields.take(4 * rank as usize)?,
+        );
+        let (nulls, mut data) = match offset.checked_sub(VARLENA_HEADER_BYTES) {
+            None => (None, Data::new(fields.0)),
+            Some(offset) => (Some(fields.0), Data::new(bytes.get(offset..)?)),
+        };
+        out.put_u32(rank);
+        out.put_u32(u32::from(nulls.is_some()));
+        out.put_u32(type_oid);
+        let mut count = usize::from(rank > 0);
+        for (size, lowest) in words(sizes).zip(words(lowest)) {
+            out.put_u32(size);
+            out.put_u32(lowest);
+            count = count.checked_mul(size as usize)?;
+        }
+        (0..count).try_for_each(|place| {
+            data.align(self.storage);
+            let datum = if has_value(nulls, place)? {
+                data.next(self.storage)?
+            } else {
+                Datum::Null
+            };
+            self.sender.put(datum, out)
+        })
+    }
+
+    fn range(&self, flags: u8, bounds: &mut Data<'_>, out: &mut Vec<u8>) -> Option<()> {
+        scalar::with_length(out, |out| {
+            out.push(flags);
+            let mut present = WITHOUT_BOUND
+                .iter()
+                .filter(|without| flags & **without == 0);
+            present.try_for_each(|_| self.sender.put(bounds.next(self.storage)?, out))
+        })
+    }
+
+    /// Offsets of all ranges but the first, flags of all, then their bounds, each pair aligned.
+    fn multirange(&self, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
+        let mut fields = Fields(bytes);
+        let count = fields.skip(4)?.u32()? as usize;
+        let flags = fields.skip(4 * count.saturating_sub(1))?.take(count)?;
+        let used = VARLENA_HEADER_BYTES + bytes.len() - fields.0.len();
+        let padding = used.checked_next_multiple_of(self.storage.alignment.into())? - used;
+        let mut bounds = Data::new(fields.0.get(padding..).unwrap_or_default());
+        out.put_u32(count as u32);
+        flags.iter().try_for_each(|flags| {
+            bounds.align(self.storage);
+            self.range(*flags, &mut bounds, out)
+        })
+    }
+}
+
+fn composite(columns: &[Column], bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    let mut tuple = Tuple::new(bytes.get(COMPOSITE_HEADER_BYTES..)?)?;
+    out.put_u32(columns.iter().filter(|it| it.type_oid != 0).count() as u32);
+    for column in columns {
+        let datum = tuple.next(column.storage)?;
+        if column.type_oid != 0 {
+            out.put_u32(column.type_oid);
+            column.put(datum, out)?;
+        }
+    }
+    Some(())
+}

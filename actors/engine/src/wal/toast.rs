@@ -1,0 +1,113 @@
+//! Values that are compressed, or stored in chunks beside their row (`detoast.c`, `pg_lzcompress.c`).
+
+use std::collections::BTreeMap;
+
+use super::{
+    facts::Storage,
+    fields::Fields,
+    tuple::{Datum, Tuple},
+};
+
+/// A larger value, and larger values of one row together, are left to the slot.
+pub(super) const VALUE_BYTES_MAX: usize = 64 << 20;
+
+/// A size shares its word with the method of compression.
+const SIZE_BITS: u32 = 30;
+const SIZE: u32 = (1 << SIZE_BITS) - 1;
+const PGLZ: u32 = 0;
+const LZ4: u32 = 1;
+
+const NUMBER: Storage = Storage {
+    length: 4,
+    alignment: 4,
+};
+pub(super) const VARLENA: Storage = Storage {
+    length: -1,
+    alignment: 4,
+};
+
+/// The values that were written for the next row of a transaction.
+#[derive(Debug, Default)]
+pub(super) struct Toast {
+    values: BTreeMap<u32, Vec<u8>>,
+    bytes: usize,
+}
+
+impl Toast {
+    /// Takes a row of a TOAST table; they come in the order of their value.
+    pub(super) fn add(&mut self, row: &[u8]) -> Option<()> {
+        let mut tuple = Tuple::new(row)?;
+        let columns = (
+            tuple.next(NUMBER)?,
+            tuple.next(NUMBER)?,
+            tuple.next(VARLENA)?,
+        );
+        let (Datum::Plain(id), Datum::Plain(_), Datum::Plain(chunk)) = columns else {
+            return None;
+        };
+        self.values
+            .entry(Fields(id).u32()?)
+            .or_default()
+            .extend_from_slice(chunk);
+        self.bytes += chunk.len();
+        (self.bytes <= VALUE_BYTES_MAX).then_some(())
+    }
+
+    #[inline]
+    pub(super) fn clear(&mut self) {
+        if self.bytes > 0 {
+            *self = Self::default();
+        }
+    }
+
+    /// Returns the value that a pointer stands for; the pointer itself when the value was left as it was.
+    pub(super) fn resolve<'a>(&'a self, pointer: &'a [u8]) -> Option<Datum<'a>> {
+        let mut fields = Fields(pointer);
+        let (with_header, stored, id) = (fields.u32()?, fields.u32()? & SIZE, fields.u32()?);
+        match self.values.get(&id) {
+            None => Some(Datum::External(pointer)),
+            Some(value) if value.len() != stored as usize => None,
+            Some(value) if stored + 4 < with_header => Some(Datum::Compressed(value)),
+            Some(value) => Some(Datum::Plain(value)),
+        }
+    }
+}
+
+/// Returns what a [`Datum::Compressed`] holds.
+pub(super) fn decompress(bytes: &[u8]) -> Option<Vec<u8>> {
+    let mut fields = Fields(bytes);
+    let header = fields.u32()?;
+    let size = Some((header & SIZE) as usize).filter(|size| *size <= VALUE_BYTES_MAX)?;
+    let plain = match header >> SIZE_BITS {
+        PGLZ => pglz(fields, size)?,
+        LZ4 => lz4_flex::block::decompress(fields.0, size).ok()?,
+        _ => return None,
+    };
+    (plain.len() == size).then_some(plain)
+}
+
+/// Each bit of a control byte says what follows: one byte, or length and distance of a repetition.
+fn pglz(mut input: Fields<'_>, size: usize) -> Option<Vec<u8>> {
+    let mut plain = Vec::with_capacity(size);
+    // Above the bits that are left stands a one.
+    let mut control = 1_u16;
+    while plain.len() < size {
+        if control == 1 {
+            control = 0x100 | u16::from(input.u8()?);
+        }
+        let first = input.u8()?;
+        if control & 1 == 0 {
+            plain.push(first);
+        } else {
+            let distance = usize::from(first >> 4) << 8 | usize::from(input.u8()?);
+            let more = if first & 0x0F == 0x0F { input.u8()? } else { 0 };
+            let end = plain.len() + 3 + usize::from(first & 0x0F) + usize::from(more);
+            let from = plain.len().checked_sub(distance).filter(|_| distance > 0)?;
+            while plain.len() < end {
+                plain.extend_from_within(from..plain.len().min(from + end - plain.len()));
+            }
+        }
+        control >>= 1;
+    }
+    input.0.is_empty().then_some(plain)
+}

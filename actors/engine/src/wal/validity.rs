@@ -1,0 +1,113 @@
+//! Proves that what the catalog says today held already when a row was written.
+//!
+//! SQL shows only today's catalog, and the log may be days old. A description holds from the last commit of the
+//! transactions that wrote its catalog rows, and the log tells where those ended. A deleted catalog row names nobody:
+//! where one could matter, the description holds only from the moment at which it was read.
+
+use std::collections::BTreeMap;
+
+use super::facts::precedes;
+use crate::lsn::Lsn;
+
+/// Commits that are remembered. One that is forgotten counts as later than it was, which costs speed only.
+const COMMITS_MAX: usize = 65_536;
+
+/// Where transactions have ended that changed the catalog, as far as the log was read.
+#[derive(Debug, Default)]
+pub(super) struct Ended {
+    commits: BTreeMap<u32, Lsn>,
+    /// The first and the newest note of the oldest running transaction.
+    notes: Option<[(u32, Lsn); 2]>,
+}
+
+impl Ended {
+    pub(super) fn commit(&mut self, xid: u32, at: Lsn) {
+        self.commits.insert(xid, at);
+        if self.commits.len() > COMMITS_MAX {
+            self.commits.pop_first();
+        }
+    }
+
+    pub(super) fn all_before(&mut self, oldest: u32, at: Lsn) {
+        // Ids come round again: what is a quarter of the circle old must not be taken for a new transaction.
+        let is_near = |xid: u32| !precedes(xid, oldest.wrapping_sub(1 << 30));
+        self.commits.retain(|xid, _| is_near(*xid));
+        let first = self
+            .notes
+            .map(|[first, _]| first)
+            .filter(|(xid, _)| is_near(*xid));
+        self.notes = Some([first.unwrap_or((oldest, at)), (oldest, at)]);
+    }
+
+    /// Returns a position at which a transaction had ended.
+    fn by(&self, xid: u32) -> Option<Lsn> {
+        let mut notes = self.notes.iter().flatten();
+        let noted = notes.find(|(oldest, _)| precedes(xid, *oldest));
+        self.commits.get(&xid).copied().or(noted.map(|(_, at)| *at))
+    }
+}
+
+/// From where on one description holds.
+#[derive(Debug)]
+pub(super) struct Validity {
+    /// It holds behind this position, whatever else is known.
+    from: Lsn,
+    /// It holds behind the end of these too; `None` when that proves nothing.
+    writers: Option<Vec<u32>>,
+}
+
+impl Validity {
+    pub(super) const fn new(horizon: Lsn, writers: Option<Vec<u32>>) -> Self {
+        Self {
+            from: horizon,
+            writers,
+        }
+    }
+
+    /// Tells whether it holds for the record that ends at `lsn`.
+    #[inline]
+    pub(super) fn holds(&mut self, lsn: Lsn, ended: &Ended) -> bool {
+        if lsn <= self.from
+            && let Some(writers) = &self.writers
+            && let Some(last) = writers
+                .iter()
+                .try_fold(Lsn::ZERO, |last, xid| Some(ended.by(*xid)?.max(last)))
+        {
+            self.from = self.from.min(last);
+        }
+        lsn > self.from
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_description_holds_behind_the_last_of_its_writers() {
+        let mut ended = Ended::default();
+        let mut validity = Validity::new(Lsn(900), Some(vec![u32::MAX - 1, 7]));
+        ended.all_before(5, Lsn(100));
+        assert!(!validity.holds(Lsn(200), &ended), "7 may commit later");
+        ended.commit(7, Lsn(300));
+        assert!(!validity.holds(Lsn(200), &ended));
+        assert!(validity.holds(Lsn(301), &ended));
+    }
+
+    #[test]
+    fn without_a_proof_it_holds_from_when_it_was_read() {
+        let mut validity = Validity::new(Lsn(900), None);
+        assert!(!validity.holds(Lsn(900), &Ended::default()));
+        assert!(validity.holds(Lsn(901), &Ended::default()));
+    }
+
+    #[test]
+    fn an_id_that_comes_round_again_is_another_transaction() {
+        let mut ended = Ended::default();
+        ended.commit(7, Lsn(1));
+        for step in 0..=8_u32 {
+            ended.all_before(step.wrapping_mul(1 << 29), Lsn(2));
+        }
+        assert_eq!(ended.by(7), None);
+    }
+}

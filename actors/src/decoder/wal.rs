@@ -1,0 +1,306 @@
+//! Reads the write-ahead log itself, through the same decoder and with the same checkpoints as the slot would bring.
+//!
+//! Whatever stops it, the slot goes on from the same place, in the middle of a transaction too: what the log has already
+//! is dropped, as after a lost connection. Beside it the [`keeper`] moves the slot.
+
+mod keeper;
+mod sampler;
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use metrics::counter;
+use pgcapture_engine::{
+    codes::source as codes,
+    lsn::Lsn,
+    reader_choice::{Handover, ReaderWish},
+};
+use tokio::{
+    sync::watch,
+    time::{MissedTickBehavior, interval, timeout},
+};
+use tracing::{debug, error, info};
+
+use self::{
+    keeper::{Keeper, Leash, Stop},
+    sampler::Sampler,
+};
+use crate::{
+    agent::{AgentState, Trouble, error::AgentError, free_slot},
+    decoder::slot_reader::{Ended, SlotReader},
+    postgres::{
+        Connection, PgError, Replication, SlotCopyError, catalog,
+        wal::{HeldSlot, WalError, WalOptions, WalStream, identity},
+    },
+    supervise::{Task, TaskKind, spawn},
+};
+
+/// An idle stream is looked at so often: progress that had to wait is due then.
+const TICK: Duration = Duration::from_millis(250);
+
+/// A drain waits no longer for the slot to be moved: the next agent moves it as well.
+const LAST_MOVE_MAX: Duration = Duration::from_secs(2);
+
+/// The parts of a log reader at work.
+struct Reading {
+    stream: WalStream,
+    sampler: Sampler,
+    leash: watch::Sender<Leash>,
+    /// `None` once it has ended.
+    keeper: Option<Task<Result<(), Stop>>>,
+}
+
+impl SlotReader {
+    /// Reads the log until drained or until the slot is to go on.
+    pub(super) async fn read_wal(&mut self) -> Result<Ended, AgentError> {
+        let mut control = Connection::connect(&self.config, Replication::Off).await?;
+        let (stop, furthest) = match self.begin_wal(&mut control).await {
+            Err(stop) => (stop, Lsn::ZERO),
+            Ok(mut reading) => {
+                let Err(stop) = self.pump(&mut reading, &mut control).await;
+                let furthest = reading.stream.reader.furthest();
+                (self.end_wal(reading, stop).await?, furthest)
+            }
+        };
+        let (why, reason) = match stop {
+            Stop::Drained => return Ok(Ended::Drained),
+            Stop::Failed(error) => return Err(error),
+            Stop::Wal(moved @ WalError::Moved(_)) => return Err(begin_anew(&moved.to_string())),
+            Stop::Chosen(Handover::Slower) => {
+                (Handover::Slower, "the log came more slowly".to_owned())
+            }
+            Stop::Chosen(why) => (why, self.why_slot().to_owned()),
+            Stop::Differs(from, to) => (Handover::Unavailable, self.tell_difference(from, to)),
+            Stop::Wal(WalError::Doubt(doubt)) => (
+                Handover::Doubt(self.history.position_of_end(furthest)),
+                doubt.to_string(),
+            ),
+            Stop::Wal(error) => (
+                Handover::Unavailable,
+                Trouble::of(&error, &codes::WAL_UNAVAILABLE).text,
+            ),
+        };
+        // A question to the catalog may have left its transaction open.
+        if why == Handover::Unavailable {
+            control.query("ROLLBACK").await?;
+        }
+        self.check_source(&mut control).await?;
+        let source = self.spec.source.clone();
+        info!(source, reason, "the slot decodes");
+        counter!("pgcapture_reader_handovers_total", "source" => source, "reason" => why.as_str())
+            .increment(1);
+        self.status
+            .send_modify(|status| status.reader.handover_count += 1);
+        self.show_reader(false, &reason);
+        self.choice.handed_over(why, self.started.elapsed());
+        self.decoder.restart_stream();
+        self.decide_mode();
+        Ok(Ended::SwitchMode)
+    }
+
+    /// Checks at each handover that server and slot are those that were taken over. If not, the next life of the pipeline
+    /// finds out what that has cost.
+    async fn check_source(&self, control: &mut Connection) -> Result<(), AgentError> {
+        let (found, known) = (identity(control).await?, &self.history.server);
+        if found != (Some(known.system_identifier), Some(known.timeline)) {
+            return Err(other_server());
+        }
+        let ours = self
+            .standing()
+            .reached
+            .max(self.found_at)
+            .max(*self.confirmable.borrow());
+        let slot = catalog::slot(control, &self.spec.slot).await?;
+        match slot.and_then(|slot| slot.confirmed_flush_lsn) {
+            Some(confirmed) if confirmed <= self.history.lsn(ours) => Ok(()),
+            _ => Err(begin_anew("somebody else has moved or dropped the slot")),
+        }
+    }
+
+    async fn begin_wal(&mut self, control: &mut Connection) -> Result<Reading, Stop> {
+        let spec = Arc::clone(&self.spec);
+        let start = self
+            .history
+            .lsn(self.first_start.unwrap_or(self.standing().reached));
+        let options = WalOptions {
+            slot: spec.slot.clone(),
+            publication: spec.publication.clone(),
+            start,
+            buffer_bytes_max: spec.limits.reorder_bytes_max,
+        };
+        // It counts against max_wal_senders.
+        self.walsender = None;
+        let stream = WalStream::open(&self.config, control, options).await?;
+        let mut taken = HeldSlot::take(&self.config, &spec.slot).await;
+        if matches!(taken, Err(SlotCopyError::Locked { .. })) {
+            free_slot(control, &self.name, &spec.slot).await?;
+            taken = HeldSlot::take(&self.config, &spec.slot).await;
+        }
+        let mut slot = taken.map_err(|error| WalError::Unfit(error.to_string()))?;
+        let holders = catalog::slot_holders(control, &spec.slot)
+            .await
+            .map_err(WalError::Pg)?;
+        if holders.iter().all(|it| it.pid != slot.backend_pid()) {
+            return Err(other_server().into());
+        }
+        self.check_source(control).await?;
+        slot.check().await?;
+        let (sampler, samples) = Sampler::new(spec.limits.verify_reader);
+        let leash = watch::Sender::default();
+        let keeper = Keeper {
+            config: self.config.clone(),
+            slot,
+            publication: spec.publication.clone(),
+            history: self.history.clone(),
+            confirmable: self.confirmable.clone(),
+            leash: leash.subscribe(),
+            samples,
+            status: Arc::clone(&self.status),
+        };
+        let keeper = Some(spawn(TaskKind::StatusUpdates, &spec.source, keeper.run()));
+        self.decoder.restart_stream();
+        self.show_streaming();
+        info!(source = spec.source, %start, "reading the write-ahead log itself");
+        self.show_reader(
+            true,
+            match spec.limits.reader {
+                ReaderWish::Auto => "the slot fell behind",
+                ReaderWish::Log | ReaderWish::Slot => "as asked",
+            },
+        );
+        Ok(Reading {
+            stream,
+            sampler,
+            leash,
+            keeper,
+        })
+    }
+
+    async fn pump(
+        &mut self,
+        reading: &mut Reading,
+        control: &mut Connection,
+    ) -> Result<Infallible, Stop> {
+        crate::failpoint::reach("stream-started");
+        let mut tick = interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                biased;
+                () = self.drain.cancelled() => return Err(Stop::Drained),
+                ended = join(&mut reading.keeper) => ended?,
+                asked = self.asked.due() => {
+                    if !self.progress.want(asked) {
+                        self.asked.answered();
+                    }
+                }
+                received = reading.stream.receive() => received.map_err(WalError::Pg)?,
+                _ = tick.tick() => {}
+            }
+            while let Some(message) = reading.stream.next(control).await? {
+                reading.sampler.add(message);
+                self.take(message).await?;
+                if self.decoder.is_full() {
+                    self.publish_decoded().await?;
+                }
+            }
+            self.after_read(reading).await?;
+        }
+    }
+
+    /// Tells everybody how far the log was read.
+    async fn after_read(&mut self, reading: &mut Reading) -> Result<(), Stop> {
+        let stream = &mut reading.stream;
+        self.report(self.history.position_of_end(stream.server_end()));
+        let is_behind =
+            stream.server_end().bytes_since(stream.reader.passed()) > self.spec.limits.follow_below;
+        self.set_state(if is_behind {
+            AgentState::CatchingUp
+        } else {
+            AgentState::Following
+        });
+        let Some(passed) = stream
+            .passed()
+            .filter(|_| !self.decoder.is_in_transaction())
+        else {
+            return Ok(());
+        };
+        self.pass(passed).await?;
+        let limit = reading.sampler.at_boundary(passed, &mut stream.reader);
+        // Without waking the keeper, which looks by the clock.
+        reading.leash.send_if_modified(|leash| {
+            (leash.limit, leash.is_behind) = (limit, is_behind);
+            false
+        });
+        if self.log_is_barred().is_some() {
+            return Err(Stop::Chosen(Handover::Calm));
+        }
+        self.choice
+            .leaves_log(self.standing())
+            .map_or(Ok(()), |why| Err(Stop::Chosen(why)))
+    }
+
+    /// Makes everything durable, moves the slot there and frees it. Returns what has stopped the reader after all.
+    async fn end_wal(&mut self, reading: Reading, stop: Stop) -> Result<Stop, AgentError> {
+        let Reading {
+            stream,
+            leash,
+            mut keeper,
+            ..
+        } = reading;
+        // A server that shuts down waits for it.
+        drop(stream);
+        if matches!(stop, Stop::Failed(_)) {
+            return Ok(stop);
+        }
+        self.publish_decoded().await?;
+        let durable = self.wait_until_durable().await?;
+        leash.send_modify(|leash| leash.last = Some(durable));
+        if keeper.is_none() {
+            return Ok(stop);
+        }
+        if let Some(ended) = self.drain.run_until_cancelled(join(&mut keeper)).await {
+            return Ok(ended.err().unwrap_or(stop));
+        }
+        if !matches!(timeout(LAST_MOVE_MAX, join(&mut keeper)).await, Ok(Ok(()))) {
+            debug!(source = self.spec.source, "the slot stays behind the log");
+        }
+        Ok(Stop::Drained)
+    }
+
+    /// Raises the warning that keeps the log reader away for as long as this agent lives.
+    fn tell_difference(&self, from: Lsn, to: Lsn) -> String {
+        let (code, next) = (
+            codes::READER_DIFFERS.code,
+            codes::READER_DIFFERS.next.to_owned(),
+        );
+        let text = format!("the log reader and pgoutput differ between {from} and {to}");
+        error!(source = self.spec.source, code, next, "{text}");
+        let warning = Trouble {
+            code,
+            text: text.clone(),
+            next,
+        };
+        self.status
+            .send_modify(|status| status.warnings.push(warning));
+        text
+    }
+}
+
+fn other_server() -> AgentError {
+    begin_anew("the address leads to another server or timeline than before")
+}
+
+/// Returns an error after which the pipeline is built again at once.
+fn begin_anew(why: &str) -> AgentError {
+    PgError::check(&codes::CONNECTION_LOST, why).into()
+}
+
+/// Waits for the end of the keeper; for ever when that is past. Cancellation-safe.
+async fn join(keeper: &mut Option<Task<Result<(), Stop>>>) -> Result<(), Stop> {
+    let Some(task) = keeper else {
+        return std::future::pending().await;
+    };
+    let ended = task.join().await;
+    *keeper = None;
+    ended.map_err(|end| AgentError::TaskEnded("slot keeper", end))?
+}

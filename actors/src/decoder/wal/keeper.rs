@@ -1,0 +1,126 @@
+//! Moves the slot behind the log reader, and compares samples with what pgoutput makes of them.
+//!
+//! A move makes the server read the WAL from the slot's restart position once more, so the next one waits in proportion
+//! to what the last has cost.
+
+use std::{sync::Arc, time::Duration};
+
+use pgcapture_engine::{
+    history::History,
+    lsn::Lsn,
+    reader_choice::{Handover, MovePace},
+};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, timeout},
+};
+
+use super::sampler::Sample;
+use crate::{
+    agent::{AgentStatus, error::AgentError},
+    decoder::slot_reader::is_shutting_down,
+    postgres::{
+        Config,
+        wal::{HeldSlot, WalError},
+    },
+};
+
+/// So often it looks whether the slot is still ours, and whether it is to be moved.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// A smart shutdown waits for our sessions and does not tell them: so often it is looked for.
+const PROBE_EVERY: Duration = Duration::from_secs(5);
+
+/// What ends the reading of the log.
+#[derive(Debug)]
+pub(super) enum Stop {
+    Drained,
+    Chosen(Handover),
+    /// pgoutput has something else between these positions.
+    Differs(Lsn, Lsn),
+    Wal(WalError),
+    /// The pipeline ends.
+    Failed(AgentError),
+}
+
+impl From<WalError> for Stop {
+    fn from(error: WalError) -> Self {
+        Self::Wal(error)
+    }
+}
+
+impl From<AgentError> for Stop {
+    fn from(error: AgentError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// What the reader tells the keeper, which is woken only for the end.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Leash {
+    /// The slot must keep the WAL from this place of the server on, whatever is durable.
+    pub(super) limit: Lsn,
+    pub(super) is_behind: bool,
+    /// What may be confirmed at the end.
+    pub(super) last: Option<Lsn>,
+}
+
+/// See the module.
+pub(super) struct Keeper {
+    pub(super) config: Config,
+    pub(super) slot: HeldSlot,
+    pub(super) publication: String,
+    pub(super) history: History,
+    pub(super) confirmable: watch::Receiver<Lsn>,
+    pub(super) leash: watch::Receiver<Leash>,
+    pub(super) samples: mpsc::Receiver<Sample>,
+    pub(super) status: Arc<watch::Sender<AgentStatus>>,
+}
+
+impl Keeper {
+    pub(super) async fn run(mut self) -> Result<(), Stop> {
+        let (started, mut pace, mut sample) = (Instant::now(), MovePace::default(), None);
+        let mut probed = started;
+        while timeout(LOOK_EVERY, self.leash.changed()).await.is_err() {
+            self.slot.check().await?;
+            if probed.elapsed() >= PROBE_EVERY {
+                probed = Instant::now();
+                if is_shutting_down(&self.config).await {
+                    return Err(AgentError::ServerShutsDown.into());
+                }
+            }
+            // In this order: a sample is sent before the limit passes its beginning.
+            let leash = *self.leash.borrow();
+            sample = sample.or_else(|| self.samples.try_recv().ok());
+            let limit = sample
+                .as_ref()
+                .map_or(leash.limit, |sample: &Sample| sample.from);
+            let to = self.history.lsn(*self.confirmable.borrow()).min(limit);
+            let (kept, now) = (to.bytes_since(self.slot.position()), started.elapsed());
+            let allowed = self.status.borrow().wal_outlook.limit_bytes;
+            if pace.is_due(kept, allowed, leash.is_behind, now) {
+                self.slot.advance(to).await?;
+                pace.moved(now, started.elapsed());
+            }
+            if let Some(sample) = sample.take_if(|sample| sample.from == self.slot.position()) {
+                self.compare(&sample).await?;
+            }
+        }
+        let Leash { limit, last, .. } = *self.leash.borrow();
+        self.slot
+            .advance(self.history.lsn(last.unwrap_or_default()).min(limit))
+            .await?;
+        Ok(self.slot.release().await.map_err(WalError::Pg)?)
+    }
+
+    async fn compare(&mut self, sample: &Sample) -> Result<(), Stop> {
+        let theirs = self.slot.peek(&self.publication, sample.to).await;
+        if theirs.map_err(WalError::Pg)? != sample.digest {
+            return Err(Stop::Differs(sample.from, sample.to));
+        }
+        let bytes = sample.digest.bytes() as u64;
+        self.status
+            .send_modify(|status| status.reader.verified_bytes += bytes);
+        Ok(())
+    }
+}

@@ -1,0 +1,81 @@
+//! Takes samples of what the log reader has really sent, for `agent.verify_reader`.
+
+use std::time::Duration;
+
+use pgcapture_engine::{
+    lsn::Lsn,
+    wal::{WalReader, digest::Digest},
+};
+use tokio::{sync::mpsc, time::Instant};
+
+/// A sample ends between two transactions, after this time or this much WAL.
+const SAMPLE_FOR: Duration = Duration::from_secs(1);
+const SAMPLE_WAL_BYTES: u64 = 1 << 20;
+
+/// One that a large transaction has brought beyond this is given up: the server's answer is held in memory.
+const SAMPLE_BYTES_MAX: usize = 8 << 20;
+
+/// The messages of the transactions that commit between two places of the server.
+#[derive(Debug)]
+pub(super) struct Sample {
+    pub(super) from: Lsn,
+    pub(super) to: Lsn,
+    pub(super) digest: Digest,
+}
+
+/// See the module.
+pub(super) struct Sampler {
+    every: Option<Duration>,
+    began: Option<Instant>,
+    open: Option<(Sample, mpsc::OwnedPermit<Sample>)>,
+    samples: mpsc::Sender<Sample>,
+}
+
+impl Sampler {
+    pub(super) fn new(every: Option<Duration>) -> (Self, mpsc::Receiver<Sample>) {
+        let (samples, taken) = mpsc::channel(1);
+        (
+            Self {
+                every,
+                began: None,
+                open: None,
+                samples,
+            },
+            taken,
+        )
+    }
+
+    #[inline]
+    pub(super) fn add(&mut self, message: &[u8]) {
+        if let Some((sample, _)) = &mut self.open {
+            sample.digest.add(message);
+            self.open
+                .take_if(|(sample, _)| sample.digest.bytes() > SAMPLE_BYTES_MAX);
+        }
+    }
+
+    /// Ends or begins a sample between two transactions; returns how far the slot may be moved.
+    pub(super) fn at_boundary(&mut self, at: Lsn, reader: &mut WalReader) -> Lsn {
+        let is_older = |age| self.began.is_none_or(|began| began.elapsed() >= age);
+        let is_whole =
+            |from| at > from && (is_older(SAMPLE_FOR) || at.bytes_since(from) >= SAMPLE_WAL_BYTES);
+        if let Some((sample, permit)) = self.open.take_if(|(sample, _)| is_whole(sample.from)) {
+            permit.send(Sample { to: at, ..sample });
+        }
+        if self.every.is_some_and(is_older)
+            && let Ok(permit) = self.samples.clone().try_reserve_owned()
+        {
+            reader.describe_again();
+            self.began = Some(Instant::now());
+            self.open = Some((
+                Sample {
+                    from: at,
+                    to: at,
+                    digest: Digest::default(),
+                },
+                permit,
+            ));
+        }
+        self.open.as_ref().map_or(at, |(sample, _)| sample.from)
+    }
+}

@@ -1,0 +1,320 @@
+//! Reads what the log reader must know of the catalog, in one snapshot.
+//!
+//! Only the catalog's tables are asked: functions such as `pg_get_publication_tables` see newer rows than the snapshot.
+
+use std::collections::BTreeMap;
+
+use pgcapture_engine::{
+    lsn::Lsn,
+    wal::facts::{Attribute, Class, Facts, FileNode, Member, Publication, Snapshot, Storage, Type},
+};
+
+use super::error::WalError;
+use crate::postgres::{
+    Connection, PgError,
+    catalog::{Row, bytea, flag, only, owned, parsed, text},
+    quote_literal,
+};
+
+/// All relations are read again after a change of the schema: with more, the slot is the cheaper way.
+const CLASSES_MAX: usize = 50_000;
+
+/// First version with schemas, column lists and row filters in publications.
+const FILTERS_SINCE: u32 = 150_000;
+
+const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = pg_catalog; \
+                     SET LOCAL jit = off; SET LOCAL statement_timeout = '30s'";
+
+/// What a logical slot keeps.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Slot {
+    pub(super) restart: Lsn,
+    pub(super) confirmed: Lsn,
+    /// What older transactions have done to the catalog holds for everything that the slot has yet to give.
+    catalog_xmin: u32,
+}
+
+impl Slot {
+    /// Returns the expression for the recent writers of the rows of these aliases. A frozen row shows the id that it once
+    /// had, which may seem recent: that costs speed only.
+    fn writers(&self, aliases: &[&str]) -> String {
+        let oldest = self.catalog_xmin;
+        let one = |it| {
+            format!(
+                "CASE WHEN age({it}.xmin) BETWEEN 0 AND age('{oldest}'::xid) THEN {it}.xmin END"
+            )
+        };
+        format!(
+            "concat_ws(' ', {})",
+            aliases.iter().map(one).collect::<Vec<_>>().join(", ")
+        )
+    }
+}
+
+pub(super) async fn slot(control: &mut Connection, name: &str) -> Result<Slot, WalError> {
+    let sql = format!(
+        "SELECT restart_lsn, confirmed_flush_lsn, catalog_xmin, two_phase FROM pg_replication_slots \
+         WHERE slot_name = {} AND wal_status <> 'lost'",
+        quote_literal(name)
+    );
+    let row = control.query(&sql).await?.pop().unwrap_or_default();
+    match (parsed(&row, 0), parsed(&row, 1), parsed(&row, 2)) {
+        _ if flag(&row, 3) => Err(WalError::unfit("the slot was made with two_phase")),
+        (Some(restart), Some(confirmed), Some(catalog_xmin)) => Ok(Slot {
+            restart,
+            confirmed,
+            catalog_xmin,
+        }),
+        _ => Err(WalError::unfit("the slot is gone or invalid")),
+    }
+}
+
+pub(super) async fn snapshot(control: &mut Connection) -> Result<Snapshot, PgError> {
+    let row = only(
+        control
+            .query("SELECT pg_current_snapshot(), pg_current_wal_insert_lsn()")
+            .await?,
+    )?;
+    let mut xids = numbers(&row, 0).unwrap_or_default().into_iter().skip(1);
+    let (xmax, horizon) = xids
+        .next()
+        .zip(parsed(&row, 1))
+        .ok_or_else(|| PgError::Protocol("a snapshot without an end".to_owned()))?;
+    Ok(Snapshot {
+        xmax,
+        running: xids.collect(),
+        horizon,
+    })
+}
+
+/// After an error the transaction is still open.
+pub(super) async fn read(
+    control: &mut Connection,
+    publication: &str,
+    slot: &Slot,
+) -> Result<Facts, WalError> {
+    control.query(BEGIN).await?;
+    let mut facts = Facts {
+        snapshot: snapshot(control).await?,
+        publication: read_publication(control, publication, slot).await?,
+        classes: read_classes(control, slot).await?,
+        ..Facts::default()
+    };
+    // Each turn brings one more level of types in types.
+    while read_attributes(control, slot, &mut facts).await?
+        | read_types(control, slot, &mut facts).await?
+    {}
+    let has_schemas = control.server_version() >= FILTERS_SINCE;
+    facts.publication.has_lost_none = has_no_dead_rows(control, "pg_publication_rel").await?
+        && (!has_schemas || has_no_dead_rows(control, "pg_publication_namespace").await?);
+    control.query("COMMIT").await?;
+    Ok(facts)
+}
+
+async fn read_publication(
+    control: &mut Connection,
+    name: &str,
+    slot: &Slot,
+) -> Result<Publication, WalError> {
+    let (writers, name) = (slot.writers(&["p"]), quote_literal(name));
+    let sql = format!(
+        "SELECT oid, {writers}, puballtables, pubviaroot, to_jsonb(p) ->> 'pubgencols' = 's', \
+         concat(CASE WHEN pubinsert THEN 'I' END, CASE WHEN pubupdate THEN 'U' END, CASE WHEN pubdelete THEN 'D' END) \
+         FROM pg_publication p WHERE pubname = {name}"
+    );
+    let row = control
+        .query(&sql)
+        .await?
+        .pop()
+        .ok_or_else(|| WalError::unfit("the publication is gone"))?;
+    let oid = number(&row, 0);
+    let (filters, schemas) = match control.server_version() >= FILTERS_SINCE {
+        true => (
+            ", prattrs, prqual IS NOT NULL",
+            control.query(&format!("SELECT pnnspid, {writers} FROM pg_publication_namespace p WHERE pnpubid = {oid}")).await?,
+        ),
+        false => ("", Vec::new()),
+    };
+    let tables = format!(
+        "SELECT prrelid, {writers} {filters} FROM pg_publication_rel p WHERE prpubid = {oid}"
+    );
+    let member = |row: &Row| {
+        let member = Member {
+            writers: writers_of(row),
+            columns: numbers(row, 2),
+            is_filtered: flag(row, 3),
+        };
+        (number(row, 0), member)
+    };
+    Ok(Publication {
+        writers: writers_of(&row),
+        is_for_all: flag(&row, 2),
+        is_via_root: flag(&row, 3),
+        has_generated: flag(&row, 4),
+        operations: owned(&row, 5),
+        tables: control.query(&tables).await?.iter().map(member).collect(),
+        schemas: schemas.iter().map(member).collect(),
+        has_lost_none: false,
+    })
+}
+
+async fn read_classes(
+    control: &mut Connection,
+    slot: &Slot,
+) -> Result<BTreeMap<u32, Class>, WalError> {
+    let writers = slot.writers(&["c", "n", "h", "i"]);
+    let sql = format!(
+        "SELECT c.oid, {writers}, relkind, n.oid, nspname, relname, \
+         coalesce(nullif(relfilenode, 0), pg_relation_filenode(c.oid)), \
+         coalesce(nullif(reltablespace, 0), (SELECT dattablespace FROM pg_database WHERE datname = current_database())), \
+         inhparent, relreplident, array_to_string(indkey[0:indnkeyatts - 1], ' '), inhdetachpending OR NOT indisvalid \
+         FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+         LEFT JOIN pg_inherits h ON relispartition AND inhrelid = c.oid \
+         LEFT JOIN pg_index i ON indrelid = c.oid AND indimmediate \
+         AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END \
+         WHERE relpersistence <> 't' AND relkind NOT IN ('i', 'I', 'S') LIMIT {CLASSES_MAX}"
+    );
+    let rows = control.query(&sql).await?;
+    if rows.len() == CLASSES_MAX {
+        return Err(WalError::unfit(format!(
+            "the database has {CLASSES_MAX} relations or more"
+        )));
+    }
+    let class = |row: &Row| Class {
+        oid: number(row, 0),
+        writers: writers_of(row),
+        kind: parsed(row, 2).unwrap_or_default(),
+        schema_oid: number(row, 3),
+        schema: owned(row, 4),
+        name: owned(row, 5),
+        file: FileNode {
+            number: number(row, 6),
+            tablespace: number(row, 7),
+        },
+        parent: parsed(row, 8),
+        identity: parsed(row, 9).unwrap_or_default(),
+        key: numbers(row, 10),
+        is_unsettled: flag(row, 11),
+    };
+    Ok(rows.iter().map(class).map(|it| (it.oid, it)).collect())
+}
+
+/// Tells whether any were lacking.
+async fn read_attributes(
+    control: &mut Connection,
+    slot: &Slot,
+    facts: &mut Facts,
+) -> Result<bool, PgError> {
+    let Some(oids) = ask_for(&facts.lacking_attributes(), &mut facts.attributes) else {
+        return Ok(false);
+    };
+    // The missing value is the only element of an array, behind 24 bytes.
+    let sql = format!(
+        "SELECT attrelid, {}, attlen, attalign, attname, atttypid, atttypmod, attgenerated, \
+         CASE WHEN atthasmissing AND NOT attisdropped THEN encode(substr(anyarray_send(attmissingval), 25), 'base64') END \
+         FROM pg_attribute a WHERE attrelid = ANY ({oids}) AND attnum > 0 ORDER BY attrelid, attnum",
+        slot.writers(&["a"])
+    );
+    for row in &control.query(&sql).await? {
+        facts
+            .attributes
+            .entry(number(row, 0))
+            .or_default()
+            .push(Attribute {
+                writers: writers_of(row),
+                storage: storage_of(row),
+                name: owned(row, 4),
+                type_oid: number(row, 5),
+                modifier: parsed(row, 6).unwrap_or(-1),
+                generated: parsed(row, 7),
+                missing: bytea(row, 8),
+            });
+    }
+    Ok(true)
+}
+
+/// Tells whether any were lacking. The base type of an extension may be given another send function without a trace that
+/// is looked for, so it has none here.
+async fn read_types(
+    control: &mut Connection,
+    slot: &Slot,
+    facts: &mut Facts,
+) -> Result<bool, PgError> {
+    let Some(oids) = ask_for(&facts.lacking_types(), &mut facts.types) else {
+        return Ok(false);
+    };
+    let sql = format!(
+        "SELECT t.oid, {}, typlen, typalign, CASE WHEN typtype = 'd' THEN 'domain' \
+         WHEN t.oid < 16384 OR typtype <> 'b' OR typsend = 'array_send'::regproc THEN typsend::text END, \
+         coalesce(nullif(typbasetype, 0), nullif(typelem, 0), \
+         (SELECT rngsubtype FROM pg_range WHERE t.oid IN (rngtypid, rngmultitypid))), nullif(typrelid, 0), e.oid, enumlabel \
+         FROM pg_type t LEFT JOIN pg_enum e ON enumtypid = t.oid WHERE t.oid = ANY ({oids})",
+        slot.writers(&["t", "e"])
+    );
+    for row in &control.query(&sql).await? {
+        let found: &mut Type = facts.types.entry(number(row, 0)).or_default();
+        found.writers.extend(writers_of(row));
+        (found.storage, found.send) = (storage_of(row), owned(row, 4));
+        (found.inner, found.class) = (parsed(row, 5), parsed(row, 6));
+        found
+            .labels
+            .extend(parsed::<u32>(row, 7).zip(parsed::<String>(row, 8)));
+    }
+    Ok(true)
+}
+
+/// Tells for certain that no row of a catalog was deleted which the slot could still need.
+///
+/// No query shows such a row, but the slot keeps it, with its index entries: its own decoding finds it by them. So there is
+/// none if a scan reads as many entries as it finds rows. The first scan only clears away entries that are dead for everybody.
+async fn has_no_dead_rows(control: &mut Connection, catalog: &str) -> Result<bool, PgError> {
+    let index = format!("'{catalog}_oid_index'::regclass");
+    let scan = format!(
+        "SELECT count(*) FROM (SELECT xmin FROM {catalog} ORDER BY oid OFFSET 0) found; \
+         SELECT pg_stat_get_xact_numscans({index}), pg_stat_get_xact_tuples_returned({index});"
+    );
+    let sql = format!("SET LOCAL enable_seqscan = off; SET LOCAL enable_sort = off; {scan} {scan}");
+    let values = control.query(&sql).await?.into_iter().flatten().flatten();
+    let values: Vec<u64> = values.filter_map(|value| value.parse().ok()).collect();
+    Ok(
+        matches!(*values, [_, scans, entries, rows, scans_then, entries_then]
+        if scans_then == scans + 1 && entries_then == entries + rows),
+    )
+}
+
+/// Returns OIDs as an array of SQL, if there are any. They count as known from now on, also without a row.
+fn ask_for<T: Default>(oids: &[u32], known: &mut BTreeMap<u32, T>) -> Option<String> {
+    known.extend(oids.iter().map(|oid| (*oid, T::default())));
+    (!oids.is_empty()).then(|| format!("ARRAY{oids:?}::oid[]"))
+}
+
+fn number(row: &Row, column: usize) -> u32 {
+    parsed(row, column).unwrap_or_default()
+}
+
+/// Returns the numbers in a column, whatever stands between them; of transaction ids without their epoch.
+fn numbers(row: &Row, column: usize) -> Option<Vec<u32>> {
+    let words = text(row, column)?.split(|it: char| !it.is_ascii_digit());
+    Some(
+        words
+            .filter_map(|word| Some(word.parse::<u64>().ok()? as u32))
+            .collect(),
+    )
+}
+
+fn writers_of(row: &Row) -> Vec<u32> {
+    numbers(row, 1).unwrap_or_default()
+}
+
+fn storage_of(row: &Row) -> Storage {
+    let alignment = match text(row, 3) {
+        Some("d") => 8,
+        Some("i") => 4,
+        Some("s") => 2,
+        _ => 1,
+    };
+    Storage {
+        length: parsed(row, 2).unwrap_or(-1),
+        alignment,
+    }
+}

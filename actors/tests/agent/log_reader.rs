@@ -1,0 +1,141 @@
+//! The log reader in an agent: it takes over from the slot and hands back, and the log does not show it.
+
+use std::{sync::Arc, time::Duration};
+
+use pgcapture_actors::{
+    agent::{AgentHandle, AgentSpec, AgentStatus},
+    log::memory::MemoryLog,
+};
+use pgcapture_engine::reader_choice::ReaderWish;
+use tokio::time::timeout;
+
+use crate::world::{PATIENCE, World, on_node_runtime};
+
+fn spec(reader: ReaderWish) -> AgentSpec {
+    let mut spec = World::spec();
+    spec.limits.reader = reader;
+    spec.limits.read_log_above = 1 << 20;
+    spec.limits.reorder_bytes_max = 1 << 20;
+    spec
+}
+
+async fn until(agent: &AgentHandle, holds: impl Fn(&AgentStatus) -> bool) -> AgentStatus {
+    let is_late = timeout(PATIENCE, agent.status().wait_for(holds))
+        .await
+        .is_err();
+    let status = agent.status().borrow().clone();
+    assert!(!is_late, "{status:?}");
+    status
+}
+
+fn rows(first: u32, count: u32) -> String {
+    format!(
+        "INSERT INTO t SELECT {first} + i, repeat('x', 100) FROM generate_series(1, {count}) i;"
+    )
+}
+
+#[test]
+fn the_slot_takes_over_in_the_middle_of_a_transaction_and_the_log_is_the_same() {
+    on_node_runtime(async {
+        let mut world = World::new().await;
+        world.sql("CREATE TABLE odd (id int PRIMARY KEY, p jsonpath); ALTER PUBLICATION p ADD TABLE odd").await;
+        world
+            .sql("SELECT pg_copy_logical_replication_slot('s', 'copy')")
+            .await;
+        let agent = world.start(spec(ReaderWish::Log));
+        for (round, odd) in (0..).zip([
+            "INSERT INTO odd VALUES (1, '$')",
+            "ALTER TABLE t ADD c int",
+            "TRUNCATE odd",
+        ]) {
+            until(&agent, |it| it.reader.name == "log").await;
+            world
+                .sql(&format!(
+                    "{} {odd}; {}",
+                    rows(round * 100_000, 10_000),
+                    rows(round * 100_000 + 50_000, 9)
+                ))
+                .await;
+            until(&agent, |it| {
+                it.reader.handover_count > round.into() && it.reader.name == "slot"
+            })
+            .await;
+        }
+        until(&agent, |it| it.reader.name == "log").await;
+        world.sql(&rows(900_000, 20_000)).await;
+        let end = world.wal_end().await;
+        let moved = format!(
+            "SELECT confirmed_flush_lsn >= '{end}' FROM pg_replication_slots WHERE slot_name = 's'"
+        );
+        world.server.until(&moved, "t").await.unwrap();
+        let status = until(&agent, |it| it.row_count == 50_028).await;
+        assert_eq!((status.reader.handover_count, status.rebuild_count), (3, 0));
+        agent.drain().await;
+
+        let mixed = world.entries().await;
+        world.log = MemoryLog::new(Default::default()) as Arc<_>;
+        let agent = world.start(AgentSpec {
+            slot: "copy".to_owned(),
+            ..spec(ReaderWish::Slot)
+        });
+        world.reached(end).await;
+        assert!(mixed == world.entries().await);
+        agent.drain().await;
+    });
+}
+
+#[test]
+fn auto_reads_a_backlog_from_the_log_unless_the_server_refuses() {
+    on_node_runtime(async {
+        let world = World::new().await;
+        for (first, reader, reason) in [(0, "log", "fell behind"), (20_000, "slot", "pg_hba.conf")]
+        {
+            world.sql(&rows(first, 20_000)).await;
+            let agent = world.start(spec(ReaderWish::Auto));
+            until(&agent, |it| {
+                it.reader.name == reader && it.reader.reason.contains(reason)
+            })
+            .await;
+            world.caught_up().await;
+            agent.drain().await;
+            std::fs::write(
+                world.server.data().join("pg_hba.conf"),
+                "host all all all trust",
+            )
+            .unwrap();
+            world.sql("SELECT pg_reload_conf()").await;
+        }
+        assert_eq!(world.inserted_ids().await, Vec::from_iter(1..=40_000));
+    });
+}
+
+#[test]
+fn a_sample_that_differs_ends_the_log_reader_with_a_warning() {
+    on_node_runtime(async {
+        let world = World::new().await;
+        let mut spec = spec(ReaderWish::Log);
+        spec.limits.verify_reader = Some(Duration::ZERO);
+        let agent = world.start(spec);
+        let write = async {
+            for id in 0.. {
+                world.sql(&rows(id, 1)).await;
+                world.reached(world.wal_end().await).await;
+            }
+        };
+        let watch = async {
+            let status = until(&agent, |it| it.reader.verified_bytes > 0).await;
+            assert_eq!((status.reader.name, status.warnings), ("log", vec![]));
+            // No DDL does this to a built-in type, so the log reader does not look for it.
+            world
+                .sql("UPDATE pg_type SET typsend = 0 WHERE typname = 'text'")
+                .await;
+            until(&agent, |it| it.reader.name == "slot").await
+        };
+        tokio::select! {
+            () = write => unreachable!(),
+            status = watch => assert_eq!(status.warnings[0].code, "PGC-S36"),
+        }
+        world.caught_up().await;
+        agent.drain().await;
+    });
+}

@@ -1,0 +1,226 @@
+//! The log reader beside pgoutput on the same log: every transaction is the same bytes, or was doubted.
+
+mod both;
+mod random;
+
+use std::process::Stdio;
+
+use pgcapture_engine::wal::Doubt;
+use pgcapture_world::{EDGE_VALUES, Regression, Result, Stop};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+
+use self::both::Both;
+
+const TABLES: &str = "CREATE TYPE mood AS ENUM ('a'); CREATE TYPE pair AS (x int, y int); CREATE SCHEMA app; \
+     CREATE TABLE app.t (id serial PRIMARY KEY, m mood DEFAULT 'a', p pair DEFAULT (1, 2), v text); \
+     CREATE TABLE other (id serial PRIMARY KEY); CREATE TABLE calm (id serial PRIMARY KEY); \
+     CREATE TABLE root (id serial PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE leaf PARTITION OF root DEFAULT; \
+     CREATE PUBLICATION p FOR TABLE app.t, calm, root WITH (publish_via_partition_root)";
+
+const ROWS: &str = "INSERT INTO app.t DEFAULT VALUES; INSERT INTO other DEFAULT VALUES; INSERT INTO root DEFAULT VALUES";
+
+#[tokio::test]
+async fn every_built_in_type_is_sent_as_the_server_sends_it() -> Result<()> {
+    let mut both = Both::start(&format!(
+        "{EDGE_VALUES} CREATE PUBLICATION p FOR ALL TABLES"
+    ))
+    .await?;
+    let tables = "SELECT quote_ident('of ' || type) FROM edges";
+    for table in both
+        .server
+        .sql(tables)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        both.sql(&format!("UPDATE {table} SET round = 1")).await?;
+    }
+    let found = both.compare().await?;
+    let left = found.doubts.iter().map(|doubt| {
+        let Doubt::Value { table, .. } = doubt else {
+            panic!("{doubt}")
+        };
+        table.trim_start_matches("public.of ")
+    });
+    let of_extensions = "nested citext cube earth hstore query_int seg ltree lquery ltxtquery ean13 upc isbn isbn13 ismn ismn13 issn issn13";
+    assert_eq!(
+        left.collect::<Vec<_>>().join(" "),
+        format!("jsonpath aclitem {of_extensions}")
+    );
+    Ok(())
+}
+
+/// The reader sees only the catalog of afterwards, in which most of these leave no row behind.
+#[tokio::test]
+async fn rows_that_are_older_than_the_catalog_are_never_guessed() -> Result<()> {
+    let mut both = Both::start(TABLES).await?;
+    for change in [
+        "ALTER TABLE app.t ADD c int DEFAULT 7",
+        "ALTER TABLE app.t DROP c",
+        "ALTER TABLE app.t RENAME v TO w",
+        "ALTER TABLE app.t ALTER w TYPE varchar",
+        "ALTER TYPE mood RENAME VALUE 'a' TO 'b'",
+        "ALTER TYPE pair DROP ATTRIBUTE y; ALTER TABLE app.t ALTER p DROP DEFAULT",
+        "VACUUM FULL app.t",
+        "TRUNCATE app.t",
+        "ALTER PUBLICATION p ADD TABLE other",
+        "ALTER PUBLICATION p DROP TABLE other",
+        "ALTER PUBLICATION p SET (publish_via_partition_root = false)",
+        "ALTER TABLE root DETACH PARTITION leaf; CREATE TABLE next PARTITION OF root DEFAULT",
+        "ALTER SCHEMA app RENAME TO gone; CREATE SCHEMA app; CREATE TABLE app.t (id serial PRIMARY KEY); \
+         ALTER PUBLICATION p ADD TABLE app.t",
+        "ALTER TABLE app.t DROP CONSTRAINT t_pkey",
+    ] {
+        both.settle().await?;
+        for sql in ROWS
+            .split(';')
+            .chain([change, "INSERT INTO calm DEFAULT VALUES"])
+        {
+            both.sql(sql).await?;
+        }
+        let found = both
+            .compare()
+            .await
+            .map_err(|error| error.context(change))?;
+        assert!(
+            !found.doubts.is_empty() && found.messages >= 2,
+            "{change}: {found:?}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_reader_that_keeps_up_follows_changes_of_the_schema_by_itself() -> Result<()> {
+    let mut both = Both::start(TABLES).await?;
+    for change in [
+        "ANALYZE; CREATE TEMP TABLE scratch AS TABLE other",
+        "VACUUM FULL pg_attribute",
+        "ALTER TABLE app.t ADD c text[] DEFAULT '{old}', REPLICA IDENTITY FULL",
+        "UPDATE app.t SET v = 'rows without the column have its default'",
+        "ALTER TYPE mood RENAME VALUE 'a' TO 'b'",
+        "VACUUM FULL app.t",
+        "ALTER PUBLICATION p ADD TABLE other",
+        "ALTER PUBLICATION p DROP TABLE root",
+        "CREATE DATABASE elsewhere",
+    ] {
+        for sql in [ROWS, change] {
+            both.sql(sql).await?;
+            both.read().await?;
+        }
+    }
+    let elsewhere = both.server.session("elsewhere").await?;
+    elsewhere
+        .sql(&format!(
+            "{TABLES}; {ROWS}; TRUNCATE other; SELECT pg_logical_emit_message(false, 'a', 'b')"
+        ))
+        .await?;
+    assert_eq!(both.compare().await?.doubts, []);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_message_that_pgoutput_sends_behind_a_later_row_is_left_to_it() -> Result<()> {
+    let mut both = Both::start(TABLES).await?;
+    let (row, message) = (
+        "INSERT INTO calm DEFAULT VALUES",
+        "SELECT pg_logical_emit_message(true, 'a', 'b')",
+    );
+    // Three times: the end of a page between the two would tell them apart.
+    let tied = format!("SAVEPOINT s; {message}; RELEASE s; {row};").repeat(3);
+    both.sql(&format!("BEGIN; {row}; {tied} COMMIT")).await?;
+    both.sql(&format!(
+        "BEGIN; {row}; SAVEPOINT s; {message}; {row}; COMMIT"
+    ))
+    .await?;
+    assert_eq!(both.compare().await?.doubts, [Doubt::Order]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_reader_begins_behind_a_change_of_the_schema_that_is_not_visible_yet() -> Result<()> {
+    let mut both = Both::start(TABLES).await?;
+    both.sql("ALTER SYSTEM SET synchronous_standby_names = 'away'")
+        .await?;
+    both.restart(Stop::Fast).await?;
+    let session = both.server.session("postgres").await?;
+    let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    let meanwhile = async {
+        both.server
+            .until(&format!("SELECT count(*) {waiting}"), "1")
+            .await?;
+        both.settle().await?;
+        let refused = both.read().await.unwrap_err();
+        assert!(refused.to_string().contains("not visible yet"), "{refused}");
+        both.sql(&format!("SELECT pg_cancel_backend(pid) {waiting}"))
+            .await
+    };
+    tokio::try_join!(
+        session.sql("ALTER PUBLICATION p ADD TABLE other"),
+        meanwhile
+    )
+    .map(drop)
+}
+
+#[tokio::test]
+async fn what_a_crash_has_cut_off_never_comes() -> Result<()> {
+    let mut both = Both::start(TABLES).await?;
+    both.sql(&format!("BEGIN; {ROWS}; PREPARE TRANSACTION 'kept'"))
+        .await?;
+    // Longer than the server's buffers: the beginning of the record is written, and its end is not.
+    both.sql(&format!(
+        "BEGIN; {ROWS}; SELECT pg_logical_emit_message(true, 'cut', repeat('x', 20000000))"
+    ))
+    .await?;
+    both.restart(Stop::Immediate).await?;
+    both.sql("COMMIT PREPARED 'kept'").await?;
+    let found = both.compare().await?;
+    assert_eq!((found.messages, found.doubts), (3, vec![]));
+    Ok(())
+}
+
+/// Statement by statement, since most tables live for a moment only.
+#[tokio::test]
+async fn the_regression_tests_of_postgres_are_read_as_pgoutput_reads_them() -> Result<()> {
+    let mut both = Both::start(&format!(
+        "{} CREATE PUBLICATION p FOR ALL TABLES",
+        Regression::HARNESS
+    ))
+    .await?;
+    let Some(regression) = Regression::of(&both.server, "compression enum rowtypes").await? else {
+        return Ok(());
+    };
+    let (mut messages, mut doubts) = (0, 0);
+    for name in &regression.names {
+        let mut psql = regression.psql(&both.server, name);
+        let mut psql = psql
+            .arg("--single-step")
+            .env("LC_MESSAGES", "C")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let mut lines = BufReader::new(psql.stdout.take().unwrap()).split(b'\n');
+        while let Some(line) = lines.next_segment().await? {
+            if String::from_utf8_lossy(&line).contains("(press return to proceed") {
+                both.read().await?;
+                psql.stdin.as_mut().unwrap().write_all(b"\n").await?;
+            }
+        }
+        assert!(psql.wait().await?.success(), "{name}");
+        let found = match both.compare().await {
+            Err(error) if format!("{error:#}").contains("no binary output function") => {
+                eprintln!("{name}: not compared, since pgoutput itself cannot send it in binary");
+                both.settle().await?;
+                continue;
+            }
+            found => found.map_err(|error| error.context(name.clone()))?,
+        };
+        (messages, doubts) = (messages + found.messages, doubts + found.doubts.len());
+        eprintln!(
+            "{name}: {messages} equal messages so far, {doubts} transactions left to the slot"
+        );
+    }
+    assert!(messages > 10_000 && doubts < messages / 100);
+    Ok(())
+}

@@ -1,0 +1,65 @@
+//! Who decodes a source: what is said of it, and what the log reader would lack.
+
+use pgcapture_actors::postgres::{Config, Connection, Replication, wal::try_wal};
+use pgcapture_engine::{
+    cluster::{Command, PROTOCOL_SEVENTH, Refusal},
+    codes::source::WAL_UNAVAILABLE,
+    plugin::Plugin,
+    reader_choice::ReaderWish,
+};
+use pgcapture_settings::check::{Check, Verdict};
+
+use super::{Definition, SourceError, SourcePlan, Sources, chain};
+
+impl Sources {
+    /// Refuses a wish that the nodes could not agree on, before anything is made.
+    pub(super) async fn check_reader(&self, reader: Option<ReaderWish>) -> Result<(), SourceError> {
+        if reader.is_none() {
+            return Ok(());
+        }
+        self.wait_for_protocol(PROTOCOL_SEVENTH).await;
+        let (wanted, agreed) = (PROTOCOL_SEVENTH, self.consensus.state().borrow().protocol());
+        if agreed < wanted {
+            return Err(Refusal::Protocol { wanted, agreed }.into());
+        }
+        Ok(())
+    }
+
+    pub(super) async fn agree_reader(
+        &self,
+        name: &str,
+        reader: Option<ReaderWish>,
+    ) -> Result<(), SourceError> {
+        if let Some(reader) = reader {
+            let name = name.to_owned();
+            self.consensus
+                .propose(Command::SetReader { name, reader })
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Tries the log reader for a source that could be added. Without it the source works all the same.
+    pub(super) async fn judge_reader(
+        &self,
+        definition: &Definition,
+        config: &Config,
+        plan: &mut SourcePlan,
+    ) -> Result<(), SourceError> {
+        let verdict = match definition.reader.unwrap_or(self.limits.reader) {
+            _ if plan.has_errors() || definition.plugin == Some(Plugin::Pglogical) => return Ok(()),
+            ReaderWish::Slot => return Ok(()),
+            ReaderWish::Auto => Verdict::Note,
+            ReaderWish::Log => Verdict::Warning,
+        };
+        let mut control = Connection::connect(config, Replication::Off).await?;
+        plan.checks.push(match try_wal(config, &mut control).await {
+            Ok(()) => Check::passed("the server sends its write-ahead log, for the faster reader"),
+            Err(error) => {
+                let text = format!("the faster log reader cannot be used: {}", chain(&error));
+                Check::found(verdict, &WAL_UNAVAILABLE, text)
+            }
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,132 @@
+//! `bench compare`: tells two builds apart on a noisy machine.
+//!
+//! Both run the same measurement in pairs, in alternating order, so that what drifts hits both alike. The ratios of the
+//! pairs give a median and an interval for it, by their order alone: one disturbed run moves neither far.
+
+use std::{
+    path::{Path, PathBuf},
+    process::Stdio,
+};
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use serde_json::Value;
+use tokio::process::Command;
+
+use super::{measure::Spread, progress::Progress, report::Report};
+
+/// The chance that the true ratio lies below the interval, and above it, at most.
+const MISS: f64 = 0.025;
+
+/// Arguments of `bench compare`.
+#[derive(Args, Debug)]
+pub(super) struct CompareArgs {
+    /// The program of before.
+    #[arg(value_name = "FILE")]
+    old: PathBuf,
+    /// The program that is compared with it.
+    #[arg(value_name = "FILE")]
+    new: PathBuf,
+    /// Pairs of runs; fewer than 6 prove nothing.
+    #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(6..=1_000))]
+    pairs: u32,
+    /// The field of the measurement's JSON that is compared.
+    #[arg(long, default_value = "rate")]
+    figure: String,
+    /// The measurement with its options.
+    #[arg(last = true, default_values = ["capture", "--runs", "1"])]
+    measurement: Vec<String>,
+}
+
+pub(super) async fn run(
+    args: &CompareArgs,
+    data: &Path,
+    progress: &Progress,
+) -> anyhow::Result<Report> {
+    let mut ratios = Vec::new();
+    for pair in 1..=args.pairs {
+        progress.step(format!("pair {pair} of {}", args.pairs));
+        let (old, new) = (figure(args, &args.old, data), figure(args, &args.new, data));
+        let (old, new) = if pair % 2 == 1 {
+            (old.await?, new.await?)
+        } else {
+            let new = new.await?;
+            (old.await?, new)
+        };
+        progress.result(&format!("{}: {old:.2} before, {new:.2} now", args.figure));
+        ratios.push(new / old);
+    }
+    let interval = interval(ratios).context("too few pairs")?;
+    let verdict = match interval {
+        Spread { min, .. } if min > 1.0 => "higher",
+        Spread { max, .. } if max < 1.0 => "lower",
+        Spread { .. } => "not told apart",
+    };
+    let report = Report::new("compare")
+        .what("figure", args.figure.as_str())
+        .runs(args.pairs);
+    let mut report = report.spread("ratio_interval", Some(interval));
+    report.line(&args.figure, verdict.to_owned(), "");
+    report.part("verdict", verdict);
+    Ok(report)
+}
+
+async fn figure(args: &CompareArgs, program: &Path, data: &Path) -> anyhow::Result<f64> {
+    let (mut command, name) = (
+        Command::new(std::path::absolute(program)?),
+        program.display(),
+    );
+    command
+        .arg("bench")
+        .args(&args.measurement)
+        .args(["-o", "json", "--data"])
+        .arg(data);
+    let ended = command
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output()
+        .await;
+    let ended = ended.with_context(|| format!("run {name}"))?;
+    ensure!(
+        ended.status.success(),
+        "{name} failed: {}",
+        String::from_utf8_lossy(&ended.stderr)
+    );
+    let report: Value = serde_json::from_slice(&ended.stdout)
+        .with_context(|| format!("read the report of {name}"))?;
+    let found = report
+        .get(&args.figure)
+        .and_then(Value::as_f64)
+        .filter(|it| *it > 0.0);
+    found.with_context(|| format!("--figure {} is no positive number in {report}", args.figure))
+}
+
+/// Leaves out at each end as many values as the sign test allows.
+fn interval(mut values: Vec<f64>) -> Option<Spread> {
+    values.sort_by(f64::total_cmp);
+    let count = values.len();
+    let (mut chance, mut sum) = (0.5_f64.powf(count as f64), 0.0);
+    let is_rare = |below: &usize| {
+        sum += chance;
+        chance *= (count - below) as f64 / (below + 1) as f64;
+        sum <= MISS
+    };
+    let left_out = (0..count).take_while(is_rare).last()?;
+    Spread::of(values.get(left_out..count - left_out)?.iter().copied())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_interval_has_the_ranks_of_the_sign_test() {
+        let ranks = |count: u32| {
+            interval((1..=count).rev().map(f64::from).collect()).map(|it| (it.min, it.max))
+        };
+        assert_eq!(
+            [5, 6, 9, 20].map(ranks),
+            [None, Some((1.0, 6.0)), Some((2.0, 8.0)), Some((6.0, 15.0))]
+        );
+    }
+}
