@@ -150,9 +150,9 @@ async fn bench_capture_prints_its_figures_and_what_was_run() -> Result<()> {
     assert!(number("rate") > 0.0 && number("rss_mib") > 0.0);
     assert!((number("ratio") - number("rate") / number("peer_rate")).abs() < 1e-9);
     let run = "rows transaction_rows wal_bytes runs processors".split(' ');
-    let words = "benchmark mode log table socket server_version peer".split(' ');
+    let words = "benchmark mode reader log table socket server_version peer".split(' ');
     let figures = "rate peer_rate ratio cpu_seconds_per_million peer_cpu_seconds_per_million \
-                   rss_mib debug_build"
+                   server_cpu_seconds_per_million peer_server_cpu_seconds_per_million rss_mib debug_build"
         .split(' ');
     let report = report.as_object().expect("fields");
     assert!(run.clone().all(|name| report[name].as_u64().is_some()));
@@ -166,6 +166,22 @@ async fn bench_capture_prints_its_figures_and_what_was_run() -> Result<()> {
         "everything is removed again"
     );
     Ok(())
+}
+
+#[tokio::test]
+async fn bench_compare_runs_both_programs_in_pairs() -> Result<()> {
+    let mut shell = shell()?;
+    shell.set("P", crate::PROGRAM);
+    let compare = |figure| {
+        format!(
+            "bench compare $P $P -o json --pairs 6 --figure {figure} -- log --rows 2000 --runs 1"
+        )
+    };
+    let report = shell.run(&compare("rows")).await?.json()?;
+    assert_eq!(report["verdict"], "not told apart");
+    assert_eq!(report["ratio_interval"]["median"], 1.0);
+    let refused = compare("speed") + " # 1: no positive number";
+    shell.run(&refused).await.map(drop)
 }
 
 /// All of them have consumers, whose subscriptions the agreed state must take.

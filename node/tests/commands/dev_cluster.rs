@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use pgcapture_world::{Port, Result, Running, Server, Shell, until};
+use pgcapture_world::{Result, Running, Server, Shell, until};
 use rustix::process::{Pid, Signal, test_kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -101,9 +101,11 @@ async fn a_killed_dev_takes_its_nodes_along_even_a_frozen_one() -> Result<()> {
 async fn a_dev_that_cannot_be_given_orders_leaves_nothing_on_a_server_of_others() -> Result<()> {
     let server = Server::start().await?;
     let mut shell = shell()?;
-    // All of its nodes listen beside that one.
-    let address = Port::reserve()?.address();
-    let port = address.rsplit(':').next().unwrap_or_default();
+    // All of its nodes listen beside that one: below the ports that the system gives to connections.
+    let is_free = |port| std::net::TcpListener::bind(("127.0.0.1", port)).is_ok();
+    let port = (20_000..30_000)
+        .find(|port| (*port..port + 8).all(is_free))
+        .expect("free ports");
     // Something else is where its socket belongs.
     let taken = format!("pgcapture-dev-{port}.sock");
     fs::create_dir(shell.temporary().join(&taken))?;

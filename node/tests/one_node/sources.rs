@@ -1,7 +1,7 @@
 //! A source that has to change: its server moved, its password is another one, its publication is kept by
 //! somebody else, its slot is wanted by two, its database is gone.
 
-use pgcapture_world::{Node, Result, SOURCE, Server, World};
+use pgcapture_world::{Node, Result, SOURCE, Server, Stop, World};
 
 use crate::PROGRAM;
 
@@ -142,21 +142,26 @@ async fn the_reader_is_changed_under_load_and_shown() -> Result<()> {
             .until("source show shop", |it| it["reader"] == reader)
             .await?;
         writer.commits(50).await?;
-        world.server.restart(pgcapture_world::Stop::Fast).await?;
+        world.server.restart(Stop::Fast).await?;
         writer.commits(50).await?;
     }
     world
         .node
         .run(
-            "source add second --url $STRAIGHT --reader log --dry-run # the faster reader
-         source add second --url $STRAIGHT --reader log
-         source set second --reader wal # 2: slot, log, auto",
+            "source add second --url $STRAIGHT --reader log
+             source set second --reader wal # 2: slot, log, auto",
         )
         .await?;
     world
         .node
         .until("source show second", |it| it["reader"] == "log")
         .await?;
+    let without_replication = "local all all trust\nhost all all all trust";
+    std::fs::write(world.server.data().join("pg_hba.conf"), without_replication)?;
+    world.server.restart(Stop::Fast).await?;
+    let lacking = "source add third --url $STRAIGHT --reader log --dry-run # PGC-S35 … pg_hba.conf";
+    world.node.run(lacking).await?;
+    writer.commits(50).await?;
     writer.stop().await?;
     consumer.compare(&writer, &world.server).await.map(drop)
 }
