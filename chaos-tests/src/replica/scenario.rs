@@ -152,6 +152,10 @@ impl Run<'_> {
 
     /// Adds a replica, and strikes once its tables are there. A lock on its position keeps the copy from ending before.
     async fn copy(&mut self, fault: Fault) -> Result<()> {
+        // It would wait for the copy, which waits for this function.
+        if self.site.alter_waits() {
+            self.site.alter().await?;
+        }
         self.site.replica.sql("CREATE DATABASE r").await?;
         let locker = self.site.replica.session("r").await?;
         let positions = "CREATE SCHEMA pgcapture; CREATE TABLE pgcapture.sources (id text PRIMARY KEY, \

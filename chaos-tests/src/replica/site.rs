@@ -64,6 +64,12 @@ impl Site {
         })
     }
 
+    /// Tells whether the next change of the schema waits for every older snapshot, as that of a copy.
+    pub(super) fn alter_waits(&self) -> bool {
+        let ddl = DDL.get(self.ddl_count % DDL.len());
+        ddl.is_some_and(|ddl| ddl.contains("CONCURRENTLY"))
+    }
+
     /// Makes the next change of the schema.
     pub(super) async fn alter(&mut self) -> Result<()> {
         let ddl = DDL.get(self.ddl_count % DDL.len()).unwrap_or(&"");
