@@ -20,6 +20,10 @@ test *options:
 bench kind="capture" *options:
     cargo run --release -p pgcapture-node -- bench {{kind}} {{options}}
 
+# The highest rate that each reader keeps up with for a minute, Debezium and the Go pgcapture too.
+sustained *options:
+    deploy/peers/build | xargs -d '\n' cargo run --release -p pgcapture-node -- bench capture --mode sustained {{options}}
+
 # Kill the node under load and compare the stream with what was committed.
 chaos *options:
     cargo build --release -p pgcapture-node

@@ -118,11 +118,16 @@ fetch_cargo_deny() {
 }
 
 check_scripts() {
-    local script
-    for script in deploy/quickstart deploy/lib/*.sh .ci/run; do
+    local script unformatted
+    for script in deploy/quickstart deploy/lib/*.sh deploy/peers/build deploy/profile .ci/run; do
         bash -n "$script"
     done
-    shellcheck -x deploy/quickstart .ci/run
+    shellcheck -x deploy/quickstart deploy/peers/build deploy/profile .ci/run
+    # The peers' types are checked where their libraries are: by deploy/peers/build.
+    if command -v gofmt >/dev/null; then
+        unformatted=$(gofmt -l deploy/peers)
+        [[ -z $unformatted ]] || fail 1 "$unformatted is not formatted" "gofmt -w deploy/peers"
+    fi
 }
 
 documentation() {

@@ -30,6 +30,7 @@ mod replica;
 mod report;
 mod sessions;
 mod stuck;
+mod sustained;
 mod workload;
 mod writer;
 

@@ -23,6 +23,7 @@ use super::{
     peer::{self, Cost},
     progress::Progress,
     report::Report,
+    sustained::{self, Plan, SustainedArgs},
     workload::Table,
 };
 
@@ -38,6 +39,8 @@ enum Mode {
     CatchUp,
     /// Slot to a consumer in another process that acknowledges every message.
     EndToEnd,
+    /// The highest rate of inserts at which the durable log lags less than a second, beside other readers.
+    Sustained,
 }
 
 impl Mode {
@@ -46,6 +49,7 @@ impl Mode {
             Self::Follow => "follow",
             Self::CatchUp => "catch-up",
             Self::EndToEnd => "end-to-end",
+            Self::Sustained => "sustained",
         }
     }
 
@@ -55,7 +59,7 @@ impl Mode {
             ..AgentLimits::default()
         };
         match self {
-            Self::CatchUp => limits,
+            Self::CatchUp | Self::Sustained => limits,
             Self::Follow | Self::EndToEnd => AgentLimits {
                 catch_up_above: u64::MAX,
                 ..limits
@@ -70,19 +74,20 @@ pub(super) struct CaptureArgs {
     /// What to measure.
     #[arg(long, value_enum, default_value_t = Mode::Follow)]
     mode: Mode,
-    /// Who decodes: slot, log (the write-ahead log itself, in whichever mode) or auto.
-    #[arg(long, default_value_t = ReaderWish::Slot)]
-    reader: ReaderWish,
+    /// Who decodes: slot, log (the write-ahead log itself, in whichever mode) or auto. Without it the slot; in sustained
+    /// the log, then the slot.
+    #[arg(long)]
+    reader: Option<ReaderWish>,
     /// Which table.
     #[arg(long, value_enum, default_value_t = Table::Narrow)]
     table: Table,
     /// Rows of a transaction.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..))]
     tx_rows: u64,
-    /// Changes of a run; half inserts, half updates.
+    /// Changes of a run; half inserts, half updates. In sustained the most inserts of a trial.
     #[arg(long, value_parser = clap::value_parser!(u64).range(2..))]
     rows: Option<u64>,
-    /// Rounds; the result is their median.
+    /// Rounds; the result is their median. Not for sustained.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
     /// What the consumer of end-to-end is made of.
@@ -92,6 +97,14 @@ pub(super) struct CaptureArgs {
     log: LogPlaceArgs,
     #[command(flatten)]
     database: DatabaseArgs,
+    #[command(flatten)]
+    sustained: SustainedArgs,
+}
+
+impl CaptureArgs {
+    fn reader(&self) -> ReaderWish {
+        self.reader.unwrap_or(ReaderWish::Slot)
+    }
 }
 
 /// What all rounds read.
@@ -110,6 +123,29 @@ pub(super) async fn run(
     data: &Path,
     progress: &Progress,
 ) -> anyhow::Result<Report> {
+    if args.mode == Mode::Sustained {
+        let is_embedded = Keeper::start(&args.log, progress)
+            .await?
+            .new_topic()
+            .is_none();
+        ensure!(
+            is_embedded,
+            "sustained cannot bound what a topic keeps: leave --log out"
+        );
+        let plan = Plan {
+            args: &args.sustained,
+            database: &args.database,
+            reader: args.reader,
+            table: args.table,
+            transaction_rows: args.tx_rows,
+            rows_max: args.rows,
+        };
+        return sustained::run(&plan, data, progress).await;
+    }
+    ensure!(
+        !args.sustained.names_readers(),
+        "--peer and --only need --mode sustained"
+    );
     let measure = async |database: &_| measure(args, database, data, progress).await;
     measured(&args.database, progress, measure).await
 }
@@ -147,7 +183,7 @@ async fn measure(
     let is_consumed = args.mode == Mode::EndToEnd;
     Ok(Report::new("capture")
         .what("mode", args.mode.as_str())
-        .what("reader", args.reader.as_str())
+        .what("reader", args.reader().as_str())
         .what("log", keeper.as_str())
         .what("client", is_consumed.then_some(args.client.as_str()))
         .what("table", args.table.as_str())
@@ -255,7 +291,7 @@ async fn fill(
 ) -> anyhow::Result<Load> {
     let rows = args.rows.unwrap_or(match args.mode {
         Mode::CatchUp => args.table.rows_of_a_gibibyte(),
-        Mode::Follow | Mode::EndToEnd => args.table.rows(),
+        Mode::Follow | Mode::EndToEnd | Mode::Sustained => args.table.rows(),
     });
     database.prepare(args.table).await?;
     let begin = database.wal_end().await?;
@@ -288,7 +324,7 @@ async fn round(
 ) -> anyhow::Result<Cost> {
     database.copy_slot().await?;
     let cost = match args.mode {
-        Mode::Follow | Mode::CatchUp => {
+        Mode::Follow | Mode::CatchUp | Mode::Sustained => {
             let durable = reached(node.log.as_ref(), load.end);
             capture(args, database, &node, durable).await?
         }
@@ -324,7 +360,7 @@ async fn capture(
     done: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<Cost> {
     let (cpu, began) = (own_cpu(), Instant::now());
-    let agent = node.capture(database.config.clone(), args.mode.limits(args.reader));
+    let agent = node.capture(database.config.clone(), args.mode.limits(args.reader()));
     tokio::select! {
         done = done => done?,
         trouble = trouble(&agent) => return Err(trouble),
@@ -335,7 +371,7 @@ async fn capture(
     };
     let reader = agent.status().borrow().reader.clone();
     ensure!(
-        args.reader != ReaderWish::Log || reader.handover_count == 0,
+        args.reader() != ReaderWish::Log || reader.handover_count == 0,
         "the slot has decoded: {}",
         reader.reason
     );

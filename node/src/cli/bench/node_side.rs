@@ -73,9 +73,15 @@ pub(super) struct NodeSide {
 impl NodeSide {
     /// Opens an empty log.
     pub(super) fn open(data: &Path) -> anyhow::Result<Self> {
+        Self::open_keeping(data, EmbeddedLogOptions::default().retention_bytes)
+    }
+
+    /// The same for one that keeps no more than this.
+    pub(super) fn open_keeping(data: &Path, retention_bytes: Option<u64>) -> anyhow::Result<Self> {
         let folder = Folder::new(Some(data))?;
         let options = EmbeddedLogOptions {
             source: STREAM.to_owned(),
+            retention_bytes,
             ..EmbeddedLogOptions::default()
         };
         let log = EmbeddedLog::open(folder.path().join("log"), options)?;

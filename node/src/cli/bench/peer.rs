@@ -58,22 +58,28 @@ pub(super) async fn is_there(database: &Database) -> bool {
     run(command).await.is_ok()
 }
 
-/// Has the receiver read a fresh copy of the slot, with the options that we use.
-///
-/// It ends when a message beyond its end position arrives: the row that marks the end of the load is written
-/// after that position, so it ends with its last byte and not with a keepalive later.
-pub(super) async fn receive(database: &Database, end: Lsn) -> anyhow::Result<Cost> {
-    database.copy_slot().await?;
+/// The receiver on the slot of a run, with the options that we use.
+pub(super) fn receiver(database: &Database) -> Command {
     let mut command = Command::new(database.program(RECEIVER));
     command.args(["-d", &database.url, "--slot", RUN_SLOT, "--start"]);
     command.args(["-f", "/dev/null", "--no-loop"]);
     command.args(["-o", "proto_version=1", "-o", "binary=true"]);
     command.args(["-o", "messages=true", "-o"]);
     command.arg(format!("publication_names={PUBLICATION}"));
-    command.arg(format!("--endpos={end}"));
     if let Some(password) = &database.password {
         command.env("PGPASSWORD", password.expose());
     }
+    command
+}
+
+/// Has the receiver read a fresh copy of the slot.
+///
+/// It ends when a message beyond its end position arrives: the row that marks the end of the load is written
+/// after that position, so it ends with its last byte and not with a keepalive later.
+pub(super) async fn receive(database: &Database, end: Lsn) -> anyhow::Result<Cost> {
+    database.copy_slot().await?;
+    let mut command = receiver(database);
+    command.arg(format!("--endpos={end}"));
     let cost = measure(run(command)).await?;
     database.drop_slot(RUN_SLOT).await?;
     Ok(cost)

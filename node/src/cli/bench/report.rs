@@ -50,8 +50,15 @@ pub(super) struct Report {
     fields: Map<String, Value>,
     headline: Vec<String>,
     lines: Vec<Line>,
-    /// Whether the third column has aims and not spreads.
-    has_aims: bool,
+    beside: Beside,
+}
+
+/// What the third column has.
+#[derive(Clone, Copy, Debug)]
+enum Beside {
+    Spreads,
+    Aims,
+    Notes,
 }
 
 /// One line of the table.
@@ -84,6 +91,19 @@ impl View for Aimed {
     }
 }
 
+/// A line with a note.
+#[derive(Clone, Debug, Serialize)]
+struct Noted(Line);
+
+impl View for Noted {
+    const COLUMNS: &'static [output::Column] =
+        &[("FIGURE", false), ("VALUE", false), ("NOTE", false)];
+
+    fn cells(&self) -> Vec<String> {
+        self.0.cells()
+    }
+}
+
 impl Report {
     /// Begins the report of a measurement.
     pub(super) fn new(benchmark: &str) -> Self {
@@ -91,16 +111,22 @@ impl Report {
             fields: Map::from_iter([("benchmark".to_owned(), benchmark.into())]),
             headline: vec![benchmark.to_owned()],
             lines: Vec::new(),
-            has_aims: false,
+            beside: Beside::Spreads,
         }
     }
 
     /// Begins one whose figures are shown beside aims.
     pub(super) fn with_aims(benchmark: &str) -> Self {
         Self {
-            has_aims: true,
+            beside: Beside::Aims,
             ..Self::new(benchmark)
         }
+    }
+
+    /// Has the figures shown beside notes.
+    pub(super) const fn with_notes(mut self) -> Self {
+        self.beside = Beside::Notes;
+        self
     }
 
     /// Tells something of what was run.
@@ -217,11 +243,12 @@ impl Report {
     pub(super) fn print(mut self, global: &Global) -> io::Result<()> {
         if matches!(global.output, Format::Table | Format::Wide) {
             output::talk(&format!("{}\n", self.headline.join(", ")));
-            if self.has_aims {
-                let lines: Vec<Aimed> = self.lines.into_iter().map(Aimed).collect();
-                return output::list(global, &lines);
-            }
-            return output::list(global, &self.lines);
+            let lines = self.lines.into_iter();
+            return match self.beside {
+                Beside::Spreads => output::list(global, lines.as_slice()),
+                Beside::Aims => output::list(global, &Vec::from_iter(lines.map(Aimed))),
+                Beside::Notes => output::list(global, &Vec::from_iter(lines.map(Noted))),
+            };
         }
         // The figures of a debug build mean nothing.
         self.part("debug_build", cfg!(debug_assertions));
@@ -248,7 +275,7 @@ fn words(name: &str, value: &Value) -> Option<String> {
         "log_bytes" => format!("{mib} MiB of log"),
         "written_rate" => format!("{number:.0} transactions/s"),
         "seconds" => format!("{number} s"),
-        "nodes" | "processors" | "runs" | "sessions" | "workers" | "tables" => {
+        "nodes" | "processors" | "runs" | "sessions" | "workers" | "writers" | "tables" => {
             format!("{number} {name}")
         }
         "instances" => format!("{number} servers"),

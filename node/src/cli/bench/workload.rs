@@ -119,6 +119,31 @@ impl Table {
         ]
     }
 
+    /// The same for [`append`], the load that costs the server least, so that readers are measured and not writers:
+    /// inserts of ready-made rows, without an index.
+    pub(super) fn setup_appending(self, transaction_rows: u64) -> Vec<String> {
+        let mut statements = self.setup();
+        statements.extend([
+            format!("ALTER TABLE {SCHEMA}.t DROP CONSTRAINT t_pkey, REPLICA IDENTITY FULL"),
+            format!("ALTER PUBLICATION {PUBLICATION} SET (publish = 'insert')"),
+            format!("CALL {SCHEMA}.load(0, {transaction_rows}, {transaction_rows}, false)"),
+            format!("CREATE TABLE {SCHEMA}.model AS TABLE {SCHEMA}.t"),
+            format!("VACUUM (FREEZE, ANALYZE) {SCHEMA}.model"),
+            format!(
+                "CREATE PROCEDURE {SCHEMA}.append(transactions int, INOUT last_commit pg_lsn) \
+                 LANGUAGE plpgsql AS $$
+                 BEGIN
+                   FOR n IN 1..transactions LOOP
+                     INSERT INTO {SCHEMA}.t TABLE {SCHEMA}.model;
+                     last_commit := pg_current_wal_insert_lsn();
+                     COMMIT;
+                   END LOOP;
+                 END $$"
+            ),
+        ]);
+        statements
+    }
+
     /// SQL that writes `rows` changes, to be run one by one.
     pub(super) fn fill(self, rows: u64, transaction_rows: u64) -> Vec<String> {
         let half = rows.div_ceil(2);
@@ -144,6 +169,11 @@ impl Table {
     pub(super) fn mark(self, rows: u64) -> String {
         format!("CALL {SCHEMA}.load({rows}, {rows} + 1, 1, false)")
     }
+}
+
+/// SQL that commits so many transactions, and answers with the end of WAL just before the last commit.
+pub(super) fn append(transactions: u64) -> String {
+    format!("CALL {SCHEMA}.append({transactions}, NULL)")
 }
 
 #[cfg(test)]

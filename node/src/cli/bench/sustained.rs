@@ -1,0 +1,285 @@
+//! `bench capture --mode sustained`: the highest rate of committed changes at which a reader's lag stays below a second.
+//!
+//! One reader after the other has the server to itself. A short probe estimates its rate; a rate counts when it has held
+//! for the whole time. First nobody reads, which shows what PostgreSQL can commit at all.
+
+mod backlog;
+mod load;
+mod reader;
+mod search;
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use pgcapture_engine::reader_choice::ReaderWish;
+use serde_json::{Map, Value, json};
+
+use self::{
+    load::Pace,
+    reader::{Reader, SETTINGS, Stage, Who},
+    search::{Limit, Search, Trial},
+};
+use super::{
+    database::{Database, DatabaseArgs, RUN_SLOT},
+    peer::{self, RECEIVER},
+    progress::Progress,
+    replica::SUBSCRIPTION,
+    report::Report,
+    workload::{SCHEMA, Table},
+};
+
+/// A probe takes one part in so many of a trial's time.
+const PROBE_PART: u32 = 8;
+
+/// A JVM is slow until it has compiled. So a program is probed again, for such a part of the time and so often at most,
+/// while it gets faster by this factor.
+const WARM_UP_PART: u32 = 4;
+const WARM_UPS_MAX: u32 = 6;
+const WARM_UP_GAIN: f64 = 1.15;
+
+/// Arguments of this mode alone.
+#[derive(Args, Debug)]
+pub(super) struct SustainedArgs {
+    /// How long a rate of sustained must hold.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    seconds: u64,
+    /// Another reader for sustained; may be repeated. It is run with a url, a slot and a publication, and prints
+    /// line by line how many changes it has.
+    #[arg(long = "peer", value_name = "NAME=PROGRAM", value_parser = named_program)]
+    peers: Vec<(String, PathBuf)>,
+    /// Only these readers of sustained: nobody, log, slot, pg_recvlogical, subscription, or those of --peer.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    only: Vec<String>,
+}
+
+impl SustainedArgs {
+    pub(super) const fn names_readers(&self) -> bool {
+        !self.peers.is_empty() || !self.only.is_empty()
+    }
+}
+
+fn named_program(text: &str) -> Result<(String, PathBuf), &'static str> {
+    let parts = text.split_once('=');
+    let parts = parts.filter(|(name, program)| !name.is_empty() && !program.is_empty());
+    let (name, program) = parts.ok_or("write it as NAME=PROGRAM")?;
+    Ok((name.to_owned(), program.into()))
+}
+
+/// What is measured.
+#[derive(Debug)]
+pub(super) struct Plan<'a> {
+    pub(super) args: &'a SustainedArgs,
+    pub(super) database: &'a DatabaseArgs,
+    /// `None`: log and slot.
+    pub(super) reader: Option<ReaderWish>,
+    pub(super) table: Table,
+    pub(super) transaction_rows: u64,
+    /// Changes of a trial.
+    pub(super) rows_max: Option<u64>,
+}
+
+impl Plan<'_> {
+    fn readers(&self) -> anyhow::Result<Vec<(&str, Who)>> {
+        let both = vec![ReaderWish::Log, ReaderWish::Slot];
+        let ours = self.reader.map_or(both, |reader| vec![reader]);
+        let mut all = vec![("nobody", Who::Nobody)];
+        all.extend(ours.iter().map(|wish| (wish.as_str(), Who::Ours(*wish))));
+        all.extend([(RECEIVER, Who::Receiver), (SUBSCRIPTION, Who::Subscription)]);
+        for (name, program) in &self.args.peers {
+            let is_new = all.iter().all(|(known, _)| known != name);
+            ensure!(is_new, "two readers are called {name}");
+            all.push((name, Who::Program(program.clone())));
+        }
+        let names: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
+        let only = &self.args.only;
+        for name in only {
+            let is_known = names.contains(&name.as_str());
+            ensure!(is_known, "--only knows {}, not {name}", names.join(", "));
+        }
+        all.retain(|(name, _)| only.is_empty() || only.iter().any(|wanted| wanted == name));
+        Ok(all)
+    }
+}
+
+pub(super) async fn run(
+    plan: &Plan<'_>,
+    data: &Path,
+    progress: &Progress,
+) -> anyhow::Result<Report> {
+    let readers = plan.readers()?;
+    progress.step("starting PostgreSQL");
+    let database = Database::open(plan.database, &SETTINGS).await?;
+    let server = database.server.as_ref();
+    let stage = Stage {
+        database: &database,
+        server: server
+            .context("sustained overloads a server and fills its disk: leave --url out")?,
+        data,
+        table: plan.table,
+        transaction_rows: plan.transaction_rows,
+    };
+    let mut setup = plan.table.setup_appending(plan.transaction_rows);
+    // The Go pgcapture takes the slot's name for the publication's.
+    setup.push(format!(
+        "CREATE PUBLICATION {RUN_SLOT} FOR TABLE {SCHEMA}.t WITH (publish = 'insert')"
+    ));
+    database.run(setup).await?;
+    let mut found = Vec::new();
+    for (name, who) in readers {
+        if who == Who::Receiver && !peer::is_there(&database).await {
+            progress.result("pg_recvlogical was not found: it is left out (see --pg-bin)");
+            continue;
+        }
+        let search = match Box::pin(search(plan, &stage, (name, &who), progress)).await {
+            // Somebody else's program must not cost the figures of all.
+            Err(error) if matches!(who, Who::Program(_)) => Err(format!("{error:#}")),
+            search => Ok(search.with_context(|| format!("measure {name}"))?),
+        };
+        found.push(Found { name, who, search });
+    }
+    let report = Report::new("capture")
+        .what("mode", "sustained")
+        .what("table", plan.table.as_str())
+        .what("transaction_rows", plan.transaction_rows)
+        .what("seconds", plan.args.seconds)
+        .what("writers", load::writers())
+        .what("socket", database.socket)
+        .what("server_version", database.version.as_str())
+        .runs(1);
+    Ok(tell(report.with_notes(), &found))
+}
+
+async fn search(
+    plan: &Plan<'_>,
+    stage: &Stage<'_>,
+    (name, who): (&str, &Who),
+    progress: &Progress,
+) -> anyhow::Result<Search> {
+    let time = Duration::from_secs(plan.args.seconds);
+    let rate_max = plan.rows_max.map_or(f64::INFINITY, |rows| rows as f64) / time.as_secs_f64();
+    let part = |part| Pace {
+        rate: rate_max,
+        time: time / part,
+    };
+    let mut reader = Reader::start(who, stage).await?;
+    let mut estimate = rate_max;
+    if *who != Who::Nobody {
+        progress.step(format!("{name}: estimating"));
+        load::greet(stage, &mut reader).await?;
+        estimate = load::probe(stage, &mut reader, part(PROBE_PART)).await?;
+    }
+    if matches!(who, Who::Program(_)) {
+        for _ in 0..WARM_UPS_MAX {
+            progress.step(format!("{name}: warming up, {estimate:.0} changes/s"));
+            let before = estimate;
+            estimate = load::probe(stage, &mut reader, part(WARM_UP_PART)).await?;
+            if estimate < before * WARM_UP_GAIN {
+                break;
+            }
+        }
+    }
+    let mut search = Search::new(estimate, rate_max);
+    while let Some(rate) = search.next_rate() {
+        progress.step(match rate.is_finite() {
+            true => format!("{name}: trying {rate:.0} changes/s"),
+            false => format!("{name}: writing as fast as possible"),
+        });
+        reader = reader.renew(stage).await?;
+        load::greet(stage, &mut reader).await?;
+        let trial = load::trial(stage, &mut reader, Pace { rate, time }).await?;
+        let end = match trial.failed_by {
+            None => "held for",
+            Some(Limit::Disk) => "had filled the disk after",
+            Some(_) => "failed after",
+        };
+        progress.result(&format!(
+            "{name:15} {:9.0} changes/s {end} {:.1} s, lag at most {:.2} s",
+            trial.committed, trial.seconds, trial.lag_seconds_max
+        ));
+        search.trials.push(trial);
+    }
+    reader.stop().await?;
+    Ok(search)
+}
+
+/// What became of one reader.
+struct Found<'a> {
+    name: &'a str,
+    who: Who,
+    search: Result<Search, String>,
+}
+
+impl Found<'_> {
+    fn rate(&self) -> Option<f64> {
+        Some(self.search.as_ref().ok()?.best()?.committed)
+    }
+
+    /// The same for people and for programs.
+    fn told(&self, peer_rate: Option<f64>) -> (String, Value) {
+        let search = match &self.search {
+            Ok(search) => search,
+            Err(error) => return (format!("not measured: {error}"), json!({ "error": error })),
+        };
+        let ratio = self.rate().zip(peer_rate).map(|(rate, peer)| rate / peer);
+        let best = search.best().filter(|_| self.who != Who::Nobody);
+        let lag = best.map(|best| best.lag_seconds_max);
+        let limit = match (search.limit(), search.failed()) {
+            (Limit::Reader, Some(failed)) => format!("fell behind at {:.0}", failed.committed),
+            (Limit::Writers, _) => "the writers were the limit".to_owned(),
+            (Limit::Disk, _) => "free disk space was the limit".to_owned(),
+            _ => "no higher rate was tried".to_owned(),
+        };
+        let mut notes = Vec::from_iter(ratio.map(|ratio| format!("ratio {ratio:.2}")));
+        notes.extend(lag.map(|lag| format!("lag at most {lag:.2} s")));
+        notes.push(limit);
+        let fields = json!({
+            "rate": self.rate(),
+            "ratio": ratio,
+            "lag_seconds_max": lag,
+            "limit": search.limit().as_str(),
+            "trials": Vec::from_iter(search.trials.iter().map(trial_fields)),
+        });
+        (notes.join(", "), fields)
+    }
+}
+
+fn trial_fields(trial: &Trial) -> Value {
+    json!({
+        "asked_rate": trial.asked,
+        "rate": trial.committed,
+        "seconds": trial.seconds,
+        "lag_seconds_max": trial.lag_seconds_max,
+        "held": trial.failed_by.is_none(),
+    })
+}
+
+fn tell(mut report: Report, found: &[Found<'_>]) -> Report {
+    let peer = found.iter().find(|one| one.who == Who::Receiver);
+    let peer_rate = peer.and_then(Found::rate);
+    // The first of ours stands where programs find it in the other modes.
+    let ours = found.iter().find(|one| matches!(one.who, Who::Ours(_)));
+    if let Some((ours, rate)) = ours.zip(ours.and_then(Found::rate)) {
+        report.part("reader", ours.name);
+        report.part("rate", rate);
+        if let Some(peer_rate) = peer_rate {
+            report.part("peer", RECEIVER);
+            report.part("peer_rate", peer_rate);
+            report.part("ratio", rate / peer_rate);
+        }
+    }
+    let mut readers = Map::new();
+    for one in found {
+        let (note, fields) = one.told(peer_rate);
+        let rate = one
+            .rate()
+            .map_or("-".to_owned(), |rate| format!("{rate:.0}"));
+        report.line(&format!("{}, per second", one.name), rate, note);
+        readers.insert(one.name.to_owned(), fields);
+    }
+    report.part("readers", readers);
+    report
+}

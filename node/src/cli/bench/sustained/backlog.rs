@@ -1,0 +1,84 @@
+//! What is committed and not yet read, and since when: one clock for the lag of every reader.
+
+use std::{collections::VecDeque, time::Duration};
+
+use pgcapture_engine::lsn::Lsn;
+
+/// How far a reader is.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Reached {
+    /// It has every transaction whose commit begins before this.
+    Position(Lsn),
+    /// It has so many changes of this backlog.
+    Changes(u64),
+}
+
+/// The last commit of one call of a writer.
+#[derive(Clone, Copy, Debug)]
+struct Commit {
+    at: Duration,
+    begins: Lsn,
+    /// All up to here.
+    changes: u64,
+}
+
+/// Times count from any one moment. Bounded by its writers, which stop when a reader is behind.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    unread: VecDeque<Commit>,
+    pub(super) committed: u64,
+    pub(super) committed_at: Duration,
+    pub(super) read: u64,
+    pub(super) lag_max: Duration,
+}
+
+impl Backlog {
+    pub(super) fn commit(&mut self, changes: u64, begins: Lsn, at: Duration) {
+        self.committed += changes;
+        self.committed_at = at;
+        self.unread.push_back(Commit {
+            at,
+            begins,
+            changes: self.committed,
+        });
+    }
+
+    /// A commit counts as read when that is seen, so that a look that comes late hides no lag.
+    pub(super) fn look(&mut self, reached: Reached, now: Duration) {
+        while let Some(oldest) = self.unread.front() {
+            self.lag_max = self.lag_max.max(now.saturating_sub(oldest.at));
+            let is_read = match reached {
+                Reached::Position(position) => position > oldest.begins,
+                Reached::Changes(changes) => changes >= oldest.changes,
+            };
+            if !is_read {
+                return;
+            }
+            self.read = oldest.changes;
+            self.unread.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lag_is_the_age_of_the_oldest_commit_that_was_not_seen_read() {
+        let second = Duration::from_secs;
+        let mut backlog = Backlog::default();
+        backlog.commit(10, Lsn(100), second(1));
+        backlog.commit(10, Lsn(200), second(2));
+        for (reached, now, read, lag) in [
+            (Reached::Position(Lsn(100)), 2, 0, 1),
+            (Reached::Position(Lsn(101)), 3, 10, 2),
+            (Reached::Changes(19), 5, 10, 3),
+            (Reached::Changes(20), 6, 20, 4),
+            (Reached::Changes(20), 60, 20, 4),
+        ] {
+            backlog.look(reached, second(now));
+            assert_eq!((backlog.read, backlog.lag_max), (read, second(lag)));
+        }
+    }
+}

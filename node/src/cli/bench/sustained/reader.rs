@@ -1,0 +1,238 @@
+//! Those who read the load, and how each tells how far it is. What a slot has confirmed says only how often its
+//! reader confirms, so it counts for nobody.
+//!
+//! A program is run as `PROGRAM URL SLOT PUBLICATION`; slot (of pgoutput) and publication are there, under one name.
+//! It prints the number of changes that it has so far, a line each time and within 20 ms of a change, confirms them
+//! now and then, and ends when its stdin does, or is killed.
+
+use std::{
+    path::{Path, PathBuf},
+    process::Stdio,
+};
+
+use anyhow::{Context as _, bail, ensure};
+use futures_util::FutureExt as _;
+use pgcapture_actors::agent::{AgentHandle, AgentLimits};
+use pgcapture_engine::{lsn::Lsn, reader_choice::ReaderWish};
+use pgcapture_world::{Server, Session};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader, Lines},
+    process::{Child, ChildStdout, Command},
+};
+
+use super::backlog::Reached;
+use crate::cli::bench::{
+    database::{Database, RUN_SLOT, start_server},
+    node_side::{NodeSide, trouble},
+    peer,
+    workload::{PUBLICATION, SCHEMA, Table},
+};
+
+/// For the source, and for the server of the subscription.
+pub(super) const SETTINGS: [(&str, &str); 5] = [
+    // WAL goes while it is written, and is written once.
+    ("max_wal_size", "1GB"),
+    ("wal_init_zero", "off"),
+    ("wal_recycle", "off"),
+    ("synchronous_commit", "off"),
+    // Nobody can read such a commit before it is flushed, by default up to 0.6 s later.
+    ("wal_writer_delay", "10ms"),
+];
+
+/// What our log keeps.
+const LOG_BYTES_MAX: u64 = 1 << 30;
+
+/// Ahead of the receiver by what the socket holds, which is in its favour.
+const SENT: &str = "SELECT coalesce(max(sent_lsn), '0/0') FROM pg_stat_get_wal_senders() \
+     JOIN pg_replication_slots ON pid = active_pid";
+
+const APPLIED: &str = "SELECT coalesce(max(remote_lsn), '0/0') FROM pg_replication_origin_status";
+
+/// Who reads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Who {
+    Nobody,
+    Ours(ReaderWish),
+    Receiver,
+    Subscription,
+    Program(PathBuf),
+}
+
+/// Where everybody is measured, and with what.
+#[derive(Debug)]
+pub(super) struct Stage<'a> {
+    pub(super) database: &'a Database,
+    pub(super) server: &'a Server,
+    pub(super) data: &'a Path,
+    pub(super) table: Table,
+    pub(super) transaction_rows: u64,
+}
+
+/// One that runs.
+#[derive(Debug)]
+pub(super) enum Reader {
+    Nobody,
+    Ours(ReaderWish, AgentHandle, NodeSide),
+    Receiver(Child, Session),
+    Subscription(Session, Box<Server>),
+    Program {
+        process: Child,
+        lines: Lines<BufReader<ChildStdout>>,
+        changes: u64,
+        /// Those of earlier backlogs.
+        before: u64,
+    },
+}
+
+impl Reader {
+    /// Starts one on an empty table and a new slot.
+    pub(super) async fn start(who: &Who, stage: &Stage<'_>) -> anyhow::Result<Self> {
+        let Stage {
+            database, server, ..
+        } = stage;
+        database.drop_slot(RUN_SLOT).await?;
+        make_room(server).await?;
+        if *who != Who::Nobody {
+            let slot =
+                format!("SELECT pg_create_logical_replication_slot('{RUN_SLOT}', 'pgoutput')");
+            database.run([slot]).await?;
+        }
+        Ok(match who {
+            Who::Nobody => Self::Nobody,
+            &Who::Ours(reader) => {
+                let node = NodeSide::open_keeping(stage.data, Some(LOG_BYTES_MAX))?;
+                let limits = AgentLimits {
+                    reader,
+                    ..AgentLimits::default()
+                };
+                Self::Ours(reader, node.capture(database.config.clone(), limits), node)
+            }
+            Who::Receiver => Self::Receiver(
+                spawn(peer::receiver(database))?,
+                server.session("postgres").await?,
+            ),
+            Who::Subscription => {
+                let target = start_server(Some(server.programs()), &SETTINGS).await?;
+                let session = target.session("postgres").await?;
+                let subscribe = format!(
+                    "CREATE SUBSCRIPTION {RUN_SLOT} CONNECTION '{}' PUBLICATION {PUBLICATION} \
+                     WITH (binary, create_slot = false, copy_data = false)",
+                    database.url
+                );
+                for statement in stage.table.setup_appending(1).iter().chain([&subscribe]) {
+                    session.sql(statement).await?;
+                }
+                Self::Subscription(session, Box::new(target))
+            }
+            Who::Program(program) => {
+                let mut command = Command::new(program);
+                // By TCP in any case: JDBC knows no other way.
+                command.args([&server.url("postgres"), RUN_SLOT, RUN_SLOT]);
+                let mut process = spawn(command)?;
+                let output = process.stdout.take().context("the peer has a stdout")?;
+                Self::Program {
+                    process,
+                    lines: BufReader::new(output).lines(),
+                    changes: 0,
+                    before: 0,
+                }
+            }
+        })
+    }
+
+    /// Empties the table. Peers run on, so that a JVM stays warm. Ours starts anew: after a `TRUNCATE` the slot would
+    /// decode for a while in the log reader's place.
+    pub(super) async fn renew(self, stage: &Stage<'_>) -> anyhow::Result<Self> {
+        if let Self::Ours(reader, ..) = self {
+            self.stop().await?;
+            return Self::start(&Who::Ours(reader), stage).await;
+        }
+        if let Self::Subscription(_, target) = &self {
+            make_room(target).await?;
+        }
+        make_room(stage.server).await?;
+        Ok(self)
+    }
+
+    /// Ends a backlog of so many changes, all of them read.
+    pub(super) fn settle(&mut self, committed: u64) -> anyhow::Result<()> {
+        if let Self::Program {
+            changes, before, ..
+        } = self
+        {
+            *before += committed;
+            ensure!(
+                changes == before,
+                "it has counted {changes} changes of {before}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Tells how far it is; ours by what is durable in the log.
+    pub(super) async fn reached(&mut self) -> anyhow::Result<Reached> {
+        let position = match self {
+            Self::Nobody => Lsn(u64::MAX),
+            Self::Ours(wish, agent, node) => {
+                if let Some(trouble) = trouble(agent).now_or_never() {
+                    return Err(trouble);
+                }
+                let reader = agent.status().borrow().reader.clone();
+                ensure!(
+                    *wish != ReaderWish::Log || reader.handover_count == 0,
+                    "the slot has decoded: {}",
+                    reader.reason
+                );
+                node.log.tail().borrow().resume_lsn
+            }
+            Self::Receiver(process, source) => {
+                if let Some(status) = process.try_wait()? {
+                    bail!("it has ended ({status})");
+                }
+                source.value(SENT).await?.parse()?
+            }
+            Self::Subscription(target, _) => target.value(APPLIED).await?.parse()?,
+            Self::Program {
+                lines,
+                changes,
+                before,
+                ..
+            } => {
+                while let Some(line) = lines.next_line().now_or_never() {
+                    let line = line?.context("it has ended")?;
+                    let number = line.parse();
+                    *changes =
+                        number.with_context(|| format!("it has printed {line:?} for a number"))?;
+                }
+                return Ok(Reached::Changes(changes.saturating_sub(*before)));
+            }
+        };
+        Ok(Reached::Position(position))
+    }
+
+    pub(super) async fn stop(self) -> anyhow::Result<()> {
+        match self {
+            Self::Nobody | Self::Subscription(..) => {}
+            Self::Ours(_, agent, node) => {
+                agent.drain().await;
+                node.close().await;
+            }
+            Self::Receiver(mut process, _) | Self::Program { mut process, .. } => {
+                process.kill().await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn spawn(mut command: Command) -> anyhow::Result<Child> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let process = command.kill_on_drop(true).spawn();
+    process.with_context(|| format!("run {}", command.as_std().get_program().display()))
+}
+
+/// Gives the table's space back, and that of the WAL that no slot needs.
+async fn make_room(server: &Server) -> anyhow::Result<()> {
+    server.sql(&format!("TRUNCATE {SCHEMA}.t")).await?;
+    server.sql("CHECKPOINT").await.map(drop)
+}

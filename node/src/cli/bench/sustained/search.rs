@@ -1,0 +1,157 @@
+//! Decides which rate is tried next, and what the trials have shown.
+//!
+//! A rate that is too high fails within seconds and one that holds takes the whole time. So the search begins a little
+//! above the estimate and goes down; it goes up only as long as nothing has failed.
+
+/// The first rate, as a part of the estimate.
+const FIRST: f64 = 1.05;
+
+/// The steps down. They grow: what fails again and again does so by stalls, which a little less does not mend.
+const DOWN: [f64; 6] = [0.92, 0.92, 0.88, 0.8, 0.7, 0.5];
+
+/// The steps up.
+const UP: [f64; 3] = [1.12, 1.2, 1.5];
+
+/// Writers that commit less than this part of what was asked could do no more.
+const KEPT_PACE: f64 = 0.98;
+
+/// Why a rate is not higher.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Limit {
+    /// It has lagged at a higher one.
+    Reader,
+    /// PostgreSQL has committed no more.
+    Writers,
+    /// The disk has no room for more.
+    Disk,
+    /// No higher one was tried.
+    Search,
+}
+
+impl Limit {
+    pub(super) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Reader => "reader",
+            Self::Writers => "writers",
+            Self::Disk => "disk",
+            Self::Search => "search",
+        }
+    }
+}
+
+/// How one rate went. Rates are changes a second.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Trial {
+    pub(super) asked: f64,
+    pub(super) committed: f64,
+    pub(super) seconds: f64,
+    pub(super) lag_seconds_max: f64,
+    /// `None` when it has held.
+    pub(super) failed_by: Option<Limit>,
+}
+
+/// The trials of one reader.
+#[derive(Clone, Debug)]
+pub(super) struct Search {
+    estimate: f64,
+    rate_max: f64,
+    pub(super) trials: Vec<Trial>,
+}
+
+impl Search {
+    pub(super) const fn new(estimate: f64, rate_max: f64) -> Self {
+        Self {
+            estimate,
+            rate_max,
+            trials: Vec::new(),
+        }
+    }
+
+    /// Returns `None` at the end.
+    pub(super) fn next_rate(&self) -> Option<f64> {
+        let rate = match self.trials.split_last() {
+            None => self.estimate * FIRST,
+            Some((last, before)) if self.best().is_none() => {
+                last.asked.min(last.committed) * DOWN.get(before.len())?
+            }
+            Some((last, before)) if self.limit() == Limit::Search && last.asked < self.rate_max => {
+                last.asked * UP.get(before.len())?
+            }
+            Some(_) => return None,
+        };
+        Some(rate.min(self.rate_max))
+    }
+
+    /// The fastest trial that has held.
+    pub(super) fn best(&self) -> Option<&Trial> {
+        let held = self.trials.iter().filter(|trial| trial.failed_by.is_none());
+        held.max_by(|one, other| one.committed.total_cmp(&other.committed))
+    }
+
+    /// The slowest trial that has failed.
+    pub(super) fn failed(&self) -> Option<&Trial> {
+        self.trials.iter().rfind(|trial| trial.failed_by.is_some())
+    }
+
+    pub(super) fn limit(&self) -> Limit {
+        let mut held = self.trials.iter().filter(|trial| trial.failed_by.is_none());
+        if held.any(|trial| trial.committed < trial.asked * KEPT_PACE) {
+            return Limit::Writers;
+        }
+        let failed_by = self.failed().and_then(|trial| trial.failed_by);
+        failed_by.unwrap_or(Limit::Search)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ANY: f64 = f64::INFINITY;
+
+    /// The rate, the limit and the number of trials, where reader and writers manage so much.
+    fn found(mut search: Search, reader: f64, writers: f64) -> (Option<u64>, Limit, usize) {
+        while let Some(asked) = search.next_rate() {
+            let committed = asked.min(writers);
+            search.trials.push(Trial {
+                asked,
+                committed,
+                seconds: 1.0,
+                lag_seconds_max: 0.0,
+                failed_by: (committed > reader).then_some(Limit::Reader),
+            });
+        }
+        let rate = search.best().map(|best| best.committed.round() as u64);
+        (rate, search.limit(), search.trials.len())
+    }
+
+    #[test]
+    fn a_good_estimate_costs_one_failure_and_one_whole_trial() {
+        let found = found(Search::new(100.0, ANY), 100.0, ANY);
+        assert_eq!(found, (Some(97), Limit::Reader, 2));
+    }
+
+    #[test]
+    fn a_low_estimate_is_raised_until_a_rate_fails() {
+        let found = found(Search::new(100.0, ANY), 125.0, ANY);
+        assert_eq!(found, (Some(118), Limit::Reader, 3));
+    }
+
+    #[test]
+    fn what_was_committed_counts_and_not_what_was_asked() {
+        let kept_up = found(Search::new(ANY, ANY), ANY, 80.0);
+        assert_eq!(kept_up, (Some(80), Limit::Writers, 1));
+        let lagged = found(Search::new(500.0, ANY), 95.0, 100.0);
+        assert_eq!(lagged, (Some(92), Limit::Reader, 2));
+    }
+
+    #[test]
+    fn every_search_ends() {
+        let never = found(Search::new(100.0, ANY), 0.0, ANY);
+        assert_eq!(never, (None, Limit::Reader, DOWN.len() + 1));
+        let always = found(Search::new(100.0, ANY), ANY, ANY);
+        assert_eq!(always, (Some(212), Limit::Search, UP.len() + 1));
+        let bounded = found(Search::new(100.0, 50.0), ANY, ANY);
+        assert_eq!(bounded, (Some(50), Limit::Search, 1));
+    }
+}
