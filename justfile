@@ -20,6 +20,11 @@ test *options:
 bench kind="capture" *options:
     cargo run --release -p pgcapture-node -- bench {{kind}} {{options}}
 
+# The same under perf: flame graphs in target/profile, and the dearest places.
+[positional-arguments]
+profile *words:
+    deploy/profile "$@"
+
 # The highest rate that each reader keeps up with for a minute, Debezium and the Go pgcapture too.
 sustained *options:
     deploy/peers/build | xargs -d '\n' cargo run --release -p pgcapture-node -- bench capture --mode sustained {{options}}
