@@ -1,4 +1,4 @@
-//! The measuring consumer: one Capture stream in a process of its own, every message acknowledged by itself
+//! The measuring consumer: Capture streams in a process of their own, every message acknowledged by itself
 //! as old clients do, or by the batch.
 //!
 //! Checks that positions only grow, so that a figure is never one of messages lost or doubled.
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, bail, ensure};
 use bytes::{Bytes, BytesMut};
 use clap::ValueEnum;
-use futures_util::{FutureExt as _, StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, future::try_join_all, stream};
 use hdrhistogram::Histogram;
 use pgcapture_proto::pgcapture::{
     CaptureAck, CaptureMessage, CaptureRequest, Change, capture_request,
@@ -16,7 +16,11 @@ use pgcapture_proto::pgcapture::{
 };
 use prost_types::{ListValue, Value, value::Kind};
 use serde::{Deserialize, Serialize};
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{
+    sync::{Barrier, Semaphore, SemaphorePermit, mpsc},
+    task::coop::unconstrained,
+    time::{sleep, timeout},
+};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Streaming, transport::Channel};
 
@@ -41,8 +45,66 @@ const POSTGRES_EPOCH: Duration = Duration::from_secs(946_684_800);
 /// Largest latency that is told apart, in microseconds.
 const LATENCY_MAX: u64 = 60_000_000;
 
-/// What to consume.
+/// What a slow consumer takes for a change.
+const SLOW_PAUSE: Duration = Duration::from_millis(10);
+
+/// Streams that are being opened at once: a node ends a session that waits too long for its turn.
+const OPENING_MAX: usize = 25;
+
+/// The consumers of one process, each with a connection of its own.
 #[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Crowd {
+    /// They read as fast as they can; the answer is one [`Done`] for all.
+    Fast(Vec<Order>),
+    /// They take their time over each change, until they are ended.
+    Slow(Vec<Order>),
+}
+
+impl Crowd {
+    /// Starts their process and waits until all streams are open.
+    pub(super) async fn start(&self) -> anyhow::Result<Child> {
+        let mut child = Child::start(KIND, self).await?;
+        let (Self::Fast(orders) | Self::Slow(orders)) = self;
+        for _ in orders {
+            let () = child.answer().await?;
+        }
+        Ok(child)
+    }
+}
+
+/// Lets the consumers of a crowd open a few at a time, and then begin together.
+struct Gate {
+    opening: Semaphore,
+    all: Barrier,
+}
+
+/// A consumer's way through the [`Gate`].
+struct Turn<'a> {
+    place: Option<SemaphorePermit<'a>>,
+    all: &'a Barrier,
+}
+
+impl Gate {
+    async fn turn(&self) -> anyhow::Result<Turn<'_>> {
+        Ok(Turn {
+            place: Some(self.opening.acquire().await?),
+            all: &self.all,
+        })
+    }
+}
+
+impl Turn<'_> {
+    /// Something has come, so the session is open; the first time, waits for the others.
+    async fn received(&mut self) {
+        if let Some(place) = self.place.take() {
+            drop(place);
+            self.all.wait().await;
+        }
+    }
+}
+
+/// What to consume.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Order {
     /// Address of the node.
     pub(super) address: String,
@@ -120,14 +182,47 @@ pub(super) struct Done {
 
 /// Starts a consumer whose stream is open; it answers with [`Done`].
 pub(super) async fn start(order: &Order) -> anyhow::Result<Child> {
-    let mut child = Child::start(KIND, order).await?;
-    let () = child.answer().await?;
-    Ok(child)
+    Crowd::Fast(vec![order.clone()]).start().await
 }
 
 /// Consumes as ordered: the work of the child.
-pub(super) async fn run(order: &Order) -> anyhow::Result<()> {
+pub(super) async fn run(crowd: &Crowd) -> anyhow::Result<()> {
+    let (Crowd::Fast(orders) | Crowd::Slow(orders)) = crowd;
+    let gate = Gate {
+        opening: Semaphore::new(OPENING_MAX),
+        all: Barrier::new(orders.len()),
+    };
+    if matches!(crowd, Crowd::Slow(_)) {
+        return tokio::select! {
+            read = try_join_all(orders.iter().map(|order| slow(order, &gate))) => match read {
+                Ok(_) => Ok(()),
+                // The runtime would wait for the thread that listens to the parent, and the parent for an answer.
+                Err(error) => child::answer(&format!("{error:#}")).and(Err(error)),
+            },
+            ended = child::parent_ended() => ended,
+        };
+    }
     let began = Instant::now();
+    let reading = try_join_all(orders.iter().map(|order| fast(order, &gate)));
+    let read = match orders.len() {
+        1 => reading.await?,
+        // They share a task, whose budget the first few would use up at every turn.
+        _ => unconstrained(reading).await?,
+    };
+    child::answer(&Done {
+        seconds: began.elapsed().as_secs_f64(),
+        cpu_seconds: measure::own_cpu().as_secs_f64(),
+        latency: read.first().and_then(|(tally, _)| tally.latency()),
+    })?;
+    // The last acknowledgements are still under way; a dump ends only when they have arrived.
+    child::parent_ended().await?;
+    drop(read);
+    Ok(())
+}
+
+/// Reads everything; returns what keeps the stream open as well.
+async fn fast(order: &Order, gate: &Gate) -> anyhow::Result<(Tally, impl Sized)> {
+    let turn = gate.turn().await?;
     let channel = frames::connect(&order.address).await?;
     let mut parameters = order.wants.parameters();
     parameters.push(("BatchSize", f64::from(order.batch).into()));
@@ -135,19 +230,34 @@ pub(super) async fn run(order: &Order) -> anyhow::Result<()> {
     let mut tally = Tally::new(order)?;
     let (mut by_hand, mut generated_parts) = (None, None);
     match order.client {
-        ClientKind::Raw => by_hand = Some(raw(order, channel, init, &mut tally).await?),
+        ClientKind::Raw => by_hand = Some(raw(order, channel, init, turn, &mut tally).await?),
         ClientKind::Generated => {
-            generated_parts = Some(generated(order, channel, init, &mut tally).await?);
+            generated_parts = Some(generated(order, channel, init, turn, &mut tally).await?);
         }
     }
-    child::answer(&Done {
-        seconds: began.elapsed().as_secs_f64(),
-        cpu_seconds: measure::own_cpu().as_secs_f64(),
-        latency: tally.latency(),
-    })?;
-    // The last acknowledgements are still under way; a dump ends only when they have arrived.
-    child::parent_ended().await?;
-    drop((by_hand, generated_parts));
+    Ok((tally, (by_hand, generated_parts)))
+}
+
+/// Takes changes one by one, so that each acknowledgement makes room for one more: the dearest way for a node.
+async fn slow(order: &Order, gate: &Gate) -> anyhow::Result<()> {
+    let mut turn = gate.turn().await?;
+    let init = frames::init(&order.uri, order.wants.parameters());
+    let mut stream = Stream::open(frames::connect(&order.address).await?, &init).await?;
+    let mut tally = Tally::new(order)?;
+    stream.receive().await?;
+    turn.received().await;
+    child::answer(&())?;
+    while tally.changes < order.changes {
+        let Some(message) = stream.next() else {
+            stream.receive().await?;
+            continue;
+        };
+        sleep(SLOW_PAUSE).await;
+        let (delivered, mut ack) = (frames::look(&message)?, BytesMut::new());
+        tally.count(delivered.position()?, delivered.changes)?;
+        delivered.acknowledge(&mut ack);
+        stream.send(ack.freeze()).await?;
+    }
     Ok(())
 }
 
@@ -155,12 +265,14 @@ async fn raw(
     order: &Order,
     channel: Channel,
     init: CaptureRequest,
+    mut turn: Turn<'_>,
     tally: &mut Tally,
 ) -> anyhow::Result<Stream> {
     let mut stream = Stream::open(channel, &init).await?;
     child::answer(&())?;
     while tally.changes < order.changes {
         stream.receive().await?;
+        turn.received().await;
         let mut acks = BytesMut::new();
         while let Some(message) = stream.next() {
             let delivered = frames::look(&message)?;
@@ -178,6 +290,7 @@ async fn generated(
     order: &Order,
     channel: Channel,
     init: CaptureRequest,
+    mut turn: Turn<'_>,
     tally: &mut Tally,
 ) -> anyhow::Result<(mpsc::Sender<Vec<CaptureRequest>>, Streaming<CaptureMessage>)> {
     let mut client = DbLogGatewayClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -189,6 +302,7 @@ async fn generated(
     while tally.changes < order.changes {
         let message = timeout(SILENCE_MAX, stream.message()).await;
         let mut received = message.context("the stream is silent")??;
+        turn.received().await;
         // Each message has its own acknowledgement; those of messages that came together cross
         // the threads of this process together.
         let mut acks = Vec::new();

@@ -1,4 +1,6 @@
-//! `bench log`: from a full log to one consumer in another process. No PostgreSQL is needed.
+//! `bench log`: from a full log to consumers in another process. No PostgreSQL is needed.
+
+mod program;
 
 use std::path::Path;
 
@@ -10,12 +12,13 @@ use pgcapture_engine::{
     lsn::{Lsn, PgTime},
 };
 use pgcapture_proto::pgcapture::{Change, Field, Message, field, message};
+use pgcapture_settings::process::raise_open_files;
 use prost::Message as _;
 
 use super::{
-    consumer::{self, ClientKind, Done, Wants},
+    consumer::{ClientKind, Crowd, Done, Order, Wants},
     keeper::{Keeper, LogPlaceArgs},
-    measure::{Spread, own_cpu, resident_mib},
+    measure::{Spread, own_cpu, resident_mib, with_memory},
     node_side::{STREAM, Served},
     progress::Progress,
     report::Report,
@@ -29,6 +32,12 @@ const TRANSACTION_WAL_BYTES: u64 = 256 << 10;
 
 /// Changes in a message of batched delivery.
 const BATCH_SIZE: u32 = 1_000;
+
+/// Consumers of a kind at most: each has a connection, and leaves a subscription every round.
+const CONSUMERS_MAX: i64 = 2_000;
+
+/// What the rate beside slow consumers is compared with.
+const PEER: &str = "the same without slow ones";
 
 /// How the consumer gets its changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -66,6 +75,15 @@ pub(super) struct LogArgs {
     /// What the consumer is made of.
     #[arg(long, value_enum, default_value_t = ClientKind::Generated)]
     client: ClientKind,
+    /// Consumers at once, each of which reads all changes; the rate is their sum.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=CONSUMERS_MAX))]
+    consumers: u32,
+    /// Consumers beside them that take 10 ms for a change.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=CONSUMERS_MAX))]
+    pub(super) slow: u32,
+    /// A program to measure, such as "python3 consumer.py": it is given ADDRESS STREAM/NAME and prints a line a change.
+    #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["delivery", "client", "consumers"])]
+    consumer: Option<String>,
     /// Changes of a run.
     #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) rows: u64,
@@ -81,29 +99,59 @@ pub(super) struct Reads {
     pub(super) rates: Vec<f64>,
     /// Processor seconds of this process for a million.
     costs: Vec<f64>,
+    /// The same of the consumers.
+    consumer_costs: Vec<f64>,
+    /// The most memory that this process had.
+    peak_mib: f64,
 }
 
 impl Reads {
-    /// Lets one consumer read everything; returns what it says.
-    pub(super) async fn add(&mut self, served: &Served, args: &LogArgs) -> anyhow::Result<Done> {
-        let order = consumer::Order {
+    /// Lets the consumers read everything, beside so many slow ones.
+    pub(super) async fn add(
+        &mut self,
+        served: &Served,
+        args: &LogArgs,
+        slow: u32,
+        data: &Path,
+    ) -> anyhow::Result<()> {
+        raise_open_files();
+        let order = |number| Order {
             address: served.address.clone(),
             // A subscription of its own, which starts at the begin.
-            uri: format!("{STREAM}/{}", self.rates.len()),
+            uri: format!("{STREAM}/{}-{slow}-{number}", self.rates.len()),
             changes: args.rows,
             batch: args.delivery.batch(),
             client: args.client,
             latency_from: None,
             wants: Wants::Log,
         };
+        let mut children = Vec::new();
+        if slow > 0 {
+            let orders = (args.consumers..args.consumers + slow).map(order);
+            children.push(Crowd::Slow(orders.collect()).start().await?);
+        }
+        let read = async {
+            if let Some(line) = &args.consumer {
+                return program::run(line, &order(0), data).await;
+            }
+            let crowd = Crowd::Fast((0..args.consumers).map(order).collect());
+            let mut child = crowd.start().await?;
+            let done: Done = child.answer().await?;
+            children.push(child);
+            Ok(done)
+        };
         let cpu = own_cpu();
-        let mut child = consumer::start(&order).await?;
-        let done: Done = child.answer().await?;
+        let (done, peak_mib) = with_memory(resident_mib, Box::pin(read)).await?;
         let cpu = own_cpu().saturating_sub(cpu).as_secs_f64();
-        child.end().await?;
-        self.rates.push(args.rows as f64 / done.seconds);
-        self.costs.push(cpu / (args.rows as f64 / 1e6));
-        Ok(done)
+        for child in children {
+            child.end().await?;
+        }
+        let changes = args.rows as f64 * f64::from(args.consumers);
+        self.rates.push(changes / done.seconds);
+        self.costs.push(cpu / (changes / 1e6));
+        self.consumer_costs.push(done.cpu_seconds / (changes / 1e6));
+        self.peak_mib = self.peak_mib.max(peak_mib);
+        Ok(())
     }
 
     /// The rate of the last round.
@@ -119,9 +167,15 @@ impl Reads {
 
 /// What both measurements tell of what they run.
 pub(super) fn report(benchmark: &str, args: &LogArgs) -> Report {
+    let is_ours = args.consumer.is_none();
     Report::new(benchmark)
-        .what("delivery", args.delivery.as_str())
-        .what("client", args.client.as_str())
+        .what("delivery", is_ours.then_some(args.delivery.as_str()))
+        .what(
+            "client",
+            args.consumer.as_deref().unwrap_or(args.client.as_str()),
+        )
+        .what("consumers", args.consumers)
+        .what("slow_consumers", args.slow)
         .what("rows", args.rows)
         .what("transaction_rows", TRANSACTION_CHANGES)
         .runs(args.runs)
@@ -138,23 +192,33 @@ pub(super) async fn run(
     let node = keeper.open(data).await?;
     fill(node.log.as_ref(), args.rows).await?;
     let served = node.serve().await?;
-    let mut reads = Reads::default();
+    let before = resident_mib();
+    let (mut reads, mut alone) = (Reads::default(), Reads::default());
     for round in 1..=args.runs {
         progress.step(format!("round {round} of {}", args.runs));
-        let done = reads.add(&served, args).await?;
+        if args.slow > 0 {
+            alone.add(&served, args, 0, data).await?;
+        }
+        reads.add(&served, args, args.slow, data).await?;
         progress.result(&format!(
             "{:.0} changes/s, {:.2} s of CPU per 1 M, the consumer's {:.2}",
             reads.last_rate(),
             reads.costs.last().copied().unwrap_or_default(),
-            done.cpu_seconds / (args.rows as f64 / 1e6)
+            reads.consumer_costs.last().copied().unwrap_or_default()
         ));
     }
     served.stop().await?;
     node.close().await;
     Ok(report("log", args)
         .what("log", keeper.as_str())
-        .rates(&reads.rates)
+        .rates_beside(&reads.rates, PEER, &alone.rates)
         .figure("cpu_seconds_per_million", reads.cost())
+        .figure(
+            "consumer_cpu_seconds_per_million",
+            Spread::median(reads.consumer_costs),
+        )
+        .figure("rss_before_mib", before)
+        .figure("rss_peak_mib", reads.peak_mib)
         .figure("rss_mib", resident_mib()))
 }
 

@@ -58,8 +58,8 @@ pub(super) async fn run(
     let (mut beside, mut ours) = (Reads::default(), Reads::default());
     for round in 1..=args.runs {
         progress.step(format!("round {round} of {}", args.runs));
-        beside.add(&here, args).await?;
-        ours.add(&there, args).await?;
+        beside.add(&here, args, args.slow, data).await?;
+        ours.add(&there, args, args.slow, data).await?;
         progress.result(&format!(
             "{:.0} changes/s, on the agent's node {:.0}",
             ours.last_rate(),

@@ -1,0 +1,93 @@
+//! A consumer that is a program of its own and prints a line a change, as those of `docs/consumers.md` do.
+//!
+//! It prints to a file that is looked at now and then: a pipe would wake the node's process for every line.
+
+use std::{
+    fs::File,
+    io::Read as _,
+    path::Path,
+    process::Stdio,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process_group};
+use tempfile::NamedTempFile;
+use tokio::process::{Child, Command};
+
+use crate::cli::bench::{
+    consumer::{Done, Order},
+    frames::{self, SILENCE_MAX, Stream},
+    measure::server_cpu,
+};
+
+/// How often its lines are counted.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+
+/// The program and what it has started, as `go run` does; killed when dropped, or it would reconnect for ever.
+struct Group(Pid);
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        if let Err(error) = kill_process_group(self.0, Signal::KILL) {
+            tracing::debug!(%error, "the consumer had ended");
+        }
+    }
+}
+
+/// Runs `line` with address and uri until it has printed all changes.
+pub(super) async fn run(line: &str, order: &Order, data: &Path) -> anyhow::Result<Done> {
+    subscribe(order).await?;
+    let printed = NamedTempFile::new_in(data)?;
+    let mut words = line.split_whitespace();
+    let mut command = Command::new(words.next().context("--consumer names no program")?);
+    command.args(words).args([&order.address, &order.uri]);
+    command.stdin(Stdio::null()).stdout(printed.reopen()?);
+    let process = command.process_group(0).spawn();
+    let mut process = process.with_context(|| format!("start {line}"))?;
+    let id = process.id().context("the consumer has an id")?;
+    let _group = Pid::from_raw(id.cast_signed()).map(Group);
+    let took = count(&mut process, printed.into_file(), order.changes).await;
+    Ok(Done {
+        seconds: took.with_context(|| format!("run {line}"))?.as_secs_f64(),
+        cpu_seconds: server_cpu(id).as_secs_f64(),
+        latency: None,
+    })
+}
+
+/// Leaves a subscription at the begin of the log: one that the program made would start at its end.
+async fn subscribe(order: &Order) -> anyhow::Result<()> {
+    let start = ("Start", "earliest".to_owned().into());
+    let init = frames::init(&order.uri, [start, ("MaxUnacked", 1.0.into())]);
+    let channel = frames::connect(&order.address).await?;
+    Stream::open(channel, &init).await?.receive().await
+}
+
+/// Returns the time from the first line to the last: that of a compiler or an interpreter's start is not in it.
+async fn count(process: &mut Child, mut printed: File, wanted: u64) -> anyhow::Result<Duration> {
+    let (mut began, mut heard) = (Instant::now(), Instant::now());
+    let (mut lines, mut text) = (0, Vec::new());
+    loop {
+        if lines == 0 {
+            began = Instant::now();
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+        let ended = process.try_wait()?;
+        text.clear();
+        if printed.read_to_end(&mut text)? > 0 {
+            heard = Instant::now();
+        }
+        lines += text.iter().filter(|byte| **byte == b'\n').count() as u64;
+        ensure!(lines <= wanted, "it printed more than a line a change");
+        if lines == wanted {
+            return Ok(began.elapsed());
+        }
+        if let Some(status) = ended {
+            bail!("it ended after {lines} of {wanted} lines ({status})");
+        }
+        ensure!(
+            heard.elapsed() < SILENCE_MAX,
+            "it is silent after {lines} of {wanted} lines"
+        );
+    }
+}
