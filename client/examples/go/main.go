@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"math"
 	"os"
 	"time"
 
@@ -35,27 +36,30 @@ func main() {
 	log.Fatal(err)
 }
 
-// follow acknowledges each change once it is printed, until the connection is lost.
+// follow acknowledges each batch of changes once it is printed, until the connection is lost.
 func follow(gateway pb.DBLogGatewayClient, uri string) error {
-	stream, err := gateway.Capture(context.Background())
+	stream, err := gateway.Capture(context.Background(), grpc.MaxCallRecvMsgSize(math.MaxInt32))
 	if err != nil {
 		return err
 	}
-	options, _ := structpb.NewStruct(map[string]any{"Client": "consumer.go", "Gaps": true})
+	options, _ := structpb.NewStruct(map[string]any{"Client": "consumer.go", "Gaps": true, "Mode": "ordered", "BatchSize": 1000})
 	init := &pb.CaptureInit{Uri: uri, Parameters: options}
 	request := &pb.CaptureRequest{Type: &pb.CaptureRequest_Init{Init: init}}
 	for {
 		stream.Send(request) // when it fails, Recv says why
-		message, err := stream.Recv()
+		answer, err := stream.Recv()
 		if err != nil {
 			return err
 		}
-		if message.Gap != nil {
-			log.Fatal("changes are missing: ", message.Gap) // log.Print goes on behind it
-		} else {
-			fmt.Println(message.Change.Op, message.Change.Table, row(message.Change))
+		ack := &pb.CaptureAck{Cumulative: true}
+		for _, message := range answer.Batch.Messages {
+			if message.Gap != nil {
+				log.Fatal("changes are missing: ", message.Gap) // log.Print goes on behind it
+			} else {
+				fmt.Println(message.Change.Op, message.Change.Table, row(message.Change))
+			}
+			ack.Checkpoint = message.Checkpoint
 		}
-		ack := &pb.CaptureAck{Checkpoint: message.Checkpoint}
 		request = &pb.CaptureRequest{Type: &pb.CaptureRequest_Ack{Ack: ack}}
 	}
 }

@@ -3,6 +3,7 @@
 import sys
 import time
 from collections.abc import Iterator
+from functools import cache
 from queue import SimpleQueue
 
 import grpc
@@ -17,20 +18,22 @@ TYPES = Transformer()
 
 
 def changes(address: str, uri: str) -> Iterator[pb.Change]:
-    """Yields each change; asking for the next one acknowledges the one before."""
+    """Yields each change; a batch is acknowledged when the change after it is asked for."""
     while True:
         requests = SimpleQueue()
         init = pb.CaptureInit(uri=uri)
-        init.parameters.update({"Client": "consumer.py", "Gaps": True})
+        init.parameters.update({"Client": "consumer.py", "Gaps": True, "Mode": "ordered", "BatchSize": 1000})
         requests.put(pb.CaptureRequest(init=init))
         try:
-            with grpc.insecure_channel(address) as channel:
-                for message in DBLogGatewayStub(channel).Capture(iter(requests.get, None)):
-                    if message.HasField("gap"):
-                        sys.exit(f"changes are missing: {message.gap}")  # print it to go on behind it
-                    else:
-                        yield message.change
-                    requests.put(pb.CaptureRequest(ack=pb.CaptureAck(checkpoint=message.checkpoint)))
+            with grpc.insecure_channel(address, [("grpc.max_receive_message_length", -1)]) as channel:
+                for answer in DBLogGatewayStub(channel).Capture(iter(requests.get, None)):
+                    for message in answer.batch.messages:
+                        if message.HasField("gap"):
+                            sys.exit(f"changes are missing: {message.gap}")  # print it to go on behind it
+                        else:
+                            yield message.change
+                    ack = pb.CaptureAck(checkpoint=message.checkpoint, cumulative=True)
+                    requests.put(pb.CaptureRequest(ack=ack))
         except grpc.RpcError as error:
             if error.code().name in FINAL:
                 raise
@@ -39,14 +42,18 @@ def changes(address: str, uri: str) -> Iterator[pb.Change]:
         time.sleep(1)
 
 
+@cache
+def loader(oid: int, form: str):
+    return TYPES.get_loader(oid, Format[form.upper()]).load
+
+
 def row(change: pb.Change) -> dict[str, object]:
     """Decodes a row, or the key of a deleted one. An enum or another type of your own comes as bytes."""
     values = {}
     for field in change.new or change.old:
         form = field.WhichOneof("value")  # binary, seldom text, and None for NULL
         try:
-            load = form and TYPES.get_loader(field.oid, Format[form.upper()]).load
-            values[field.name] = load and load(field.binary or field.text.encode())
+            values[field.name] = form and loader(field.oid, form)(field.binary or field.text.encode())
         except Exception as error:
             error.add_note(f"in column {field.name} of {change.schema}.{change.table}")
             raise
