@@ -46,7 +46,7 @@ fn the_slot_takes_over_in_the_middle_of_a_transaction_and_the_log_is_the_same() 
         for (round, odd) in (0..).zip([
             "INSERT INTO odd VALUES (1, '$')",
             "ALTER TABLE t ADD c int",
-            "TRUNCATE odd",
+            "TRUNCATE t",
         ]) {
             until(&agent, |it| it.reader.name == "log").await;
             world

@@ -1,6 +1,6 @@
 //! What to do with the rows of each file: the facts, prepared so that a row costs one look.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::BufMut as _;
 
@@ -15,11 +15,15 @@ use super::{
 #[derive(Debug)]
 pub(super) struct Catalog {
     pub(super) snapshot: Snapshot,
-    pub(super) files: BTreeMap<FileNode, File>,
-    classes: BTreeSet<u32>,
+    files: Vec<File>,
+    /// Places in `files`.
+    by_node: BTreeMap<FileNode, usize>,
+    by_oid: BTreeMap<u32, usize>,
+    /// The one that was asked for last: rows of one table come in runs.
+    last: Option<(FileNode, usize)>,
 }
 
-/// The file of a relation.
+/// The file of a relation, or what stands for it where there is none.
 #[derive(Debug)]
 pub(super) struct File {
     /// For people.
@@ -61,25 +65,37 @@ pub(super) struct Table {
 impl Catalog {
     pub(super) fn new(facts: &Facts) -> Self {
         let mut senders = Senders::new(facts);
-        let stored = facts.classes.values().filter(|it| it.file.number != 0);
+        let classes = || facts.classes.values();
         Self {
             snapshot: facts.snapshot.clone(),
-            files: stored
-                .map(|it| (it.file, file(facts, it, &mut senders)))
-                .collect(),
-            classes: facts.classes.keys().copied().collect(),
+            files: classes().map(|it| file(facts, it, &mut senders)).collect(),
+            by_node: classes().map(|it| it.file).zip(0..).collect(),
+            by_oid: classes().map(|it| it.oid).zip(0..).collect(),
+            last: None,
         }
     }
 
+    #[inline]
+    pub(super) fn by_node(&mut self, node: FileNode) -> Option<&mut File> {
+        if self.last.is_none_or(|(last, _)| last != node) {
+            self.last = Some((node, *self.by_node.get(&node)?));
+        }
+        self.files.get_mut(self.last?.1)
+    }
+
+    pub(super) fn by_oid(&mut self, oid: u32) -> Option<&mut File> {
+        self.files.get_mut(*self.by_oid.get(&oid)?)
+    }
+
     /// Says what it means that a row of a catalog was written. A file that is not known may be any catalog, rewritten.
-    pub(super) fn scope_of(&self, file: FileNode) -> Scope {
-        self.files.get(&file).map_or(Scope::Anything, |it| it.scope)
+    pub(super) fn scope_of(&mut self, file: FileNode) -> Scope {
+        self.by_node(file).map_or(Scope::Anything, |it| it.scope)
     }
 
     /// Tells whether a commit may have changed something that this does not show. A new table does not count: its first
     /// row names a file that is not known. So temporary tables cost nothing.
     pub(super) fn is_outdated_by(&self, commit: &End<'_>, scope: Scope) -> bool {
-        let is_known = |oid| oid == 0 || self.classes.contains(&oid);
+        let is_known = |oid| oid == 0 || self.by_oid.contains_key(&oid);
         let matters = match scope {
             Scope::Nothing => false,
             Scope::Relations => commit.invalidated().any(is_known),
@@ -90,7 +106,7 @@ impl Catalog {
 
     /// Has every table described again before its next row.
     pub(super) fn describe_again(&mut self) {
-        for file in self.files.values_mut() {
+        for file in &mut self.files {
             if let Rows::Published(table) = &mut file.rows {
                 table.is_described = false;
             }

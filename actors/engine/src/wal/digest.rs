@@ -13,12 +13,13 @@ use std::{
 pub struct Canonical {
     descriptions: BTreeMap<Vec<u8>, Vec<u8>>,
     begin: Vec<u8>,
+    truncated: Vec<u8>,
     has_changes: bool,
 }
 
 impl Canonical {
     /// Takes the next message. For one that counts it returns what must be the same beside it: the description of a
-    /// row's table, the Begin of a Commit.
+    /// row's table or of the truncated ones, the Begin of a Commit.
     pub fn context(&mut self, message: &[u8]) -> Option<&[u8]> {
         let relation = message.get(1..5).unwrap_or_default();
         match message.first()? {
@@ -29,6 +30,13 @@ impl Canonical {
             b'B' => (self.begin, self.has_changes) = (message.to_vec(), false),
             b'C' => return self.has_changes.then_some(&self.begin),
             b'O' | b'Y' => {}
+            b'T' => {
+                let ids = message.get(6..).unwrap_or_default().chunks(4);
+                let descriptions = ids.filter_map(|id| self.descriptions.get(id));
+                (self.truncated, self.has_changes) =
+                    (descriptions.flatten().copied().collect(), true);
+                return Some(&self.truncated);
+            }
             kind => {
                 self.has_changes = true;
                 let description = self

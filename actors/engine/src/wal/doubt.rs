@@ -35,9 +35,6 @@ pub enum Doubt {
         /// Its column.
         column: String,
     },
-    /// It changes the catalog together with the rows.
-    #[error("a table was truncated")]
-    Truncate,
     /// PostgreSQL may send the two in either order.
     #[error("a logical message is followed at once by a change of another subtransaction")]
     Order,

@@ -21,6 +21,7 @@ const COMMIT: (u8, u8) = (RM_XACT, 0x00);
 const ABORT: (u8, u8) = (RM_XACT, 0x20);
 const COMMIT_PREPARED: (u8, u8) = (RM_XACT, 0x30);
 const ABORT_PREPARED: (u8, u8) = (RM_XACT, 0x40);
+const INVALIDATIONS: (u8, u8) = (RM_XACT, 0x60);
 const RUNNING: (u8, u8) = (RM_STANDBY, 0x10);
 const MULTI_INSERT: (u8, u8) = (RM_HEAP2, 0x50);
 const NEW_CID: (u8, u8) = (RM_HEAP2, 0x70);
@@ -87,6 +88,8 @@ pub(super) enum Event<'a> {
         top_xid: u32,
         file: FileNode,
     },
+    /// A command that has changed a catalog is done: the rest of its transaction is decoded by the new rows.
+    CommandEnd,
     Commit(End<'a>),
     Abort(End<'a>),
     /// Every transaction before `oldest` has ended; `xids` are those that others do not see yet.
@@ -103,9 +106,9 @@ pub(super) struct Change<'a> {
     pub(super) lsn: Lsn,
     pub(super) kind: Kind,
     pub(super) file: FileNode,
-    /// The old key or row, or the prefix of a message; empty when there is none.
+    /// The old key or row, the prefix of a message, or the flags of a truncation; empty when there is none.
     pub(super) old: &'a [u8],
-    /// The new row, or the content of a message.
+    /// The new row, the content of a message, or the OIDs of what is truncated.
     pub(super) new: &'a [u8],
 }
 
@@ -220,10 +223,8 @@ impl<'a> Event<'a> {
             COMMIT | COMMIT_PREPARED => (database, Self::Commit(end(record, main()?, format)?)),
             ABORT | ABORT_PREPARED => (database, Self::Abort(end(record, main()?, format)?)),
             RUNNING => (database, running(main()?)?),
-            TRUNCATE => (
-                main()?.u32()?,
-                Self::Change(bare(Kind::Truncate, record.end)),
-            ),
+            INVALIDATIONS => (database, Self::CommandEnd),
+            TRUNCATE => truncate(record.end, main()?)?,
             MESSAGE => message(record.end, main()?)?,
             NEW_CID => {
                 let mut main = main()?;
@@ -372,6 +373,18 @@ fn running(mut main: Fields<'_>) -> Option<Event<'_>> {
     let (count, subtransactions) = (main.u32()? as usize, main.u32()? as usize);
     let (oldest, xids) = (main.skip(8)?.u32()?, main.skip(4)?.take(4 * count)?);
     (main.0.len() == 4 * subtransactions).then_some(Event::Running { oldest, xids })
+}
+
+fn truncate(lsn: Lsn, mut main: Fields<'_>) -> Option<(u32, Event<'_>)> {
+    let (database, count) = (main.u32()?, main.u32()? as usize);
+    let change = Change {
+        old: main.take(1)?,
+        new: main.skip(3)?.take(4 * count)?,
+        ..bare(Kind::Truncate, lsn)
+    };
+    main.0
+        .is_empty()
+        .then_some((database, Event::Change(change)))
 }
 
 fn message(lsn: Lsn, mut main: Fields<'_>) -> Option<(u32, Event<'_>)> {

@@ -57,7 +57,7 @@ pub struct Publication {
     pub is_via_root: bool,
     /// Whether stored generated columns are published without being listed.
     pub has_generated: bool,
-    /// The letters of pgoutput for the published operations, of `IUD`.
+    /// The letters of pgoutput for the published operations, of `IUDT`.
     pub operations: String,
     /// Its tables by OID.
     pub tables: BTreeMap<u32, Member>,
@@ -186,7 +186,7 @@ impl Class {
 
     /// Tells whether a publication can have its rows.
     pub(super) const fn is_publishable(&self) -> bool {
-        self.kind == 'r' && self.oid >= FIRST_NORMAL_OID
+        matches!(self.kind, 'r' | 'p') && self.oid >= FIRST_NORMAL_OID
     }
 }
 
@@ -212,8 +212,7 @@ impl Facts {
         let publication = &self.publication;
         let is_member = |it: &&Class| publication.is_for_all || self.members(it).next().is_some();
         let top = self.lineage(class).filter(is_member).last()?;
-        class
-            .is_publishable()
+        (class.is_publishable() && (class.kind != 'p' || publication.is_via_root))
             .then_some(if publication.is_via_root { top } else { class })
     }
 

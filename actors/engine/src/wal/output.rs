@@ -11,7 +11,9 @@ use super::{
     catalog::{Catalog, Rows, Table},
     doubt::Doubt,
     event::{Change, Kind},
+    fields::words,
     reorder::Changes,
+    send::Column,
     toast::{Toast, VALUE_BYTES_MAX},
     tuple::{Datum, Tuple},
     validity::Ended,
@@ -96,7 +98,7 @@ impl Output {
                 self.logical(change, true);
                 Ok(Written::Message)
             }
-            Kind::Truncate => Err(Doubt::Truncate),
+            Kind::Truncate => self.truncate(change, catalog, ended),
         }
     }
 
@@ -115,7 +117,7 @@ impl Output {
         catalog: &mut Catalog,
         ended: &Ended,
     ) -> Result<Written, Doubt> {
-        let Some(file) = catalog.files.get_mut(&change.file) else {
+        let Some(file) = catalog.by_node(change.file) else {
             return Ok(Written::UnknownFile);
         };
         let name = || file.name.clone();
@@ -124,11 +126,7 @@ impl Output {
         }
         let written = match &mut file.rows {
             Rows::Published(table) if table.operations.contains(&letter) => {
-                if self.write_begin() {
-                    return Ok(Written::Preface);
-                }
-                if !mem::replace(&mut table.is_described, true) {
-                    self.message.clone_from(&table.description);
+                if self.write_preface(table) {
                     return Ok(Written::Preface);
                 }
                 self.write_row(letter, change, table)
@@ -157,6 +155,58 @@ impl Output {
             self.toast.clear();
         }
         Ok(written)
+    }
+
+    #[cold]
+    fn truncate(
+        &mut self,
+        change: &Change<'_>,
+        catalog: &mut Catalog,
+        ended: &Ended,
+    ) -> Result<Written, Doubt> {
+        let mut published = Vec::new();
+        for oid in words(change.new) {
+            let Some(file) = catalog.by_oid(oid) else {
+                return Ok(Written::UnknownFile);
+            };
+            if !file.validity.holds(change.lsn, ended) {
+                return Err(Doubt::TableChanged(file.name.clone()));
+            }
+            match &mut file.rows {
+                // A partition that is published as its root is not named.
+                Rows::Published(table) if table.oid == oid && table.operations.contains(&b'T') => {
+                    if self.write_preface(table) {
+                        return Ok(Written::Preface);
+                    }
+                    published.push(oid.to_be_bytes());
+                }
+                Rows::Published(_) | Rows::Unpublished | Rows::Toast => {}
+                Rows::Unknown(what) => {
+                    let table = file.name.clone();
+                    return Err(Doubt::Table { table, what });
+                }
+            }
+        }
+        if published.is_empty() {
+            return Ok(Written::Nothing);
+        }
+        self.start(b'T').put_u32(published.len() as u32);
+        self.message.put_slice(change.old);
+        self.message.put_slice(published.as_flattened());
+        Ok(Written::Message)
+    }
+
+    /// Writes the next message that must come before a change of a table; tells whether there was one.
+    #[inline(always)]
+    fn write_preface(&mut self, table: &mut Table) -> bool {
+        if self.begin.is_some() {
+            return self.write_begin();
+        }
+        let is_due = !mem::replace(&mut table.is_described, true);
+        if is_due {
+            self.message.clone_from(&table.description);
+        }
+        is_due
     }
 
     /// Tells whether the Begin was still to be written.
@@ -197,30 +247,15 @@ impl Output {
         let (mut tuple, out) = (whole, &mut self.message);
         out.put_u16(table.sent.len() as u16);
         for &place in &table.sent {
-            // A partition may have its columns in another order than its root.
-            if place < tuple.place {
-                tuple = whole;
+            if place != tuple.place {
+                // A partition may have its columns in another order than its root.
+                let from = if place < tuple.place { whole } else { tuple };
+                tuple = seek(from, place, table).ok_or(None)?;
             }
-            let (column, mut datum) = loop {
-                let column = table.columns.get(tuple.place).ok_or(None)?;
-                let datum = tuple.next(column.storage).ok_or(None)?;
-                if tuple.place > place {
-                    break (column, datum);
-                }
-            };
-            if let Datum::External(pointer) = datum {
-                datum = self.toast.resolve(pointer).ok_or(None)?;
-            }
-            if column.is_null(datum) {
-                out.push(b'n');
-            } else if matches!(datum, Datum::External(_)) {
-                out.push(b'u');
-            } else {
-                out.push(b'b');
-                let put = column
-                    .put(datum, out)
-                    .filter(|()| out.len() <= VALUE_BYTES_MAX);
-                put.ok_or(Some(column.name.as_str()))?;
+            let column = table.columns.get(place).ok_or(None)?;
+            let datum = tuple.next(column.storage).ok_or(None)?;
+            if !column.put_usual(datum, out) {
+                put_value(column, datum, &self.toast, out)?;
             }
         }
         Ok(())
@@ -232,6 +267,37 @@ impl Output {
         self.message.push(letter);
         &mut self.message
     }
+}
+
+fn seek<'a>(mut tuple: Tuple<'a>, place: usize, table: &Table) -> Option<Tuple<'a>> {
+    for column in table.columns.get(tuple.place..place)? {
+        tuple.next(column.storage)?;
+    }
+    Some(tuple)
+}
+
+/// Writes any value behind its letter. Out of line, so that the loop over the usual ones keeps its registers.
+#[inline(never)]
+fn put_value<'t, 'v>(
+    column: &'t Column,
+    mut datum: Datum<'v>,
+    toast: &'v Toast,
+    out: &mut Vec<u8>,
+) -> Result<(), Option<&'t str>> {
+    if let Datum::External(pointer) = datum {
+        datum = toast.resolve(pointer).ok_or(None)?;
+    }
+    if column.is_null(datum) {
+        out.push(b'n');
+    } else if matches!(datum, Datum::External(_)) {
+        out.push(b'u');
+    } else {
+        out.push(b'b');
+        let put = column.put(datum, out);
+        put.filter(|()| out.len() <= VALUE_BYTES_MAX)
+            .ok_or(Some(column.name.as_str()))?;
+    }
+    Ok(())
 }
 
 const fn malformed(change: &Change<'_>) -> Doubt {

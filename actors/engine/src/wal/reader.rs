@@ -247,9 +247,9 @@ impl Decoding {
             Event::Commit(commit) => return self.commit(record, &commit),
             Event::Abort(abort) => self.open.abort(&abort),
             Event::Catalog { top_xid, file } => {
-                let transaction = self.open.open(top_xid, at)?;
-                transaction.scope = transaction.scope.max(self.catalog.scope_of(file));
+                self.open.alter(top_xid, at, self.catalog.scope_of(file))?
             }
+            Event::CommandEnd => self.open.end_command(xid, at),
             Event::Running { oldest, xids } => {
                 // A slot restarts at such a note. One that is still not visible may have committed a change of the
                 // schema before it, and wait for a synchronous standby.
@@ -285,6 +285,7 @@ impl Decoding {
         let Some(transaction) = transaction.filter(|_| is_wanted) else {
             return Ok(None);
         };
+        self.ended.send(record.lsn, transaction.settled);
         let is_ordered = transaction.ties.is_empty();
         let is_evicted = transaction.changes.is_none() && is_ordered;
         self.output.begin(Begin {

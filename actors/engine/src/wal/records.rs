@@ -1,7 +1,7 @@
 //! Cuts the log, which comes in pieces of any size, into its records (`xlogreader.c`).
 //!
 //! Every page is checked for its address, every record for its checksum and its link to the one before: none is
-//! passed over by mistake. A record that lies on one page of one piece is not copied.
+//! passed over by mistake. A record that lies on one page of one piece is borrowed from there.
 
 use super::{doubt::Doubt, fields::Fields, format::WalLayout};
 use crate::lsn::Lsn;
@@ -15,6 +15,9 @@ pub(super) const LONG_PAGE_HEADER_BYTES: usize = 40;
 
 /// The part of a record's header that stands before its checksum.
 const CHECKED_BYTES: usize = 20;
+
+/// Up to this size a copy costs less than a second call for the checksum.
+const JOINED_BYTES_MAX: usize = 1_024;
 
 /// Records begin at multiples of this.
 const ALIGNMENT: u64 = 8;
@@ -58,6 +61,8 @@ pub(super) struct Records {
     open: Option<u64>,
     partial: Vec<u8>,
     previous: Option<u64>,
+    /// For [`checksum`].
+    joined: Vec<u8>,
 }
 
 impl Records {
@@ -73,6 +78,7 @@ impl Records {
             open: None,
             partial: Vec::new(),
             previous: None,
+            joined: Vec::new(),
         }
     }
 
@@ -108,7 +114,7 @@ impl Records {
                 }
             }
         };
-        let Some(mut record) = parse(bytes, lsn, self.previous) else {
+        let Some(mut record) = parse(bytes, lsn, self.previous, &mut self.joined) else {
             return Err(malformed("a record", lsn));
         };
         self.previous = Some(lsn);
@@ -180,12 +186,17 @@ impl Records {
 }
 
 #[inline]
-fn parse(bytes: &[u8], lsn: u64, previous: Option<u64>) -> Option<Record<'_>> {
+fn parse<'a>(
+    bytes: &'a [u8],
+    lsn: u64,
+    previous: Option<u64>,
+    joined: &mut Vec<u8>,
+) -> Option<Record<'a>> {
     let mut fields = Fields(bytes);
     let (xid, link) = (fields.skip(4)?.u32()?, fields.u64()?);
-    let (info, manager, checksum) = (fields.u8()?, fields.u8()?, fields.skip(2)?.u32()?);
-    let found = crc32c::crc32c_append(crc32c::crc32c(fields.0), bytes.get(..CHECKED_BYTES)?);
-    (found == checksum && previous.is_none_or(|previous| previous == link)).then_some(Record {
+    let (info, manager, said) = (fields.u8()?, fields.u8()?, fields.skip(2)?.u32()?);
+    let found = checksum(fields.0, bytes.first_chunk()?, joined);
+    (found == said && previous.is_none_or(|previous| previous == link)).then_some(Record {
         lsn: Lsn(lsn),
         end: Lsn::ZERO,
         xid,
@@ -193,6 +204,17 @@ fn parse(bytes: &[u8], lsn: u64, previous: Option<u64>) -> Option<Record<'_>> {
         manager,
         body: fields.0,
     })
+}
+
+#[inline]
+fn checksum(body: &[u8], header: &[u8; CHECKED_BYTES], joined: &mut Vec<u8>) -> u32 {
+    if body.len() > JOINED_BYTES_MAX {
+        return crc32c::crc32c_append(crc32c::crc32c(body), header);
+    }
+    joined.clear();
+    joined.extend_from_slice(body);
+    joined.extend(*header);
+    crc32c::crc32c(joined)
 }
 
 #[cold]

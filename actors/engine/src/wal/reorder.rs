@@ -95,6 +95,8 @@ pub(super) struct Transaction {
     pub(super) changes: Option<Changes>,
     /// What it may have changed in the catalog.
     pub(super) scope: Scope,
+    /// Where the last command ends that did so. One in a subtransaction is not seen to end, which costs speed only.
+    pub(super) settled: Option<Lsn>,
     /// The ids of others that have a change where a message of this one ends. PostgreSQL sorts messages by their end and
     /// changes by their beginning: within a transaction such a tie comes out either way. After its commit, only those.
     pub(super) ties: Vec<u32>,
@@ -130,7 +132,7 @@ impl ReorderBuffer {
 
     /// Returns a transaction that has a record `at`.
     #[inline]
-    pub(super) fn open(&mut self, xid: u32, at: Lsn) -> Result<&mut Transaction, Doubt> {
+    fn open(&mut self, xid: u32, at: Lsn) -> Result<&mut Transaction, Doubt> {
         if self.open.len() > OPEN_MAX {
             return Err(Doubt::Limit("the open subtransactions are"));
         }
@@ -140,6 +142,7 @@ impl ReorderBuffer {
             first: at,
             changes: Some(self.spare.pop_if(|_| takes_spare).unwrap_or_default()),
             scope: Scope::Nothing,
+            settled: None,
             ties: Vec::new(),
         }))
     }
@@ -165,6 +168,25 @@ impl ReorderBuffer {
             self.evict();
         }
         Ok(())
+    }
+
+    /// Notes that a transaction, or one below it, has written a row of a catalog.
+    pub(super) fn alter(&mut self, top_xid: u32, at: Lsn, scope: Scope) -> Result<(), Doubt> {
+        if scope > Scope::Nothing {
+            let transaction = self.open(top_xid, at)?;
+            (transaction.scope, transaction.settled) = (transaction.scope.max(scope), None);
+        }
+        Ok(())
+    }
+
+    pub(super) fn end_command(&mut self, xid: u32, at: Lsn) {
+        if let Some(altering) = self
+            .open
+            .get_mut(&xid)
+            .filter(|it| it.scope > Scope::Nothing)
+        {
+            altering.settled.get_or_insert(at);
+        }
     }
 
     /// Forgets the changes of the largest transactions, until half of the room is free.
@@ -199,6 +221,7 @@ impl ReorderBuffer {
         Some(Transaction {
             first: parts.iter().map(|part| part.first).min()?,
             scope: parts.iter().map(|part| part.scope).max()?,
+            settled: parts.iter().find_map(|part| part.settled),
             changes: merge(&parts),
             ties: parts.into_iter().flat_map(|part| part.ties).collect(),
         })

@@ -146,6 +146,28 @@ impl Column {
         )
     }
 
+    /// Writes a number or a text behind pgoutput's letter and its length; tells whether it was one.
+    #[inline(always)]
+    pub(super) fn put_usual(&self, datum: Datum<'_>, out: &mut Vec<u8>) -> bool {
+        let (Datum::Plain(bytes), Sender::Scalar(scalar)) = (datum, &self.sender) else {
+            return false;
+        };
+        match (scalar, bytes) {
+            (Scalar::Number, &[a, b, c, d]) => out.extend([b'b', 0, 0, 0, 4, d, c, b, a]),
+            (Scalar::Number, &[a, b, c, d, e, f, g, h]) => {
+                out.extend([b'b', 0, 0, 0, 8]);
+                out.extend(u64::from_le_bytes([a, b, c, d, e, f, g, h]).to_be_bytes());
+            }
+            (Scalar::Bytes, _) => {
+                let [a, b, c, d] = (bytes.len() as u32).to_be_bytes();
+                out.extend([b'b', a, b, c, d]);
+                out.extend_from_slice(bytes);
+            }
+            (Scalar::Number | Scalar::Other(_), _) => return false,
+        }
+        true
+    }
+
     /// Writes a value behind its length.
     #[inline]
     pub(super) fn put(&self, datum: Datum<'_>, out: &mut Vec<u8>) -> Option<()> {

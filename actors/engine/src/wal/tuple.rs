@@ -43,7 +43,7 @@ impl<'a> Data<'a> {
         self.at = (self.at + mask) & !mask;
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn next(&mut self, storage: Storage) -> Option<Datum<'a>> {
         if let Ok(length) = usize::try_from(storage.length) {
             self.align(storage);
@@ -112,7 +112,7 @@ impl<'a> Tuple<'a> {
         })
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn next(&mut self, storage: Storage) -> Option<Datum<'a>> {
         self.place += 1;
         if self.place > self.count {

@@ -2,7 +2,8 @@
 //!
 //! SQL shows only today's catalog, and the log may be days old. A description holds from the last commit of the
 //! transactions that wrote its catalog rows, and the log tells where those ended. A deleted catalog row names nobody:
-//! where one could matter, the description holds only from the moment at which it was read.
+//! where one could matter, the description holds only from the moment at which it was read. For the last writer's own
+//! changes it holds from the end of its last command that altered anything: so for a `TRUNCATE`, and the rows behind it.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +19,8 @@ pub(super) struct Ended {
     commits: BTreeMap<u32, Lsn>,
     /// The first and the newest note of the oldest running transaction.
     notes: Option<[(u32, Lsn); 2]>,
+    /// The commit of the transaction that is sent, and from where on it has altered nothing.
+    sent: Option<(Lsn, Lsn)>,
 }
 
 impl Ended {
@@ -26,6 +29,10 @@ impl Ended {
         if self.commits.len() > COMMITS_MAX {
             self.commits.pop_first();
         }
+    }
+
+    pub(super) fn send(&mut self, commit: Lsn, settled: Option<Lsn>) {
+        self.sent = settled.map(|settled| (commit, settled));
     }
 
     pub(super) fn all_before(&mut self, oldest: u32, at: Lsn) {
@@ -67,15 +74,19 @@ impl Validity {
     /// Tells whether it holds for the record that ends at `lsn`.
     #[inline]
     pub(super) fn holds(&mut self, lsn: Lsn, ended: &Ended) -> bool {
-        if lsn <= self.from
-            && let Some(writers) = &self.writers
-            && let Some(last) = writers
-                .iter()
-                .try_fold(Lsn::ZERO, |last, xid| Some(ended.by(*xid)?.max(last)))
-        {
-            self.from = self.from.min(last);
+        lsn > self.from || self.prove(lsn, ended).unwrap_or(false)
+    }
+
+    fn prove(&mut self, lsn: Lsn, ended: &Ended) -> Option<bool> {
+        let (mut for_all, mut for_sent) = (Lsn::ZERO, Lsn::ZERO);
+        for xid in self.writers.as_ref()? {
+            let end = ended.by(*xid)?;
+            let own = ended.sent.filter(|(commit, _)| *commit == end);
+            for_all = for_all.max(end);
+            for_sent = for_sent.max(own.map_or(end, |(_, settled)| settled));
         }
-        lsn > self.from
+        self.from = self.from.min(for_all);
+        Some(lsn > for_sent)
     }
 }
 
@@ -92,6 +103,18 @@ mod tests {
         ended.commit(7, Lsn(300));
         assert!(!validity.holds(Lsn(200), &ended));
         assert!(validity.holds(Lsn(301), &ended));
+    }
+
+    #[test]
+    fn for_its_writer_alone_it_holds_before_the_commit() {
+        let mut ended = Ended::default();
+        let mut validity = Validity::new(Lsn(900), Some(vec![7]));
+        ended.commit(7, Lsn(300));
+        ended.send(Lsn(300), Some(Lsn(200)));
+        assert!(!validity.holds(Lsn(200), &ended));
+        assert!(validity.holds(Lsn(201), &ended));
+        ended.send(Lsn(400), Some(Lsn(100)));
+        assert!(!validity.holds(Lsn(201), &ended));
     }
 
     #[test]

@@ -119,7 +119,8 @@ async fn read_publication(
     let (writers, name) = (slot.writers(&["p"]), quote_literal(name));
     let sql = format!(
         "SELECT oid, {writers}, puballtables, pubviaroot, to_jsonb(p) ->> 'pubgencols' = 's', \
-         concat(CASE WHEN pubinsert THEN 'I' END, CASE WHEN pubupdate THEN 'U' END, CASE WHEN pubdelete THEN 'D' END) \
+         concat(CASE WHEN pubinsert THEN 'I' END, CASE WHEN pubupdate THEN 'U' END, CASE WHEN pubdelete THEN 'D' END, \
+         CASE WHEN pubtruncate THEN 'T' END) \
          FROM pg_publication p WHERE pubname = {name}"
     );
     let row = control

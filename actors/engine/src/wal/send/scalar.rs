@@ -59,18 +59,16 @@ impl Scalar {
     /// Writes a value behind its length.
     #[inline]
     pub(super) fn put(self, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
-        match (self, bytes) {
-            (Self::Number, &[a, b]) => out.extend_from_slice(&[0, 0, 0, 2, b, a]),
-            (Self::Number, &[a, b, c, d]) => out.extend_from_slice(&[0, 0, 0, 4, d, c, b, a]),
-            (Self::Number, _) => {
-                out.put_u32(8);
-                out.put_u64(u64::from_le_bytes(bytes.try_into().ok()?));
+        match self {
+            Self::Number => {
+                out.put_u32(bytes.len() as u32);
+                out.extend(bytes.iter().rev());
             }
-            (Self::Bytes, _) => {
+            Self::Bytes => {
                 out.put_u32(bytes.len() as u32);
                 out.extend_from_slice(bytes);
             }
-            (Self::Other(put), _) => with_length(out, |out| put(Fields(bytes), out))?,
+            Self::Other(put) => with_length(out, |out| put(Fields(bytes), out))?,
         }
         Some(())
     }
