@@ -9,7 +9,14 @@
 //! costs latency, so it is taken only while the stream is fast. Decides only: the caller reads, naps
 //! and waits. Owns no clock, `now` is passed in.
 
+mod trial;
+
 use std::time::Duration;
+
+use self::trial::NapTrial;
+
+/// From this backlog (bytes of WAL) on, changes have waited longer than any nap takes.
+const TRIAL_ABOVE: u64 = 8 << 20;
 
 /// How the pace is chosen. Rates are those of the replication stream's bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,12 +99,14 @@ pub struct ReadPace {
     window_bytes: u64,
     /// Bytes since the last nap.
     nap_bytes: usize,
+    trial: NapTrial,
+    is_trying: bool,
 }
 
 impl ReadPace {
     /// Starts on readiness.
     #[must_use]
-    pub const fn new(options: ReadPaceOptions) -> Self {
+    pub fn new(options: ReadPaceOptions) -> Self {
         Self {
             options,
             is_fast: false,
@@ -105,6 +114,16 @@ impl ReadPace {
             window_start: None,
             window_bytes: 0,
             nap_bytes: 0,
+            trial: NapTrial::default(),
+            is_trying: false,
+        }
+    }
+
+    /// Hears how much WAL is left to be sent: for a backlog over TCP longer naps are tried.
+    pub fn set_backlog(&mut self, bytes: u64) {
+        self.is_trying = bytes > TRIAL_ABOVE && self.options == ReadPaceOptions::TCP;
+        if !self.is_trying {
+            self.trial.interrupt();
         }
     }
 
@@ -119,6 +138,18 @@ impl ReadPace {
         self.window_bytes += bytes_read as u64;
         self.nap_bytes = self.nap_bytes.saturating_add(bytes_read);
         self.measure(now);
+        if self.is_trying {
+            // During a long nap more has piled up at the sender than our window holds.
+            let has_more = buffer_was_filled
+                || (self.trial.nap().is_some() && bytes_read >= self.options.read_bytes_min);
+            self.trial.count(bytes_read, !has_more, now);
+            match self.trial.nap() {
+                Some(_) if bytes_read == 0 => return Pace::OnReadiness,
+                Some(_) if has_more => return Pace::Now,
+                Some(nap) => return Pace::Nap(nap),
+                None => {}
+            }
+        }
         if buffer_was_filled && bytes_read > 0 {
             return Pace::Now;
         }
@@ -258,6 +289,18 @@ mod tests {
                 Some(&Pace::OnReadiness),
                 "{bytes} bytes a read"
             );
+        }
+    }
+
+    #[test]
+    fn long_naps_end_with_the_backlog() {
+        let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
+        let is_long =
+            |pace: &Pace| matches!(pace, Pace::Nap(nap) if *nap > ReadPaceOptions::TCP.nap_max);
+        for (backlog, has_long) in [(TRIAL_ABOVE + 1, true), (TRIAL_ABOVE, false)] {
+            pace.set_backlog(backlog);
+            let paces = feed(&mut pace, &mut now, 200, MICROS(2_000), 30_000);
+            assert_eq!(paces.iter().any(is_long), has_long);
         }
     }
 

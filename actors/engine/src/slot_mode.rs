@@ -2,12 +2,20 @@
 //! slot's SQL functions, and in which chunks.
 //!
 //! Catching up is up to ten times as fast, but each call decodes from `restart_lsn` again and takes
-//! temporary space on the source: it pays only for a backlog. Owns the present mode and when
+//! temporary space on the source: it pays only for a backlog, or one that is seen to come, and ends
+//! where it is measured to be the slower way. Owns the present mode and when
 //! catching up may be tried again. Decides only; the agent changes modes at transaction boundaries.
 
 use std::time::Duration;
 
-use crate::lsn::Lsn;
+use crate::{lsn::Lsn, reader_choice::Standing};
+
+/// The rate of a walsender is measured over at least this time, that of COPY over several chunks.
+const FOLLOW_WINDOW: Duration = Duration::from_secs(2);
+const COPY_WINDOW: Duration = Duration::from_secs(10);
+
+/// A backlog counts as what it will be in this time, if it goes on growing. COPY that was the slower one rests as long.
+const FORESIGHT: Duration = Duration::from_secs(30);
 
 /// A chunk without any transaction doubles the next one at most up to this many chunks: every call
 /// reads again from `restart_lsn`, so that many small ones would take quadratic time to reach the
@@ -71,6 +79,13 @@ pub struct SlotModeSwitch {
     /// By how much the next pause is longer than the first.
     retry_growth: u32,
     chunk_growth: u64,
+    /// Where the measuring of this mode began.
+    window: Option<Standing>,
+    /// Bytes of WAL a second of a walsender that was behind, just before the mode changed.
+    follow_rate: u64,
+    /// By how much the backlog is going to grow.
+    growth: u64,
+    is_copy_slower: bool,
 }
 
 impl SlotModeSwitch {
@@ -87,6 +102,10 @@ impl SlotModeSwitch {
             not_before: None,
             retry_growth: 1,
             chunk_growth: 1,
+            window: None,
+            follow_rate: 0,
+            growth: 0,
+            is_copy_slower: false,
         }
     }
 
@@ -100,22 +119,49 @@ impl SlotModeSwitch {
     /// the WAL between the position read and the server's end; `now` the time since any fixed
     /// moment.
     pub fn decide(&mut self, backlog: u64, is_at_boundary: bool, now: Duration) -> SlotMode {
-        if is_at_boundary {
-            self.mode = match self.mode {
-                SlotMode::Follow if self.may_catch_up(backlog, now) => {
-                    self.chunk_growth = 1;
-                    SlotMode::CatchUp
-                }
-                SlotMode::CatchUp if backlog < self.options.follow_below => SlotMode::Follow,
-                SlotMode::Follow | SlotMode::CatchUp => self.mode,
-            };
+        match self.mode {
+            _ if !is_at_boundary => {}
+            SlotMode::Follow if self.may_catch_up(backlog, now) => {
+                (self.mode, self.chunk_growth, self.window) = (SlotMode::CatchUp, 1, None);
+            }
+            SlotMode::CatchUp if self.is_copy_slower => {
+                self.not_before = Some(now + FORESIGHT);
+                self.follow();
+            }
+            SlotMode::CatchUp if backlog < self.options.follow_below => self.follow(),
+            SlotMode::Follow | SlotMode::CatchUp => {}
         }
         self.mode
     }
 
+    /// Hears where a reader stands that is behind, each time the server has said where its WAL ends.
+    pub fn measure(&mut self, at: Standing) {
+        let from = *self.window.get_or_insert(at);
+        let elapsed = at.now.saturating_sub(from.now);
+        let per_second = |bytes: u64| (bytes as f64 / elapsed.as_secs_f64()) as u64;
+        let rate = per_second(at.reached.bytes_since(from.reached));
+        match self.mode {
+            SlotMode::Follow if elapsed >= FOLLOW_WINDOW => {
+                let growth = per_second(at.backlog.saturating_sub(from.backlog));
+                (self.follow_rate, self.growth) =
+                    (rate, growth.saturating_mul(FORESIGHT.as_secs()));
+            }
+            SlotMode::CatchUp if elapsed >= COPY_WINDOW => {
+                self.is_copy_slower = rate < self.follow_rate / 4 * 3
+            }
+            SlotMode::Follow | SlotMode::CatchUp => return,
+        }
+        self.window = Some(at);
+    }
+
+    const fn follow(&mut self) {
+        (self.mode, self.window, self.is_copy_slower) = (SlotMode::Follow, None, false);
+        (self.follow_rate, self.growth) = (0, 0);
+    }
+
     /// Records that catching up is not to be had now; the slot is followed meanwhile.
     pub fn catch_up_failed(&mut self, now: Duration) {
-        self.mode = SlotMode::Follow;
+        self.follow();
         let pause = self.options.retry_after.saturating_mul(self.retry_growth);
         self.not_before = Some(now.saturating_add(pause));
         self.retry_growth = (self.retry_growth * 2).min(RETRY_GROWTH_MAX);
@@ -136,7 +182,7 @@ impl SlotModeSwitch {
     pub fn chunk_ahead(&self, from: Lsn, server_end: Lsn) -> Option<Lsn> {
         let is_worth_it = server_end.bytes_since(from) >= self.options.follow_below;
         let upto = self.next_chunk(from, server_end);
-        upto.filter(|_| is_worth_it)
+        upto.filter(|_| is_worth_it && !self.is_copy_slower)
     }
 
     /// Changes to catching up, whatever the backlog: the walsender does not send what is needed.
@@ -168,7 +214,10 @@ impl SlotModeSwitch {
     /// Tells whether catching up would begin at the end of the open transaction.
     #[must_use]
     pub fn may_catch_up(&self, backlog: u64, now: Duration) -> bool {
-        backlog > self.options.catch_up_above && self.not_before.is_none_or(|start| now >= start)
+        // A smaller one would be followed again after the first chunk.
+        let is_worth_it = backlog / 2 > self.options.follow_below;
+        let coming = backlog.saturating_add(if is_worth_it { self.growth } else { 0 });
+        coming > self.options.catch_up_above && self.not_before.is_none_or(|start| now >= start)
     }
 }
 
@@ -204,6 +253,29 @@ mod tests {
         ] {
             let mode = switch.decide(backlog, is_at_boundary, Duration::ZERO);
             assert_eq!(mode, expected, "{backlog} {is_at_boundary}");
+        }
+    }
+
+    #[test]
+    fn a_growing_backlog_is_caught_up_early_and_while_that_is_faster() {
+        let mut switch = switch();
+        for (seconds, reached, backlog, expected) in [
+            (0, 0, 90, Follow),
+            (2, 80, 50, Follow),
+            (4, 160, 60, CatchUp),
+            (4, 160, 60, CatchUp),
+            (14, 900, 500, CatchUp),
+            (24, 1_000, 900, Follow),
+            (53, 2_000, 900, Follow),
+            (54, 2_040, 900, CatchUp),
+        ] {
+            let (reached, now) = (Lsn(reached), Duration::from_secs(seconds));
+            switch.measure(Standing {
+                reached,
+                backlog,
+                now,
+            });
+            assert_eq!(switch.decide(backlog, true, now), expected, "{seconds}");
         }
     }
 

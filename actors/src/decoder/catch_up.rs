@@ -29,6 +29,9 @@ use crate::{
 /// before it, so it pays to do it rarely. The source keeps so much WAL longer than it must.
 const ADVANCE_EVERY: u64 = 512 << 20;
 
+/// Under load the server is to note its running transactions after so much WAL: each call decodes again from such a note.
+const NOTE_EVERY: u64 = 16 << 20;
+
 /// A record that crosses the end of a chunk is read whole. None is longer than this, but those that commit
 /// hundreds of thousands of subtransactions.
 const RECORD_BYTES_MAX: u64 = 1 << 20;
@@ -113,10 +116,15 @@ impl SlotReader {
         copies: &mut SlotCopies,
         control: &mut Connection,
     ) -> Result<Ended, AgentError> {
-        let mut advanced = copies.position();
+        let (mut advanced, mut noted) = (copies.position(), copies.position());
         loop {
             let server_end = catalog::server_info(control).await?.flush_lsn;
             self.report(self.history.position_of_end(server_end));
+            self.mode.measure(self.standing());
+            if server_end.bytes_since(noted) >= NOTE_EVERY {
+                noted = server_end;
+                catalog::log_running_transactions(control).await?;
+            }
             let safe = catalog::safe_on_standbys(control, &self.spec.slot).await?;
             // What the walsender has told of, it has waited for.
             let read_end = safe.map_or(server_end, before_records_that_cross);

@@ -74,6 +74,7 @@ impl SlotReader {
         let (mut is_holding, mut is_leaving) = (false, false);
         let mut probe = BacklogProbe::new(self.standing().reached);
         loop {
+            stream.set_backlog(self.standing().backlog);
             let is_fast = stream.is_fast();
             // Only the wait may be dropped: a batch that was taken from the decoder and then
             // forgotten would be a hole in the log.
@@ -126,6 +127,7 @@ impl SlotReader {
         if probe.is_due(reached, self.decoder.commit_time()) {
             let end = Box::pin(probe.ask(&self.config, reached)).await;
             self.report(self.history.position_of_end(end));
+            self.mode.measure(self.standing());
         }
         let at = self.standing();
         self.mode.may_catch_up(at.backlog, at.now) || self.takes_log()

@@ -192,7 +192,12 @@ impl ReplicationStream {
     /// Tells whether the socket is read by the clock now.
     #[must_use]
     pub const fn is_fast(&self) -> bool {
-        self.reader.is_fast()
+        self.reader.pace.is_fast()
+    }
+
+    /// Tells the pace how much WAL is left to be sent.
+    pub fn set_backlog(&mut self, bytes: u64) {
+        self.reader.pace.set_backlog(bytes);
     }
 
     /// Waits for at least one complete event and returns all that have arrived, borrowed. What was

@@ -18,7 +18,7 @@ const ROOM_BYTES_MIN: usize = 64 * 1024;
 #[derive(Debug)]
 pub(in crate::postgres) struct Reader {
     pub(in crate::postgres) wire: Wire,
-    pace: ReadPace,
+    pub(in crate::postgres) pace: ReadPace,
     nap: Nap,
     started: Instant,
     last_arrival: Instant,
@@ -50,10 +50,6 @@ impl Reader {
     /// Begins to wait for an answer: silence counts from now.
     pub(in crate::postgres) fn restart_silence(&mut self) {
         self.last_arrival = Instant::now();
-    }
-
-    pub(in crate::postgres) const fn is_fast(&self) -> bool {
-        self.pace.is_fast()
     }
 
     /// Reads once, as the pace says; may find nothing after a nap. Cancellation-safe.
