@@ -219,6 +219,51 @@ impl MovePace {
     }
 }
 
+/// When a standby is asked to send the log, and when it is left.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StandbyWatch {
+    due: Duration,
+    failures: usize,
+    /// At the last look: how far the log was read, and where the primary's ended.
+    last: Option<(Lsn, Lsn)>,
+}
+
+impl StandbyWatch {
+    /// A standby holds changes back for twice as long at most.
+    const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+    /// Tells whether to look at the one that sends, or to try one.
+    #[must_use]
+    pub fn is_due(&self, now: Duration) -> bool {
+        now >= self.due
+    }
+
+    /// Returns how often one was left or refused: the next one has its turn then.
+    #[must_use]
+    pub const fn failures(&self) -> usize {
+        self.failures
+    }
+
+    /// Tells whether to stay: it has sent what the primary had at the last look, or has more and is sending.
+    pub fn keeps_up(
+        &mut self,
+        read: Lsn,
+        standby_end: Lsn,
+        primary_end: Lsn,
+        now: Duration,
+    ) -> bool {
+        self.due = now + Self::LOOK_EVERY;
+        let last = self.last.replace((read, primary_end));
+        last.is_none_or(|(before, owed)| read >= owed || (read != before && read < standby_end))
+    }
+
+    /// Records that the primary sends, for twice as long as the last time.
+    pub fn failed(&mut self, now: Duration) {
+        self.due = now + PAUSE_MAX.min(PAUSE_MIN * 2_u32.saturating_pow(self.failures as u32));
+        (self.failures, self.last) = (self.failures + 1, None);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -250,6 +295,24 @@ mod tests {
         assert!(pace.is_due(99, 800, false, seconds(11)));
         assert!(!pace.is_due(99, 0, true, seconds(30)));
         assert!(pace.is_due(100, 800, true, seconds(1)));
+    }
+
+    #[test]
+    fn a_standby_is_left_when_it_holds_changes_back() {
+        for (read, standby_end, stays) in [
+            (50, 50, true),
+            (20, 40, true),
+            (40, 40, false),
+            (10, 50, false),
+        ] {
+            let mut watch = StandbyWatch::default();
+            assert!(watch.keeps_up(Lsn(10), Lsn(10), Lsn(50), Duration::ZERO));
+            assert_eq!(
+                watch.keeps_up(Lsn(read), Lsn(standby_end), Lsn(90), WINDOW),
+                stays,
+                "{read}"
+            );
+        }
     }
 
     #[test]

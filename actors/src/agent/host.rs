@@ -31,6 +31,11 @@ pub trait AgentHost: Debug + Send + Sync {
     /// [`HostError`]; the agent asks again after a while.
     async fn connection(&self) -> Result<Config, HostError>;
 
+    /// Returns the standbys of the source by name, each with its password as it is now.
+    fn standbys(&self) -> Vec<(String, Result<Config, HostError>)> {
+        Vec::new()
+    }
+
     /// Returns the looks at servers that the agents of this node share; by itself an agent shares
     /// them with nobody.
     fn looks(&self) -> Looks {

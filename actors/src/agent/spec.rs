@@ -62,6 +62,8 @@ pub struct AgentLimits {
     pub reader: ReaderWish,
     /// Backlog from which [`ReaderWish::Auto`] reads the write-ahead log itself.
     pub read_log_above: u64,
+    /// Whether a standby of the source is to send it.
+    pub reads_log_from_standby: bool,
     /// Changes of open transactions that the log reader holds; it reads larger ones twice.
     pub reorder_bytes_max: usize,
     /// So often a sample of the log reader is compared with pgoutput.
@@ -94,6 +96,7 @@ impl Default for AgentLimits {
             catch_up_chunk: 128 << 20,
             reader: ReaderWish::Auto,
             read_log_above: 32 << 20,
+            reads_log_from_standby: false,
             reorder_bytes_max: 16 << 20,
             verify_reader: None,
         }

@@ -303,6 +303,13 @@ impl SlotReader {
         self.log_is_barred().unwrap_or("it keeps up")
     }
 
+    pub(super) fn why_log(&self) -> &'static str {
+        match self.spec.limits.reader {
+            ReaderWish::Auto => "the slot fell behind",
+            ReaderWish::Log | ReaderWish::Slot => "as asked",
+        }
+    }
+
     pub(super) fn show_reader(&self, is_log: bool, reason: &str) {
         self.status.send_modify(|status| {
             status.reader.name = if is_log {

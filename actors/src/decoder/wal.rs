@@ -5,6 +5,7 @@
 
 mod keeper;
 mod sampler;
+mod standby;
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -12,7 +13,7 @@ use metrics::counter;
 use pgcapture_engine::{
     codes::source as codes,
     lsn::Lsn,
-    reader_choice::{Handover, ReaderWish},
+    reader_choice::{Handover, StandbyWatch},
 };
 use tokio::{
     sync::watch,
@@ -160,13 +161,7 @@ impl SlotReader {
         self.decoder.restart_stream();
         self.show_streaming();
         info!(source = spec.source, %start, "reading the write-ahead log itself");
-        self.show_reader(
-            true,
-            match spec.limits.reader {
-                ReaderWish::Auto => "the slot fell behind",
-                ReaderWish::Log | ReaderWish::Slot => "as asked",
-            },
-        );
+        self.show_reader(true, self.why_log());
         Ok(Reading {
             stream,
             sampler,
@@ -183,7 +178,16 @@ impl SlotReader {
         crate::failpoint::reach("stream-started");
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut standby, mut lost) = (StandbyWatch::default(), None);
         loop {
+            if self.spec.limits.reads_log_from_standby {
+                Box::pin(self.choose_sender(
+                    (&mut reading.stream, &mut standby),
+                    control,
+                    lost.take(),
+                ))
+                .await?;
+            }
             tokio::select! {
                 biased;
                 () = self.drain.cancelled() => return Err(Stop::Drained),
@@ -193,7 +197,10 @@ impl SlotReader {
                         self.asked.answered();
                     }
                 }
-                received = reading.stream.receive() => received.map_err(WalError::Pg)?,
+                received = reading.stream.receive() => match received {
+                    Err(error) if reading.stream.is_from_standby() => lost = Some(error),
+                    received => received.map_err(WalError::Pg)?,
+                },
                 _ = tick.tick() => {}
             }
             while let Some(message) = reading.stream.next(control).await? {

@@ -159,7 +159,7 @@ impl Connection {
     }
 
     /// Servers from 14 on tell it at login; a proxy in between may not.
-    async fn is_standby(&mut self) -> Result<bool, PgError> {
+    pub(in crate::postgres) async fn is_standby(&mut self) -> Result<bool, PgError> {
         if let Some(is_standby) = self.session.is_standby {
             return Ok(is_standby);
         }

@@ -51,6 +51,9 @@ pub struct WalStream {
     pieces: VecDeque<Range<usize>>,
     server: WalServer,
     server_end: Lsn,
+    /// Who sends in its place.
+    standby: Option<Config>,
+    sender_end: Lsn,
     options: WalOptions,
 }
 
@@ -66,7 +69,7 @@ impl WalStream {
         mut options: WalOptions,
     ) -> Result<Self, WalError> {
         let server = WalServer::look(config, control).await?;
-        let walsender = server.connect().await?;
+        let walsender = server.connect(None).await?;
         let slot = facts::slot(control, &options.slot).await?;
         options.start = options.start.max(slot.confirmed);
         let facts = facts::read(control, &options.publication, &slot).await?;
@@ -86,6 +89,8 @@ impl WalStream {
             reader,
             pieces: VecDeque::new(),
             server_end: server.place.end,
+            standby: None,
+            sender_end: Lsn::ZERO,
             server,
             options,
         })
@@ -103,6 +108,39 @@ impl WalStream {
     #[must_use]
     pub const fn server_end(&self) -> Lsn {
         self.server_end
+    }
+
+    /// Returns the end of the WAL of whoever sends it, as last heard.
+    #[must_use]
+    pub const fn sender_end(&self) -> Lsn {
+        self.sender_end
+    }
+
+    /// Tells whether a standby sends.
+    #[must_use]
+    pub const fn is_from_standby(&self) -> bool {
+        self.standby.is_some()
+    }
+
+    /// Has a standby send the rest; call it when [`Self::next`] has nothing. Cancellation-safe.
+    ///
+    /// # Errors
+    ///
+    /// Why it cannot; the stream goes on as it was.
+    pub async fn read_from_standby(&mut self, standby: Config) -> Result<(), WalError> {
+        self.server
+            .check_standby(&standby, &self.options.slot)
+            .await?;
+        self.begin_anew(Some(standby)).await
+    }
+
+    /// Has the primary send the rest, after an error of a standby too.
+    ///
+    /// # Errors
+    ///
+    /// [`WalError`].
+    pub async fn read_from_primary(&mut self) -> Result<(), WalError> {
+        self.begin_anew(None).await
     }
 
     /// Waits for more of the log, or a sign of life; call it when [`Self::next`] has nothing. Cancellation-safe.
@@ -123,6 +161,7 @@ impl WalStream {
                 let end = all - received.byte_count();
                 self.pieces.push_back(end - payload.len()..end);
                 self.server_end = self.server_end.max(server_end);
+                self.sender_end = server_end;
             }
         }
         Ok(())
@@ -146,19 +185,20 @@ impl WalStream {
             match step? {
                 Step::Message => return Ok(Some(self.reader.message())),
                 Step::Read => drop(self.pieces.pop_front()),
-                Step::Rewind => Box::pin(self.rewind()).await?,
+                Step::Rewind => Box::pin(self.begin_anew(self.standby.clone())).await?,
                 Step::Learn(xid) => Box::pin(self.learn(control, xid)).await?,
             }
         }
         Ok(None)
     }
 
-    async fn rewind(&mut self) -> Result<(), WalError> {
-        self.pieces.clear();
-        let walsender = self.server.connect().await?;
+    async fn begin_anew(&mut self, standby: Option<Config>) -> Result<(), WalError> {
+        let walsender = self.server.connect(standby.as_ref()).await?;
         self.stream = walsender
             .start_physical(&self.options.slot, self.reader.wanted())
             .await?;
+        self.pieces.clear();
+        (self.standby, self.sender_end) = (standby, Lsn::ZERO);
         Ok(())
     }
 

@@ -10,6 +10,7 @@ use pgcapture_world::{EDGE_VALUES, Regression, Result, Stop};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
 use self::both::Both;
+use crate::address::Address as _;
 
 const TABLES: &str = "CREATE TYPE mood AS ENUM ('a'); CREATE TYPE pair AS (x int, y int); CREATE SCHEMA app; \
      CREATE TABLE app.t (id serial PRIMARY KEY, m mood DEFAULT 'a', p pair DEFAULT (1, 2), v text); \
@@ -64,6 +65,7 @@ async fn rows_that_are_older_than_the_catalog_are_never_guessed() -> Result<()> 
         "ALTER TYPE pair DROP ATTRIBUTE y; ALTER TABLE app.t ALTER p DROP DEFAULT",
         "VACUUM FULL app.t",
         "TRUNCATE app.t",
+        "ALTER TABLE app.t ADD d int; UPDATE app.t SET d = 1; ALTER TABLE app.t RENAME d TO e",
         "ALTER PUBLICATION p ADD TABLE other",
         "ALTER PUBLICATION p DROP TABLE other",
         "ALTER PUBLICATION p SET (publish_via_partition_root = false)",
@@ -101,6 +103,13 @@ async fn a_reader_that_keeps_up_follows_changes_of_the_schema_by_itself() -> Res
         "UPDATE app.t SET v = 'rows without the column have its default'",
         "ALTER TYPE mood RENAME VALUE 'a' TO 'b'",
         "VACUUM FULL app.t",
+        "ALTER TABLE calm ADD d int; UPDATE calm SET d = 1",
+        "TRUNCATE other, app.t RESTART IDENTITY; INSERT INTO app.t DEFAULT VALUES",
+        "TRUNCATE other",
+        "TRUNCATE leaf",
+        "TRUNCATE root, calm CASCADE",
+        "ALTER PUBLICATION p SET (publish_via_partition_root = false); TRUNCATE root",
+        "ALTER PUBLICATION p SET (publish = 'insert'); TRUNCATE calm",
         "ALTER PUBLICATION p ADD TABLE other",
         "ALTER PUBLICATION p DROP TABLE root",
         "CREATE DATABASE elsewhere",
@@ -178,6 +187,32 @@ async fn what_a_crash_has_cut_off_never_comes() -> Result<()> {
     let found = both.compare().await?;
     assert_eq!((found.messages, found.doubts), (3, vec![]));
     Ok(())
+}
+
+#[tokio::test]
+async fn a_standby_of_another_history_with_the_same_timeline_does_not_send() -> Result<()> {
+    let mut both = Both::start(TABLES).await?;
+    let copy = both.server.copy_data().await?;
+    let standby = both.server.standby().await?;
+    both.server.sql(ROWS).await?;
+    standby.caught_up(&both.server).await?;
+    standby.hold().await?;
+    both.server.restore(&copy).await?;
+    both.restart(Stop::Fast).await?;
+    // Until its log is the longer one.
+    let more = format!("{ROWS}; SELECT pg_switch_wal();");
+    both.sql(&more.repeat(4)).await?;
+    both.read().await?;
+    let stream = both.stream.as_mut().unwrap();
+    let refused = stream
+        .read_from_standby(standby.config("postgres"))
+        .await
+        .unwrap_err();
+    assert!(
+        refused.to_string().contains("not seen to be the primary's"),
+        "{refused}"
+    );
+    both.compare().await.map(drop)
 }
 
 /// Statement by statement, since most tables live for a moment only.

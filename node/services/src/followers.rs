@@ -60,7 +60,7 @@ impl Followers {
             cursors,
             routes,
             sources,
-            secrets: Secrets::new(config.node.data_dir.join("replica_secrets")),
+            secrets: Secrets::of_replicas(config),
             running: Mutex::default(),
         }
     }

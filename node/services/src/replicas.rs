@@ -40,11 +40,6 @@ pub struct Replicas {
     secrets: Secrets,
 }
 
-/// Not beside the passwords of sources: both are files by name.
-fn secrets(config: &Config) -> Secrets {
-    Secrets::new(config.node.data_dir.join("replica_secrets"))
-}
-
 impl Replicas {
     /// Makes the replicas of a node.
     #[must_use]
@@ -52,7 +47,7 @@ impl Replicas {
         Self {
             consensus,
             sources,
-            secrets: secrets(config),
+            secrets: Secrets::of_replicas(config),
         }
     }
 

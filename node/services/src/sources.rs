@@ -157,7 +157,7 @@ impl Sources {
             named: Named::new(config),
             configured: config.node.data_dir.join("configured"),
             slot_waits: SlotWaits::default(),
-            shared: Shared::default(),
+            shared: Shared::new(Secrets::of_replicas(config)),
             node: config.node.name.clone(),
             limits: AgentLimits {
                 row_bytes_max: config.limits.max_row.as_len(),
@@ -166,6 +166,7 @@ impl Sources {
                 catch_up_chunk: agent.catch_up_chunk.0,
                 reader: agent.reader,
                 read_log_above: agent.read_log_above.0,
+                reads_log_from_standby: agent.read_log_from_standby,
                 verify_reader: agent.verify_reader.map(|every| every.0),
                 ..AgentLimits::default()
             },

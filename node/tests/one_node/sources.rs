@@ -165,3 +165,39 @@ async fn the_reader_is_changed_under_load_and_shown() -> Result<()> {
     writer.stop().await?;
     consumer.compare(&writer, &world.server).await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_sends_the_log_while_it_keeps_up() -> Result<()> {
+    let mut world = World::start(PROGRAM).await?;
+    let usual = world.node.configuration()?;
+    world
+        .node
+        .configure(&format!("{usual}[agent]\nread_log_from_standby = true"))?;
+    world.node.crash().await?;
+    let standby = world.server.standby().await?;
+    world.node.set("STANDBY", &standby.url("postgres"));
+    let (consumer, mut writer) = (world.consumer().await?, world.writer().await?);
+    let (server, node) = (&world.server, &world.node);
+    node.run(
+        "replica add r1 --source shop --url $STANDBY
+         source set shop --reader log",
+    )
+    .await?;
+    let mut shows = async |sender: &str| {
+        let says = |it: &serde_json::Value| it["reader_reason"].to_string().contains(sender);
+        node.until("source show shop", says).await?;
+        writer.commits(50).await
+    };
+    shows("from standby r1").await?;
+    standby.hold().await?;
+    shows("not from a standby").await?;
+    standby.follow(server).await?;
+    shows("from standby r1").await?;
+    standby.promote().await?;
+    standby
+        .sql("INSERT INTO world_rows VALUES (-1, -1, 'of another history')")
+        .await?;
+    shows("not from a standby").await?;
+    writer.stop().await?;
+    consumer.compare(&writer, server).await.map(drop)
+}

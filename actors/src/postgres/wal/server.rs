@@ -1,13 +1,16 @@
 //! Whether the log of a server can be read, and the way to it.
 
-use pgcapture_engine::wal::Format;
+use pgcapture_engine::{lsn::Lsn, wal::Format};
 
 use super::error::WalError;
 use crate::postgres::{
-    Config, Connection, PgError, Replication,
+    Config, Connection, PgError, Replication, ReplicationEvent,
     catalog::{only, parsed, text},
     history::{Place, place},
 };
+
+/// So much of the end of a standby's log is compared with the primary's: dozens of records, with their times and checksums.
+const COMPARED_BYTES: usize = 8 << 10;
 
 /// A server whose log is understood.
 #[derive(Debug)]
@@ -43,14 +46,58 @@ impl WalServer {
 
     /// Opens a physical walsender. One of a database would send the log too, but an administrator who has written no
     /// `replication` line into `pg_hba.conf` has not agreed that other databases leave the server.
-    pub(super) async fn connect(&self) -> Result<Connection, WalError> {
-        let mut walsender = Connection::connect(&self.config, Replication::Physical).await?;
+    pub(super) async fn connect(&self, standby: Option<&Config>) -> Result<Connection, WalError> {
+        Ok(self.identified(standby).await?.0)
+    }
+
+    /// Returns where its log ends as well.
+    async fn identified(&self, standby: Option<&Config>) -> Result<(Connection, Lsn), WalError> {
+        let mut walsender =
+            Connection::connect(standby.unwrap_or(&self.config), Replication::Physical).await?;
         let row = only(walsender.query("IDENTIFY_SYSTEM").await?)?;
         if (parsed(&row, 0), parsed(&row, 1)) != self.identity {
-            return Err(WalError::unfit("the address leads to more than one server"));
+            return Err(WalError::unfit(
+                "the address leads to another server or timeline than the slot's",
+            ));
         }
-        Ok(walsender)
+        if standby.is_some() && !walsender.is_standby().await? {
+            return Err(WalError::unfit("it is no standby"));
+        }
+        Ok((walsender, parsed(&row, 2).unwrap_or_default()))
     }
+
+    /// Checks that a standby has this server's log: that of a copy has the same identifier and timeline.
+    pub(super) async fn check_standby(&self, standby: &Config, slot: &str) -> Result<(), WalError> {
+        let (theirs, end) = self.identified(Some(standby)).await?;
+        let (ours, our_end) = self.identified(None).await?;
+        if end <= our_end {
+            let (theirs, ours) = tokio::try_join!(
+                bytes_before(theirs, slot, end),
+                bytes_before(ours, slot, end)
+            )?;
+            // The empty rest of a segment proves nothing.
+            if theirs == ours && ours.iter().any(|byte| *byte != 0) {
+                return Ok(());
+            }
+        }
+        Err(WalError::unfit(format!(
+            "its log before {end} is not seen to be the primary's"
+        )))
+    }
+}
+
+async fn bytes_before(walsender: Connection, slot: &str, end: Lsn) -> Result<Vec<u8>, PgError> {
+    let from = Lsn(end.0.saturating_sub(COMPARED_BYTES as u64));
+    let (mut stream, mut bytes) = (walsender.start_physical(slot, from).await?, Vec::new());
+    while bytes.len() < COMPARED_BYTES {
+        for event in stream.receive().await? {
+            if let ReplicationEvent::Data { payload, .. } = event {
+                bytes.extend_from_slice(payload);
+            }
+        }
+    }
+    bytes.truncate(COMPARED_BYTES);
+    Ok(bytes)
 }
 
 /// Returns the system identifier and the timeline of a primary.
@@ -74,7 +121,7 @@ pub async fn identity(control: &mut Connection) -> Result<(Option<u64>, Option<u
 pub async fn try_wal(config: &Config, control: &mut Connection) -> Result<(), WalError> {
     WalServer::look(config, control)
         .await?
-        .connect()
+        .connect(None)
         .await
         .map(drop)
 }

@@ -55,7 +55,7 @@ pub(super) struct Found {
 
 pub(super) struct Both {
     pub(super) buffer_bytes_max: usize,
-    stream: Option<WalStream>,
+    pub(super) stream: Option<WalStream>,
     control: Connection,
     session: Session,
     ours: Transactions,

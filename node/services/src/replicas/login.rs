@@ -24,7 +24,7 @@ pub fn reader(config: &Config, consensus: Arc<dyn Consensus>, routes: Routes) ->
         row_bytes_max: config.limits.max_row.as_len(),
         ..ReadLimits::default()
     };
-    let secrets = super::secrets(config);
+    let secrets = Secrets::of_replicas(config);
     let login = Login {
         consensus,
         secrets,

@@ -11,7 +11,8 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{
-        Command, Gap, LetGo, PROTOCOL_FOURTH, PROTOCOL_SECOND, PROTOCOL_THIRD, SecretRef, Source,
+        Command, Gap, LetGo, PROTOCOL_FOURTH, PROTOCOL_SECOND, PROTOCOL_THIRD, Replica,
+        ReplicaKind, SecretRef, Source,
     },
     codes,
     confirm::Origin,
@@ -19,15 +20,26 @@ use pgcapture_engine::{
     history::History,
 };
 
-use super::news::News;
+use super::{news::News, secrets::Secrets};
 
 /// What all agents of a node share. Cheap to clone.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct Shared {
     /// Looks at servers.
     looks: Looks,
     /// What they did by themselves.
     pub(super) news: News,
+    replica_secrets: Secrets,
+}
+
+impl Shared {
+    pub(super) fn new(replica_secrets: Secrets) -> Self {
+        Self {
+            looks: Looks::default(),
+            news: News::default(),
+            replica_secrets,
+        }
+    }
 }
 
 /// The host of one source's agent.
@@ -78,6 +90,22 @@ impl SourceHost {
 impl AgentHost for SourceHost {
     async fn connection(&self) -> Result<postgres::Config, HostError> {
         connection(&self.url, None, self.password.as_ref())
+    }
+
+    fn standbys(&self) -> Vec<(String, Result<postgres::Config, HostError>)> {
+        let state = Arc::clone(&self.consensus.state().borrow());
+        let is_ours = |it: &&Replica| it.source == self.name && it.kind == ReplicaKind::Standby;
+        let way = |it: &Replica| {
+            let password = self
+                .shared
+                .replica_secrets
+                .locate(&it.name, it.password.as_ref());
+            (
+                it.name.clone(),
+                connection(&it.url, None, password.as_ref()),
+            )
+        };
+        state.replicas.values().filter(is_ours).map(way).collect()
     }
 
     fn looks(&self) -> Looks {

@@ -11,6 +11,7 @@ use std::{
 };
 
 use pgcapture_engine::cluster::SecretRef;
+use pgcapture_settings::config::Config;
 
 /// The directory of secrets.
 #[derive(Clone, Debug)]
@@ -21,6 +22,11 @@ pub(crate) struct Secrets {
 impl Secrets {
     pub(crate) const fn new(directory: PathBuf) -> Self {
         Self { directory }
+    }
+
+    /// Not beside the passwords of sources: both are files by name.
+    pub(crate) fn of_replicas(config: &Config) -> Self {
+        Self::new(config.node.data_dir.join("replica_secrets"))
     }
 
     /// Keeps a password durably and returns its reference.

@@ -171,9 +171,11 @@ pub struct Agent {
     pub reader: ReaderWish,
     /// Backlog of WAL from which `auto` takes the log reader.
     pub read_log_above: Size,
+    /// Whether a standby of the source (`replica add`) sends that log, while it keeps up.
+    pub read_log_from_standby: bool,
     /// So often a sample of the log reader is compared with what PostgreSQL decodes; default: never.
     pub verify_reader: Option<Span>,
-    /// Backlog of WAL from which the slot is read by COPY.
+    /// Backlog of WAL from which the slot is read by COPY; earlier, when it would be reached within 30 s.
     pub catch_up_above: Size,
     /// Backlog below which the slot is followed by walsender again.
     pub follow_below: Size,
@@ -275,6 +277,7 @@ impl Config {
         let agent = Agent {
             reader: reader.get("agent.reader", ReaderWish::Auto),
             read_log_above: reader.get("agent.read_log_above", Size(32 << 20)),
+            read_log_from_standby: reader.get("agent.read_log_from_standby", false),
             verify_reader: reader.find("agent.verify_reader"),
             catch_up_above: reader.get("agent.catch_up_above", Size(256 << 20)),
             follow_below: reader.get("agent.follow_below", Size(32 << 20)),

@@ -1,0 +1,86 @@
+//! Has a standby send the log while it keeps up, for `agent.read_log_from_standby`. Slot and catalog stay the primary's.
+//!
+//! Both have the same bytes, so the sender changes at any place, and the reader does not notice.
+
+use std::time::Duration;
+
+use pgcapture_engine::reader_choice::StandbyWatch;
+use tokio::time::timeout;
+use tracing::info;
+
+use crate::{
+    decoder::slot_reader::SlotReader,
+    postgres::{
+        Connection, PgError, catalog,
+        wal::{WalError, WalStream},
+    },
+};
+
+/// Changes wait no longer for a standby to let us in.
+const CONNECT_MAX: Duration = Duration::from_secs(2);
+
+impl SlotReader {
+    /// Changes the sender where that is due, once all that was received is read; `lost` is what has ended a standby's stream.
+    pub(super) async fn choose_sender(
+        &self,
+        (stream, watch): (&mut WalStream, &mut StandbyWatch),
+        control: &mut Connection,
+        lost: Option<PgError>,
+    ) -> Result<(), WalError> {
+        let now = self.started.elapsed();
+        let why = match lost {
+            Some(error) => error.to_string(),
+            None if !watch.is_due(now) => return Ok(()),
+            None if stream.is_from_standby() => {
+                let primary_end = catalog::server_info(control).await?.flush_lsn;
+                if watch.keeps_up(
+                    stream.reader.wanted(),
+                    stream.sender_end(),
+                    primary_end,
+                    now,
+                ) {
+                    return Ok(());
+                }
+                "it is behind".to_owned()
+            }
+            None => match self.try_standby(stream, watch.failures()).await {
+                Ok(name) => {
+                    self.show_sender(&format!("from standby {name}"));
+                    return Ok(());
+                }
+                Err(why) => why,
+            },
+        };
+        watch.failed(now);
+        if stream.is_from_standby() {
+            stream.read_from_primary().await?;
+        }
+        self.show_sender(&format!("not from a standby: {why}"));
+        Ok(())
+    }
+
+    /// Returns the name of the one whose turn it is, or why it does not send.
+    async fn try_standby(&self, stream: &mut WalStream, turn: usize) -> Result<String, String> {
+        let mut all = self.host.standbys();
+        let at = turn.checked_rem(all.len());
+        let (name, config) = all.swap_remove(at.ok_or("the source has none; see replica add")?);
+        let config = config.map_err(|error| format!("{name}: {error}"))?;
+        let config = config.with_application_name(self.name.to_string());
+        match timeout(CONNECT_MAX, stream.read_from_standby(config)).await {
+            Ok(Ok(())) => Ok(name),
+            Ok(Err(error)) => Err(format!("{name}: {error}")),
+            Err(_) => Err(format!("{name} does not answer")),
+        }
+    }
+
+    fn show_sender(&self, sender: &str) {
+        let reason = format!("{}, {sender}", self.why_log());
+        if self.status.borrow().reader.reason != reason {
+            info!(
+                source = self.spec.source,
+                "the write-ahead log comes {sender}"
+            );
+            self.show_reader(true, &reason);
+        }
+    }
+}
