@@ -168,6 +168,7 @@ impl EmbeddedLog {
             cache: Mutex::new(TailCache::new(tail.offset, options.tail_cache_bytes)),
             metrics: LogMetrics::new(&options.source),
             is_short: AtomicBool::new(false),
+            behind: Arc::default(),
             directory: directory.clone(),
         });
         match index::first_entry(tail.offset, &shared.segments()) {

@@ -27,6 +27,13 @@ use super::{
 };
 use crate::log::{LogError, LogReader, Tail, merge::Merger, skip::Skip};
 
+/// Bytes that the readers of one log's files read at once, together: a chunk stays in memory until the last
+/// of its rows is acknowledged. Each reads a whole block at least.
+const READING_BYTES_MAX: u64 = 32 << 20;
+
+/// Least length of a chunk: below it opening the file costs more than reading.
+const CHUNK_BYTES_MIN: u64 = 64 * 1024;
+
 /// See the module.
 #[derive(Debug)]
 pub(super) struct EmbeddedReader {
@@ -35,6 +42,8 @@ pub(super) struct EmbeddedReader {
     position: Position,
     ready: VecDeque<Batch>,
     reading: Option<JoinHandle<Result<Piece, LogError>>>,
+    /// [`Shared::behind`], while it reads from the files.
+    behind: Option<Arc<()>>,
 }
 
 /// Where a reader stands.
@@ -62,6 +71,7 @@ impl EmbeddedReader {
             position,
             ready: VecDeque::new(),
             reading: None,
+            behind: None,
         }
     }
 
@@ -82,16 +92,20 @@ impl EmbeddedReader {
             }
             let durable = self.tail.borrow_and_update().offset;
             if self.position.offset >= durable {
+                self.behind = None;
                 return Ok(None);
             }
             let cached = self.shared.cache().read(self.position.offset);
             if let Some((batches, next)) = cached {
+                self.behind = None;
                 let piece = self.position.take_cached(batches, next);
                 let piece = piece.map_err(|error| self.malformed(error))?;
                 self.accept(piece);
                 continue;
             }
             let (shared, position) = (Arc::clone(&self.shared), self.position);
+            self.behind
+                .get_or_insert_with(|| Arc::clone(&shared.behind));
             let read = move || read_piece(&shared, position, durable);
             self.reading = Some(tokio::task::spawn_blocking(read));
         }
@@ -185,7 +199,9 @@ fn read_piece(shared: &Shared, mut position: Position, durable: u64) -> Result<P
             Err(error) => return Err(io_error("open", &segment.path)(error)),
         };
         let end = end.unwrap_or(durable).min(durable);
-        return read_chunk(&segment, &file, position, end);
+        let share = READING_BYTES_MAX / Arc::strong_count(&shared.behind) as u64;
+        let length = share.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES);
+        return read_chunk(&segment, &file, position, end, length);
     }
 }
 
@@ -215,9 +231,10 @@ fn read_chunk(
     file: &File,
     mut position: Position,
     end: u64,
+    mut length: u64,
 ) -> Result<Piece, LogError> {
     let base = segment.header.base_offset;
-    let (mut length, mut merger) = (CHUNK_BYTES, Merger::default());
+    let mut merger = Merger::default();
     let before = position.offset;
     loop {
         let rest = end.saturating_sub(before);

@@ -50,6 +50,8 @@ pub(super) struct Shared {
     pub(super) metrics: LogMetrics,
     /// Whether the disk has less room than it should.
     pub(super) is_short: AtomicBool,
+    /// Held by each reader that reads from the files, to count them.
+    pub(super) behind: Arc<()>,
 }
 
 impl Shared {
