@@ -18,6 +18,16 @@ use self::trial::NapTrial;
 /// From this backlog (bytes of WAL) on, changes have waited longer than any nap takes.
 const TRIAL_ABOVE: u64 = 8 << 20;
 
+/// What a logical walsender sends in a microsecond at most, and the least window: below loopback's segment it stands still.
+const SENT_BYTES_PER_MICROSECOND: u128 = 256;
+const WINDOW_BYTES_MIN: usize = 64 << 10;
+
+/// Returns the receive buffer for a logical walsender: no more than the line needs, so that a nap does fill it.
+#[must_use]
+pub fn window_bytes(round_trip: Duration) -> usize {
+    WINDOW_BYTES_MIN.max((round_trip.as_micros() * SENT_BYTES_PER_MICROSECOND) as usize)
+}
+
 /// How the pace is chosen. Rates are those of the replication stream's bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadPaceOptions {
@@ -128,7 +138,7 @@ impl ReadPace {
     }
 
     /// Decides after a read. `bytes_read` is 0 when nothing was there; `buffer_was_filled` tells
-    /// that the read ended because the buffer did. `now` is the time since any fixed moment.
+    /// that the read ended because the buffer or the window did. `now` is the time since any fixed moment.
     pub fn after_read(
         &mut self,
         bytes_read: usize,
@@ -139,13 +149,10 @@ impl ReadPace {
         self.nap_bytes = self.nap_bytes.saturating_add(bytes_read);
         self.measure(now);
         if self.is_trying {
-            // During a long nap more has piled up at the sender than our window holds.
-            let has_more = buffer_was_filled
-                || (self.trial.nap().is_some() && bytes_read >= self.options.read_bytes_min);
-            self.trial.count(bytes_read, !has_more, now);
+            self.trial.count(bytes_read, !buffer_was_filled, now);
             match self.trial.nap() {
                 Some(_) if bytes_read == 0 => return Pace::OnReadiness,
-                Some(_) if has_more => return Pace::Now,
+                Some(_) if buffer_was_filled => return Pace::Now,
                 Some(nap) => return Pace::Nap(nap),
                 None => {}
             }
@@ -165,7 +172,7 @@ impl ReadPace {
     /// Tells whether the stream is read by the clock.
     #[must_use]
     pub const fn is_fast(&self) -> bool {
-        self.is_fast
+        self.is_fast || self.is_trying
     }
 
     /// Closes a window that is long enough and compares its rate with the thresholds.

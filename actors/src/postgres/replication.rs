@@ -146,6 +146,10 @@ impl Connection {
             let what = "a connection follows a slot once; open another".to_owned();
             return Err(PgError::Protocol(what));
         }
+        let window_bytes = match wire.is_unix || options.pace == ReadPaceOptions::READINESS {
+            true => usize::MAX,
+            false => wire.transport.narrow_window().map_err(PgError::Io)?,
+        };
         wire.send_query(command).await?;
         let frame = wire.frame().await?;
         // CopyBothResponse is a message that postgres-protocol does not know.
@@ -157,8 +161,10 @@ impl Connection {
         let stop = CancellationToken::new();
         let status = StatusHandle::new(options.start);
         let status_task = status::spawn(&options.slot, status.clone(), &wire, stop.clone());
+        let mut reader = Reader::new(wire, options.pace, options.silence_max);
+        reader.window_bytes = window_bytes;
         Ok(ReplicationStream {
-            reader: Reader::new(wire, options.pace, options.silence_max),
+            reader,
             handed_out: 0,
             status,
             status_task,

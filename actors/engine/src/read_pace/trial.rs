@@ -2,7 +2,7 @@
 //!
 //! Which one that is depends on the kernels at both ends and on the line, and changes with the load: so each is tried, the
 //! best one is kept, and now and then another one is tried again. The receive buffer is not among what is tried: a smaller
-//! one on an open connection makes the kernel drop what is on its way, and the stream stands still for seconds.
+//! one on an open connection makes the kernel drop what is on its way, and the stream waits for TCP's time-outs.
 
 use std::time::Duration;
 

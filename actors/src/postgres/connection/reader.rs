@@ -20,6 +20,8 @@ pub(in crate::postgres) struct Reader {
     pub(in crate::postgres) wire: Wire,
     pub(in crate::postgres) pace: ReadPace,
     nap: Nap,
+    /// A read of nearly so much has found the window shut: more waits at the sender.
+    pub(in crate::postgres) window_bytes: usize,
     started: Instant,
     last_arrival: Instant,
     silence_max: Duration,
@@ -41,6 +43,7 @@ impl Reader {
             wire,
             pace: ReadPace::new(pace),
             nap: Nap::default(),
+            window_bytes: usize::MAX,
             started: Instant::now(),
             last_arrival: Instant::now(),
             silence_max,
@@ -56,7 +59,7 @@ impl Reader {
     pub(in crate::postgres) async fn fill(&mut self) -> Result<(), PgError> {
         if self.nap.is_begun() {
             self.nap.end().await.map_err(PgError::Io)?;
-            let (count, was_filled) = self.drain()?;
+            let (count, was_filled) = self.drain(0)?;
             return self.after_read(count, was_filled);
         }
         let transport = &self.wire.transport;
@@ -74,24 +77,27 @@ impl Reader {
             return Err(PgError::Closed);
         }
         self.wire.inbound.filled(count);
+        if self.pace.is_fast() && self.wire.transport.is_tls() {
+            let (count, was_filled) = self.drain(count)?;
+            return self.after_read(count, was_filled);
+        }
         self.after_read(count, count == room_bytes)
     }
 
-    /// Reads what is there, until the buffer is full. TLS gives one record at a time.
-    fn drain(&mut self) -> Result<(usize, bool), PgError> {
-        let mut total = 0;
+    /// Reads what is there behind `total` bytes, until the buffer is full. TLS gives one record at a time.
+    fn drain(&mut self, mut total: usize) -> Result<(usize, bool), PgError> {
         loop {
             let room = self.wire.inbound.room()?;
             let room_bytes = room.len();
             if total > 0 && room_bytes < ROOM_BYTES_MIN {
                 return Ok((total, true));
             }
-            let Some(count) = self.wire.transport.try_read(room).map_err(PgError::Io)? else {
-                return Ok((total, false));
+            let count = match self.wire.transport.try_read(room).map_err(PgError::Io)? {
+                Some(0) if total == 0 => return Err(PgError::Closed),
+                // The server's last words come before its end.
+                None | Some(0) => return Ok((total, false)),
+                Some(count) => count,
             };
-            if count == 0 {
-                return Err(PgError::Closed);
-            }
             self.wire.inbound.filled(count);
             total += count;
             if count < room_bytes && !self.wire.transport.is_tls() {
@@ -105,6 +111,7 @@ impl Reader {
         if count > 0 {
             self.last_arrival = now;
         }
+        let was_filled = was_filled || count >= self.window_bytes / 4 * 3;
         let pace = self.pace.after_read(count, was_filled, now - self.started);
         if let Pace::Nap(nap) = pace {
             // Counted from here: the time that the events take to be handled is part of the nap.

@@ -10,17 +10,16 @@ use std::{
     os::fd::OwnedFd,
     pin::Pin,
     task::{Context, Poll, ready},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
+use pgcapture_engine::read_pace::window_bytes;
 use socket2::{Domain, Protocol, SockAddr, SockRef, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, unix::AsyncFd};
 
 use crate::postgres::config::TcpOptions;
 
-/// Receive buffer asked of the kernel, before connecting, as the window scale is agreed then. From
-/// 512 KiB to 4 MiB the rate is the same on a quiet machine (64 MB/s read by the clock); 64 KiB and
-/// 128 KiB bound what a nap may bring and gave 45 and 25 MB/s.
+/// Receive buffer asked of the kernel, before connecting, as the window scale is agreed then.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// Idle time before the first TCP keepalive probe.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
@@ -37,6 +36,8 @@ const UNACKED_MAX: Duration = Duration::from_secs(15);
 pub(super) struct Socket {
     io: socket2::Socket,
     is_unix: bool,
+    /// What connecting took.
+    round_trip: Duration,
     readable: Option<AsyncFd<OwnedFd>>,
     writable: Option<AsyncFd<OwnedFd>>,
 }
@@ -59,6 +60,7 @@ impl Socket {
         let mut socket = Self {
             io,
             is_unix,
+            round_trip: Duration::ZERO,
             readable: None,
             writable: None,
         };
@@ -68,7 +70,10 @@ impl Socket {
             Err(error) => return Err(error),
         }
         let writable = watch(&socket.io, Interest::WRITABLE)?;
+        // On loopback it is done already, and the wait would only measure the runtime.
+        let began = socket.io.peer_addr().is_err().then(Instant::now);
         drop(writable.writable().await?);
+        socket.round_trip = began.map_or(Duration::ZERO, |began| began.elapsed());
         match socket.io.take_error()? {
             Some(error) => Err(error),
             None => {
@@ -80,6 +85,14 @@ impl Socket {
 
     pub(super) const fn is_unix(&self) -> bool {
         self.is_unix
+    }
+
+    /// Fits the receive buffer to the line, before much was sent; returns the bytes that it holds.
+    pub(super) fn narrow_window(&self) -> io::Result<usize> {
+        self.io
+            .set_recv_buffer_size(window_bytes(self.round_trip).min(RECEIVE_BUFFER_BYTES))?;
+        // Linux may grant less, and counts its bookkeeping as well.
+        Ok(self.io.recv_buffer_size()? / 2)
     }
 
     /// Takes the socket out of epoll until a read finds nothing.

@@ -100,6 +100,11 @@ impl Transport {
         matches!(&*self.lock(), Stream::Tls(_))
     }
 
+    /// See [`Socket::narrow_window`].
+    pub(in crate::postgres) fn narrow_window(&self) -> io::Result<usize> {
+        self.lock().socket().narrow_window()
+    }
+
     /// See [`Socket::ignore_wakeups`].
     pub(in crate::postgres) fn ignore_wakeups(&self) {
         self.lock().socket().ignore_wakeups();
