@@ -224,6 +224,8 @@ impl MovePace {
 pub struct StandbyWatch {
     due: Duration,
     failures: usize,
+    /// Since when the standby sends.
+    since: Duration,
     /// At the last look: how far the log was read, and where the primary's ended.
     last: Option<(Lsn, Lsn)>,
 }
@@ -244,6 +246,11 @@ impl StandbyWatch {
         self.failures
     }
 
+    /// Records that one sends from now on.
+    pub const fn began(&mut self, now: Duration) {
+        (self.since, self.last) = (now, None);
+    }
+
     /// Tells whether to stay: it has sent what the primary had at the last look, or has more and is sending.
     pub fn keeps_up(
         &mut self,
@@ -252,6 +259,11 @@ impl StandbyWatch {
         primary_end: Lsn,
         now: Duration,
     ) -> bool {
+        // We were held up ourselves: what it has sent meanwhile waits in the socket.
+        self.last.take_if(|_| now > self.due + Self::LOOK_EVERY / 2);
+        if now > self.since + PAUSE_MAX {
+            self.failures = 0;
+        }
         self.due = now + Self::LOOK_EVERY;
         let last = self.last.replace((read, primary_end));
         last.is_none_or(|(before, owed)| read >= owed || (read != before && read < standby_end))
@@ -260,7 +272,7 @@ impl StandbyWatch {
     /// Records that the primary sends, for twice as long as the last time.
     pub fn failed(&mut self, now: Duration) {
         self.due = now + PAUSE_MAX.min(PAUSE_MIN * 2_u32.saturating_pow(self.failures as u32));
-        (self.failures, self.last) = (self.failures + 1, None);
+        self.failures += 1;
     }
 }
 
@@ -308,7 +320,12 @@ mod tests {
             let mut watch = StandbyWatch::default();
             assert!(watch.keeps_up(Lsn(10), Lsn(10), Lsn(50), Duration::ZERO));
             assert_eq!(
-                watch.keeps_up(Lsn(read), Lsn(standby_end), Lsn(90), WINDOW),
+                watch.keeps_up(
+                    Lsn(read),
+                    Lsn(standby_end),
+                    Lsn(90),
+                    StandbyWatch::LOOK_EVERY
+                ),
                 stays,
                 "{read}"
             );

@@ -14,6 +14,9 @@ use crate::{lsn::Lsn, reader_choice::Standing};
 const FOLLOW_WINDOW: Duration = Duration::from_secs(2);
 const COPY_WINDOW: Duration = Duration::from_secs(10);
 
+/// One slow window may be a huge transaction, all of whose rows come at one position.
+const SLOW_WINDOWS_MAX: u32 = 1;
+
 /// A backlog counts as what it will be in this time, if it goes on growing. COPY that was the slower one rests as long.
 const FORESIGHT: Duration = Duration::from_secs(30);
 
@@ -85,7 +88,8 @@ pub struct SlotModeSwitch {
     follow_rate: u64,
     /// By how much the backlog is going to grow.
     growth: u64,
-    is_copy_slower: bool,
+    /// Windows in a row in which COPY has passed less WAL than that.
+    slow_windows: u32,
 }
 
 impl SlotModeSwitch {
@@ -105,7 +109,7 @@ impl SlotModeSwitch {
             window: None,
             follow_rate: 0,
             growth: 0,
-            is_copy_slower: false,
+            slow_windows: 0,
         }
     }
 
@@ -124,7 +128,7 @@ impl SlotModeSwitch {
             SlotMode::Follow if self.may_catch_up(backlog, now) => {
                 (self.mode, self.chunk_growth, self.window) = (SlotMode::CatchUp, 1, None);
             }
-            SlotMode::CatchUp if self.is_copy_slower => {
+            SlotMode::CatchUp if self.slow_windows > SLOW_WINDOWS_MAX => {
                 self.not_before = Some(now + FORESIGHT);
                 self.follow();
             }
@@ -147,16 +151,27 @@ impl SlotModeSwitch {
                     (rate, growth.saturating_mul(FORESIGHT.as_secs()));
             }
             SlotMode::CatchUp if elapsed >= COPY_WINDOW => {
-                self.is_copy_slower = rate < self.follow_rate / 4 * 3
+                let is_slow = rate < self.follow_rate / 4 * 3;
+                self.slow_windows = if is_slow { self.slow_windows + 1 } else { 0 };
             }
             SlotMode::Follow | SlotMode::CatchUp => return,
         }
         self.window = Some(at);
     }
 
+    /// Forgets what was measured: another reader has been at work since.
+    pub const fn forget_rates(&mut self) {
+        (
+            self.window,
+            self.follow_rate,
+            self.growth,
+            self.slow_windows,
+        ) = (None, 0, 0, 0);
+    }
+
     const fn follow(&mut self) {
-        (self.mode, self.window, self.is_copy_slower) = (SlotMode::Follow, None, false);
-        (self.follow_rate, self.growth) = (0, 0);
+        self.mode = SlotMode::Follow;
+        self.forget_rates();
     }
 
     /// Records that catching up is not to be had now; the slot is followed meanwhile.
@@ -182,7 +197,7 @@ impl SlotModeSwitch {
     pub fn chunk_ahead(&self, from: Lsn, server_end: Lsn) -> Option<Lsn> {
         let is_worth_it = server_end.bytes_since(from) >= self.options.follow_below;
         let upto = self.next_chunk(from, server_end);
-        upto.filter(|_| is_worth_it && !self.is_copy_slower)
+        upto.filter(|_| is_worth_it && self.slow_windows <= SLOW_WINDOWS_MAX)
     }
 
     /// Changes to catching up, whatever the backlog: the walsender does not send what is needed.
@@ -265,9 +280,10 @@ mod tests {
             (4, 160, 60, CatchUp),
             (4, 160, 60, CatchUp),
             (14, 900, 500, CatchUp),
-            (24, 1_000, 900, Follow),
-            (53, 2_000, 900, Follow),
-            (54, 2_040, 900, CatchUp),
+            (24, 1_000, 900, CatchUp),
+            (34, 1_100, 900, Follow),
+            (63, 2_000, 900, Follow),
+            (64, 2_040, 900, CatchUp),
         ] {
             let (reached, now) = (Lsn(reached), Duration::from_secs(seconds));
             switch.measure(Standing {

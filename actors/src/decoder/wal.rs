@@ -94,6 +94,7 @@ impl SlotReader {
         self.show_reader(false, &reason);
         self.choice.handed_over(why, self.started.elapsed());
         self.decoder.restart_stream();
+        self.mode.forget_rates();
         self.decide_mode();
         Ok(Ended::SwitchMode)
     }

@@ -51,8 +51,7 @@ pub struct WalStream {
     pieces: VecDeque<Range<usize>>,
     server: WalServer,
     server_end: Lsn,
-    /// Who sends in its place.
-    standby: Option<Config>,
+    is_from_standby: bool,
     sender_end: Lsn,
     options: WalOptions,
 }
@@ -89,7 +88,7 @@ impl WalStream {
             reader,
             pieces: VecDeque::new(),
             server_end: server.place.end,
-            standby: None,
+            is_from_standby: false,
             sender_end: Lsn::ZERO,
             server,
             options,
@@ -119,7 +118,7 @@ impl WalStream {
     /// Tells whether a standby sends.
     #[must_use]
     pub const fn is_from_standby(&self) -> bool {
-        self.standby.is_some()
+        self.is_from_standby
     }
 
     /// Has a standby send the rest; call it when [`Self::next`] has nothing. Cancellation-safe.
@@ -129,9 +128,9 @@ impl WalStream {
     /// Why it cannot; the stream goes on as it was.
     pub async fn read_from_standby(&mut self, standby: Config) -> Result<(), WalError> {
         self.server
-            .check_standby(&standby, &self.options.slot)
+            .check_standby(&standby, &self.options.slot, self.reader.wanted())
             .await?;
-        self.begin_anew(Some(standby)).await
+        self.begin_anew(Some(&standby)).await
     }
 
     /// Has the primary send the rest, after an error of a standby too.
@@ -185,20 +184,21 @@ impl WalStream {
             match step? {
                 Step::Message => return Ok(Some(self.reader.message())),
                 Step::Read => drop(self.pieces.pop_front()),
-                Step::Rewind => Box::pin(self.begin_anew(self.standby.clone())).await?,
+                // Only the primary is certain to have kept it.
+                Step::Rewind => Box::pin(self.read_from_primary()).await?,
                 Step::Learn(xid) => Box::pin(self.learn(control, xid)).await?,
             }
         }
         Ok(None)
     }
 
-    async fn begin_anew(&mut self, standby: Option<Config>) -> Result<(), WalError> {
-        let walsender = self.server.connect(standby.as_ref()).await?;
+    async fn begin_anew(&mut self, standby: Option<&Config>) -> Result<(), WalError> {
+        let walsender = self.server.connect(standby).await?;
         self.stream = walsender
             .start_physical(&self.options.slot, self.reader.wanted())
             .await?;
         self.pieces.clear();
-        (self.standby, self.sender_end) = (standby, Lsn::ZERO);
+        (self.is_from_standby, self.sender_end) = (standby.is_some(), Lsn::ZERO);
         Ok(())
     }
 

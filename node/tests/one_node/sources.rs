@@ -183,7 +183,7 @@ async fn a_standby_sends_the_log_while_it_keeps_up() -> Result<()> {
          source set shop --reader log",
     )
     .await?;
-    let mut shows = async |sender: &str| {
+    let shows = async |sender: &str| {
         let says = |it: &serde_json::Value| it["reader_reason"].to_string().contains(sender);
         node.until("source show shop", says).await?;
         writer.commits(50).await

@@ -247,7 +247,7 @@ impl Decoding {
             Event::Commit(commit) => return self.commit(record, &commit),
             Event::Abort(abort) => self.open.abort(&abort),
             Event::Catalog { top_xid, file } => {
-                self.open.alter(top_xid, at, self.catalog.scope_of(file))?
+                self.open.alter(top_xid, at, self.catalog.scope_of(file))?;
             }
             Event::CommandEnd => self.open.end_command(xid, at),
             Event::Running { oldest, xids } => {

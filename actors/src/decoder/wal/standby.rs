@@ -45,6 +45,7 @@ impl SlotReader {
             }
             None => match self.try_standby(stream, watch.failures()).await {
                 Ok(name) => {
+                    watch.began(now);
                     self.show_sender(&format!("from standby {name}"));
                     return Ok(());
                 }

@@ -1,5 +1,7 @@
 //! Whether the log of a server can be read, and the way to it.
 
+use std::time::Duration;
+
 use pgcapture_engine::{lsn::Lsn, wal::Format};
 
 use super::error::WalError;
@@ -11,6 +13,10 @@ use crate::postgres::{
 
 /// So much of the end of a standby's log is compared with the primary's: dozens of records, with their times and checksums.
 const COMPARED_BYTES: usize = 8 << 10;
+
+/// A standby that keeps up is a moment behind a reader that does: it is asked so often, with this pause.
+const BEHIND_LOOKS_MAX: u32 = 10;
+const BEHIND_PAUSE: Duration = Duration::from_millis(20);
 
 /// A server whose log is understood.
 #[derive(Debug)]
@@ -66,9 +72,20 @@ impl WalServer {
         Ok((walsender, parsed(&row, 2).unwrap_or_default()))
     }
 
-    /// Checks that a standby has this server's log: that of a copy has the same identifier and timeline.
-    pub(super) async fn check_standby(&self, standby: &Config, slot: &str) -> Result<(), WalError> {
-        let (theirs, end) = self.identified(Some(standby)).await?;
+    /// Checks that a standby has this server's log up to `wanted`: that of a copy has the same identifier and timeline.
+    pub(super) async fn check_standby(
+        &self,
+        standby: &Config,
+        slot: &str,
+        wanted: Lsn,
+    ) -> Result<(), WalError> {
+        let (mut theirs, mut end) = self.identified(Some(standby)).await?;
+        for _ in 0..BEHIND_LOOKS_MAX {
+            if end < wanted {
+                tokio::time::sleep(BEHIND_PAUSE).await;
+                end = parsed(&only(theirs.query("IDENTIFY_SYSTEM").await?)?, 2).unwrap_or(end);
+            }
+        }
         let (ours, our_end) = self.identified(None).await?;
         if end <= our_end {
             let (theirs, ours) = tokio::try_join!(
@@ -77,7 +94,9 @@ impl WalServer {
             )?;
             // The empty rest of a segment proves nothing.
             if theirs == ours && ours.iter().any(|byte| *byte != 0) {
-                return Ok(());
+                return (end >= wanted)
+                    .then_some(())
+                    .ok_or_else(|| WalError::unfit("it is behind"));
             }
         }
         Err(WalError::unfit(format!(
