@@ -2,7 +2,7 @@
 
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
 from queue import SimpleQueue
 
@@ -43,7 +43,7 @@ def changes(address: str, uri: str) -> Iterator[pb.Change]:
 
 
 @cache
-def loader(oid: int, form: str):
+def loader(oid: int, form: str) -> Callable[[bytes], object]:
     return TYPES.get_loader(oid, Format[form.upper()]).load
 
 

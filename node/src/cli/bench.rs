@@ -67,14 +67,14 @@ enum BenchCommand {
     Sessions(sessions::SessionsArgs),
     /// Consumers that read nothing while the log grows.
     Stuck(stuck::StuckArgs),
-    /// From the log to one consumer.
+    /// From the log to consumers.
     Log {
         #[command(flatten)]
         args: log::LogArgs,
         #[command(flatten)]
         place: keeper::LogPlaceArgs,
     },
-    /// To one consumer on another node than the agent, beside one on the agent's node.
+    /// To consumers on another node than the agent, beside the same on the agent's node.
     Remote(log::LogArgs),
     /// Existing rows from a standby to one consumer, beside COPY.
     Dump(dump::DumpArgs),

@@ -21,9 +21,9 @@ const FIGURES: &str = include_str!("../../../docs/figures.md");
 
 /// The options that make a measurement small, by its name. They replace those in the text.
 const SMALL: &[(&str, &str)] = &[
-    ("capture", "--rows 2000 --runs 1"),
+    ("capture", "--rows 2000 --runs 1 --seconds 1"),
     ("latency", "--rate 100 --seconds 1 --runs 1"),
-    ("log", "--rows 2000 --runs 1"),
+    ("log", "--rows 2000 --runs 1 --consumers 3 --slow 2"),
     ("remote", "--rows 2000 --runs 1"),
     ("sessions", "--count 20"),
     ("stuck", "--backlog-gib 0.01"),

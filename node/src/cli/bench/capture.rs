@@ -179,6 +179,7 @@ async fn measure(
         brokers,
         server,
         peer_server,
+        disk_rates,
     } = rounds(args, (database, &keeper), data, load, progress).await?;
     let is_consumed = args.mode == Mode::EndToEnd;
     Ok(Report::new("capture")
@@ -195,6 +196,7 @@ async fn measure(
         .runs(args.runs)
         .rates_beside(&load.rates(&ours), peer::RECEIVER, &load.rates(&peers))
         .figure("bare_producer_rate", bare)
+        .figure("bare_disk_rate", Spread::median(disk_rates))
         .figure("cpu_seconds_per_million", load.cpu_per_million(&ours))
         .figure(
             "broker_cpu_seconds_per_million",
@@ -220,6 +222,8 @@ struct Rounds {
     brokers: Vec<Cost>,
     server: Vec<Cost>,
     peer_server: Vec<Cost>,
+    /// Changes a second whose bytes the bare disk takes.
+    disk_rates: Vec<f64>,
 }
 
 async fn rounds(
@@ -253,12 +257,17 @@ async fn rounds(
         }
         progress.step(format!("round {number} of {}: pgcapture", args.runs));
         let node = keeper.open(data).await?;
-        let before = (keeper.cpu(), server());
+        let (before, tail) = ((keeper.cpu(), server()), node.log.tail());
         let cost = round(args, database, node, load).await?;
         all.brokers.extend(since(before.0, keeper.cpu(), cost));
         all.server.extend(since(before.1, server(), cost));
         progress.result(&load.line("pgcapture", cost));
         all.ours.push(cost);
+        if args.mode == Mode::CatchUp && keeper.as_str() == "embedded" {
+            let bytes = tail.borrow().offset;
+            all.disk_rates
+                .push(load.changes as f64 / peer::write_bare(data, bytes).await?);
+        }
     }
     Ok(all)
 }

@@ -1,6 +1,11 @@
-//! The peers: PostgreSQL's own programs, which write what they read to `/dev/null`.
+//! The peers: PostgreSQL's own programs, which write what they read to `/dev/null`, and the bare disk.
 
-use std::{process::Stdio, time::Instant};
+use std::{
+    io::{self, Write as _},
+    path::Path,
+    process::Stdio,
+    time::Instant,
+};
 
 use anyhow::{Context as _, ensure};
 use pgcapture_engine::lsn::Lsn;
@@ -14,6 +19,9 @@ use super::{
 
 /// Reads a slot.
 pub(super) const RECEIVER: &str = "pg_recvlogical";
+
+/// The bare disk is synced after so much, as the log is when it cannot keep up.
+const SYNC_BYTES: u64 = 16 << 20;
 
 /// What one run took, from the start to the last change.
 #[derive(Clone, Copy, Debug)]
@@ -83,4 +91,23 @@ pub(super) async fn receive(database: &Database, end: Lsn) -> anyhow::Result<Cos
     let cost = measure(run(command)).await?;
     database.drop_slot(RUN_SLOT).await?;
     Ok(cost)
+}
+
+/// Writes so many bytes durably, and does nothing else; returns the seconds.
+pub(super) async fn write_bare(data: &Path, mut bytes: u64) -> anyhow::Result<f64> {
+    let (mut file, piece) = (
+        tempfile::tempfile_in(data)?,
+        vec![b'x'; SYNC_BYTES as usize],
+    );
+    let write = move || {
+        let began = Instant::now();
+        while bytes > 0 {
+            let part = piece.get(..bytes as usize).unwrap_or(&piece);
+            file.write_all(part)?;
+            file.sync_data()?;
+            bytes -= part.len() as u64;
+        }
+        io::Result::Ok(began.elapsed().as_secs_f64())
+    };
+    Ok(tokio::task::spawn_blocking(write).await??)
 }

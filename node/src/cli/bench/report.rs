@@ -23,6 +23,7 @@ const FIGURES: &[(&str, &str)] = &[
     ("ratio", "ratio"),
     ("ratio_interval", "now / before, 95 % interval"),
     ("bare_producer_rate", "pulsar-perf, per second"),
+    ("bare_disk_rate", "the bare disk, per second"),
     ("cpu_seconds_per_million", "CPU s per 1 M, ours"),
     ("broker_cpu_seconds_per_million", "  broker and bookie"),
     ("consumer_cpu_seconds_per_million", "  consumer"),
@@ -41,6 +42,7 @@ const FIGURES: &[(&str, &str)] = &[
     ("p99_noise", "p99 ratio of nothing"),
     ("redelivered", "redelivered"),
     ("rss_before_mib", "RSS MiB before"),
+    ("rss_peak_mib", "RSS MiB at most"),
     ("rss_mib", "RSS MiB"),
 ];
 
