@@ -74,7 +74,7 @@ impl SlotReader {
         let (mut is_holding, mut is_leaving) = (false, false);
         let mut probe = BacklogProbe::new(self.standing().reached);
         loop {
-            stream.set_backlog(self.standing().backlog);
+            stream.set_backlog(self.standing().backlog)?;
             let is_fast = stream.is_fast();
             // Only the wait may be dropped: a batch that was taken from the decoder and then
             // forgotten would be a hole in the log.
@@ -159,6 +159,7 @@ impl SlotReader {
         let spec = &self.spec;
         let options = ReplicationOptions {
             start: self.history.lsn(start),
+            backlog: self.standing().backlog,
             binary: self.form.is_binary,
             plugin_options: self.plugin_options(),
             message_bytes_max: spec.limits.message_bytes_max(),

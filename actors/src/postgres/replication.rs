@@ -42,6 +42,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// Time for the server to end the stream when asked to. It decodes the current transaction to its
 /// end first: ask between transactions.
 const STOP_MAX: Duration = Duration::from_secs(10);
+/// A stream that begins with such a backlog has a narrow window until that is read: beside writers a wide one brings more.
+const NARROW_FROM: u64 = 16 << 20;
+const WIDE_BELOW: u64 = 1 << 20;
+
 /// What to read.
 #[derive(Clone, Debug)]
 pub struct ReplicationOptions {
@@ -63,6 +67,8 @@ pub struct ReplicationOptions {
     pub silence_max: Duration,
     /// Pace of reads over TCP; unix sockets have one of their own.
     pub pace: ReadPaceOptions,
+    /// Bytes of WAL that wait to be sent.
+    pub backlog: u64,
 }
 
 impl ReplicationOptions {
@@ -79,6 +85,7 @@ impl ReplicationOptions {
             message_bytes_max: FRAME_BYTES_MAX,
             silence_max: SILENCE_MAX,
             pace: ReadPaceOptions::TCP,
+            backlog: 0,
         }
     }
 
@@ -146,7 +153,7 @@ impl Connection {
             let what = "a connection follows a slot once; open another".to_owned();
             return Err(PgError::Protocol(what));
         }
-        let window_bytes = match wire.is_unix || options.pace == ReadPaceOptions::READINESS {
+        let window_bytes = match wire.is_unix || options.backlog < NARROW_FROM {
             true => usize::MAX,
             false => wire.transport.narrow_window().map_err(PgError::Io)?,
         };
@@ -202,8 +209,19 @@ impl ReplicationStream {
     }
 
     /// Tells the pace how much WAL is left to be sent.
-    pub fn set_backlog(&mut self, bytes: u64) {
-        self.reader.pace.set_backlog(bytes);
+    ///
+    /// # Errors
+    ///
+    /// A socket that refuses its buffer.
+    pub fn set_backlog(&mut self, bytes: u64) -> Result<(), PgError> {
+        let reader = &mut self.reader;
+        reader.pace.set_backlog(bytes);
+        if bytes < WIDE_BELOW
+            && std::mem::replace(&mut reader.window_bytes, usize::MAX) < usize::MAX
+        {
+            reader.wire.transport.widen_window().map_err(PgError::Io)?;
+        }
+        Ok(())
     }
 
     /// Waits for at least one complete event and returns all that have arrived, borrowed. What was

@@ -19,7 +19,8 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, unix::AsyncFd};
 
 use crate::postgres::config::TcpOptions;
 
-/// Receive buffer asked of the kernel, before connecting, as the window scale is agreed then.
+/// Receive buffer asked of the kernel, before connecting, as the window scale is agreed then. At the usual
+/// pace the rate is the same from 512 KiB on; less bounds what a nap may bring.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// Idle time before the first TCP keepalive probe.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
@@ -93,6 +94,10 @@ impl Socket {
             .set_recv_buffer_size(window_bytes(self.round_trip).min(RECEIVE_BUFFER_BYTES))?;
         // Linux may grant less, and counts its bookkeeping as well.
         Ok(self.io.recv_buffer_size()? / 2)
+    }
+
+    pub(super) fn widen_window(&self) -> io::Result<()> {
+        self.io.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)
     }
 
     /// Takes the socket out of epoll until a read finds nothing.

@@ -105,6 +105,11 @@ impl Transport {
         self.lock().socket().narrow_window()
     }
 
+    /// Undoes [`Self::narrow_window`].
+    pub(in crate::postgres) fn widen_window(&self) -> io::Result<()> {
+        self.lock().socket().widen_window()
+    }
+
     /// See [`Socket::ignore_wakeups`].
     pub(in crate::postgres) fn ignore_wakeups(&self) {
         self.lock().socket().ignore_wakeups();
