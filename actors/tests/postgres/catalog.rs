@@ -8,7 +8,7 @@ use pgcapture_actors::postgres::{
 };
 
 use pgcapture_engine::coverage::{Why, Wish, judge};
-use pgcapture_world::Server;
+use pgcapture_world::{Server, until};
 
 use crate::address::Address as _;
 use crate::support::{Source, with_password};
@@ -104,9 +104,12 @@ async fn rights_slots_and_walsenders_that_lack_have_their_codes() {
         .unwrap_err();
     assert_eq!(error.code(), "PGC-S10", "{error}");
     let config = source.server.config("postgres");
-    let _first = Connection::connect(&config, Replication::Database)
-        .await
-        .unwrap();
+    // The process that was refused keeps the only place until it has ended.
+    let first = async || {
+        let connected = Connection::connect(&config, Replication::Database).await;
+        connected.map_err(|error| error.to_string())
+    };
+    let _first = until("a free walsender", first).await.unwrap();
     let error = Connection::connect(&config, Replication::Database)
         .await
         .unwrap_err();
