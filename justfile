@@ -25,9 +25,10 @@ bench kind="capture" *options:
 profile *words:
     deploy/profile "$@"
 
-# The highest rate that each reader keeps up with for a minute, Debezium and the Go pgcapture too.
+# The highest rate that each reader keeps up with for a minute, Debezium and the Go pgcapture too; PostgreSQL's files take 12 GB of memory.
 sustained *options:
-    deploy/peers/build | xargs -d '\n' cargo run --release -p pgcapture-node -- bench capture --mode sustained {{options}}
+    cargo build --release -p pgcapture-node
+    deploy/peers/build | TMPDIR=/dev/shm xargs -d '\n' target/release/pgcapture bench capture --mode sustained --data target {{options}}
 
 # Kill the node under load and compare the stream with what was committed.
 chaos *options:

@@ -9,6 +9,7 @@ mod reader;
 mod search;
 
 use std::{
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -122,6 +123,9 @@ pub(super) async fn run(
         table: plan.table,
         transaction_rows: plan.transaction_rows,
     };
+    if stage.server.data().metadata()?.dev() == data.metadata()?.dev() {
+        progress.result("the server's bursts of writes will hold up our syncs: set TMPDIR to another disk than --data");
+    }
     let mut setup = plan.table.setup_appending(plan.transaction_rows);
     // The Go pgcapture takes the slot's name for the publication's.
     setup.push(format!(

@@ -140,8 +140,8 @@ impl Reader {
         })
     }
 
-    /// Empties the table. Peers run on, so that a JVM stays warm. Ours starts anew: after a `TRUNCATE` the slot would
-    /// decode for a while in the log reader's place.
+    /// Empties the table. Peers run on, so that a JVM stays warm. Ours starts anew: a log reader's slot would keep
+    /// the last trial's WAL for a while.
     pub(super) async fn renew(self, stage: &Stage<'_>) -> anyhow::Result<Self> {
         if let Self::Ours(reader, ..) = self {
             self.stop().await?;
