@@ -187,10 +187,7 @@ async fn a_standby_that_is_killed_ends_the_range_and_serves_the_next_when_it_is_
     // It serves queries again before it has replayed what it had.
     let mut request = whole(&t);
     request.at_least = position.at;
-    let count = async || {
-        while let Err(ReadError::Behind { .. }) = replica.open(request.clone()).await {}
-        read(&replica, request.clone()).await.unwrap().len()
-    };
+    let count = async || read(&replica, request.clone()).await.unwrap().len();
     assert_eq!(count().await, 1_000);
     // A session that went stale while it was idle is replaced.
     world
@@ -368,7 +365,8 @@ async fn a_locked_table_is_waited_for_and_given_up_in_time() {
             .run(&["CREATE TABLE IF NOT EXISTS noise (id int)"])
             .await;
         world.catch_up().await;
-        let error = read(&replica, request.clone()).await.unwrap_err();
+        let impatient = world.impatient(kind).await;
+        let error = read(&impatient, request.clone()).await.unwrap_err();
         assert!(
             matches!(error.explanation().code, "PGC-E30" | "PGC-E32"),
             "{}",

@@ -105,11 +105,7 @@ async fn is_a_prefix(kind: ReplicaKind, reads: usize) {
     while seen.len() < reads {
         let mut request = request.clone();
         request.at_least = at_least;
-        let mut reader = match replica.open(request).await {
-            // A machine with much else to do.
-            Err(ReadError::Behind { .. } | ReadError::SnapshotWaits { .. }) => continue,
-            opened => opened.unwrap(),
-        };
+        let mut reader = replica.open(request).await.unwrap();
         assert!(reader.at() >= at_least);
         let mut rows = Vec::new();
         while let Some(batch) = reader.next().await.unwrap() {
@@ -203,7 +199,8 @@ async fn a_range_waits_for_a_standby_that_is_behind_and_gives_up_in_time() {
     world.standby().pause_replay().await.unwrap();
     world.run(&["INSERT INTO t VALUES (1)"]).await;
     request.at_least = world.insert_lsn().await;
-    let error = replica.open(request.clone()).await.unwrap_err();
+    let impatient = world.impatient(ReplicaKind::Standby).await;
+    let error = impatient.open(request.clone()).await.unwrap_err();
     let ReadError::Behind {
         replayed, wanted, ..
     } = &error
@@ -215,10 +212,7 @@ async fn a_range_waits_for_a_standby_that_is_behind_and_gives_up_in_time() {
     assert!(error.is_about_replica());
     assert!(replica.health().await.unwrap().is_replay_paused);
     // Replay goes on while a range waits.
-    let mut options = world.options(ReplicaKind::Standby).await;
-    options.limits.behind_max = std::time::Duration::from_secs(60);
-    let patient = pgcapture_actors::postgres::dump::Replica::new(options);
-    let opened = patient.open(request.clone());
+    let opened = replica.open(request.clone());
     tokio::pin!(opened);
     assert!(futures_util::poll!(&mut opened).is_pending());
     let (opened, resumed) = tokio::join!(opened, world.standby().resume_replay());
@@ -241,7 +235,8 @@ async fn an_open_transaction_holds_up_the_source_and_is_named() {
     let request = whole(&table(&replica, "t").await);
     let mut open = connect(&world.source).await;
     open.query("BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
-    let error = replica.open(request.clone()).await.unwrap_err();
+    let impatient = world.impatient(ReplicaKind::Source).await;
+    let error = impatient.open(request.clone()).await.unwrap_err();
     assert_eq!(error.explanation().code, "PGC-E32", "{error}");
     let pid = open.backend_pid().to_string();
     assert!(error.to_string().contains(&pid), "{error} names {pid}");
@@ -254,7 +249,7 @@ async fn an_open_transaction_holds_up_the_source_and_is_named() {
     open.query("COMMIT; BEGIN; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'two'")
         .await
         .unwrap();
-    let error = replica.open(request.clone()).await.unwrap_err();
+    let error = impatient.open(request.clone()).await.unwrap_err();
     assert!(error.to_string().contains("\"two\""), "{error}");
     open.query("COMMIT PREPARED 'two'").await.unwrap();
     let mut reader = replica.open(request).await.unwrap();

@@ -244,10 +244,7 @@ async fn rows_flow_with_flat_memory_and_a_row_above_the_limit_is_refused() {
             "CREATE PUBLICATION p FOR TABLE t WITH (publish = 'insert')",
         ])
         .await;
-    let mut options = world.options(ReplicaKind::Source).await;
-    // Behind so much WAL a new slot takes its time.
-    options.limits.snapshot_max = pgcapture_world::PATIENCE;
-    let replica = pgcapture_actors::postgres::dump::Replica::new(options);
+    let replica = world.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;
     assert!(t.has_toast && t.byte_count > 200_000_000, "{t:?}");
     let mut reader = replica.open(whole(&t)).await.unwrap();

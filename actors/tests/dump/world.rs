@@ -17,7 +17,7 @@ use pgcapture_engine::{
     lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::{Change, Message, message::Type};
-use pgcapture_world::Server;
+use pgcapture_world::{PATIENCE, Server};
 use prost::Message as _;
 
 use crate::address::Address as _;
@@ -101,9 +101,9 @@ impl World {
             binary: true,
             connections_max: 2,
             limits: ReadLimits {
-                behind_max: Duration::from_millis(300),
-                snapshot_max: Duration::from_millis(700),
-                lock_max: Duration::from_millis(300),
+                behind_max: PATIENCE,
+                snapshot_max: PATIENCE,
+                lock_max: PATIENCE,
                 row_bytes_max: 1 << 20,
                 ..ReadLimits::default()
             },
@@ -113,6 +113,15 @@ impl World {
 
     pub(crate) async fn replica(&mut self, kind: ReplicaKind) -> Replica {
         Replica::new(self.options(kind).await)
+    }
+
+    /// Only for reads that must give up: on a busy machine others would too.
+    pub(crate) async fn impatient(&mut self, kind: ReplicaKind) -> Replica {
+        let mut options = self.options(kind).await;
+        options.limits.behind_max = Duration::from_millis(300);
+        options.limits.snapshot_max = Duration::from_millis(700);
+        options.limits.lock_max = Duration::from_millis(300);
+        Replica::new(options)
     }
 }
 
