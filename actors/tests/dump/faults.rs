@@ -9,7 +9,7 @@ use pgcapture_actors::{
 use pgcapture_world::{Server, Stop};
 
 use crate::address::Address as _;
-use crate::world::{V15, World, connect, in_steps, pages, read, rest, table, whole};
+use crate::world::{V15, World, connect, in_steps, pages, read, read_again, rest, table, whole};
 
 /// 60 MiB: more than fits into the buffers between the server and us.
 const LARGE: &[&str] = &[
@@ -374,6 +374,7 @@ async fn a_locked_table_is_waited_for_and_given_up_in_time() {
         );
         holder.query("ROLLBACK").await.unwrap();
         world.catch_up().await;
+        assert_eq!(read_again(&impatient, &request).await.len(), 2);
         assert_eq!(read(&replica, request).await.unwrap().len(), 2);
     }
 }

@@ -23,7 +23,7 @@ use pgcapture_proto::pgcapture::{Message, field::Value, message::Type};
 use prost::Message as _;
 
 use crate::address::Address as _;
-use crate::world::{World, changes_in, connect, table, whole};
+use crate::world::{World, changes_in, connect, read_again, table, whole};
 
 const WRITERS: i32 = 6;
 
@@ -244,16 +244,14 @@ async fn an_open_transaction_holds_up_the_source_and_is_named() {
     open.query("COMMIT; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT * FROM t")
         .await
         .unwrap();
-    let mut reader = replica.open(request.clone()).await.unwrap();
-    assert_eq!(crate::world::rest(&mut reader).await.unwrap().len(), 1);
+    assert_eq!(read_again(&impatient, &request).await.len(), 1);
     open.query("COMMIT; BEGIN; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'two'")
         .await
         .unwrap();
     let error = impatient.open(request.clone()).await.unwrap_err();
     assert!(error.to_string().contains("\"two\""), "{error}");
     open.query("COMMIT PREPARED 'two'").await.unwrap();
-    let mut reader = replica.open(request).await.unwrap();
-    assert_eq!(crate::world::rest(&mut reader).await.unwrap().len(), 2);
+    assert_eq!(read_again(&impatient, &request).await.len(), 2);
     // The slots went with their sessions.
     while world
         .value("SELECT count(*) FROM pg_replication_slots")

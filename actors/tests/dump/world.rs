@@ -17,7 +17,7 @@ use pgcapture_engine::{
     lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::{Change, Message, message::Type};
-use pgcapture_world::{PATIENCE, Server};
+use pgcapture_world::{PATIENCE, Server, until_within};
 use prost::Message as _;
 
 use crate::address::Address as _;
@@ -115,7 +115,7 @@ impl World {
         Replica::new(self.options(kind).await)
     }
 
-    /// Only for reads that must give up: on a busy machine others would too.
+    /// For reads that must give up. On a busy machine others do too: see [`read_again`].
     pub(crate) async fn impatient(&mut self, kind: ReplicaKind) -> Replica {
         let mut options = self.options(kind).await;
         options.limits.behind_max = Duration::from_millis(300);
@@ -212,6 +212,17 @@ pub(crate) async fn read(
         (one, other) => assert!(one.as_ref().ok() == other.as_ref().ok(), "{other:?}"),
     }
     by_copy
+}
+
+/// Reads from an impatient replica that has given up before; only its limits are a reason for another try.
+pub(crate) async fn read_again(replica: &Replica, request: &RangeRequest) -> Vec<Change> {
+    let attempt = async || match read_once(replica, request.clone()).await {
+        Err(error) if matches!(error.explanation().code, "PGC-E30" | "PGC-E32") => {
+            Err(error.to_string())
+        }
+        rows => Ok(rows.unwrap()),
+    };
+    until_within("rows", PATIENCE, attempt).await.unwrap()
 }
 
 async fn read_once(replica: &Replica, request: RangeRequest) -> Result<Vec<Change>, ReadError> {
