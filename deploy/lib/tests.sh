@@ -117,19 +117,6 @@ fetch_cargo_deny() {
     rm -rf "$unpacked"
 }
 
-check_scripts() {
-    local script unformatted
-    for script in deploy/quickstart deploy/lib/*.sh deploy/peers/build deploy/profile .ci/run; do
-        bash -n "$script"
-    done
-    shellcheck -x deploy/quickstart deploy/peers/build deploy/profile .ci/run
-    # The peers' types are checked where their libraries are: by deploy/peers/build.
-    if command -v gofmt >/dev/null; then
-        unformatted=$(gofmt -l deploy/peers)
-        [[ -z $unformatted ]] || fail 1 "$unformatted is not formatted" "gofmt -w deploy/peers"
-    fi
-}
-
 documentation() {
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 }
@@ -191,6 +178,7 @@ run_tests() {
     else
         install_test_tools
         use_newer_major
+        step "Python" check_python
         step "licences, origins and fences" check_dependencies
         step "documentation" documentation
         # Before the tests: the one that runs the quickstart must not spend its time on building.

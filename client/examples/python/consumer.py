@@ -20,7 +20,7 @@ TYPES = Transformer()
 def changes(address: str, uri: str) -> Iterator[pb.Change]:
     """Yields each change; a batch is acknowledged when the change after it is asked for."""
     while True:
-        requests = SimpleQueue()
+        requests: SimpleQueue[pb.CaptureRequest | None] = SimpleQueue()
         init = pb.CaptureInit(uri=uri)
         init.parameters.update({"Client": "consumer.py", "Gaps": True, "Mode": "ordered", "BatchSize": 1000})
         requests.put(pb.CaptureRequest(init=init))
