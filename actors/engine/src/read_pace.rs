@@ -22,6 +22,16 @@ const TRIAL_ABOVE: u64 = 8 << 20;
 const SENT_BYTES_PER_MICROSECOND: u128 = 256;
 const WINDOW_BYTES_MIN: usize = 64 << 10;
 
+/// A stream that begins with such a backlog has a narrow window until that is read: beside writers a wide one brings more.
+const NARROW_FROM: u64 = 16 << 20;
+const WIDE_BELOW: u64 = 1 << 20;
+
+/// Tells whether a stream over TCP that begins with this backlog gets the receive buffer of [`window_bytes`].
+#[must_use]
+pub const fn begins_narrow(backlog: u64) -> bool {
+    backlog >= NARROW_FROM
+}
+
 /// Returns the receive buffer for a logical walsender: no more than the line needs, so that a nap does fill it.
 #[must_use]
 pub fn window_bytes(round_trip: Duration) -> usize {
@@ -111,6 +121,8 @@ pub struct ReadPace {
     nap_bytes: usize,
     trial: NapTrial,
     is_trying: bool,
+    /// What the receive buffer holds while it is narrow.
+    narrow_bytes: Option<usize>,
 }
 
 impl ReadPace {
@@ -126,25 +138,39 @@ impl ReadPace {
             nap_bytes: 0,
             trial: NapTrial::default(),
             is_trying: false,
+            narrow_bytes: None,
         }
     }
 
-    /// Hears how much WAL is left to be sent: for a backlog over TCP longer naps are tried.
-    pub fn set_backlog(&mut self, bytes: u64) {
+    /// Hears that the receive buffer was narrowed to so many bytes.
+    pub const fn narrowed(&mut self, bytes: usize) {
+        self.narrow_bytes = Some(bytes);
+    }
+
+    /// Hears how much WAL is left to be sent: for a backlog over TCP longer naps are tried. Returns whether the
+    /// receive buffer is to be widened now.
+    #[must_use]
+    pub fn set_backlog(&mut self, bytes: u64) -> bool {
         self.is_trying = bytes > TRIAL_ABOVE && self.options == ReadPaceOptions::TCP;
         if !self.is_trying {
             self.trial.interrupt();
         }
+        self.narrow_bytes.take_if(|_| bytes < WIDE_BELOW).is_some()
     }
 
     /// Decides after a read. `bytes_read` is 0 when nothing was there; `buffer_was_filled` tells
-    /// that the read ended because the buffer or the window did. `now` is the time since any fixed moment.
+    /// that the read ended because the buffer did. `now` is the time since any fixed moment.
     pub fn after_read(
         &mut self,
         bytes_read: usize,
         buffer_was_filled: bool,
         now: Duration,
     ) -> Pace {
+        // A read of nearly a narrow window has found it shut: more waits at the sender.
+        let is_shut = self
+            .narrow_bytes
+            .is_some_and(|bytes| bytes_read >= bytes / 4 * 3);
+        let buffer_was_filled = buffer_was_filled || is_shut;
         self.window_bytes += bytes_read as u64;
         self.nap_bytes = self.nap_bytes.saturating_add(bytes_read);
         self.measure(now);
@@ -305,10 +331,23 @@ mod tests {
         let is_long =
             |pace: &Pace| matches!(pace, Pace::Nap(nap) if *nap > ReadPaceOptions::TCP.nap_max);
         for (backlog, has_long) in [(TRIAL_ABOVE + 1, true), (TRIAL_ABOVE, false)] {
-            pace.set_backlog(backlog);
+            assert!(!pace.set_backlog(backlog), "it was never narrow");
             let paces = feed(&mut pace, &mut now, 200, MICROS(2_000), 30_000);
             assert_eq!(paces.iter().any(is_long), has_long);
         }
+    }
+
+    #[test]
+    fn a_narrow_window_is_emptied_at_once_and_widened_when_the_backlog_is_read() {
+        assert!(begins_narrow(NARROW_FROM) && !begins_narrow(NARROW_FROM - 1));
+        let mut pace = ReadPace::new(ReadPaceOptions::TCP);
+        pace.narrowed(64_000);
+        assert!(!pace.set_backlog(WIDE_BELOW));
+        assert_eq!(pace.after_read(47_999, false, MICROS(1)), Pace::OnReadiness);
+        assert_eq!(pace.after_read(48_000, false, MICROS(2)), Pace::Now);
+        assert!(pace.set_backlog(WIDE_BELOW - 1));
+        assert!(!pace.set_backlog(0), "it is wide already");
+        assert_eq!(pace.after_read(48_000, false, MICROS(3)), Pace::OnReadiness);
     }
 
     #[test]

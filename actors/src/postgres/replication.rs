@@ -10,7 +10,10 @@ mod status;
 
 use std::time::Duration;
 
-use pgcapture_engine::{lsn::Lsn, read_pace::ReadPaceOptions};
+use pgcapture_engine::{
+    lsn::Lsn,
+    read_pace::{ReadPaceOptions, begins_narrow},
+};
 use tokio_util::sync::CancellationToken;
 
 pub use self::{
@@ -42,9 +45,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// Time for the server to end the stream when asked to. It decodes the current transaction to its
 /// end first: ask between transactions.
 const STOP_MAX: Duration = Duration::from_secs(10);
-/// A stream that begins with such a backlog has a narrow window until that is read: beside writers a wide one brings more.
-const NARROW_FROM: u64 = 16 << 20;
-const WIDE_BELOW: u64 = 1 << 20;
 
 /// What to read.
 #[derive(Clone, Debug)]
@@ -153,10 +153,9 @@ impl Connection {
             let what = "a connection follows a slot once; open another".to_owned();
             return Err(PgError::Protocol(what));
         }
-        let window_bytes = match wire.is_unix || options.backlog < NARROW_FROM {
-            true => usize::MAX,
-            false => wire.transport.narrow_window().map_err(PgError::Io)?,
-        };
+        let is_narrow = !wire.is_unix && begins_narrow(options.backlog);
+        let narrowed = is_narrow.then(|| wire.transport.narrow_window());
+        let narrowed = narrowed.transpose().map_err(PgError::Io)?;
         wire.send_query(command).await?;
         let frame = wire.frame().await?;
         // CopyBothResponse is a message that postgres-protocol does not know.
@@ -169,7 +168,9 @@ impl Connection {
         let status = StatusHandle::new(options.start);
         let status_task = status::spawn(&options.slot, status.clone(), &wire, stop.clone());
         let mut reader = Reader::new(wire, options.pace, options.silence_max);
-        reader.window_bytes = window_bytes;
+        if let Some(bytes) = narrowed {
+            reader.pace.narrowed(bytes);
+        }
         Ok(ReplicationStream {
             reader,
             handed_out: 0,
@@ -215,10 +216,7 @@ impl ReplicationStream {
     /// A socket that refuses its buffer.
     pub fn set_backlog(&mut self, bytes: u64) -> Result<(), PgError> {
         let reader = &mut self.reader;
-        reader.pace.set_backlog(bytes);
-        if bytes < WIDE_BELOW
-            && std::mem::replace(&mut reader.window_bytes, usize::MAX) < usize::MAX
-        {
+        if reader.pace.set_backlog(bytes) {
             reader.wire.transport.widen_window().map_err(PgError::Io)?;
         }
         Ok(())

@@ -20,8 +20,6 @@ pub(in crate::postgres) struct Reader {
     pub(in crate::postgres) wire: Wire,
     pub(in crate::postgres) pace: ReadPace,
     nap: Nap,
-    /// A read of nearly so much has found the window shut: more waits at the sender.
-    pub(in crate::postgres) window_bytes: usize,
     started: Instant,
     last_arrival: Instant,
     silence_max: Duration,
@@ -43,7 +41,6 @@ impl Reader {
             wire,
             pace: ReadPace::new(pace),
             nap: Nap::default(),
-            window_bytes: usize::MAX,
             started: Instant::now(),
             last_arrival: Instant::now(),
             silence_max,
@@ -111,7 +108,6 @@ impl Reader {
         if count > 0 {
             self.last_arrival = now;
         }
-        let was_filled = was_filled || count >= self.window_bytes / 4 * 3;
         let pace = self.pace.after_read(count, was_filled, now - self.started);
         if let Pace::Nap(nap) = pace {
             // Counted from here: the time that the events take to be handled is part of the nap.
