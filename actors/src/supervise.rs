@@ -63,6 +63,8 @@ pub enum TaskKind {
     Server,
     /// Agrees with the other nodes.
     Raft,
+    /// Gives freed memory back to the system.
+    Heap,
     /// Work of a command line tool.
     Tool,
 }
@@ -95,6 +97,7 @@ impl TaskKind {
             Self::Placement => "placement",
             Self::Server => "server",
             Self::Raft => "raft",
+            Self::Heap => "heap",
             Self::Tool => "tool",
         }
     }

@@ -34,6 +34,9 @@ const WITHOUT_CIRCLES: [&str; 7] = [
     "node/src/",
 ];
 
+/// The one crate that does without the workspace's lints, which forbid `unsafe`.
+const UNSAFE: &str = "node/heap/Cargo.toml";
+
 /// What a crate may use of the others, and the third-party worlds fenced off from it.
 struct Fence {
     manifest: &'static str,
@@ -42,7 +45,7 @@ struct Fence {
     never: &'static str,
 }
 
-const FENCES: [Fence; 14] = [
+const FENCES: [Fence; 15] = [
     Fence {
         manifest: "proto/Cargo.toml",
         ours: &[],
@@ -80,6 +83,7 @@ const FENCES: [Fence; 14] = [
             "pgcapture-actors",
             "pgcapture-agreed",
             "pgcapture-engine",
+            "pgcapture-heap",
             "pgcapture-proto",
             "pgcapture-settings",
         ],
@@ -117,6 +121,11 @@ const FENCES: [Fence; 14] = [
         never: "",
     },
     Fence {
+        manifest: UNSAFE,
+        ours: &[],
+        never: "",
+    },
+    Fence {
         manifest: "node/base2histogram/Cargo.toml",
         ours: &[],
         never: "",
@@ -145,7 +154,7 @@ const FENCES: [Fence; 14] = [
 ];
 
 /// Crates of the workspace, as manifests name them.
-const OURS: [&str; 12] = [
+const OURS: [&str; 13] = [
     "pgcapture",
     "pgcapture-actors",
     "pgcapture-agreed",
@@ -153,6 +162,7 @@ const OURS: [&str; 12] = [
     "pgcapture-commands",
     "pgcapture-derive",
     "pgcapture-engine",
+    "pgcapture-heap",
     "pgcapture-node",
     "pgcapture-proto",
     "pgcapture-services",
@@ -351,7 +361,7 @@ fn every_member_has_a_fence_and_takes_versions_and_lints_from_the_workspace() {
                 breaks.push(format!("{path}: {name} names a version of its own"));
             }
         }
-        if !manifest.contains("\n[lints]\nworkspace = true") {
+        if path != UNSAFE && !manifest.contains("\n[lints]\nworkspace = true") {
             breaks.push(format!("{path} does not take the workspace's lints"));
         }
     }

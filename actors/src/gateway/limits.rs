@@ -10,7 +10,6 @@ const SHARE_BYTES_MIN: usize = 64 * 1024;
 const SHARE_BYTES_MAX: usize = 16 << 20;
 
 /// Bytes that all sessions together copy from the log for their connections, if all of them send at once.
-/// The allocator gives what hundreds of sessions took at the same moment hardly ever back to the system.
 const SENDING_BYTES_MAX: usize = 32 << 20;
 
 /// Copies of one session at the same time: one is made, two wait, and the connection has two.

@@ -11,6 +11,7 @@ mod context;
 mod credentials;
 mod early;
 mod exposure;
+mod heap;
 mod lanes;
 mod membership;
 mod plain;
@@ -66,7 +67,7 @@ pub struct Node {
     _peers: Option<Task<()>>,
     deadline: Duration,
     reconciler: JoinHandle<()>,
-    /// What this node does for the cluster.
+    /// What this node does beside serving, most of it for the cluster.
     part: Vec<Task<()>>,
     /// Whether no other node could take what it owns.
     stranded: watch::Receiver<bool>,
@@ -140,7 +141,7 @@ async fn start_node(
     let context = Context::start(config, &begun, guard, (leader, stops)).await;
 
     let (Standing { lease, stranded }, mut part) = take_part(&context, (&begun.signs, &thread));
-    part.push(watching);
+    part.extend([watching, heap::keep_small(context.stops.part.clone())]);
     let leaderless = Leaderless::watch(context.consensus.as_ref());
     let agents = &context.stops.agents;
     part.push(context.followers.start(lease.clone(), agents.clone()));
