@@ -1,6 +1,6 @@
 //! The rules of the house, checked over the whole repository.
 //!
-//! Reads sources, manifests and documents as text; builds nothing and needs no tool. A rule stands
+//! Reads sources, manifests and documents as text; builds nothing and needs no tool but cargo. A rule stands
 //! here when no compiler or lint can hold it: how a file begins, how long it may grow, which crate
 //! may see which, what the README may ask of its reader. `deny.toml` states the same fences for the
 //! resolved dependency tree; here they hold for the manifests, where the difference between a
@@ -13,6 +13,7 @@ mod imports;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Beyond this a file has a second subject.
 const LONGEST_FILE: usize = 800;
@@ -45,7 +46,7 @@ struct Fence {
     never: &'static str,
 }
 
-const FENCES: [Fence; 15] = [
+const FENCES: [Fence; 16] = [
     Fence {
         manifest: "proto/Cargo.toml",
         ours: &[],
@@ -145,6 +146,11 @@ const FENCES: [Fence; 15] = [
         ours: &["pgcapture", "pgcapture-proto", "pgcapture-world"],
         never: "actix axum openraft pulsar redb",
     },
+    Fence {
+        manifest: "deploy/workspace-hack/Cargo.toml",
+        ours: &["pgcapture"],
+        never: "",
+    },
     // SQL, gRPC and processes only: what holds in it holds for users.
     Fence {
         manifest: "deploy/world/Cargo.toml",
@@ -154,7 +160,7 @@ const FENCES: [Fence; 15] = [
 ];
 
 /// Crates of the workspace, as manifests name them.
-const OURS: [&str; 13] = [
+const OURS: [&str; 14] = [
     "pgcapture",
     "pgcapture-actors",
     "pgcapture-agreed",
@@ -168,6 +174,7 @@ const OURS: [&str; 13] = [
     "pgcapture-services",
     "pgcapture-settings",
     "pgcapture-world",
+    "workspace-hack",
 ];
 
 fn root() -> PathBuf {
@@ -366,6 +373,40 @@ fn every_member_has_a_fence_and_takes_versions_and_lints_from_the_workspace() {
         }
     }
     none("one place for versions and lints", &breaks);
+}
+
+/// Returns each crate with its features, as the tests of a manifest have it built.
+fn features(manifest: &str) -> BTreeSet<String> {
+    let tree = Command::new(env!("CARGO"))
+        .args(["tree", "--locked", "--color=never", "--prefix=none"])
+        .args(["--format={p} {f}", "--manifest-path", manifest])
+        .current_dir(root())
+        .output()
+        .expect("cargo runs");
+    let said = String::from_utf8_lossy(&tree.stderr);
+    assert!(tree.status.success(), "{said}");
+    let printed = String::from_utf8_lossy(&tree.stdout);
+    let crates = printed.lines().map(|line| line.trim_end_matches(" (*)"));
+    crates.map(str::to_owned).collect()
+}
+
+#[test]
+fn tests_of_one_crate_use_what_the_workspace_has_built() {
+    let all = features("Cargo.toml");
+    let manifests = FENCES.iter().map(|fence| fence.manifest);
+    let sharing =
+        manifests.filter(|path| dependencies(&read(path), true).contains("workspace-hack"));
+    let sharing: Vec<_> = sharing.collect();
+    assert!(sharing.contains(&"node/Cargo.toml"), "{sharing:?}");
+    let mut breaks = Vec::new();
+    for manifest in sharing {
+        let own = features(manifest);
+        let others = own.difference(&all);
+        breaks.extend(others.map(|other| format!("{manifest}: {other}")));
+    }
+    let rule =
+        "other features than the workspace's: add whoever asks for those to deploy/workspace-hack";
+    none(rule, &breaks);
 }
 
 #[test]
