@@ -1,15 +1,220 @@
-//! The scenario `dump`: existing rows are asked for while writers rewrite the table and processes are
-//! killed; a consumer's copy, built from its stream alone, must equal the table in the end.
+//! The experiment `dump`: existing rows are asked for while writers rewrite the table and processes are
+//! killed; a consumer's copy, built from its stream alone, must equal the table in the end. Each run has a fresh
+//! consumer and its dump, on one site that lives as long as all of them.
 //!
-//! [`table`] is what is copied, [`writers`] rewrite it, [`consumer`] reads the stream into a [`copy`],
-//! [`world`] has the processes and kills them, [`scenario`] runs it all and [`verdict`] says how it went.
-//! What a column's bytes hash to, on the stream and in the table, stands in [`digest`].
+//! [`table`] is what is copied, [`writers`] rewrite it, [`consumer`] reads the stream into a [`copy`]. What a column's
+//! bytes hash to, on the stream and in the table, stands in [`digest`].
 
 pub mod consumer;
 pub mod copy;
 pub mod digest;
-pub mod scenario;
+mod report;
+mod site;
 pub mod table;
-pub mod verdict;
-pub mod world;
 pub mod writers;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
+use pgcapture_world::{SOURCE, Session};
+use rand::{SeedableRng as _, rngs::StdRng};
+use tokio::time::{Instant, sleep};
+
+pub use self::report::Report;
+use self::{
+    consumer::{Copying, Manners},
+    copy::Copy,
+    report::Struck,
+    site::{Counters, Site},
+    writers::Writers,
+};
+use crate::{
+    checkers::findings::Findings,
+    consumer::{Consumer, Progress, write_marker},
+    experiment::{Experiment, Stage},
+    schedule::Pause,
+    verdict::Verdict,
+};
+
+/// Pause between two looks at a dump.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// From the last write until the consumer has everything.
+const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(120);
+
+/// The writers are under way before the dump begins.
+const HEAD_START: Duration = Duration::from_millis(800);
+
+/// Ranges of a dump at least: with one snapshot of everything there is nothing to splice and to sweep.
+const RANGES_MIN: u64 = 5;
+
+/// Messages in a batch, for a consumer that asks for batches.
+const BATCH: u32 = 500;
+
+/// What to run.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Rows of the table.
+    #[arg(long, default_value_t = 20_000_000)]
+    rows: u64,
+    /// Read from so many replicas that follow, instead of a physical standby.
+    #[arg(long, default_value_t = 0)]
+    followers: u32,
+    /// Dumps, one after the other, each to a fresh consumer and with the next seed.
+    #[arg(long, default_value_t = 1)]
+    runs: u32,
+    /// How often node, standby or consumer is killed during each.
+    #[arg(long, default_value_t = 10)]
+    kills: u32,
+    /// Shortest and longest pause between two faults, in seconds.
+    #[arg(long, default_value = "0.5-6")]
+    seconds_between: Pause,
+    /// Concurrent writers.
+    #[arg(long, default_value_t = 4)]
+    writers: u32,
+    /// Rows a second that they aim at together.
+    #[arg(long, default_value_t = 2000)]
+    rate: u32,
+    /// Rows a second below which a run is not a pass.
+    #[arg(long, default_value_t = 500)]
+    min_rate: u32,
+    /// Existing rows a second that the consumer takes at most; 0 for as many as come.
+    #[arg(long, default_value_t = 0)]
+    pace: u64,
+    /// Seconds within which a dump must finish.
+    #[arg(long, default_value_t = 1800)]
+    within: u64,
+}
+
+impl Experiment for Options {
+    type Tally = Report;
+
+    fn name(&self) -> Option<String> {
+        Some("dump".to_owned())
+    }
+
+    async fn run(&self, stage: &Stage, all: &mut Report) -> Result<()> {
+        ensure!(self.runs > 0, "no run proves nothing");
+        let mut site = Box::pin(Site::open(stage, self.rows, self.followers)).await?;
+        for number in 0..self.runs {
+            let seed = stage.seed.wrapping_add(u64::from(number));
+            let run = Box::pin(self.one(&mut site, number, seed)).await;
+            let run = run.with_context(|| format!("the node: {}\n", site.node.last_words()))?;
+            let run = Verdict::new(self.name(), seed, run, Ok(()));
+            eprintln!("{}", run.to_line()?);
+            all.add(run.tally);
+        }
+        Ok(())
+    }
+}
+
+impl Options {
+    async fn one(&self, site: &mut Site, number: u32, seed: u64) -> Result<Report> {
+        let manners = Manners {
+            seed,
+            sent_back_max: 3,
+            sent_back_one_in: u32::try_from(self.rows / 2).unwrap_or(u32::MAX),
+            // Old consumers and new ones in turn.
+            batch: if seed.is_multiple_of(2) { 0 } else { BATCH },
+            rows_per_second: self.pace,
+        };
+        let start = |name: &str, copy| {
+            let (address, uri) = (site.node.address(), format!("{SOURCE}/{name}"));
+            Consumer::start(address, &uri, Copying::new(manners, copy))
+        };
+        let name = format!("copy-{number}");
+        let mut consumer = start(&name, Copy::default());
+        let bystander = start(&format!("bystander-{number}"), Copy::bystander());
+        let sql = Session::connect_again(&site.server.url("postgres")).await?;
+        consumer.subscribe(&sql).await?;
+        let before = Counters::read(&sql).await?;
+        let mut writers = Writers::start(&writers::Plan {
+            dsn: site.server.url("postgres"),
+            seed,
+            writers: self.writers,
+            rows_per_second: self.rate,
+            keys: site.keys,
+        });
+        sleep(HEAD_START).await;
+        let (began, mut findings) = (Instant::now(), Findings::default());
+        let dump = site.start_dump(&name, self.rows).await?;
+        let faults = self.break_things(site, &dump, &consumer, seed, &mut findings);
+        let kills = writers.crew.beside(faults).await?;
+        let dump_seconds = began.elapsed().as_secs();
+        let written = writers.stop().await?;
+        // Later writers begin above the keys of these.
+        site.keys = site.keys.max(written.keys);
+        self.judge_soundness(written.rows_per_second, kills, &mut findings);
+        Counters::read(&sql).await?.judge(before, &mut findings);
+
+        let last = write_marker(&sql).await?;
+        let has_all = |now: &Progress| now.marker >= last;
+        if let Err(what) = consumer.reaches(CAUGHT_UP_WITHIN, has_all).await {
+            findings.add("liveness/never_caught_up", || what);
+        }
+        let (Copying { mut copy, .. }, progress) = consumer.stop().await?;
+        let (other, _) = bystander.stop().await?;
+        // Nobody writes any more: the copy must be the table.
+        let rows_compared = table::read(&sql, |row| copy.compare(&row)).await?;
+        copy.finish_comparison();
+        let all = [&findings, &copy.findings, &other.copy.findings];
+        Ok(Report {
+            rows_compared,
+            kills,
+            existing_rows: copy.existing_rows,
+            sent_back: progress.sent_back,
+            changes: copy.changes,
+            sessions: progress.sessions,
+            written: written.rows,
+            dump_seconds,
+            ..Report::of_run(all.iter().flat_map(|some| some.violations()).collect())
+        })
+    }
+
+    /// Faults until the dump has ended.
+    async fn break_things(
+        &self,
+        site: &mut Site,
+        dump: &str,
+        consumer: &Consumer<Copying>,
+        seed: u64,
+        findings: &mut Findings,
+    ) -> Result<Struck> {
+        let deadline = Instant::now() + Duration::from_secs(self.within);
+        let (mut struck, mut rng) = (Struck::default(), StdRng::seed_from_u64(seed));
+        let mut next = Instant::now() + self.seconds_between.draw(&mut rng);
+        loop {
+            sleep(LOOK_EVERY).await;
+            let seen = site.dump(dump).await?;
+            let finding = match seen.state.as_str() {
+                "finished" if seen.ranges >= RANGES_MIN => return Ok(struck),
+                "finished" => Some("sound/too_few_ranges"),
+                "failed" | "cancelled" => Some("dump/failed"),
+                _ => (Instant::now() > deadline).then_some("liveness/dump_never_finished"),
+            };
+            if let Some(kind) = finding {
+                findings.add(kind, || seen.all);
+                return Ok(struck);
+            }
+            if struck.total() < self.kills && Instant::now() >= next {
+                if let Some(what) = site.strike(&mut struck, consumer, &mut rng).await? {
+                    findings.add("node/died", || what);
+                }
+                next = Instant::now() + self.seconds_between.draw(&mut rng);
+            }
+        }
+    }
+
+    /// A run without load or without faults proves nothing.
+    fn judge_soundness(&self, rate: u64, struck: Struck, findings: &mut Findings) {
+        if rate < u64::from(self.min_rate) {
+            findings.add("sound/too_little_load", || format!("{rate} rows/s"));
+        }
+        if struck.total() < self.kills {
+            findings.add("sound/too_few_faults", || {
+                format!("{struck:?}: the dump was over before")
+            });
+        }
+    }
+}

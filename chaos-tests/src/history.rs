@@ -6,4 +6,4 @@ pub mod event;
 pub mod reader;
 pub mod recorder;
 pub mod row;
-pub mod sampler;
+pub(crate) mod sampler;

@@ -3,8 +3,250 @@
 //!
 //! The judge asks the two databases and never the node: at every look the replica must be a state that the source
 //! has had, and in the end it must be the source's, row by row.
+//!
+//! Round after round a fresh replica under load, one fault in its copy, every fault while it follows, and
+//! then the comparison. The first finding ends the run.
 
 mod judge;
 mod load;
-pub mod scenario;
 mod site;
+
+use std::{collections::BTreeMap, fs, ops::Range, time::Duration};
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use pgcapture_world::{PATIENCE, SOURCE, Session, until_within};
+use rand::{Rng as _, rngs::StdRng, seq::SliceRandom as _};
+use serde::Serialize;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+
+use self::{
+    judge::Content,
+    site::{Fault, Site},
+};
+use crate::{
+    crew::Crew,
+    experiment::{Experiment, Stage},
+    schedule::{chosen_or_all, parse_minutes},
+    verdict::Tally,
+};
+
+/// Connections that write.
+const WRITERS: usize = 2;
+
+/// Commits between two faults, at least.
+const BETWEEN: u64 = 20;
+
+/// From a change of the schema to the fault, so that it strikes before, while and after that is applied.
+const DELAY_MS: Range<u64> = 0..40;
+
+/// A replica that does not get on for so long never will: a copy pauses for a minute at most.
+const RECOVERY_MAX: Duration = Duration::from_secs(150);
+
+/// What to run.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// How long, in minutes; at least one round.
+    #[arg(long, default_value = "10", value_parser = parse_minutes)]
+    minutes: Duration,
+    /// Rows that each first copy brings.
+    #[arg(long, default_value_t = 200_000)]
+    rows: u32,
+    /// Only these faults, separated by commas; otherwise all. They strike the copies in this order.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    faults: Vec<Fault>,
+}
+
+/// What a run has done and found.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    rounds: usize,
+    faults_in_copy: BTreeMap<Fault, u32>,
+    faults_in_apply: BTreeMap<Fault, u32>,
+    committed: u64,
+    ddl: usize,
+    rows_compared: u64,
+    /// Rows that the replica lacks; a different one counts here and as surplus.
+    lost: u64,
+    surplus: u64,
+    /// Broken promises.
+    findings: Vec<String>,
+}
+
+impl Tally for Report {
+    fn has_findings(&self) -> bool {
+        !self.findings.is_empty()
+    }
+
+    /// It is `null` when there is none.
+    fn omits_error(_: &Option<String>) -> bool {
+        false
+    }
+}
+
+impl Experiment for Options {
+    type Tally = Report;
+
+    async fn run(&self, stage: &Stage, report: &mut Report) -> Result<()> {
+        let mut run = Run {
+            site: Box::pin(Site::open(stage, self.rows)).await?,
+            random: stage.random(),
+            commits: watch::Sender::new(0),
+            report,
+        };
+        let (faults, deadline) = (chosen_or_all(&self.faults), Instant::now() + self.minutes);
+        for in_copy in faults.iter().cycle() {
+            let played = Box::pin(run.round(*in_copy, faults.to_vec())).await;
+            fs::copy(run.site.world.node.log_file(), stage.dir.join("node.log"))
+                .context("keep the node's log")?;
+            played?;
+            if run.report.has_findings() || Instant::now() >= deadline {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+struct Run<'a> {
+    site: Site,
+    random: StdRng,
+    commits: watch::Sender<u64>,
+    report: &'a mut Report,
+}
+
+impl Run<'_> {
+    async fn round(&mut self, in_copy: Fault, faults: Vec<Fault>) -> Result<()> {
+        self.report.rounds += 1;
+        let mut writers = Crew::default();
+        for _ in 0..WRITERS {
+            let (url, seed) = (self.site.world.server.url("postgres"), self.random.random());
+            writers.spawn(|shift| load::write(url, seed, self.commits.clone(), shift));
+        }
+        writers.beside(self.copy(in_copy)).await?;
+        writers.beside(self.follow(faults)).await?;
+        if self.report.has_findings() {
+            return Ok(());
+        }
+        writers.stop().await?;
+        (self.report.committed, self.report.ddl) = (*self.commits.borrow(), self.site.ddl_count);
+        if self.gets_on().await? {
+            self.compare().await?;
+        }
+        self.site.world.node.run("replica rm r --yes").await?;
+        self.site
+            .replica
+            .sql("DROP DATABASE r WITH (FORCE)")
+            .await?;
+        self.site.world.server.sql(load::RESET).await.map(drop)
+    }
+
+    /// Adds a replica, and strikes once its tables are there. A lock on its position keeps the copy from ending before.
+    async fn copy(&mut self, fault: Fault) -> Result<()> {
+        // It would wait for the copy, which waits for this function.
+        if self.site.alter_waits() {
+            self.site.alter().await?;
+        }
+        self.site.replica.sql("CREATE DATABASE r").await?;
+        let locker = self.site.replica.session("r").await?;
+        let positions = "CREATE SCHEMA pgcapture; CREATE TABLE pgcapture.sources (id text PRIMARY KEY, \
+             commit pg_lsn, seq int, commit_ts timestamptz, mid bytea, apply_ts timestamptz)";
+        locker.sql(positions).await?;
+        locker
+            .sql("BEGIN; LOCK pgcapture.sources IN SHARE MODE")
+            .await?;
+        let url = self.site.link.url("r");
+        let add = format!("replica add r --source {SOURCE} --follow --detach --url {url}");
+        self.site.world.node.run(&add).await?;
+        self.until("SELECT to_regclass('accounts') IS NOT NULL")
+            .await?;
+        self.strike(fault).await?;
+        *self.report.faults_in_copy.entry(fault).or_default() += 1;
+        Ok(())
+    }
+
+    /// Strikes with each fault while the replica follows, until one leaves a finding.
+    async fn follow(&mut self, mut faults: Vec<Fault>) -> Result<()> {
+        faults.shuffle(&mut self.random);
+        for fault in faults {
+            let mut commits = self.commits.subscribe();
+            let wanted = *commits.borrow() + BETWEEN;
+            let written = timeout(PATIENCE, commits.wait_for(|count| *count >= wanted));
+            written.await.map(drop).context("nothing is written")?;
+            if !self.gets_on().await? {
+                break;
+            }
+            self.strike(fault).await?;
+            *self.report.faults_in_apply.entry(fault).or_default() += 1;
+        }
+        Ok(())
+    }
+
+    async fn strike(&mut self, fault: Fault) -> Result<()> {
+        eprintln!("round {}: {fault:?}", self.report.rounds);
+        self.site.alter().await?;
+        sleep(Duration::from_millis(self.random.random_range(DELAY_MS))).await;
+        self.site.strike(fault, &mut self.random).await
+    }
+
+    /// Waits until a question is answered with yes on the replica.
+    async fn until(&self, question: &str) -> Result<Session> {
+        let replica = self.site.replica.session("r").await?;
+        until_within(question, RECOVERY_MAX, async || {
+            match replica.value(question).await {
+                Ok(answer) if answer == "t" => Ok(()),
+                Ok(answer) => Err(answer),
+                Err(error) => Err(format!("{error:#}")),
+            }
+        })
+        .await?;
+        Ok(replica)
+    }
+
+    /// Tells whether a mark that is written now arrives, and the replica is then in a state that the source has had.
+    async fn gets_on(&mut self) -> Result<bool> {
+        let mark: u64 = self.random.random();
+        let write = format!("UPDATE accounts SET wide = '{mark}' WHERE id = 1");
+        self.site.world.server.sql(&write).await?;
+        let arrived = format!(
+            "SELECT wide = '{mark}' FROM accounts, pgcapture.sources WHERE accounts.id = 1"
+        );
+        let finding = match self.until(&arrived).await {
+            Ok(replica) if replica.value(load::INVARIANT).await? == "t" => return Ok(true),
+            Ok(_) => "atomic: the replica is in a state that the source never had".to_owned(),
+            Err(error) => {
+                let shown = self.site.world.node.ask("replica show r -o ndjson").await?;
+                format!("liveness: {error:#}; {}", shown.data)
+            }
+        };
+        self.report.findings.push(finding);
+        Ok(false)
+    }
+
+    /// A table that is copied again may get its rows after the mark has come: a difference is one that stays.
+    async fn compare(&mut self) -> Result<()> {
+        let source = Content::read(&self.site.world.server.session("postgres").await?).await?;
+        self.report.rows_compared += source.count();
+        let (session, deadline) = (
+            self.site.replica.session("r").await?,
+            Instant::now() + PATIENCE,
+        );
+        loop {
+            let replica = Content::read(&session).await?;
+            let ((lost, lacks), (surplus, has)) =
+                (source.beyond(&replica), replica.beyond(&source));
+            if lost + surplus == 0 {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                (self.report.lost, self.report.surplus) = (lost, surplus);
+                let finding = format!("rows: the replica lacks {lacks:?} and has {has:?}");
+                self.report.findings.push(finding);
+                return Ok(());
+            }
+        }
+    }
+}

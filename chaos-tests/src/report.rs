@@ -1,39 +1,22 @@
-//! The verdict: one line of JSON on stdout, and the exit code.
-//!
-//! Three outcomes: pass (0), fail (1), and an error of the harness itself (2), which says nothing
-//! about the product.
+//! What a trial with a log and an old-style consumer has shown.
 
 use std::{
     collections::{BTreeMap, HashSet},
     path::Path,
-    process::ExitCode,
 };
 
-use anyhow::{Context, Result};
 use serde::Serialize;
 
 use crate::{
-    checkers::{
-        evidence::{Evidence, WriteKey},
-        findings::{Findings, Violation},
-        judge,
-    },
-    history::{
-        event::{Event, FaultOutcome, Reader},
-        recorder::read_history,
-    },
-    workload::journal::{Outcome, read_journal},
+    checkers::{evidence::Evidence, findings::Violation, judge, unique},
+    history::event::Reader,
+    verdict::{Tally, Verdict},
+    workload::journal::Outcome,
 };
 
-/// The one line.
-#[derive(Debug, Serialize)]
-pub struct Verdict {
-    /// `pass`, `fail` or `error`.
-    pub verdict: &'static str,
-    /// Name of the scenario.
-    pub scenario: String,
-    /// Seed of all random choices.
-    pub seed: u64,
+/// Its fields of the line.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
     /// Faults that took place and killed the node.
     pub kills: u64,
     /// Faults that took place.
@@ -56,133 +39,55 @@ pub struct Verdict {
     pub samples: u64,
     /// Everything that broke a promise.
     pub violations: Vec<Violation>,
-    /// What went wrong in the harness.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
 }
 
-impl Verdict {
+impl Report {
     /// Judges the evidence.
     #[must_use]
     pub fn of(evidence: &Evidence) -> Self {
         let findings = judge(evidence);
-        let mut verdict = Self {
-            verdict: if findings.is_empty() { "pass" } else { "fail" },
-            ..Self::empty()
+        let mut report = Self {
+            lost: findings.count("no_loss/lost"),
+            duplicated: unique::doubles(&findings),
+            samples: evidence.samples().count() as u64,
+            violations: findings.violations(),
+            ..Self::default()
         };
-        verdict.scenario.clone_from(&evidence.header.scenario);
-        verdict.seed = evidence.header.seed;
-        verdict.count_writes(evidence);
-        verdict.count_events(evidence);
-        verdict.lost = findings.count("no_loss/lost");
-        verdict.duplicated = doubles(&findings);
-        verdict.violations = findings.violations();
-        verdict
-    }
-
-    /// Reports that the harness failed.
-    #[must_use]
-    pub fn error(seed: u64, scenario: &str, error: &anyhow::Error) -> Self {
-        Self {
-            seed,
-            scenario: scenario.to_owned(),
-            error: Some(format!("{error:#}")),
-            ..Self::empty()
-        }
-    }
-
-    /// Returns the process's exit code: 0 pass, 1 fail, 2 neither.
-    #[must_use]
-    pub fn exit_code(&self) -> ExitCode {
-        exit_code(self.verdict)
-    }
-
-    /// Returns the line, without an end of line.
-    ///
-    /// # Errors
-    ///
-    /// Never for a verdict of ours; serialising has an error type all the same.
-    pub fn to_line(&self) -> Result<String> {
-        serde_json::to_string(self).context("write the verdict")
-    }
-
-    fn empty() -> Self {
-        Self {
-            verdict: "error",
-            scenario: String::new(),
-            seed: 0,
-            kills: 0,
-            faults: 0,
-            faults_by_kind: BTreeMap::new(),
-            committed: 0,
-            delivered: 0,
-            lost: 0,
-            duplicated: 0,
-            redelivered: 0,
-            unknown: 0,
-            samples: 0,
-            violations: Vec::new(),
-            error: None,
-        }
-    }
-
-    fn count_writes(&mut self, evidence: &Evidence) {
         for transaction in &evidence.journal {
             match transaction.outcome {
-                Outcome::Unknown => self.unknown += 1,
+                Outcome::Unknown => report.unknown += 1,
                 Outcome::RolledBack => continue,
-                Outcome::Committed => self.committed += transaction.kept.len() as u64,
+                Outcome::Committed => report.committed += transaction.kept.len() as u64,
             }
-            for write in &transaction.kept {
-                let key = WriteKey::of_write(transaction.writer, write);
-                self.delivered += u64::from(!evidence.sightings(&key).is_empty());
-            }
+            report.delivered += evidence.rows_in_log(transaction);
         }
-    }
-
-    fn count_events(&mut self, evidence: &Evidence) {
-        for entry in &evidence.entries {
-            if matches!(entry.event, Event::Sampled { .. }) {
-                self.samples += 1;
-            } else if let Event::Fault {
-                name,
-                outcome: FaultOutcome::Installed,
-                ..
-            } = &entry.event
-            {
-                self.faults += 1;
-                *self.faults_by_kind.entry(name.clone()).or_default() += 1;
-                self.kills += u64::from(name.starts_with("kill-node"));
-            }
+        for (name, _) in evidence.faults() {
+            report.faults += 1;
+            *report.faults_by_kind.entry(name.to_owned()).or_default() += 1;
+            report.kills += u64::from(name.starts_with("kill-node"));
         }
         let mut got = HashSet::new();
         for (place, ..) in evidence.changes(Reader::Consumer) {
-            self.redelivered += u64::from(!got.insert(place.checkpoint()));
+            report.redelivered += u64::from(!got.insert(place.checkpoint()));
         }
+        report
     }
 }
 
-/// Judges the files of a run.
-///
-/// # Errors
-///
-/// When a file cannot be read, or the source itself broke its word.
-pub fn judge_files(history: &Path, journal: &Path) -> Result<Verdict> {
-    let evidence = Evidence::new(read_history(history)?, read_journal(journal)?);
-    Ok(Verdict::of(&evidence))
+impl Tally for Report {
+    fn has_findings(&self) -> bool {
+        !self.violations.is_empty()
+    }
 }
 
-/// Counts changes that stand twice.
-pub(crate) fn doubles(findings: &Findings) -> u64 {
-    let kinds = ["unique/position_twice", "unique/write_twice"];
-    kinds.iter().map(|kind| findings.count(kind)).sum()
-}
-
-/// The exit code that a verdict has: 0 pass, 1 fail, 2 neither.
-pub(crate) fn exit_code(verdict: &str) -> ExitCode {
-    match verdict {
-        "pass" => ExitCode::SUCCESS,
-        "fail" => ExitCode::from(1),
-        _ => ExitCode::from(2),
+/// Judges the files of a run. It is an error when one cannot be read, or the source itself broke its word.
+#[must_use]
+pub fn judge_files(history: &Path, journal: &Path) -> Verdict<Report> {
+    match Evidence::read(history, journal) {
+        Ok(evidence) => {
+            let (report, run) = (Report::of(&evidence), evidence.header);
+            Verdict::new(Some(run.scenario), run.seed, report, Ok(()))
+        }
+        Err(error) => Verdict::new(Some("check".to_owned()), 0, Report::default(), Err(error)),
     }
 }

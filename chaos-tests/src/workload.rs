@@ -1,8 +1,8 @@
 //! Known writes: what the writers do to the source, and a journal of what became of it.
 
-pub mod bank;
+mod bank;
 pub mod journal;
-pub mod ledger;
+mod ledger;
 pub mod load;
 pub mod plan;
 pub mod schema;

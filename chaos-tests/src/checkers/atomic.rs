@@ -4,10 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::{
-    evidence::{Evidence, ledger_key},
-    findings::Findings,
-};
+use super::{evidence::Evidence, findings::Findings};
 use crate::history::event::{Item, Place, Reader};
 
 /// Looks for torn transactions.
@@ -47,13 +44,9 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
 fn one_transaction_each(evidence: &Evidence, findings: &mut Findings) {
     let mut home: HashMap<(i64, i64), u64> = HashMap::new();
     let mut guest: HashMap<u64, (i64, i64)> = HashMap::new();
-    for (place, op, row) in evidence.changes(Reader::Log) {
-        let Some((key, transaction)) =
-            ledger_key(op, row).and_then(|key| Some((key, evidence.write(&key)?.transaction)))
-        else {
-            continue;
-        };
-        let whose = (key.writer, transaction.tx);
+    for (place, row, written) in evidence.known_changes() {
+        let transaction = written.transaction;
+        let whose = (transaction.writer, transaction.tx);
         if *home.entry(whose).or_insert(place.lsn) != place.lsn {
             findings.add("atomic/torn", || format!("{whose:?} also at {place:?}"));
         }

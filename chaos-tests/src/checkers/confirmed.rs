@@ -8,7 +8,7 @@
 //! before the confirmed position.
 
 use super::{evidence::Evidence, findings::Findings};
-use crate::history::event::{Event, Item, Reader};
+use crate::history::event::{Item, Reader};
 
 /// Compares each sample with the transactions of the log.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
@@ -18,17 +18,13 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
         .map(|(place, _)| place.lsn)
         .collect();
     commits.sort_unstable();
-    for entry in &evidence.entries {
-        let Event::Sampled { confirmed, durable } = entry.event else {
-            continue;
-        };
+    for (at, confirmed, durable) in evidence.samples() {
         let confirmed_count = commits.partition_point(|lsn| *lsn < confirmed);
         let last_confirmed = confirmed_count
             .checked_sub(1)
             .and_then(|index| commits.get(index));
         if let Some(lsn) = last_confirmed.filter(|lsn| **lsn > durable) {
             findings.add("confirmed/ahead_of_durable", || {
-                let at = entry.at_us;
                 format!("at {at} us: slot {confirmed}, log {durable}, transaction {lsn} between")
             });
         }

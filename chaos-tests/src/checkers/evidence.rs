@@ -3,14 +3,17 @@
 //! A *write* is known by a key that its writer uses once: insert and update by the number of the
 //! write, delete by the key of the row (a delete carries nothing else, and a row dies once).
 
-use std::collections::HashMap;
+use std::{collections::HashMap, path::Path};
+
+use anyhow::Result;
 
 use crate::{
     history::{
-        event::{Entry, Event, Item, Load, Place, Reader, RunHeader},
+        event::{Entry, Event, FaultOutcome, Item, Load, Place, Reader, RunHeader},
+        recorder::read_lines,
         row::{Operation, Row, Table},
     },
-    workload::journal::{Outcome, Transaction, Write},
+    workload::journal::{Outcome, Transaction, Write, read_journal},
 };
 
 /// Everything a judge may look at.
@@ -86,6 +89,11 @@ impl WriteKey {
 }
 
 impl Evidence {
+    /// Reads the files of a run.
+    pub(crate) fn read(history: &Path, journal: &Path) -> Result<Self> {
+        Ok(Self::new(read_lines(history)?, read_journal(journal)?))
+    }
+
     /// Indexes a history and a journal.
     #[must_use]
     pub fn new(entries: Vec<Entry>, journal: Vec<Transaction>) -> Self {
@@ -153,6 +161,44 @@ impl Evidence {
             Item::Change { op, row } => Some((place, *op, row)),
             Item::Begin | Item::Commit { .. } | Item::Gap { .. } | Item::Other { .. } => None,
         })
+    }
+
+    /// Iterates over the ledger's rows in the log that the journal knows.
+    pub(crate) fn known_changes(&self) -> impl Iterator<Item = (&Place, &Row, Written<'_>)> {
+        self.changes(Reader::Log)
+            .filter_map(|(place, op, row)| Some((place, row, self.write(&ledger_key(op, row)?)?)))
+    }
+
+    /// Iterates over the faults that took place: the name, and whether readers had moved on since the one before.
+    pub(crate) fn faults(&self) -> impl Iterator<Item = (&str, bool)> {
+        self.entries.iter().filter_map(|entry| {
+            let Event::Fault {
+                name,
+                outcome: FaultOutcome::Installed,
+                made_progress,
+            } = &entry.event
+            else {
+                return None;
+            };
+            Some((name.as_str(), *made_progress))
+        })
+    }
+
+    /// Iterates over the samples: when, the slot's position and the durable one.
+    pub(crate) fn samples(&self) -> impl Iterator<Item = (u64, u64, u64)> {
+        self.entries.iter().filter_map(|entry| {
+            let Event::Sampled { confirmed, durable } = entry.event else {
+                return None;
+            };
+            Some((entry.at_us, confirmed, durable))
+        })
+    }
+
+    /// Counts the writes of a transaction that are in the log.
+    pub(crate) fn rows_in_log(&self, transaction: &Transaction) -> u64 {
+        let kept = transaction.kept.iter();
+        let keys = kept.map(|write| WriteKey::of_write(transaction.writer, write));
+        keys.filter(|key| self.sightings.contains_key(key)).count() as u64
     }
 
     /// Returns the journal's word on a write.

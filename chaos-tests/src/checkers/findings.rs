@@ -46,12 +46,6 @@ impl Findings {
         self.kinds.keys().map(String::as_str).collect()
     }
 
-    /// Returns whether nothing was found.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.kinds.is_empty()
-    }
-
     /// Returns everything, sorted by kind.
     #[must_use]
     pub fn violations(&self) -> Vec<Violation> {

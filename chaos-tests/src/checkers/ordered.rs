@@ -5,11 +5,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::{
-    evidence::{Evidence, ledger_key},
-    findings::Findings,
-};
-use crate::history::event::{Event, Item, Reader};
+use super::{evidence::Evidence, findings::Findings};
+use crate::history::event::{Event, Item};
 
 /// Looks for steps back.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
@@ -38,17 +35,11 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
 
 fn writers_in_order(evidence: &Evidence, findings: &mut Findings) {
     let mut last: HashMap<i64, i64> = HashMap::new();
-    for (place, op, row) in evidence.changes(Reader::Log) {
-        let Some(key) = ledger_key(op, row) else {
-            continue;
-        };
-        let Some(transaction) = evidence.write(&key).map(|written| written.transaction) else {
-            continue;
-        };
-        let before = last.insert(key.writer, transaction.tx);
-        if before.is_some_and(|before| before > transaction.tx) {
+    for (place, _, written) in evidence.known_changes() {
+        let (writer, tx) = (written.transaction.writer, written.transaction.tx);
+        let before = last.insert(writer, tx);
+        if before.is_some_and(|before| before > tx) {
             findings.add("ordered/writer_step_back", || {
-                let (writer, tx) = (key.writer, transaction.tx);
                 format!("writer {writer}: {before:?} before {tx} at {place:?}")
             });
         }

@@ -7,36 +7,20 @@
 
 use super::{evidence::Evidence, findings::Findings};
 use crate::history::{
-    event::{Event, FaultOutcome, Item, Reader},
+    event::{Event, Item, Reader},
     row::Table,
 };
 
-/// Looks for reasons not to believe a pass of a run with a log and a consumer.
-pub fn check(evidence: &Evidence, findings: &mut Findings) {
-    check_with(evidence, &[Reader::Log, Reader::Consumer], findings);
-}
-
 /// Looks for reasons not to believe a pass of a run with these readers.
-pub fn check_with(evidence: &Evidence, readers: &[Reader], findings: &mut Findings) {
-    let mut installed = 0_u32;
-    let mut with_progress = 0_u32;
-    let mut samples = 0_u32;
+pub fn check(evidence: &Evidence, readers: &[Reader], findings: &mut Findings) {
     for entry in &evidence.entries {
         if let Event::Trouble { property, what } = &entry.event {
             findings.add(property, || what.clone());
-        } else if matches!(entry.event, Event::Sampled { .. }) {
-            samples += 1;
-        } else if let Event::Fault {
-            outcome: FaultOutcome::Installed,
-            made_progress,
-            ..
-        } = &entry.event
-        {
-            installed += 1;
-            with_progress += u32::from(*made_progress);
         }
     }
-    let wanted = evidence.header.faults_wanted;
+    let installed = evidence.faults().count();
+    let with_progress = evidence.faults().filter(|(_, moved)| *moved).count();
+    let wanted = evidence.header.faults_wanted as usize;
     if installed < wanted {
         findings.add("sound/too_few_faults", || {
             format!("{installed} of {wanted}")
@@ -47,7 +31,7 @@ pub fn check_with(evidence: &Evidence, readers: &[Reader], findings: &mut Findin
             format!("only {with_progress} of {installed} faults hit a capture that had moved on")
         });
     }
-    if samples == 0 && wanted > 0 {
+    if evidence.samples().next().is_none() && wanted > 0 {
         findings.add("sound/no_samples", || {
             "slot and log were never compared".to_owned()
         });

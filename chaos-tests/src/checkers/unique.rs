@@ -30,3 +30,8 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
         }
     }
 }
+
+/// Counts the doubles that were found.
+pub(crate) fn doubles(findings: &Findings) -> u64 {
+    findings.count("unique/position_twice") + findings.count("unique/write_twice")
+}

@@ -2,16 +2,13 @@
 //! and key, so each delivered text can be judged. An insert carries it always; an update may leave it
 //! out when it is stored out of line and unchanged.
 
-use super::{
-    evidence::{Evidence, ledger_key},
-    findings::Findings,
-};
+use super::{evidence::Evidence, findings::Findings};
 use crate::{
     history::{
         event::Reader,
         row::{Operation, Row, Table, hash_text},
     },
-    workload::plan::pad,
+    workload::{journal::Write, plan::pad},
 };
 
 /// Looks for rows that carry something else than was written.
@@ -23,14 +20,9 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
             }
         }
     }
-    for (place, op, row) in evidence.changes(Reader::Log) {
-        let Some(key) = ledger_key(op, row) else {
-            continue;
-        };
-        let Some(written) = evidence.write(&key) else {
-            continue;
-        };
-        if Some(written.write.id) != row.id {
+    for (place, row, written) in evidence.known_changes() {
+        let Write { op, id, .. } = written.write;
+        if Some(id) != row.id {
             findings.add("values/wrong_key", || {
                 format!("{op:?} {row:?} at {place:?}")
             });

@@ -2,7 +2,7 @@
 
 use rand::{Rng, rngs::StdRng};
 
-use crate::nemesis::node::Kind;
+use crate::{nemesis::Kind, schedule::name_of};
 
 /// Kinds of which the first faults of a run are one each, so that a short run has them all.
 const FIRST: [Kind; 4] = [Kind::Kill, Kind::Restart, Kind::Freeze, Kind::KillStarting];
@@ -18,20 +18,20 @@ const STARTING_MS: std::ops::Range<u64> = 5..600;
 
 /// A fault to be brought about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fault {
+pub(super) struct Fault {
     /// What.
-    pub kind: Kind,
+    pub(super) kind: Kind,
     /// To which node: 0 or 1, in turn. The third is the consumer's.
-    pub victim: usize,
+    pub(super) victim: usize,
     /// Whether the source is first moved to the victim, so that its agent is struck.
-    pub with_source: bool,
+    pub(super) with_source: bool,
     /// How long the victim is away, frozen or starting, in milliseconds.
-    pub lasts_ms: u64,
+    pub(super) lasts_ms: u64,
 }
 
 impl Fault {
     /// Draws the fault of this number, counted from 0.
-    pub fn draw(number: u32, rng: &mut StdRng) -> Self {
+    pub(super) fn draw(number: u32, rng: &mut StdRng) -> Self {
         let drawn = match rng.random_range(0..10) {
             0..5 => Kind::Kill,
             5 => Kind::KillStarting,
@@ -56,10 +56,9 @@ impl Fault {
     }
 
     /// Returns its name in the history.
-    #[must_use]
-    pub fn name(&self, has_source: bool) -> String {
+    pub(super) fn name(&self, has_source: bool) -> String {
         let whom = if has_source { OWNER } else { "follower" };
-        format!("{} n{} {whom}", self.kind.name(), self.victim + 1)
+        format!("{} n{} {whom}", name_of(&self.kind), self.victim + 1)
     }
 }
 
@@ -85,11 +84,9 @@ mod tests {
         assert_eq!(draw(7), draw(7));
         assert_ne!(draw(7), draw(8));
         let struck = draw(7).into_iter();
-        let struck: HashSet<_> = struck
-            .map(|fault| (fault.kind.name(), fault.victim))
-            .collect();
+        let struck: HashSet<_> = struck.map(|fault| (fault.kind, fault.victim)).collect();
         assert_eq!(struck.len(), 8, "{struck:?}");
-        let of_first: HashSet<_> = draw(9).iter().take(4).map(|it| it.kind.name()).collect();
+        let of_first: HashSet<_> = draw(9).iter().take(4).map(|it| it.kind).collect();
         assert_eq!(of_first.len(), 4);
     }
 }

@@ -1,4 +1,4 @@
-//! The consumer that builds the copy, over as many sessions as it takes.
+//! The manner of a consumer that builds the copy.
 //!
 //! Old-style it gets a message a row and acknowledges each; or it asks for batches and acknowledges
 //! each as a whole. Messages are put into the copy first and acknowledged then. Now and then an acknowledgement is
@@ -9,18 +9,17 @@
 use std::{collections::VecDeque, time::Duration};
 
 use anyhow::Result;
-use pgcapture_proto::pgcapture::{CaptureAck, CaptureMessage, Change, field::Value};
+use pgcapture_proto::pgcapture::{CaptureAck, CaptureMessage};
+use pgcapture_world::Capture;
+use prost_types::Value;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
-use super::{
-    copy::Copy,
-    table::{SCHEMA, integer},
+use super::copy::Copy;
+use crate::{
+    consumer::{Manner, Told, send},
+    history::row::marker_of,
 };
-use crate::history::reader::{RECONNECT_PAUSE, open, send};
 
 /// One acknowledgement of this many is held back.
 const HELD_ONE_IN: u32 = 101;
@@ -36,12 +35,8 @@ const TELL_EVERY: u64 = 64;
 const PACED_ROWS: u64 = 256;
 
 /// How the consumer behaves.
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Manners {
-    /// Where the node is.
-    pub address: String,
-    /// The uri.
-    pub uri: String,
     /// Seed of its choices.
     pub seed: u64,
     /// Existing rows that it sends back at most.
@@ -54,138 +49,33 @@ pub struct Manners {
     pub rows_per_second: u64,
 }
 
-/// How far the consumer is.
-#[derive(Clone, Debug, Default)]
-pub struct Progress {
-    /// Largest marker it got.
-    pub marker: i64,
-    /// Existing rows it got.
-    pub existing_rows: u64,
-    /// Changes of the table it got.
-    pub changes: u64,
-    /// Existing rows it sent back.
-    pub sent_back: u32,
-    /// Sessions it opened.
-    pub sessions: u32,
-    /// Why the last session ended or could not be opened.
-    pub last_error: String,
-}
-
-/// What the consumer is told.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Orders {
-    /// Grows with every connection that is to be cut.
-    pub cuts: u64,
-    /// Leave.
-    pub stop: bool,
-}
-
-/// The consumer.
+/// See the module.
 #[derive(Debug)]
-pub struct Consumer {
+pub struct Copying {
+    /// What it has built.
+    pub copy: Copy,
     manners: Manners,
-    orders: watch::Receiver<Orders>,
-    told: watch::Sender<Progress>,
-    progress: Progress,
-    copy: Copy,
     rng: StdRng,
     messages: u64,
+    marker: i64,
+    sent_back: u32,
     paced_since: Option<(Instant, u64)>,
     paced_at: u64,
 }
 
-impl Consumer {
-    /// Makes a consumer that has not connected yet.
+impl Copying {
+    /// Begins with this copy.
     #[must_use]
-    pub fn new(manners: Manners, orders: watch::Receiver<Orders>, copy: Copy) -> Self {
-        let rng = StdRng::seed_from_u64(manners.seed);
+    pub fn new(manners: Manners, copy: Copy) -> Self {
         Self {
-            manners,
-            orders,
-            told: watch::Sender::default(),
-            progress: Progress::default(),
             copy,
-            rng,
+            manners,
+            rng: StdRng::seed_from_u64(manners.seed),
             messages: 0,
+            marker: 0,
+            sent_back: 0,
             paced_since: None,
             paced_at: 0,
-        }
-    }
-
-    /// Returns a view of its progress.
-    #[must_use]
-    pub fn progress(&self) -> watch::Receiver<Progress> {
-        self.told.subscribe()
-    }
-
-    /// Consumes until it is told to leave; returns the copy.
-    ///
-    /// # Errors
-    ///
-    /// Never for what the node does: a session that ends is followed by the next.
-    pub async fn run(mut self) -> Result<Copy> {
-        loop {
-            let before = *self.orders.borrow();
-            let mut orders = self.orders.clone();
-            let error = tokio::select! {
-                ended = self.session() => ended,
-                _ = orders.wait_for(|now| *now != before) => "the consumer left".to_owned(),
-            };
-            self.progress.last_error = error;
-            self.tell();
-            let mut orders = self.orders.clone();
-            let is_over = orders.wait_for(|orders| orders.stop);
-            if timeout(RECONNECT_PAUSE, is_over).await.is_ok() {
-                return Ok(self.copy);
-            }
-        }
-    }
-
-    /// Runs one session and returns why it ended.
-    async fn session(&mut self) -> String {
-        let Manners {
-            address,
-            uri,
-            batch,
-            ..
-        } = &self.manners;
-        let batches = [("BatchSize", f64::from(*batch).into())];
-        let wishes: &[_] = if *batch == 0 { &[] } else { &batches };
-        let mut stream = match open(address, uri, wishes).await {
-            Ok(stream) => stream,
-            Err(error) => return format!("{error:#}"),
-        };
-        self.progress.sessions += 1;
-        self.copy.begin_session();
-        self.paced_since = None;
-        let mut held = VecDeque::new();
-        loop {
-            let message = match timeout(QUIET, stream.try_next()).await {
-                Ok(Ok(message)) => message,
-                Ok(Err(status)) => return status.to_string(),
-                Err(_) => {
-                    self.tell();
-                    while let Some((_, answer)) = held.pop_front() {
-                        if let Some(error) = send(&stream, answer).await {
-                            return error;
-                        }
-                    }
-                    continue;
-                }
-            };
-            let Some(answers) = self.take_all(message) else {
-                return "a message without checkpoint or change".to_owned();
-            };
-            self.pace().await;
-            let due = held.front().is_some_and(|(at, _)| *at <= self.messages);
-            let late = due.then(|| held.pop_front()).flatten();
-            for answer in late.map(|(_, answer)| answer).into_iter().chain(answers) {
-                if self.rng.random_ratio(1, HELD_ONE_IN) {
-                    held.push_back((self.messages + HELD_BEHIND, answer));
-                } else if let Some(error) = send(&stream, answer).await {
-                    return error;
-                }
-            }
         }
     }
 
@@ -194,10 +84,10 @@ impl Consumer {
         let Some(batch) = message.batch.take() else {
             return Some(vec![self.take(message)?]);
         };
-        let sent_back = self.progress.sent_back;
+        let sent_back = self.sent_back;
         let answers = batch.messages.into_iter().map(|one| self.take(one));
         let mut answers = answers.collect::<Option<Vec<_>>>()?;
-        if self.progress.sent_back == sent_back {
+        if self.sent_back == sent_back {
             // All were taken: one answer for all.
             answers.drain(..answers.len().saturating_sub(1));
             for answer in &mut answers {
@@ -212,16 +102,13 @@ impl Consumer {
         let (checkpoint, change) = (message.checkpoint?, message.change?);
         let is_existing = checkpoint.lsn == 0;
         self.copy.take(&change, is_existing);
-        self.progress.marker = self.progress.marker.max(marker(&change).unwrap_or(0));
+        self.marker = self.marker.max(marker_of(&change));
         self.messages += 1;
-        if self.messages.is_multiple_of(TELL_EVERY) {
-            self.tell();
-        }
         let manners = &self.manners;
         let sends_back = is_existing
-            && self.progress.sent_back < manners.sent_back_max
+            && self.sent_back < manners.sent_back_max
             && self.rng.random_ratio(1, manners.sent_back_one_in.max(1));
-        self.progress.sent_back += u32::from(sends_back);
+        self.sent_back += u32::from(sends_back);
         let requeue_reason = if sends_back { "chaos" } else { "" };
         Some(CaptureAck {
             checkpoint: Some(checkpoint),
@@ -243,19 +130,63 @@ impl Consumer {
         tokio::time::sleep_until(since + Duration::from_secs_f64(seconds)).await;
     }
 
-    fn tell(&mut self) {
-        self.progress.existing_rows = self.copy.existing_rows;
-        self.progress.changes = self.copy.changes;
-        self.told.send_replace(self.progress.clone());
+    fn tell(&self, told: &Told) {
+        told.send_modify(|progress| {
+            progress.messages = self.messages;
+            progress.existing_rows = self.copy.existing_rows;
+            progress.marker = self.marker;
+            progress.sent_back = self.sent_back;
+        });
     }
 }
 
-/// The id of a row of the marker's table.
-fn marker(change: &Change) -> Option<i64> {
-    let is_marker = change.schema == SCHEMA && change.table == "marker";
-    let field = change.new.first().filter(|_| is_marker)?;
-    match field.value.as_ref()? {
-        Value::Binary(bytes) => integer(bytes),
-        Value::Text(text) => text.parse().ok(),
+impl Manner for Copying {
+    fn wishes(&self) -> Vec<(&'static str, Value)> {
+        match self.manners.batch {
+            0 => Vec::new(),
+            batch => vec![("BatchSize", f64::from(batch).into())],
+        }
+    }
+
+    async fn read(&mut self, mut stream: Capture, told: &Told) -> Result<String> {
+        self.copy.begin_session();
+        self.paced_since = None;
+        let mut held = VecDeque::new();
+        loop {
+            let message = match timeout(QUIET, stream.try_next()).await {
+                Ok(Ok(message)) => message,
+                Ok(Err(status)) => return Ok(status.to_string()),
+                Err(_) => {
+                    self.tell(told);
+                    while let Some((_, answer)) = held.pop_front() {
+                        if let Some(error) = send(&stream, answer).await {
+                            return Ok(error);
+                        }
+                    }
+                    continue;
+                }
+            };
+            let Some(answers) = self.take_all(message) else {
+                return Ok("a message without checkpoint or change".to_owned());
+            };
+            if self.messages >= told.borrow().messages + TELL_EVERY {
+                self.tell(told);
+            }
+            self.pace().await;
+            let due = held.front().is_some_and(|(at, _)| *at <= self.messages);
+            let late = due.then(|| held.pop_front()).flatten();
+            for answer in late.map(|(_, answer)| answer).into_iter().chain(answers) {
+                if self.rng.random_ratio(1, HELD_ONE_IN) {
+                    held.push_back((self.messages + HELD_BEHIND, answer));
+                } else if let Some(error) = send(&stream, answer).await {
+                    return Ok(error);
+                }
+            }
+        }
+    }
+
+    fn ended(&mut self, _: Option<&str>, told: &Told) -> Result<()> {
+        self.tell(told);
+        Ok(())
     }
 }

@@ -20,9 +20,9 @@ use pgcapture_proto::pgcapture::{Change, Field, change::Operation, field::Value}
 
 use super::{
     digest::Digest,
-    table::{COLUMNS, Image, Row, SCHEMA, TABLE, WIDE, integer},
+    table::{COLUMNS, Image, Row, SCHEMA, TABLE, WIDE},
 };
-use crate::checkers::findings::Findings;
+use crate::{checkers::findings::Findings, history::row::integer};
 
 /// Rows of one page of the array.
 const PAGE_ROWS: usize = 1 << 16;
@@ -115,19 +115,11 @@ impl Copy {
         let Some(row) = self.read(&change.new, true) else {
             return;
         };
-        let Some(slot) = self.slot(row.id) else {
+        let Some(before) = self.slot(row.id).copied() else {
             return;
         };
-        let before = *slot;
         let is_known = before.session == self.session;
-        let slot = Slot {
-            version: row.version,
-            session: self.session,
-            is_present: true,
-            narrow: row.narrow,
-            wide: row.wide,
-        };
-        self.put(row.id, slot);
+        self.put(&row);
         let comes_back = !before.is_present && row.version == before.version;
         if is_known && (row.version < before.version || comes_back) {
             let (id, version) = (row.id, row.version);
@@ -142,7 +134,7 @@ impl Copy {
             .old
             .iter()
             .find(|field| field.name == "id")
-            .and_then(read_integer);
+            .and_then(integer);
         if change.op() == Operation::Delete {
             match old_id {
                 Some(id) => self.remove(id, None),
@@ -167,14 +159,7 @@ impl Copy {
         if source.is_present && !is_insert {
             fill(&mut row.wide, &source.wide);
         }
-        let slot = Slot {
-            version: row.version,
-            session: self.session,
-            is_present: true,
-            narrow: row.narrow,
-            wide: row.wide,
-        };
-        self.put(row.id, slot);
+        self.put(&row);
         if let Some(old) = moved_from {
             self.remove(old, Some(row.version));
         }
@@ -263,9 +248,17 @@ impl Copy {
         rows.get_mut(place)
     }
 
-    fn put(&mut self, id: i64, slot: Slot) {
-        if let Some(place) = self.slot(id) {
-            *place = slot;
+    /// Keeps a row as this session has brought it.
+    fn put(&mut self, row: &Row) {
+        let session = self.session;
+        if let Some(slot) = self.slot(row.id) {
+            *slot = Slot {
+                version: row.version,
+                session,
+                is_present: true,
+                narrow: row.narrow,
+                wide: row.wide,
+            };
         }
     }
 
@@ -324,12 +317,5 @@ fn fill(wide: &mut [Digest; WIDE], from: &[Digest; WIDE]) {
         if *own == Digest::UNKNOWN {
             *own = *kept;
         }
-    }
-}
-
-fn read_integer(field: &Field) -> Option<i64> {
-    match field.value.as_ref()? {
-        Value::Binary(bytes) => integer(bytes),
-        Value::Text(text) => text.parse().ok(),
     }
 }

@@ -99,13 +99,8 @@ pub async fn fill(sql: &Session, rows: u64) -> Result<()> {
         ALTER TABLE public.dumped ADD PRIMARY KEY (id);
         CREATE INDEX ON public.dumped (tag);"
     );
-    let filled = sql.client.batch_execute(&statements).await;
-    filled.context("fill the table")?;
-    let cleaned = sql
-        .client
-        .batch_execute("VACUUM (ANALYZE) public.dumped")
-        .await;
-    cleaned.context("vacuum the table")
+    sql.sql(&statements).await?;
+    sql.sql("VACUUM (ANALYZE) public.dumped").await.map(drop)
 }
 
 /// One row of the table, as hashes.
@@ -205,7 +200,6 @@ impl Image {
 }
 
 /// Reads a bigint as PostgreSQL sends it.
-#[must_use]
-pub fn integer(bytes: &[u8]) -> Option<i64> {
+fn integer(bytes: &[u8]) -> Option<i64> {
     Some(i64::from_be_bytes(bytes.try_into().ok()?))
 }

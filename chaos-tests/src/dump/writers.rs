@@ -5,18 +5,14 @@
 //! unchanged, delete, insert, insert again under an old key, move rows to new keys, rewrite runs of
 //! neighbours, roll back. A cleaner vacuums, so that rows move to pages that were read already.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use pgcapture_world::Session;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use tokio::{sync::watch, task::JoinSet, time::Instant};
+use tokio::{sync::watch, time::Instant};
+
+use crate::crew::{Crew, Shift};
 
 /// Statements of one transaction.
 const STATEMENTS: std::ops::RangeInclusive<u32> = 1..=12;
@@ -69,15 +65,14 @@ pub struct Plan {
 /// The running writers.
 #[derive(Debug)]
 pub struct Writers {
-    stop: watch::Sender<bool>,
-    tasks: JoinSet<Result<()>>,
-    rows: Arc<AtomicU64>,
-    highest: Arc<AtomicU64>,
+    /// Their tasks.
+    pub crew: Crew,
+    written: watch::Sender<Written>,
     began: Instant,
 }
 
 /// What was written.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Written {
     /// Committed rows.
     pub rows: u64,
@@ -93,8 +88,7 @@ struct Writer {
     of: i64,
     plan: Plan,
     rng: StdRng,
-    rows: Arc<AtomicU64>,
-    highest: Arc<AtomicU64>,
+    written: watch::Sender<Written>,
     next_key: i64,
 }
 
@@ -102,9 +96,7 @@ impl Writers {
     /// Starts them.
     #[must_use]
     pub fn start(plan: &Plan) -> Self {
-        let (stop, _) = watch::channel(false);
-        let (rows, highest) = (Arc::default(), Arc::new(AtomicU64::new(0)));
-        let mut tasks = JoinSet::new();
+        let (mut crew, written) = (Crew::default(), watch::Sender::default());
         let of = i64::from(plan.writers.max(1));
         for number in 0..of {
             let writer = Writer {
@@ -112,29 +104,16 @@ impl Writers {
                 of,
                 plan: plan.clone(),
                 rng: StdRng::seed_from_u64(plan.seed.wrapping_add(number.unsigned_abs())),
-                rows: Arc::clone(&rows),
-                highest: Arc::clone(&highest),
+                written: written.clone(),
                 next_key: plan.keys - plan.keys % of + of + number,
             };
-            tasks.spawn(writer.run(stop.subscribe()));
+            crew.spawn(|shift| writer.run(shift));
         }
-        tasks.spawn(clean(plan.dsn.clone(), stop.subscribe()));
+        crew.spawn(|shift| clean(plan.dsn.clone(), shift));
         Self {
-            stop,
-            tasks,
-            rows,
-            highest,
+            crew,
+            written,
             began: Instant::now(),
-        }
-    }
-
-    /// Fails as soon as a writer has failed; never returns otherwise.
-    pub async fn failed(&mut self) -> anyhow::Error {
-        match self.tasks.join_next().await {
-            Some(Ok(Err(error))) => error.context("a writer failed"),
-            Some(Ok(Ok(()))) => anyhow::anyhow!("a writer ended by itself"),
-            Some(Err(error)) => anyhow::Error::new(error).context("a writer failed"),
-            None => std::future::pending().await,
         }
     }
 
@@ -145,21 +124,17 @@ impl Writers {
     /// When one failed: the run is void.
     pub async fn stop(mut self) -> Result<Written> {
         let seconds = self.began.elapsed().as_secs_f64().max(0.001);
-        let rows = self.rows.load(Ordering::Relaxed);
-        self.stop.send_replace(true);
-        while let Some(ended) = self.tasks.join_next().await {
-            ended.context("a writer failed")??;
-        }
+        let rows = self.written.borrow().rows;
+        self.crew.stop().await?;
         Ok(Written {
-            rows: self.rows.load(Ordering::Relaxed),
             rows_per_second: (rows as f64 / seconds) as u64,
-            keys: i64::try_from(self.highest.load(Ordering::Relaxed))?,
+            ..*self.written.borrow()
         })
     }
 }
 
 impl Writer {
-    async fn run(mut self, stop: watch::Receiver<bool>) -> Result<()> {
+    async fn run(mut self, shift: Shift) -> Result<()> {
         let sql = Session::connect_again(&self.plan.dsn).await?;
         // A writer reads by key alone: what else reads the table on the source is a finding.
         let settings = "SET enable_seqscan = off; SET enable_bitmapscan = off";
@@ -167,7 +142,7 @@ impl Writer {
         let per_second = f64::from(self.plan.rows_per_second) / self.of as f64;
         let began = Instant::now();
         let mut written = 0;
-        while !*stop.borrow() {
+        while shift.may_work().await {
             written += self.transaction(&sql).await?;
             let due = began + Duration::from_secs_f64(written as f64 / per_second.max(1.0));
             tokio::time::sleep_until(due.min(Instant::now() + Duration::from_secs(1))).await;
@@ -186,7 +161,7 @@ impl Writer {
             return Ok(rows);
         }
         sql.client.batch_execute("COMMIT").await?;
-        self.rows.fetch_add(rows, Ordering::Relaxed);
+        self.written.send_modify(|all| all.rows += rows);
         Ok(rows)
     }
 
@@ -231,20 +206,15 @@ impl Writer {
     fn new_key(&mut self) -> i64 {
         let key = self.next_key;
         self.next_key += self.of;
-        self.highest
-            .fetch_max(key.unsigned_abs(), Ordering::Relaxed);
+        self.written.send_modify(|all| all.keys = all.keys.max(key));
         key
     }
 }
 
-async fn clean(dsn: String, mut stop: watch::Receiver<bool>) -> Result<()> {
+async fn clean(dsn: String, shift: Shift) -> Result<()> {
     let sql = Session::connect_again(&dsn).await?;
-    loop {
-        let stopped = stop.wait_for(|stop| *stop);
-        if tokio::time::timeout(CLEAN_EVERY, stopped).await.is_ok() {
-            return Ok(());
-        }
-        let cleaned = sql.client.batch_execute("VACUUM public.dumped").await;
-        cleaned.context("vacuum")?;
+    while shift.lasts(CLEAN_EVERY).await {
+        sql.sql("VACUUM public.dumped").await?;
     }
+    Ok(())
 }

@@ -1,27 +1,21 @@
-//! The readers: an old-style consumer that acknowledges, and a scan of the whole log.
+//! The readers of a history: the manner of a consumer that records, and a scan of the whole log.
 //!
-//! Both are plain gRPC clients of the contract. What they get is recorded before it is acknowledged.
+//! What they get is recorded before it is acknowledged.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use anyhow::{Context, Result, bail};
-use pgcapture_proto::pgcapture::{CaptureAck, CaptureMessage, Checkpoint, capture_request::Type};
+use anyhow::{Context, Result};
+use pgcapture_proto::pgcapture::{CaptureAck, CaptureMessage, Checkpoint};
 use pgcapture_world::Capture;
 use prost_types::Value;
-use tokio::{sync::watch, time::timeout};
-use tonic::transport::Endpoint;
+use tokio::time::timeout;
 
 use super::{
     event::{Event, Item, Place, Reader},
     recorder::Recorder,
-    row::{Row, Table, hash_text, read_change},
+    row::{hash_text, marker_of, read_change},
 };
-
-/// A consumer that cannot send an acknowledgement for this long leaves.
-const ACK_WITHIN: Duration = Duration::from_secs(10);
-
-/// Pause before the consumer connects again: short beside a node's start.
-pub(crate) const RECONNECT_PAUSE: Duration = Duration::from_millis(30);
+use crate::consumer::{Manner, Told, open, send};
 
 /// Longest silence of the log while it is scanned to a marker that is known to be in it.
 const SCAN_SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -29,147 +23,128 @@ const SCAN_SILENCE_MAX: Duration = Duration::from_secs(30);
 /// One of this many rows is sent back when it comes the first time.
 const NACK_ONE_IN: u64 = 997;
 
-/// How far the consumer is.
-#[derive(Clone, Debug, Default)]
-pub struct Progress {
-    /// Rows it got.
-    pub rows: u64,
-    /// Largest commit LSN it got.
-    pub lsn: u64,
-    /// Largest marker it got.
-    pub marker: i64,
-    /// Rows it sent back that have not come again.
-    pub awaited: usize,
-    /// Why the last session ended or could not be opened.
-    pub last_error: String,
-}
+/// Messages of a transaction after which those so far are acknowledged: far below what a session may
+/// have in flight.
+const ACK_EVERY: u32 = 100;
 
-/// A consumer as old clients are.
+/// A consumer's manner: it records everything.
 #[derive(Debug)]
-pub struct Consumer {
-    address: String,
-    uri: String,
+pub struct Recording {
+    /// As whom.
+    reader: Reader,
     recorder: Arc<Recorder>,
-    progress: watch::Sender<Progress>,
-    sessions: u32,
-    is_open: bool,
     sent_back: HashSet<(u64, u32)>,
     awaited: HashSet<(u64, u32)>,
+    /// The largest marker, whose transaction may not have ended yet.
+    marker: i64,
 }
 
-impl Consumer {
-    /// Makes a consumer that has not connected yet.
+impl Recording {
+    /// As old clients are: it gets rows only, answers each, and sends some back.
     #[must_use]
-    pub fn new(address: String, uri: &str, recorder: Arc<Recorder>) -> Self {
+    pub fn of_rows(recorder: &Arc<Recorder>) -> Self {
         Self {
-            address,
-            uri: uri.to_owned(),
-            recorder,
-            progress: watch::Sender::default(),
-            sessions: 0,
-            is_open: false,
+            reader: Reader::Consumer,
+            recorder: Arc::clone(recorder),
             sent_back: HashSet::new(),
             awaited: HashSet::new(),
+            marker: 0,
         }
     }
 
-    /// Returns a view of its progress.
-    #[must_use]
-    pub fn progress(&self) -> watch::Receiver<Progress> {
-        self.progress.subscribe()
-    }
-
-    /// Consumes, over as many sessions as it takes, until `stop` says true.
-    ///
-    /// # Errors
-    ///
-    /// When the history cannot be written.
-    pub async fn run(mut self, mut stop: watch::Receiver<bool>) -> Result<()> {
-        loop {
-            let error = tokio::select! {
-                ended = self.session() => ended?,
-                _ = stop.wait_for(|stop| *stop) => "the reader left".to_owned(),
-            };
-            if self.is_open {
-                self.is_open = false;
-                let (reader, session) = (Reader::Consumer, self.sessions);
-                self.recorder.record(Event::Ended {
-                    reader,
-                    session,
-                    cause: error.clone(),
-                })?;
-            }
-            self.progress
-                .send_modify(|progress| progress.last_error = error);
-            let is_over = stop.wait_for(|stop| *stop);
-            if timeout(RECONNECT_PAUSE, is_over).await.is_ok() {
-                return Ok(());
-            }
+    /// A stream with transaction boundaries, which stands in the history as the log.
+    pub(crate) fn of_transactions(recorder: &Arc<Recorder>) -> Self {
+        Self {
+            reader: Reader::Log,
+            ..Self::of_rows(recorder)
         }
     }
 
-    /// Runs one session and returns why it ended.
-    async fn session(&mut self) -> Result<String> {
-        let mut stream = match open(&self.address, &self.uri, &[]).await {
-            Ok(stream) => stream,
-            Err(error) => return Ok(format!("{error:#}")),
-        };
-        self.sessions += 1;
-        self.is_open = true;
-        let (reader, session) = (Reader::Consumer, self.sessions);
+    /// Records a message, then tells what it brought; returns the answer that is due.
+    fn take(
+        &mut self,
+        message: CaptureMessage,
+        session: u32,
+        told: &Told,
+    ) -> Result<Option<CaptureAck>> {
+        let item = item_of(&message);
+        let checkpoint = message.checkpoint;
+        let checkpoint = checkpoint.context("a message without checkpoint breaks the contract")?;
+        let place = place_of(self.reader, session, &checkpoint);
+        let is_of_rows = self.reader == Reader::Consumer;
+        let is_end = is_of_rows || !matches!(item, Item::Begin | Item::Change { .. });
+        self.recorder.record(Event::Delivered { place, item })?;
+        let is_sent_back = is_of_rows && self.sends_back(place)?;
+        let marker = message.change.as_ref().map_or(0, marker_of);
+        self.marker = self.marker.max(marker);
+        // Before the acknowledgement: the slot may not stand beyond this.
+        told.send_modify(|progress| {
+            progress.messages += 1;
+            progress.lsn = progress.lsn.max(place.lsn);
+            progress.sent_back += u32::from(is_sent_back);
+            progress.awaited = self.awaited.len();
+            if is_end {
+                progress.marker = self.marker;
+            }
+        });
+        let is_due = is_end || place.seq % ACK_EVERY == ACK_EVERY - 1;
+        Ok(is_due.then(|| CaptureAck {
+            checkpoint: Some(checkpoint),
+            requeue_reason: if is_sent_back { "chaos" } else { "" }.to_owned(),
+            cumulative: !is_of_rows,
+        }))
+    }
+
+    /// Decides between ack and nack of a row, and records it.
+    fn sends_back(&mut self, place: Place) -> Result<bool> {
+        let at = place.checkpoint();
+        let dice = hash_text(format!("{at:?}").as_bytes());
+        let is_sent_back = dice.is_multiple_of(NACK_ONE_IN) && self.sent_back.insert(at);
+        if is_sent_back {
+            self.awaited.insert(at);
+            self.recorder.record(Event::Nacked(place))?;
+        } else {
+            self.awaited.remove(&at);
+            self.recorder.record(Event::Acked(place))?;
+        }
+        Ok(is_sent_back)
+    }
+}
+
+impl Manner for Recording {
+    fn wishes(&self) -> Vec<(&'static str, Value)> {
+        match self.reader {
+            Reader::Consumer => Vec::new(),
+            Reader::Log => vec![("Boundaries", true.into()), ("Gaps", true.into())],
+        }
+    }
+
+    async fn read(&mut self, mut stream: Capture, told: &Told) -> Result<String> {
+        let (reader, session) = (self.reader, told.borrow().sessions);
         self.recorder.record(Event::Opened { reader, session })?;
         loop {
             let message = match stream.try_next().await {
                 Ok(message) => message,
                 Err(status) => return Ok(status.to_string()),
             };
-            let Some(checkpoint) = message.checkpoint.clone() else {
-                bail!("a message without checkpoint breaks the contract");
-            };
-            let place = place_of(reader, session, &checkpoint);
-            let item = item_of(&message);
-            let row = match &item {
-                Item::Change { row, .. } => Some(row.clone()),
-                Item::Begin | Item::Commit { .. } | Item::Gap { .. } | Item::Other { .. } => None,
-            };
-            self.recorder.record(Event::Delivered { place, item })?;
-            let answer = self.answer(place, checkpoint)?;
-            self.note(&place, row.as_ref());
-            if let Some(cause) = send(&stream, answer).await {
+            if let Some(answer) = self.take(message, session, told)?
+                && let Some(cause) = send(&stream, answer).await
+            {
                 return Ok(cause);
             }
         }
     }
 
-    /// Decides between ack and nack, and records it.
-    fn answer(&mut self, place: Place, checkpoint: Checkpoint) -> Result<CaptureAck> {
-        let at = place.checkpoint();
-        self.awaited.remove(&at);
-        let dice = hash_text(format!("{at:?}").as_bytes());
-        let is_sent_back = dice.is_multiple_of(NACK_ONE_IN) && self.sent_back.insert(at);
-        let (event, requeue_reason) = if is_sent_back {
-            self.awaited.insert(at);
-            (Event::Nacked(place), "chaos".to_owned())
-        } else {
-            (Event::Acked(place), String::new())
-        };
-        self.recorder.record(event)?;
-        Ok(CaptureAck {
-            checkpoint: Some(checkpoint),
-            requeue_reason,
-            cumulative: false,
+    fn ended(&mut self, cause: Option<&str>, told: &Told) -> Result<()> {
+        // Every end of the log's stream that is recorded is a finding.
+        if cause.is_none() && self.reader == Reader::Log {
+            return Ok(());
+        }
+        self.recorder.record(Event::Ended {
+            reader: self.reader,
+            session: told.borrow().sessions,
+            cause: cause.unwrap_or("the reader left").to_owned(),
         })
-    }
-
-    fn note(&self, place: &Place, row: Option<&Row>) {
-        let marker = row.filter(|row| row.table == Table::Marker);
-        let marker = marker.and_then(|row| row.id).unwrap_or(0);
-        self.progress.send_modify(|progress| {
-            progress.rows += 1;
-            progress.lsn = progress.lsn.max(place.lsn);
-            progress.marker = progress.marker.max(marker);
-            progress.awaited = self.awaited.len();
-        });
     }
 }
 
@@ -200,8 +175,7 @@ pub async fn scan(address: &str, uri: &str, recorder: &Recorder, marker: i64) ->
         let place = place_of(reader, session, &checkpoint);
         let item = item_of(&message);
         count += 1;
-        has_marker |= matches!(&item, Item::Change { row, .. }
-            if row.table == Table::Marker && row.id == Some(marker));
+        has_marker |= message.change.as_ref().map(marker_of) == Some(marker);
         let is_end = has_marker && matches!(item, Item::Commit { .. });
         recorder.record(Event::Delivered { place, item })?;
         if is_end {
@@ -210,33 +184,7 @@ pub async fn scan(address: &str, uri: &str, recorder: &Recorder, marker: i64) ->
     }
 }
 
-/// Opens a stream at a node's address.
-pub(crate) async fn open(
-    address: &str,
-    uri: &str,
-    parameters: &[(&str, Value)],
-) -> Result<Capture> {
-    // Keepalives end a session on a node that is frozen or gone without a word.
-    let channel = Endpoint::from_shared(format!("http://{address}"))?
-        .connect_timeout(Duration::from_secs(2))
-        .http2_keep_alive_interval(Duration::from_secs(5))
-        .keep_alive_timeout(Duration::from_secs(5))
-        .connect()
-        .await
-        .context("connect")?;
-    let stream = Capture::open(channel, uri, parameters).await;
-    stream.context("open the stream")
-}
-
-/// Sends an answer; returns why the session is over when it cannot.
-pub(crate) async fn send(stream: &Capture, answer: CaptureAck) -> Option<String> {
-    match timeout(ACK_WITHIN, stream.send(Type::Ack(answer))).await {
-        Ok(sent) => sent.err().map(|error| format!("{error:#}")),
-        Err(_) => Some("the node takes no acks".to_owned()),
-    }
-}
-
-pub(crate) const fn place_of(reader: Reader, session: u32, checkpoint: &Checkpoint) -> Place {
+const fn place_of(reader: Reader, session: u32, checkpoint: &Checkpoint) -> Place {
     Place {
         reader,
         session,

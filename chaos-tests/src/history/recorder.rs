@@ -1,7 +1,7 @@
-//! Writes and reads the history file.
+//! Writes and reads the files of a run, one JSON object a line.
 //!
-//! Several tasks record; the order of lines is the order of their calls. A line is complete before
-//! the next begins. [`Recorder::finish`] must be called to have all of it on disk.
+//! Several tasks write; the order of lines is the order of their calls. A line is complete before
+//! the next begins. `finish` must be called to have all of it on disk.
 
 use std::{
     fs::File,
@@ -12,61 +12,70 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use serde::Serialize;
 
 use super::event::{Entry, Event};
 
-/// The open history of a run.
+/// An open file. Whatever its disk refuses is an error, and voids the run.
+#[derive(Debug)]
+pub struct Lines(Mutex<BufWriter<File>>);
+
+impl Lines {
+    /// Creates the file.
+    pub fn create(path: &Path) -> Result<Self> {
+        let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
+        Ok(Self(Mutex::new(BufWriter::with_capacity(1 << 20, file))))
+    }
+
+    /// Appends a line, which is made once it is its turn.
+    pub fn append<T: Serialize>(&self, line: impl FnOnce() -> T) -> Result<()> {
+        let mut file = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        serde_json::to_writer(&mut *file, &line()).context("write a file of the run")?;
+        file.write_all(b"\n").context("write a file of the run")
+    }
+
+    /// Brings every line to the file.
+    pub fn finish(&self) -> Result<()> {
+        let mut file = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        file.flush().context("write a file of the run")
+    }
+}
+
+/// The open history of a run; fails as its [`Lines`] do.
 #[derive(Debug)]
 pub struct Recorder {
     began: Instant,
-    file: Mutex<BufWriter<File>>,
+    lines: Lines,
 }
 
 impl Recorder {
     /// Creates the file and starts the run's clock.
-    ///
-    /// # Errors
-    ///
-    /// When the file cannot be created.
     pub fn create(path: &Path) -> Result<Self> {
-        let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
         Ok(Self {
             began: Instant::now(),
-            file: Mutex::new(BufWriter::with_capacity(1 << 20, file)),
+            lines: Lines::create(path)?,
         })
     }
 
     /// Appends one line.
-    ///
-    /// # Errors
-    ///
-    /// When the disk refuses it; the run is then void.
     pub fn record(&self, event: Event) -> Result<()> {
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        let elapsed = self.began.elapsed().as_micros();
-        let at_us = u64::try_from(elapsed).unwrap_or(u64::MAX);
-        serde_json::to_writer(&mut *file, &Entry { at_us, event }).context("write the history")?;
-        file.write_all(b"\n").context("write the history")
+        self.lines.append(|| Entry {
+            at_us: u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX),
+            event,
+        })
+    }
+
+    /// Says and records what no run may show.
+    pub(crate) fn trouble(&self, property: &str, what: String) -> Result<()> {
+        eprintln!("trouble: {property}: {what}");
+        let property = property.to_owned();
+        self.record(Event::Trouble { property, what })
     }
 
     /// Brings every line to the file.
-    ///
-    /// # Errors
-    ///
-    /// When the disk refuses it.
     pub fn finish(&self) -> Result<()> {
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        file.flush().context("write the history")
+        self.lines.finish()
     }
-}
-
-/// Reads a history file.
-///
-/// # Errors
-///
-/// When it cannot be read, or a line is not one of ours; says which.
-pub fn read_history(path: &Path) -> Result<Vec<Entry>> {
-    read_lines(path)
 }
 
 /// Reads a file of JSON lines.
@@ -124,13 +133,8 @@ mod tests {
             recorder.record(event.clone()).unwrap();
         }
         recorder.finish().unwrap();
-        let read = read_history(&path).unwrap();
-        assert_eq!(
-            read.into_iter()
-                .map(|entry| entry.event)
-                .collect::<Vec<_>>(),
-            events
-        );
+        let read = read_lines::<Entry>(&path).unwrap().into_iter();
+        assert_eq!(Vec::from_iter(read.map(|entry| entry.event)), events);
     }
 
     #[test]
@@ -138,7 +142,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         std::fs::write(&path, "{\"at_us\":1,\"event\":\"nonsense\"}\n").unwrap();
-        let error = read_history(&path).unwrap_err();
+        let error = read_lines::<Entry>(&path).unwrap_err();
         assert!(format!("{error:#}").contains("line 1"), "{error:#}");
     }
 }

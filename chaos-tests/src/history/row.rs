@@ -97,6 +97,13 @@ pub fn read_change(change: &Change) -> Option<(Operation, Row)> {
     Some((op, row))
 }
 
+/// Returns the id of a marker; 0 for any other change.
+pub(crate) fn marker_of(change: &Change) -> i64 {
+    let is_marker = change.schema == "public" && change.table == "marker";
+    let id = change.new.first().filter(|_| is_marker);
+    id.and_then(integer).unwrap_or(0)
+}
+
 /// Hashes a text (FNV-1a, 64 bits); the same on every machine and in every version.
 #[must_use]
 pub fn hash_text(text: &[u8]) -> u64 {
@@ -119,7 +126,8 @@ fn integer_or_null(field: &Field) -> Option<Option<i64>> {
     integer(field).map(Some)
 }
 
-fn integer(field: &Field) -> Option<i64> {
+/// Reads a whole number, sent as text or binary.
+pub(crate) fn integer(field: &Field) -> Option<i64> {
     match (field.value.as_ref()?, field.oid) {
         (Value::Text(text), _) => text.parse().ok(),
         (Value::Binary(binary), INT8) => Some(i64::from_be_bytes(binary.as_ref().try_into().ok()?)),

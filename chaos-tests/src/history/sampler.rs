@@ -11,6 +11,7 @@ use pgcapture_world::{Session, page};
 use tokio::{sync::watch, time::timeout};
 
 use super::{event::Event, recorder::Recorder};
+use crate::{consumer::Progress, crew::Shift};
 
 /// How long the question for the durable position may take.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -18,24 +19,44 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// The metric that tells it.
 const DURABLE_METRIC: &str = "pgcapture_log_durable_lsn_bytes";
 
-/// Pause between two samples.
-const EVERY: Duration = Duration::from_millis(50);
+/// The usual pause between two samples.
+pub(crate) const OFTEN: Duration = Duration::from_millis(50);
 
 /// Positions of lasting logical slots, as a number. A temporary slot is a reader's copy and dies with
 /// its session; it confirms nothing for good.
 const CONFIRMED: &str = "SELECT max(confirmed_flush_lsn - '0/0')::bigint
     FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary";
 
-/// Samples until `stop` says true. `durable` is asked after the slot.
-///
-/// # Errors
-///
-/// When the source stays away, or the history cannot be written.
-pub async fn sample<Asked: Future<Output = Option<u64>> + Send>(
+/// Where the durable position is asked for.
+#[derive(Debug)]
+pub(crate) enum Durable {
+    /// That of a node's log, at the address of its metrics.
+    InLog(String),
+    /// What a consumer has.
+    Consumed(watch::Receiver<Progress>),
+}
+
+impl Durable {
+    /// `None` while there is none yet, or the node does not answer.
+    async fn lsn(&self) -> Option<u64> {
+        let lsn = match self {
+            Self::InLog(metrics) => {
+                let page = timeout(ANSWER_WITHIN, page(metrics, "/metrics")).await;
+                metric(&page.ok()?.ok()?, DURABLE_METRIC)?
+            }
+            Self::Consumed(progress) => progress.borrow().lsn,
+        };
+        (lsn > 0).then_some(lsn)
+    }
+}
+
+/// Samples until it is told to stop.
+pub(crate) async fn sample(
     dsn: String,
-    durable: impl Fn() -> Asked + Send,
+    durable: Durable,
+    every: Duration,
     recorder: Arc<Recorder>,
-    mut stop: watch::Receiver<bool>,
+    shift: Shift,
 ) -> Result<()> {
     let mut sql = Session::connect_again(&dsn).await?;
     let mut pending: Option<u64> = None;
@@ -50,23 +71,15 @@ pub async fn sample<Asked: Future<Output = Option<u64>> + Send>(
             Err(_) => {}
         }
         if let Some(confirmed) = pending
-            && let Some(durable) = durable().await
+            && let Some(durable) = durable.lsn().await
         {
             recorder.record(Event::Sampled { confirmed, durable })?;
             pending = None;
         }
-        let is_over = stop.wait_for(|stop| *stop);
-        if timeout(EVERY, is_over).await.is_ok() {
+        if !shift.lasts(every).await {
             return Ok(());
         }
     }
-}
-
-/// Returns the position up to which a node's log is durable, as its metrics tell it; `None` while it has not
-/// opened it, or does not answer.
-pub async fn durable_lsn(metrics: &str) -> Option<u64> {
-    let page = timeout(ANSWER_WITHIN, page(metrics, "/metrics")).await;
-    metric(&page.ok()?.ok()?, DURABLE_METRIC).filter(|lsn| *lsn > 0)
 }
 
 /// Reads one gauge; the largest of several series.

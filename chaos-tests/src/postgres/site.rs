@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use pgcapture_world::{Consumer, Link, Node, SOURCE, Server, Stop, World, Writer};
+use pgcapture_world::{Consumer, Node, SOURCE, Stop, World, Writer};
 use rand::{Rng as _, rngs::StdRng};
 use tokio::time::sleep;
 
-use super::{fault::Fault, scenario::PostgresPlan};
+use super::fault::Fault;
+use crate::experiment::Stage;
 
 /// The slot of the source.
 const SLOT: &str = "shop_pgcapture";
@@ -28,31 +29,20 @@ const NODE_KILLED_ONE_IN: u32 = 4;
 /// Everything that lives from one fault to the next.
 #[derive(Debug)]
 pub(super) struct Site {
-    pub(super) server: Server,
-    pub(super) link: Link,
-    pub(super) node: Node,
+    pub(super) world: World,
     pub(super) consumer: Consumer,
     /// The node is killed when the moment comes.
     is_condemned: bool,
 }
 
 impl Site {
-    pub(super) async fn open(plan: &PostgresPlan) -> Result<Self> {
-        let server = Server::setup().setting("max_wal_size", "2GB");
-        let server = match &plan.pg_bin {
-            Some(bin) => server.programs(bin),
-            None => server,
-        };
-        let world = World::bare(server, Node::setup(&plan.binary)).await?;
+    pub(super) async fn open(stage: &Stage) -> Result<Self> {
+        let world = World::bare(stage.passing_server(), Node::setup(&stage.binary)).await?;
         Writer::make_tables(&world.server).await?;
         world.captures("", "").await?;
-        let consumer = world.consumer().await?;
-        let World { server, link, node } = world;
         Ok(Self {
-            server,
-            link,
-            node,
-            consumer,
+            consumer: world.consumer().await?,
+            world,
             is_condemned: false,
         })
     }
@@ -69,7 +59,7 @@ impl Site {
         self.is_condemned = is_killed;
         self.strike_server(fault, writer, random).await?;
         if is_killed {
-            self.node.start_again().await?;
+            self.world.node.start_again().await?;
         }
         Ok(is_killed)
     }
@@ -77,7 +67,7 @@ impl Site {
     /// The moment before the server is another one, or away.
     async fn decisive_moment(&mut self) -> Result<()> {
         if std::mem::take(&mut self.is_condemned) {
-            self.node.kill().await?;
+            self.world.node.kill().await?;
         }
         Ok(())
     }
@@ -93,38 +83,38 @@ impl Site {
             self.decisive_moment().await?;
         }
         match fault {
-            Fault::RestartFast => self.server.restart(Stop::Fast).await,
-            Fault::RestartImmediate => self.server.restart(Stop::Immediate).await,
+            Fault::RestartFast => self.world.server.restart(Stop::Fast).await,
+            Fault::RestartImmediate => self.world.server.restart(Stop::Immediate).await,
             Fault::EndWalsender => {
                 let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
-                self.server.sql(end).await.map(drop)
+                self.world.server.sql(end).await.map(drop)
             }
             Fault::Refuse => {
-                self.link.refuse().await?;
+                self.world.link.refuse().await?;
                 sleep(outage).await;
-                self.link.heal().await
+                self.world.link.heal().await
             }
             Fault::Silence => {
-                self.link.silence().await?;
+                self.world.link.silence().await?;
                 sleep(outage).await;
-                self.link.heal().await
+                self.world.link.heal().await
             }
             Fault::Wander => {
-                let standby = self.server.standby().await?;
+                let standby = self.world.server.standby().await?;
                 self.decisive_moment().await?;
-                self.link.lead_to(standby.port()).await?;
+                self.world.link.lead_to(standby.port()).await?;
                 sleep(outage).await;
-                self.link.lead_to(self.server.port()).await?;
-                self.server.dismiss(standby).await
+                self.world.link.lead_to(self.world.server.port()).await?;
+                self.world.server.dismiss(standby).await
             }
             Fault::SwitchOver | Fault::FailOver | Fault::FailOverLagging | Fault::SplitBrain => {
                 self.fail_over(fault, writer, random).await
             }
             Fault::Restore => {
-                let old = self.server.copy_data().await?;
+                let old = self.world.server.copy_data().await?;
                 self.commit_more(writer, random).await?;
                 self.decisive_moment().await?;
-                self.server.restore(&old).await
+                self.world.server.restore(&old).await
             }
         }
     }
@@ -136,10 +126,10 @@ impl Site {
         writer: &Writer,
         random: &mut StdRng,
     ) -> Result<()> {
-        let standby = self.server.standby().await?;
-        let has_slots = self.server.major() >= FAILOVER_SLOTS_SINCE;
+        let standby = self.world.server.standby().await?;
+        let has_slots = self.world.server.major() >= FAILOVER_SLOTS_SINCE;
         if has_slots {
-            standby.has_slot(SLOT, &self.server).await?;
+            standby.has_slot(SLOT, &self.world.server).await?;
         }
         if fault == Fault::FailOverLagging {
             standby.hold().await?;
@@ -156,7 +146,7 @@ impl Site {
             } else {
                 Stop::Immediate
             };
-            self.server.stop(stop).await?;
+            self.world.server.stop(stop).await?;
             standby.promote().await?;
         }
         if !has_slots {
@@ -164,8 +154,8 @@ impl Site {
             let make = format!("SELECT pg_create_logical_replication_slot('{SLOT}', 'pgoutput')");
             standby.sql(&make).await?;
         }
-        self.link.lead_to(standby.port()).await?;
-        self.server = standby;
+        self.world.link.lead_to(standby.port()).await?;
+        self.world.server = standby;
         Ok(())
     }
 
@@ -173,30 +163,32 @@ impl Site {
     async fn commit_more(&self, writer: &Writer, random: &mut StdRng) -> Result<()> {
         writer.commits(LACKING).await?;
         if random.random() {
-            self.consumer.caught_up(&self.server).await?;
+            self.consumer.caught_up(&self.world.server).await?;
         }
         Ok(())
     }
 
     /// Lets the source go on if it has halted because a promoted server had no slot; tells whether it had.
-    ///
-    /// # Errors
-    ///
-    /// When the node does not answer or refuses.
     pub(super) async fn accept_failover(&self) -> Result<bool> {
-        let status = self.node.source(SOURCE).await?.status.context("a status")?;
+        let status = self
+            .world
+            .node
+            .source(SOURCE)
+            .await?
+            .status
+            .context("a status")?;
         let trouble = status.trouble.unwrap_or_default();
         let has_halted = status.state == "halted" && trouble.text.contains("promoted without slot");
         if has_halted {
             let accept = format!("source resume {SOURCE} --accept-gap");
-            self.node.run(&accept).await?;
+            self.world.node.run(&accept).await?;
         }
         Ok(has_halted)
     }
 
     /// What the node says of the source, for a finding.
     pub(super) async fn told(&self) -> String {
-        let status = self.node.source(SOURCE).await;
+        let status = self.world.node.source(SOURCE).await;
         let status = status.and_then(|source| source.status.context("a status"));
         match status {
             Ok(status) => format!("the source is {}: {:?}", status.state, status.trouble),

@@ -11,22 +11,17 @@ use crate::{
         reader::item_of,
         recorder::Recorder,
     },
-    scenario::trouble,
 };
 
 /// Records the topic and what is wrong with its order. A history has one consumer: the lines of the gateway's come as
 /// `of_gateway`, and are judged here against the same log.
-///
-/// # Errors
-///
-/// When the history cannot be written.
-pub fn record(
+pub(super) fn record(
     messages: Vec<TopicMessage>,
     mut of_gateway: Vec<Entry>,
     recorder: &Recorder,
 ) -> Result<()> {
     for (property, what) in judge_topic(&messages) {
-        trouble(recorder, property, what)?;
+        recorder.trouble(property, what)?;
     }
     for event in messages.into_iter().filter_map(event_of) {
         recorder.record(event.clone())?;
@@ -38,7 +33,7 @@ pub fn record(
     }
     findings.violations().into_iter().try_for_each(|found| {
         let what = format!("{} times: {}", found.count, found.examples.join("; "));
-        trouble(recorder, &format!("gateway/{}", found.kind), what)
+        recorder.trouble(&format!("gateway/{}", found.kind), what)
     })
 }
 

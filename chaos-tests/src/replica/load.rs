@@ -7,6 +7,8 @@ use pgcapture_world::{Session, leaves_open};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::{sync::watch, time::sleep};
 
+use crate::crew::Shift;
+
 /// Pause of a writer after each transaction.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -45,16 +47,16 @@ pub(super) const DDL: [&str; 9] = [
     "DROP TABLE later",
 ];
 
-/// Writes until `stop`, through whatever happens to the server, and counts what was confirmed.
+/// Writes until told to stop, through whatever happens to the server, and counts what was confirmed.
 pub(super) async fn write(
     url: String,
     seed: u64,
     commits: watch::Sender<u64>,
-    stop: watch::Receiver<bool>,
+    shift: Shift,
 ) -> Result<()> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut session = Session::connect_again(&url).await?;
-    while !*stop.borrow() {
+    while shift.may_work().await {
         match session
             .client
             .batch_execute(&transaction(&mut random))

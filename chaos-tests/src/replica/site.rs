@@ -1,6 +1,6 @@
 //! A source, a server for its replicas, a node with a link to each, and the faults that strike them.
 
-use std::{ops::Range, path::Path, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use anyhow::{Result, bail};
 use clap::ValueEnum;
@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use super::load::{self, DDL};
-use crate::nemesis;
+use crate::experiment::Stage;
 
 /// How long a way is cut.
 const AWAY_MS: Range<u64> = 50..1_500;
@@ -18,7 +18,7 @@ const AWAY_MS: Range<u64> = 50..1_500;
 /// One fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
-pub enum Fault {
+pub(super) enum Fault {
     /// SIGKILL to the node.
     KillNode,
     /// The source restarts as after a crash.
@@ -45,15 +45,9 @@ pub(super) struct Site {
 }
 
 impl Site {
-    pub(super) async fn open(
-        binary: &Path,
-        pg_bin: Option<&Path>,
-        dir: &Path,
-        rows: u32,
-    ) -> Result<Self> {
-        let server = nemesis::server(pg_bin, dir);
-        let world = World::bare(server.clone(), nemesis::node(binary, dir));
-        let (world, replica) = tokio::try_join!(world, server.start())?;
+    pub(super) async fn open(stage: &Stage, rows: u32) -> Result<Self> {
+        let world = World::bare(stage.server(), stage.node());
+        let (world, replica) = tokio::try_join!(world, stage.server().start())?;
         world.captures(&load::schema(rows), "").await?;
         let link = Link::to(replica.port())?;
         Ok(Self {

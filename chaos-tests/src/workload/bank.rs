@@ -2,27 +2,20 @@
 //!
 //! Nothing is journaled: the sum alone is judged.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use pgcapture_world::{Session, leaves_open};
 use rand::{Rng, rngs::StdRng};
-use tokio::sync::watch;
 
-use super::{
-    load::{Phase, Shared},
-    schema::{ACCOUNTS, BALANCE},
-};
+use super::schema::{ACCOUNTS, BALANCE};
+use crate::crew::Shift;
 
 /// Pause between two transfers.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Fills the accounts, in one transaction; once, after the capture has begun.
-///
-/// # Errors
-///
-/// When the source refuses it.
-pub async fn open_accounts(sql: &Session) -> Result<()> {
+pub(super) async fn open_accounts(sql: &Session) -> Result<()> {
     let statement =
         "INSERT INTO public.accounts SELECT g, $1 FROM generate_series(1, $2::int) AS g";
     let count = i32::try_from(ACCOUNTS)?;
@@ -32,31 +25,23 @@ pub async fn open_accounts(sql: &Session) -> Result<()> {
     Ok(())
 }
 
-/// Transfers until told to stop.
-///
-/// # Errors
-///
-/// When the source refuses a transfer, or does not come back.
-pub async fn transfer(
-    shared: Arc<Shared>,
-    mut phase: watch::Receiver<Phase>,
+/// Transfers until told to stop, so many times more rarely than usual.
+pub(super) async fn transfer(
+    dsn: String,
+    pause_factor: u32,
     mut rng: StdRng,
+    shift: Shift,
 ) -> Result<()> {
-    let mut sql = Session::connect_again(&shared.dsn).await?;
-    loop {
-        let turn = phase.wait_for(|phase| *phase != Phase::Idle).await;
-        if !turn.is_ok_and(|phase| *phase == Phase::Busy) {
-            return Ok(());
-        }
+    let mut sql = Session::connect_again(&dsn).await?;
+    while shift.may_work().await {
         match transfer_once(&sql, &mut rng).await {
             Ok(()) => {}
-            Err(error) if leaves_open(&error) => {
-                sql = Session::connect_again(&shared.dsn).await?;
-            }
+            Err(error) if leaves_open(&error) => sql = Session::connect_again(&dsn).await?,
             Err(error) => return Err(error).context("transfer"),
         }
-        tokio::time::sleep(PAUSE * shared.pause_factor).await;
+        tokio::time::sleep(PAUSE * pause_factor).await;
     }
+    Ok(())
 }
 
 async fn transfer_once(sql: &Session, rng: &mut StdRng) -> Result<(), tokio_postgres::Error> {

@@ -5,14 +5,9 @@
 //! lost. The source itself resolves an unknown one afterwards: each transaction leaves a witness row
 //! in a table that is not captured.
 
-use std::{
-    fs::File,
-    io::{BufWriter, Write as _},
-    path::Path,
-    sync::{Mutex, PoisonError},
-};
+use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use crate::history::{recorder::read_lines, row::Operation};
@@ -73,47 +68,6 @@ pub enum Outcome {
     Unknown,
 }
 
-/// The open journal of a run.
-#[derive(Debug)]
-pub struct JournalWriter {
-    file: Mutex<BufWriter<File>>,
-}
-
-impl JournalWriter {
-    /// Creates the file.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be created.
-    pub fn create(path: &Path) -> Result<Self> {
-        let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
-        Ok(Self {
-            file: Mutex::new(BufWriter::new(file)),
-        })
-    }
-
-    /// Appends a line.
-    ///
-    /// # Errors
-    ///
-    /// When the disk refuses it; the run is then void.
-    pub fn append(&self, line: &Line) -> Result<()> {
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        serde_json::to_writer(&mut *file, line).context("write the journal")?;
-        file.write_all(b"\n").context("write the journal")
-    }
-
-    /// Brings every line to the file.
-    ///
-    /// # Errors
-    ///
-    /// When the disk refuses it.
-    pub fn finish(&self) -> Result<()> {
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        file.flush().context("write the journal")
-    }
-}
-
 /// Reads a journal, unknown outcomes resolved where a witness was asked.
 ///
 /// # Errors
@@ -125,11 +79,7 @@ pub fn read_journal(path: &Path) -> Result<Vec<Transaction>> {
 }
 
 /// Applies the witnesses to the transactions.
-///
-/// # Errors
-///
-/// When the source denies a transaction that it had acknowledged.
-pub fn resolve(lines: Vec<Line>) -> Result<Vec<Transaction>> {
+fn resolve(lines: Vec<Line>) -> Result<Vec<Transaction>> {
     let mut transactions = Vec::new();
     let mut witnesses = std::collections::HashMap::new();
     for line in lines {
@@ -161,6 +111,7 @@ pub fn resolve(lines: Vec<Line>) -> Result<Vec<Transaction>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::history::recorder::Lines;
 
     fn transaction(tx: i64, outcome: Outcome) -> Transaction {
         let write = |op, n| Write { op, id: 1, n };
@@ -177,16 +128,15 @@ mod tests {
     fn a_journal_is_read_as_it_was_written() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal.jsonl");
-        let journal = JournalWriter::create(&path).unwrap();
+        let journal = Lines::create(&path).unwrap();
         let written = [
             transaction(1, Outcome::Committed),
             transaction(2, Outcome::RolledBack),
             transaction(3, Outcome::Unknown),
         ];
         for transaction in &written {
-            journal
-                .append(&Line::Transaction(transaction.clone()))
-                .unwrap();
+            let line = Line::Transaction(transaction.clone());
+            journal.append(|| line).unwrap();
         }
         journal.finish().unwrap();
         assert_eq!(read_journal(&path).unwrap(), written);

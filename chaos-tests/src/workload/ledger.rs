@@ -3,23 +3,25 @@
 //! An error before COMMIT is sent means rolled back, an error after it means unknown. A transaction
 //! also leaves a row in `witness.committed`, which is not captured.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use pgcapture_world::{Session, leaves_open};
 use rand::rngs::StdRng;
 use tokio::{sync::watch, time::Instant};
-use tokio_postgres::types::ToSql;
+use tokio_postgres::{Error, types::ToSql};
 
 use super::{
     journal::{Line, Outcome, Transaction, Write},
-    load::{Phase, Shared},
-    plan::{Ending, Plan, Planner, Step, pad},
+    plan::{Ending, Planner, Step, pad},
 };
-use crate::history::row::Operation;
+use crate::{
+    crew::Shift,
+    history::{event::Load, recorder::Lines, row::Operation},
+};
 
 /// Number of the writer of large transactions.
-pub const LARGE_WRITER: i64 = 1_000;
+const LARGE_WRITER: i32 = 1_000;
 
 /// Rows of a large transaction that go in one statement.
 const LARGE_CHUNK_ROWS: u32 = 5_000;
@@ -30,145 +32,117 @@ const LARGE_PAUSE: Duration = Duration::from_secs(6);
 /// Most that a writer that fell behind its rate tries to make up for.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);
 
-/// What one writer needs.
+/// What all writers share.
 #[derive(Debug)]
-pub struct Pen {
-    /// Number of the writer.
-    pub writer: i64,
-    /// Rows a second that it aims at.
-    pub rows_per_second: f64,
-    /// Counters and journal.
-    pub shared: Arc<Shared>,
-    /// What to do now.
-    pub phase: watch::Receiver<Phase>,
+pub(super) struct Ledger {
+    pub(super) dsn: String,
+    pub(super) journal: Lines,
+    pub(super) done: watch::Sender<Load>,
 }
 
-impl Pen {
-    /// Waits while there is rest; returns false when the writer should return.
-    pub async fn may_write(&mut self) -> bool {
-        let turn = self.phase.wait_for(|phase| *phase != Phase::Idle).await;
-        turn.is_ok_and(|phase| *phase == Phase::Busy)
-    }
-
-    fn journal(&self, transaction: Transaction) -> Result<()> {
-        if transaction.outcome == Outcome::Committed {
-            self.shared.count(transaction.kept.len() as u64);
+impl Ledger {
+    /// Writes planned transactions at a rate until told to stop.
+    pub(super) async fn write(
+        self: Arc<Self>,
+        writer: i32,
+        rows_per_second: f64,
+        mut rng: StdRng,
+        shift: Shift,
+    ) -> Result<()> {
+        let mut planner = Planner::new(writer.into());
+        let mut sql = Session::connect_again(&self.dsn).await?;
+        let mut due = Instant::now();
+        while shift.may_work().await {
+            let plan = planner.next(&mut rng);
+            let rows = plan.steps.len();
+            let written = run_steps(&sql, writer, plan.tx, &plan.steps).await;
+            let outcome = end(&sql, written, plan.ending).await?;
+            self.settle(&mut sql, planner.settle(plan, outcome)).await?;
+            let oldest = Instant::now().checked_sub(CATCH_UP_MAX).unwrap_or(due);
+            due = due.max(oldest) + Duration::from_secs_f64(rows as f64 / rows_per_second);
+            tokio::time::sleep_until(due).await;
         }
-        self.shared.journal.append(&Line::Transaction(transaction))
+        Ok(())
     }
-}
 
-/// Writes planned transactions at the pen's rate until told to stop.
-///
-/// # Errors
-///
-/// When the source refuses something that it must accept, or does not come back.
-pub async fn write(mut pen: Pen, mut rng: StdRng) -> Result<()> {
-    let mut planner = Planner::new(pen.writer);
-    let mut sql = Session::connect_again(&pen.shared.dsn).await?;
-    let mut due = Instant::now();
-    while pen.may_write().await {
-        let plan = planner.next(&mut rng);
-        let rows = plan.steps.len();
-        let outcome = execute(&sql, pen.writer, &plan).await?;
-        pen.journal(planner.settle(plan, outcome))?;
+    /// Writes one large transaction now and then, so many times more rarely than usual.
+    pub(super) async fn write_large(
+        self: Arc<Self>,
+        rows: i64,
+        pause_factor: u32,
+        shift: Shift,
+    ) -> Result<()> {
+        let mut sql = Session::connect_again(&self.dsn).await?;
+        let mut tx = 0;
+        while shift.may_work().await {
+            let numbers = tx * rows + 1..(tx + 1) * rows + 1;
+            tx += 1;
+            let written = run_large(&sql, tx, numbers.clone()).await;
+            let op = Operation::Insert;
+            let transaction = Transaction {
+                writer: LARGE_WRITER.into(),
+                tx,
+                outcome: end(&sql, written, Ending::Commit).await?,
+                kept: numbers.map(|n| Write { op, id: n, n }).collect(),
+                undone: Vec::new(),
+            };
+            self.settle(&mut sql, transaction).await?;
+            shift.lasts(LARGE_PAUSE * pause_factor).await;
+        }
+        Ok(())
+    }
+
+    /// Counts and journals a transaction, and connects again where it has cost the session.
+    async fn settle(&self, sql: &mut Session, transaction: Transaction) -> Result<()> {
+        let (outcome, rows) = (transaction.outcome, transaction.kept.len() as u64);
+        if outcome == Outcome::Committed {
+            self.done.send_modify(|done| {
+                done.rows += rows;
+                done.transactions += 1;
+                done.largest_transaction_rows = done.largest_transaction_rows.max(rows);
+            });
+        }
+        self.journal.append(|| Line::Transaction(transaction))?;
         if sql.client.is_closed() || outcome == Outcome::Unknown {
-            sql = Session::connect_again(&pen.shared.dsn).await?;
+            *sql = Session::connect_again(&self.dsn).await?;
         }
-        let oldest = Instant::now().checked_sub(CATCH_UP_MAX).unwrap_or(due);
-        due = due.max(oldest) + Duration::from_secs_f64(rows as f64 / pen.rows_per_second);
-        tokio::time::sleep_until(due).await;
-    }
-    Ok(())
-}
-
-/// Writes one large transaction now and then.
-///
-/// # Errors
-///
-/// As [`write()`].
-pub async fn write_large(mut pen: Pen, rows: u32) -> Result<()> {
-    let mut sql = Session::connect_again(&pen.shared.dsn).await?;
-    let mut next_n: i64 = 1;
-    for tx in 1_i64.. {
-        if !pen.may_write().await {
-            break;
-        }
-        let first = next_n;
-        next_n += i64::from(rows);
-        let outcome = execute_large(&sql, pen.writer, tx, first..next_n).await?;
-        let to_write = |n| Write {
-            op: Operation::Insert,
-            id: n,
-            n,
-        };
-        pen.journal(Transaction {
-            writer: pen.writer,
-            tx,
-            outcome,
-            kept: (first..next_n).map(to_write).collect(),
-            undone: Vec::new(),
-        })?;
-        if sql.client.is_closed() || outcome == Outcome::Unknown {
-            sql = Session::connect_again(&pen.shared.dsn).await?;
-        }
-        let stop = pen.phase.wait_for(|phase| *phase == Phase::Stop);
-        let pause = LARGE_PAUSE * pen.shared.pause_factor;
-        if tokio::time::timeout(pause, stop).await.is_ok() {
-            break;
-        }
-    }
-    Ok(())
-}
-
-async fn execute(sql: &Session, writer: i64, plan: &Plan) -> Result<Outcome> {
-    let prepared = run_steps(sql, writer, plan).await;
-    if !survived(prepared, "write to the ledger")? {
-        return Ok(Outcome::RolledBack);
-    }
-    match plan.ending {
-        Ending::Commit => commit(sql).await,
-        Ending::Rollback => {
-            // A lost connection rolls back just as well.
-            survived(sql.client.batch_execute("ROLLBACK").await, "roll back")?;
-            Ok(Outcome::RolledBack)
-        }
+        Ok(())
     }
 }
 
-async fn run_steps(sql: &Session, writer: i64, plan: &Plan) -> Result<(), tokio_postgres::Error> {
+/// Begins a transaction with its witness.
+async fn begin(sql: &Session, writer: i32, tx: i64) -> Result<(), Error> {
     sql.client.batch_execute("BEGIN").await?;
-    witness(sql, writer, plan.tx).await?;
-    for step in &plan.steps {
+    let statement = "INSERT INTO witness.committed (writer, tx) VALUES ($1, $2)";
+    sql.execute(statement, &[&writer, &tx]).await.map(drop)
+}
+
+async fn run_steps(sql: &Session, writer: i32, tx: i64, steps: &[Step]) -> Result<(), Error> {
+    begin(sql, writer, tx).await?;
+    for step in steps {
         match step {
             Step::Savepoint => sql.client.batch_execute("SAVEPOINT s").await?,
             Step::RollbackTo => sql.client.batch_execute("ROLLBACK TO s").await?,
-            Step::Write(write) => run_write(sql, writer, plan.tx, write).await?,
+            Step::Write(write) => run_write(sql, writer, tx, write).await?,
         }
     }
     Ok(())
 }
 
-async fn run_write(
-    sql: &Session,
-    writer: i64,
-    tx: i64,
-    write: &Write,
-) -> Result<(), tokio_postgres::Error> {
-    let writer_id = i32::try_from(writer).unwrap_or(i32::MAX);
-    let text = pad(writer, write.id);
+async fn run_write(sql: &Session, writer: i32, tx: i64, write: &Write) -> Result<(), Error> {
+    let text = pad(writer.into(), write.id);
     let (statement, parameters): (&str, Vec<&(dyn ToSql + Sync)>) = match write.op {
         Operation::Insert => (
             "INSERT INTO public.ledger (writer, id, n, tx, pad) VALUES ($1, $2, $3, $4, $5)",
-            vec![&writer_id, &write.id, &write.n, &tx, &text],
+            vec![&writer, &write.id, &write.n, &tx, &text],
         ),
         Operation::Update => (
             "UPDATE public.ledger SET n = $3, tx = $4 WHERE writer = $1 AND id = $2",
-            vec![&writer_id, &write.id, &write.n, &tx],
+            vec![&writer, &write.id, &write.n, &tx],
         ),
         Operation::Delete => (
             "DELETE FROM public.ledger WHERE writer = $1 AND id = $2",
-            vec![&writer_id, &write.id],
+            vec![&writer, &write.id],
         ),
     };
     let rows = sql.execute(statement, &parameters).await?;
@@ -176,58 +150,39 @@ async fn run_write(
     Ok(())
 }
 
-async fn execute_large(
-    sql: &Session,
-    writer: i64,
-    tx: i64,
-    numbers: std::ops::Range<i64>,
-) -> Result<Outcome> {
-    let prepared = run_large(sql, writer, tx, numbers).await;
-    if !survived(prepared, "write a large transaction")? {
-        return Ok(Outcome::RolledBack);
-    }
-    commit(sql).await
-}
-
-async fn run_large(
-    sql: &Session,
-    writer: i64,
-    tx: i64,
-    numbers: std::ops::Range<i64>,
-) -> Result<(), tokio_postgres::Error> {
-    sql.client.batch_execute("BEGIN").await?;
-    witness(sql, writer, tx).await?;
+async fn run_large(sql: &Session, tx: i64, numbers: Range<i64>) -> Result<(), Error> {
+    let writer = LARGE_WRITER;
+    begin(sql, writer, tx).await?;
     let ids: Vec<i64> = numbers.collect();
-    let writer_id = i32::try_from(writer).unwrap_or(i32::MAX);
     for chunk in ids.chunks(LARGE_CHUNK_ROWS as usize) {
-        let texts: Vec<String> = chunk.iter().map(|id| pad(writer, *id)).collect();
+        let texts: Vec<String> = chunk.iter().map(|id| pad(writer.into(), *id)).collect();
         let statement = "INSERT INTO public.ledger (writer, id, n, tx, pad)
              SELECT $1, u.id, u.id, $2, u.pad FROM unnest($3::bigint[], $4::text[]) AS u (id, pad)";
-        sql.execute(statement, &[&writer_id, &tx, &chunk, &texts])
+        sql.execute(statement, &[&writer, &tx, &chunk, &texts])
             .await?;
     }
     Ok(())
 }
 
-async fn witness(sql: &Session, writer: i64, tx: i64) -> Result<(), tokio_postgres::Error> {
-    let writer = i32::try_from(writer).unwrap_or(i32::MAX);
-    let statement = "INSERT INTO witness.committed (writer, tx) VALUES ($1, $2)";
-    sql.execute(statement, &[&writer, &tx]).await.map(|_| ())
-}
-
-/// Sends COMMIT. From here on a failure says nothing about the transaction.
-async fn commit(sql: &Session) -> Result<Outcome> {
-    let committed = sql.client.batch_execute("COMMIT").await;
-    let is_known = survived(committed, "commit")?;
-    Ok(if is_known {
-        Outcome::Committed
-    } else {
-        Outcome::Unknown
-    })
+/// Ends a transaction whose writes went so.
+async fn end(sql: &Session, written: Result<(), Error>, ending: Ending) -> Result<Outcome> {
+    if !survived(written, "write to the ledger")? {
+        return Ok(Outcome::RolledBack);
+    }
+    if ending == Ending::Rollback {
+        // A lost connection rolls back just as well.
+        survived(sql.client.batch_execute("ROLLBACK").await, "roll back")?;
+        return Ok(Outcome::RolledBack);
+    }
+    // From here on a failure says nothing about the transaction.
+    match survived(sql.client.batch_execute("COMMIT").await, "commit")? {
+        true => Ok(Outcome::Committed),
+        false => Ok(Outcome::Unknown),
+    }
 }
 
 /// Returns whether a statement went through; false when the connection was lost under it.
-fn survived(result: Result<(), tokio_postgres::Error>, doing: &'static str) -> Result<bool> {
+fn survived(result: Result<(), Error>, doing: &'static str) -> Result<bool> {
     match result {
         Ok(()) => Ok(true),
         Err(error) if leaves_open(&error) => Ok(false),
@@ -235,31 +190,15 @@ fn survived(result: Result<(), tokio_postgres::Error>, doing: &'static str) -> R
     }
 }
 
-/// Asks the source for every transaction whose outcome is unknown, and journals its answer.
-///
-/// # Errors
-///
-/// When the source cannot be asked.
-pub async fn resolve_unknown(sql: &Session, transactions: &[Transaction]) -> Result<Vec<Line>> {
-    let mut lines = Vec::new();
-    for transaction in transactions {
-        if transaction.outcome != Outcome::Unknown {
-            continue;
-        }
-        let (writer, tx) = (transaction.writer, transaction.tx);
-        let writer_id = i32::try_from(writer)?;
-        let statement = "SELECT count(*) FROM witness.committed WHERE writer = $1 AND tx = $2";
-        let row = sql.client.query_one(statement, &[&writer_id, &tx]).await?;
-        let count: i64 = row.try_get(0)?;
-        ensure!(
-            count <= 1,
-            "transaction {tx} of {writer} twice in the source"
-        );
-        lines.push(Line::Witness {
-            writer,
-            tx,
-            committed: count == 1,
-        });
-    }
-    Ok(lines)
+/// Asks the source whether it has a transaction.
+pub(super) async fn witness(sql: &Session, writer: i64, tx: i64) -> Result<Line> {
+    let ask =
+        format!("SELECT count(*) FROM witness.committed WHERE writer = {writer} AND tx = {tx}");
+    let count: u64 = sql.value(&ask).await?.parse()?;
+    ensure!(count <= 1, "the source has {tx} of {writer} twice");
+    Ok(Line::Witness {
+        writer,
+        tx,
+        committed: count == 1,
+    })
 }

@@ -1,14 +1,10 @@
 //! The harness's own footing: it starts a real PostgreSQL, crashes it in every way it knows, and its
 //! writers and journal agree with the server afterwards.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking")]
-
-use std::{path::Path, sync::Arc};
+use std::path::Path;
 
 use pgcapture_chaos_tests::workload::{
-    bank,
-    journal::{JournalWriter, Outcome, read_journal},
-    ledger::resolve_unknown,
+    journal::{Outcome, read_journal},
     load::{LoadPlan, RunningLoad},
     schema::CREATE,
 };
@@ -21,43 +17,30 @@ const COMMITTED: &str = "SELECT count(*) FROM witness.committed";
 async fn writers_journal_what_the_server_has_after_crashes() {
     let dir = tempfile::tempdir().unwrap();
     let mut server = Server::start().await.unwrap();
-    let sql = server.session("postgres").await.unwrap();
-    sql.sql(CREATE).await.unwrap();
-    bank::open_accounts(&sql).await.unwrap();
+    server.sql(CREATE).await.unwrap();
     let path = dir.path().join("journal.jsonl");
-    let journal = Arc::new(JournalWriter::create(&path).unwrap());
     let plan = LoadPlan {
-        dsn: server.url("postgres"),
-        seed: 11,
         writers: 3,
         rows_per_second: 2_000,
         large_transaction_rows: 3_000,
         with_rests: true,
         pause_factor: 1,
     };
-    let mut load = RunningLoad::start(&plan, Arc::clone(&journal));
+    let load = RunningLoad::start(&plan, server.url("postgres"), 11, &path);
+    let mut load = load.await.unwrap();
     let crashes = async {
         let mut seen = 0;
         for stop in [Stop::Kill, Stop::Immediate, Stop::Fast] {
             seen = grown_beyond(&server, seen + 150).await;
             server.restart(stop).await.unwrap();
         }
-        grown_beyond(&server, seen + 150).await
+        Ok(grown_beyond(&server, seen + 150).await)
     };
-    tokio::select! {
-        _ = crashes => {}
-        error = load.failed() => panic!("{error:#}"),
-    }
+    load.writers.beside(crashes).await.unwrap();
     let done = load.stop().await.unwrap();
-    journal.finish().unwrap();
     assert!(done.rows > 600 && done.busy_ms > 0, "{done:?}");
 
-    let sql = server.session("postgres").await.unwrap();
-    let transactions = read_journal(&path).unwrap();
-    for line in resolve_unknown(&sql, &transactions).await.unwrap() {
-        journal.append(&line).unwrap();
-    }
-    journal.finish().unwrap();
+    load.resolve_unknown().await.unwrap();
     let transactions = read_journal(&path).unwrap();
     let committed = transactions
         .iter()

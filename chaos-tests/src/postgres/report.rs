@@ -1,85 +1,73 @@
-//! The verdict: one line of JSON, and the exit code.
+//! What the rounds of the experiment have shown.
 
-use std::{collections::BTreeMap, process::ExitCode, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::{Context as _, Result};
 use pgcapture_world::{Findings, Verdict as Compared};
 use serde::Serialize;
 
 use super::fault::Fault;
+use crate::verdict::Tally;
 
 /// Findings that the line shows; all are counted.
 const FINDINGS_SHOWN: usize = 20;
 
-/// The one line.
-#[derive(Debug, Serialize)]
-pub struct Verdict {
-    /// `pass`, `fail` or `error`.
-    pub verdict: &'static str,
-    /// Seed of all random choices.
-    pub seed: u64,
+/// Its fields of the line.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
     /// Major version of the servers.
-    pub postgres: u32,
+    pub(super) postgres: u32,
     /// What took place, by kind.
-    pub faults: BTreeMap<Fault, Tally>,
+    faults: BTreeMap<Fault, Rounds>,
     /// Changes that the surviving servers had, and that came.
-    pub arrived: usize,
+    arrived: usize,
     /// Changes that they had, and that did not.
-    pub lost: usize,
+    lost: usize,
     /// Changes that they had and that were declared as lost: of servers before 17, which are promoted without
     /// our slot.
-    pub declared_lost: usize,
+    declared_lost: usize,
     /// Changes that came twice.
-    pub doubled: usize,
+    doubled: usize,
     /// Changes that were undone, and declared.
-    pub undone: usize,
+    undone: usize,
     /// Changes that were undone without a word.
-    pub undeclared: usize,
+    undeclared: usize,
     /// The longest time from a fault's end until the consumer had everything, in milliseconds.
-    pub longest_recovery_ms: u128,
+    longest_recovery_ms: u128,
     /// What went wrong, one entry a fault.
-    pub findings: Vec<Finding>,
-    /// What went wrong in the harness.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
+    pub(super) findings: Vec<Finding>,
 }
 
 /// How often a fault took place, and how often something was wrong after it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Tally {
-    /// All.
-    pub count: usize,
+struct Rounds {
+    count: usize,
     /// With a finding.
-    pub failed: usize,
+    failed: usize,
 }
 
 /// What was wrong after one fault.
 #[derive(Debug, Serialize)]
-pub struct Finding {
+pub(super) struct Finding {
     /// Number of the round, from 1.
-    pub round: usize,
-    /// The fault.
-    pub fault: Fault,
-    /// What was found.
-    pub text: String,
+    round: usize,
+    fault: Fault,
+    text: String,
 }
 
 /// What one round showed.
 #[derive(Debug)]
-pub struct Round {
-    /// The fault.
-    pub fault: Fault,
-    /// The comparison.
-    pub compared: Compared,
+pub(super) struct Round {
+    pub(super) fault: Fault,
+    pub(super) compared: Compared,
     /// Gaps that were declared to the consumer.
-    pub declared: usize,
+    pub(super) declared: usize,
     /// Whether the source had halted at a gap of a failover, which was accepted.
-    pub is_loss_accepted: bool,
+    pub(super) is_loss_accepted: bool,
     /// Whether the node was killed as well. It may not have kept the last acknowledgements, and then brings
     /// again what they were for.
-    pub is_node_killed: bool,
+    pub(super) is_node_killed: bool,
     /// Whether the consumer got the mark behind everything; else what the node said.
-    pub end: Result<Duration, String>,
+    pub(super) end: Result<Duration, String>,
 }
 
 impl Round {
@@ -108,37 +96,9 @@ impl Round {
     }
 }
 
-impl Verdict {
-    /// A run without any round yet.
-    #[must_use]
-    pub const fn new(seed: u64) -> Self {
-        Self {
-            verdict: "pass",
-            seed,
-            postgres: 0,
-            faults: BTreeMap::new(),
-            arrived: 0,
-            lost: 0,
-            declared_lost: 0,
-            doubled: 0,
-            undone: 0,
-            undeclared: 0,
-            longest_recovery_ms: 0,
-            findings: Vec::new(),
-            error: None,
-        }
-    }
-
-    /// Reports that the harness failed.
-    #[must_use]
-    pub fn failed(mut self, error: &anyhow::Error) -> Self {
-        self.verdict = "error";
-        self.error = Some(format!("{error:#}"));
-        self
-    }
-
+impl Report {
     /// Adds a round; tells whether it was good.
-    pub fn add(&mut self, round: &Round) -> bool {
+    pub(super) fn add(&mut self, round: &Round) -> bool {
         let Compared {
             arrived,
             lost,
@@ -167,7 +127,7 @@ impl Verdict {
         let Some(text) = found else {
             return true;
         };
-        self.verdict = "fail";
+        eprintln!("round {number}, {:?}: {text}", round.fault);
         if self.findings.len() < FINDINGS_SHOWN {
             self.findings.push(Finding {
                 round: number,
@@ -177,24 +137,11 @@ impl Verdict {
         }
         false
     }
+}
 
-    /// The line.
-    ///
-    /// # Errors
-    ///
-    /// Never: everything in it can be written.
-    pub fn to_line(&self) -> Result<String> {
-        serde_json::to_string(self).context("write the verdict")
-    }
-
-    /// 0 for a pass, 1 for a broken promise, 2 when the harness failed.
-    #[must_use]
-    pub fn exit_code(&self) -> ExitCode {
-        ExitCode::from(match self.verdict {
-            "pass" => 0,
-            "fail" => 1,
-            _ => 2,
-        })
+impl Tally for Report {
+    fn has_findings(&self) -> bool {
+        !self.findings.is_empty()
     }
 }
 
@@ -203,6 +150,7 @@ mod tests {
     use pgcapture_world::{Event, Got, History, Item, Outcome, Transaction, judge};
 
     use super::*;
+    use crate::verdict::Verdict;
 
     /// A round in which one transaction was written, of which this came.
     fn round(surviving: &[i64], items: &[Item]) -> Round {
@@ -235,17 +183,18 @@ mod tests {
 
     #[test]
     fn a_round_passes_when_everything_came_once_and_what_was_undone_is_declared() {
-        let mut verdict = Verdict::new(1);
-        assert!(verdict.add(&round(&[1], &[WRITTEN, COMMITTED])));
-        assert!(verdict.add(&round(&[], &[WRITTEN, COMMITTED, Item::Declared])));
-        let counts = (verdict.verdict, verdict.arrived, verdict.undone);
+        let mut report = Report::default();
+        assert!(report.add(&round(&[1], &[WRITTEN, COMMITTED])));
+        assert!(report.add(&round(&[], &[WRITTEN, COMMITTED, Item::Declared])));
+        let Verdict { verdict, tally, .. } = Verdict::new(None, 1, report, Ok(()));
+        let counts = (verdict, tally.arrived, tally.undone);
         assert_eq!(counts, ("pass", 2, 2));
-        let wanted = Tally {
+        let wanted = Rounds {
             count: 2,
             failed: 0,
         };
-        assert_eq!(verdict.faults, BTreeMap::from([(Fault::FailOver, wanted)]));
-        assert_eq!(verdict.longest_recovery_ms, 7);
+        assert_eq!(tally.faults, BTreeMap::from([(Fault::FailOver, wanted)]));
+        assert_eq!(tally.longest_recovery_ms, 7);
     }
 
     #[test]
@@ -271,11 +220,13 @@ mod tests {
             ("halted", stuck),
         ];
         for (words, round) in bad {
-            let mut verdict = Verdict::new(1);
-            assert!(!verdict.add(&round), "{words}");
-            assert!(verdict.add(&good()), "a good one does not make it good");
-            assert_eq!(verdict.verdict, "fail");
-            let text = verdict.findings.first().map(|found| found.text.as_str());
+            let mut report = Report::default();
+            assert!(!report.add(&round), "{words}");
+            assert!(report.add(&good()), "a good one does not make it good");
+            let broken_off = Err(anyhow::anyhow!("no room for the next round"));
+            let Verdict { verdict, tally, .. } = Verdict::new(None, 1, report, broken_off);
+            assert_eq!(verdict, "fail", "nor does an error of the harness");
+            let text = tally.findings.first().map(|found| found.text.as_str());
             assert!(text.is_some_and(|text| text.contains(words)), "{text:?}");
         }
     }

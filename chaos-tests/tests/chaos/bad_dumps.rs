@@ -1,10 +1,8 @@
 //! Hand-made streams: the good one makes a copy that equals its table, and every bad one is caught.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking")]
-
 use pgcapture_chaos_tests::dump::{
     copy::Copy,
-    table::{COLUMNS, Image, Row},
+    table::{COLUMNS, Column, Image, Row},
 };
 use pgcapture_proto::pgcapture::{Change, Field, change::Operation, field::Value};
 
@@ -32,7 +30,7 @@ impl Clear {
     }
 
     fn fields(&self) -> Vec<Field> {
-        let field = |column: &pgcapture_chaos_tests::dump::table::Column| Field {
+        let field = |column: &Column| Field {
             name: column.name.to_owned(),
             oid: column.oid,
             value: self
@@ -75,6 +73,11 @@ fn narrow(row: Clear) -> Vec<Field> {
     let mut fields = row.fields();
     fields.retain(|field| field.name != "doc" && field.name != "data");
     fields
+}
+
+/// A row as a dump brings it.
+pub(crate) fn existing_row(id: i64) -> Change {
+    of_table(Operation::Update, clear(id, 0, "").fields(), Vec::new())
 }
 
 /// A step of a stream.

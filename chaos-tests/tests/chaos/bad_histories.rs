@@ -1,31 +1,28 @@
 //! A judge that cannot fail proves nothing: each bad history made here by hand must be caught by the
 //! judge of the property it breaks, and the good one must pass.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking")]
-
-mod story;
-
 use pgcapture_chaos_tests::{
     checkers::evidence::Evidence,
     history::{
-        event::{Entry, Event, Item},
-        recorder::{Recorder, read_history},
+        event::{Event, Item},
+        recorder::{Lines, Recorder, read_lines},
         row::Operation,
     },
-    report::{Verdict, judge_files},
-    workload::journal::{JournalWriter, Line, read_journal},
+    report::{Report, judge_files},
+    verdict::Verdict,
+    workload::journal::{Line, read_journal},
 };
 
-use story::{MARKER, Story, at_consumer, change, commit, marker, write};
+use crate::story::{MARKER, Story, at_consumer, change, commit, marker, spaced, verdict, write};
 
 #[test]
 fn a_good_history_passes() {
-    let verdict = Story::good().judged();
-    assert_eq!(verdict.violations, []);
-    assert_eq!(verdict.verdict, "pass");
-    assert_eq!((verdict.committed, verdict.delivered), (4, 6));
-    assert_eq!((verdict.lost, verdict.duplicated), (0, 0));
-    assert_eq!((verdict.kills, verdict.redelivered), (1, 2));
+    let Verdict { verdict, tally, .. } = Story::good().judged();
+    assert_eq!(tally.violations, []);
+    assert_eq!(verdict, "pass");
+    assert_eq!((tally.committed, tally.delivered), (4, 6));
+    assert_eq!((tally.lost, tally.duplicated), (0, 0));
+    assert_eq!((tally.kills, tally.redelivered), (1, 2));
 }
 
 #[test]
@@ -35,8 +32,8 @@ fn a_lost_row_is_caught() {
     let at = story.position(200, 2);
     story.log.remove(at);
     story.log[at].1 = 2;
-    let verdict = story.must_fail_by("no_loss/lost");
-    assert_eq!(verdict.lost, 1);
+    let tally = story.must_fail_by("no_loss/lost");
+    assert_eq!(tally.lost, 1);
 }
 
 #[test]
@@ -79,7 +76,7 @@ fn an_unknown_transaction_may_be_absent_but_not_half_there() {
     absent.consumer.retain(
         |event| !matches!(event, Event::Delivered { place, .. } | Event::Acked(place) if place.lsn == 500),
     );
-    assert_eq!(absent.judged().violations, []);
+    assert_eq!(absent.judged().tally.violations, []);
 
     let mut half = Story::good();
     let at = half.position(500, 2);
@@ -91,13 +88,7 @@ fn an_unknown_transaction_may_be_absent_but_not_half_there() {
 #[test]
 fn a_gap_is_caught() {
     let mut story = Story::good();
-    let gap = Item::Gap {
-        from_lsn: 310,
-        to_lsn: 390,
-        reason: "slot_lost".to_owned(),
-    };
-    let at = story.position(400, 0);
-    story.log.insert(at, (390, 0, gap));
+    story.declare_gap();
     story.must_fail_by("no_loss/gap_without_cause");
 }
 
@@ -107,8 +98,8 @@ fn a_position_twice_in_the_log_is_caught() {
     let at = story.position(300, 0);
     let again = story.log[at..at + 4].to_vec();
     story.log.splice(at..at, again);
-    let verdict = story.must_fail_by("unique/position_twice");
-    assert_eq!(verdict.duplicated, 4);
+    let tally = story.must_fail_by("unique/position_twice");
+    assert_eq!(tally.duplicated, 4);
 }
 
 #[test]
@@ -122,11 +113,7 @@ fn a_write_under_two_positions_is_caught() {
 #[test]
 fn transactions_in_the_wrong_order_are_caught() {
     let mut story = Story::good();
-    let (second, third) = (story.position(300, 0), story.position(400, 0));
-    let early = story.log[second..third].to_vec();
-    story.log.drain(second..third);
-    let first = story.position(200, 0);
-    story.log.splice(first..first, early);
+    story.step_back();
     story.must_fail_by("ordered/step_back");
     story.must_fail_by("ordered/writer_step_back");
 }
@@ -219,20 +206,16 @@ fn a_redelivery_needs_a_cause() {
     let at = sent_back.consumer.len() - 1;
     sent_back.consumer[at - 1] = Event::Nacked(at_consumer(2, 600, 1));
     again(&mut sent_back);
-    assert_eq!(sent_back.judged().violations, []);
+    assert_eq!(sent_back.judged().tally.violations, []);
 }
 
 #[test]
 fn a_settled_ack_must_not_be_forgotten() {
     let story = Story::good();
     // Three seconds between two lines: what came again had been settled long before.
-    let to_entry = |(index, event)| Entry {
-        at_us: index as u64 * 3_000_000,
-        event,
-    };
-    let entries = story.events().into_iter().enumerate().map(to_entry);
-    let verdict = Verdict::of(&Evidence::new(entries.collect(), story.journal));
-    assert_eq!(verdict.violations[0].kind, "at_least_once/again_after_ack");
+    let entries = spaced(story.events(), 3_000_000);
+    let tally = Report::of(&Evidence::new(entries, story.journal));
+    assert_eq!(tally.violations[0].kind, "at_least_once/again_after_ack");
 }
 
 #[test]
@@ -240,7 +223,7 @@ fn a_slot_that_is_ahead_of_the_log_is_caught() {
     let mut story = Story::good();
     // Ahead by position only: nothing committed in between, as on an idle database.
     story.samples.push((399, 300));
-    assert_eq!(story.judged().violations, []);
+    assert_eq!(story.judged().tally.violations, []);
     story.samples.push((408, 300));
     story.must_fail_by("confirmed/ahead_of_durable");
 }
@@ -275,16 +258,14 @@ fn a_stored_run_is_judged_as_the_fresh_one_was() {
         recorder.record(event).unwrap();
     }
     recorder.finish().unwrap();
-    let writer = JournalWriter::create(&journal).unwrap();
+    let writer = Lines::create(&journal).unwrap();
     for transaction in story.journal.iter().cloned() {
-        writer.append(&Line::Transaction(transaction)).unwrap();
+        writer.append(|| Line::Transaction(transaction)).unwrap();
     }
     writer.finish().unwrap();
-    let fresh = Verdict::of(&Evidence::new(
-        read_history(&history).unwrap(),
-        read_journal(&journal).unwrap(),
-    ));
-    let stored = judge_files(&history, &journal).unwrap();
+    let (entries, written) = (read_lines(&history), read_journal(&journal));
+    let fresh = Evidence::new(entries.unwrap(), written.unwrap());
+    let (stored, fresh) = (judge_files(&history, &journal), verdict(Report::of(&fresh)));
     assert_eq!(stored.to_line().unwrap(), fresh.to_line().unwrap());
     assert!(stored.to_line().unwrap().contains("\"lost\":2"));
 }

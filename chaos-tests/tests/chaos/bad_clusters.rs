@@ -1,18 +1,14 @@
 //! A judge that cannot fail proves nothing: each bad stream made here by hand must be caught, and the
 //! good one must pass.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking")]
-
-#[path = "bad_histories/story.rs"]
-#[expect(dead_code, reason = "shared with the tests of one node")]
-mod story;
-
 use pgcapture_chaos_tests::{
-    cluster::verdict::Verdict,
-    history::event::{Entry, Event, FaultOutcome, Item, Reader},
+    checkers::evidence::Evidence,
+    cluster::report::Report,
+    history::event::{Entry, Event, Reader},
+    verdict::Verdict,
 };
 
-use story::{Story, change, commit};
+use crate::story::{Story, assert_fails_by, change, commit, fault, spaced, verdict};
 
 /// Microseconds between two lines of a history.
 const LINE_US: u64 = 1_000;
@@ -39,11 +35,7 @@ impl Run {
         let mut header = self.story.header.clone();
         header.faults_wanted = 3;
         let mut events = vec![Event::Run(header), Event::Opened { reader, session: 1 }];
-        events.extend(self.faults.iter().map(|name| Event::Fault {
-            name: (*name).to_owned(),
-            outcome: FaultOutcome::Installed,
-            made_progress: true,
-        }));
+        events.extend(self.faults.iter().map(|name| fault(name)));
         let of_story = self.story.events();
         let is_load = |event: &&Event| matches!(event, Event::Load(_));
         let is_stream = |event: &&Event| {
@@ -54,44 +46,34 @@ impl Run {
         events.extend(of_story.iter().filter(is_stream).cloned());
         events.extend(of_story.iter().filter(is_load).cloned());
         events.extend(self.more.iter().cloned());
-        let to_entry = |(event, line)| Entry {
-            at_us: line * LINE_US,
-            event,
-        };
-        events.into_iter().zip(0..).map(to_entry).collect()
+        spaced(events, LINE_US)
     }
 
-    fn judged(&self) -> Verdict {
-        Verdict::of(self.entries(), self.story.journal.clone())
+    fn report(&self, entries: Vec<Entry>) -> Report {
+        Report::of(&Evidence::new(entries, self.story.journal.clone()))
     }
 
     #[track_caller]
-    fn must_fail_by(&self, kind: &str) -> Verdict {
-        let verdict = self.judged();
-        let kinds: Vec<&str> = verdict.violations.iter().map(|v| v.kind.as_str()).collect();
-        assert_eq!(verdict.verdict, "fail");
-        assert!(kinds.contains(&kind), "{kind} is not among {kinds:?}");
-        verdict
+    fn must_fail_by(&self, kind: &str) -> Report {
+        let Verdict { verdict, tally, .. } = verdict(self.report(self.entries()));
+        assert_fails_by(kind, verdict, &tally.violations);
+        tally
     }
 }
 
 #[test]
 fn a_good_stream_passes() {
-    let verdict = Run::good().judged();
-    assert_eq!(verdict.violations, []);
-    assert_eq!(verdict.verdict, "pass");
-    assert_eq!((verdict.committed, verdict.delivered), (4, 4));
-    assert_eq!(
-        (verdict.lost, verdict.doubled, verdict.out_of_order),
-        (0, 0, 0)
-    );
-    assert_eq!(
-        (verdict.kills, verdict.restarts, verdict.freezes),
-        (1, 1, 1)
-    );
-    assert_eq!((verdict.owner_struck, verdict.sessions), (2, 1));
-    assert_eq!(verdict.longest_pause_ms, LINE_US / 1_000);
-    let line = verdict.to_line().unwrap();
+    let run = Run::good();
+    let judged = verdict(run.report(run.entries()));
+    let tally = &judged.tally;
+    assert_eq!(tally.violations, []);
+    assert_eq!(judged.verdict, "pass");
+    assert_eq!((tally.committed, tally.delivered), (4, 4));
+    assert_eq!((tally.lost, tally.doubled, tally.out_of_order), (0, 0, 0));
+    assert_eq!((tally.kills, tally.restarts, tally.freezes), (1, 1, 1));
+    assert_eq!((tally.owner_struck, tally.sessions), (2, 1));
+    assert_eq!(tally.longest_pause_ms, LINE_US / 1_000);
+    let line = judged.to_line().unwrap();
     assert!(!line.contains('\n') && line.contains("\"verdict\":\"pass\""));
 }
 
@@ -99,8 +81,8 @@ fn a_good_stream_passes() {
 fn a_lost_transaction_is_caught() {
     let mut run = Run::good();
     run.story.log.retain(|at| at.0 != 300);
-    let verdict = run.must_fail_by("no_loss/lost");
-    assert_eq!((verdict.lost, verdict.delivered), (2, 2));
+    let tally = run.must_fail_by("no_loss/lost");
+    assert_eq!((tally.lost, tally.delivered), (2, 2));
 }
 
 #[test]
@@ -118,8 +100,8 @@ fn a_transaction_that_comes_again_after_a_failover_is_caught() {
     let (first, end) = (run.story.position(300, 0), run.story.position(400, 0));
     let again = run.story.log[first..end].to_vec();
     run.story.log.splice(end..end, again);
-    let verdict = run.must_fail_by("unique/position_twice");
-    assert_eq!(verdict.doubled, 4);
+    let tally = run.must_fail_by("unique/position_twice");
+    assert_eq!(tally.doubled, 4);
     run.must_fail_by("ordered/step_back");
 }
 
@@ -134,10 +116,7 @@ fn the_same_rows_under_new_positions_are_caught() {
 #[test]
 fn a_step_back_is_caught() {
     let mut run = Run::good();
-    let (second, third) = (run.story.position(300, 0), run.story.position(400, 0));
-    let early: Vec<_> = run.story.log.drain(second..third).collect();
-    let first = run.story.position(200, 0);
-    run.story.log.splice(first..first, early);
+    run.story.step_back();
     assert!(run.must_fail_by("ordered/step_back").out_of_order > 0);
 }
 
@@ -152,13 +131,7 @@ fn half_a_transaction_at_a_failover_is_caught() {
 #[test]
 fn a_gap_is_caught() {
     let mut run = Run::good();
-    let gap = Item::Gap {
-        from_lsn: 310,
-        to_lsn: 390,
-        reason: "slot_lost".to_owned(),
-    };
-    let at = run.story.position(400, 0);
-    run.story.log.insert(at, (390, 0, gap));
+    run.story.declare_gap();
     run.must_fail_by("no_loss/gap_without_cause");
 }
 
@@ -191,13 +164,11 @@ fn a_pause_is_told_until_the_writers_ended() {
     for entry in &mut entries[load..] {
         entry.at_us += 7_000_000;
     }
-    let verdict = Verdict::of(entries.clone(), run.story.journal.clone());
-    assert_eq!(verdict.longest_pause_ms, 7_001);
+    assert_eq!(run.report(entries.clone()).longest_pause_ms, 7_001);
     for entry in &mut entries[load + 1..] {
         entry.at_us += 60_000_000;
     }
-    let verdict = Verdict::of(entries, run.story.journal.clone());
-    assert_eq!(verdict.longest_pause_ms, 7_001);
+    assert_eq!(run.report(entries).longest_pause_ms, 7_001);
 }
 
 #[test]

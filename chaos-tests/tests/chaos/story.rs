@@ -1,12 +1,13 @@
 //! A run in the making, told by hand: the good one, and what the tests change in it.
 
 use pgcapture_chaos_tests::{
-    checkers::evidence::Evidence,
+    checkers::{evidence::Evidence, findings::Violation},
     history::{
         event::{Entry, Event, FaultOutcome, Item, Load, Place, Reader, RunHeader},
         row::{Operation, Row, Table, hash_text},
     },
-    report::Verdict,
+    report::Report,
+    verdict::{Tally, Verdict},
     workload::{
         journal::{Outcome, Transaction, Write},
         plan::pad,
@@ -17,7 +18,6 @@ use pgcapture_chaos_tests::{
 pub(crate) const MARKER: i64 = 99;
 
 /// A run in the making: what the log holds and what else happened, changed freely before judging.
-#[derive(Clone)]
 pub(crate) struct Story {
     pub(crate) header: RunHeader,
     pub(crate) load: Load,
@@ -26,7 +26,6 @@ pub(crate) struct Story {
     /// What happened at the consumer, in order.
     pub(crate) consumer: Vec<Event>,
     pub(crate) samples: Vec<(u64, u64)>,
-    pub(crate) faults: u32,
     pub(crate) journal: Vec<Transaction>,
 }
 
@@ -101,6 +100,14 @@ pub(crate) fn at_consumer(session: u32, lsn: u64, seq: u32) -> Place {
     }
 }
 
+pub(crate) fn fault(name: &str) -> Event {
+    Event::Fault {
+        name: name.to_owned(),
+        outcome: FaultOutcome::Installed,
+        made_progress: true,
+    }
+}
+
 impl Story {
     /// Three committed transactions, one rolled back, a transfer, a crash in the middle.
     pub(crate) fn good() -> Self {
@@ -147,7 +154,6 @@ impl Story {
             log,
             consumer: Vec::new(),
             samples: vec![(200, 200), (310, 300)],
-            faults: 1,
             journal,
         };
         story.consume(1, 0, 300);
@@ -184,15 +190,27 @@ impl Story {
         found.unwrap()
     }
 
+    /// Declares a hole between two transactions.
+    pub(crate) fn declare_gap(&mut self) {
+        let gap = Item::Gap {
+            from_lsn: 310,
+            to_lsn: 390,
+            reason: "slot_lost".to_owned(),
+        };
+        self.log.insert(self.position(400, 0), (390, 0, gap));
+    }
+
+    /// Puts a transaction before the one that was committed before it.
+    pub(crate) fn step_back(&mut self) {
+        let (second, third) = (self.position(300, 0), self.position(400, 0));
+        let early: Vec<_> = self.log.drain(second..third).collect();
+        let first = self.position(200, 0);
+        self.log.splice(first..first, early);
+    }
+
     pub(crate) fn events(&self) -> Vec<Event> {
         let mut events = vec![Event::Run(self.header.clone()), Event::Load(self.load)];
-        for _ in 0..self.faults {
-            events.push(Event::Fault {
-                name: "kill-node".to_owned(),
-                outcome: FaultOutcome::Installed,
-                made_progress: true,
-            });
-        }
+        events.push(fault("kill-node"));
         for (confirmed, durable) in self.samples.iter().copied() {
             events.push(Event::Sampled { confirmed, durable });
         }
@@ -211,22 +229,37 @@ impl Story {
     }
 
     /// Judges with a millisecond between two lines.
-    pub(crate) fn judged(&self) -> Verdict {
-        let to_entry = |(index, event)| Entry {
-            at_us: index as u64 * 1_000,
-            event,
-        };
-        let entries = self.events().into_iter().enumerate().map(to_entry);
-        Verdict::of(&Evidence::new(entries.collect(), self.journal.clone()))
+    pub(crate) fn judged(&self) -> Verdict<Report> {
+        let entries = spaced(self.events(), 1_000);
+        verdict(Report::of(&Evidence::new(entries, self.journal.clone())))
     }
 
-    /// Asserts that a kind of violation is among those found, and returns the verdict.
+    /// Asserts that a kind of violation is among those found, and returns the report.
     #[track_caller]
-    pub(crate) fn must_fail_by(&self, kind: &str) -> Verdict {
-        let verdict = self.judged();
-        let kinds: Vec<&str> = verdict.violations.iter().map(|v| v.kind.as_str()).collect();
-        assert_eq!(verdict.verdict, "fail");
-        assert!(kinds.contains(&kind), "{kind} is not among {kinds:?}");
-        verdict
+    pub(crate) fn must_fail_by(&self, kind: &str) -> Report {
+        let Verdict { verdict, tally, .. } = self.judged();
+        assert_fails_by(kind, verdict, &tally.violations);
+        tally
     }
+}
+
+/// Makes the lines of a history, with so many microseconds between two.
+pub(crate) fn spaced(events: Vec<Event>, between_us: u64) -> Vec<Entry> {
+    let to_entry = |(event, line)| Entry {
+        at_us: line * between_us,
+        event,
+    };
+    events.into_iter().zip(0..).map(to_entry).collect()
+}
+
+/// The verdict of a run that came to its end.
+pub(crate) fn verdict<T: Tally>(tally: T) -> Verdict<T> {
+    Verdict::new(Some(String::new()), 0, tally, Ok(()))
+}
+
+#[track_caller]
+pub(crate) fn assert_fails_by(kind: &str, verdict: &str, violations: &[Violation]) {
+    let kinds: Vec<&str> = violations.iter().map(|v| v.kind.as_str()).collect();
+    assert_eq!(verdict, "fail");
+    assert!(kinds.contains(&kind), "{kind} is not among {kinds:?}");
 }

@@ -1,0 +1,112 @@
+//! What the runs of the experiment have shown.
+
+use serde::Serialize;
+
+use crate::{checkers::findings::Violation, verdict::Tally};
+
+/// How often each was struck.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(super) struct Struck {
+    /// SIGKILL, sometimes again while it starts.
+    pub(super) node: u32,
+    /// SIGKILL to its postmaster, a while later a start.
+    pub(super) standby: u32,
+    /// Its connection is cut; it comes back with its copy.
+    pub(super) consumer: u32,
+}
+
+impl Struck {
+    pub(super) const fn total(self) -> u32 {
+        self.node + self.standby + self.consumer
+    }
+}
+
+/// Its fields of the line, for one run or all of them.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Report {
+    /// Runs that were judged.
+    pub(super) runs: u32,
+    /// Of these, how many kept every promise.
+    pub(super) passed: u32,
+    /// Rows that were compared, byte by byte.
+    pub(super) rows_compared: u64,
+    /// Faults that took place while a dump ran.
+    pub(super) kills: Struck,
+    /// Existing rows that the consumers got.
+    pub(super) existing_rows: u64,
+    /// Existing rows that the consumers sent back.
+    pub(super) sent_back: u32,
+    /// Changes of the table that the consumers got.
+    pub(super) changes: u64,
+    /// Sessions of the consumers.
+    pub(super) sessions: u32,
+    /// Rows that the writers committed.
+    pub(super) written: u64,
+    /// Seconds that the dumps took.
+    pub(super) dump_seconds: u64,
+    /// Everything that broke a promise.
+    pub(super) violations: Vec<Violation>,
+}
+
+impl Report {
+    /// One run, by what was found.
+    pub(super) fn of_run(violations: Vec<Violation>) -> Self {
+        Self {
+            runs: 1,
+            passed: u32::from(violations.is_empty()),
+            violations,
+            ..Self::default()
+        }
+    }
+
+    /// Adds a run.
+    pub(super) fn add(&mut self, run: Self) {
+        self.runs += run.runs;
+        self.passed += run.passed;
+        self.rows_compared += run.rows_compared;
+        self.kills.node += run.kills.node;
+        self.kills.standby += run.kills.standby;
+        self.kills.consumer += run.kills.consumer;
+        self.existing_rows += run.existing_rows;
+        self.sent_back += run.sent_back;
+        self.changes += run.changes;
+        self.sessions += run.sessions;
+        self.written += run.written;
+        self.dump_seconds += run.dump_seconds;
+        self.violations.extend(run.violations);
+    }
+}
+
+impl Tally for Report {
+    fn has_findings(&self) -> bool {
+        !self.violations.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::verdict::Verdict;
+
+    #[test]
+    fn one_bad_run_fails_all_and_an_error_of_the_harness_excuses_nothing() {
+        let violation = Violation {
+            kind: "copy/row_missing".to_owned(),
+            count: 1,
+            examples: Vec::new(),
+        };
+        let judged = |all: &Report, ended| Verdict::new(None, 7, all.clone(), ended);
+        let counts = |all: &Report| (judged(all, Ok(())).verdict, all.runs, all.passed);
+        let mut all = Report::default();
+        all.add(Report::of_run(Vec::new()));
+        assert_eq!(counts(&all), ("pass", 1, 1));
+        let broken = judged(&all, Err(anyhow::anyhow!("no room")));
+        assert_eq!(broken.verdict, "error");
+        all.add(Report::of_run(vec![violation]));
+        all.add(Report::of_run(Vec::new()));
+        assert_eq!(counts(&all), ("fail", 3, 2));
+        let broken = judged(&all, Err(anyhow::anyhow!("no room")));
+        assert_eq!(broken.verdict, "fail");
+        assert!(broken.to_line().unwrap().contains("no room"));
+    }
+}

@@ -1,0 +1,157 @@
+//! The experiment `run`: one node and its source are struck; its log, read once from outside in the end, and what an
+//! old-style consumer was given must be what the writers committed.
+
+use anyhow::Result;
+use clap::{Args, ValueEnum};
+use pgcapture_world::{Node, SOURCE, Server};
+use rand::{Rng as _, rngs::StdRng};
+
+use crate::{
+    consumer::Consumer,
+    experiment::{Experiment, Stage},
+    history::{
+        reader::{Recording, scan},
+        sampler::{self, Durable},
+    },
+    nemesis::{Fault, Strike},
+    report::Report,
+    schedule::{Length, Pause, name_of},
+    trial::{self, LAST_MARKER, Plan, Site, Trial, URI},
+    workload::{load::LoadPlan, schema::CREATE},
+};
+
+/// Transactions a second below which a run is not a pass.
+const TRANSACTIONS_PER_SECOND_MIN: u32 = 5;
+
+/// What to run.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// What is broken.
+    #[arg(long, value_enum, default_value = "kill-node")]
+    scenario: Menu,
+    /// How often.
+    #[arg(long, default_value_t = 50)]
+    kills: u32,
+    /// Shortest and longest pause between two faults, in seconds.
+    #[arg(long, default_value = "0.1-2.5")]
+    seconds_between: Pause,
+    /// Concurrent writers.
+    #[arg(long, default_value_t = 4)]
+    writers: u32,
+    /// Rows a second that they aim at together.
+    #[arg(long, default_value_t = 1500)]
+    rate: u32,
+    /// Rows of the large transaction that is written now and then; 0 for none.
+    #[arg(long, default_value_t = 20_000)]
+    large: u32,
+    /// Rows a second below which the run is not a pass.
+    #[arg(long, default_value_t = 500)]
+    min_rate: u32,
+}
+
+impl Experiment for Options {
+    type Tally = Report;
+
+    fn name(&self) -> Option<String> {
+        Some(name_of(&self.scenario))
+    }
+
+    async fn run(&self, stage: &Stage, report: &mut Report) -> Result<()> {
+        let plan = Plan {
+            name: name_of(&self.scenario),
+            length: Length::faults(self.kills),
+            pause: self.seconds_between,
+            load: LoadPlan {
+                writers: self.writers,
+                rows_per_second: self.rate,
+                large_transaction_rows: self.large,
+                with_rests: true,
+                pause_factor: 1,
+            },
+            faults_min: self.kills,
+            rows_per_second_min: self.min_rate,
+            transactions_per_second_min: TRANSACTIONS_PER_SECOND_MIN,
+        };
+        let server = stage.server().start().await?;
+        server.sql(CREATE).await?;
+        let site = OneNode {
+            node: stage.node_of(&server).await?,
+            server,
+            menu: self.scenario,
+        };
+        *report = Report::of(&trial::run(stage, plan, site).await?);
+        Ok(())
+    }
+}
+
+/// What a scenario breaks.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Menu {
+    /// The node is killed, every fifth time once more while it starts.
+    KillNode,
+    /// PostgreSQL is killed, crashed and restarted.
+    Postgres,
+    /// Everything.
+    Mixed,
+}
+
+impl Menu {
+    fn choose(self, rng: &mut StdRng) -> Fault {
+        let (of_node, of_postgres) = match rng.random_range(0..4) {
+            0 => (Fault::KillNode, Fault::KillWalsender),
+            1 => (Fault::KillNodeStarting, Fault::KillPostmaster),
+            2 => (Fault::RestartNode, Fault::CrashPostgres),
+            _ => (Fault::FreezeNode, Fault::RestartPostgres),
+        };
+        match self {
+            Self::KillNode if rng.random_bool(0.2) => Fault::KillNodeStarting,
+            Self::KillNode => Fault::KillNode,
+            Self::Postgres => of_postgres,
+            Self::Mixed if rng.random_bool(0.5) => of_postgres,
+            Self::Mixed => of_node,
+        }
+    }
+}
+
+struct OneNode {
+    server: Server,
+    node: Node,
+    menu: Menu,
+}
+
+impl Site for OneNode {
+    fn server(&self) -> &Server {
+        &self.server
+    }
+
+    fn nodes(&mut self) -> Vec<(&'static str, &mut Node)> {
+        vec![("the node", &mut self.node)]
+    }
+
+    fn observe(&self, trial: &mut Trial) {
+        let manner = Recording::of_rows(&trial.recorder);
+        let consumer = Consumer::start(self.node.address(), URI, manner);
+        trial.consumers.push(consumer);
+        let durable = Durable::InLog(self.node.metrics());
+        trial.sample(&self.server, durable, sampler::OFTEN);
+    }
+
+    async fn strike(&mut self, _: u32, rng: &mut StdRng) -> Result<(String, Strike)> {
+        let fault = self.menu.choose(rng);
+        let strike = fault.strike(&mut self.server, &mut self.node, rng).await?;
+        Ok((name_of(&fault), strike))
+    }
+
+    async fn conclude(&mut self, trial: &mut Trial) -> Result<()> {
+        if trial.is_given_up {
+            // There is nobody to read from.
+            return trial.stop_observers().await;
+        }
+        trial.catch_up(self).await?;
+        let (address, recorder) = (self.node.address(), &trial.recorder);
+        if let Err(error) = scan(&address, SOURCE, recorder, LAST_MARKER).await {
+            recorder.trouble("liveness/log_unreadable", format!("{error:#}"))?;
+        }
+        trial.end_nodes(self).await
+    }
+}

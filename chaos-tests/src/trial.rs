@@ -1,0 +1,265 @@
+//! One recorded run on any site: consumers and writers on, faults, everything caught up, the evidence read.
+//!
+//! Errors are failures of the harness; what the product does wrong is written into the history and judged with the rest.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context as _, Result};
+use pgcapture_world::{Node, Server, Session, until};
+use rand::rngs::StdRng;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    checkers::evidence::Evidence,
+    consumer::{Consumer, Progress},
+    crew::Crew,
+    experiment::Stage,
+    history::{
+        event::{Event, FaultOutcome, RunHeader},
+        reader::Recording,
+        recorder::Recorder,
+        sampler::{Durable, sample},
+    },
+    nemesis::{Strike, end_politely, revive, trouble_of},
+    schedule::{Length, Pause},
+    workload::{
+        load::{LoadPlan, RunningLoad},
+        schema::{ACCOUNTS, BALANCE},
+    },
+};
+
+/// After a fault is healed, every node must be ready within this time.
+const READY_WITHIN: Duration = Duration::from_secs(30);
+
+/// Id of the marker that is committed after everything else.
+pub(crate) const LAST_MARKER: i64 = 1_000_000;
+
+/// The subscription of every consumer.
+pub(crate) const URI: &str = "shop/checker";
+
+/// What to run.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    pub(crate) name: String,
+    pub(crate) length: Length,
+    pub(crate) pause: Pause,
+    pub(crate) load: LoadPlan,
+    // With less of any of these the run proves nothing.
+    pub(crate) faults_min: u32,
+    pub(crate) rows_per_second_min: u32,
+    pub(crate) transactions_per_second_min: u32,
+}
+
+/// The processes of a trial, which are running and have the tables of the workload.
+pub(crate) trait Site {
+    /// After a fault is healed, consumers must receive something new within this time.
+    const RECOVERED_WITHIN: Duration = Duration::from_secs(30);
+
+    /// After all faults, they must have everything within this time.
+    const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(60);
+
+    /// Whether there is nothing more to break once a node has not come back.
+    const GIVES_UP: bool = true;
+
+    fn server(&self) -> &Server;
+
+    /// Returns the processes of the product with their names, in the order in which they are ended.
+    fn nodes(&mut self) -> Vec<(&'static str, &mut Node)>;
+
+    /// Starts the consumers, and what compares the slot with the durable position.
+    fn observe(&self, trial: &mut Trial);
+
+    /// Chooses the fault of this number, counted from 0, brings it about and heals it: every process runs again,
+    /// but need not be ready. Returns its name in the history.
+    async fn strike(&mut self, number: u32, rng: &mut StdRng) -> Result<(String, Strike)>;
+
+    /// All faults are healed and all writers have ended: brings the whole log into the history and ends everything.
+    async fn conclude(&mut self, trial: &mut Trial) -> Result<()>;
+}
+
+/// Runs a trial and returns what its files say.
+pub(crate) async fn run(stage: &Stage, plan: Plan, mut site: impl Site) -> Result<Evidence> {
+    let history = stage.dir.join("history.jsonl");
+    let journal = stage.dir.join("journal.jsonl");
+    let mut trial = Trial {
+        recorder: Arc::new(Recorder::create(&history)?),
+        consumers: Vec::new(),
+        sampler: Crew::default(),
+        is_given_up: false,
+    };
+    trial.recorder.record(Event::Run(RunHeader {
+        seed: stage.seed,
+        scenario: plan.name.clone(),
+        faults_wanted: plan.faults_min,
+        accounts: ACCOUNTS,
+        total_balance: i64::from(ACCOUNTS) * BALANCE,
+        last_marker: LAST_MARKER,
+        rows_per_second_min: plan.rows_per_second_min,
+        transactions_per_second_min: plan.transactions_per_second_min,
+    }))?;
+    let played = Box::pin(async {
+        site.observe(&mut trial);
+        let dsn = site.server().url("postgres");
+        let sql = Session::connect_again(&dsn).await?;
+        for consumer in &mut trial.consumers {
+            consumer.subscribe(&sql).await?;
+        }
+        let mut load = RunningLoad::start(&plan.load, dsn, stage.seed, &journal).await?;
+        let faults = trial.break_things(&mut site, &plan, stage.random());
+        load.writers.beside(faults).await?;
+        trial.recorder.record(Event::Load(load.stop().await?))?;
+        load.resolve_unknown().await?;
+        site.conclude(&mut trial).await
+    });
+    let played = played.await;
+    trial.recorder.finish()?;
+    played.with_context(|| {
+        let nodes = site.nodes().into_iter();
+        let tails = nodes.map(|(name, node)| format!("{name}: {}\n", node.last_words()));
+        tails.collect::<String>()
+    })?;
+    // Judging takes much memory: not beside the processes.
+    drop(site);
+    Evidence::read(&history, &journal)
+}
+
+/// What watches a site while a run lasts.
+pub(crate) struct Trial {
+    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) consumers: Vec<Consumer<Recording>>,
+    sampler: Crew,
+    /// A node did not come back: there is nothing more to break.
+    pub(crate) is_given_up: bool,
+}
+
+impl Trial {
+    /// Compares the slot with a durable position, so often.
+    pub(crate) fn sample(&mut self, server: &Server, durable: Durable, every: Duration) {
+        let (dsn, recorder) = (server.url("postgres"), Arc::clone(&self.recorder));
+        self.sampler
+            .spawn(|shift| sample(dsn, durable, every, recorder, shift));
+    }
+
+    /// The loop of faults: a pause, a look at the nodes, a fault, and everything must go on.
+    async fn break_things(
+        &mut self,
+        site: &mut impl Site,
+        plan: &Plan,
+        mut rng: StdRng,
+    ) -> Result<()> {
+        let mut made_progress = self.await_recovery(site).await?;
+        let (began, mut faults, mut attempts) = (Instant::now(), 0, 0);
+        while !self.is_given_up && plan.length.goes_on(faults, attempts, began.elapsed()) {
+            sleep(plan.pause.draw(&mut rng)).await;
+            self.await_nodes(site).await?;
+            if self.is_given_up {
+                break;
+            }
+            let at = began.elapsed();
+            let struck = site.strike(attempts, &mut rng).await;
+            let (name, strike) = struck.with_context(|| format!("at fault {}", faults + 1))?;
+            let outcome = match strike.is_skipped {
+                true => FaultOutcome::Skipped,
+                false => FaultOutcome::Installed,
+            };
+            self.recorder.record(Event::Fault {
+                name: name.clone(),
+                outcome,
+                made_progress,
+            })?;
+            for (property, what) in strike.troubles {
+                self.recorder.trouble(property, what)?;
+            }
+            let healed = Instant::now();
+            made_progress = self.await_recovery(site).await?;
+            attempts += 1;
+            if !strike.is_skipped {
+                faults += 1;
+                let took = healed.elapsed();
+                eprintln!("fault {faults} at {at:.1?}: {name}; recovery took {took:.1?}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for all nodes to be ready. One that has ended by itself is a finding, and is started again.
+    async fn await_nodes<S: Site>(&mut self, site: &mut S) -> Result<()> {
+        for (name, node) in site.nodes() {
+            if let Some(what) = revive(node)? {
+                let what = format!("{name}: {what}");
+                self.recorder.trouble("node/died", what)?;
+            }
+            let Some(what) = trouble_of(READY_WITHIN, "it to be ready", node.ready()).await else {
+                continue;
+            };
+            let what = format!("{name}: {what}; {}", node.last_words());
+            self.recorder.trouble("liveness/node_not_ready", what)?;
+            self.is_given_up = S::GIVES_UP;
+            if !self.is_given_up && node.process().is_none() {
+                node.launch()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the nodes, and tells whether something that was committed after that reached all consumers.
+    async fn await_recovery<S: Site>(&mut self, site: &mut S) -> Result<bool> {
+        self.await_nodes(site).await?;
+        if self.is_given_up {
+            return Ok(false);
+        }
+        // After the death of a walsender it recovers by itself.
+        let end = until("PostgreSQL", async || {
+            let end = site.server().value("SELECT pg_current_wal_lsn() - '0/0'");
+            end.await.map_err(|error| format!("{error:#}"))
+        });
+        let end: u64 = end.await?.parse()?;
+        let is_new = |now: &Progress| now.lsn > end;
+        self.await_consumers("liveness/no_progress", S::RECOVERED_WITHIN, is_new)
+            .await
+    }
+
+    /// Tells whether all consumers came so far in time; else the property is broken.
+    async fn await_consumers(
+        &mut self,
+        property: &str,
+        within: Duration,
+        is_there: impl Fn(&Progress) -> bool,
+    ) -> Result<bool> {
+        for consumer in &mut self.consumers {
+            if let Err(what) = consumer.reaches(within, &is_there).await {
+                self.recorder.trouble(property, what)?;
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Writes the last marker: the consumers must get everything. Then they leave.
+    pub(crate) async fn catch_up<S: Site>(&mut self, site: &S) -> Result<()> {
+        let last = format!("INSERT INTO public.marker (id) VALUES ({LAST_MARKER})");
+        site.server().sql(&last).await?;
+        let has_all = |now: &Progress| now.marker == LAST_MARKER && now.awaited == 0;
+        self.await_consumers("liveness/never_caught_up", S::CAUGHT_UP_WITHIN, has_all)
+            .await?;
+        self.stop_observers().await
+    }
+
+    pub(crate) async fn stop_observers(&mut self) -> Result<()> {
+        for consumer in self.consumers.drain(..) {
+            consumer.stop().await?;
+        }
+        self.sampler.stop().await
+    }
+
+    /// Every node must end in order when it is asked to.
+    pub(crate) async fn end_nodes(&self, site: &mut impl Site) -> Result<()> {
+        for (name, node) in site.nodes() {
+            if let Some(what) = end_politely(node).await {
+                let what = format!("{name}: {what}");
+                self.recorder.trouble("node/unclean_end", what)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,136 @@
+//! The parts of the experiment `dump` without the product: the table and its writers against a real
+//! PostgreSQL with a standby, and the consumer against a scripted gateway.
+
+use std::{collections::BTreeMap, sync::atomic::Ordering};
+
+use pgcapture_chaos_tests::{
+    consumer::{Consumer, Progress},
+    dump::{
+        consumer::{Copying, Manners},
+        copy::Copy,
+        table::{self, Row},
+        writers::{Plan, Writers},
+    },
+};
+use pgcapture_proto::pgcapture::{CaptureMessage, Checkpoint};
+use pgcapture_world::{PATIENCE, Server, Session, Stop, until};
+use tokio::{sync::watch, time::timeout};
+
+use crate::{
+    bad_dumps::existing_row,
+    scripted::{Call, Gateway, row},
+};
+
+async fn all_rows(sql: &Session) -> BTreeMap<i64, Row> {
+    let mut rows = BTreeMap::new();
+    let count = table::read(sql, |row| {
+        rows.insert(row.id, row);
+    });
+    assert_eq!(count.await.unwrap(), rows.len() as u64);
+    rows
+}
+
+#[tokio::test]
+async fn writers_rewrite_the_table_and_a_standby_follows() {
+    let server = Server::start().await.unwrap();
+    let sql = server.session("postgres").await.unwrap();
+    sql.sql(table::CREATE).await.unwrap();
+    table::fill(&sql, 4_000).await.unwrap();
+    let mut standby = server.standby().await.unwrap();
+    let before = all_rows(&sql).await;
+    assert_eq!(before.len(), 3_800);
+
+    let mut writers = Writers::start(&Plan {
+        dsn: server.url("postgres"),
+        seed: 5,
+        writers: 3,
+        rows_per_second: 5_000,
+        keys: 4_000,
+    });
+    let counted = "SELECT n_tup_upd - n_tup_hot_upd > 200 AND n_tup_hot_upd > 200
+        AND n_tup_del > 50 AND n_tup_ins > 4050
+        FROM pg_stat_user_tables WHERE relname = 'dumped'";
+    let busy = writers.crew.beside(server.until(counted, "t"));
+    busy.await.unwrap();
+    standby.stop(Stop::Kill).await.unwrap();
+    standby.start_again().await.unwrap();
+    let written = writers.stop().await.unwrap();
+    assert!(written.rows > 500 && written.keys > 4_000, "{written:?}");
+
+    let after = all_rows(&sql).await;
+    assert_ne!(before, after);
+    let follower = standby.session("postgres").await.unwrap();
+    let same = until("the standby to have it all", async || {
+        let rows = all_rows(&follower).await;
+        let is_same = rows == after;
+        is_same.then_some(()).ok_or(rows.len().to_string())
+    });
+    same.await.unwrap();
+}
+
+/// Number of the range, data of the checkpoint, reason to deliver again.
+type Answer = (u32, Vec<u8>, String);
+
+fn existing(id: i64, is_last: bool) -> CaptureMessage {
+    let data = if is_last { vec![1] } else { vec![] };
+    CaptureMessage {
+        checkpoint: Some(Checkpoint {
+            lsn: 0,
+            seq: 9,
+            data: data.into(),
+        }),
+        change: Some(existing_row(id)),
+        ..CaptureMessage::default()
+    }
+}
+
+/// Delivers a range of two rows and a marker; a row that is sent back and a new session bring the range again.
+async fn script(mut call: Call, answers: watch::Sender<Vec<Answer>>) {
+    let range = || [existing(1, false), existing(2, true)];
+    for message in range().into_iter().chain([row(100, "marker", 5)]) {
+        call.messages.send(Ok(message)).await.ok();
+    }
+    while let Some(ack) = call.acks.next().await {
+        let checkpoint = ack.checkpoint.unwrap();
+        let is_sent_back = !ack.requeue_reason.is_empty();
+        let answer = (checkpoint.seq, checkpoint.data.to_vec(), ack.requeue_reason);
+        answers.send_modify(|answers| answers.push(answer));
+        for message in range().into_iter().filter(|_| is_sent_back) {
+            call.messages.send(Ok(message)).await.ok();
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_consumer_echoes_sends_back_and_comes_back_with_its_copy() {
+    let (noted, mut answers) = watch::channel(Vec::new());
+    let gateway = Gateway::start(move |call| script(call, noted.clone())).await;
+    let mut answered = async |count| {
+        let enough = answers.wait_for(|answers| answers.len() >= count);
+        timeout(PATIENCE, enough).await.unwrap().unwrap().clone()
+    };
+    let manners = Manners {
+        seed: 1,
+        sent_back_max: 1,
+        sent_back_one_in: 1,
+        batch: 0,
+        rows_per_second: 0,
+    };
+    let manner = Copying::new(manners, Copy::default());
+    let mut consumer = Consumer::start(gateway.address.clone(), "shop/copy", manner);
+    let has_twice = |now: &Progress| (now.marker, now.existing_rows, now.sent_back) == (5, 4, 1);
+    consumer.reaches(PATIENCE, has_twice).await.unwrap();
+    answered(5).await;
+    consumer.cut();
+    let has_again = |now: &Progress| now.sessions == 2 && now.existing_rows == 6;
+    consumer.reaches(PATIENCE, has_again).await.unwrap();
+    let answers = answered(8).await;
+    let (Copying { mut copy, .. }, _) = consumer.stop().await.unwrap();
+    assert_eq!(gateway.sessions.load(Ordering::Relaxed), 2);
+    assert_eq!(answers[0], (9, vec![], "chaos".to_owned()));
+    let last = |answer: &&Answer| answer.1 == [1] && answer.2.is_empty();
+    assert_eq!(answers.iter().filter(last).count(), 3, "{answers:?}");
+    copy.finish_comparison();
+    assert_eq!(copy.findings.kinds(), ["copy/row_too_many"]);
+    assert_eq!(copy.findings.count("copy/row_too_many"), 2);
+}
