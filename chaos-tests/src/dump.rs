@@ -95,7 +95,7 @@ impl Experiment for Options {
     }
 
     async fn run(&self, stage: &Stage, all: &mut Report) -> Result<()> {
-        ensure!(self.runs > 0, "no run proves nothing");
+        ensure!(self.runs > 0, "--runs 0 proves nothing");
         let mut site = Box::pin(Site::open(stage, self.rows, self.followers)).await?;
         for number in 0..self.runs {
             let seed = stage.seed.wrapping_add(u64::from(number));

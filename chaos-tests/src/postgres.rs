@@ -51,8 +51,9 @@ impl Experiment for Options {
     /// Of all files only the node's log of each round with a finding stays.
     async fn run(&self, stage: &Stage, report: &mut Report) -> Result<()> {
         let (mut random, mut deck) = (stage.random(), Deck::of(&self.faults));
+        let mut site = Some(Site::open(stage).await?);
+        // A slow start takes nothing from the time of the faults.
         let deadline = Instant::now() + self.minutes;
-        let mut site = None;
         while Instant::now() < deadline {
             let mut at = match site.take() {
                 Some(site) => site,

@@ -77,7 +77,7 @@ pub(crate) trait Site {
     async fn conclude(&mut self, trial: &mut Trial) -> Result<()>;
 }
 
-/// Runs a trial and returns what its files say.
+/// Runs a trial on a site, ends that, and returns what its files say.
 pub(crate) async fn run(stage: &Stage, plan: Plan, mut site: impl Site) -> Result<Evidence> {
     let history = stage.dir.join("history.jsonl");
     let journal = stage.dir.join("journal.jsonl");

@@ -158,7 +158,7 @@ impl Site {
                 consumer.cut();
             }
         }
-        eprintln!("fault {}: {struck:?}", struck.total());
+        eprintln!("fault {}; so far {struck:?}", struck.total());
         Ok(trouble)
     }
 }
