@@ -3,7 +3,10 @@
 //! A refused connection says that the host lives and the process does not. Silence, and every other failure
 //! (no route, a name that cannot be looked up, no file handle left here), prove nothing.
 
-use std::{io::ErrorKind, time::Duration};
+use std::{
+    io::{self, ErrorKind},
+    time::Duration,
+};
 
 use tokio::{net::TcpStream, time::timeout};
 
@@ -19,6 +22,13 @@ pub(crate) enum Knock {
 }
 
 impl Knock {
+    fn of_failure(error: &io::Error) -> Self {
+        if error.kind() == ErrorKind::ConnectionRefused {
+            return Self::Refused;
+        }
+        Self::Unknown(error.to_string())
+    }
+
     pub(crate) const fn is_refused(&self) -> bool {
         matches!(self, Self::Refused)
     }
@@ -28,8 +38,7 @@ impl Knock {
 pub(crate) async fn knock(address: &str, most: Duration) -> Knock {
     match timeout(most, TcpStream::connect(address)).await {
         Ok(Ok(_)) => Knock::Taken,
-        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Knock::Refused,
-        Ok(Err(error)) => Knock::Unknown(error.to_string()),
+        Ok(Err(error)) => Knock::of_failure(&error),
         Err(_) => Knock::Unknown(format!("no answer within {most:?}")),
     }
 }
@@ -37,21 +46,21 @@ pub(crate) async fn knock(address: &str, most: Duration) -> Knock {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{listening, refusing, silent};
 
     #[tokio::test]
     async fn only_a_refusal_is_one() {
         let most = Duration::from_secs(10);
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
+        let (_listener, address) = listening();
         assert!(matches!(knock(&address, most).await, Knock::Taken));
-        drop(listener);
-        assert!(knock(&address, most).await.is_refused());
-        for address in ["n2", "255.255.255.255:1"] {
-            let knocked = knock(address, most).await;
-            assert!(
-                matches!(knocked, Knock::Unknown(_)),
-                "{address}: {knocked:?}"
-            );
+        assert!(knock(refusing(), most).await.is_refused());
+        let (_full, address) = silent().await;
+        for knocked in [
+            knock("n2", most).await,
+            knock(&address, Duration::from_millis(100)).await,
+            Knock::of_failure(&ErrorKind::NetworkUnreachable.into()),
+        ] {
+            assert!(matches!(knocked, Knock::Unknown(_)), "{knocked:?}");
         }
     }
 }

@@ -30,3 +30,6 @@ pub mod resolver;
 pub mod homes;
 
 pub mod peer_ranges;
+
+#[cfg(test)]
+mod testing;

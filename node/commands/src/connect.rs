@@ -396,19 +396,20 @@ mod tests {
 
     #[tokio::test]
     async fn the_next_address_is_tried_and_all_failures_are_told() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let open = listener.local_addr().unwrap();
-        let closed = {
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            listener.local_addr().unwrap()
-        };
+        // Until it listens, a socket refuses.
+        let sockets = [(); 2].map(|()| tokio::net::TcpSocket::new_v4().unwrap());
+        let [closed, open] = sockets.each_ref().map(|socket| {
+            socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+            socket.local_addr().unwrap()
+        });
         let both = format!("{closed},{open}");
-        assert!(connect(&global(&both), None).await.is_ok());
-        drop(listener);
         let failure = connect(&global(&both), None).await.unwrap_err();
         assert_eq!(failure.exit, 6);
         for address in [closed, open] {
             assert!(failure.text.contains(&address.to_string()), "{failure:?}");
         }
+        let [_closed, second] = sockets;
+        let _listener = second.listen(8).unwrap();
+        assert!(connect(&global(&both), None).await.is_ok());
     }
 }

@@ -23,3 +23,6 @@ pub mod rpc;
 pub mod http;
 
 pub mod app;
+
+#[cfg(test)]
+mod testing;

@@ -78,10 +78,12 @@ async fn nobody_listens(addresses: impl Iterator<Item = &str>) -> bool {
 #[cfg(test)]
 mod tests {
     use pgcapture_engine::cluster::liveness::Life;
-    use tokio::net::TcpListener;
 
     use super::*;
-    use crate::liveness::tests::Group;
+    use crate::{
+        liveness::tests::Group,
+        testing::{listening, refusing, silent},
+    };
 
     /// What a new leader concludes of a node at an address.
     async fn found_at(address: &str) -> Life {
@@ -94,37 +96,27 @@ mod tests {
 
     #[tokio::test]
     async fn an_address_that_refuses_is_proof_of_death() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
+        let (_listener, address) = listening();
         assert_eq!(found_at(&address).await, Life::Alive);
-        drop(listener);
-        assert_eq!(found_at(&address).await, Life::Gone);
+        assert_eq!(found_at(refusing()).await, Life::Gone);
     }
 
     #[tokio::test]
     async fn other_failures_prove_nothing() {
         // No address at all, and one that no connection can be made to.
-        for address in ["n2", "255.255.255.255:1"] {
+        let (_full, silent) = silent().await;
+        for address in ["n2", &silent] {
             assert_eq!(found_at(address).await, Life::Alive, "{address}");
         }
     }
 
     #[tokio::test]
     async fn nobody_is_left_once_every_address_refuses() {
-        let listeners = [
-            TcpListener::bind("127.0.0.1:0").await.unwrap(),
-            TcpListener::bind("127.0.0.1:0").await.unwrap(),
-        ];
-        let addresses = listeners
-            .each_ref()
-            .map(|listener| listener.local_addr().unwrap().to_string());
-        let is_deserted = || nobody_listens(addresses.iter().map(String::as_str));
-        assert!(!is_deserted().await);
-        let [first, second] = listeners;
-        drop(first);
-        assert!(!is_deserted().await, "the second one lives");
-        drop(second);
-        assert!(is_deserted().await);
+        let ((_listener, alive), gone) = (listening(), refusing());
+        let is_deserted = async |addresses: [&str; 2]| nobody_listens(addresses.into_iter()).await;
+        assert!(!is_deserted([&alive, &alive]).await);
+        assert!(!is_deserted([gone, &alive]).await, "the second one lives");
+        assert!(is_deserted([gone, gone]).await);
         assert!(
             nobody_listens(std::iter::empty()).await,
             "there are no others"

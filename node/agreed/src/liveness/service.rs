@@ -151,20 +151,24 @@ fn not_leading() -> Status {
 
 #[cfg(test)]
 mod tests {
-    use std::{net::SocketAddr, sync::atomic::Ordering};
+    use std::sync::atomic::Ordering;
 
     use pgcapture_actors::supervise::{Task, TaskKind, spawn};
     use pgcapture_proto::peer::v1::{
         liveness_client::LivenessClient, liveness_server::LivenessServer,
     };
-    use tokio::net::TcpListener;
+
     use tonic::transport::{Server, server::TcpIncoming};
 
     use super::*;
-    use crate::liveness::tests::Group;
+    use crate::{liveness::tests::Group, testing::listening};
 
-    /// A leader that hears, and where.
-    async fn listening(group: &Arc<Group>) -> (Book, SocketAddr, Task<()>) {
+    type Reports = mpsc::Sender<proto::NodeReport>;
+
+    /// A leader that hears, and a node that has sent it its first report.
+    async fn reporting(
+        group: &Arc<Group>,
+    ) -> (Book, Reports, Streaming<proto::ReportAnswer>, Task<()>) {
         let book = Book::default();
         book.open();
         let service = LivenessService {
@@ -174,14 +178,19 @@ mod tests {
             orders: TaskTracker::new(),
             stop: CancellationToken::new(),
         };
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
+        let (listener, address) = listening();
         let server = Server::builder().add_service(LivenessServer::new(service));
         let serving = server.serve_with_incoming(TcpIncoming::from(listener));
         let task = spawn(TaskKind::Server, "liveness", async move {
             serving.await.unwrap();
         });
-        (book, address, task)
+        let mut client = LivenessClient::connect(format!("http://{address}"))
+            .await
+            .unwrap();
+        let (reports, waiting) = mpsc::channel(8);
+        reports.send(report(1)).await.unwrap();
+        let answers = client.report(ReceiverStream::new(waiting)).await;
+        (book, reports, answers.unwrap().into_inner(), task)
     }
 
     fn report(number: u64) -> proto::NodeReport {
@@ -195,14 +204,7 @@ mod tests {
     #[tokio::test]
     async fn a_leader_that_was_deposed_renews_no_lease() {
         let group = Arc::new(Group::of(&[("n2", "n2")]));
-        let (_book, address, _server) = listening(&group).await;
-        let mut client = LivenessClient::connect(format!("http://{address}"))
-            .await
-            .unwrap();
-        let (reports, waiting) = mpsc::channel(8);
-        reports.send(report(1)).await.unwrap();
-        let answers = client.report(ReceiverStream::new(waiting)).await;
-        let mut answers = answers.unwrap().into_inner();
+        let (_book, reports, mut answers, _server) = reporting(&group).await;
         assert_eq!(answers.message().await.unwrap().unwrap().number, 1);
         // It does not know yet: what was confirmed a moment ago may serve on, and for no longer.
         group.is_deposed.store(true, Ordering::SeqCst);
@@ -228,14 +230,7 @@ mod tests {
         let mut group = Group::of(&[("n2", "n2")]);
         group.may_answer = tokio::sync::Semaphore::new(0);
         let group = Arc::new(group);
-        let (book, address, _server) = listening(&group).await;
-        let mut client = LivenessClient::connect(format!("http://{address}"))
-            .await
-            .unwrap();
-        let (reports, waiting) = mpsc::channel(8);
-        reports.send(report(1)).await.unwrap();
-        let answers = client.report(ReceiverStream::new(waiting)).await;
-        let mut answers = answers.unwrap().into_inner();
+        let (book, reports, mut answers, _server) = reporting(&group).await;
         let mut changes = book.changes();
         let mut second = report(2);
         second.unreachable_sources = vec!["shop".to_owned()];

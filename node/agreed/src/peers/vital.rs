@@ -65,12 +65,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-
-    async fn listener() -> (TcpListener, String) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        (listener, address)
-    }
+    use crate::testing::listening;
 
     async fn accept(listener: &TcpListener) -> TcpStream {
         listener.accept().await.unwrap().0
@@ -78,7 +73,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_for_signs_of_life_is_known_and_carries_nothing_of_the_mark() {
-        let (listener, address) = listener().await;
+        let (listener, address) = listening();
         let taken = async {
             let Some(Purpose::Vital(mut stream)) = purpose(accept(&listener).await).await else {
                 panic!("not known");
@@ -97,7 +92,7 @@ mod tests {
 
     #[tokio::test]
     async fn any_other_connection_is_passed_on_whole_and_one_that_is_closed_is_not() {
-        let (listener, address) = listener().await;
+        let (listener, address) = listening();
         for first in [b"PRI * HTTP/2.0", b"\x16\x03\x01 client hel"] {
             let mut client = TcpStream::connect(&address).await.unwrap();
             client.write_all(first).await.unwrap();
@@ -115,7 +110,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_of_an_earlier_version_is_reached_like_any_other() {
         for answer in [&b"\x00\x00\x12\x04"[..], b""] {
-            let (listener, address) = listener().await;
+            let (listener, address) = listening();
             let taken = async {
                 let mut first = accept(&listener).await;
                 first.write_all(answer).await.unwrap();

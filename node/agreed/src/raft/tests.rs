@@ -10,10 +10,9 @@ use pgcapture_actors::{
     cursors::{Cursor, CursorStore, SubscriptionId},
 };
 use pgcapture_engine::{
-    checkpoint::{Checkpoint, Epoch},
+    checkpoint::Checkpoint,
     cluster::{
-        Answer, Command, HomeClaim, HomeCommand, Node, OnGap, Origin, Proposal, Refusal, RequestId,
-        Source, Spoken,
+        Answer, Command, HomeClaim, HomeCommand, Node, Proposal, Refusal, RequestId, Spoken,
     },
     lsn::{Lsn, PgTime},
 };
@@ -25,9 +24,18 @@ use super::{
     types::Types,
     *,
 };
-use crate::store::Disk;
+use crate::{
+    store::Disk,
+    testing::{bound, refusing, source},
+};
 
-fn add_node(number: u64, address: &str) -> Command {
+/// The leader calls the nodes that it knows.
+pub(super) fn add_node(number: u64) -> Command {
+    add_node_at(number, refusing())
+}
+
+/// A text with a blank is no address: nothing is called there.
+fn add_node_at(number: u64, address: &str) -> Command {
     Command::AddNode(Node {
         name: format!("n{number}"),
         id: number,
@@ -54,22 +62,7 @@ fn claim_home_of(consumer: usize, dead: Option<&str>) -> Command {
 
 /// The source whose consumers have cursors.
 fn add_shop() -> Command {
-    Command::AddSource(Box::new(Source {
-        name: "shop".to_owned(),
-        stream: "shop".to_owned(),
-        url: "postgres://pgcapture@db/shop".to_owned(),
-        password: None,
-        slot: "shop_pgcapture".to_owned(),
-        publication: "pgcapture_shop".to_owned(),
-        tables: vec!["public.*".to_owned()],
-        exclude: Vec::new(),
-        paused: false,
-        epoch: Epoch(0),
-        created_at: PgTime(1),
-        on_gap: OnGap::Halt,
-        origin: Origin::Command,
-        owns_publication: true,
-    }))
+    Command::AddSource(Box::new(source("shop")))
 }
 
 async fn on_disk(disk: &Arc<Disk>) -> (TempDir, RaftConsensus) {
@@ -135,7 +128,7 @@ async fn proposals_that_come_together_share_a_sync() {
     let disk = Arc::default();
     let (_folder, raft) = on_disk(&disk).await;
     let before = disk.syncs.load(Ordering::SeqCst);
-    let proposals = (0..64_u64).map(|n| raft.propose(add_node(2, &format!("a:{n}"))));
+    let proposals = (0..64_u64).map(|n| raft.propose(add_node_at(2, &format!("a {n}"))));
     for answer in futures_util::future::join_all(proposals).await {
         answer.unwrap();
     }
@@ -148,7 +141,7 @@ async fn a_disk_that_fails_ends_the_node() {
     let disk = Arc::default();
     let (_folder, raft) = on_disk(&disk).await;
     disk.is_failing.store(true, Ordering::SeqCst);
-    let refused = raft.propose(add_node(2, "a:1")).await;
+    let refused = raft.propose(add_node(2)).await;
     assert!(
         matches!(
             refused,
@@ -167,7 +160,7 @@ async fn what_was_answered_is_there_after_a_crash() {
     raft.propose(add_shop()).await.unwrap();
     let saved = vec![(subscription(1), cursor(3))];
     raft.save(saved.clone()).await.unwrap();
-    raft.propose(add_node(2, "a:1")).await.unwrap();
+    raft.propose(add_node(2)).await.unwrap();
     // The folder as a crash leaves it.
     let crashed = tempfile::tempdir().unwrap();
     std::fs::copy(
@@ -224,7 +217,7 @@ async fn too_much_for_an_entry_is_refused_and_cursors_are_parted() {
     let folder = tempfile::tempdir().unwrap();
     let raft = RaftConsensus::alone(folder.path(), "n1").await.unwrap();
     let refused = raft
-        .propose(add_node(2, &"x".repeat(ENTRY_BYTES_MAX)))
+        .propose(add_node_at(2, &" ".repeat(ENTRY_BYTES_MAX)))
         .await;
     assert!(
         matches!(refused, Err(ProposeError::TooLarge { .. })),
@@ -243,8 +236,8 @@ async fn the_log_is_cut_and_a_snapshot_takes_its_place() {
     let before = life(async move {
         let raft = RaftConsensus::alone(&path, "n1").await.unwrap();
         for round in 0..6_u64 {
-            let address = |n: u64| format!("a:{}", round * 1_000 + n);
-            let proposals = (0..1_000).map(|n| raft.propose(add_node(2, &address(n))));
+            let address = |n: u64| format!("a {}", round * 1_000 + n);
+            let proposals = (0..1_000).map(|n| raft.propose(add_node_at(2, &address(n))));
             let proposals: Vec<_> = proposals.collect();
             for answer in futures_util::future::join_all(proposals).await {
                 answer.unwrap();
@@ -303,7 +296,7 @@ async fn a_snapshot_without_room_waits_and_does_not_end_the_node() {
     let path = folder.path().to_owned();
     let raft = RaftConsensus::alone(&path, "n1").await.unwrap();
     // The first snapshot is more than the disk holds.
-    raft.propose(add_node(2, &"x".repeat(60_000)))
+    raft.propose(add_node_at(2, &" ".repeat(60_000)))
         .await
         .unwrap();
     let build = raft.inner.raft.trigger().snapshot().await;
@@ -327,11 +320,12 @@ async fn a_number_that_is_taken_meanwhile_is_not_given_again() {
     let folder = tempfile::tempdir().unwrap();
     let raft = RaftConsensus::alone(folder.path(), "n1").await.unwrap();
     let (x, y) = (RequestId(7), RequestId(8));
-    let let_in =
-        async |name: &'static str, request| raft.let_in(name, "a:1", request, Spoken::OURS).await;
+    let let_in = async |name: &'static str, request| {
+        raft.let_in(name, refusing(), request, Spoken::OURS).await
+    };
     assert_eq!(let_in("x", x).await.unwrap(), LetIn::Joined(2));
     // What a leader proposes that has not heard of the last one yet.
-    let stale = raft.let_in_as(2, "y", "a:1", y).await;
+    let stale = raft.let_in_as(2, "y", refusing(), y).await;
     assert!(
         matches!(
             stale,
@@ -349,14 +343,14 @@ async fn a_node_that_was_removed_is_told_so_when_it_asks_again() {
     let raft = RaftConsensus::alone(folder.path(), "n1").await.unwrap();
     let request = RequestId(7);
     let joined = raft
-        .let_in("x", "a:1", request, Spoken::OURS)
+        .let_in("x", refusing(), request, Spoken::OURS)
         .await
         .unwrap();
     assert_eq!(joined, LetIn::Joined(2));
     let name = "x".to_owned();
     raft.propose(Command::RemoveNode { name }).await.unwrap();
     let again = raft
-        .let_in("x", "a:1", request, Spoken::OURS)
+        .let_in("x", refusing(), request, Spoken::OURS)
         .await
         .unwrap();
     assert_eq!(again, LetIn::Removed);
@@ -393,7 +387,7 @@ async fn a_node_that_has_changed_its_name_saves_under_the_new_one() {
     raft.propose(add_shop()).await.unwrap();
     let wish = Wish {
         name: "new".to_owned(),
-        address: "a:1".to_owned(),
+        address: refusing().to_owned(),
         peers: Vec::new(),
     };
     raft.introduce(&wish).await.unwrap();
@@ -405,16 +399,17 @@ async fn a_node_that_has_changed_its_name_saves_under_the_new_one() {
 async fn a_node_that_was_renamed_while_it_was_alone_starts_when_it_has_companions() {
     let folder = tempfile::tempdir().unwrap();
     let directory = folder.path().to_owned();
+    let (_socket, address) = bound();
     let wish = |name: &str| Wish {
         name: name.to_owned(),
-        address: "127.0.0.1:2".to_owned(),
+        address: address.clone(),
         peers: Vec::new(),
     };
     let (before, renamed) = (directory.clone(), wish("new"));
     life(async move {
         let raft = RaftConsensus::alone(&before, "old").await.unwrap();
         raft.introduce(&renamed).await.unwrap();
-        raft.propose(add_node(2, "127.0.0.1:1")).await.unwrap();
+        raft.propose(add_node(2)).await.unwrap();
     })
     .await;
     let store = Store::open(&directory).unwrap();

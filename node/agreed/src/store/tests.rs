@@ -5,8 +5,7 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{
         ACKED_RUNS_MAX, Answer, Command, Cursor, CursorCommand, HomeClaim, HomeCommand, Node,
-        OnGap, Origin, Outcome, Proposal, Refusal, Request, RequestId, SecretRef, Source,
-        SubscriptionId,
+        Outcome, Proposal, Refusal, Request, RequestId, SecretRef, Source, SubscriptionId,
     },
     formats,
     lsn::{Lsn, PgTime},
@@ -79,20 +78,8 @@ impl Store {
 
 fn source(name: &str) -> Source {
     Source {
-        name: name.to_owned(),
-        stream: name.to_owned(),
-        url: "postgres://pgcapture@db/shop".to_owned(),
         password: Some(SecretRef::File("/run/secrets/shop".to_owned())),
-        slot: "shop_pgcapture".to_owned(),
-        publication: "pgcapture_shop".to_owned(),
-        tables: vec!["public.*".to_owned()],
-        exclude: Vec::new(),
-        paused: false,
-        epoch: Epoch(0),
-        created_at: PgTime(1),
-        on_gap: OnGap::Halt,
-        origin: Origin::Command,
-        owns_publication: true,
+        ..crate::testing::source(name)
     }
 }
 

@@ -94,45 +94,10 @@ async fn unconfirmed(consensus: &dyn Consensus) {
 
 #[cfg(test)]
 mod tests {
-    use async_trait::async_trait;
     use pgcapture_actors::consensus::ProposeError;
-    use pgcapture_engine::{
-        cluster::{Answer, Command, Node, State},
-        lsn::PgTime,
-    };
-    use tokio::net::TcpListener;
 
     use super::*;
-
-    /// A group of which only is known who leads.
-    #[derive(Debug)]
-    struct Group {
-        state: watch::Sender<Arc<State>>,
-        leadership: watch::Sender<Leadership>,
-        is_confirmed: bool,
-    }
-
-    #[async_trait]
-    impl Consensus for Group {
-        async fn propose(&self, _: Command) -> Result<Answer, ProposeError> {
-            Ok(Answer::Unchanged)
-        }
-
-        fn state(&self) -> watch::Receiver<Arc<State>> {
-            self.state.subscribe()
-        }
-
-        fn leadership(&self) -> watch::Receiver<Leadership> {
-            self.leadership.subscribe()
-        }
-
-        async fn confirm_leadership(&self) -> Result<(), ProposeError> {
-            let reason = "nobody answers".to_owned();
-            self.is_confirmed
-                .then_some(())
-                .ok_or(ProposeError::Unavailable { reason })
-        }
-    }
+    use crate::testing::{Given, add_node, bound, refusing};
 
     fn led_by(leader: Option<&str>) -> Leadership {
         Leadership {
@@ -143,28 +108,21 @@ mod tests {
     }
 
     /// `n1`, and `n2` at an address.
-    fn group(other: Option<&str>, leader: Option<&str>, is_confirmed: bool) -> Group {
-        let mut state = State::default();
-        let nodes = [("n1", Some("127.0.0.1:1")), ("n2", other)];
-        for (id, (name, address)) in (1..).zip(nodes) {
-            let Some(address) = address else { continue };
-            let node = Node {
-                name: name.to_owned(),
-                id,
-                address: address.to_owned(),
-                joined_at: PgTime(0),
-            };
-            state.apply(Command::AddNode(node)).unwrap();
+    fn group(other: Option<&str>, leader: Option<&str>, is_confirmed: bool) -> Given {
+        let group = Given::default();
+        group.apply([add_node(1, refusing())]);
+        group.apply(other.map(|address| add_node(2, address)));
+        group.leadership.send_replace(led_by(leader));
+        if !is_confirmed {
+            *group.refusal.lock().unwrap() = Some(|| ProposeError::Unavailable {
+                reason: "nobody answers".to_owned(),
+            });
         }
-        Group {
-            state: watch::Sender::new(Arc::new(state)),
-            leadership: watch::Sender::new(led_by(leader)),
-            is_confirmed,
-        }
+        group
     }
 
     /// Tells whether it ends; the clock stands still until everybody waits.
-    async fn ends(group: &Group) -> bool {
+    async fn ends(group: &Given) -> bool {
         let leaderless = Leaderless::watch(group);
         let is_alone = group.state.borrow().nodes.len() == 1;
         let waiting = leaderless.for_good(group, "n1", is_alone);
@@ -173,15 +131,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_whose_others_are_gone_waits_for_nobody() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let other = listener.local_addr().unwrap().to_string();
-        drop(listener);
-        assert!(ends(&group(Some(&other), Some("n2"), true)).await);
+        assert!(ends(&group(Some(refusing()), Some("n2"), true)).await);
     }
 
     #[tokio::test(start_paused = true)]
     async fn without_a_leader_or_a_majority_nothing_is_waited_for() {
-        let silent = Some("255.255.255.255:1");
+        let (socket, address) = bound();
+        let _never_accepts = socket.listen(1).unwrap();
+        let silent = Some(address.as_str());
         assert!(ends(&group(silent, None, true)).await, "nobody leads");
         assert!(
             ends(&group(silent, Some("n1"), false)).await,
@@ -197,7 +154,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_election_is_waited_for() {
-        let group = group(Some("255.255.255.255:1"), None, true);
+        let (socket, address) = bound();
+        let _never_accepts = socket.listen(1).unwrap();
+        let group = group(Some(&address), None, true);
         let leaderless = Leaderless::watch(&group);
         let waiting = leaderless.for_good(&group, "n1", false);
         let elected = async {

@@ -218,52 +218,26 @@ async fn is_reachable(hosts: &[Host]) -> bool {
 mod tests {
     use std::net::TcpListener;
 
-    use pgcapture_engine::{
-        checkpoint::Epoch,
-        cluster::{Command, OnGap, Origin, Source},
-        lsn::PgTime,
-    };
-
     use super::*;
-
-    fn source(name: &str, url: &str) -> Command {
-        Command::AddSource(Box::new(Source {
-            name: name.to_owned(),
-            stream: name.to_owned(),
-            url: url.to_owned(),
-            password: None,
-            slot: name.to_owned(),
-            publication: name.to_owned(),
-            tables: Vec::new(),
-            exclude: Vec::new(),
-            paused: false,
-            epoch: Epoch(0),
-            created_at: PgTime(0),
-            on_gap: OnGap::Halt,
-            origin: Origin::Command,
-            owns_publication: false,
-        }))
-    }
+    use crate::testing::{add_source, refusing};
 
     #[tokio::test]
     async fn a_server_with_many_sources_is_looked_at_once() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let gone = TcpListener::bind("127.0.0.1:0").unwrap();
-        let nobody = gone.local_addr().unwrap().port();
-        drop(gone);
+        let address = listener.local_addr().unwrap().to_string();
+        let (server, nobody) = (address.as_str(), refusing());
         let mut state = State::default();
-        for (name, port, database) in [
-            ("a", port, "one"),
-            ("b", port, "two"),
-            ("c", port, "one"),
+        for (name, address, database) in [
+            ("a", server, "one"),
+            ("b", server, "two"),
+            ("c", server, "one"),
             ("d", nobody, "one"),
             ("e", nobody, "two"),
         ] {
-            let url = format!("postgres://me@127.0.0.1:{port}/{database}");
-            state.apply(source(name, &url)).unwrap();
+            let url = format!("postgres://me@{address}/{database}");
+            state.apply(add_source(name, &url)).unwrap();
         }
-        state.apply(source("f", "no url")).unwrap();
+        state.apply(add_source("f", "no url")).unwrap();
         let found = unreachable(&state).await;
         assert_eq!(found, ["d", "e"].map(str::to_owned).into());
         listener.set_nonblocking(true).unwrap();

@@ -1,18 +1,15 @@
 //! What a node does with the logs of sources that came, went, and came again; what it leaves in
 //! PostgreSQL when a source cannot be added.
 
-use async_trait::async_trait;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use pgcapture_actors::{
-    consensus::{Leadership, ProposeError},
+    consensus::ProposeError,
     postgres::{Connection, Replication, catalog},
 };
 use pgcapture_engine::{
     batch::Batch,
     checkpoint::Checkpoint,
-    cluster::{
-        Answer, Command, Cursor, Gap, Node, OnGap, Origin, Refusal, liveness::UNREACHABLE_MAX,
-    },
+    cluster::{Command, Cursor, Gap, Origin, Refusal, liveness::UNREACHABLE_MAX},
     lsn::{Lsn, PgTime},
     wal_guard::{WalPolicy, WalWish},
 };
@@ -20,52 +17,10 @@ use pgcapture_settings::config::SourceSection;
 use pgcapture_world::Server;
 use tempfile::TempDir;
 
-mod changes;
-
 use super::*;
+use crate::testing::{Given, add_node, add_source, bound, refusing};
 
-/// A state that others change.
-#[derive(Debug, Default)]
-struct Given {
-    state: watch::Sender<Arc<State>>,
-    /// What a proposal is answered instead of being tried.
-    refusal: Mutex<Option<fn() -> ProposeError>>,
-}
-
-impl Given {
-    fn apply(&self, commands: impl IntoIterator<Item = Command>) {
-        self.state.send_modify(|state| {
-            for command in commands {
-                Arc::make_mut(state).apply(command).unwrap();
-            }
-        });
-    }
-}
-
-#[async_trait]
-impl Consensus for Given {
-    async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
-        if let Some(refusal) = *self.refusal.lock().unwrap() {
-            return Err(refusal());
-        }
-        let mut answer = None;
-        self.state
-            .send_modify(|state| answer = Some(Arc::make_mut(state).apply(command)));
-        Ok(answer.unwrap()?)
-    }
-
-    fn state(&self) -> watch::Receiver<Arc<State>> {
-        self.state.subscribe()
-    }
-
-    fn leadership(&self) -> watch::Receiver<Leadership> {
-        watch::channel(Leadership::alone("n1")).1
-    }
-
-    async fn confirm_leadership(&self) -> Result<(), ProposeError> {
-        Ok(())
-    }
-}
+mod changes;
 
 /// Nobody consumes anything.
 #[derive(Debug)]
@@ -103,23 +58,13 @@ fn sources_of(consensus: &Arc<Given>, cluster: ClusterId) -> (TempDir, Sources) 
     (folder, sources)
 }
 
+/// Where the database of a source would be.
+fn url_of(name: &str) -> String {
+    format!("postgres://pgcapture@{}/{name}", refusing())
+}
+
 fn add(name: &str) -> Command {
-    Command::AddSource(Box::new(Source {
-        name: name.to_owned(),
-        stream: name.to_owned(),
-        url: format!("postgres://pgcapture@db/{name}"),
-        password: None,
-        slot: format!("{name}_pgcapture"),
-        publication: format!("pgcapture_{name}"),
-        tables: vec!["public.*".to_owned()],
-        exclude: Vec::new(),
-        paused: false,
-        epoch: Epoch(0),
-        created_at: PgTime(0),
-        on_gap: OnGap::Halt,
-        origin: Origin::Command,
-        owns_publication: true,
-    }))
+    add_source(name, &url_of(name))
 }
 
 fn assign(name: &str, node: &str, after: u64) -> Command {
@@ -138,15 +83,11 @@ fn remove(name: &str) -> Command {
 /// Two nodes, and a source that this one had: its log ends at 5/0.
 async fn a_log_was_left() -> (Arc<Given>, TempDir, Sources) {
     let consensus = Arc::<Given>::default();
-    let node = |name: &str, id| {
-        Command::AddNode(Node {
-            name: name.to_owned(),
-            id,
-            address: format!("{name}:7700"),
-            joined_at: PgTime(0),
-        })
-    };
-    consensus.apply([node("n1", 1), node("n2", 2), add("shop")]);
+    consensus.apply([
+        add_node(1, refusing()),
+        add_node(2, refusing()),
+        add("shop"),
+    ]);
     consensus.apply([assign("shop", "n2", 0)]);
     let (folder, sources) = sources(&consensus);
     assert!(sources.open_log("shop").await);
@@ -223,7 +164,7 @@ async fn a_place_for_a_log_is_checked_before_anything_is_made() {
     let consensus = Arc::<Given>::default();
     let (_folder, sources) = sources(&consensus);
     let definition = |log: &str| {
-        let mut definition = definition_at("postgres://pgcapture@db/shop".to_owned());
+        let mut definition = definition_at(url_of("shop"));
         definition.record.log = log.parse().unwrap();
         definition
     };
@@ -273,7 +214,7 @@ async fn a_limit_of_kept_wal_changes_in_what_is_named() {
     let consensus = Arc::<Given>::default();
     let (_folder, sources) = sources(&consensus);
     consensus.apply([add("shop")]);
-    let mut definition = definition_at("postgres://pgcapture@db/shop".to_owned());
+    let mut definition = definition_at(url_of("shop"));
     definition.record.wal.policy = Some(WalPolicy::DropWithGap);
     sources
         .add(definition.clone(), &CancellationToken::new())
@@ -295,12 +236,8 @@ async fn a_limit_of_kept_wal_changes_in_what_is_named() {
 /// What the server would refuse with its own words after everything was said to be well.
 #[tokio::test]
 async fn a_role_that_may_not_publish_is_told_so_before() {
-    let server = Server::start();
-    let server = server.await.unwrap();
-    let config = pgcapture_actors::postgres::Config::parse(&server.url("postgres")).unwrap();
-    let connection = Connection::connect(&config, Replication::Off).await;
-    let mut owner = connection.unwrap();
-    let made = "CREATE TABLE t (id int PRIMARY KEY); CREATE ROLE reader LOGIN REPLICATION";
+    let (server, mut owner) = server_with_table().await;
+    let made = "CREATE ROLE reader LOGIN REPLICATION";
     owner.query(made).await.unwrap();
     let (_folder, sources) = sources(&Arc::<Given>::default());
     let mut definition = definition_of(&server);
@@ -342,19 +279,21 @@ async fn add_where(
         .add(definition, &CancellationToken::new())
         .await
         .unwrap_err();
-    let config = pgcapture_actors::postgres::Config::parse(&server.url("postgres")).unwrap();
-    let connection = Connection::connect(&config, Replication::Off).await;
-    let slot = catalog::slot(&mut connection.unwrap(), &slot).await;
+    let slot = catalog::slot(&mut connect(server).await, &slot).await;
     (error, slot.unwrap().is_some())
+}
+
+async fn connect(server: &Server) -> Connection {
+    let config = pgcapture_actors::postgres::Config::parse(&server.url("postgres")).unwrap();
+    Connection::connect(&config, Replication::Off)
+        .await
+        .unwrap()
 }
 
 /// A server with a table, and a session on it.
 async fn server_with_table() -> (Server, Connection) {
-    let server = Server::start();
-    let server = server.await.unwrap();
-    let config = pgcapture_actors::postgres::Config::parse(&server.url("postgres")).unwrap();
-    let connection = Connection::connect(&config, Replication::Off).await;
-    let mut connection = connection.unwrap();
+    let server = Server::start().await.unwrap();
+    let mut connection = connect(&server).await;
     let table = "CREATE TABLE t (id int PRIMARY KEY)";
     connection.query(table).await.unwrap();
     (server, connection)
@@ -470,21 +409,15 @@ async fn only_the_owner_of_a_source_says_in_which_state_it_is() {
 
 #[tokio::test]
 async fn a_server_that_is_back_is_seen_before_its_sources_are_moved() {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    drop(listener);
+    let (socket, address) = bound();
     let consensus = Arc::<Given>::default();
-    let Command::AddSource(mut source) = add("shop") else {
-        unreachable!("it adds a source");
-    };
-    source.url = format!("postgres://me@{address}/shop");
-    consensus.apply([Command::AddSource(source)]);
+    consensus.apply([add_source("shop", &format!("postgres://me@{address}/shop"))]);
     let (_folder, sources) = sources(&consensus);
     let (mut report, stop) = (sources.report.subscribe(), CancellationToken::new());
     let watching = async {
         let away = report.wait_for(|report| !report.unreachable.is_empty());
         drop(away.await.unwrap());
-        let _listener = std::net::TcpListener::bind(address).unwrap();
+        let _listener = socket.listen(8).unwrap();
         let back = report.wait_for(|report| report.unreachable.is_empty());
         let back = tokio::time::timeout(UNREACHABLE_MAX / 2, back).await;
         assert!(matches!(back, Ok(Ok(_))), "it is back");

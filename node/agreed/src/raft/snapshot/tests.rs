@@ -1,26 +1,17 @@
 //! A snapshot is whole and ours, or it is left out.
 
 use pgcapture_actors::consensus::Consensus as _;
-use pgcapture_engine::cluster::{Command, Node, Proposal, Request, RequestId};
-use pgcapture_engine::lsn::PgTime;
+use pgcapture_engine::cluster::{Command, Proposal, Request, RequestId};
 
 use super::*;
 use crate::{
     raft::{
         RaftConsensus,
         golden::{hex, kept},
+        tests::add_node,
     },
     store::Batch,
 };
-
-fn add_node(number: u64) -> Command {
-    Command::AddNode(Node {
-        name: format!("n{number}"),
-        id: number,
-        address: format!("n{number}:7700"),
-        joined_at: PgTime(1),
-    })
-}
 
 /// A store that agreed on something, without what runs on it.
 async fn store(folder: &Path, nodes: std::ops::Range<u64>) -> Store {

@@ -205,42 +205,12 @@ fn gateway_status(error: GatewayError) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use async_trait::async_trait;
-    use pgcapture_actors::consensus::Leadership;
-    use pgcapture_engine::cluster::Answer;
-    use tokio::sync::watch;
-
     use super::*;
-
-    /// Agrees to everything at once.
-    #[derive(Debug, Default)]
-    struct Agreeing(watch::Sender<Arc<State>>);
-
-    #[async_trait]
-    impl Consensus for Agreeing {
-        async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
-            let mut state = State::clone(&self.0.borrow());
-            let answer = state.apply(command)?;
-            self.0.send_replace(Arc::new(state));
-            Ok(answer)
-        }
-
-        fn state(&self) -> watch::Receiver<Arc<State>> {
-            self.0.subscribe()
-        }
-
-        fn leadership(&self) -> watch::Receiver<Leadership> {
-            watch::channel(Leadership::default()).1
-        }
-
-        async fn confirm_leadership(&self) -> Result<(), ProposeError> {
-            Ok(())
-        }
-    }
+    use crate::testing::Given;
 
     #[tokio::test]
     async fn a_pause_goes_with_the_consumer_that_it_was_set_for() {
-        let agreeing = Agreeing::default();
+        let agreeing = Given::default();
         for (stream, consumer) in [("shop", "a"), ("shop", "b"), ("audit", "a")] {
             let set = DumpCommand::SetCoolDown {
                 stream: stream.to_owned(),
@@ -250,7 +220,7 @@ mod tests {
             agreeing.propose(Command::Dump(set)).await.unwrap();
         }
         let left = || -> Vec<(String, String)> {
-            agreeing.0.borrow().cool_downs.keys().cloned().collect()
+            agreeing.state.borrow().cool_downs.keys().cloned().collect()
         };
         let one = |stream: &str, consumer: &str| (stream, consumer) == ("shop", "a");
         forget_cool_downs(&agreeing, one).await.unwrap();

@@ -1,71 +1,29 @@
 //! Who answers, what goes with a request, and what is told when nobody does.
 
-use std::collections::BTreeMap;
-
-use async_trait::async_trait;
-use pgcapture_actors::consensus::{Leadership, ProposeError};
-use pgcapture_engine::{
-    cluster::{Answer, Command, Node},
-    lsn::PgTime,
-};
 use pgcapture_proto::admin::v1::GetNodeRequest;
-use pgcapture_settings::config::Config;
-use tokio::sync::watch;
 
 use super::*;
+use crate::testing::{Given, add_node, refusing};
 
-/// Holds a state and agrees to nothing.
-#[derive(Debug)]
-struct Fixed(watch::Sender<Arc<State>>);
-
-#[async_trait]
-impl Consensus for Fixed {
-    async fn propose(&self, _: Command) -> Result<Answer, ProposeError> {
-        Err(ProposeError::Store {
-            reason: "fixed".to_owned(),
-        })
-    }
-
-    fn state(&self) -> watch::Receiver<Arc<State>> {
-        self.0.subscribe()
-    }
-
-    fn leadership(&self) -> watch::Receiver<Leadership> {
-        watch::channel(Leadership::alone("n1")).1
-    }
-
-    async fn confirm_leadership(&self) -> Result<(), ProposeError> {
-        Ok(())
-    }
-}
-
-/// `n1`, which knows `n2` at `address`; `n2` owns shop, `n1` owns audit, `gone` owns old.
-fn forward(address: &str) -> Forward {
-    let mut state = State::default();
-    for (name, address) in [("n1", "127.0.0.1:1"), ("n2", address)] {
-        let node = Node {
-            name: name.to_owned(),
-            id: 1,
-            address: address.to_owned(),
-            joined_at: PgTime(0),
-        };
-        state.nodes.insert(name.to_owned(), node);
-    }
+/// `n1`, which knows `n2` where nobody listens; `n2` owns shop, `n1` owns audit, `gone` owns old.
+fn forward() -> Forward {
+    let given = Given::default();
+    given.apply([add_node(1, refusing()), add_node(2, refusing())]);
     let owners = [("shop", "n2"), ("audit", "n1"), ("old", "gone")];
     let owners = owners.map(|(source, node)| (source.to_owned(), node.to_owned()));
-    state.owners = BTreeMap::from(owners);
-    let (sender, _) = watch::channel(Arc::new(state));
-    let config = Config::from_text("test", "").unwrap();
+    given
+        .state
+        .send_modify(|state| Arc::make_mut(state).owners = owners.into());
     Forward {
         node: "n1".to_owned(),
-        peers: Peers::new(&config).unwrap(),
-        consensus: Arc::new(Fixed(sender)),
+        peers: Peers::default(),
+        consensus: Arc::new(given),
     }
 }
 
 #[tokio::test]
 async fn a_source_of_another_node_goes_there_and_at_most_one_step() {
-    let forward = forward("127.0.0.1:2");
+    let forward = forward();
     let request = Request::new(());
     let target = forward.owner(&request, "shop").unwrap();
     assert_eq!(target.name, "n2");
@@ -97,12 +55,7 @@ async fn the_deadline_goes_along_and_nothing_else_of_the_caller() {
 
 #[tokio::test]
 async fn a_node_that_does_not_answer_is_told_by_name_with_a_next_step() {
-    // A port that nobody listens on.
-    let address = {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.local_addr().unwrap().to_string()
-    };
-    let forward = forward(&address);
+    let forward = forward();
     let target = forward.owner(&Request::new(()), "shop").unwrap();
     let call = |mut admin: AdminClient<_>, request| async move { admin.get_node(request).await };
     let asked = forward.admin(&target, part(GetNodeRequest {}), call);

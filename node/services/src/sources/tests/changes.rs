@@ -32,13 +32,6 @@ async fn add_elsewhere(
     }
 }
 
-async fn connect(server: &Server) -> Connection {
-    let config = pgcapture_actors::postgres::Config::parse(&server.url("postgres")).unwrap();
-    Connection::connect(&config, Replication::Off)
-        .await
-        .unwrap()
-}
-
 async fn left(server: &Server) -> usize {
     let sql = "SELECT 1 FROM pg_replication_slots UNION ALL SELECT 1 FROM pg_publication";
     connect(server).await.query(sql).await.unwrap().len()
@@ -136,7 +129,7 @@ async fn another_definition_is_answered_with_the_command_that_makes_it() {
     let consensus = Arc::<Given>::default();
     consensus.apply([add("shop")]);
     let (_folder, sources) = sources(&consensus);
-    let mut definition = definition_at("postgres://pgcapture@db/shop".to_owned());
+    let mut definition = definition_at(url_of("shop"));
     definition.record.source.tables = vec!["sales.*".to_owned()];
     definition.said.tables = true;
     let refused = sources.plan(&definition).await.unwrap_err();
