@@ -13,8 +13,6 @@ pub mod peers;
 
 pub mod raft;
 
-pub mod group;
-
 pub mod liveness;
 
 pub mod logs;

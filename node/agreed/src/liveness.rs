@@ -10,8 +10,6 @@ mod confirmations;
 
 pub mod readers;
 
-mod registry;
-
 mod reporter;
 
 pub mod service;
@@ -30,7 +28,6 @@ use tokio::{sync::watch, time::Instant};
 
 pub use self::{
     confirmations::Confirmations,
-    registry::Registry,
     reporter::{Reachable, Reporter, Standing},
 };
 

@@ -30,9 +30,12 @@ pub mod peer_log;
 
 pub mod peer_ranges;
 
+use std::{fmt::Display, time::Duration};
+
 use http::{HeaderMap, HeaderValue};
 use pgcapture_actors::dump::DumpError;
-use pgcapture_engine::codes;
+use pgcapture_agreed::raft::RaftError;
+use pgcapture_engine::codes::{self, Explanation};
 use pgcapture_proto::status::status;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
@@ -49,9 +52,8 @@ where
     E: IntoStatus + Send + 'static,
 {
     let done = orders.spawn(work).await.map_err(|error| {
-        let failed = &codes::node::STORE_FAILED;
         let what = format!("the order did not end: {error}");
-        status(failed.code, what, failed.next)
+        coded(&codes::node::STORE_FAILED, what)
     })?;
     done.map_err(|error| error.into_status())
 }
@@ -61,17 +63,44 @@ trait IntoStatus {
     fn into_status(self) -> Status;
 }
 
+impl From<SourceError> for Status {
+    fn from(error: SourceError) -> Self {
+        status(error.explanation().code, &error, error.next())
+    }
+}
+
 impl IntoStatus for SourceError {
     fn into_status(self) -> Status {
-        status(self.explanation().code, &self, self.next())
+        self.into()
     }
 }
 
 impl IntoStatus for DumpError {
     fn into_status(self) -> Status {
-        let explanation = self.explanation;
-        status(explanation.code, &self, explanation.next)
+        coded(self.explanation, &self)
     }
+}
+
+impl IntoStatus for RaftError {
+    fn into_status(self) -> Status {
+        coded(self.explanation(), self.text())
+    }
+}
+
+impl IntoStatus for Status {
+    fn into_status(self) -> Status {
+        self
+    }
+}
+
+/// Makes the status of something whose next step is that of its code.
+fn coded(explanation: &Explanation, what: impl Display) -> Status {
+    status(explanation.code, what, explanation.next)
+}
+
+/// Returns a time as answers have it.
+fn micros(span: Duration) -> i64 {
+    i64::try_from(span.as_micros()).unwrap_or(i64::MAX)
 }
 
 /// Returns an end of an answer that says how the call ended.

@@ -32,6 +32,14 @@ impl RaftError {
         }
     }
 
+    /// Returns what happened without the code, for whoever shows that by itself.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let text = self.to_string();
+        let text = text.strip_prefix(self.explanation().code).unwrap_or(&text);
+        text.strip_prefix(": ").unwrap_or(text).to_owned()
+    }
+
     pub(super) fn broken(what: impl std::fmt::Display) -> Self {
         Self::Coded {
             explanation: &codes::node::STORE_FAILED,

@@ -52,7 +52,7 @@ pub struct Member {
 }
 
 /// How the group stands, as this node knows it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupStatus {
     /// The term.
     pub term: u64,

@@ -2,22 +2,17 @@
 
 use std::sync::Arc;
 
-use pgcapture_agreed::{
-    group::RaftGroup,
-    liveness::{Registry, service::LivenessService},
-};
+use pgcapture_agreed::liveness::service::LivenessService;
 
 use super::context::Context;
 use crate::rpc::{
-    admin::AdminService,
+    admin::{AdminService, ForwardingAdmin},
     agent::AgentService,
     capture::CaptureService,
     cluster::ClusterService,
     dump_control::DumpControlService,
     dumps::DumpsService,
-    forward::{
-        Forward, admin::ForwardingAdmin, dumps::ForwardingDumps, replicas::ForwardingReplicas,
-    },
+    forward::{Forward, dumps::ForwardingDumps},
     peer_log::PeerLogService,
     peer_ranges::{Controller, PeerRangesService},
     raft::RaftService,
@@ -49,13 +44,9 @@ impl Context {
     }
 
     pub(super) fn cluster(&self) -> ClusterService {
-        let census = Registry {
-            book: self.book.clone(),
-            consensus: Arc::clone(&self.consensus),
-        };
         ClusterService {
-            group: Arc::new(RaftGroup::new(self.raft.clone(), Some(Arc::new(census)))),
-            consensus: Arc::clone(&self.consensus),
+            raft: self.raft.clone(),
+            book: self.book.clone(),
             forward: self.forward(),
             events: self.events.clone(),
             orders: self.orders.clone(),
@@ -63,23 +54,21 @@ impl Context {
         }
     }
 
-    pub(super) fn replicas(&self) -> ForwardingReplicas {
-        ForwardingReplicas {
-            local: ReplicasService {
-                replicas: Arc::clone(&self.replicas),
-                followers: Arc::clone(&self.followers),
-                dumps: self.dumps.clone(),
-                stop: self.stops.dumps.clone(),
-                orders: self.orders.clone(),
-            },
+    pub(super) fn replicas(&self) -> ReplicasService {
+        ReplicasService {
+            replicas: Arc::clone(&self.replicas),
+            followers: Arc::clone(&self.followers),
+            dumps: self.dumps.clone(),
             forward: self.forward(),
+            stop: self.stops.dumps.clone(),
+            orders: self.orders.clone(),
         }
     }
 
     pub(super) fn upgrades(&self) -> UpgradesService {
         UpgradesService {
             upgrades: Arc::clone(&self.upgrades),
-            replicas: self.replicas().local,
+            replicas: self.replicas(),
             forward: self.forward(),
         }
     }

@@ -2,41 +2,66 @@
 //!
 //! Unwraps a request, calls the sources or the gateway, fills an answer. No answer holds a password:
 //! the state has none, and urls lose theirs before anything else happens.
+//!
+//! A source's requests go to the node that owns it, lists are put together from all owners. What an owner that does
+//! not answer would have said is shown as missing, never left out.
 
 pub(super) mod answer;
-mod change;
 mod consumers;
 pub(super) mod definition;
+mod merge;
 mod types;
 mod wal;
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use pgcapture_actors::{consensus::Consensus, gateway::GatewayHandle};
-use pgcapture_agreed::logs::Logs;
-use pgcapture_engine::cluster::State;
-use pgcapture_proto::{
-    admin::v1::{
-        AddSourceRequest, ChangeSourceRequest, ChangeSourceResponse, Consumer, ExplainOidsRequest,
-        ExplainOidsResponse, GetConsumerRequest, GetNodeRequest, GetSetupRequest, GetSetupResponse,
-        GetSourceRequest, GetStreamRequest, ListConsumersRequest, ListConsumersResponse,
-        ListSourcesRequest, ListSourcesResponse, ListStreamsRequest, ListStreamsResponse, Node,
-        OpenTransaction, PauseSourceRequest, PlanSourceRequest, RemoveConsumerRequest,
-        RemoveConsumerResponse, RemoveSourceRequest, RemoveSourceResponse, ResumeSourceRequest,
-        SeekConsumerRequest, SeekConsumerResponse, SetDdlCaptureRequest, SetDdlCaptureResponse,
-        Source, SourcePlan, Stream, admin_server::Admin,
-    },
-    status::status,
+use pgcapture_agreed::{
+    homes::Homes,
+    logs::Logs,
+    resolver::{subscription_of, uri_of},
 };
-use tokio::sync::watch;
+use pgcapture_engine::cluster::{PROTOCOL_SEVENTH, PROTOCOL_SIXTH, State};
+use pgcapture_proto::admin::v1::{
+    AddSourceRequest, ChangeSourceRequest, ChangeSourceResponse, Consumer, ExplainOidsRequest,
+    ExplainOidsResponse, Failover, GetConsumerRequest, GetNodeRequest, GetSetupRequest,
+    GetSetupResponse, GetSourceRequest, GetStreamRequest, ListConsumersRequest,
+    ListConsumersResponse, ListSourcesRequest, ListSourcesResponse, ListStreamsRequest,
+    ListStreamsResponse, Node, OpenTransaction, PauseSourceRequest, PlanSourceRequest,
+    RemoveConsumerRequest, RemoveConsumerResponse, RemoveSourceRequest, RemoveSourceResponse,
+    ResumeSourceRequest, SeekConsumerRequest, SeekConsumerResponse, SetDdlCaptureRequest,
+    SetDdlCaptureResponse, Source, SourcePlan, Stream, admin_server::Admin,
+};
+use prost::Message;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
-use super::order;
-use crate::sources::{SourceError, Sources};
+use self::merge::Told;
+use super::{
+    auth::check_stream,
+    forward::{Forward, Part, Target, at_home::AtHome, is_away, is_marked},
+    micros, order,
+};
+use crate::{
+    events::Events,
+    sources::{FIRST_STATUS_MAX, SourceError, Sources},
+};
 
 /// Name of the service in health and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Admin";
+
+/// How often the owner of a new source is asked how it does: an agent needs some tens of milliseconds.
+const LOOK_EVERY: Duration = Duration::from_millis(25);
 
 /// What the node says of itself.
 #[derive(Clone, Debug)]
@@ -53,7 +78,7 @@ pub struct NodeInfo {
     pub metrics: SocketAddr,
 }
 
-/// The service. Cheap to clone.
+/// What this node answers from. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AdminService {
     /// What the node says of itself.
@@ -79,8 +104,7 @@ impl AdminService {
 
     fn source_answer(&self, name: &str) -> Result<Response<Source>, Status> {
         let state = self.state();
-        let source = state.record(name).map_err(SourceError::from);
-        let source = source.map_err(|error| source_status(&error))?;
+        let source = state.record(name).map_err(SourceError::from)?;
         Ok(Response::new(answer::source(
             &self.sources,
             &state,
@@ -89,23 +113,112 @@ impl AdminService {
     }
 }
 
-/// The status of a source's error.
-pub(super) fn source_status(error: &SourceError) -> Status {
-    status(error.explanation().code, error, error.next())
+/// The service. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct ForwardingAdmin {
+    /// What this node has by itself.
+    pub local: AdminService,
+    /// The way to others.
+    pub forward: Forward,
+    /// What this node remembers.
+    pub events: Events,
+    /// Who keeps the books of subscriptions.
+    pub homes: Homes,
+}
+
+impl ForwardingAdmin {
+    /// Adds what this node remembers of a source that it owns.
+    fn remember(&self, source: &mut Source) {
+        if source.owner != self.forward.node || source.last_failover.is_some() {
+            return;
+        }
+        let name = source.definition.as_ref().map_or("", |it| it.name.as_str());
+        source.last_failover = self.events.last_failover(name).map(|last| Failover {
+            at: last.at,
+            from: last.from,
+            to: self.forward.node.clone(),
+            took_micros: micros(last.took),
+        });
+    }
+
+    /// Returns a source that another node was just given, once that node reads it or is in trouble with
+    /// it, but waits no longer than it would for an own one. That node may not know of it yet.
+    async fn first_status(
+        &self,
+        name: String,
+        added: Response<Source>,
+    ) -> Result<Response<Source>, Status> {
+        let (began, mut known) = (Instant::now(), added);
+        loop {
+            let request = Request::new(GetSourceRequest { name: name.clone() });
+            match self.get_source(request).await {
+                Ok(answer) => known = answer,
+                // It is added, whatever this look finds.
+                Err(status) => tracing::debug!(name, %status, "no word of a new source yet"),
+            }
+            let status = known.get_ref().status.as_ref();
+            let is_settled =
+                status.is_some_and(|status| status.state != "starting" || status.trouble.is_some());
+            if is_settled || began.elapsed() >= FIRST_STATUS_MAX {
+                return Ok(known);
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Asks the owners of all sources for their parts of a list.
+    async fn ask_owners<T: Message, R: Message + Default>(
+        &self,
+        method: &str,
+        message: T,
+    ) -> Vec<Part<R>> {
+        let state = self.forward.state();
+        let owners = self.forward.owners_in(&state, state.sources.keys());
+        self.forward.ask_all(&owners, method, message).await
+    }
+
+    /// Returns which subscriptions of a stream (of all for an empty name) are at home on other nodes,
+    /// by uri, and those nodes.
+    fn homes(&self, stream: &str) -> (BTreeMap<String, String>, Vec<Target>) {
+        let state = self.forward.state();
+        let wanted = state
+            .homes
+            .iter()
+            .filter(|(id, _)| stream.is_empty() || id.stream == stream);
+        let away = wanted.filter_map(|(id, home)| {
+            let target = self.forward.target_in(&state, home)?;
+            Some((uri_of(id), target))
+        });
+        let away: Vec<(String, Target)> = away.collect();
+        let targets: BTreeSet<Target> = away.iter().map(|(_, target)| target.clone()).collect();
+        let home_of = away.into_iter().map(|(uri, target)| (uri, target.name));
+        (home_of.collect(), targets.into_iter().collect())
+    }
+
+    /// Returns which node owns each stream, other nodes only.
+    fn owners_of_streams(&self) -> BTreeMap<String, String> {
+        let state = self.forward.state();
+        let sources = state.sources.values();
+        let owned = sources.filter_map(|source| {
+            let owner = self.forward.owner_in(&state, &source.name)?;
+            Some((source.stream.clone(), owner.name))
+        });
+        owned.collect()
+    }
 }
 
 #[tonic::async_trait]
-impl Admin for AdminService {
+impl Admin for ForwardingAdmin {
     async fn get_node(&self, _: Request<GetNodeRequest>) -> Result<Response<Node>, Status> {
-        let reasons = self.sources.complaints();
+        let reasons = self.local.sources.complaints();
         Ok(Response::new(Node {
-            name: self.info.name.clone(),
+            name: self.local.info.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            started_at: self.info.started_at,
-            ready: *self.ready.borrow(),
-            data_dir: self.info.data_dir.display().to_string(),
-            listen: self.info.listen.to_string(),
-            metrics: self.info.metrics.to_string(),
+            started_at: self.local.info.started_at,
+            ready: *self.local.ready.borrow(),
+            data_dir: self.local.info.data_dir.display().to_string(),
+            listen: self.local.info.listen.to_string(),
+            metrics: self.local.info.metrics.to_string(),
             reasons: reasons.iter().map(ToString::to_string).collect(),
         }))
     }
@@ -119,10 +232,8 @@ impl Admin for AdminService {
             take_slot,
             ddl,
         } = request.into_inner();
-        let definition = definition::read(wanted, take_slot, &ddl);
-        let definition = definition.map_err(|error| source_status(&error))?;
-        let plan = self.sources.plan(&definition).await;
-        let plan = plan.map_err(|error| source_status(&error))?;
+        let definition = definition::read(wanted, take_slot, &ddl)?;
+        let plan = self.local.sources.plan(&definition).await?;
         Ok(Response::new(answer::plan(&definition, plan)))
     }
 
@@ -135,28 +246,36 @@ impl Admin for AdminService {
             take_slot,
             ddl,
         } = request.into_inner();
-        let definition = definition::read(wanted, take_slot, &ddl);
-        let definition = definition.map_err(|error| source_status(&error))?;
-        let sources = Arc::clone(&self.sources);
+        let definition = definition::read(wanted, take_slot, &ddl)?;
+        let sources = Arc::clone(&self.local.sources);
         // Dropped with the call: a caller who hangs up does not wait for a slot any more.
         let gone = CancellationToken::new();
         let _gone = gone.clone().drop_guard();
-        let added = order(
-            &self.orders,
-            async move { sources.add(definition, &gone).await },
-        );
-        self.source_answer(&added.await?.name)
+        let added = async move { sources.add(definition, &gone).await };
+        let name = order(&self.local.orders, added).await?.name;
+        let added = self.local.source_answer(&name)?;
+        match self.forward.owner_in(&self.forward.state(), &name) {
+            Some(_) => self.first_status(name, added).await,
+            None => Ok(added),
+        }
     }
 
     async fn list_sources(
         &self,
-        _: Request<ListSourcesRequest>,
+        request: Request<ListSourcesRequest>,
     ) -> Result<Response<ListSourcesResponse>, Status> {
-        let state = self.state();
+        let state = self.local.state();
         let sources = state.records();
-        let sources = sources.map(|source| answer::source(&self.sources, &state, &source));
-        let sources = sources.map(answer::without_tables).collect();
-        let unreachable = Vec::new();
+        let sources = sources.map(|source| answer::source(&self.local.sources, &state, &source));
+        let mut sources: Vec<Source> = sources.map(answer::without_tables).collect();
+        sources.iter_mut().for_each(|source| self.remember(source));
+        let mut unreachable = Vec::new();
+        if !is_marked(&request) {
+            let parts = self.ask_owners("Admin/ListSources", ListSourcesRequest {});
+            let told = Told::new(parts.await, |list: ListSourcesResponse| list.sources);
+            merge::sources(&mut sources, &told);
+            unreachable = told.unreachable;
+        }
         Ok(Response::new(ListSourcesResponse {
             sources,
             unreachable,
@@ -167,46 +286,77 @@ impl Admin for AdminService {
         &self,
         request: Request<GetSourceRequest>,
     ) -> Result<Response<Source>, Status> {
-        self.source_answer(&request.into_inner().name)
+        let name = &request.get_ref().name;
+        let answer = match self.forward.owner(&request, name) {
+            None => self.local.source_answer(name),
+            Some(owner) => match self.forward.ask(&owner, "Admin/GetSource", &request).await {
+                // What is agreed on is known here as well.
+                Err(status) if is_away(&status) => {
+                    let mut answer = self.local.source_answer(name)?;
+                    merge::unreachable_source(answer.get_mut());
+                    return Ok(answer);
+                }
+                answer => answer,
+            },
+        };
+        let mut source = answer?.into_inner();
+        self.remember(&mut source);
+        Ok(Response::new(source))
     }
 
     async fn pause_source(
         &self,
         request: Request<PauseSourceRequest>,
     ) -> Result<Response<Source>, Status> {
-        let (sources, name) = (Arc::clone(&self.sources), request.into_inner().name);
-        let paused = order(&self.orders, async move {
+        // To pause is agreed on, and idempotent: whoever owns the source next obeys as well.
+        let owner = self.forward.owner(&request, &request.get_ref().name);
+        let asked = self.forward.try_ask(owner, "Admin/PauseSource", &request);
+        if let Some(answer) = asked.await {
+            return answer;
+        }
+        let (sources, name) = (Arc::clone(&self.local.sources), request.into_inner().name);
+        let paused = order(&self.local.orders, async move {
             sources.set_paused(&name, true).await
         });
-        self.source_answer(&paused.await?.name)
+        self.local.source_answer(&paused.await?.name)
     }
 
     async fn resume_source(
         &self,
         request: Request<ResumeSourceRequest>,
     ) -> Result<Response<Source>, Status> {
-        let (sources, request) = (Arc::clone(&self.sources), request.into_inner());
-        let resumed = order(&self.orders, async move {
+        if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
+            let asked = self.forward.ask(&owner, "Admin/ResumeSource", &request);
+            return asked.await;
+        }
+        let (sources, request) = (Arc::clone(&self.local.sources), request.into_inner());
+        let resumed = order(&self.local.orders, async move {
             let source = sources.set_paused(&request.name, false).await?;
             if request.accept_gap {
                 sources.accept_gap(&request.name).await?;
             }
             Ok::<_, SourceError>(source)
         });
-        self.source_answer(&resumed.await?.name)
+        self.local.source_answer(&resumed.await?.name)
     }
 
     async fn remove_source(
         &self,
         request: Request<RemoveSourceRequest>,
     ) -> Result<Response<RemoveSourceResponse>, Status> {
+        if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
+            let asked = self.forward.ask(&owner, "Admin/RemoveSource", &request);
+            return asked.await;
+        }
         let request = request.into_inner();
-        let plan = self.sources.removal_plan(&request.name, request.keep_slot);
-        let actions = plan.map_err(|error| source_status(&error))?;
+        let actions = self
+            .local
+            .sources
+            .removal_plan(&request.name, request.keep_slot)?;
         if !request.dry_run {
-            let (sources, gateway) = (Arc::clone(&self.sources), self.gateway.clone());
-            let consensus = Arc::clone(&self.consensus);
-            order(&self.orders, async move {
+            let (sources, gateway) = (Arc::clone(&self.local.sources), self.local.gateway.clone());
+            let consensus = Arc::clone(&self.local.consensus);
+            order(&self.local.orders, async move {
                 let source = sources.detach(&request.name, request.keep_slot).await?;
                 consumers::remove_all(&gateway, consensus.as_ref(), &source.stream).await?;
                 sources.forget(&source).await
@@ -220,27 +370,46 @@ impl Admin for AdminService {
         &self,
         request: Request<ChangeSourceRequest>,
     ) -> Result<Response<ChangeSourceResponse>, Status> {
-        let (request, sources) = (request.into_inner(), Arc::clone(&self.sources));
+        // An owner of an older version would not hear of a place for the log, or of a reader.
+        let hears = |said: &str, since| said.is_empty() || self.forward.state().protocol() >= since;
+        let ChangeSourceRequest {
+            name, log, reader, ..
+        } = request.get_ref();
+        let owner = self.forward.owner(&request, name);
+        let owner = owner.filter(|_| hears(log, PROTOCOL_SIXTH) && hears(reader, PROTOCOL_SEVENTH));
+        let asked = self.forward.try_ask(owner, "Admin/ChangeSource", &request);
+        match asked.await {
+            // It is agreed on: an owner that cannot be asked, or is of an older version, obeys as well.
+            None => {}
+            Some(Err(status)) if status.code() == Code::Unimplemented => {}
+            Some(answer) => return answer,
+        }
+        let (request, sources) = (request.into_inner(), Arc::clone(&self.local.sources));
         let (name, dry_run) = (request.name.clone(), request.dry_run);
-        let change = change::read(request).map_err(|error| source_status(&error))?;
-        let changed = order(&self.orders, async move {
+        let change = definition::read_change(request)?;
+        let changed = order(&self.local.orders, async move {
             sources.change(change, dry_run).await
         });
         let changed = changed.await?;
         let source = if changed.is_done && !dry_run {
-            Some(self.source_answer(&name)?.into_inner())
+            Some(self.local.source_answer(&name)?.into_inner())
         } else {
             None
         };
-        Ok(Response::new(change::answer(changed, source)))
+        Ok(Response::new(answer::changed(changed, source)))
     }
 
     async fn set_ddl_capture(
         &self,
         request: Request<SetDdlCaptureRequest>,
     ) -> Result<Response<SetDdlCaptureResponse>, Status> {
-        let (request, sources) = (request.into_inner(), Arc::clone(&self.sources));
-        let sql = order(&self.orders, async move {
+        // The owner has the password.
+        if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
+            let asked = self.forward.ask(&owner, "Admin/SetDdlCapture", &request);
+            return asked.await;
+        }
+        let (request, sources) = (request.into_inner(), Arc::clone(&self.local.sources));
+        let sql = order(&self.local.orders, async move {
             sources
                 .set_ddl_capture(&request.name, request.captured, request.dry_run)
                 .await
@@ -252,7 +421,10 @@ impl Admin for AdminService {
         &self,
         request: Request<GetSetupRequest>,
     ) -> Result<Response<GetSetupResponse>, Status> {
-        let waits_for = self.sources.setup_waits_for(&request.into_inner().name);
+        let waits_for = self
+            .local
+            .sources
+            .setup_waits_for(&request.into_inner().name);
         let open = waits_for.iter().map(|open| OpenTransaction {
             text: open.to_string(),
             end: open.end_sql(),
@@ -263,14 +435,21 @@ impl Admin for AdminService {
 
     async fn list_streams(
         &self,
-        _: Request<ListStreamsRequest>,
+        request: Request<ListStreamsRequest>,
     ) -> Result<Response<ListStreamsResponse>, Status> {
-        let counts = consumers::counts(&self.gateway).await?;
-        let state = self.state();
+        let counts = consumers::counts(&self.local.gateway).await?;
+        let state = self.local.state();
         let streams = state.sources.values();
-        let streams = streams.map(|source| answer::stream(&self.logs, source, &counts));
-        let streams = streams.collect();
-        let unreachable = Vec::new();
+        let streams = streams.map(|source| answer::stream(&self.local.logs, source, &counts));
+        let mut streams: Vec<Stream> = streams.collect();
+        let mut unreachable = Vec::new();
+        if !is_marked(&request) {
+            let parts = self.ask_owners("Admin/ListStreams", ListStreamsRequest {});
+            let told = Told::new(parts.await, |list: ListStreamsResponse| list.streams);
+            merge::streams(&mut streams, &self.owners_of_streams(), &told);
+            unreachable = told.unreachable;
+        }
+
         Ok(Response::new(ListStreamsResponse {
             streams,
             unreachable,
@@ -281,21 +460,34 @@ impl Admin for AdminService {
         &self,
         request: Request<GetStreamRequest>,
     ) -> Result<Response<Stream>, Status> {
-        let name = request.into_inner().name;
-        let counts = consumers::counts(&self.gateway).await?;
-        let state = self.state();
-        let source = consumers::known_stream(&state, &name)?;
-        Ok(Response::new(answer::stream(&self.logs, source, &counts)))
+        let name = &request.get_ref().name;
+        check_stream(&request, name)?;
+        if let Some(owner) = self.forward.owner_of_stream(&request, name) {
+            return self.forward.ask(&owner, "Admin/GetStream", &request).await;
+        }
+        let counts = consumers::counts(&self.local.gateway).await?;
+        let state = self.local.state();
+        let source = consumers::known_stream(&state, name)?;
+        Ok(Response::new(answer::stream(
+            &self.local.logs,
+            source,
+            &counts,
+        )))
     }
 
     async fn explain_oids(
         &self,
         request: Request<ExplainOidsRequest>,
     ) -> Result<Response<ExplainOidsResponse>, Status> {
+        let stream = &request.get_ref().stream;
+        check_stream(&request, stream)?;
+        if let Some(owner) = self.forward.owner_of_stream(&request, stream) {
+            let asked = self.forward.ask(&owner, "Admin/ExplainOids", &request);
+            return asked.await;
+        }
         let request = request.into_inner();
-        let source = consumers::known_stream(&self.state(), &request.stream)?.clone();
-        let explained = types::explain(&self.sources, &source, &request.references).await;
-        let explained = explained.map_err(|error| source_status(&error))?;
+        let source = consumers::known_stream(&self.local.state(), &request.stream)?.clone();
+        let explained = types::explain(&self.local.sources, &source, &request.references).await?;
         Ok(Response::new(explained))
     }
 
@@ -303,9 +495,18 @@ impl Admin for AdminService {
         &self,
         request: Request<ListConsumersRequest>,
     ) -> Result<Response<ListConsumersResponse>, Status> {
-        let stream = request.into_inner().stream;
-        let consumers = consumers::list(&self.gateway, &self.state(), &stream).await?;
-        let unreachable = Vec::new();
+        let stream = &request.get_ref().stream;
+        let mut consumers =
+            consumers::list(&self.local.gateway, &self.local.state(), stream).await?;
+        let mut unreachable = Vec::new();
+        if !is_marked(&request) {
+            let (home_of, homes) = self.homes(stream);
+            let parts = self
+                .forward
+                .ask_all(&homes, "Admin/ListConsumers", request.into_inner());
+            let told = Told::new(parts.await, |list: ListConsumersResponse| list.consumers);
+            (consumers, unreachable) = merge::consumers(consumers, &home_of, told);
+        }
         Ok(Response::new(ListConsumersResponse {
             consumers,
             unreachable,
@@ -316,8 +517,15 @@ impl Admin for AdminService {
         &self,
         request: Request<GetConsumerRequest>,
     ) -> Result<Response<Consumer>, Status> {
-        let uri = request.into_inner().uri;
-        let consumer = consumers::get(&self.gateway, &self.state(), &uri).await?;
+        let uri = &request.get_ref().uri;
+        // Where it stands is agreed on; how many sessions it has is not known while its home is away.
+        let home = self.forward.home(&request, &subscription_of(uri));
+        let asked = self.forward.try_ask(home, "Admin/GetConsumer", &request);
+        if let Some(answer) = asked.await {
+            return answer;
+        }
+
+        let consumer = consumers::get(&self.local.gateway, &self.local.state(), uri).await?;
         Ok(Response::new(consumer))
     }
 
@@ -325,7 +533,19 @@ impl Admin for AdminService {
         &self,
         request: Request<SeekConsumerRequest>,
     ) -> Result<Response<SeekConsumerResponse>, Status> {
-        let moved = consumers::seek(&self.gateway, &self.state(), request.into_inner()).await?;
+        let id = subscription_of(&request.get_ref().uri);
+        let asked = ("Admin/SeekConsumer", &request);
+        let change = (&id, !request.get_ref().dry_run);
+        let _held = match self.forward.at_home(&self.homes, asked, change).await? {
+            AtHome::Answered(answer) => return Ok(answer),
+            AtHome::Here(held) => held,
+        };
+        let moved = consumers::seek(
+            &self.local.gateway,
+            &self.local.state(),
+            request.into_inner(),
+        )
+        .await?;
         Ok(Response::new(moved))
     }
 
@@ -333,8 +553,16 @@ impl Admin for AdminService {
         &self,
         request: Request<RemoveConsumerRequest>,
     ) -> Result<Response<RemoveConsumerResponse>, Status> {
-        let consensus = self.consensus.as_ref();
-        let removed = consumers::remove(&self.gateway, consensus, request.into_inner()).await?;
+        let id = subscription_of(&request.get_ref().uri);
+        let asked = ("Admin/RemoveConsumer", &request);
+        let change = (&id, !request.get_ref().dry_run);
+        let _held = match self.forward.at_home(&self.homes, asked, change).await? {
+            AtHome::Answered(answer) => return Ok(answer),
+            AtHome::Here(held) => held,
+        };
+        let consensus = self.local.consensus.as_ref();
+        let removed =
+            consumers::remove(&self.local.gateway, consensus, request.into_inner()).await?;
         Ok(Response::new(removed))
     }
 }

@@ -30,19 +30,16 @@ use pgcapture_engine::{
     dump::{DumpId, Extent, Heap, PageRange, ReplicaHealth, TableName},
     lsn::Lsn,
 };
-use pgcapture_proto::{
-    pgcapture::{
-        AgentConfigRequest, AgentConfigResponse, AgentDumpRequest, AgentDumpResponse, Change,
-        Message, agent_server::Agent, message,
-    },
-    status::status,
+use pgcapture_proto::pgcapture::{
+    AgentConfigRequest, AgentConfigResponse, AgentDumpRequest, AgentDumpResponse, Change, Message,
+    agent_server::Agent, message,
 };
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Extensions, Request, Response, Status, metadata::MetadataMap};
 
 pub(crate) use self::configure::Configurer;
-use super::{IntoStatus as _, dumps::refuse};
+use super::{IntoStatus as _, coded, dumps::refuse};
 
 /// Name of the service in health and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.Agent";
@@ -216,9 +213,8 @@ fn wanted_sources<'a>(
 ) -> Result<Vec<&'a Source>, Status> {
     let named = metadata.get(SOURCE_KEY);
     if let Some(name) = named.and_then(|name| name.to_str().ok()) {
-        let missing = &codes::node::NOT_FOUND;
         let source = state.source(name);
-        let source = source.map_err(|refusal| status(missing.code, refusal, missing.next))?;
+        let source = source.map_err(|refusal| coded(&codes::node::NOT_FOUND, refusal))?;
         return Ok(vec![source]);
     }
     let host = authority.and_then(|authority| authority.host().split('.').next());

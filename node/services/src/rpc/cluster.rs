@@ -5,33 +5,31 @@
 
 mod answer;
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
-use futures_util::future::join_all;
-use pgcapture_actors::consensus::{Consensus, ProposeError};
-use pgcapture_agreed::group::{Group, GroupError, Life};
-use pgcapture_engine::{
-    cluster::{Answer, Command},
-    codes::{self, Explanation},
+use pgcapture_actors::consensus::Consensus;
+use pgcapture_agreed::{
+    liveness::Book,
+    raft::{RaftConsensus, RaftError},
 };
-use pgcapture_proto::{
-    admin::v1::{
-        ClusterStatus, GetClusterRequest, GetHashRequest, GetHashResponse, ListEventsRequest,
-        ListEventsResponse, MoveSourceRequest, MoveSourceResponse, NodeHash, RebalanceRequest,
-        RebalanceResponse, RemoveNodeRequest, RemoveNodeResponse, SourceMove,
-        TransferLeadershipRequest, TransferLeadershipResponse, cluster_client::ClusterClient,
-        cluster_server::Cluster,
-    },
-    status::status,
+use pgcapture_engine::{
+    cluster::{Answer, Command, State, liveness::Life, placement},
+    codes,
+};
+use pgcapture_proto::admin::v1::{
+    ClusterStatus, GetClusterRequest, GetHashRequest, GetHashResponse, ListEventsRequest,
+    ListEventsResponse, MoveSourceRequest, MoveSourceResponse, NodeHash, RebalanceRequest,
+    RebalanceResponse, RemoveNodeRequest, RemoveNodeResponse, SourceMove,
+    TransferLeadershipRequest, TransferLeadershipResponse, cluster_server::Cluster,
 };
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 
 use super::{
-    IntoStatus,
-    admin::source_status,
+    IntoStatus as _,
     auth::Guard,
-    forward::{Forward, Target, is_marked, part},
+    coded,
+    forward::{Forward, Part, Target, is_marked, part},
     order,
 };
 use crate::{events::Events, sources::SourceError};
@@ -43,9 +41,9 @@ pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Cluster";
 #[derive(Clone, Debug)]
 pub struct ClusterService {
     /// The group of nodes.
-    pub group: Arc<dyn Group>,
-    /// The agreed state.
-    pub consensus: Arc<dyn Consensus>,
+    pub raft: RaftConsensus,
+    /// Who lives, while this node leads.
+    pub book: Book,
     /// The way to others.
     pub forward: Forward,
     /// What this node remembers.
@@ -56,59 +54,48 @@ pub struct ClusterService {
     pub(crate) guard: Guard,
 }
 
-/// Has the leader answer, if that is another node that is known; else this node.
-macro_rules! lead {
-    ($self:ident, $request:ident, $method:ident, $here:expr) => {
-        match $self.leader(&$request) {
-            Some(leader) => {
-                let call = |mut cluster: ClusterClient<_>, request| async move {
-                    cluster.$method(request).await
-                };
-                $self.forward.cluster(&leader, $request, call).await
-            }
-            None => $here,
-        }
-    };
-}
-
 impl ClusterService {
     /// Returns the leader, if that is another node and the request may go there.
     fn leader<T>(&self, request: &Request<T>) -> Option<Target> {
         if is_marked(request) {
             return None;
         }
-        let leader = self.group.standing().leader?;
+        let leader = self.raft.status().leader?;
         self.forward.target_in(&self.forward.state(), &leader)
     }
 
+    /// How the nodes are, by name; `None` unless this node leads.
+    fn lives(&self, state: &State) -> Option<BTreeMap<String, Life>> {
+        self.book.read(|liveness, now| {
+            let life = |node: &String| (node.clone(), liveness.life(node, now));
+            state.nodes.keys().map(life).collect()
+        })
+    }
+
     fn status(&self) -> ClusterStatus {
-        let state = self.forward.state();
-        let standing = self.group.standing();
-        let status = answer::status(
-            &self.forward.node,
-            &state,
-            standing,
-            self.group.lives().as_ref(),
-            &self.group.full(),
-        );
+        let (node, state) = (&self.forward.node, self.forward.state());
+        let (standing, lives) = (self.raft.status(), self.lives(&state));
+        let full = self.book.read(|liveness, _| liveness.full());
+        let full = full.unwrap_or_default();
         ClusterStatus {
+            cluster: self.raft.identity().cluster.to_string(),
             warnings: self.guard.warnings(),
-            ..status
+            ..answer::status(node, &state, standing, lives.as_ref(), &full)
         }
     }
 
     async fn own_hash(&self) -> NodeHash {
         let node = self.forward.node.clone();
-        match self.group.hash().await {
+        match self.raft.hash().await {
             Ok(hash) => NodeHash {
                 node,
                 applied_index: hash.applied,
-                hash: hash.hash,
+                hash: hash.sum.iter().map(|byte| format!("{byte:02x}")).collect(),
                 error: String::new(),
             },
             Err(error) => NodeHash {
                 node,
-                error: error.to_string(),
+                error: error.text(),
                 ..NodeHash::default()
             },
         }
@@ -116,22 +103,21 @@ impl ClusterService {
 
     async fn move_here(&self, request: MoveSourceRequest) -> Result<MoveSourceResponse, Status> {
         let state = self.forward.state();
-        let source = state.source(&request.source).map_err(SourceError::from);
-        let source = source.map_err(|error| source_status(&error))?;
+        let source = state.source(&request.source).map_err(SourceError::from)?;
         let owner = state.owner(&source.name).unwrap_or_default();
         if !state.nodes.is_empty() && !state.nodes.contains_key(&request.node) {
             let known: Vec<&str> = state.nodes.keys().map(String::as_str).collect();
             let known = known.join(", ");
             let what = format!("unknown node \"{}\"; known nodes: {known}", request.node);
-            return Err(refuse(&codes::node::NOT_FOUND, what));
+            return Err(coded(&codes::node::NOT_FOUND, what));
         }
-        let lives = self.group.lives().unwrap_or_default();
+        let lives = self.lives(&state).unwrap_or_default();
         if let Some(life) = lives
             .get(&request.node)
             .filter(|life| **life != Life::Alive)
         {
             let what = format!("node {} is {}", request.node, life.as_str());
-            return Err(refuse(&codes::node::CONFLICT, what));
+            return Err(coded(&codes::node::CONFLICT, what));
         }
         if owner == request.node {
             return Ok(MoveSourceResponse {
@@ -147,17 +133,18 @@ impl ClusterService {
         };
         Ok(MoveSourceResponse {
             from: owner.to_owned(),
-            epoch: propose_assignment(self.consensus.as_ref(), assign).await?,
+            epoch: propose_assignment(&self.raft, assign).await?,
             changed: true,
         })
     }
 
     async fn rebalance_here(&self, is_dry: bool) -> Result<RebalanceResponse, Status> {
-        let commands = self.group.balance().ok_or_else(|| {
-            let what = "no node that leads is known".to_owned();
-            refuse(&codes::node::OWNER_AWAY, what)
-        })?;
         let state = self.forward.state();
+        let commands = self
+            .book
+            .read(|liveness, now| placement::rebalance(&state, liveness, now));
+        let commands = commands
+            .ok_or_else(|| coded(&codes::node::OWNER_AWAY, "no node that leads is known"))?;
         let mut moves = Vec::new();
         for command in commands {
             let Command::Assign { name, node, .. } = &command else {
@@ -169,10 +156,24 @@ impl ClusterService {
                 to: node.clone(),
             });
             if !is_dry {
-                propose_assignment(self.consensus.as_ref(), command).await?;
+                propose_assignment(&self.raft, command).await?;
             }
         }
         Ok(RebalanceResponse { moves })
+    }
+}
+
+/// The hash of another node, or why there is none.
+fn told_hash((node, answer): Part<GetHashResponse>) -> NodeHash {
+    let error = match answer.map(|answer| answer.nodes.into_iter().next()) {
+        Ok(Some(hash)) => return hash,
+        Ok(None) => "it says nothing".to_owned(),
+        Err(status) => status.message().to_owned(),
+    };
+    NodeHash {
+        node,
+        error,
+        ..NodeHash::default()
     }
 }
 
@@ -182,29 +183,9 @@ async fn propose_assignment(consensus: &dyn Consensus, assign: Command) -> Resul
         Ok(Answer::Assigned(epoch)) => Ok(epoch.0),
         Ok(Answer::Done | Answer::Unchanged | Answer::DumpCreated(_)) => {
             let what = "an assignment was answered with something else".to_owned();
-            Err(refuse(&codes::node::STORE_FAILED, what))
+            Err(coded(&codes::node::STORE_FAILED, what))
         }
-        Err(error) => Err(propose_status(error)),
-    }
-}
-
-fn propose_status(error: ProposeError) -> Status {
-    source_status(&SourceError::from(error))
-}
-
-fn refuse(explanation: &'static Explanation, what: String) -> Status {
-    status(explanation.code, what, explanation.next)
-}
-
-impl IntoStatus for GroupError {
-    fn into_status(self) -> Status {
-        status(self.explanation.code, &self, self.explanation.next)
-    }
-}
-
-impl IntoStatus for Status {
-    fn into_status(self) -> Status {
-        self
+        Err(error) => Err(SourceError::from(error).into()),
     }
 }
 
@@ -217,12 +198,10 @@ impl Cluster for ClusterService {
         let Some(leader) = self.leader(&request) else {
             return Ok(Response::new(self.status()));
         };
-        let call = |mut cluster: ClusterClient<_>, request| async move {
-            cluster.get_cluster(request).await
-        };
+        let request = part(GetClusterRequest {});
         let asked = self
             .forward
-            .cluster(&leader, part(GetClusterRequest {}), call)
+            .ask(&leader, "Cluster/GetCluster", &request)
             .await;
         asked.or_else(|status| {
             tracing::warn!(leader = leader.name, %status, "the leader does not answer");
@@ -235,11 +214,11 @@ impl Cluster for ClusterService {
         request: Request<RemoveNodeRequest>,
     ) -> Result<Response<RemoveNodeResponse>, Status> {
         let RemoveNodeRequest { name, dry_run } = request.into_inner();
-        let actions = answer::removal(&self.forward.state(), &self.group.standing(), &name);
-        let actions = actions.map_err(GroupError::into_status)?;
+        let actions = answer::removal(&self.forward.state(), &self.raft.status(), &name);
+        let actions = actions.map_err(RaftError::into_status)?;
         if !dry_run {
-            let group = Arc::clone(&self.group);
-            order(&self.orders, async move { group.remove(&name).await }).await?;
+            let raft = self.raft.clone();
+            order(&self.orders, async move { raft.remove(&name).await }).await?;
         }
         Ok(Response::new(RemoveNodeResponse { actions }))
     }
@@ -248,8 +227,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<TransferLeadershipRequest>,
     ) -> Result<Response<TransferLeadershipResponse>, Status> {
-        let (group, name) = (Arc::clone(&self.group), request.into_inner().name);
-        order(&self.orders, async move { group.transfer(&name).await }).await?;
+        let (raft, name) = (self.raft.clone(), request.into_inner().name);
+        order(&self.orders, async move { raft.transfer(&name).await }).await?;
         Ok(Response::new(TransferLeadershipResponse {}))
     }
 
@@ -260,28 +239,10 @@ impl Cluster for ClusterService {
         let mut nodes = vec![self.own_hash().await];
         if !is_marked(&request) {
             let others = self.forward.others();
-            let asked = others.iter().map(|node| async {
-                let call = |mut cluster: ClusterClient<_>, request| async move {
-                    cluster.get_hash(request).await
-                };
-                let asked = self
-                    .forward
-                    .cluster(node, part(GetHashRequest {}), call)
-                    .await;
-                let own = asked.map(|answer| answer.into_inner().nodes.into_iter().next());
-                let error = match own {
-                    Ok(Some(hash)) => return hash,
-                    Ok(None) => "it says nothing".to_owned(),
-                    Err(status) => status.message().to_owned(),
-                };
-                let node = node.name.clone();
-                NodeHash {
-                    node,
-                    error,
-                    ..NodeHash::default()
-                }
-            });
-            nodes.extend(join_all(asked).await);
+            let asked = self
+                .forward
+                .ask_all(&others, "Cluster/GetHash", GetHashRequest {});
+            nodes.extend(asked.await.into_iter().map(told_hash));
             nodes.sort_by(|one, other| one.node.cmp(&other.node));
         }
         Ok(Response::new(GetHashResponse { nodes }))
@@ -291,28 +252,26 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MoveSourceRequest>,
     ) -> Result<Response<MoveSourceResponse>, Status> {
-        lead!(self, request, move_source, {
-            let (service, request) = (self.clone(), request.into_inner());
-            let moved = order(
-                &self.orders,
-                async move { service.move_here(request).await },
-            );
-            Ok(Response::new(moved.await?))
-        })
+        if let Some(leader) = self.leader(&request) {
+            let asked = self.forward.ask(&leader, "Cluster/MoveSource", &request);
+            return asked.await;
+        }
+        let (service, request) = (self.clone(), request.into_inner());
+        let moved = async move { service.move_here(request).await };
+        order(&self.orders, moved).await.map(Response::new)
     }
 
     async fn rebalance(
         &self,
         request: Request<RebalanceRequest>,
     ) -> Result<Response<RebalanceResponse>, Status> {
-        lead!(self, request, rebalance, {
-            let (service, is_dry) = (self.clone(), request.into_inner().dry_run);
-            let moved = order(
-                &self.orders,
-                async move { service.rebalance_here(is_dry).await },
-            );
-            Ok(Response::new(moved.await?))
-        })
+        if let Some(leader) = self.leader(&request) {
+            let asked = self.forward.ask(&leader, "Cluster/Rebalance", &request);
+            return asked.await;
+        }
+        let (service, is_dry) = (self.clone(), request.into_inner().dry_run);
+        let moved = async move { service.rebalance_here(is_dry).await };
+        order(&self.orders, moved).await.map(Response::new)
     }
 
     async fn list_events(
@@ -325,19 +284,12 @@ impl Cluster for ClusterService {
         let mut unreachable = Vec::new();
         if !is_part {
             let others = self.forward.others();
-            let asked = others.iter().map(|node| async {
-                let call = |mut cluster: ClusterClient<_>, request| async move {
-                    cluster.list_events(request).await
-                };
-                let request = part(ListEventsRequest { limit });
-                (
-                    node.name.clone(),
-                    self.forward.cluster(node, request, call).await,
-                )
-            });
-            for (node, answer) in join_all(asked).await {
+            let asked =
+                self.forward
+                    .ask_all(&others, "Cluster/ListEvents", ListEventsRequest { limit });
+            for (node, answer) in asked.await {
                 match answer {
-                    Ok(answer) => events.extend(answer.into_inner().events),
+                    Ok(ListEventsResponse { events: theirs, .. }) => events.extend(theirs),
                     Err(_) => unreachable.push(node),
                 }
             }

@@ -5,29 +5,29 @@
 //! has to answer is read from the agreed state, which may be old: then the other node's own refusal
 //! tells. A subscription's books are with one node; when that is gone, this one takes them over.
 
-pub mod admin;
-mod at_home;
+pub(super) mod at_home;
 mod deadline;
 pub mod dumps;
-mod merge;
-pub mod replicas;
+mod unary;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use bytes::Bytes;
+use futures_util::future::join_all;
 use pgcapture_actors::consensus::Consensus;
 use pgcapture_agreed::peers::{PeerChannel, Peers};
 use pgcapture_engine::{
     cluster::{State, SubscriptionId},
     codes,
 };
-use pgcapture_proto::{
-    admin::v1::{
-        admin_client::AdminClient, cluster_client::ClusterClient, dumps_client::DumpsClient,
-        replicas_client::ReplicasClient,
-    },
-    status::{CODE_KEY, status},
+use pgcapture_proto::status::CODE_KEY;
+use prost::Message;
+use tonic::{
+    Code, Extensions, Request, Response, Status,
+    metadata::{MetadataMap, MetadataValue},
 };
-use tonic::{Code, Request, Response, Status, metadata::MetadataValue};
+
+use super::coded;
 
 /// Marks a request that another node has sent on.
 const MARK: &str = "pgcapture-forwarded";
@@ -37,6 +37,9 @@ const FORWARD_MAX: Duration = Duration::from_secs(30);
 
 /// A part of a list that another node has: a list must not wait for a node that is away.
 const PART_MAX: Duration = Duration::from_secs(2);
+
+/// A node, and what it answered for its part of a list.
+pub(super) type Part<R> = (String, Result<R, Status>);
 
 /// The way to the node that has to answer. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -125,67 +128,73 @@ impl Forward {
             .collect()
     }
 
-    /// Has a node answer a request of the administration.
+    /// The owners of some sources but this node, each once.
+    pub(super) fn owners_in<'a>(
+        &self,
+        state: &State,
+        sources: impl Iterator<Item = &'a String>,
+    ) -> Vec<Target> {
+        let owners = sources.filter_map(|source| self.owner_in(state, source));
+        Vec::from_iter(BTreeSet::from_iter(owners))
+    }
+
+    /// Has a node answer a request. `method` is one of `pgcapture.admin.v1`, such as `Admin/GetSource`.
     ///
     /// # Errors
     ///
     /// What it answers; `PGC-N18` when it does not.
-    pub(super) async fn admin<T, R, F>(
+    pub(super) async fn ask<T: Message, R: Message + Default>(
         &self,
         target: &Target,
-        request: Request<T>,
-        call: impl FnOnce(AdminClient<PeerChannel>, Request<T>) -> F,
-    ) -> Result<Response<R>, Status>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        let call = |channel, request| call(AdminClient::new(channel), request);
+        method: &str,
+        request: &Request<T>,
+    ) -> Result<Response<R>, Status> {
+        let message = request.get_ref().encode_to_vec();
+        let asked = self.ask_encoded(target, method, request.metadata(), message);
+        let (metadata, answer, extensions) = asked.await?.into_parts();
+        let answer = R::decode(answer).map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::from_parts(metadata, answer, extensions))
+    }
+
+    /// The same for what this node can answer as well; `None` when it has to: there is no other one, or that is away.
+    pub(super) async fn try_ask<T: Message, R: Message + Default>(
+        &self,
+        target: Option<Target>,
+        method: &str,
+        request: &Request<T>,
+    ) -> Option<Result<Response<R>, Status>> {
+        let answer = self.ask(&target?, method, request).await;
+        Some(answer).filter(|answer| !answer.as_ref().is_err_and(is_away))
+    }
+
+    /// Asks nodes side by side for their parts of a list.
+    pub(super) async fn ask_all<T: Message, R: Message + Default>(
+        &self,
+        targets: &[Target],
+        method: &str,
+        message: T,
+    ) -> Vec<Part<R>> {
+        let request = part(message);
+        let asked = targets.iter().map(|target| async {
+            let answer = self.ask(target, method, &request).await;
+            (target.name.clone(), answer.map(Response::into_inner))
+        });
+        join_all(asked).await
+    }
+
+    async fn ask_encoded(
+        &self,
+        target: &Target,
+        method: &str,
+        metadata: &MetadataMap,
+        message: Vec<u8>,
+    ) -> Result<Response<Bytes>, Status> {
+        let request = Request::from_parts(metadata.clone(), Extensions::new(), message);
+        let call = |channel, request| unary::call(channel, method, request);
         self.call(target, request, call).await
     }
 
-    /// The same of the administration of the cluster.
-    pub(super) async fn cluster<T, R, F>(
-        &self,
-        target: &Target,
-        request: Request<T>,
-        call: impl FnOnce(ClusterClient<PeerChannel>, Request<T>) -> F,
-    ) -> Result<Response<R>, Status>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        let call = |channel, request| call(ClusterClient::new(channel), request);
-        self.call(target, request, call).await
-    }
-
-    /// The same of the administration of dumps.
-    pub(super) async fn dumps<T, R, F>(
-        &self,
-        target: &Target,
-        request: Request<T>,
-        call: impl FnOnce(DumpsClient<PeerChannel>, Request<T>) -> F,
-    ) -> Result<Response<R>, Status>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        let call = |channel, request| call(DumpsClient::new(channel), request);
-        self.call(target, request, call).await
-    }
-
-    /// The same of the administration of replicas.
-    pub(super) async fn replicas<T, R, F>(
-        &self,
-        target: &Target,
-        request: Request<T>,
-        call: impl FnOnce(ReplicasClient<PeerChannel>, Request<T>) -> F,
-    ) -> Result<Response<R>, Status>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        let call = |channel, request| call(ReplicasClient::new(channel), request);
-        self.call(target, request, call).await
-    }
-
-    /// The same of any service.
+    /// Has a node answer any call, also one whose answer is a stream.
     pub(super) async fn call<T, R, F>(
         &self,
         target: &Target,
@@ -195,13 +204,11 @@ impl Forward {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let answer = call(self.channel(target)?, passed_on(request, &self.node)).await;
-        answer.map_err(|status| target.away(status))
-    }
-
-    fn channel(&self, target: &Target) -> Result<PeerChannel, Status> {
         let channel = self.peers.channel(&target.address);
-        channel.map_err(|error| target.away(Status::unavailable(error.to_string())))
+        let channel =
+            channel.map_err(|error| target.away(Status::unavailable(error.to_string())))?;
+        let answer = call(channel, passed_on(request, &self.node)).await;
+        answer.map_err(|status| target.away(status))
     }
 }
 
@@ -220,7 +227,6 @@ impl Target {
         if !is_lost || answer.metadata().get(CODE_KEY).is_some() {
             return answer;
         }
-        let away = &codes::node::OWNER_AWAY;
         let why = match answer.message() {
             "" => answer.code().description(),
             message => message,
@@ -229,7 +235,7 @@ impl Target {
             "node {} at {} does not answer: {why}",
             self.name, self.address
         );
-        let mut told = status(away.code, what, away.next);
+        let mut told = coded(&codes::node::OWNER_AWAY, what);
         // Whether the node is proven to be gone stands in the causes.
         told.set_source(Arc::new(answer));
         told

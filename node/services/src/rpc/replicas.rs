@@ -1,40 +1,77 @@
 //! `pgcapture.admin.v1.Replicas`: where existing rows are read from, and where changes are written to.
 //!
-//! Unwraps a request, calls the node's replicas, fills an answer. No answer holds a password.
+//! Unwraps a request, calls the node's replicas, fills an answer. No answer holds a password. What a replica that
+//! follows does is known by the node that runs its source, and its password is kept there: that node is asked.
 
-mod follower;
-mod service;
 mod verify;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures_util::StreamExt as _;
+use pgcapture_actors::dump::DumpControllerHandle;
 use pgcapture_engine::{
-    cluster::{self, FollowerAction},
+    cluster::{self, Follower, FollowerAction},
     codes,
     dump::{ReplicaHealth, ReplicaStatus},
 };
 use pgcapture_proto::admin::v1::{
-    AddReplicaRequest, AddReplicaResponse, GetReplicaRequest, ListReplicasRequest,
-    ListReplicasResponse, PauseReplicaRequest, RemoveReplicaRequest, RemoveReplicaResponse,
-    Replica, ReplicaDefinition as WireDefinition, ResumeReplicaRequest, Trouble,
-    VerifyReplicaRequest, replicas_server::Replicas as ReplicasRpc,
+    AddReplicaRequest, AddReplicaResponse, CopyProgress, FollowerProgress, GetReplicaRequest,
+    ListReplicasRequest, ListReplicasResponse, PauseReplicaRequest, RemoveReplicaRequest,
+    RemoveReplicaResponse, Replica, ReplicaDefinition as WireDefinition, ResumeReplicaRequest,
+    Trouble, VerifyReplicaRequest, replicas_client::ReplicasClient,
+    replicas_server::Replicas as ReplicasRpc,
 };
 use pgcapture_settings::{config::ReplicaSection, units::Span};
+use tokio::time::timeout;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Request, Response, Status};
 
-pub use self::service::ReplicasService;
-pub(super) use self::{
-    service::{FOLLOWER, name_of},
-    verify::Verifying,
-};
+use self::verify::Verifying;
 use super::{
-    admin::{answer, definition::reference, source_status},
-    order,
+    admin::{answer, definition::reference},
+    forward::{Forward, Target, is_marked},
+    micros, order,
 };
-use crate::{replicas::ReplicaDefinition, sources::SourceError};
+use crate::{
+    followers::{FollowerWish, Followers},
+    replicas::{ReplicaDefinition, Replicas},
+    sources::SourceError,
+};
 
 /// Name of the service in health and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Replicas";
+
+/// What the nodes agree on reaches each within milliseconds; one that lags behind is not waited for.
+const HEARD_MAX: Duration = Duration::from_secs(2);
+
+/// Room for the report of a comparison of several hundred thousand tables.
+const REPORT_BYTES_MAX: usize = 64 << 20;
+
+/// The word for a replica that follows, among those for the others.
+const FOLLOWER: &str = "follower";
+
+/// The service. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct ReplicasService {
+    /// The node's replicas.
+    pub replicas: Arc<Replicas>,
+    /// Those that follow.
+    pub followers: Arc<Followers>,
+    /// Who knows how they are.
+    pub dumps: DumpControllerHandle,
+    /// The way to others.
+    pub forward: Forward,
+    /// Orders under way; awaited when the node stops.
+    pub orders: TaskTracker,
+    /// Ends comparisons: the node stops.
+    pub stop: CancellationToken,
+}
+
+/// Returns the name of a replica.
+fn name_of(replica: &Replica) -> &str {
+    let definition = replica.definition.as_ref();
+    definition.map_or("", |definition| &definition.name)
+}
 
 impl ReplicasService {
     /// How every replica is, by name; nothing while the controller is away: the definitions are
@@ -45,15 +82,184 @@ impl ReplicasService {
             .map(|status| (status.name.clone(), status))
             .collect()
     }
-}
 
-impl ReplicasService {
     fn fill(
         &self,
         replica: &cluster::Replica,
         statuses: &BTreeMap<String, ReplicaStatus>,
     ) -> Replica {
-        fill(replica, self.replicas.rate(&replica.name), statuses)
+        let unknown = ReplicaHealth::Unknown;
+        let status = statuses.get(&replica.name);
+        let health = status.map_or(&unknown, |status| &status.health);
+        Replica {
+            definition: Some(WireDefinition {
+                name: replica.name.clone(),
+                source: replica.source.clone(),
+                url: replica.url.clone(),
+                password: reference(replica.password.as_ref()),
+                kind: replica.kind.as_str().to_owned(),
+                max_ranges: replica.ranges_max,
+                max_lag_micros: micros(replica.lag_max),
+                bytes_per_second: self.replicas.rate(&replica.name),
+                ..WireDefinition::default()
+            }),
+            created_at: answer::unix_micros(replica.created_at),
+            state: health.as_str().to_owned(),
+            lag_micros: health.lag().map_or(0, micros),
+            running_ranges: status.map_or(0, |status| status.running_count),
+            trouble: trouble(health),
+            follower: None,
+        }
+    }
+
+    async fn add_follower(
+        &self,
+        request: Request<AddReplicaRequest>,
+    ) -> Result<Response<AddReplicaResponse>, Status> {
+        let wanted = request.get_ref().definition.clone().unwrap_or_default();
+        if let Some(owner) = self.forward.owner(&request, &wanted.source) {
+            let asked = self.forward.ask(&owner, "Replicas/AddReplica", &request);
+            let added: Response<AddReplicaResponse> = asked.await?;
+            if let Some(replica) = &added.get_ref().replica {
+                self.hear_of(name_of(replica)).await;
+            }
+            return Ok(added);
+        }
+
+        let mut wish = FollowerWish::new(
+            (&wanted.name, &wanted.source),
+            (&wanted.url, &wanted.password),
+            &wanted.tables,
+            &wanted.on_conflict,
+        )?;
+        wish.is_whole = wanted.whole_schema;
+        let followers = Arc::clone(&self.followers);
+        let added = order(&self.orders, async move {
+            followers.add(wish, request.get_ref().dry_run).await
+        });
+        let added = added.await?;
+        Ok(Response::new(AddReplicaResponse {
+            checks: added.checks.into_iter().map(answer::check).collect(),
+            replica: added.follower.map(|it| self.fill_follower(&it)),
+        }))
+    }
+
+    /// Waits until this node knows a replica that another one has added: its client asks for it next.
+    async fn hear_of(&self, name: &str) {
+        let mut state = self.forward.consensus.state();
+        let heard = state.wait_for(|state| state.follower(name).is_ok());
+        if timeout(HEARD_MAX, heard).await.is_err() {
+            tracing::debug!(
+                replica = name,
+                "this node has not heard of a new replica yet"
+            );
+        }
+    }
+
+    /// Returns who serves a replica that follows; `None`: this node, or it does not follow.
+    fn server<T>(&self, request: &Request<T>, name: &str) -> Option<Target> {
+        let source = self.forward.state().follower(name).ok()?.source.clone();
+        self.forward.owner(request, &source)
+    }
+
+    /// Puts what their nodes say in the place of what this one knows of replicas that follow.
+    async fn ask_servers(&self, wanted: ListReplicasRequest, replicas: &mut [Replica]) {
+        let state = self.forward.state();
+        let sources = state.added_sixth.followers.values().map(|it| &it.source);
+        let owners = self.forward.owners_in(&state, sources);
+        let method = "Replicas/ListReplicas";
+        for (node, told) in self.forward.ask_all(&owners, method, wanted).await {
+            let told = match told {
+                Ok(ListReplicasResponse { replicas }) => replicas,
+                // What is agreed on is shown all the same.
+                Err(status) => {
+                    tracing::debug!(node, %status, "no word of its replicas");
+                    continue;
+                }
+            };
+            let is_theirs = |replica: &&mut Replica| {
+                let follower = state.follower(name_of(replica)).ok();
+                follower.is_some_and(|it| state.owner(&it.source) == Some(&node))
+            };
+            for replica in replicas.iter_mut().filter(is_theirs) {
+                if let Some(newer) = told.iter().find(|told| name_of(told) == name_of(replica)) {
+                    replica.clone_from(newer);
+                }
+            }
+        }
+    }
+
+    /// That a standby does not follow says more than that it is unknown.
+    fn check_follows(&self, name: &str) -> Result<(), Status> {
+        if self.followers.find(name).is_some() {
+            return Ok(());
+        }
+        self.replicas.get(name)?;
+        let text = format!("replica \"{name}\" does not follow: rows are only read from it");
+        Err(SourceError::Invalid { text }.into())
+    }
+
+    async fn act_on_follower(
+        &self,
+        name: String,
+        action: FollowerAction,
+    ) -> Result<Response<Replica>, Status> {
+        self.check_follows(&name)?;
+        let followers = Arc::clone(&self.followers);
+        let done = async move { followers.act(&name, action).await };
+        let done = order(&self.orders, done);
+        Ok(Response::new(self.fill_follower(&done.await?)))
+    }
+
+    async fn remove_follower(
+        &self,
+        follower: Follower,
+        dry_run: bool,
+    ) -> Result<Response<RemoveReplicaResponse>, Status> {
+        let actions = Followers::removal_plan(&follower);
+        if !dry_run {
+            let followers = Arc::clone(&self.followers);
+            let removed = async move { followers.remove(&follower).await };
+            order(&self.orders, removed).await?;
+        }
+        Ok(Response::new(RemoveReplicaResponse { actions }))
+    }
+
+    pub(super) fn fill_follower(&self, follower: &Follower) -> Replica {
+        let status = self.followers.status(follower);
+        let copy = status.copy.map(|copy| CopyProgress {
+            step: copy.step.as_str().to_owned(),
+            tables: copy.tables,
+            tables_done: copy.tables_done,
+            bytes: copy.bytes,
+            bytes_done: copy.bytes_done,
+            eta_micros: copy.remaining.map_or(0, micros),
+        });
+        Replica {
+            definition: Some(WireDefinition {
+                name: follower.name.clone(),
+                source: follower.source.clone(),
+                url: follower.url.clone(),
+                password: reference(follower.password.as_ref()),
+                kind: FOLLOWER.to_owned(),
+                tables: follower.tables.clone(),
+                on_conflict: follower.on_conflict.as_str().to_owned(),
+                whole_schema: follower.is_whole,
+                ..WireDefinition::default()
+            }),
+            created_at: answer::unix_micros(follower.created_at),
+            state: status.state.as_str().to_owned(),
+            lag_micros: micros(status.lag),
+            running_ranges: 0,
+            trouble: status.trouble.map(answer::trouble),
+            follower: Some(FollowerProgress {
+                copy,
+                applied: status.applied.map(answer::position),
+                transactions: status.transaction_count,
+                changes: status.change_count,
+                conflicts: status.conflict_count,
+            }),
+        }
     }
 }
 
@@ -89,12 +295,12 @@ impl ReplicasRpc for ReplicasService {
         &self,
         request: Request<AddReplicaRequest>,
     ) -> Result<Response<AddReplicaResponse>, Status> {
-        let request = request.into_inner();
-        let kind = request.definition.as_ref().map(|it| it.kind.as_str());
-        if kind == Some(FOLLOWER) {
+        let kind = request.get_ref().definition.as_ref().map(|it| &it.kind);
+        if kind.is_some_and(|kind| kind == FOLLOWER) {
             return self.add_follower(request).await;
         }
-        let wanted = definition(request.definition).map_err(|error| source_status(&error))?;
+        let request = request.into_inner();
+        let wanted = definition(request.definition)?;
         let replicas = Arc::clone(&self.replicas);
         let added = order(&self.orders, async move {
             replicas.add(wanted, request.dry_run).await
@@ -113,13 +319,16 @@ impl ReplicasRpc for ReplicasService {
         request: Request<ListReplicasRequest>,
     ) -> Result<Response<ListReplicasResponse>, Status> {
         let statuses = self.statuses().await;
-        let source = request.into_inner().source;
-        let replicas = self.replicas.list(&source);
+        let source = &request.get_ref().source;
+        let replicas = self.replicas.list(source);
         let replicas = replicas.iter().map(|replica| self.fill(replica, &statuses));
-        let followers = self.followers.list(&source);
+        let followers = self.followers.list(source);
         let followers = followers.iter().map(|it| self.fill_follower(it));
         let mut replicas: Vec<Replica> = replicas.chain(followers).collect();
         replicas.sort_by(|a, b| name_of(a).cmp(name_of(b)));
+        if !is_marked(&request) {
+            self.ask_servers(request.into_inner(), &mut replicas).await;
+        }
         Ok(Response::new(ListReplicasResponse { replicas }))
     }
 
@@ -127,12 +336,18 @@ impl ReplicasRpc for ReplicasService {
         &self,
         request: Request<GetReplicaRequest>,
     ) -> Result<Response<Replica>, Status> {
+        let server = self.server(&request, &request.get_ref().name);
+        let asked = self
+            .forward
+            .try_ask(server, "Replicas/GetReplica", &request);
+        if let Some(answer) = asked.await {
+            return answer;
+        }
         let name = request.into_inner().name;
         if let Some(follower) = self.followers.find(&name) {
             return Ok(Response::new(self.fill_follower(&follower)));
         }
-        let replica = self.replicas.get(&name);
-        let replica = replica.map_err(|error| source_status(&error))?;
+        let replica = self.replicas.get(&name)?;
         Ok(Response::new(self.fill(&replica, &self.statuses().await)))
     }
 
@@ -140,19 +355,22 @@ impl ReplicasRpc for ReplicasService {
         &self,
         request: Request<RemoveReplicaRequest>,
     ) -> Result<Response<RemoveReplicaResponse>, Status> {
+        let server = self.server(&request, &request.get_ref().name);
+        let asked = self
+            .forward
+            .try_ask(server, "Replicas/RemoveReplica", &request);
+        if let Some(answer) = asked.await {
+            return answer;
+        }
         let request = request.into_inner();
         if let Some(follower) = self.followers.find(&request.name) {
             return self.remove_follower(follower, request.dry_run).await;
         }
-        let plan = self.replicas.removal_plan(&request.name);
-        let actions = plan.map_err(|error| source_status(&error))?;
+        let actions = self.replicas.removal_plan(&request.name)?;
         if !request.dry_run {
             let replicas = Arc::clone(&self.replicas);
-            order(
-                &self.orders,
-                async move { replicas.remove(&request.name).await },
-            )
-            .await?;
+            let removed = async move { replicas.remove(&request.name).await };
+            order(&self.orders, removed).await?;
         }
         Ok(Response::new(RemoveReplicaResponse { actions }))
     }
@@ -163,7 +381,20 @@ impl ReplicasRpc for ReplicasService {
         &self,
         request: Request<VerifyReplicaRequest>,
     ) -> Result<Response<Verifying>, Status> {
-        self.verify(request.into_inner()).map(Response::new)
+        let answers = if let Some(server) = self.server(&request, &request.get_ref().name) {
+            let call = |channel, request| async {
+                let client = ReplicasClient::new(channel);
+                let mut client = client.max_decoding_message_size(REPORT_BYTES_MAX);
+                client.verify_replica(request).await
+            };
+            let answers = self.forward.call(&server, request, call).await?;
+            answers.into_inner().boxed()
+        } else {
+            self.check_follows(&request.get_ref().name)?;
+            verify::run(Arc::clone(&self.followers), request.into_inner())?
+        };
+        let until = self.stop.clone().cancelled_owned();
+        Ok(Response::new(answers.take_until(until).boxed()))
     }
 
     async fn pause_replica(
@@ -180,36 +411,6 @@ impl ReplicasRpc for ReplicasService {
     ) -> Result<Response<Replica>, Status> {
         let name = request.into_inner().name;
         self.act_on_follower(name, FollowerAction::Resume).await
-    }
-}
-
-fn fill(
-    replica: &cluster::Replica,
-    rate: Option<u64>,
-    statuses: &BTreeMap<String, ReplicaStatus>,
-) -> Replica {
-    let unknown = ReplicaHealth::Unknown;
-    let status = statuses.get(&replica.name);
-    let health = status.map_or(&unknown, |status| &status.health);
-    let micros = |span: Duration| i64::try_from(span.as_micros()).unwrap_or(i64::MAX);
-    Replica {
-        definition: Some(WireDefinition {
-            name: replica.name.clone(),
-            source: replica.source.clone(),
-            url: replica.url.clone(),
-            password: reference(replica.password.as_ref()),
-            kind: replica.kind.as_str().to_owned(),
-            max_ranges: replica.ranges_max,
-            max_lag_micros: micros(replica.lag_max),
-            bytes_per_second: rate,
-            ..WireDefinition::default()
-        }),
-        created_at: answer::unix_micros(replica.created_at),
-        state: health.as_str().to_owned(),
-        lag_micros: health.lag().map_or(0, micros),
-        running_ranges: status.map_or(0, |status| status.running_count),
-        trouble: trouble(health),
-        follower: None,
     }
 }
 

@@ -6,11 +6,11 @@ use pgcapture_engine::cluster::{self, Remark, SwitchoverKind};
 use pgcapture_proto::admin::v1::{
     BeginSwitchoverRequest, FinishUpgradeRequest, FinishUpgradeResponse, StartUpgradeRequest,
     StartUpgradeResponse, Switchover, SwitchoverStep, Trouble, Upgrade, UpgradeRequest,
-    upgrades_client::UpgradesClient, upgrades_server,
+    upgrades_server,
 };
 use tonic::{Request, Response, Status};
 
-use super::{IntoStatus, admin::answer, forward::Forward, order, replicas::ReplicasService};
+use super::{admin::answer, forward::Forward, order, replicas::ReplicasService};
 use crate::{
     sources::SourceError,
     upgrades::{Pair, SwitchoverOptions, Upgrades},
@@ -33,25 +33,16 @@ pub struct UpgradesService {
     pub forward: Forward,
 }
 
-/// Returns the answer of the node that runs the source, unless that is this one.
-macro_rules! forward {
-    ($self:ident, $source:expr, $request:ident, $method:ident) => {
-        if let Some(owner) = $self.forward.owner(&$request, $source) {
-            let call = |channel, request| async move {
-                UpgradesClient::new(channel).$method(request).await
-            };
-            return $self.forward.call(&owner, $request, call).await;
-        }
-    };
-}
-
 #[tonic::async_trait]
 impl upgrades_server::Upgrades for UpgradesService {
     async fn start_upgrade(
         &self,
         request: Request<StartUpgradeRequest>,
     ) -> Result<Response<StartUpgradeResponse>, Status> {
-        forward!(self, &request.get_ref().source, request, start_upgrade);
+        if let Some(owner) = self.forward.owner(&request, &request.get_ref().source) {
+            let asked = self.forward.ask(&owner, "Upgrades/StartUpgrade", &request);
+            return asked.await;
+        }
         let (upgrades, asked) = (Arc::clone(&self.upgrades), request.into_inner());
         let (name, dry_run) = (asked.source.clone(), asked.dry_run);
         let start = Box::pin(async move {
@@ -70,7 +61,10 @@ impl upgrades_server::Upgrades for UpgradesService {
         &self,
         request: Request<UpgradeRequest>,
     ) -> Result<Response<Upgrade>, Status> {
-        forward!(self, &request.get_ref().source, request, get_upgrade);
+        if let Some(owner) = self.forward.owner(&request, &request.get_ref().source) {
+            let asked = self.forward.ask(&owner, "Upgrades/GetUpgrade", &request);
+            return asked.await;
+        }
         let pair = self.find(request.get_ref())?;
         self.tell(&pair.source.name).map(Response::new)
     }
@@ -80,7 +74,12 @@ impl upgrades_server::Upgrades for UpgradesService {
         request: Request<BeginSwitchoverRequest>,
     ) -> Result<Response<Upgrade>, Status> {
         let which = request.get_ref().upgrade.clone().unwrap_or_default();
-        forward!(self, &which.source, request, begin_switchover);
+        if let Some(owner) = self.forward.owner(&request, &which.source) {
+            let asked = self
+                .forward
+                .ask(&owner, "Upgrades/BeginSwitchover", &request);
+            return asked.await;
+        }
         let (upgrades, asked) = (Arc::clone(&self.upgrades), request.into_inner());
         let name = self.find(&which)?.source.name;
         let mut kinds = SwitchoverKind::ALL.into_iter();
@@ -88,7 +87,7 @@ impl upgrades_server::Upgrades for UpgradesService {
             .find(|kind| kind.as_str() == asked.kind)
             .ok_or_else(|| {
                 let text = "a switchover is a cutover, a rollback or a rehearsal".to_owned();
-                SourceError::Invalid { text }.into_status()
+                SourceError::Invalid { text }
             })?;
         let options = SwitchoverOptions {
             downtime_max: match asked.max_downtime_micros {
@@ -112,10 +111,14 @@ impl upgrades_server::Upgrades for UpgradesService {
         &self,
         request: Request<UpgradeRequest>,
     ) -> Result<Response<Upgrade>, Status> {
-        forward!(self, &request.get_ref().source, request, cancel_switchover);
+        if let Some(owner) = self.forward.owner(&request, &request.get_ref().source) {
+            let asked = self
+                .forward
+                .ask(&owner, "Upgrades/CancelSwitchover", &request);
+            return asked.await;
+        }
         let pair = self.find(request.get_ref())?;
-        let cancelled = self.upgrades.cancel(&pair).await;
-        cancelled.map_err(IntoStatus::into_status)?;
+        self.upgrades.cancel(&pair).await?;
         self.tell(&pair.source.name).map(Response::new)
     }
 
@@ -124,7 +127,10 @@ impl upgrades_server::Upgrades for UpgradesService {
         request: Request<FinishUpgradeRequest>,
     ) -> Result<Response<FinishUpgradeResponse>, Status> {
         let which = request.get_ref().upgrade.clone().unwrap_or_default();
-        forward!(self, &which.source, request, finish_upgrade);
+        if let Some(owner) = self.forward.owner(&request, &which.source) {
+            let asked = self.forward.ask(&owner, "Upgrades/FinishUpgrade", &request);
+            return asked.await;
+        }
         let (upgrades, pair) = (Arc::clone(&self.upgrades), self.find(&which)?);
         let dry_run = request.get_ref().dry_run;
         let finish = async move { Box::pin(upgrades.finish(&pair, dry_run)).await };
@@ -135,12 +141,11 @@ impl upgrades_server::Upgrades for UpgradesService {
 
 impl UpgradesService {
     fn find(&self, which: &UpgradeRequest) -> Result<Pair, Status> {
-        let found = self.upgrades.find(&which.source, &which.url);
-        found.map_err(IntoStatus::into_status)
+        Ok(self.upgrades.find(&which.source, &which.url)?)
     }
 
     fn tell(&self, name: &str) -> Result<Upgrade, Status> {
-        let pair = self.upgrades.pair(name).map_err(IntoStatus::into_status)?;
+        let pair = self.upgrades.pair(name)?;
         let (old_url, new_url) = pair.urls();
         let switchover = pair.upgrade.switchover.as_ref();
         Ok(Upgrade {

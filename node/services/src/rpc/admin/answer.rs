@@ -13,13 +13,16 @@ use pgcapture_engine::{
     lsn::PgTime,
 };
 use pgcapture_proto::admin::v1::{
-    CapturedTables, Check, Gap, Position, Source, SourceDefinition, SourcePlan, SourceStatus,
-    Stream, TableLeftOut, Trouble, check::Severity,
+    CapturedTables, ChangeSourceResponse, Check, Gap, Position, Source, SourceDefinition,
+    SourcePlan, SourceStatus, Stream, TableLeftOut, Trouble, check::Severity,
 };
 use pgcapture_settings::check::{self, Verdict};
 
 use super::{definition, wal};
-use crate::sources::{self, Definition, Sources};
+use crate::{
+    rpc::micros,
+    sources::{self, Changed, Definition, Sources},
+};
 
 /// A source with what its agent does.
 pub(in crate::rpc) fn source(
@@ -29,7 +32,7 @@ pub(in crate::rpc) fn source(
 ) -> Source {
     let (word, agent) = sources.status(source);
     let wal = wal::outlook(sources.guard_of(state, &source.name), &agent);
-    let lag_micros = i64::try_from(sources::lag(&agent).as_micros()).unwrap_or(i64::MAX);
+    let lag_micros = micros(sources::lag(&agent));
     let status = SourceStatus {
         state: word.to_owned(),
         received_lsn: agent.received_lsn.0,
@@ -76,7 +79,7 @@ pub(in crate::rpc) fn source(
     }
 }
 
-fn trouble(trouble: agent::Trouble) -> Trouble {
+pub(in crate::rpc) fn trouble(trouble: agent::Trouble) -> Trouble {
     Trouble {
         code: trouble.code.to_owned(),
         text: trouble.text,
@@ -132,6 +135,17 @@ pub(in crate::rpc) fn plan(asked: &Definition, plan: sources::SourcePlan) -> Sou
             reader: asked.reader.map(|it| it.to_string()).unwrap_or_default(),
             ..definition::answer(asked)
         }),
+    }
+}
+
+/// What a change did, or would do.
+pub(super) fn changed(changed: Changed, source: Option<Source>) -> ChangeSourceResponse {
+    let checks = changed.plan.checks.into_iter().map(check);
+    ChangeSourceResponse {
+        checks: checks.collect(),
+        sql: changed.plan.sql,
+        changes: changed.lines,
+        source,
     }
 }
 

@@ -10,19 +10,19 @@ use pgcapture_agreed::resolver::{subscription_of, uri_of};
 use pgcapture_engine::{
     capture_options,
     cluster::{Command, Dump, DumpCommand, Source, State},
-    codes::{self, Explanation},
+    codes,
 };
-use pgcapture_proto::{
-    admin::v1::{
-        Consumer, RemoveConsumerRequest, RemoveConsumerResponse, SeekConsumerRequest,
-        SeekConsumerResponse,
-    },
-    status::status,
+use pgcapture_proto::admin::v1::{
+    Consumer, RemoveConsumerRequest, RemoveConsumerResponse, SeekConsumerRequest,
+    SeekConsumerResponse,
 };
 use tonic::{Code, Status};
 
 use super::answer::position;
-use crate::sources::{SourceError, chain};
+use crate::{
+    rpc::{coded, micros},
+    sources::{SourceError, chain},
+};
 
 /// Returns the consumers of a stream; of all when it is empty.
 pub(super) async fn list(
@@ -64,7 +64,7 @@ pub(super) async fn get(
             known.join(", ")
         };
         let what = format!("unknown consumer \"{uri}\"; known consumers: {known}");
-        refuse(&codes::node::NOT_FOUND, what)
+        coded(&codes::node::NOT_FOUND, what)
     })
 }
 
@@ -73,7 +73,7 @@ pub(super) fn known_stream<'a>(state: &'a State, name: &str) -> Result<&'a Sourc
     state.source_of_stream(name).ok_or_else(|| {
         let known = state.known_streams();
         let what = format!("unknown stream \"{name}\"; known streams: {known}");
-        refuse(&codes::node::NOT_FOUND, what)
+        coded(&codes::node::NOT_FOUND, what)
     })
 }
 
@@ -84,7 +84,7 @@ pub(super) async fn seek(
     request: SeekConsumerRequest,
 ) -> Result<SeekConsumerResponse, Status> {
     let start = capture_options::start(&request.to)
-        .map_err(|what| refuse(&codes::node::BAD_REQUEST, what))?;
+        .map_err(|what| coded(&codes::node::BAD_REQUEST, what))?;
     let id = subscription_of(&request.uri);
     known_stream(state, &id.stream)?;
     let before = match get(gateway, state, &request.uri).await {
@@ -119,10 +119,7 @@ pub(super) async fn remove(
         let id = subscription_of(&request.uri);
         let is_its = |stream: &str, consumer: &str| stream == id.stream && consumer == id.consumer;
         let forgotten = forget_cool_downs(consensus, is_its).await;
-        forgotten.map_err(|error| {
-            let explanation = error.explanation();
-            status(explanation.code, error.text(), explanation.next)
-        })?;
+        forgotten.map_err(|error| coded(error.explanation(), error.text()))?;
         gateway.remove(&id).await.map_err(gateway_status)?;
         tracing::info!(consumer = request.uri, "an operator removed a consumer");
     }
@@ -175,7 +172,6 @@ fn consumer(status: &SubscriptionStatus, state: &State) -> Consumer {
         is_ours && !dump.is_over()
     };
     let open_dumps = state.dumps.values().filter(is_open);
-    let micros = |lag: Duration| i64::try_from(lag.as_micros()).unwrap_or(i64::MAX);
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     Consumer {
         uri: uri_of(&status.id),
@@ -194,13 +190,8 @@ fn consumer(status: &SubscriptionStatus, state: &State) -> Consumer {
     }
 }
 
-fn refuse(explanation: &'static Explanation, what: String) -> Status {
-    status(explanation.code, what, explanation.next)
-}
-
 fn gateway_status(error: GatewayError) -> Status {
-    let explanation = error.explanation();
-    status(explanation.code, chain(&error), explanation.next)
+    coded(error.explanation(), chain(&error))
 }
 
 #[cfg(test)]

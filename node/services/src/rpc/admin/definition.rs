@@ -3,11 +3,11 @@
 use std::{fmt::Display, str::FromStr};
 
 use pgcapture_engine::cluster::{Origin, SecretRef, SourceRecord};
-use pgcapture_proto::admin::v1::SourceDefinition;
+use pgcapture_proto::admin::v1::{ChangeSourceRequest, SourceDefinition};
 use pgcapture_settings::config::SourceSection;
 
 use super::wal;
-use crate::sources::{Definition, SourceError};
+use crate::sources::{Change, Definition, SourceError};
 
 /// What a request wants captured.
 pub(super) fn read(
@@ -32,6 +32,25 @@ pub(super) fn read(
     let definition = Definition::new(&wanted.name, section, &wanted.password, Origin::Command)?;
     let definition = definition.with_plugin(&wanted.plugin)?;
     Ok(definition.taking_slot(takes_slot).with_ddl(ddl.parse()?))
+}
+
+/// What a request wants changed.
+pub(super) fn read_change(request: ChangeSourceRequest) -> Result<Change, SourceError> {
+    let text = |text: String| Some(text).filter(|text| !text.is_empty());
+    let change = Change {
+        name: request.name,
+        tables: request.tables.map(|tables| tables.patterns),
+        exclude: request.exclude.map(|exclude| exclude.patterns),
+        publication: text(request.publication),
+        wal: wal::section(request.wal_guard.unwrap_or_default())?.wish(),
+        on_gap: word(&request.on_gap)?,
+        reader: word(&request.reader)?,
+        log: word(&request.log)?,
+        takes_slot: request.take_slot,
+        other_server: request.other_server,
+        ..Change::default()
+    };
+    change.with_login(&request.url, &request.user, &request.password)
 }
 
 /// What a request says by a word; nothing for an empty text.

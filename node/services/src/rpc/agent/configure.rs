@@ -24,7 +24,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Status;
 
 use crate::{
-    rpc::order,
+    rpc::{coded, order},
     sources::{SourceError, Sources, TopicCapture},
     topic_apply::TopicApply,
 };
@@ -127,8 +127,7 @@ impl Configurer {
     async fn add(&self, parameters: Struct) -> Result<Configured, Status> {
         let capture = read(&parameters)?;
         let source = capture.name();
-        let definitions = capture.definitions(&SourceSection::default(), Origin::Command);
-        let definitions = definitions.map_err(crate::rpc::IntoStatus::into_status)?;
+        let definitions = capture.definitions(&SourceSection::default(), Origin::Command)?;
         let sources = Arc::clone(&self.sources);
         order(&self.orders, async move {
             let definition = sources.choose(definitions).await?;
@@ -146,12 +145,10 @@ impl Configurer {
     /// Begins to apply a topic to a database.
     async fn apply(&self, parameters: Struct) -> Result<Configured, Status> {
         let url = needed(&parameters, "PGConnURL")?;
-        let named = self.sources.check_named(&url, None).await;
-        named.map_err(crate::rpc::IntoStatus::into_status)?;
+        self.sources.check_named(&url, None).await?;
         let server_log = text(&parameters, "PGLogPath");
         if !server_log.is_empty() {
-            let named = self.sources.check_file(server_log);
-            named.map_err(crate::rpc::IntoStatus::into_status)?;
+            self.sources.check_file(server_log)?;
         }
         let wish = TopicApply {
             target: Config::parse(&url).map_err(|error| bad(error.to_string()))?,
@@ -206,10 +203,7 @@ impl Configurer {
     }
 
     fn transactions(&self, source: &str) -> Result<f64, Status> {
-        let source = self
-            .sources
-            .get(source)
-            .map_err(crate::rpc::IntoStatus::into_status)?;
+        let source = self.sources.get(source)?;
         let (_, agent) = self.sources.status(&source);
         match (agent.state, agent.trouble) {
             (AgentState::Halted, Some(trouble)) => Err(told(trouble)),
@@ -312,6 +306,5 @@ fn without_passwords(mut parameters: Struct) -> Struct {
 }
 
 fn bad(what: String) -> Status {
-    let bad = &codes::node::BAD_REQUEST;
-    status(bad.code, what, bad.next)
+    coded(&codes::node::BAD_REQUEST, what)
 }

@@ -77,16 +77,25 @@ const TABLE: &[(&str, &[(&str, Need)])] = &[
 
 /// Returns what the method of a path (`/SERVICE/METHOD`) needs.
 pub(super) fn need(path: &str) -> Need {
+    find(path).unwrap_or(NODE)
+}
+
+/// Tells whether a path is that of a method.
+pub(in crate::rpc) fn is_listed(path: &str) -> bool {
+    find(path).is_some()
+}
+
+fn find(path: &str) -> Option<Need> {
     let (service, method) = path
         .trim_start_matches('/')
         .split_once('/')
         .unwrap_or_default();
     if let Some((_, need)) = STANDARD.iter().find(|(name, _)| *name == service) {
-        return *need;
+        return Some(*need);
     }
     let methods = TABLE.iter().find(|(name, _)| *name == service);
     let found = methods.and_then(|(_, methods)| methods.iter().find(|(name, _)| *name == method));
-    found.map_or(NODE, |(_, need)| *need)
+    found.map(|(_, need)| *need)
 }
 
 #[cfg(test)]

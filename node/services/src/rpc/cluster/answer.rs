@@ -5,11 +5,17 @@ use std::{
     time::Duration,
 };
 
-use pgcapture_agreed::group::{GroupError, Life, Member, Standing};
-use pgcapture_engine::{cluster::State, codes};
+use pgcapture_agreed::raft::{GroupStatus, Member, RaftError};
+use pgcapture_engine::{
+    cluster::{State, liveness::Life},
+    codes,
+};
 use pgcapture_proto::admin::v1::{ClusterEvent, ClusterMember, ClusterStatus};
 
-use crate::events::{Event, EventKind};
+use crate::{
+    events::{Event, EventKind},
+    rpc::micros,
+};
 
 /// Assignments and joins that two nodes remember within this time are one: every node sees the same
 /// entry of the common log, a little earlier or later.
@@ -19,7 +25,7 @@ const SAME_WITHIN: Duration = Duration::from_secs(5);
 pub(super) fn status(
     node: &str,
     state: &State,
-    standing: Standing,
+    standing: GroupStatus,
     lives: Option<&BTreeMap<String, Life>>,
     full: &BTreeSet<String>,
 ) -> ClusterStatus {
@@ -27,21 +33,20 @@ pub(super) fn status(
         let owned = state
             .owners
             .iter()
-            .filter(|(_, owner)| **owner == member.name);
-        let life = lives.and_then(|lives| lives.get(&member.name));
+            .filter(|(_, owner)| **owner == member.node.name);
+        let life = lives.and_then(|lives| lives.get(&member.node.name));
         ClusterMember {
-            id: member.id,
-            address: member.address,
+            id: member.node.id,
+            address: member.node.address,
             role: if member.is_voter { "voter" } else { "learner" }.to_owned(),
             state: life.map_or("unknown", |life| life.as_str()).to_owned(),
             sources: owned.map(|(source, _)| source.clone()).collect(),
             lag_entries: member.lag,
-            disk_full: full.contains(&member.name),
-            name: member.name,
+            disk_full: full.contains(&member.node.name),
+            name: member.node.name,
         }
     };
     ClusterStatus {
-        cluster: standing.cluster,
         term: standing.term,
         leader: standing.leader.unwrap_or_default(),
         committed_index: standing.committed,
@@ -51,20 +56,27 @@ pub(super) fn status(
         answered_by: node.to_owned(),
         protocol: standing.protocol,
         holding_back: standing.holding_back,
-        warnings: Vec::new(),
+        ..ClusterStatus::default()
     }
 }
 
 /// What the removal of a node would do.
 pub(super) fn removal(
     state: &State,
-    standing: &Standing,
+    standing: &GroupStatus,
     name: &str,
-) -> Result<Vec<String>, GroupError> {
-    let member = standing.members.iter().find(|member| member.name == name);
+) -> Result<Vec<String>, RaftError> {
+    let member = standing
+        .members
+        .iter()
+        .find(|member| member.node.name == name);
     let Some(member) = member else {
-        let known: Vec<&str> = standing.members.iter().map(|it| it.name.as_str()).collect();
-        return Err(GroupError {
+        let known: Vec<&str> = standing
+            .members
+            .iter()
+            .map(|it| it.node.name.as_str())
+            .collect();
+        return Err(RaftError::Coded {
             explanation: &codes::node::NOT_FOUND,
             text: format!("unknown node \"{name}\"; known nodes: {}", known.join(", ")),
         });
@@ -80,7 +92,7 @@ pub(super) fn removal(
     }
     actions.push(format!(
         "remove {name} ({}) from the cluster",
-        member.address
+        member.node.address
     ));
     Ok(actions)
 }
@@ -93,9 +105,7 @@ pub(super) fn events(node: &str, events: Vec<Event>) -> Vec<ClusterEvent> {
         kind: event.kind.as_str().to_owned(),
         subject: event.subject,
         text: event.text,
-        took_micros: event.took.map_or(0, |took| {
-            i64::try_from(took.as_micros()).unwrap_or(i64::MAX)
-        }),
+        took_micros: event.took.map_or(0, micros),
     };
     events.into_iter().map(event).collect()
 }
@@ -104,7 +114,7 @@ pub(super) fn events(node: &str, events: Vec<Event>) -> Vec<ClusterEvent> {
 /// at most `limit` of the newest, all when it is 0.
 pub(super) fn merged(mut events: Vec<ClusterEvent>, limit: u32) -> Vec<ClusterEvent> {
     events.sort_by(|one, other| (one.at, &one.node).cmp(&(other.at, &other.node)));
-    let within = i64::try_from(SAME_WITHIN.as_micros()).unwrap_or(i64::MAX);
+    let within = micros(SAME_WITHIN);
     let own_kinds = [
         EventKind::TakenOver,
         EventKind::NodeGone,

@@ -2,24 +2,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgcapture_agreed::group::{Life, Member, Standing};
-use pgcapture_engine::cluster::State;
+use pgcapture_agreed::raft::{GroupStatus, Member};
+use pgcapture_engine::{
+    cluster::{Node, State, liveness::Life},
+    lsn::PgTime,
+};
 use pgcapture_proto::admin::v1::ClusterEvent;
 
 use super::answer;
 
 fn member(name: &str, is_voter: bool, lag: Option<u64>) -> Member {
-    Member {
+    let node = Node {
         name: name.to_owned(),
         id: 1,
         address: format!("{name}:7700"),
+        joined_at: PgTime(0),
+    };
+    Member {
+        node,
+        is_leader: name == "n1",
         is_voter,
         lag,
     }
 }
 
-fn standing() -> Standing {
-    Standing {
+fn standing() -> GroupStatus {
+    GroupStatus {
         leader: Some("n1".to_owned()),
         committed: 90,
         members: vec![
@@ -27,7 +35,7 @@ fn standing() -> Standing {
             member("n2", true, Some(6)),
             member("n3", false, None),
         ],
-        ..Standing::default()
+        ..GroupStatus::default()
     }
 }
 
@@ -83,8 +91,8 @@ fn a_removal_says_what_it_does_and_an_unknown_node_is_refused() {
     let actions = answer::removal(&state(), &standing(), "n3").unwrap();
     assert_eq!(actions.len(), 1, "a learner has no vote: {actions:?}");
     let error = answer::removal(&state(), &standing(), "n9").unwrap_err();
-    assert_eq!(error.explanation.code, "PGC-N10");
-    assert!(error.text.contains("n1, n2, n3"), "{error}");
+    assert_eq!(error.explanation().code, "PGC-N10");
+    assert!(error.text().contains("n1, n2, n3"), "{error}");
 }
 
 fn event(at: i64, node: &str, kind: &str, text: &str) -> ClusterEvent {

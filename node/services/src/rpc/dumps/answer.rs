@@ -1,6 +1,6 @@
 //! Fills the messages of dumps from what the controller says.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use pgcapture_engine::{
     cluster::{self, DumpState, State, TableFailure},
@@ -15,7 +15,7 @@ use pgcapture_proto::admin::v1::{
 };
 use pgcapture_settings::units::human_duration;
 
-use crate::rpc::admin::answer::unix_micros;
+use crate::rpc::{admin::answer::unix_micros, micros};
 
 /// Tells whether nothing more will happen by itself.
 pub(super) const fn has_ended(status: &DumpStatus) -> bool {
@@ -198,8 +198,4 @@ fn pages(dump: &cluster::Dump) -> Option<wire::PageRange> {
     };
     let last = (last != PageRange::OPEN).then_some(last);
     Some(wire::PageRange { first, last })
-}
-
-fn micros(span: Duration) -> i64 {
-    i64::try_from(span.as_micros()).unwrap_or(i64::MAX)
 }

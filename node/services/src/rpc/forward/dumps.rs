@@ -12,6 +12,7 @@ use pgcapture_proto::admin::v1::{
     ResumeDumpRequest, RetryDumpRequest, StartDumpRequest, WatchDumpRequest,
     dumps_client::DumpsClient, dumps_server::Dumps,
 };
+use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::{Forward, is_away};
@@ -26,19 +27,16 @@ pub struct ForwardingDumps {
     pub forward: Forward,
 }
 
-/// Sends a request to the node that leads, or answers it here.
-macro_rules! answer {
-    ($self:ident, $request:ident, $method:ident) => {{
-        let Some(leader) = $self.forward.leader(&$request) else {
-            return $self.local.$method($request).await;
-        };
-        let again = Request::new($request.get_ref().clone());
-        let call = |mut dumps: DumpsClient<_>, request| async move { dumps.$method(request).await };
-        match $self.forward.dumps(&leader, $request, call).await {
-            Err(status) if is_away(&status) => $self.local.$method(again).await,
-            answer => answer,
-        }
-    }};
+impl ForwardingDumps {
+    /// Returns the answer of the node that leads; `None` when this one has to answer.
+    async fn ask_leader<T: Message, R: Message + Default>(
+        &self,
+        method: &str,
+        request: &Request<T>,
+    ) -> Option<Result<Response<R>, Status>> {
+        let leader = self.forward.leader(request);
+        self.forward.try_ask(leader, method, request).await
+    }
 }
 
 #[tonic::async_trait]
@@ -56,11 +54,17 @@ impl Dumps for ForwardingDumps {
         &self,
         request: Request<ListDumpsRequest>,
     ) -> Result<Response<ListDumpsResponse>, Status> {
-        answer!(self, request, list_dumps)
+        match self.ask_leader("Dumps/ListDumps", &request).await {
+            Some(answer) => answer,
+            None => self.local.list_dumps(request).await,
+        }
     }
 
     async fn get_dump(&self, request: Request<GetDumpRequest>) -> Result<Response<Dump>, Status> {
-        answer!(self, request, get_dump)
+        match self.ask_leader("Dumps/GetDump", &request).await {
+            Some(answer) => answer,
+            None => self.local.get_dump(request).await,
+        }
     }
 
     /// The stream ends with the node that leads; whoever watches asks again.
@@ -72,9 +76,8 @@ impl Dumps for ForwardingDumps {
             return self.local.watch_dump(request).await;
         };
         let again = Request::new(request.get_ref().clone());
-        let call =
-            |mut dumps: DumpsClient<_>, request| async move { dumps.watch_dump(request).await };
-        match self.forward.dumps(&leader, request, call).await {
+        let call = |channel, request| async { DumpsClient::new(channel).watch_dump(request).await };
+        match self.forward.call(&leader, request, call).await {
             Ok(answer) => {
                 let until = self.local.stop.clone().cancelled_owned();
                 let dumps = answer.into_inner().take_until(until);
@@ -89,27 +92,39 @@ impl Dumps for ForwardingDumps {
         &self,
         request: Request<PauseDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
-        answer!(self, request, pause_dump)
+        match self.ask_leader("Dumps/PauseDump", &request).await {
+            Some(answer) => answer,
+            None => self.local.pause_dump(request).await,
+        }
     }
 
     async fn resume_dump(
         &self,
         request: Request<ResumeDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
-        answer!(self, request, resume_dump)
+        match self.ask_leader("Dumps/ResumeDump", &request).await {
+            Some(answer) => answer,
+            None => self.local.resume_dump(request).await,
+        }
     }
 
     async fn cancel_dump(
         &self,
         request: Request<CancelDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
-        answer!(self, request, cancel_dump)
+        match self.ask_leader("Dumps/CancelDump", &request).await {
+            Some(answer) => answer,
+            None => self.local.cancel_dump(request).await,
+        }
     }
 
     async fn retry_dump(
         &self,
         request: Request<RetryDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
-        answer!(self, request, retry_dump)
+        match self.ask_leader("Dumps/RetryDump", &request).await {
+            Some(answer) => answer,
+            None => self.local.retry_dump(request).await,
+        }
     }
 }

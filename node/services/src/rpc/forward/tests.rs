@@ -1,6 +1,9 @@
 //! Who answers, what goes with a request, and what is told when nobody does.
 
-use pgcapture_proto::admin::v1::GetNodeRequest;
+use pgcapture_proto::{
+    admin::v1::{GetNodeRequest, Node},
+    status::status,
+};
 
 use super::*;
 use crate::testing::{Given, add_node, refusing};
@@ -57,8 +60,8 @@ async fn the_deadline_goes_along_and_nothing_else_of_the_caller() {
 async fn a_node_that_does_not_answer_is_told_by_name_with_a_next_step() {
     let forward = forward();
     let target = forward.owner(&Request::new(()), "shop").unwrap();
-    let call = |mut admin: AdminClient<_>, request| async move { admin.get_node(request).await };
-    let asked = forward.admin(&target, part(GetNodeRequest {}), call);
+    let request = part(GetNodeRequest {});
+    let asked = forward.ask::<_, Node>(&target, "Admin/GetNode", &request);
     let status = asked.await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
     let code = status.metadata().get(CODE_KEY).unwrap();

@@ -12,66 +12,55 @@ use pgcapture_engine::{
     table_pattern::TablePattern,
     verify::{PARALLEL_MAX, TableReport, Verification, VerifyOptions, VerifyProgress},
 };
-use pgcapture_proto::{
-    admin::v1::{
-        DifferingRow, VerifiedTable, VerifyReplicaRequest, VerifyReplicaResponse, VerifyReport,
-    },
-    status::status,
+use pgcapture_proto::admin::v1::{
+    DifferingRow, VerifiedTable, VerifyReplicaRequest, VerifyReplicaResponse, VerifyReport,
 };
 use tokio::{sync::watch, time::timeout};
 use tonic::Status;
 
-use super::service::ReplicasService;
-use crate::{rpc::admin::source_status, sources::SourceError};
+use crate::{followers::Followers, rpc::coded, sources::SourceError};
 
 /// How often progress is told.
 const TELL_EVERY: Duration = Duration::from_millis(500);
 
 /// What the caller gets.
-pub(in crate::rpc) type Verifying = BoxStream<'static, Result<VerifyReplicaResponse, Status>>;
+pub(super) type Verifying = BoxStream<'static, Result<VerifyReplicaResponse, Status>>;
 
-impl ReplicasService {
-    pub(super) fn verify(&self, request: VerifyReplicaRequest) -> Result<Verifying, Status> {
-        self.check_follows(&request.name)?;
-        let options = options(&request);
-        let options = options.map_err(|text| source_status(&SourceError::Invalid { text }))?;
-        let (progress_tx, progress) = watch::channel(VerifyProgress::default());
-        let followers = Arc::clone(&self.followers);
-        // A task that the stream owns: a caller that stops reading must not keep the replica standing.
-        let task = spawn(TaskKind::Followers, "verify", async move {
-            followers
-                .verify_watched(&request.name, options, progress_tx)
-                .await
-        });
-        let answers = stream::unfold(Some((task, progress)), |running| async move {
-            let (mut task, progress) = running?;
-            let last = match timeout(TELL_EVERY, task.join()).await {
-                Ok(Ok(found)) => found.map(report).map_err(|error| source_status(&error)),
-                Ok(Err(end)) => {
-                    let failed = &codes::node::STORE_FAILED;
-                    Err(status(
-                        failed.code,
-                        format!("the comparison {end}"),
-                        failed.next,
-                    ))
-                }
-                Err(_elapsed) => {
-                    let now = progress.borrow().clone();
-                    let told = VerifyReplicaResponse {
-                        doing: now.doing,
-                        bytes: now.bytes,
-                        bytes_done: now.bytes_done,
-                        report: None,
-                    };
-                    return Some((Ok(told), Some((task, progress))));
-                }
-            };
-            Some((last, None))
-        });
-        Ok(answers
-            .take_until(self.stop.clone().cancelled_owned())
-            .boxed())
-    }
+/// Compares on this node.
+pub(super) fn run(
+    followers: Arc<Followers>,
+    request: VerifyReplicaRequest,
+) -> Result<Verifying, SourceError> {
+    let options = options(&request).map_err(|text| SourceError::Invalid { text })?;
+    let (progress_tx, progress) = watch::channel(VerifyProgress::default());
+    // A task that the stream owns: a caller that stops reading must not keep the replica standing.
+    let task = spawn(TaskKind::Followers, "verify", async move {
+        followers
+            .verify_watched(&request.name, options, progress_tx)
+            .await
+    });
+    let answers = stream::unfold(Some((task, progress)), |running| async move {
+        let (mut task, progress) = running?;
+        let last = match timeout(TELL_EVERY, task.join()).await {
+            Ok(Ok(found)) => found.map(report).map_err(Status::from),
+            Ok(Err(end)) => Err(coded(
+                &codes::node::STORE_FAILED,
+                format!("the comparison {end}"),
+            )),
+            Err(_elapsed) => {
+                let now = progress.borrow().clone();
+                let told = VerifyReplicaResponse {
+                    doing: now.doing,
+                    bytes: now.bytes,
+                    bytes_done: now.bytes_done,
+                    report: None,
+                };
+                return Some((Ok(told), Some((task, progress))));
+            }
+        };
+        Some((last, None))
+    });
+    Ok(answers.boxed())
 }
 
 fn options(request: &VerifyReplicaRequest) -> Result<VerifyOptions, String> {

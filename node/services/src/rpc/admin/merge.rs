@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use pgcapture_engine::codes;
 use pgcapture_proto::admin::v1::{Consumer, Source, SourceStatus, Stream, Trouble};
-use tonic::Status;
+
+use crate::rpc::forward::Part;
 
 /// State and health of what only a node knows that does not answer.
 const UNREACHABLE: &str = "unreachable";
@@ -22,13 +23,13 @@ pub(super) struct Told<T> {
 }
 
 impl<T> Told<T> {
-    /// Sorts answers.
-    pub(super) fn new(all: Vec<(String, Result<Vec<T>, Status>)>) -> Self {
+    /// Sorts answers; `items` takes the list out of one.
+    pub(super) fn new<R>(all: Vec<Part<R>>, items: fn(R) -> Vec<T>) -> Self {
         let (mut answers, mut unreachable) = (BTreeMap::new(), Vec::new());
         for (node, answer) in all {
             match answer {
                 Ok(answer) => {
-                    answers.insert(node, answer);
+                    answers.insert(node, items(answer));
                 }
                 Err(status) => {
                     tracing::warn!(node, %status, "a node does not answer for its part of a list");
@@ -123,6 +124,7 @@ pub(super) fn consumers(
 #[cfg(test)]
 mod tests {
     use pgcapture_proto::admin::v1::SourceDefinition;
+    use tonic::Status;
 
     use super::*;
 
@@ -143,10 +145,11 @@ mod tests {
 
     fn told<T>(node: &str, answer: Vec<T>, away: &str) -> Told<T> {
         let away_status = Status::unavailable("away");
-        Told::new(vec![
+        let all = vec![
             (node.to_owned(), Ok(answer)),
             (away.to_owned(), Err(away_status)),
-        ])
+        ];
+        Told::new(all, |answer| answer)
     }
 
     #[test]
