@@ -156,13 +156,6 @@ impl Peers {
         Ok(InterceptedService::new(channel, token))
     }
 
-    /// Forgets the connection to a node that is gone. The second call does nothing.
-    pub fn forget(&self, address: &str) {
-        let channels = self.inner.channels.lock();
-        let mut channels = channels.unwrap_or_else(PoisonError::into_inner);
-        channels.remove(address);
-    }
-
     fn connect(
         &self,
         address: &str,

@@ -18,8 +18,6 @@ mod wire;
 
 mod pace;
 
-mod speech;
-
 mod log;
 
 mod snapshot;

@@ -23,11 +23,11 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
     /// Show leader, term and members; `-o json` for all of it.
-    Status(StatusArgs),
+    Status(WatchArgs),
     /// Say in one line whether everything works; exit code 3 when it does not.
-    Health(StatusArgs),
+    Health(WatchArgs),
     /// List the members.
-    Members(StatusArgs),
+    Members(WatchArgs),
     /// Take a node out for good; needs --yes.
     Remove(RemoveArgs),
     /// Let another member lead.
@@ -37,13 +37,6 @@ pub enum ClusterCommand {
     /// Compare the agreed state of all nodes; exit code 3 when it differs, 6 when not all could
     /// be compared.
     Hash,
-}
-
-/// Arguments of commands that only look.
-#[derive(Args, Debug)]
-pub struct StatusArgs {
-    #[command(flatten)]
-    watch: WatchArgs,
 }
 
 /// Arguments of `cluster remove`.
@@ -74,7 +67,7 @@ pub struct EventsArgs {
 pub async fn run(global: &Global, command: ClusterCommand) -> Result<(), Failure> {
     match command {
         ClusterCommand::Status(args) => status(global, args).await,
-        ClusterCommand::Health(args) => health::run(global, args.watch).await,
+        ClusterCommand::Health(args) => health::run(global, args).await,
         ClusterCommand::Members(args) => members(global, args).await,
         ClusterCommand::Remove(args) => remove(global, args).await,
         ClusterCommand::Transfer(args) => transfer(global, args).await,
@@ -83,25 +76,25 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Result<(), Failure
     }
 }
 
-async fn status(global: &Global, args: StatusArgs) -> Result<(), Failure> {
+async fn status(global: &Global, args: WatchArgs) -> Result<(), Failure> {
     let client = connect::cluster(global).await?;
     let fetch = async || {
         let status = client.clone().get_cluster(GetClusterRequest {}).await?;
         Ok::<_, Failure>(ClusterView::from(status.into_inner()))
     };
     if !global.output.is_for_people() {
-        return watch::show(global, args.watch, true, async || Ok(vec![fetch().await?])).await;
+        return watch::show(global, args, true, async || Ok(vec![fetch().await?])).await;
     }
     // For people: the members, and the group in one line under them.
-    watch::show(global, args.watch, false, async || {
+    watch::show(global, args, false, async || {
         Ok(fetch().await?.into_members_with_headline())
     })
     .await
 }
 
-async fn members(global: &Global, args: StatusArgs) -> Result<(), Failure> {
+async fn members(global: &Global, args: WatchArgs) -> Result<(), Failure> {
     let client = connect::cluster(global).await?;
-    watch::show(global, args.watch, false, async || {
+    watch::show(global, args, false, async || {
         let status = client.clone().get_cluster(GetClusterRequest {}).await?;
         Ok(ClusterView::from(status.into_inner()).members)
     })

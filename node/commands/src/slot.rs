@@ -16,20 +16,13 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub enum SlotCommand {
     /// List slots.
-    Ls(ListArgs),
+    Ls(WatchArgs),
     /// Show one slot.
     Show(ShowArgs),
     /// Let another node read a slot.
     Move(place::MoveArgs),
     /// Spread the slots evenly over the nodes, with as few moves as that takes.
     Rebalance(place::RebalanceArgs),
-}
-
-/// Arguments of `slot ls`.
-#[derive(Args, Debug)]
-pub struct ListArgs {
-    #[command(flatten)]
-    watch: WatchArgs,
 }
 
 /// Arguments of `slot show`.
@@ -52,7 +45,7 @@ pub async fn run(global: &Global, command: SlotCommand) -> Result<(), Failure> {
     match command {
         SlotCommand::Move(args) => place::move_slot(global, args, &fetch().await?).await,
         SlotCommand::Rebalance(args) => place::rebalance(global, args).await,
-        SlotCommand::Ls(args) => watch::show(global, args.watch, false, fetch).await,
+        SlotCommand::Ls(args) => watch::show(global, args, false, fetch).await,
         SlotCommand::Show(args) => {
             let fetch_one = async || {
                 let slots = fetch().await?;

@@ -26,7 +26,7 @@ pub enum SourceCommand {
     /// Change a source: address, login, tables, limits.
     Set(set::SetArgs),
     /// List sources.
-    Ls(ListArgs),
+    Ls(WatchArgs),
     /// Show one source.
     Show(ShowArgs),
     /// Have statements that change the schema come as well, or no longer.
@@ -38,13 +38,6 @@ pub enum SourceCommand {
     Resume(ResumeArgs),
     /// Drop slot and publication, remove the log; needs --yes.
     Rm(RemoveArgs),
-}
-
-/// Arguments of `source ls`.
-#[derive(Args, Debug)]
-pub struct ListArgs {
-    #[command(flatten)]
-    watch: WatchArgs,
 }
 
 /// Arguments of `source show`.
@@ -92,7 +85,7 @@ pub async fn run(global: &Global, command: SourceCommand) -> Result<(), Failure>
     match command {
         SourceCommand::Add(args) => add::run(global, args).await,
         SourceCommand::Set(args) => set::run(global, args).await,
-        SourceCommand::Ls(args) => list(global, args.watch).await,
+        SourceCommand::Ls(args) => list(global, args).await,
         SourceCommand::Show(args) => show(global, args).await,
         SourceCommand::Ddl(command) => ddl::run(global, command).await,
         SourceCommand::Pause(args) => {

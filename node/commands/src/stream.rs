@@ -13,16 +13,9 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub enum StreamCommand {
     /// List streams.
-    Ls(ListArgs),
+    Ls(WatchArgs),
     /// Show one stream.
     Show(ShowArgs),
-}
-
-/// Arguments of `stream ls`.
-#[derive(Args, Debug)]
-pub struct ListArgs {
-    #[command(flatten)]
-    watch: WatchArgs,
 }
 
 /// Arguments of `stream show`.
@@ -39,7 +32,7 @@ pub async fn run(global: &Global, command: StreamCommand) -> Result<(), Failure>
     let client = connect::admin(global).await?;
     match command {
         StreamCommand::Ls(args) => {
-            watch::show(global, args.watch, false, async || {
+            watch::show(global, args, false, async || {
                 let answer = client.clone().list_streams(ListStreamsRequest {}).await?;
                 let streams = answer.into_inner().streams.into_iter();
                 Ok(streams.map(StreamView::from).collect())

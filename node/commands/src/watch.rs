@@ -17,7 +17,7 @@ use crate::{
 
 /// Flags of commands that can wait.
 #[derive(Args, Clone, Copy, Debug)]
-pub(super) struct WatchArgs {
+pub struct WatchArgs {
     /// Show again every so often, until Ctrl-C.
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "2s")]
     pub(super) watch: Option<Span>,

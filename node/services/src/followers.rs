@@ -5,10 +5,8 @@
 //! its first copy, then its changes.
 
 mod catalog;
-mod checks;
 mod hosted;
 mod operations;
-mod running;
 mod status;
 mod upstream;
 mod verify;
@@ -25,13 +23,13 @@ use pgcapture_agreed::routes::Routes;
 use pgcapture_engine::cluster::{Follower, State};
 use pgcapture_settings::config::Config;
 
-use self::running::Running;
+use self::status::Running;
 pub use self::{
     operations::AddedFollower,
     status::{FollowerState, FollowerStatus},
     wish::FollowerWish,
 };
-use crate::sources::{Secrets, SourceError, Sources, connection};
+use crate::sources::{Secrets, SourceError, Sources};
 
 /// The followers of this node.
 #[derive(Debug)]
@@ -75,10 +73,7 @@ impl Followers {
         &self,
         follower: &Follower,
     ) -> Result<postgres::Config, SourceError> {
-        let password = self
-            .secrets
-            .locate(&follower.name, follower.password.as_ref());
-        Ok(connection(&follower.url, None, password.as_ref())?)
+        self.secrets.connection_of(follower)
     }
 
     fn state(&self) -> Arc<State> {

@@ -122,10 +122,7 @@ impl Replicas {
         };
         if let Some(password) = definition.inline.take() {
             let kept = self.secrets.keep(&definition.name, password.expose());
-            let store = |error: std::io::Error| SourceError::Store {
-                text: format!("the password cannot be kept: {error}"),
-            };
-            definition.replica.password = Some(kept.map_err(store)?);
+            definition.replica.password = Some(kept.map_err(SourceError::of_secret)?);
         }
         let now = clock::now();
         let rate = definition.rate;
@@ -248,12 +245,8 @@ impl Replicas {
         self.consensus
             .propose(Command::RemoveReplica { name })
             .await?;
-        let forgotten = self
-            .secrets
-            .forget(&replica.name, replica.password.as_ref());
-        forgotten.map_err(|error| SourceError::Store {
-            text: format!("the password of the replica cannot be removed: {error}"),
-        })?;
+        self.secrets
+            .forget_replica(&replica.name, replica.password.as_ref())?;
         tracing::info!(
             replica = replica.name,
             source = replica.source,

@@ -6,47 +6,39 @@
 
 mod adding;
 mod again;
-mod agreement;
 mod capture;
 mod change;
 mod changing;
 mod configured;
 mod credentials;
 mod ddl;
-mod ddl_wish;
 mod definition;
-mod difference;
 mod error;
 mod host;
 mod hosted;
 mod login;
 mod logs;
-mod making;
 mod moving;
 mod named;
-mod news;
 mod of_topic;
 mod operations;
 mod reach;
-
 mod reader;
 mod reconciler;
-mod redact;
 mod removal;
 mod running;
 mod same_server;
 mod secrets;
 mod setup;
-mod shell_word;
 mod slot_waits;
 mod status;
-mod trouble;
 mod turns;
 
 use std::{
     collections::BTreeMap,
     path::PathBuf,
     sync::{Arc, Mutex, OnceLock, PoisonError},
+    time::Duration,
 };
 
 use pgcapture_actors::{
@@ -59,36 +51,37 @@ use pgcapture_agreed::{
 };
 use pgcapture_engine::{
     checkpoint::Epoch,
-    cluster::{Source, SourceRecord, State, liveness::NodeReport},
+    cluster::{PROTOCOL_FIFTH, Source, SourceRecord, State, liveness::NodeReport},
     codes,
     fence::ClusterId,
+    log_place::LogPlace,
     slot_mark::SlotMark,
     wal_guard::WalGuard,
 };
 use pgcapture_settings::config::Config;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 pub use self::{
     change::Change,
     changing::Changed,
-    ddl_wish::DdlWish,
-    definition::Definition,
+    definition::{DdlWish, Definition},
     error::SourceError,
     of_topic::{PLUGIN, TopicCapture},
     setup::SourcePlan,
 };
 pub(crate) use self::{
-    error::chain,
-    host::connection,
-    login::is_same_address,
+    error::{chain, trouble, word},
+    login::{connection, is_same_address, split_password},
     operations::FIRST_STATUS_MAX,
-    redact::split_password,
     secrets::Secrets,
     status::{lag, lag_bytes},
 };
 use self::{host::Shared, named::Named, running::Running, slot_waits::SlotWaits, turns::Turns};
 pub use pgcapture_agreed::floors::Floors;
+
+/// Nodes that are alone, or all of one version, agree on it within a second or two.
+const AGREED_MAX: Duration = Duration::from_secs(10);
 
 /// The sources of this node.
 #[derive(Debug)]
@@ -218,8 +211,10 @@ impl Sources {
                 next: "ask where it is captured".to_owned(),
             });
         }
-        let password = self.secrets.locate(&source.name, source.password.as_ref());
-        let config = connection(&source.url, None, password.as_ref())?;
+        let password = source.password.as_ref();
+        let config = self
+            .secrets
+            .connection(&source.name, &source.url, password)?;
         Ok(config.on_primary())
     }
 
@@ -265,6 +260,24 @@ impl Sources {
     /// A panic under the lock leaves the map as it was: go on.
     fn troubles(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Trouble>> {
         self.troubles.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until the nodes can agree on where a log is.
+    async fn wait_for_log(&self, log: &LogPlace) {
+        if *log != LogPlace::Embedded {
+            self.wait_for_protocol(PROTOCOL_FIFTH).await;
+        }
+    }
+
+    /// Waits until the nodes can agree on what a file says: nodes that have just begun, or were
+    /// upgraded, agree on their version a moment later. With older nodes beside them the change is refused,
+    /// and said.
+    pub(crate) async fn wait_for_protocol(&self, version: u32) {
+        let mut state = self.consensus.state();
+        let agreed = state.wait_for(|state| state.protocol() >= version);
+        if timeout(AGREED_MAX, agreed).await.is_err() {
+            tracing::debug!("the nodes have not agreed on the newest version yet");
+        }
     }
 }
 

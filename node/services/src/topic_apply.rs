@@ -17,11 +17,11 @@ use pgcapture_actors::{
 use pgcapture_agreed::logs::Logs;
 use pgcapture_engine::{
     apply::recovery::recovered_until,
-    codes::{self, Explanation, node::BAD_REQUEST},
+    codes::{self, node::BAD_REQUEST},
     log_place::{LogPlace, PulsarTopic, object_name},
 };
 
-use crate::sources::chain;
+use crate::sources::{chain, trouble};
 
 /// So much is read of the end of a server's log.
 const SERVER_LOG_BYTES_MAX: u64 = 256 << 20;
@@ -101,12 +101,4 @@ fn read_end(path: &Path) -> io::Result<Vec<u8>> {
     file.seek(SeekFrom::Start(about.len() - length))?;
     file.take(length).read_to_end(&mut text)?;
     Ok(text)
-}
-
-fn trouble(explanation: &Explanation, text: String) -> Trouble {
-    Trouble {
-        code: explanation.code,
-        text,
-        next: explanation.next.to_owned(),
-    }
 }

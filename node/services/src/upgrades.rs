@@ -33,7 +33,7 @@ use self::journal::Journal;
 pub use self::journal::{Progress, SwitchoverOptions};
 use crate::{
     followers::Followers,
-    sources::{Secrets, SourceError, Sources, connection},
+    sources::{Secrets, SourceError, Sources},
 };
 
 /// The upgrades of this node's sources.
@@ -155,8 +155,8 @@ impl Upgrades {
     }
 
     async fn console(&self, name: &str, pooler: &Pooler) -> Result<PgBouncer, SourceError> {
-        let password = self.secrets.locate(name, pooler.password.as_ref());
-        let config = connection(&pooler.url, None, password.as_ref())?;
+        let password = pooler.password.as_ref();
+        let config = self.secrets.connection(name, &pooler.url, password)?;
         Ok(PgBouncer::connect(&config).await?)
     }
 }

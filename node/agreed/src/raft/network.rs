@@ -23,7 +23,7 @@ use openraft::{
     },
 };
 use pgcapture_engine::{
-    cluster::{Outcome, Spoken},
+    cluster::{Outcome, Spoken, State},
     codes,
 };
 use pgcapture_proto::peer::v1::{
@@ -31,18 +31,18 @@ use pgcapture_proto::peer::v1::{
     propose_response, raft_client::RaftClient, read_index_response,
 };
 use pgcapture_settings::tls;
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::{
     deadline::{late, within},
     snapshot::{Snapshot, SnapshotFile},
-    speech::Speech,
     types::{Peer, SnapshotMeta, Types, Vote, from_bytes},
     wire::{self, Said},
 };
 use crate::{
     peers::{PeerChannel, Peers},
-    store::Identity,
+    store::{Identity, Store},
 };
 
 /// A message between nodes is at most this long: entries of one append, at most one of which may
@@ -66,15 +66,18 @@ pub(super) const PROPOSE_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct Network {
     identity: Identity,
     peers: Peers,
-    speech: Speech,
+    spoken: Spoken,
+    /// Has the version of the protocol that was agreed on.
+    state: watch::Receiver<Arc<State>>,
 }
 
 impl Network {
-    pub(super) const fn new(identity: Identity, peers: Peers, speech: Speech) -> Self {
+    pub(super) fn new(identity: Identity, peers: Peers, spoken: Spoken, store: &Store) -> Self {
         Self {
             identity,
             peers,
-            speech,
+            spoken,
+            state: store.state(),
         }
     }
 
@@ -90,12 +93,12 @@ impl Network {
 
     /// All versions of the protocol that this node takes.
     pub(super) const fn spoken(&self) -> Spoken {
-        self.speech.spoken()
+        self.spoken
     }
 
     /// The version in which it speaks now.
     pub(super) fn said(&self) -> u32 {
-        self.speech.said()
+        self.spoken.said(self.state.borrow().protocol())
     }
 }
 

@@ -24,7 +24,6 @@ use super::{
     pulse::{self, Pulse},
     recover,
     snapshot::Snapshots,
-    speech::Speech,
     together::Together,
     types::Types,
 };
@@ -99,8 +98,7 @@ impl RaftConsensus {
         let snapshots = Snapshots::open(store.directory(), identity.cluster)?;
         let log = Log::open(store.clone());
         let machine = StateMachine::new(store.clone(), snapshots.clone());
-        let speech = Speech::new(spoken, &store);
-        let network = Network::new(identity.clone(), peers.clone(), speech);
+        let network = Network::new(identity.clone(), peers.clone(), spoken, &store);
         let config = Arc::new(config(pace, &identity)?);
         let raft = Raft::new(identity.id, config, network.clone(), log.clone(), machine).await;
         let raft = raft.map_err(RaftError::broken)?;

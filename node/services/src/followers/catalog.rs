@@ -7,7 +7,7 @@ use pgcapture_engine::{cluster::Follower, codes::existing_rows::REPLICA_UNREACHA
 use tokio::time::{Instant, sleep, timeout};
 
 use super::wish::patterns;
-use crate::sources::{Secrets, SourceError, Sources, connection};
+use crate::sources::{Secrets, SourceError, Sources};
 
 /// Pause between two looks at the source's catalog.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -42,8 +42,7 @@ async fn look_on(
     sources: &Sources,
     secrets: &Secrets,
 ) -> Result<Infallible, SourceError> {
-    let password = secrets.locate(&follower.name, follower.password.as_ref());
-    let replica = connection(&follower.url, None, password.as_ref())?;
+    let replica = secrets.connection_of(follower)?;
     let held = patterns(follower);
     loop {
         let source = sources.get(&follower.source)?;

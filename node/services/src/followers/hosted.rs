@@ -10,7 +10,7 @@ use pgcapture_engine::cluster::{Follower, State};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{Followers, catalog, running::Running, worker::Worker};
+use super::{Followers, catalog, status::Running, worker::Worker};
 
 impl Followers {
     /// Serves this node's followers until `stop`. In a cluster they are written to only while the node holds its

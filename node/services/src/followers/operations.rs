@@ -1,13 +1,18 @@
 //! What an operator asks of followers.
 
-use pgcapture_actors::clock;
-use pgcapture_engine::cluster::{
-    Command, Follower, FollowerAction, PROTOCOL_SIXTH, Refusal, ReplicaRefusal,
+use pgcapture_actors::{
+    clock,
+    postgres::{Config, Connection, PgError, Replication, catalog, copy::look},
 };
-use pgcapture_settings::check::Check;
+use pgcapture_engine::{
+    cluster::{Command, Follower, FollowerAction, PROTOCOL_SIXTH, Refusal, ReplicaRefusal, Source},
+    codes,
+    plugin::Plugin,
+};
+use pgcapture_settings::check::{Check, Verdict};
 
-use super::{FollowerWish, Followers, checks};
-use crate::sources::{SourceError, SourcePlan};
+use super::{FollowerWish, Followers, wish::scope};
+use crate::sources::{SourceError, SourcePlan, chain};
 
 /// What adding a follower found, and the follower when it was added.
 #[derive(Clone, Debug)]
@@ -64,7 +69,7 @@ impl Followers {
             .check_named(&wish.follower.url, password)
             .await?;
         let configs = (self.sources.connection_of(&source)?, wish.connection()?);
-        let plan = checks::run(&wish.follower, &source, (&configs.0, &configs.1)).await;
+        let plan = check(&wish.follower, &source, (&configs.0, &configs.1)).await;
         let is_wanted = !plan.has_errors() && !dry_run;
         let checks = plan.checks;
         if !is_wanted {
@@ -150,11 +155,49 @@ impl Followers {
             .propose(Command::RemoveFollower { name })
             .await?;
         let password = follower.password.as_ref();
-        let forgotten = self.secrets.forget(&follower.name, password);
-        forgotten.map_err(|error| SourceError::Store {
-            text: format!("the password of the replica cannot be removed: {error}"),
-        })?;
+        self.secrets.forget_replica(&follower.name, password)?;
         tracing::info!(replica = follower.name, "removed a replica that follows");
         Ok(())
     }
+}
+
+/// Looks whether a database can follow a source; changes nothing. A server that cannot be asked is a failed check.
+async fn check(
+    follower: &Follower,
+    source: &Source,
+    (source_config, config): (&Config, &Config),
+) -> SourcePlan {
+    let mut plan = SourcePlan::default();
+    match look(source_config, config, &scope(follower, source)).await {
+        Ok(findings) => {
+            for finding in findings {
+                match finding.explanation {
+                    Some(problem) => plan.fail(problem, finding.text),
+                    None => plan.passed(finding.text),
+                }
+            }
+        }
+        Err(error) => plan.fail(error.explanation(), chain(&error)),
+    }
+    if plan.has_errors() {
+        return plan;
+    }
+    match plugin(source_config, &source.slot).await {
+        Ok(Some(Plugin::Pglogical)) => {
+            let text = "pglogical_output sends no logical messages, by which a replica hears of rows that it lacks";
+            let check = Check::found(Verdict::Error, &codes::source::SLOT_OTHER_PLUGIN, text);
+            plan.checks.push(
+                check.next("add the database as another source with pgoutput, and follow that"),
+            );
+        }
+        Ok(Some(Plugin::Pgoutput) | None) => {}
+        Err(error) => plan.fail(error.explanation(), chain(&error)),
+    }
+    plan
+}
+
+async fn plugin(config: &Config, slot: &str) -> Result<Option<Plugin>, PgError> {
+    let mut connection = Connection::connect(config, Replication::Off).await?;
+    let slot = catalog::slot(&mut connection, slot).await?;
+    Ok(slot.and_then(|slot| slot.known_plugin()))
 }

@@ -1,9 +1,10 @@
-//! What a follower does, for those who look.
+//! A follower that this node serves, and what it does, for those who look.
 
 use std::time::Duration;
 
-use pgcapture_actors::agent::Trouble;
-use pgcapture_engine::{checkpoint::Checkpoint, copy::CopyProgress};
+use pgcapture_actors::{agent::Trouble, log::gate::Gate, supervise::Task};
+use pgcapture_engine::{checkpoint::Checkpoint, cluster::Follower, copy::CopyProgress};
+use tokio::sync::watch;
 
 /// Where a follower stands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,6 +67,37 @@ impl FollowerStatus {
         Self {
             state,
             ..Self::default()
+        }
+    }
+}
+
+/// What runs, and what it was started for. Its drop ends it, without harm: what is not committed is not there.
+#[derive(Debug)]
+pub(super) struct Running {
+    pub(super) follower: Follower,
+    pub(super) status: watch::Receiver<FollowerStatus>,
+    pub(super) copy: watch::Receiver<CopyProgress>,
+    pub(super) gate: Gate,
+    pub(super) _task: Task<()>,
+    pub(super) _catalog: Task<()>,
+}
+
+impl Running {
+    /// Tells whether it does what is wanted now. That its copy is there it knows by itself.
+    pub(super) fn fits(&self, wanted: &Follower) -> bool {
+        let wanted = Follower {
+            is_copied: self.follower.is_copied,
+            ..wanted.clone()
+        };
+        self.follower == wanted
+    }
+
+    pub(super) fn status(&self) -> FollowerStatus {
+        let status = self.status.borrow().clone();
+        let is_copying = status.state == FollowerState::Copying && status.applied.is_none();
+        FollowerStatus {
+            copy: is_copying.then(|| *self.copy.borrow()),
+            ..status
         }
     }
 }

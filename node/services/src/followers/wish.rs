@@ -2,12 +2,12 @@
 
 use pgcapture_actors::{copy::Scope, postgres};
 use pgcapture_engine::{
-    cluster::{ConflictRule, Follower, SecretRef, Source, check_name},
+    cluster::{Follower, Source, check_name},
     lsn::PgTime,
     table_pattern::TablePattern,
 };
 
-use crate::sources::{SourceError, connection, split_password};
+use crate::sources::{SourceError, connection, split_password, word};
 
 /// A checked wish. Its `Debug` shows no password: the url has none, the inline one is a `Secret`.
 #[derive(Clone, Debug)]
@@ -31,25 +31,12 @@ impl FollowerWish {
         tables: &[String],
         on_conflict: &str,
     ) -> Result<Self, SourceError> {
-        let invalid = |text: String| SourceError::Invalid { text };
-        check_name("replica", name).map_err(|error| invalid(error.to_string()))?;
+        check_name("replica", name).map_err(SourceError::invalid)?;
         for pattern in tables {
-            TablePattern::parse(pattern).map_err(|error| invalid(error.to_string()))?;
+            TablePattern::parse(pattern).map_err(SourceError::invalid)?;
         }
-        let on_conflict = match on_conflict {
-            "" => ConflictRule::default(),
-            word => {
-                let rule: Result<ConflictRule, _> = word.parse();
-                rule.map_err(|error| invalid(error.to_string()))?
-            }
-        };
-        let password = match password.trim() {
-            "" => None,
-            text => {
-                let reference: Result<SecretRef, _> = text.parse();
-                Some(reference.map_err(|error| invalid(error.to_string()))?)
-            }
-        };
+        let on_conflict = word(on_conflict)?.unwrap_or_default();
+        let password = word(password.trim())?;
         let (url, inline) = split_password(url)?;
         Ok(Self {
             is_whole: false,

@@ -21,7 +21,7 @@ use pgcapture_engine::{
     backoff::Backoff,
     checkpoint::Checkpoint,
     cluster::{Command, Follower, FollowerAction},
-    codes::{self, Explanation, initial_copy::LOG_TOO_YOUNG},
+    codes::{self, initial_copy::LOG_TOO_YOUNG},
     copy::{CopyProgress, PIECE_BYTES},
     lsn::{Lsn, PgTime},
 };
@@ -35,7 +35,7 @@ use super::{
     upstream::FollowedSource,
     wish::{patterns, scope},
 };
-use crate::sources::{Secrets, SourceError, Sources, chain, connection};
+use crate::sources::{Secrets, SourceError, Sources, chain, trouble};
 
 /// First pause after something has failed.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
@@ -100,10 +100,9 @@ impl Worker {
     }
 
     fn target(&self) -> Result<postgres::Config, Trouble> {
-        let Follower { name, url, .. } = &self.follower;
-        let password = self.secrets.locate(name, self.follower.password.as_ref());
-        let config = connection(url, None, password.as_ref());
-        config.map_err(|error| trouble(error.explanation, error.text))
+        self.secrets
+            .connection_of(&self.follower)
+            .map_err(of_source)
     }
 
     /// Returns the subscription that keeps the log for the replica.
@@ -331,14 +330,6 @@ impl Look {
             trouble.next, self.replica
         );
         Trouble { next, ..trouble }
-    }
-}
-
-fn trouble(explanation: &'static Explanation, text: String) -> Trouble {
-    Trouble {
-        code: explanation.code,
-        text,
-        next: explanation.next.to_owned(),
     }
 }
 

@@ -4,12 +4,12 @@ use std::ops::Deref;
 
 use pgcapture_actors::postgres;
 use pgcapture_engine::{
-    cluster::{Replica, SecretRef, check_name},
+    cluster::{Replica, check_name},
     lsn::PgTime,
 };
 use pgcapture_settings::config::{ReplicaSection, parse_kind};
 
-use crate::sources::{SourceError, connection, split_password};
+use crate::sources::{SourceError, connection, split_password, word};
 
 /// A checked wish: the replica as the state would keep it, and what only the adding of it needs. Its `Debug` shows no
 /// password: the url has none, the inline one is a `Secret`.
@@ -40,25 +40,20 @@ impl ReplicaDefinition {
     ///
     /// [`SourceError::Invalid`] says what to correct, never repeating a secret.
     pub fn new(name: &str, section: ReplicaSection, password: &str) -> Result<Self, SourceError> {
-        let invalid = |text: String| SourceError::Invalid { text };
-        check_name("replica", name).map_err(|error| invalid(error.to_string()))?;
+        check_name("replica", name).map_err(SourceError::invalid)?;
         if section.url.trim().is_empty() {
-            return Err(invalid("a replica needs a url".to_owned()));
+            return Err(SourceError::invalid("a replica needs a url"));
         }
         let (url, inline) = split_password(&section.url)?;
         if section.source.is_empty() {
-            return Err(invalid("a replica needs the name of its source".to_owned()));
+            return Err(SourceError::invalid(
+                "a replica needs the name of its source",
+            ));
         }
-        let reference = match password.trim() {
-            "" => section.password,
-            text => Some(
-                text.parse::<SecretRef>()
-                    .map_err(|error| invalid(error.to_string()))?,
-            ),
-        };
+        let reference = word(password.trim())?.or(section.password);
         let kind = parse_kind(&section.kind).ok_or_else(|| {
             let kind = &section.kind;
-            invalid(format!(
+            SourceError::invalid(format!(
                 "\"{kind}\" is no kind of replica; use standby, source or logical"
             ))
         })?;

@@ -14,7 +14,7 @@ use pgcapture_agreed::routes::Routes;
 use pgcapture_engine::{cluster::Replica, history::History, table_pattern::TablePattern};
 use pgcapture_settings::config::Config;
 
-use crate::sources::{Secrets, connection};
+use crate::sources::Secrets;
 
 /// Makes the reader of rows; it connects when it is asked. A larger row than the limit is an error,
 /// as it is for the source's agent.
@@ -42,10 +42,10 @@ struct Login {
 
 impl ReplicaConfigs for Login {
     fn config(&self, replica: &Replica) -> Result<postgres::Config, String> {
-        let password = self
+        let password = replica.password.as_ref();
+        let config = self
             .secrets
-            .locate(&replica.name, replica.password.as_ref());
-        let config = connection(&replica.url, None, password.as_ref());
+            .connection(&replica.name, &replica.url, password);
         config.map_err(|error| error.to_string())
     }
 

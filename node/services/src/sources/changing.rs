@@ -24,8 +24,8 @@ use pgcapture_settings::check::{Check, Verdict};
 use super::{
     Change, Secrets, SourceError, SourcePlan, Sources,
     capture::wait_until_read,
-    chain, host,
-    login::{is_same_address, with_user},
+    chain,
+    login::{connection, is_same_address, with_user},
     same_server,
 };
 
@@ -175,7 +175,7 @@ impl Wanted {
             ..
         } = &self.source;
         let password = secrets.locate(name, password.as_ref());
-        Ok(host::connection(url, self.inline.as_ref(), password.as_ref())?.on_primary())
+        Ok(connection(url, self.inline.as_ref(), password.as_ref())?.on_primary())
     }
 }
 

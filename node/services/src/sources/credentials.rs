@@ -106,11 +106,10 @@ impl Sources {
         if self.consensus.state().borrow().nodes.len() <= 1 {
             return Ok(());
         }
-        Err(SourceError::Invalid {
-            text: "in a cluster a password is given as env:NAME or file:/path, which every node \
-                   must be able to read: --password"
-                .to_owned(),
-        })
+        Err(SourceError::invalid(
+            "in a cluster a password is given as env:NAME or file:/path, which every node \
+                   must be able to read: --password",
+        ))
     }
 
     /// Returns where a password is that some source or replica has.

@@ -1,19 +1,23 @@
 //! What a user asked to capture, with everything filled in and the password taken out.
 
-use std::ops::Deref;
+use std::{ops::Deref, str::FromStr};
 
 use pgcapture_actors::postgres;
 use pgcapture_engine::{
     checkpoint::Epoch,
-    cluster::{Origin, SecretRef, Source, SourceRecord, check_name},
+    cluster::{Origin, Source, SourceRecord, check_name},
     log_place::LogPlace,
     lsn::PgTime,
-    plugin::{Plugin, UnknownPlugin},
+    plugin::Plugin,
     reader_choice::ReaderWish,
 };
 use pgcapture_settings::config::{SourceSection, default_publication, default_slot};
 
-use super::{DdlWish, SourceError, host, redact::split_password};
+use super::{
+    SourceError,
+    error::word,
+    login::{connection, split_password},
+};
 
 /// Names of slots and publications end here in PostgreSQL.
 const NAME_BYTES_MAX: usize = 63;
@@ -86,30 +90,23 @@ impl Definition {
         password: &str,
         origin: Origin,
     ) -> Result<Self, SourceError> {
-        let invalid = |text: String| SourceError::Invalid { text };
         let said = Said::of(&section, origin);
-        check_name("source", name).map_err(|error| invalid(error.to_string()))?;
+        check_name("source", name).map_err(SourceError::invalid)?;
         let or = |text: String, default: String| if text.is_empty() { default } else { text };
         let stream = or(section.stream, name.to_owned());
-        check_name("stream", &stream).map_err(|error| invalid(error.to_string()))?;
+        check_name("stream", &stream).map_err(SourceError::invalid)?;
         let is_followed = section.log.as_ref().is_some_and(LogPlace::is_followed);
         let (url, inline) = match (section.url.trim(), is_followed) {
             ("", true) => (String::new(), None),
-            ("", false) => return Err(invalid("a source needs a url".to_owned())),
+            ("", false) => return Err(SourceError::invalid("a source needs a url")),
             (_, true) => {
                 let text = "a log that somebody else writes has no database here: leave the url out, or \"follow:\"";
-                return Err(invalid(text.to_owned()));
+                return Err(SourceError::invalid(text));
             }
             (url, false) => split_password(url)?,
         };
         let own = |name: String| if is_followed { String::new() } else { name };
-        let reference = match password.trim() {
-            "" => section.password,
-            text => Some(
-                text.parse::<SecretRef>()
-                    .map_err(|e| invalid(e.to_string()))?,
-            ),
-        };
+        let reference = word(password.trim())?.or(section.password);
         let source = Source {
             name: name.to_owned(),
             stream,
@@ -155,17 +152,16 @@ impl Definition {
     fn check_postgres_names(&self) -> Result<(), SourceError> {
         let is_slot = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
         if !self.slot.chars().all(is_slot) || self.slot.len() > NAME_BYTES_MAX {
-            return Err(SourceError::Invalid {
-                text: format!(
-                    "\"{}\" cannot name a slot: use up to {NAME_BYTES_MAX} of a-z, 0-9 and \"_\"",
-                    self.slot
-                ),
-            });
+            return Err(SourceError::invalid(format!(
+                "\"{}\" cannot name a slot: use up to {NAME_BYTES_MAX} of a-z, 0-9 and \"_\"",
+                self.slot
+            )));
         }
         if self.publication.len() > NAME_BYTES_MAX {
-            return Err(SourceError::Invalid {
-                text: format!("\"{}\" is too long for a publication", self.publication),
-            });
+            return Err(SourceError::invalid(format!(
+                "\"{}\" is too long for a publication",
+                self.publication
+            )));
         }
         Ok(())
     }
@@ -182,10 +178,7 @@ impl Definition {
     ///
     /// [`SourceError::Invalid`] for one that is not read.
     pub fn with_plugin(self, name: &str) -> Result<Self, SourceError> {
-        let plugin = (!name.is_empty()).then(|| name.parse()).transpose();
-        let plugin = plugin.map_err(|error: UnknownPlugin| SourceError::Invalid {
-            text: error.to_string(),
-        })?;
+        let plugin = word(name)?;
         Ok(Self { plugin, ..self })
     }
 
@@ -219,7 +212,7 @@ impl Definition {
     /// Returns where to connect to, with the password: to the server where slots are made.
     pub(super) fn connection(&self) -> Result<postgres::Config, SourceError> {
         let (inline, password) = (self.inline.as_ref(), self.password.as_ref());
-        Ok(host::connection(&self.url, inline, password)?.on_primary())
+        Ok(connection(&self.url, inline, password)?.on_primary())
     }
 
     /// Returns the source as the state keeps it.
@@ -231,5 +224,45 @@ impl Definition {
         self.record.source.created_at = created_at;
         self.record.source.owns_publication = owns_publication;
         self.record
+    }
+}
+
+/// What is wanted of a source's DDL.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DdlWish {
+    /// Nothing is made for it. What records it already is published all the same.
+    #[default]
+    Off,
+    /// It is captured where that is possible.
+    Auto,
+    /// Without it there is no source.
+    Require,
+}
+
+impl DdlWish {
+    /// Returns the word for it.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Off => "off",
+            Self::Auto => "auto",
+            Self::Require => "require",
+        }
+    }
+}
+
+impl FromStr for DdlWish {
+    type Err = SourceError;
+
+    /// Nothing said is what older clients say, who show their users no such statements.
+    fn from_str(text: &str) -> Result<Self, SourceError> {
+        match text {
+            "" | "off" => Ok(Self::Off),
+            "auto" => Ok(Self::Auto),
+            "require" => Ok(Self::Require),
+            other => Err(SourceError::invalid(format!(
+                "ddl is auto, off or require, not \"{other}\""
+            ))),
+        }
     }
 }

@@ -1,6 +1,13 @@
 //! Why an operation on a source fails, and what to do about it.
 
-use pgcapture_actors::{agent::HostError, consensus::ProposeError, postgres::PgError};
+use std::{fmt::Display, str::FromStr};
+
+use pgcapture_actors::{
+    agent::{HostError, Trouble},
+    consensus::ProposeError,
+    log::LogError,
+    postgres::PgError,
+};
 use pgcapture_engine::{
     cluster::{Refusal, ReplicaRefusal},
     codes::{self, Explanation},
@@ -71,6 +78,12 @@ pub enum SourceError {
 }
 
 impl SourceError {
+    /// The wish makes no sense.
+    pub(crate) fn invalid(what: impl Display) -> Self {
+        let text = what.to_string();
+        Self::Invalid { text }
+    }
+
     /// The file of a password cannot be written or removed.
     pub(crate) fn of_secret(error: std::io::Error) -> Self {
         let text = format!("the password cannot be kept: {error}");
@@ -157,6 +170,12 @@ impl From<ProposeError> for SourceError {
     }
 }
 
+/// Reads what somebody says by a word; nothing for an empty text.
+pub(crate) fn word<T: FromStr<Err: Display>>(text: &str) -> Result<Option<T>, SourceError> {
+    let said = (!text.is_empty()).then(|| text.parse()).transpose();
+    said.map_err(SourceError::invalid)
+}
+
 /// Joins the causes of an error; `Display` of an error does not repeat its source.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
@@ -166,4 +185,46 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
         source = cause.source();
     }
     text
+}
+
+/// What is wrong, as a status tells it.
+pub(crate) fn trouble(explanation: &Explanation, text: String) -> Trouble {
+    Trouble {
+        code: explanation.code,
+        text,
+        next: explanation.next.to_owned(),
+    }
+}
+
+pub(super) fn log_trouble(error: &LogError) -> Trouble {
+    trouble(log_explanation(error), chain(error))
+}
+
+/// Returns the code of a log that cannot be opened or removed.
+fn log_explanation(error: &LogError) -> &'static Explanation {
+    match error {
+        LogError::InUse { .. } => &codes::node::DATA_DIR_IN_USE,
+        LogError::NewerVersion { .. } => &codes::node::NEWER_STORE,
+        LogError::Pulsar(error) => error.explanation(),
+        LogError::Io { .. } | LogError::Away { .. } | LogError::Closed { .. } => {
+            &codes::node::STORE_FAILED
+        }
+        LogError::Corrupt { .. }
+        | LogError::Fenced { .. }
+        | LogError::Removed { .. }
+        | LogError::OutOfOrder { .. } => &codes::node::LOG_DAMAGED,
+    }
+}
+
+pub(super) fn propose_trouble(error: &ProposeError) -> Trouble {
+    trouble(error.explanation(), error.text())
+}
+
+/// Writes a word of a next step so that a shell hands it on as it is.
+pub(super) fn shell_word(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@,=+%".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', "'\\''"))
 }

@@ -1,6 +1,9 @@
 //! What a source's agent gets from this node: the way to PostgreSQL and the agreed state.
 
-use std::sync::Arc;
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use async_trait::async_trait;
 use pgcapture_actors::{
@@ -14,13 +17,41 @@ use pgcapture_engine::{
         Command, Gap, LetGo, PROTOCOL_FOURTH, PROTOCOL_SECOND, PROTOCOL_THIRD, Replica,
         ReplicaKind, SecretRef, Source,
     },
-    codes,
     confirm::Origin,
     coverage::Wish,
     history::History,
 };
 
-use super::{news::News, secrets::Secrets};
+use super::{login::connection, secrets::Secrets};
+
+/// It is taken every second: more is left out, the oldest first.
+const NEWS_MAX: usize = 1_000;
+
+/// What agents did by themselves, each with its source, until the node's memory of events takes it. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(super) struct News {
+    told: Arc<Mutex<VecDeque<(String, String)>>>,
+}
+
+impl News {
+    pub(super) fn tell(&self, source: &str, text: String) {
+        let mut told = self.lock();
+        if told.len() >= NEWS_MAX {
+            told.pop_front();
+        }
+        told.push_back((source.to_owned(), text));
+    }
+
+    /// Returns what was told since the last call, the oldest first.
+    pub(super) fn take(&self) -> Vec<(String, String)> {
+        self.lock().drain(..).collect()
+    }
+
+    /// A panic under the lock leaves a list that can be read: go on.
+    fn lock(&self) -> std::sync::MutexGuard<'_, VecDeque<(String, String)>> {
+        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// What all agents of a node share. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -72,9 +103,7 @@ impl SourceHost {
             owns_publication: source.owns_publication,
         }
     }
-}
 
-impl SourceHost {
     async fn agree(&self, what: &str, command: Command) -> Result<(), HostError> {
         match self.consensus.propose(command).await {
             Ok(_) => Ok(()),
@@ -96,14 +125,9 @@ impl AgentHost for SourceHost {
         let state = Arc::clone(&self.consensus.state().borrow());
         let is_ours = |it: &&Replica| it.source == self.name && it.kind == ReplicaKind::Standby;
         let way = |it: &Replica| {
-            let password = self
-                .shared
-                .replica_secrets
-                .locate(&it.name, it.password.as_ref());
-            (
-                it.name.clone(),
-                connection(&it.url, None, password.as_ref()),
-            )
+            let secrets = &self.shared.replica_secrets;
+            let config = secrets.connection(&it.name, &it.url, it.password.as_ref());
+            (it.name.clone(), config)
         };
         state.replicas.values().filter(is_ours).map(way).collect()
     }
@@ -228,34 +252,4 @@ impl AgentHost for SourceHost {
         };
         self.agree("what is let go", command).await
     }
-}
-
-/// Returns how to connect, with the password that stood in the url, or the one that the reference
-/// leads to now.
-pub(crate) fn connection(
-    url: &str,
-    inline: Option<&postgres::Secret>,
-    password: Option<&SecretRef>,
-) -> Result<postgres::Config, HostError> {
-    let config = postgres::Config::parse(url).map_err(|error| HostError {
-        explanation: error.explanation(),
-        text: error.to_string(),
-    })?;
-    let config = match config.key_password_reference().cloned() {
-        Some(reference) => config.with_key_password(read(&reference)?),
-        None => config,
-    };
-    Ok(match (inline, password) {
-        (Some(password), _) => config.with_password(password.clone()),
-        (None, Some(reference)) => config.with_password(read(reference)?),
-        (None, None) => config,
-    })
-}
-
-fn read(reference: &SecretRef) -> Result<postgres::Secret, HostError> {
-    let secret = pgcapture_settings::config::read_secret(reference).map_err(|error| HostError {
-        explanation: &codes::config::SECRET,
-        text: error.to_string(),
-    })?;
-    Ok(postgres::Secret::new(secret))
 }

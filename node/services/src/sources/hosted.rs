@@ -32,11 +32,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Sources,
+    error::{propose_trouble, trouble},
     host::SourceHost,
     logs::STARTS_MAX,
     reconciler::{Hosting, reconcile_until},
     running::Running,
-    trouble::{propose_trouble, trouble},
 };
 
 /// An agent that does not drain within this time is dropped: its epoch keeps it harmless.

@@ -1,8 +1,60 @@
-//! The address of a source: whether two are the same, and how another role comes in.
+//! The address of a database: how its password is taken out and put in again, whether two are the same, and how
+//! another role comes in.
+//!
+//! No password reaches state, logs, errors or answers. What an address means is known in one place, [`Config`]; an
+//! address that it cannot read is refused, never kept.
 
-use pgcapture_actors::postgres::Config;
+use pgcapture_actors::{
+    agent::HostError,
+    postgres::{Config, Secret},
+};
+use pgcapture_engine::{cluster::SecretRef, codes};
 
-use super::{error::SourceError, redact::split_password};
+use super::error::SourceError;
+
+/// Splits an address into a URL without a password, and the password. The URL leads to the same server
+/// with the same login.
+///
+/// # Errors
+///
+/// [`SourceError`] when nobody could connect with it; it does not repeat the address.
+pub(crate) fn split_password(address: &str) -> Result<(String, Option<Secret>), SourceError> {
+    let split = Config::split_password(address.trim());
+    split.map_err(|error| SourceError::Postgres {
+        explanation: error.explanation(),
+        text: error.to_string(),
+    })
+}
+
+/// Returns how to connect, with the password that stood in the url, or the one that the reference
+/// leads to now.
+pub(crate) fn connection(
+    url: &str,
+    inline: Option<&Secret>,
+    password: Option<&SecretRef>,
+) -> Result<Config, HostError> {
+    let config = Config::parse(url).map_err(|error| HostError {
+        explanation: error.explanation(),
+        text: error.to_string(),
+    })?;
+    let config = match config.key_password_reference().cloned() {
+        Some(reference) => config.with_key_password(read(&reference)?),
+        None => config,
+    };
+    Ok(match (inline, password) {
+        (Some(password), _) => config.with_password(password.clone()),
+        (None, Some(reference)) => config.with_password(read(reference)?),
+        (None, None) => config,
+    })
+}
+
+fn read(reference: &SecretRef) -> Result<Secret, HostError> {
+    let secret = pgcapture_settings::config::read_secret(reference).map_err(|error| HostError {
+        explanation: &codes::config::SECRET,
+        text: error.to_string(),
+    })?;
+    Ok(Secret::new(secret))
+}
 
 /// Tells whether two addresses say the same; earlier versions kept them as they were typed.
 pub(crate) fn is_same_address(one: &str, other: &str) -> bool {

@@ -12,7 +12,7 @@ use pgcapture_engine::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Sources, reconciler::RETRY_AFTER, trouble::log_trouble};
+use super::{Sources, error::log_trouble, reconciler::RETRY_AFTER};
 
 /// Agents that are started, and logs that are opened, side by side: each agent waits for the others to
 /// agree, each log for its disk.

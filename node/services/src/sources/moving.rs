@@ -71,9 +71,7 @@ impl Sources {
         if to.is_followed() || !self.get(name)?.has_database() {
             let text =
                 "a log that somebody else writes is not moved: add another source with follow:";
-            return Err(SourceError::Invalid {
-                text: text.to_owned(),
-            });
+            return Err(SourceError::invalid(text));
         }
         self.wait_for_protocol(PROTOCOL_SIXTH).await;
         let state = Arc::clone(&self.consensus.state().borrow());

@@ -60,9 +60,8 @@ impl TopicCapture {
         section: &SourceSection,
         origin: Origin,
     ) -> Result<Vec<Definition>, SourceError> {
-        let invalid = |text| SourceError::Invalid { text };
         let topic = PulsarTopic::new(&self.service, &self.topic);
-        let topic = topic.map_err(|error| invalid(error.to_string()))?;
+        let topic = topic.map_err(SourceError::invalid)?;
         let mut section = SourceSection {
             slot: self.name(),
             publication: self.name(),

@@ -14,7 +14,7 @@ use pgcapture_engine::{cluster::Source, codes::source as codes};
 use pgcapture_settings::check::{Check, Verdict};
 use tokio::time::timeout;
 
-use super::{Change, SourceError, SourcePlan, shell_word::shell_word};
+use super::{Change, SourceError, SourcePlan, error::shell_word};
 
 /// The old address is asked for this long who it is; it may be gone.
 const OLD_SERVER_MAX: Duration = Duration::from_secs(3);

@@ -10,8 +10,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pgcapture_engine::cluster::SecretRef;
-use pgcapture_settings::config::Config;
+use pgcapture_actors::{agent::HostError, postgres};
+use pgcapture_engine::cluster::{Follower, SecretRef};
+use pgcapture_settings::config::{Config, read_secret};
+
+use super::{SourceError, login::connection};
 
 /// The directory of secrets.
 #[derive(Clone, Debug)]
@@ -56,7 +59,7 @@ impl Secrets {
     /// Returns the password that we keep, if the reference leads to it.
     pub(crate) fn kept(&self, name: &str, reference: Option<&SecretRef>) -> Option<String> {
         let own = self.reference(&self.file_of(name, reference)?);
-        pgcapture_settings::config::read_secret(&own).ok()
+        read_secret(&own).ok()
     }
 
     /// Returns where a password is now.
@@ -64,6 +67,36 @@ impl Secrets {
         let own = self.file_of(name, reference);
         own.map(|file| self.reference(&file))
             .or_else(|| reference.cloned())
+    }
+
+    /// Returns how to connect to an address, with the password that its reference leads to now.
+    pub(crate) fn connection(
+        &self,
+        name: &str,
+        url: &str,
+        reference: Option<&SecretRef>,
+    ) -> Result<postgres::Config, HostError> {
+        connection(url, None, self.locate(name, reference).as_ref())
+    }
+
+    /// Returns where a follower is, with its password.
+    pub(crate) fn connection_of(
+        &self,
+        follower: &Follower,
+    ) -> Result<postgres::Config, SourceError> {
+        Ok(self.connection(&follower.name, &follower.url, follower.password.as_ref())?)
+    }
+
+    /// Forgets the password of a replica that was removed.
+    pub(crate) fn forget_replica(
+        &self,
+        name: &str,
+        reference: Option<&SecretRef>,
+    ) -> Result<(), SourceError> {
+        self.forget(name, reference)
+            .map_err(|error| SourceError::Store {
+                text: format!("the password of the replica cannot be removed: {error}"),
+            })
     }
 
     /// Forgets a password that we kept; others' files are left alone. Idempotent.
@@ -155,10 +188,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let secrets = Secrets::new(directory.path().join("secrets"));
         let reference = secrets.keep("shop", "hunter2").unwrap();
-        assert_eq!(
-            pgcapture_settings::config::read_secret(&reference).unwrap(),
-            "hunter2"
-        );
+        assert_eq!(read_secret(&reference).unwrap(), "hunter2");
         let path = directory.path().join("secrets/shop");
         let mode = fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
@@ -168,10 +198,7 @@ mod tests {
             Some("other")
         );
         assert_eq!(secrets.kept("two", Some(&reference)), None);
-        assert_eq!(
-            pgcapture_settings::config::read_secret(&reference).unwrap(),
-            "other"
-        );
+        assert_eq!(read_secret(&reference).unwrap(), "other");
         secrets
             .forget("shop", Some(&SecretRef::Env("X".to_owned())))
             .unwrap();
@@ -201,19 +228,13 @@ mod tests {
         fs::write(folder.path().join("before/node.redb"), "").unwrap();
         fs::rename(folder.path().join("before"), folder.path().join("after")).unwrap();
         let moved = at("after").locate("shop", Some(&reference)).unwrap();
-        assert_eq!(
-            pgcapture_settings::config::read_secret(&moved).unwrap(),
-            "hunter2"
-        );
+        assert_eq!(read_secret(&moved).unwrap(), "hunter2");
 
         // A copy beside the first one has its own; what an operator wrote to a folder of that name is his.
         let copy = at("copy");
         copy.keep("shop", "other").unwrap();
         let found = copy.locate("shop", Some(&moved)).unwrap();
-        assert_eq!(
-            pgcapture_settings::config::read_secret(&found).unwrap(),
-            "other"
-        );
+        assert_eq!(read_secret(&found).unwrap(), "other");
         let given = at("operator").keep("shop", "given").unwrap();
         assert_eq!(copy.locate("shop", Some(&given)), Some(given));
 

@@ -4,30 +4,36 @@
 //! publication existed fails for good up to PostgreSQL 17. Every statement is in the plan, so that
 //! it can be shown before it runs.
 
-use pgcapture_actors::postgres::{
-    Config, Connection, PgError, Replication,
-    catalog::{
-        PreflightRequest, SlotState, SourceRequest, drop_slot, pglogical::drop_set, plan_source,
-        preflight, server_info, standbys, try_replication,
+use pgcapture_actors::{
+    log::pulsar::{PulsarError, TopicLook},
+    postgres::{
+        Config, Connection, PgError, Replication,
+        catalog::{
+            self, PreflightRequest, SlotState, SourceRequest, Standbys, drop_slot,
+            pglogical::{self, drop_set},
+            plan_source, preflight, server_info, standbys, try_replication,
+        },
+        ddl::{
+            DdlCapture, DdlRecorder, REMOVE, change_ddl_capture, ddl_capture, install_with_source,
+            publish_ddl, refusal_of_ddl_capture,
+        },
+        quote_ident,
     },
-    ddl::{REMOVE, change_ddl_capture},
-    quote_ident,
 };
 use pgcapture_engine::{
     codes::{self, Explanation, gateway, source},
+    coverage::OWN_SCHEMA,
+    fence::APPLICATION_PREFIX,
+    log_place::PulsarTopic,
     plugin::Plugin,
+    topic_policy::TopicRisk,
 };
 use pgcapture_settings::check::{Check, Verdict};
 use tokio_util::sync::CancellationToken;
 
-use super::{Definition, SourceError, chain};
+use super::{DdlWish, Definition, SourceError, chain};
 
-mod ddl;
-mod missing;
-mod pglogical;
-mod standbys;
 mod tables;
-mod topic;
 
 /// The pattern that every table matches.
 const ALL_TABLES: &str = "*.*";
@@ -103,6 +109,178 @@ impl SourcePlan {
     pub(crate) fn fail(&mut self, problem: &'static Explanation, text: impl Into<String>) {
         let check = Check::found(Verdict::Error, problem, text);
         self.checks.push(check);
+    }
+
+    /// Plans what records DDL and brings it into the stream, before the slot is made.
+    async fn plan_ddl(
+        &mut self,
+        connection: &mut Connection,
+        definition: &Definition,
+        found: &catalog::SourcePlan,
+    ) -> Result<(), PgError> {
+        if definition.ddl == DdlWish::Off {
+            return Ok(());
+        }
+        let name = &definition.publication;
+        let now = ddl_capture(connection, name).await?;
+        let mut planned = found.coverage.publishable();
+        let is_published = now.is_published || planned.any(|table| table.schema == OWN_SCHEMA);
+        let is_recorded = now.recorder != DdlRecorder::Nobody;
+        let refusal = if is_published && is_recorded {
+            None
+        } else if is_recorded || (found.publication.is_some() && !is_published) {
+            // Others may read one that is there.
+            Some(format!(
+                "publication \"{name}\" does not hold pgcapture.ddl_logs"
+            ))
+        } else {
+            refusal_of_ddl_capture(connection).await?
+        };
+        if let Some(refusal) = refusal {
+            self.tell_missing_ddl(definition, now, &refusal);
+            return Ok(());
+        }
+        if !is_recorded {
+            let at = self.sql.len() - usize::from(self.makes_slot);
+            let publish = (!is_published).then(|| publish_ddl(name));
+            let statements = std::iter::once(install_with_source()).chain(publish);
+            self.sql.splice(at..at, statements);
+            self.makes_ddl_capture = true;
+        }
+        self.passed(
+            "statements that change the schema are captured, with `--ddl` in `pgcapture tail`",
+        );
+        Ok(())
+    }
+
+    fn tell_missing_ddl(&mut self, definition: &Definition, now: DdlCapture, refusal: &str) {
+        let verdict = match definition.ddl {
+            DdlWish::Require => Verdict::Error,
+            DdlWish::Auto | DdlWish::Off => Verdict::Note,
+        };
+        let next = if now.recorder == DdlRecorder::Nobody {
+            source::DDL_MISSING
+                .next
+                .replace(source::NAME, &definition.name)
+        } else {
+            format!(
+                "as an administrator: {};",
+                publish_ddl(&definition.publication)
+            )
+        };
+        let text = format!("statements that change the schema are not captured: {refusal}");
+        let check = Check::found(verdict, &source::DDL_MISSING, text).next(next);
+        self.checks.push(check);
+    }
+
+    /// Tries the plugin and plans its replication set, which like the publication comes before the slot.
+    async fn plan_pglogical(
+        &mut self,
+        definition: &Definition,
+        config: &Config,
+    ) -> Result<(), PgError> {
+        let (slot, publication) = (definition.slot.as_str(), &definition.publication);
+        let mut connection = Connection::connect(config, Replication::Off).await?;
+        let selection = pglogical::selection(&mut connection, slot).await?;
+        let unfit = pglogical::unfit(&mut connection, &self.tables).await?;
+        let existing = (!self.makes_slot).then_some(slot);
+        if let Err(problem) = pglogical::try_plugin(connection, existing, &selection).await {
+            self.fail(problem.explanation(), problem.to_string());
+            return Ok(());
+        }
+        let at = self.sql.len() - usize::from(self.makes_slot);
+        let Some(set) = &selection.set else {
+            let text = "this build of pglogical_output sends every table, whatever is asked for, and no TRUNCATE";
+            self.warn(&source::PGLOGICAL_TABLES, text);
+            if self.makes_publication {
+                self.sql
+                    .insert(at, pglogical::by_partition_sql(publication));
+            }
+            return Ok(());
+        };
+        if let Some(first) = unfit.first() {
+            let count = unfit.len();
+            let text = format!(
+                "pglogical does not take {count} table(s) whose replica identity is no index, such as {first}"
+            );
+            self.fail(&source::PGLOGICAL_TABLES, text);
+        }
+        let text = "pglogical lets a captured table be dropped only with CASCADE";
+        self.warn(&source::PGLOGICAL_TABLES, text);
+        let statements = [
+            pglogical::create_set_sql(set),
+            pglogical::mirror_sql(set, publication),
+        ];
+        self.sql.splice(at..at, statements);
+        Ok(())
+    }
+
+    /// Warns when commits may wait for what reads the slot.
+    fn judge_standbys(&mut self, standbys: &Standbys) {
+        if !standbys.part(APPLICATION_PREFIX).is_counted() {
+            return;
+        }
+        let text = format!(
+            "synchronous_standby_names = '{}' makes every client that reads WAL a synchronous \
+                 standby, pgcapture too: commits may wait for it",
+            standbys.setting
+        );
+        let next = standbys.remedy(APPLICATION_PREFIX);
+        let check = Check::found(Verdict::Warning, &source::SYNCHRONOUS, text).next(next);
+        self.checks.push(check);
+    }
+
+    /// Takes in what was found at the brokers.
+    pub(crate) fn judge_topic(
+        &mut self,
+        topic: &PulsarTopic,
+        look: &Result<TopicLook, PulsarError>,
+    ) {
+        let look = match look {
+            Ok(look) => look,
+            Err(error) => return self.fail(error.explanation(), error.to_string()),
+        };
+        let name = topic.full_name();
+        match look.last {
+            Some(last) if self.makes_slot => {
+                let text =
+                    format!("{name} holds changes up to {last}, and a new slot begins behind them");
+                self.fail(&codes::pulsar::OCCUPIED, text);
+            }
+            Some(last) => self.passed(format!(
+                "{name} holds changes up to {last}, and is gone on with"
+            )),
+            None if look.exists => self.passed(format!("{name} is empty")),
+            None => self.passed(format!("{name} is made with the source")),
+        }
+        let Some(policy) = &look.policy else {
+            let text = "what brokers may remove from the topic is not known: pulsar.admin names no REST API";
+            let check = Check::found(Verdict::Note, &codes::pulsar::REMOVES, text);
+            self.checks.push(check);
+            return;
+        };
+        for risk in policy.risks() {
+            let text = match risk {
+                TopicRisk::Expiry(after) => format!(
+                    "messages expire after {} s, whether consumers have them or not",
+                    after.as_secs()
+                ),
+                TopicRisk::Eviction => {
+                    "the backlog quota removes what a slow consumer lacks".to_owned()
+                }
+                TopicRisk::NoRetention => {
+                    "what all consumers have is removed at once: who comes later does not find it"
+                        .to_owned()
+                }
+            };
+            let verdict = if risk.loses() {
+                Verdict::Warning
+            } else {
+                Verdict::Note
+            };
+            self.checks
+                .push(Check::found(verdict, &codes::pulsar::REMOVES, text));
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use pgcapture_actors::{
 use pgcapture_engine::{cluster::Source, codes, lsn::PgTime, wal_guard::WalOutlook};
 use pgcapture_settings::check::{Check, Verdict};
 
-use super::{Running, Sources, trouble::trouble};
+use super::{Running, Sources, error::trouble};
 
 /// A source that has no agent by an operator's wish.
 const PAUSED: &str = "paused";

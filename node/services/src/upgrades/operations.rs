@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     followers::FollowerWish,
-    sources::{SourceError, SourcePlan, connection, is_same_address, split_password},
+    sources::{SourceError, SourcePlan, connection, is_same_address, split_password, word},
 };
 
 /// So much of a source's name leaves room for the rest of its replica's.
@@ -127,10 +127,7 @@ impl Upgrades {
     /// Tries a PgBouncer, and keeps what it takes to let its queries go on after a crash.
     async fn pooler(&self, name: &str, url: &str, password: &str) -> Result<Pooler, SourceError> {
         let (url, inline) = split_password(url)?;
-        let named = (!password.is_empty()).then(|| password.parse::<SecretRef>());
-        let mut password = named.transpose().map_err(|error| SourceError::Invalid {
-            text: error.to_string(),
-        })?;
+        let mut password: Option<SecretRef> = word(password)?;
         let inline = inline.filter(|_| password.is_none());
         self.sources.check_named(&url, password.as_ref()).await?;
         let config = connection(&url, inline.as_ref(), password.as_ref())?;

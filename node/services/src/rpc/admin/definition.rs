@@ -1,13 +1,11 @@
 //! A source's definition between the administration API and the node's values, in both directions.
 
-use std::{fmt::Display, str::FromStr};
-
 use pgcapture_engine::cluster::{Origin, SecretRef, SourceRecord};
 use pgcapture_proto::admin::v1::{ChangeSourceRequest, SourceDefinition};
 use pgcapture_settings::config::SourceSection;
 
 use super::wal;
-use crate::sources::{Change, Definition, SourceError};
+use crate::sources::{Change, Definition, SourceError, word};
 
 /// What a request wants captured.
 pub(super) fn read(
@@ -51,14 +49,6 @@ pub(super) fn read_change(request: ChangeSourceRequest) -> Result<Change, Source
         ..Change::default()
     };
     change.with_login(&request.url, &request.user, &request.password)
-}
-
-/// What a request says by a word; nothing for an empty text.
-pub(super) fn word<T: FromStr<Err: Display>>(text: &str) -> Result<Option<T>, SourceError> {
-    let said = (!text.is_empty()).then(|| text.parse()).transpose();
-    said.map_err(|error: T::Err| SourceError::Invalid {
-        text: error.to_string(),
-    })
 }
 
 /// A source as it was asked for.

@@ -12,12 +12,11 @@ use crate::sources::SourceError;
 
 /// What a request says about WAL.
 pub(super) fn section(wanted: WalGuard) -> Result<WalGuardSection, SourceError> {
-    let invalid = |text: String| SourceError::Invalid { text };
     let alert = match wanted.alert_percent {
         None => None,
         Some(percent) => {
             let parsed = format!("{percent}%").parse::<Percent>();
-            Some(parsed.map_err(|error| invalid(error.to_string()))?)
+            Some(parsed.map_err(SourceError::invalid)?)
         }
     };
     let policy = match wanted.policy.as_str() {
@@ -25,7 +24,7 @@ pub(super) fn section(wanted: WalGuard) -> Result<WalGuardSection, SourceError> 
         text => Some(text.parse().map_err(|error: wal_guard::UnknownPolicy| {
             let meant = nearest_policy(text);
             let meant = meant.map(|word| format!("; did you mean \"{word}\"?"));
-            invalid(format!("{error}{}", meant.unwrap_or_default()))
+            SourceError::invalid(format!("{error}{}", meant.unwrap_or_default()))
         })?),
     };
     Ok(WalGuardSection {

@@ -31,7 +31,7 @@ pub(super) fn run(
     followers: Arc<Followers>,
     request: VerifyReplicaRequest,
 ) -> Result<Verifying, SourceError> {
-    let options = options(&request).map_err(|text| SourceError::Invalid { text })?;
+    let options = options(&request).map_err(SourceError::invalid)?;
     let (progress_tx, progress) = watch::channel(VerifyProgress::default());
     // A task that the stream owns: a caller that stops reading must not keep the replica standing.
     let task = spawn(TaskKind::Followers, "verify", async move {
