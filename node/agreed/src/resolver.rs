@@ -32,9 +32,7 @@ impl StreamResolver {
     pub const fn new(state: watch::Receiver<Arc<State>>, routes: Routes) -> Self {
         Self { state, routes }
     }
-}
 
-impl StreamResolver {
     /// Returns the topic that a subscription reads, if it is one.
     fn topic_of(&self, id: &SubscriptionId) -> Option<PulsarTopic> {
         let state = self.state.borrow();

@@ -191,8 +191,9 @@ fn show(global: &Global, view: &MadeView, role: &Role) -> Result<(), Failure> {
         ),
     };
     output::data(&block)?;
-    if !global.quiet {
-        output::talk(&format!("good until {}\n  next: {next}\n", view.expires));
-    }
+    output::tell(
+        global,
+        &format!("good until {}\n  next: {next}\n", view.expires),
+    );
     Ok(())
 }

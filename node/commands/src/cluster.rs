@@ -124,12 +124,8 @@ async fn transfer(global: &Global, args: TransferArgs) -> Result<(), Failure> {
     loop {
         let status = client.get_cluster(GetClusterRequest {}).await?.into_inner();
         if status.leader == args.name {
-            if !global.quiet {
-                output::talk(&format!(
-                    "{} leads in term {}\n",
-                    status.leader, status.term
-                ));
-            }
+            let (leader, term) = (status.leader, status.term);
+            output::tell(global, &format!("{leader} leads in term {term}\n"));
             return Ok(());
         }
         if tokio::time::Instant::now() >= deadline {
@@ -161,9 +157,7 @@ async fn hash(global: &Global) -> Result<(), Failure> {
     output::list(global, &hashes)?;
     match verdict(&hashes) {
         Verdict::Equal(said) => {
-            if !global.quiet {
-                output::talk(&format!("{said}\n"));
-            }
+            output::tell(global, &format!("{said}\n"));
             Ok(())
         }
         Verdict::Differ(said) => Err(Failure::new(3, &codes::node::NOT_HEALTHY, said).next(

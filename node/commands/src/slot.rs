@@ -3,7 +3,6 @@
 mod place;
 
 use clap::{Args, Subcommand};
-use pgcapture_engine::codes;
 use pgcapture_proto::admin::v1::ListSourcesRequest;
 
 use crate::{
@@ -49,16 +48,9 @@ pub async fn run(global: &Global, command: SlotCommand) -> Result<(), Failure> {
         SlotCommand::Show(args) => {
             let fetch_one = async || {
                 let slots = fetch().await?;
-                let known: Vec<_> = slots.iter().map(|slot| slot.slot.clone()).collect();
-                let found = slots.into_iter().find(|slot| slot.slot == args.slot);
-                found.map(|slot| vec![slot]).ok_or_else(|| {
-                    let text = format!(
-                        "unknown slot \"{}\"; known slots: {}",
-                        args.slot,
-                        known.join(", ")
-                    );
-                    Failure::new(4, &codes::node::NOT_FOUND, text)
-                })
+                let found = slots.iter().find(|slot| slot.slot == args.slot);
+                let found = found.ok_or_else(|| place::unknown_slot(&slots, &args.slot))?;
+                Ok(vec![found.clone()])
             };
             watch::show(global, args.watch, true, fetch_one).await
         }

@@ -94,14 +94,6 @@ pub enum LetIn {
     NotLeader,
 }
 
-struct HashError(StoreError);
-
-impl From<StoreError> for HashError {
-    fn from(error: StoreError) -> Self {
-        Self(error)
-    }
-}
-
 impl RaftConsensus {
     /// Returns the members, as this node knows them.
     #[must_use]
@@ -173,13 +165,12 @@ impl RaftConsensus {
             let view = store.view()?;
             let (applied, _) = place(|mark| view.mark(mark).map_err(std::io::Error::other))?;
             let mut hasher = Sha256::new();
-            let hashed = view.each(|row| {
+            view.each(|row| {
                 let bytes = to_bytes(&row).unwrap_or_default();
                 hasher.update(bytes.len().to_le_bytes());
                 hasher.update(bytes);
-                Ok::<_, HashError>(())
-            });
-            hashed.map_err(|HashError(error)| error)?;
+                Ok::<_, StoreError>(())
+            })?;
             Ok(AgreedHash {
                 applied: applied.map_or(0, |id| id.index()),
                 sum: hasher.finalize().into(),
@@ -348,9 +339,7 @@ impl RaftConsensus {
         let node = state.borrow().nodes.get(name).map(|node| node.id);
         Ok(node.map_or(LetIn::Removed, LetIn::Joined))
     }
-}
 
-impl RaftConsensus {
     /// Returns the leader, unless it is this node or not known.
     fn leader_peer(&self) -> Option<(u64, Peer)> {
         let metrics = self.inner.raft.server_metrics();

@@ -8,7 +8,7 @@ use pgcapture_engine::cluster::{Outcome, Request, SubscriptionId, Touched};
 use redb::{Durability, WriteTransaction};
 
 use super::{
-    Inner, Mark, Store, StoreError, dumps,
+    Mark, Store, StoreError, dumps,
     error::failed,
     format, marks,
     tables::{ANSWERED, CURSORS, STATE, STATE_KEY},
@@ -39,16 +39,10 @@ impl Store {
     /// Applies a batch and returns how each request ended. Blocking. The published state contains it
     /// when this returns.
     pub(crate) fn apply(&self, batch: Batch) -> Result<Vec<Outcome>, StoreError> {
-        self.inner.apply(batch)
-    }
-}
-
-impl Inner {
-    fn apply(&self, batch: Batch) -> Result<Vec<Outcome>, StoreError> {
         let mut outcomes = Vec::with_capacity(batch.requests.len());
         let mut changes = Changes::default();
         let (before, after) = {
-            let mut agreed = self.agreed();
+            let mut agreed = self.inner.agreed();
             let before = Arc::clone(&agreed.state);
             for request in batch.requests {
                 let (outcome, touched) = agreed.apply(request);
@@ -60,7 +54,7 @@ impl Inner {
         let is_new = !Arc::ptr_eq(&before, &after);
         if is_new {
             let state = encode(&*after)?;
-            self.note_state(state.len());
+            self.inner.note_state(state.len());
             changes.state = Some(state);
             changes.dumps = dumps::changes(&before, &after)?;
             changes.added = format::added_rows(&before, &after)?;
@@ -72,15 +66,15 @@ impl Inner {
         } else {
             Durability::None
         };
-        self.write(durability, |transaction| {
+        self.inner.write(durability, |transaction| {
             write(transaction, &changes).map_err(failed)?;
             marks::write_marks(transaction, &batch.marks).map_err(failed)
         })?;
         if is_new {
-            self.show(after);
+            self.inner.show(after);
         }
         if !changes.cursors.is_empty() {
-            self.cursor_moves.send_modify(|number| *number += 1);
+            self.inner.cursor_moves.send_modify(|number| *number += 1);
         }
         Ok(outcomes)
     }

@@ -7,7 +7,7 @@ use redb::{Durability, ReadTransaction, ReadableDatabase, ReadableTable, WriteTr
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Inner, Mark, Store, StoreError,
+    Mark, Store, StoreError,
     error::failed,
     format, marks,
     tables::{
@@ -67,19 +67,8 @@ impl Store {
         version: u32,
         marks: &[(Mark, Vec<u8>)],
     ) -> Result<(), StoreError> {
-        self.inner.replace(rows, version, marks)
-    }
-}
-
-impl Inner {
-    fn replace(
-        &self,
-        rows: impl IntoIterator<Item = Result<Row, StoreError>>,
-        version: u32,
-        marks: &[(Mark, Vec<u8>)],
-    ) -> Result<(), StoreError> {
         let rows = rows.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let agreed = self.write(Durability::Immediate, |transaction| {
+        let agreed = self.inner.write(Durability::Immediate, |transaction| {
             write(transaction, &rows).map_err(failed)?;
             marks::write_marks(transaction, marks).map_err(failed)?;
             let state = format::read_state(transaction, version)?;
@@ -92,10 +81,10 @@ impl Inner {
             format::read(transaction, state)
         })?;
         let state = Arc::clone(&agreed.state);
-        self.note_state(encode(&*state)?.len());
-        *self.agreed() = agreed;
-        self.show(state);
-        self.cursor_moves.send_modify(|number| *number += 1);
+        self.inner.note_state(encode(&*state)?.len());
+        *self.inner.agreed() = agreed;
+        self.inner.show(state);
+        self.inner.cursor_moves.send_modify(|number| *number += 1);
         Ok(())
     }
 }

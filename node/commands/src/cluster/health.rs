@@ -78,13 +78,7 @@ fn print(
         format!("    (after {:.1} s)", waited.as_secs_f64())
     });
     output::data(&format!("{}{waited}\n", view.line()))?;
-    if !global.quiet {
-        let warnings = view.warnings.iter();
-        output::talk(
-            &warnings
-                .map(|text| format!("! {text}\n"))
-                .collect::<String>(),
-        );
-    }
+    let warnings = view.warnings.iter().map(|text| format!("! {text}\n"));
+    output::tell(global, &warnings.collect::<String>());
     Ok(())
 }

@@ -72,13 +72,7 @@ impl Checks {
 
     /// Shows them, as the data of a dry run or beside that of the real one, and ends the command at an error.
     pub(crate) fn report(&self, global: &Global, dry_run: bool) -> Result<(), Failure> {
-        if dry_run && !global.output.is_for_people() {
-            output::value(global, &self.value())?;
-        } else if dry_run {
-            output::data(&self.lines())?;
-        } else if !global.quiet {
-            output::talk(&self.lines());
-        }
+        output::plan(global, dry_run, &self.value().into(), &self.lines())?;
         self.refuse_errors()
     }
 

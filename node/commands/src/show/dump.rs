@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgcapture_proto::admin::v1::{Dump, DumpProgress, DumpReading, DumpTable, PageRange, Trouble};
+use pgcapture_proto::admin::v1::{Dump, DumpProgress, DumpReading, DumpTable, PageRange};
 use pgcapture_settings::units::{human_bytes, human_count, human_duration};
 use serde::Serialize;
 
@@ -53,8 +53,6 @@ pub(crate) struct DumpView {
     /// One of many: only what needs attention is said of it.
     #[serde(skip)]
     is_listed: bool,
-    #[serde(skip)]
-    told: Option<Trouble>,
     #[serde(skip)]
     took: Option<Duration>,
 }
@@ -197,9 +195,8 @@ impl From<Dump> for DumpView {
                 .collect(),
             reading: dump.readings.into_iter().map(ReadingView::from).collect(),
             waiting: waiting.collect(),
-            trouble: dump.trouble.clone().map(TroubleView::from),
+            trouble: dump.trouble.map(TroubleView::from),
             is_listed: false,
-            told: dump.trouble,
             took: (dump.ended_at > 0).then(|| span(dump.ended_at.saturating_sub(dump.created_at))),
         }
     }
@@ -289,8 +286,8 @@ impl DumpView {
     }
 
     /// What has failed.
-    pub(crate) const fn trouble(&self) -> Option<&Trouble> {
-        self.told.as_ref()
+    pub(crate) const fn trouble(&self) -> Option<&TroubleView> {
+        self.trouble.as_ref()
     }
 
     /// The tables that have failed, each with its own reason.
@@ -385,7 +382,7 @@ impl View for DumpView {
     fn hint(&self) -> Option<String> {
         let mut lines = self.failure_lines();
         if lines.is_empty() {
-            lines.extend(trouble_text(&self.id, self.told.as_ref()));
+            lines.extend(trouble_text(&self.id, self.trouble.as_ref()));
         }
         if !self.is_listed {
             lines.extend(self.reading.iter().map(ReadingView::line));
@@ -401,7 +398,7 @@ impl View for DumpView {
 impl Awaited for DumpView {
     fn reaches(&self, until: Until) -> bool {
         match until {
-            Until::Healthy => self.told.is_none() && self.state != "failed",
+            Until::Healthy => self.trouble.is_none() && self.state != "failed",
             Until::CaughtUp | Until::Done => self.has_ended(),
         }
     }

@@ -33,12 +33,8 @@ pub fn list<T: View>(global: &Global, items: &[T]) -> io::Result<()> {
     match global.output {
         Format::Table | Format::Wide => {
             data(&table(items, global.output == Format::Wide))?;
-            if !global.quiet {
-                let hints: Vec<_> = items.iter().filter_map(View::hint).collect();
-                if !hints.is_empty() {
-                    talk(&format!("{}\n", hints.join("\n")));
-                }
-            }
+            let hints = items.iter().filter_map(View::hint);
+            tell(global, &hints.map(|hint| hint + "\n").collect::<String>());
             Ok(())
         }
         Format::Json | Format::Ndjson | Format::Yaml | Format::Env => value(global, items),
@@ -124,7 +120,26 @@ pub fn talk(text: &str) {
     talk_after("", text);
 }
 
-/// The same after a word with a [`style`].
+/// Writes to stderr what `--quiet` leaves out.
+pub(crate) fn tell(global: &Global, text: &str) {
+    if !global.quiet {
+        talk(text);
+    }
+}
+
+/// Shows what a command is about to do: as the data of a dry run, else as talk.
+pub(crate) fn plan(global: &Global, dry_run: bool, json: &Value, text: &str) -> io::Result<()> {
+    if !dry_run {
+        tell(global, text);
+        Ok(())
+    } else if global.output.is_for_people() {
+        data(text)
+    } else {
+        value(global, json)
+    }
+}
+
+/// Writes to stderr after a word with a [`style`].
 pub(crate) fn talk_after(styled: &str, text: &str) {
     let text = format!("{styled}{}", plain_lines(text));
     drop(io::stderr().lock().write_all(text.as_bytes()));

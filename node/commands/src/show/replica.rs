@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgcapture_engine::{checkpoint::Checkpoint, codes, lsn::Lsn};
-use pgcapture_proto::admin::v1::{CopyProgress, FollowerProgress, Replica, Trouble};
+use pgcapture_proto::admin::v1::{CopyProgress, FollowerProgress, Replica};
 use pgcapture_settings::units::{human_bytes, human_count, human_duration};
 use serde::Serialize;
 
@@ -35,8 +35,6 @@ pub(crate) struct ReplicaView {
     trouble: Option<TroubleView>,
     /// Only of one that follows.
     follower: Option<FollowerView>,
-    #[serde(skip)]
-    told: Option<Trouble>,
 }
 
 /// What is known of a replica that follows.
@@ -196,8 +194,7 @@ impl From<Replica> for ReplicaView {
             max_ranges: definition.max_ranges,
             max_lag_seconds: seconds(definition.max_lag_micros),
             bytes_per_second: definition.bytes_per_second,
-            trouble: replica.trouble.clone().map(TroubleView::from),
-            told: replica.trouble,
+            trouble: replica.trouble.map(TroubleView::from),
         }
     }
 }
@@ -261,7 +258,7 @@ impl View for ReplicaView {
     }
 
     fn hint(&self) -> Option<String> {
-        trouble_text(&self.name, self.told.as_ref())
+        trouble_text(&self.name, self.trouble.as_ref())
     }
 }
 

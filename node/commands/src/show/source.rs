@@ -352,10 +352,10 @@ impl View for SourceView {
     fn hint(&self) -> Option<String> {
         let budget = self.wal_budget.as_ref();
         let lines = [
-            trouble_text(&self.name, self.status.trouble.as_ref()),
+            trouble_text(&self.name, self.trouble.as_ref()),
             budget_warning(&self.name, self.wal_retained_bytes, budget),
         ];
-        let warnings = self.status.warnings.iter();
+        let warnings = self.warnings.iter();
         let warnings = warnings.map(|warning| trouble_text(&self.name, Some(warning)));
         let lines: Vec<_> = lines.into_iter().chain(warnings).flatten().collect();
         (!lines.is_empty()).then(|| lines.join("\n"))
@@ -395,7 +395,7 @@ pub(crate) fn lag_text(status: &SourceStatus) -> (String, String) {
 }
 
 /// Returns the lines under a table that say what is wrong and what to do.
-pub(crate) fn trouble_text(name: &str, trouble: Option<&Trouble>) -> Option<String> {
+pub(crate) fn trouble_text(name: &str, trouble: Option<&TroubleView>) -> Option<String> {
     let trouble = trouble?;
     Some(format!(
         "! {name}: {} {}\n  next: {}",

@@ -33,14 +33,15 @@ pub struct RebalanceArgs {
 fn source_of<'a>(slots: &'a [SlotView], wanted: &str) -> Result<&'a str, Failure> {
     let by_slot = slots.iter().find(|slot| slot.slot == wanted);
     let found = by_slot.or_else(|| slots.iter().find(|slot| slot.source == wanted));
-    found.map(|slot| slot.source.as_str()).ok_or_else(|| {
-        let known: Vec<&str> = slots.iter().map(|slot| slot.slot.as_str()).collect();
-        let text = format!(
-            "unknown slot \"{wanted}\"; known slots: {}",
-            known.join(", ")
-        );
-        Failure::new(4, &codes::node::NOT_FOUND, text)
-    })
+    let found = found.ok_or_else(|| unknown_slot(slots, wanted))?;
+    Ok(&found.source)
+}
+
+pub(super) fn unknown_slot(slots: &[SlotView], wanted: &str) -> Failure {
+    let known: Vec<&str> = slots.iter().map(|slot| slot.slot.as_str()).collect();
+    let known = known.join(", ");
+    let text = format!("unknown slot \"{wanted}\"; known slots: {known}");
+    Failure::new(4, &codes::node::NOT_FOUND, text)
 }
 
 pub(super) async fn move_slot(
@@ -87,9 +88,7 @@ pub(super) async fn rebalance(global: &Global, args: RebalanceArgs) -> Result<()
         .into_inner();
     let moves: Vec<MoveView> = answer.moves.into_iter().map(MoveView::from).collect();
     if moves.is_empty() && global.output.is_for_people() {
-        if !global.quiet {
-            output::talk("the slots are spread evenly already\n");
-        }
+        output::tell(global, "the slots are spread evenly already\n");
         return Ok(());
     }
     if dry_run && !global.quiet {

@@ -207,10 +207,8 @@ async fn tell_waits(
         };
         let now = answer.into_inner().waits_for;
         for OpenTransaction { text, end } in now.iter().filter(|open| !known.contains(open)) {
-            if !global.quiet {
-                let (text, end) = (plain(text), plain(end));
-                output::talk(&format!("waiting for {text}\n  next: {end}\n"));
-            }
+            let (text, end) = (plain(text), plain(end));
+            output::tell(global, &format!("waiting for {text}\n  next: {end}\n"));
         }
         *known = now;
     }
@@ -228,17 +226,12 @@ fn shortened(statement: &str) -> String {
     }
 }
 
-/// A dry run's plan is the data; otherwise it is talk.
 fn show_plan(
     global: &Global,
     (checks, sql, tables): (&Checks, &[String], &[String]),
-    is_data: bool,
+    dry_run: bool,
 ) -> Result<(), Failure> {
-    let is_text = global.output.is_for_people();
-    if is_data && !is_text {
-        let value = serde_json::json!({"checks": checks.value(), "sql": sql, "tables": tables});
-        return Ok(output::value(global, &value)?);
-    }
+    let value = serde_json::json!({"checks": checks.value(), "sql": sql, "tables": tables});
     let mut out = checks.lines();
     if sql.is_empty() {
         out.push_str("nothing to create: publication and slot are there\n");
@@ -248,10 +241,5 @@ fn show_plan(
             out.push_str(&format!("  {}\n", shortened(statement)));
         }
     }
-    if is_data {
-        output::data(&out)?;
-    } else if !global.quiet {
-        output::talk(&out);
-    }
-    Ok(())
+    Ok(output::plan(global, dry_run, &value, &out)?)
 }

@@ -122,16 +122,9 @@ pub(super) async fn run(global: &Global, args: SetArgs) -> Result<(), Failure> {
     if answer.changes.is_empty() {
         told.push_str("nothing to change: the source is so already\n");
     }
-    let is_text = global.output.is_for_people();
-    if dry_run && !is_text {
-        let (changes, sql) = (&answer.changes, &answer.sql);
-        let value = serde_json::json!({"checks": checks.value(), "changes": changes, "sql": sql});
-        output::value(global, &value)?;
-    } else if dry_run {
-        output::data(&told)?;
-    } else if !global.quiet {
-        output::talk(&told);
-    }
+    let (changes, sql) = (&answer.changes, &answer.sql);
+    let value = serde_json::json!({"checks": checks.value(), "changes": changes, "sql": sql});
+    output::plan(global, dry_run, &value, &told)?;
     checks.refuse_errors()?;
     match answer.source {
         Some(source) => Ok(output::one(global, &SourceView::from(source))?),
