@@ -13,8 +13,6 @@ pub mod peers;
 
 pub mod raft;
 
-pub mod group;
-
 pub mod liveness;
 
 pub mod logs;
@@ -30,3 +28,6 @@ pub mod resolver;
 pub mod homes;
 
 pub mod peer_ranges;
+
+#[cfg(test)]
+mod testing;

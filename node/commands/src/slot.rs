@@ -3,7 +3,6 @@
 mod place;
 
 use clap::{Args, Subcommand};
-use pgcapture_engine::codes;
 use pgcapture_proto::admin::v1::ListSourcesRequest;
 
 use crate::{
@@ -16,20 +15,13 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub enum SlotCommand {
     /// List slots.
-    Ls(ListArgs),
+    Ls(WatchArgs),
     /// Show one slot.
     Show(ShowArgs),
     /// Let another node read a slot.
     Move(place::MoveArgs),
     /// Spread the slots evenly over the nodes, with as few moves as that takes.
     Rebalance(place::RebalanceArgs),
-}
-
-/// Arguments of `slot ls`.
-#[derive(Args, Debug)]
-pub struct ListArgs {
-    #[command(flatten)]
-    watch: WatchArgs,
 }
 
 /// Arguments of `slot show`.
@@ -52,20 +44,13 @@ pub async fn run(global: &Global, command: SlotCommand) -> Result<(), Failure> {
     match command {
         SlotCommand::Move(args) => place::move_slot(global, args, &fetch().await?).await,
         SlotCommand::Rebalance(args) => place::rebalance(global, args).await,
-        SlotCommand::Ls(args) => watch::show(global, args.watch, false, fetch).await,
+        SlotCommand::Ls(args) => watch::show(global, args, false, fetch).await,
         SlotCommand::Show(args) => {
             let fetch_one = async || {
                 let slots = fetch().await?;
-                let known: Vec<_> = slots.iter().map(|slot| slot.slot.clone()).collect();
-                let found = slots.into_iter().find(|slot| slot.slot == args.slot);
-                found.map(|slot| vec![slot]).ok_or_else(|| {
-                    let text = format!(
-                        "unknown slot \"{}\"; known slots: {}",
-                        args.slot,
-                        known.join(", ")
-                    );
-                    Failure::new(4, &codes::node::NOT_FOUND, text)
-                })
+                let found = slots.iter().find(|slot| slot.slot == args.slot);
+                let found = found.ok_or_else(|| place::unknown_slot(&slots, &args.slot))?;
+                Ok(vec![found.clone()])
             };
             watch::show(global, args.watch, true, fetch_one).await
         }

@@ -1,13 +1,11 @@
 //! A source's definition between the administration API and the node's values, in both directions.
 
-use std::{fmt::Display, str::FromStr};
-
 use pgcapture_engine::cluster::{Origin, SecretRef, SourceRecord};
-use pgcapture_proto::admin::v1::SourceDefinition;
+use pgcapture_proto::admin::v1::{ChangeSourceRequest, SourceDefinition};
 use pgcapture_settings::config::SourceSection;
 
 use super::wal;
-use crate::sources::{Definition, SourceError};
+use crate::sources::{Change, Definition, SourceError, word};
 
 /// What a request wants captured.
 pub(super) fn read(
@@ -34,12 +32,23 @@ pub(super) fn read(
     Ok(definition.taking_slot(takes_slot).with_ddl(ddl.parse()?))
 }
 
-/// What a request says by a word; nothing for an empty text.
-pub(super) fn word<T: FromStr<Err: Display>>(text: &str) -> Result<Option<T>, SourceError> {
-    let said = (!text.is_empty()).then(|| text.parse()).transpose();
-    said.map_err(|error: T::Err| SourceError::Invalid {
-        text: error.to_string(),
-    })
+/// What a request wants changed.
+pub(super) fn read_change(request: ChangeSourceRequest) -> Result<Change, SourceError> {
+    let text = |text: String| Some(text).filter(|text| !text.is_empty());
+    let change = Change {
+        name: request.name,
+        tables: request.tables.map(|tables| tables.patterns),
+        exclude: request.exclude.map(|exclude| exclude.patterns),
+        publication: text(request.publication),
+        wal: wal::section(request.wal_guard.unwrap_or_default())?.wish(),
+        on_gap: word(&request.on_gap)?,
+        reader: word(&request.reader)?,
+        log: word(&request.log)?,
+        takes_slot: request.take_slot,
+        other_server: request.other_server,
+        ..Change::default()
+    };
+    change.with_login(&request.url, &request.user, &request.password)
 }
 
 /// A source as it was asked for.
