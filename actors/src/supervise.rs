@@ -7,6 +7,7 @@
 use std::{any::Any, time::Duration};
 
 use actix::{Actor, Addr, Context};
+use futures_util::future::BoxFuture;
 use tokio::{
     sync::{oneshot, watch},
     task::{JoinError, JoinHandle},
@@ -174,6 +175,15 @@ pub fn spawn<T: Send + 'static>(
     kind: TaskKind,
     name: &str,
     future: impl Future<Output = T> + Send + 'static,
+) -> Task<T> {
+    spawn_boxed(kind, name, Box::pin(future))
+}
+
+/// tokio compiles some fifty functions for each type of future that is spawned; boxed, most are of one type.
+fn spawn_boxed<T: Send + 'static>(
+    kind: TaskKind,
+    name: &str,
+    future: BoxFuture<'static, T>,
 ) -> Task<T> {
     let span = debug_span!("task", kind = kind.as_str(), name);
     #[expect(

@@ -11,6 +11,7 @@ mod context;
 mod credentials;
 mod early;
 mod exposure;
+mod grpc;
 mod heap;
 mod lanes;
 mod membership;

@@ -32,11 +32,13 @@ pub mod peer_ranges;
 
 use std::{fmt::Display, time::Duration};
 
+use futures_util::FutureExt as _;
 use http::{HeaderMap, HeaderValue};
 use pgcapture_actors::dump::DumpError;
 use pgcapture_agreed::raft::RaftError;
 use pgcapture_engine::codes::{self, Explanation};
 use pgcapture_proto::status::status;
+use tokio::sync::oneshot;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
@@ -51,11 +53,19 @@ where
     T: Send + 'static,
     E: IntoStatus + Send + 'static,
 {
-    let done = orders.spawn(work).await.map_err(|error| {
-        let what = format!("the order did not end: {error}");
-        coded(&codes::node::STORE_FAILED, what)
-    })?;
-    done.map_err(|error| error.into_status())
+    let (done, outcome) = oneshot::channel();
+    // Nobody takes the outcome when the caller has hung up.
+    let work = async move { drop(done.send(work.await)) };
+    // Boxed, all orders are one type of task: each type is compiled anew.
+    let ended = orders.spawn(work.boxed()).await;
+    ended.map_err(|error| unfinished(&error))?;
+    let outcome = outcome.await.map_err(|error| unfinished(&error))?;
+    outcome.map_err(IntoStatus::into_status)
+}
+
+fn unfinished(error: &dyn std::error::Error) -> Status {
+    let what = format!("the order did not end: {error}");
+    coded(&codes::node::STORE_FAILED, what)
 }
 
 /// An error of a handle that a client may see.

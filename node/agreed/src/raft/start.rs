@@ -2,6 +2,7 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use openraft::{
     ServerState, SnapshotPolicy, async_runtime::watch::WatchReceiver as _,
     type_config::alias::WatchReceiverOf,
@@ -85,7 +86,17 @@ impl RaftConsensus {
     /// # Errors
     ///
     /// [`RaftError`]; also when the cluster has agreed on a version that the node does not speak.
-    pub async fn start_speaking(
+    pub fn start_speaking(
+        store: Store,
+        pace: Pace,
+        peers: Peers,
+        spoken: Spoken,
+    ) -> BoxFuture<'static, Result<Self, RaftError>> {
+        // A future that leaves a crate unboxed is compiled in each that awaits it, and this one holds all of openraft.
+        Box::pin(Self::start_member(store, pace, peers, spoken))
+    }
+
+    async fn start_member(
         store: Store,
         pace: Pace,
         peers: Peers,

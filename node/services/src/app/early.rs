@@ -8,11 +8,10 @@ use pgcapture_agreed::raft::Door;
 use pgcapture_proto::peer::v1::raft_server::RaftServer;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use tonic::{service::Routes, transport::Server};
+use tonic::service::Routes;
 
-use super::{credentials::Credentials, lanes};
+use super::{credentials::Credentials, grpc, lanes};
 use crate::rpc::{
-    capture,
     raft::{MESSAGE_BYTES_MAX, RaftService},
     starting::or_starting,
 };
@@ -29,7 +28,7 @@ pub(super) fn serve_peers(
         .guard
         .before(raft_server(RaftService { door: door.clone() }));
     let routes = or_starting(Routes::new(service), door, &credentials.guard);
-    let router = builder().add_routes(routes);
+    let router = grpc::builder().add_routes(routes);
     let let_go = CancellationToken::new();
     // One that has not said yet what it is for is closed then, and made again.
     let incoming = lanes::together(listener, &credentials.doors);
@@ -39,15 +38,10 @@ pub(super) fn serve_peers(
         ended.cancel();
         Poll::Pending
     }));
-    let shutdown = let_go.clone().cancelled_owned();
-    let task = spawn(TaskKind::Server, "peers", async move {
-        // A connection that was made here knows nothing of what is served later: it is told to go
-        // (GOAWAY), what runs on it runs on, and the next call makes another one.
-        let served = router.serve_with_incoming_shutdown(incoming, shutdown);
-        if let Err(error) = served.await {
-            tracing::error!(%error, "the listener for other nodes failed");
-        }
-    });
+    // A connection that was made here knows nothing of what is served later: it is told to go
+    // (GOAWAY), what runs on it runs on, and the next call makes another one.
+    let serving = grpc::serve("peers", router, incoming.boxed(), let_go.clone());
+    let task = spawn(TaskKind::Server, "peers", serving);
     PeersAlone { task, let_go }
 }
 
@@ -61,8 +55,4 @@ pub(super) struct PeersAlone {
 
 pub(super) fn raft_server(service: RaftService) -> RaftServer<RaftService> {
     RaftServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
-}
-
-pub(super) fn builder() -> Server {
-    capture::configure(Server::builder())
 }

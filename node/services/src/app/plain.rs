@@ -13,12 +13,7 @@ use pgcapture_proto::pgcapture::{
 use pgcapture_settings::tls::Tls;
 use tokio::net::TcpListener;
 
-use super::{
-    context::Context,
-    credentials::Credentials,
-    early::builder,
-    server::{SCHEDULE_BYTES_MAX, tell_failure},
-};
+use super::{context::Context, credentials::Credentials, grpc, server::SCHEDULE_BYTES_MAX};
 use crate::{
     doors::{Connection, Visitor},
     rpc::auth::Guard,
@@ -35,7 +30,7 @@ pub(super) fn serve(
     let guard = Guard::for_strangers(may_configure);
     let control = DbLogControllerServer::new(context.dump_control());
     let control = control.max_decoding_message_size(SCHEDULE_BYTES_MAX);
-    let router = builder()
+    let router = grpc::builder()
         .add_service(guard.before(context.capture()))
         .add_service(guard.before(control))
         .add_service(guard.before(AgentServer::new(context.agent())));
@@ -49,11 +44,8 @@ pub(super) fn serve(
         })
     });
     let stop = context.stops.servers.clone();
-    let task = spawn(TaskKind::Server, "plain text", async move {
-        let served = router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
-        tell_failure(served.await);
-    });
-    Ok((address, task))
+    let serving = grpc::serve("plain text", router, incoming.boxed(), stop);
+    Ok((address, spawn(TaskKind::Server, "plain text", serving)))
 }
 
 fn warn(address: SocketAddr, may_configure: bool) {

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use futures_util::StreamExt as _;
 use pgcapture_actors::supervise::{Task, TaskKind, spawn};
 use pgcapture_agreed::vital::VitalThread;
 use pgcapture_proto::{
@@ -17,12 +18,7 @@ use tokio::net::TcpListener;
 use tonic::transport::server::Router;
 use tonic_health::{ServingStatus, server::HealthReporter};
 
-use super::{
-    context::Context,
-    credentials::Credentials,
-    early::{builder, raft_server},
-    lanes,
-};
+use super::{context::Context, credentials::Credentials, early::raft_server, grpc, lanes};
 use crate::rpc::{
     admin::{self, AdminService},
     agent,
@@ -116,7 +112,7 @@ pub(super) async fn serve(
     let dumps = dumps.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
     let control = DbLogControllerServer::new(context.dump_control());
     let control = control.max_decoding_message_size(SCHEDULE_BYTES_MAX);
-    let router = builder()
+    let router = grpc::builder()
         .add_service(guard.before(health_service))
         .add_service(guard.before(capture))
         .add_service(guard.before(control))
@@ -134,15 +130,13 @@ pub(super) async fn serve(
         .add_service(guard.before(reflection().build_v1alpha()?));
     let (incoming, vital) = lanes::part(listener, &doors);
     let stop = context.stops.servers.clone();
-    let stopped = stop.clone().cancelled_owned();
+    let stopped = stop.clone();
     let task = spawn(TaskKind::Server, "grpc", async move {
-        let served = router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
-        tell_failure(served.await);
+        grpc::serve("grpc", router, incoming.boxed(), stop).await;
         drop(watching);
     });
     let signs = thread.spawn(TaskKind::Server, "signs of life", async move {
-        let incoming = doors.vital(vital);
-        tell_failure(signs.serve_with_incoming_shutdown(incoming, stopped).await);
+        grpc::serve("signs of life", signs, doors.vital(vital).boxed(), stopped).await;
     });
     Ok((address, health, [task, signs]))
 }
@@ -151,11 +145,5 @@ pub(super) async fn serve(
 fn signs_of_life(guard: &Guard, context: &Context) -> Router {
     let liveness = guard.before(LivenessServer::new(context.liveness()));
     let raft = guard.before(raft_server(context.raft()));
-    builder().add_service(liveness).add_service(raft)
-}
-
-pub(super) fn tell_failure(served: Result<(), tonic::transport::Error>) {
-    if let Err(error) = served {
-        tracing::error!(%error, "the gRPC listener failed");
-    }
+    grpc::builder().add_service(liveness).add_service(raft)
 }

@@ -1,0 +1,28 @@
+//! The gRPC server of every listener.
+
+use std::convert::Infallible;
+
+use futures_util::stream::BoxStream;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::{Server, server::Router};
+
+use crate::{doors::Connection, rpc::capture};
+
+pub(super) fn builder() -> Server {
+    capture::configure(Server::builder())
+}
+
+/// Serves until `stop`, and then what has begun to its end.
+///
+/// The connections come boxed: the whole HTTP/2 server is compiled for each type of stream.
+pub(super) async fn serve(
+    name: &str,
+    router: Router,
+    connections: BoxStream<'_, Result<Connection, Infallible>>,
+    stop: CancellationToken,
+) {
+    let served = router.serve_with_incoming_shutdown(connections, stop.cancelled_owned());
+    if let Err(error) = served.await {
+        tracing::error!(%error, listener = name, "the gRPC listener failed");
+    }
+}
