@@ -36,9 +36,10 @@
 //! `pg_wal_replay_pause()` would make it exact beyond doubt. It takes a superuser's grant, holds up
 //! every other reader of the standby, waits for the replaying process to notice, and must be undone
 //! by somebody when we die; the bracket needs nothing. Measured on two cores with 5,500 pgbench
-//! transactions a second from 8 clients (`examples/dump_speed.rs`): of 2,000 snapshots 82 % were probably
-//! exact at the first try, 96 % at the second, all but 6 within five; idle, all at the first. A pause and
-//! resume around a snapshot took 1.6 ms (p99 5.6 ms), in which nothing is replayed.
+//! transactions a second from 8 clients, by reading a table of five rows from a standby again and again:
+//! of 2,000 snapshots 82 % were probably exact at the first try, 96 % at the second, all but 6 within five;
+//! idle, all at the first. A pause, the wait for it, a snapshot and the resume took 1.6 ms in the median of
+//! 300 (p99 5.6 ms), in which nothing is replayed.
 
 use std::time::Duration;
 
