@@ -6,13 +6,10 @@
 //! Nodes are asked over gRPC, as users do; other commands reach a cluster over its socket (`control`).
 
 mod cluster;
+mod commands;
 mod control;
-mod everyone;
-mod faults;
-mod load;
 mod servers;
 mod shop;
-mod status;
 
 use std::{
     fs,
@@ -31,17 +28,20 @@ use pgcapture_settings::config::{Config, DEFAULT_PORT};
 use pgcapture_world::{Folder, Pulsar, Server, Stop};
 use tokio_util::sync::CancellationToken;
 
+pub(super) use self::commands::{DevCommand, every_node};
 use self::{
     cluster::{Cluster, NODES_MAX, ports},
-    load::Load,
+    control::{NodeState, NodeView},
     servers::{Servers, ServersArgs, no_server},
-    shop::Shop,
+    shop::{Load, Shop, start_load},
 };
-pub(super) use self::{everyone::every_node, faults::DevCommand};
 use super::{config::cannot_start, orders, start::start_telemetry};
 
 /// Name of the source and of its stream.
 const STREAM: &str = "orders";
+
+/// Name of a node that is alone.
+const NAME: &str = "dev";
 
 /// Slot and publication in a server that is not ours: not the names that a real source would have.
 const FOREIGN_NAME: &str = "pgcapture_dev";
@@ -104,8 +104,6 @@ struct Dev {
     /// Takes orders for a cluster once everything runs.
     control: Option<control::Server>,
     nodes: Nodes,
-    /// Where each node listens, for clients and for metrics.
-    addresses: Vec<(String, String)>,
     /// `None` until it is made.
     shop: Option<Shop>,
     servers: Servers,
@@ -119,7 +117,7 @@ struct Dev {
 
 pub(super) async fn run(global: &Global, args: DevArgs) -> Result<(), Failure> {
     if let Some(command) = args.command {
-        return faults::run(global, command).await;
+        return commands::run(global, command).await;
     }
     start_telemetry(global, "warn");
     let began = Instant::now();
@@ -140,7 +138,6 @@ impl Dev {
         let nodes = nodes?;
         let mut dev = Self {
             control: None,
-            addresses: nodes.addresses(),
             nodes,
             shop: None,
             servers: Servers::default(),
@@ -171,9 +168,9 @@ impl Dev {
             (None, None) => return Err(Failure::usage("no PostgreSQL to use")),
         };
         let shop = Shop::create(&url, self.source.is_none()).await?;
-        let tables = vec![format!("{}.*", shop.schema())];
+        let tables = vec![format!("{}.*", shop.schema)];
         self.shop = Some(shop);
-        let first = self.first().to_owned();
+        let first = self.first();
         let definition = SourceDefinition {
             name: STREAM.to_owned(),
             stream: STREAM.to_owned(),
@@ -192,14 +189,15 @@ impl Dev {
         if matches!(self.nodes, Nodes::Several(_)) {
             let port = first.rsplit(':').next().and_then(|port| port.parse().ok());
             let port = port.unwrap_or_default();
-            self.control = Some(control::Server::start(port).await?);
+            self.control = Some(control::Server::start(control::path(port)).await?);
         }
         Ok(())
     }
 
     /// Where the first node listens.
-    fn first(&self) -> &str {
-        self.addresses.first().map_or("", |(listen, _)| listen)
+    fn first(&self) -> String {
+        let first = self.nodes.view().into_iter().next();
+        first.map(|node| node.endpoint).unwrap_or_default()
     }
 
     /// Prints the addresses and writes the load until it is told to stop.
@@ -215,7 +213,7 @@ impl Dev {
         let shops = [shop.clone()].into_iter().chain(moved).collect();
         let mut load = args
             .load
-            .map(|load| load::start(load, shops, stop_load.clone()));
+            .map(|load| start_load(load, shops, stop_load.clone()));
         match (&mut self.nodes, &self.control) {
             (Nodes::Several(cluster), Some(control)) => tokio::select! {
                 () = interrupt.heard() => (),
@@ -247,20 +245,19 @@ impl Dev {
         let at = |address: &str| format!(" --endpoint {address}");
         let first = self.first();
         let is_default = first.ends_with(&format!(":{DEFAULT_PORT}"));
-        let endpoint = if is_default { String::new() } else { at(first) };
-        let (listen, metrics): (Vec<&str>, Vec<&str>) = self
-            .addresses
-            .iter()
-            .map(|(listen, metrics)| (listen.as_str(), metrics.as_str()))
-            .unzip();
-        let (count, last) = (
-            listen.len(),
-            listen.last().map_or_else(String::new, |it| at(it)),
-        );
+        let endpoint = if is_default {
+            String::new()
+        } else {
+            at(&first)
+        };
+        let nodes = self.nodes.view().into_iter();
+        let (listen, metrics): (Vec<_>, Vec<_>) =
+            nodes.map(|it| (it.endpoint, it.metrics_url)).unzip();
+        let (count, last) = (listen.len(), at(listen.last().unwrap_or(&first)));
         let (listen, metrics) = (listen.join(", "), metrics.join(", "));
         let dump = format!(
             "pgcapture dump start {STREAM} --table {}.orders{endpoint}",
-            shop.schema()
+            shop.schema
         );
         let (head, tries) = if count == 1 {
             (
@@ -297,7 +294,7 @@ impl Dev {
         format!(
             "  {head}\n  source    {postgres}    stream  {STREAM}\n  database  {}\n{servers}{pulsar}  {tries}\n  \
              NOT FOR PRODUCTION: no TLS, data deleted on exit. Ctrl-C ends it.\n",
-            shop.url()
+            shop.url
         )
     }
 
@@ -319,8 +316,8 @@ impl Dev {
 
     /// Drops what we made in a server that is not ours, through any node that lives.
     async fn leave_foreign_server(&self, shop: &Shop) -> Result<(), Failure> {
-        let removed = match self.nodes.living() {
-            Some(address) => orders::remove_source(&address, STREAM).await,
+        let removed = match self.nodes.view().into_iter().find(NodeView::is_running) {
+            Some(node) => orders::remove_source(&node.endpoint, STREAM).await,
             None => Err(Failure::usage(format!(
                 "no node lives: slot and publication {FOREIGN_NAME} are left"
             ))
@@ -335,31 +332,18 @@ impl Dev {
 }
 
 impl Nodes {
-    fn addresses(&self) -> Vec<(String, String)> {
+    fn view(&self) -> Vec<NodeView> {
         match self {
-            Self::One(node) => {
-                let metrics = format!("http://{}/metrics", node.metrics);
-                vec![(node.listen.to_string(), metrics)]
-            }
-            Self::Several(cluster) => {
-                let nodes = cluster.view().into_iter();
-                nodes
-                    .map(|node| (node.endpoint, node.metrics_url))
-                    .collect()
-            }
-        }
-    }
-
-    /// Where a node listens that can answer.
-    fn living(&self) -> Option<String> {
-        match self {
-            Self::One(node) => Some(node.listen.to_string()),
-            Self::Several(cluster) => {
-                let mut nodes = cluster.view().into_iter();
-                nodes
-                    .find(control::NodeView::is_running)
-                    .map(|node| node.endpoint)
-            }
+            Self::One(node) => vec![NodeView {
+                node: 1,
+                name: NAME.to_owned(),
+                state: NodeState::Running,
+                endpoint: node.listen.to_string(),
+                metrics_url: format!("http://{}/metrics", node.metrics),
+                pid: Some(std::process::id()),
+                cut_off_from: Vec::new(),
+            }],
+            Self::Several(cluster) => cluster.view(),
         }
     }
 
@@ -389,7 +373,7 @@ async fn start_nodes(global: &Global, args: &DevArgs, folder: &Path) -> Result<N
         output::talk(&format!("{error}\n"));
         Failure::silent(2)
     })?;
-    "dev".clone_into(&mut config.node.name);
+    NAME.clone_into(&mut config.node.name);
     config.node.data_dir = folder.to_owned();
     let (listen, metrics) = ports(args.port, 1)?;
     config.node.listen = SocketAddr::from((Ipv4Addr::LOCALHOST, listen));

@@ -4,31 +4,40 @@
 //! The socket lies in the temporary folder and is named after the port of the first node. It is put
 //! there in one step, with its rights, and goes with the cluster.
 
-mod server;
-
 use std::{
     collections::BTreeSet,
-    io,
+    fs, io,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use clap::Args;
 use pgcapture_commands::{
-    Failure, Global,
-    show::output::{Column, View},
+    Failure,
+    show::output::{self, Column, View},
 };
 use pgcapture_engine::codes;
+use pgcapture_world::Caretaker;
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
-    net::UnixStream,
+    net::{UnixListener, UnixStream},
 };
-
-pub(super) use self::server::{Server, serve};
 
 /// A longer line is none of ours.
 const LINE_BYTES_MAX: u64 = 64 << 10;
+
+/// Rights of the socket: its user's alone.
+const MODE: u32 = 0o600;
+
+/// Rights of the folder that the socket is made in.
+const FOLDER_MODE: u32 = 0o700;
+
+/// A command that has connected says what it wants within this time.
+const REQUEST_MAX: Duration = Duration::from_secs(5);
+
+/// Pause after a connection that could not be taken, such as for want of file handles.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// What is asked of a running `dev`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,16 +75,17 @@ pub(super) enum Answer {
         nodes: Vec<NodeView>,
     },
     /// It is not.
-    Refused {
-        /// Exit code of the command.
-        exit: u8,
-        /// Stable code.
-        code: String,
-        /// What happened.
-        text: String,
-        /// What to do.
-        next: String,
-    },
+    Refused(#[serde(with = "Refusal")] Failure),
+}
+
+/// A [`Failure`] on the socket.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Failure")]
+struct Refusal {
+    exit: u8,
+    code: String,
+    text: String,
+    next: String,
 }
 
 /// A node as it is shown.
@@ -133,20 +143,15 @@ impl View for NodeView {
     ];
 
     fn cells(&self) -> Vec<String> {
-        let state = self.state.as_str();
-        let is_well = self.state == NodeState::Running;
+        let mark = if self.is_running() { "" } else { "! " };
         let cut: Vec<String> = self.cut_off_from.iter().map(u8::to_string).collect();
         vec![
             self.node.to_string(),
             self.name.clone(),
-            if is_well {
-                state.to_owned()
-            } else {
-                format!("! {state}")
-            },
+            format!("{mark}{}", self.state.as_str()),
             self.endpoint.clone(),
             self.metrics_url.clone(),
-            pgcapture_commands::show::output::joined(&cut),
+            output::joined(&cut),
             self.pid
                 .map_or_else(|| "–".to_owned(), |pid| pid.to_string()),
         ]
@@ -162,39 +167,24 @@ fn path_in(folder: &Path, port: u16) -> PathBuf {
     folder.join(format!("pgcapture-dev-{port}.sock"))
 }
 
-/// Returns the port that a command means: `--port`, or the one of `--endpoint`.
-pub(super) fn port(global: &Global, port: Option<u16>) -> Result<u16, Failure> {
-    port.filter(|port| *port != 0)
-        .or_else(|| port_of(&global.endpoint))
-        .ok_or_else(|| Failure::usage("--port names the first node of the running dev"))
-}
-
-/// The port of the first address of `--endpoint`.
-fn port_of(endpoint: &str) -> Option<u16> {
-    let first = endpoint.split(',').next()?.trim().trim_end_matches('/');
-    first.rsplit_once(':')?.1.parse().ok()
-}
-
-/// Asks the `dev` whose socket is at `path`.
+/// Asks the `dev` whose socket is at `path`; returns what it said, and all nodes.
 pub(super) async fn ask(
     path: &Path,
     request: &Request,
     limit: Duration,
-) -> Result<Answer, Failure> {
-    let stream = UnixStream::connect(path).await.map_err(|error| {
-        let text = format!("nobody answers at {}: {error}", path.display());
-        Failure::new(6, &codes::node::NO_DEV, text)
-    })?;
+) -> Result<(String, Vec<NodeView>), Failure> {
+    let no_dev = |text: String| Failure::new(6, &codes::node::NO_DEV, text);
+    let stream = UnixStream::connect(path).await;
+    let stream =
+        stream.map_err(|error| no_dev(format!("nobody answers at {}: {error}", path.display())))?;
     match tokio::time::timeout(limit, exchange(stream, request)).await {
-        Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(error)) => {
-            let text = format!("dev does not answer as it should: {error}");
-            Err(Failure::new(6, &codes::node::NO_DEV, text))
-        }
+        Ok(Ok(Answer::Done { said, nodes })) => Ok((said, nodes)),
+        Ok(Ok(Answer::Refused(failure))) => Err(failure),
+        Ok(Err(error)) => Err(no_dev(format!("dev does not answer as it should: {error}"))),
         Err(_) => {
             let text = format!("dev did not answer within {} s", limit.as_secs());
-            Err(Failure::new(6, &codes::node::NO_DEV, text)
-                .next("it may still do it: look at pgcapture dev status; --timeout waits longer"))
+            let next = "it may still do it: look at pgcapture dev status; --timeout waits longer";
+            Err(no_dev(text).next(next))
         }
     }
 }
@@ -221,49 +211,89 @@ async fn read_line(stream: &mut UnixStream) -> io::Result<Option<String>> {
     Ok((length > 0).then_some(line))
 }
 
-impl From<Failure> for Answer {
-    fn from(failure: Failure) -> Self {
-        let Failure {
-            exit,
-            code,
-            text,
-            next,
-        } = failure;
-        Self::Refused {
-            exit,
-            code,
-            text,
-            next,
+/// The side of the running `dev`, which takes requests one after another. Gone when dropped, and when this process is killed.
+#[derive(Debug)]
+pub(super) struct Server {
+    path: PathBuf,
+    listener: UnixListener,
+    _caretaker: Caretaker,
+}
+
+impl Server {
+    /// Listens at a path. What a dead `dev` left there is replaced.
+    pub(super) async fn start(path: PathBuf) -> Result<Self, Failure> {
+        if UnixStream::connect(&path).await.is_ok() {
+            let text = format!("a dev answers at {} already", path.display());
+            return Err(Failure::new(1, &codes::node::ADDRESS_IN_USE, text)
+                .next("end it, or choose another --port"));
+        }
+        let made = listen(&path).and_then(|made| Ok((made, Caretaker::of(&path)?)));
+        let (listener, caretaker) = made.map_err(|error| {
+            let text = format!("no socket at {}: {error}", path.display());
+            Failure::new(1, &codes::node::ADDRESS_IN_USE, text)
+                .next("remove that file, or choose another --port")
+        })?;
+        Ok(Self {
+            path,
+            listener,
+            _caretaker: caretaker,
+        })
+    }
+
+    /// Waits for a command.
+    pub(super) async fn next(&self) -> UnixStream {
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, _)) => return stream,
+                Err(error) => {
+                    tracing::warn!(%error, "a command cannot be heard");
+                    tokio::time::sleep(ACCEPT_RETRY).await;
+                }
+            }
         }
     }
 }
 
-impl Answer {
-    /// Returns what was said and all nodes.
-    pub(super) fn into_result(self) -> Result<(String, Vec<NodeView>), Failure> {
-        match self {
-            Self::Done { said, nodes } => Ok((said, nodes)),
-            Self::Refused {
-                exit,
-                code,
-                text,
-                next,
-            } => Err(Failure {
-                exit,
-                code,
-                text,
-                next,
-            }),
+impl Drop for Server {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_file(&self.path) {
+            tracing::debug!(%error, "the socket was gone already");
         }
     }
 }
 
-/// Which `dev`.
-#[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct Target {
-    /// Port of its first node; without, the one of --endpoint.
-    #[arg(long)]
-    pub(super) port: Option<u16>,
+/// Makes the socket where nobody else can open it before it has its rights, then puts it in its place. It
+/// is made beside that place, since a file moves in one step within one file system only, and under a
+/// shorter name, since a socket's path is limited to 107 bytes.
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    let beside = path.parent().unwrap_or_else(|| Path::new("."));
+    let folder = tempfile::Builder::new()
+        .prefix(".pg")
+        .permissions(fs::Permissions::from_mode(FOLDER_MODE))
+        .tempdir_in(beside)?;
+    let made = folder.path().join("s");
+    let listener = UnixListener::bind(&made)?;
+    fs::set_permissions(&made, fs::Permissions::from_mode(MODE))?;
+    fs::rename(made, path)?;
+    Ok(listener)
+}
+
+/// Hears what a command wants, has it done, and answers.
+pub(super) async fn serve(
+    mut stream: UnixStream,
+    obey: impl AsyncFnOnce(Request) -> Result<Answer, Failure>,
+) -> io::Result<()> {
+    let heard = tokio::time::timeout(REQUEST_MAX, read_line(&mut stream)).await;
+    let Some(heard) = heard.map_err(io::Error::other)?? else {
+        return Ok(());
+    };
+    let answer = match serde_json::from_str(&heard) {
+        Ok(request) => obey(request).await,
+        Err(error) => Err(Failure::usage(format!("dev does not know this: {error}"))
+            .next("use the same version of pgcapture as dev")),
+    };
+    let answer = answer.unwrap_or_else(Answer::Refused);
+    stream.write_all(&line(&answer)?).await
 }
 
 #[cfg(test)]

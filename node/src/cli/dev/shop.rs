@@ -3,9 +3,18 @@
 //! Some orders are there before anything is captured: only a dump brings them.
 //! A jsonb, a numeric, a timestamptz, an array, an enum, and a text that PostgreSQL stores out of
 //! line (TOAST), so that unchanged values are seen to be left out.
+//!
+//! Its load writes at a rate, as a shop does: many new orders, fewer changes, few deletions.
 
-use pgcapture_actors::postgres::{Config, ConfigError, Connection, PgError, Replication};
+use std::{fmt, str::FromStr, time::Duration};
+
+use pgcapture_actors::{
+    postgres::{Config, ConfigError, Connection, PgError, Replication},
+    supervise::{Task, TaskKind, spawn},
+};
 use pgcapture_commands::Failure;
+use rand::Rng as _;
+use tokio_util::sync::CancellationToken;
 
 /// Where the shop lies in a server that is not ours.
 const FOREIGN_SCHEMA: &str = "pgcapture_dev";
@@ -51,12 +60,29 @@ FROM generate_series(1, 5000) AS n;
 INSERT INTO items SELECT id, 1, 'sku-' || id % 1000, 1, total FROM orders;
 ";
 
+/// Writes come in groups this often: smooth for the eye, few wake-ups.
+const TICK: Duration = Duration::from_millis(20);
+
+/// Pause before the load connects again.
+const AGAIN_AFTER: Duration = Duration::from_millis(250);
+
+/// How a database refuses writes that an upgrade has fenced.
+const READ_ONLY: &str = "25006";
+
+/// The highest rate: beyond it, measure with `pgcapture bench`.
+const RATE_MAX: u32 = 100_000;
+
+/// Length of a note that PostgreSQL stores out of line.
+const LONG_NOTE_BYTES: usize = 4_000;
+
 /// The shop and the way to it.
 #[derive(Clone, Debug)]
 pub(super) struct Shop {
     config: Config,
-    shown_url: String,
-    schema: &'static str,
+    /// Without a password.
+    pub(super) url: String,
+    /// Of the tables.
+    pub(super) schema: &'static str,
 }
 
 impl Shop {
@@ -64,10 +90,10 @@ impl Shop {
     pub(super) async fn create(url: &str, is_foreign: bool) -> Result<Self, Failure> {
         let bad = |error: ConfigError| Failure::new(2, error.explanation(), error.to_string());
         let config = Config::parse(url).map_err(bad)?;
-        let (shown_url, _) = Config::split_password(url).map_err(bad)?;
+        let (url, _) = Config::split_password(url).map_err(bad)?;
         let shop = Self {
             config: config.with_application_name(APPLICATION),
-            shown_url,
+            url,
             schema: if is_foreign { FOREIGN_SCHEMA } else { "public" },
         };
         let made = shop.make_tables().await;
@@ -80,7 +106,7 @@ impl Shop {
         let config = Config::parse(url).ok()?.with_application_name(APPLICATION);
         Some(Self {
             config,
-            shown_url: url.to_owned(),
+            url: url.to_owned(),
             schema: self.schema,
         })
     }
@@ -107,17 +133,166 @@ impl Shop {
     }
 
     /// Connects for ordinary SQL.
-    pub(super) async fn connect(&self) -> Result<Connection, PgError> {
+    async fn connect(&self) -> Result<Connection, PgError> {
         Connection::connect(&self.config, Replication::Off).await
     }
+}
 
-    /// The schema of the tables.
-    pub(super) const fn schema(&self) -> &'static str {
-        self.schema
+/// A wanted load: row changes a second.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Load {
+    rows_per_second: u32,
+}
+
+impl FromStr for Load {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let bad =
+            || format!("\"{text}\" is no load; write orders:500/s, at most orders:{RATE_MAX}/s");
+        let (table, rate) = text.split_once(':').ok_or_else(bad)?;
+        let rate = rate.strip_suffix("/s").unwrap_or(rate);
+        let rows_per_second = rate.parse().map_err(|_| bad())?;
+        if table != "orders" || !(1..=RATE_MAX).contains(&rows_per_second) {
+            return Err(bad());
+        }
+        Ok(Self { rows_per_second })
+    }
+}
+
+impl fmt::Display for Load {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "orders:{}/s", self.rows_per_second)
+    }
+}
+
+/// Writes until `stop`, to whichever of the shops takes writes; a lost connection is made anew.
+pub(super) fn start_load(load: Load, shops: Vec<Shop>, stop: CancellationToken) -> Task<()> {
+    spawn(TaskKind::Tool, "load", async move {
+        let mut shops = shops.iter().cycle().peekable();
+        while let Some(shop) = shops.peek() {
+            match write_until(load, shop, &stop).await {
+                Ok(()) => return,
+                Err(error) if error.has_sqlstate(READ_ONLY) => {
+                    shops.next();
+                }
+                Err(error) => tracing::warn!(%error, "the load was interrupted and starts again"),
+            }
+            tokio::select! {
+                () = tokio::time::sleep(AGAIN_AFTER) => (),
+                () = stop.cancelled() => return,
+            }
+        }
+    })
+}
+
+async fn write_until(load: Load, shop: &Shop, stop: &CancellationToken) -> Result<(), PgError> {
+    let mut connection = shop.connect().await?;
+    let schema = shop.schema;
+    let settings = format!("SET search_path = {schema}; SET synchronous_commit = off");
+    connection.query(&settings).await?;
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let rows_per_tick = f64::from(load.rows_per_second) * TICK.as_secs_f64();
+    let mut due = 0.0;
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => (),
+            () = stop.cancelled() => return Ok(()),
+        }
+        due += rows_per_tick;
+        let mut sql = String::new();
+        while due >= 1.0 {
+            due -= f64::from(push_statement(&mut sql));
+        }
+        if !sql.is_empty() {
+            connection.query(&sql).await?;
+        }
+    }
+}
+
+/// Appends one statement and returns how many rows it changes, about; what is sent together is one
+/// transaction.
+fn push_statement(sql: &mut String) -> u32 {
+    let mut random = rand::rng();
+    let dice = random.random_range(0..100);
+    match dice {
+        0..50 => {
+            let customer = random.random_range(1..=100);
+            let (quantity, cents) = (random.random_range(1..5), random.random_range(100..50_000));
+            let price = format!("{}.{:02}", cents / 100, cents % 100);
+            let note = match dice {
+                0..5 => format!("repeat('handle with care. ', {})", LONG_NOTE_BYTES / 18),
+                5..20 => "'leave at the door'".to_owned(),
+                _ => "NULL".to_owned(),
+            };
+            sql.push_str(&format!(
+                "WITH placed AS (INSERT INTO orders (customer_id, total, details, note) VALUES \
+                 ({customer}, {quantity} * {price}, \
+                 '{{\"channel\": \"web\", \"gift\": {}}}', {note}) RETURNING id) \
+                 INSERT INTO items SELECT id, 1, 'sku-{}', {quantity}, {price} FROM placed;\n",
+                dice % 2 == 0,
+                random.random_range(1..1_000),
+            ));
+            2
+        }
+        50..92 => {
+            let status = if dice % 2 == 0 { "paid" } else { "shipped" };
+            sql.push_str(&format!(
+                "UPDATE orders SET status = '{status}' WHERE id = \
+                 (SELECT max(id) FROM orders) - {};\n",
+                random.random_range(0..50)
+            ));
+            1
+        }
+        92..96 => {
+            sql.push_str(&format!(
+                "UPDATE customers SET tags = array_append(tags[1:3], 'seen') WHERE id = {};\n",
+                random.random_range(1..=100)
+            ));
+            1
+        }
+        _ => {
+            // The oldest order goes: the tables stay small however long the load runs.
+            sql.push_str(
+                "DELETE FROM orders WHERE id IN (SELECT id FROM orders ORDER BY id LIMIT 12);\n",
+            );
+            24
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_load_is_written_as_table_and_rate() {
+        let load: Load = "orders:500/s".parse().unwrap();
+        assert_eq!(
+            load,
+            Load {
+                rows_per_second: 500
+            }
+        );
+        assert_eq!(load.to_string().parse(), Ok(load));
+        for bad in [
+            "",
+            "orders",
+            "orders:0/s",
+            "orders:-1/s",
+            "other:5/s",
+            "orders:999999999/s",
+        ] {
+            assert!(bad.parse::<Load>().is_err(), "{bad}");
+        }
     }
 
-    /// The url without a password.
-    pub(super) fn url(&self) -> &str {
-        &self.shown_url
+    #[test]
+    fn every_push_is_one_statement() {
+        let mut sql = String::new();
+        let rows: u32 = (0..200).map(|_| push_statement(&mut sql)).sum();
+        assert!(rows >= 200);
+        assert_eq!(sql.matches(";\n").count(), 200);
     }
 }

@@ -1,7 +1,5 @@
 //! The protocol over a real socket.
 
-use std::os::unix::fs::PermissionsExt as _;
-
 use super::*;
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -20,14 +18,18 @@ async fn parrot(request: Request) -> Result<Answer, Failure> {
 async fn served() -> (tempfile::TempDir, PathBuf, Server) {
     let folder = tempfile::tempdir().unwrap();
     let path = path_in(folder.path(), 7_700);
-    let server = Server::start_at(path.clone()).await.unwrap();
+    let server = Server::start(path.clone()).await.unwrap();
     (folder, path, server)
 }
 
 /// What the server answers.
-async fn asked(server: &Server, path: &Path, request: &Request) -> Answer {
+async fn asked(
+    server: &Server,
+    path: &Path,
+    request: &Request,
+) -> Result<(String, Vec<NodeView>), Failure> {
     let serving = async { serve(server.next().await, parrot).await.unwrap() };
-    tokio::join!(serving, ask(path, request, LIMIT)).1.unwrap()
+    tokio::join!(serving, ask(path, request, LIMIT)).1
 }
 
 #[tokio::test]
@@ -45,8 +47,7 @@ async fn every_request_arrives_as_it_was_sent() {
         Request::Partition(groups),
         Request::Heal,
     ] {
-        let answer = asked(&server, &path, &request).await;
-        let (said, nodes) = answer.into_result().unwrap();
+        let (said, nodes) = asked(&server, &path, &request).await.unwrap();
         assert_eq!((said, nodes), (format!("{request:?}"), Vec::new()));
     }
 }
@@ -54,8 +55,7 @@ async fn every_request_arrives_as_it_was_sent() {
 #[tokio::test]
 async fn a_refusal_keeps_its_code_and_its_next_step() {
     let (_folder, path, server) = served().await;
-    let answer = asked(&server, &path, &Request::Kill(9)).await;
-    let failure = answer.into_result().unwrap_err();
+    let failure = asked(&server, &path, &Request::Kill(9)).await.unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (4, "PGC-N17"));
     assert_eq!(failure.next, codes::node::DEV_NODE.next);
 }
@@ -75,7 +75,7 @@ async fn only_its_user_may_open_the_socket_and_it_goes_with_the_server() {
 #[tokio::test]
 async fn a_second_server_is_refused_and_a_dead_one_replaced() {
     let (_folder, path, server) = served().await;
-    let again = || Server::start_at(path.clone());
+    let again = || Server::start(path.clone());
     let failure = again().await.unwrap_err();
     assert_eq!(failure.code, "PGC-N06");
     drop(server);
@@ -92,7 +92,7 @@ async fn a_second_server_is_refused_and_a_dead_one_replaced() {
         }
     };
     let server = tokio::time::timeout(LIMIT, replaced).await.unwrap();
-    asked(&server, &path, &Request::Status).await;
+    asked(&server, &path, &Request::Status).await.unwrap();
 }
 
 #[tokio::test]
@@ -106,7 +106,7 @@ async fn the_socket_is_made_beside_its_place_and_nothing_else_is_left_there() {
     // A place that is taken by something else.
     let taken = path_in(folder.path(), 7_701);
     std::fs::create_dir(&taken).unwrap();
-    let failure = Server::start_at(taken.clone()).await;
+    let failure = Server::start(taken.clone()).await;
     assert_eq!(failure.unwrap_err().code, "PGC-N06");
     std::fs::remove_dir(taken).unwrap();
     assert_eq!(entries().len(), 1);
@@ -121,9 +121,8 @@ async fn a_path_may_be_as_long_as_a_socket_allows() {
     std::fs::create_dir(&deep).unwrap();
     let path = path_in(&deep, 7_700);
     assert_eq!(path.as_os_str().len(), 107);
-    let server = Server::start_at(path.clone()).await.unwrap();
-    let answer = asked(&server, &path, &Request::Status).await;
-    answer.into_result().unwrap();
+    let server = Server::start(path.clone()).await.unwrap();
+    asked(&server, &path, &Request::Status).await.unwrap();
 }
 
 #[tokio::test]
@@ -133,20 +132,9 @@ async fn a_request_of_another_version_is_answered() {
     stream.write_all(b"\"explode\"\n").await.unwrap();
     serve(server.next().await, parrot).await.unwrap();
     let answer = read_line(&mut stream).await.unwrap().unwrap();
-    let answer: Answer = serde_json::from_str(&answer).unwrap();
-    let failure = answer.into_result().unwrap_err();
+    let Answer::Refused(failure) = serde_json::from_str(&answer).unwrap() else {
+        panic!("{answer}");
+    };
     assert_eq!(failure.exit, 2);
     assert!(failure.text.contains("explode"), "{failure:?}");
-}
-
-#[test]
-fn the_first_of_several_endpoints_names_the_cluster() {
-    for (endpoint, port) in [
-        ("127.0.0.1:7700", Some(7_700)),
-        ("127.0.0.1:7800, 127.0.0.1:7801,127.0.0.1:7802", Some(7_800)),
-        ("https://localhost:7700/", Some(7_700)),
-        ("localhost", None),
-    ] {
-        assert_eq!(port_of(endpoint), port, "{endpoint}");
-    }
 }
