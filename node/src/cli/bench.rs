@@ -4,32 +4,30 @@
 //! nothing. The parts of the node are the same as in `pgcapture start`. Consumers and writers are
 //! processes of their own, so that the node's processor time is the node's. No figure is typed in
 //! anywhere: everything printed was measured in this run.
+//!
+//! A measurement is made of a `database`, a node in this process (`node_side`) or `nodes` beside it, a
+//! `writer` and a `consumer`; it takes its times by `measure` and tells them in a `report`.
 
-mod apply;
 mod capture;
 mod child;
 mod cluster;
 mod compare;
 mod consumer;
-mod copy;
+mod context;
 mod database;
 mod dump;
 mod failover;
 mod frames;
-mod histogram;
 mod hold;
-mod keeper;
 mod latency;
 mod log;
 mod measure;
 mod node_side;
+mod nodes;
 mod peer;
-mod progress;
-mod remote;
 mod replica;
 mod report;
 mod sessions;
-mod stuck;
 mod sustained;
 mod workload;
 mod writer;
@@ -40,7 +38,7 @@ use clap::{Args, Subcommand};
 use pgcapture_actors::postgres::PgError;
 use pgcapture_commands::{Failure, Global, interrupt::Interrupt, show::output};
 
-use self::{database::NoServer, progress::Progress};
+use self::{context::Bench, database::NoServer, report::Report};
 use super::start::start_telemetry;
 
 /// Magic number of tmpfs: a log there shows nothing of a disk.
@@ -66,22 +64,22 @@ enum BenchCommand {
     /// Many idle consumers.
     Sessions(sessions::SessionsArgs),
     /// Consumers that read nothing while the log grows.
-    Stuck(stuck::StuckArgs),
+    Stuck(sessions::StuckArgs),
     /// From the log to consumers.
     Log {
         #[command(flatten)]
         args: log::LogArgs,
         #[command(flatten)]
-        place: keeper::LogPlaceArgs,
+        place: node_side::LogPlaceArgs,
     },
     /// To consumers on another node than the agent, beside the same on the agent's node.
     Remote(log::LogArgs),
     /// Existing rows from a standby to one consumer, beside COPY.
     Dump(dump::DumpArgs),
     /// From the slot into a replica, beside a subscription of PostgreSQL.
-    Apply(apply::ApplyArgs),
+    Apply(replica::ApplyArgs),
     /// The first copy of a replica, beside pg_dump with pg_restore, and a subscription.
-    Copy(copy::CopyArgs),
+    Copy(replica::CopyArgs),
     /// From the death of the node that reads a source to the next change at a consumer.
     Failover(failover::FailoverArgs),
     /// What three nodes cost, idle, with many sources and under load.
@@ -102,7 +100,7 @@ impl BenchArgs {
 
 pub(super) async fn run(global: &Global, args: BenchArgs) -> Result<(), Failure> {
     start_telemetry(global, "error");
-    if matches!(args.command, BenchCommand::Child) {
+    if !args.runs_node() {
         return work().await.map_err(|error| failure(&error));
     }
     if cfg!(debug_assertions) {
@@ -113,37 +111,31 @@ pub(super) async fn run(global: &Global, args: BenchArgs) -> Result<(), Failure>
     let data = args.data.unwrap_or_else(std::env::temp_dir);
     warn_of_memory(&data);
     let mut interrupt = Interrupt::listen()?;
-    let progress = Progress::new(global);
-    let measured = measure(global, args.command, &data, progress);
-    tokio::select! {
-        measured = Box::pin(measured) => measured.map_err(|error| failure(&error)),
-        () = interrupt.heard() => Err(Failure::interrupted()),
-    }
+    let report = tokio::select! {
+        report = Box::pin(measure(args.command, Bench::new(global, data))) => report,
+        () = interrupt.heard() => return Err(Failure::interrupted()),
+    };
+    let printed = report.and_then(|report| Ok(report.print(global)?));
+    printed.map_err(|error| failure(&error))
 }
 
-async fn measure(
-    global: &Global,
-    command: BenchCommand,
-    data: &Path,
-    progress: Progress,
-) -> anyhow::Result<()> {
-    let report = match command {
-        BenchCommand::Capture(args) => capture::run(&args, data, &progress).await,
-        BenchCommand::Latency(args) => latency::run(&args, data, &progress).await,
-        BenchCommand::Sessions(args) => sessions::run(&args, data, &progress).await,
-        BenchCommand::Stuck(args) => stuck::run(&args, data, &progress).await,
-        BenchCommand::Dump(args) => dump::run(&args, data, &progress).await,
-        BenchCommand::Apply(args) => apply::run(&args, data, &progress).await,
-        BenchCommand::Copy(args) => copy::run(&args, data, &progress).await,
-        BenchCommand::Log { args, place } => log::run(&args, &place, data, &progress).await,
-        BenchCommand::Remote(args) => remote::run(&args, data, &progress).await,
-        BenchCommand::Failover(args) => failover::run(&args, data, &progress).await,
-        BenchCommand::Cluster(args) => cluster::run(&args, data, &progress).await,
-        BenchCommand::Compare(args) => compare::run(&args, data, &progress).await,
-        BenchCommand::Child => return Ok(()),
-    };
-    drop(progress);
-    Ok(report?.print(global)?)
+/// Takes `bench` along, so that its line is gone from the terminal before anything is printed.
+async fn measure(command: BenchCommand, bench: Bench) -> anyhow::Result<Report> {
+    match command {
+        BenchCommand::Capture(args) => capture::run(&args, &bench).await,
+        BenchCommand::Latency(args) => latency::run(&args, &bench).await,
+        BenchCommand::Sessions(args) => sessions::idle(&args, &bench).await,
+        BenchCommand::Stuck(args) => sessions::stuck(&args, &bench).await,
+        BenchCommand::Dump(args) => dump::run(&args, &bench).await,
+        BenchCommand::Apply(args) => replica::apply(&args, &bench).await,
+        BenchCommand::Copy(args) => replica::copy(&args, &bench).await,
+        BenchCommand::Log { args, place } => log::near(&args, &place, &bench).await,
+        BenchCommand::Remote(args) => log::remote(&args, &bench).await,
+        BenchCommand::Failover(args) => failover::run(&args, &bench).await,
+        BenchCommand::Cluster(args) => cluster::run(&args, &bench).await,
+        BenchCommand::Compare(args) => compare::run(&args, &bench).await,
+        BenchCommand::Child => anyhow::bail!("a child measures nothing"),
+    }
 }
 
 /// Does what the parent of this process orders.

@@ -7,6 +7,7 @@ use std::{io::Write as _, process::Stdio};
 
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
     process::{Child as Process, ChildStdin, ChildStdout, Command},
@@ -18,7 +19,7 @@ pub(super) struct Task {
     /// Which kind of work.
     pub(super) kind: String,
     /// The rest, as that kind understands it.
-    pub(super) order: serde_json::Value,
+    pub(super) order: Value,
 }
 
 /// A running child; killed when dropped.
@@ -31,7 +32,7 @@ pub(super) struct Child {
 
 impl Child {
     /// Starts a child with its task.
-    pub(super) async fn start(kind: &str, order: &impl Serialize) -> anyhow::Result<Self> {
+    pub(super) async fn start(kind: &str, order: Value) -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("find this program")?;
         let mut command = Command::new(program);
         command.args(["bench", "child"]).kill_on_drop(true);
@@ -41,7 +42,7 @@ impl Child {
         let output = process.stdout.take().context("the child has a stdout")?;
         let task = Task {
             kind: kind.to_owned(),
-            order: serde_json::to_value(order)?,
+            order,
         };
         input.write_all(&line(&task)?).await?;
         Ok(Self {

@@ -5,96 +5,531 @@
 //! while more and more changes are written. The figures of a node are what the system says of its
 //! process.
 
-mod load;
-mod many;
-mod server;
-mod site;
-mod trio;
+mod costs;
 
-use std::{path::Path, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
-use serde_json::{Value, json};
-
-pub(super) use self::site::ClusterArgs;
-use self::{
-    server::{Server, source_name},
-    site::{Part, Site},
-    trio::{NODES, Trio},
+use anyhow::{Context as _, ensure};
+use clap::{Args, ValueEnum};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use pgcapture_actors::{clock, postgres::Connection};
+use pgcapture_proto::admin::v1::{
+    GetClusterRequest, SourceDefinition, cluster_client::ClusterClient,
 };
-use super::{measure::processors, progress::Progress, report::Report};
+use pgcapture_world::Node;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
+
+use self::costs::{Mark, Spans, rest};
+use super::{
+    child::Child,
+    consumer::{ClientKind, Done, Order},
+    context::Bench,
+    database::{Database, DatabaseArgs},
+    hold,
+    measure::processors,
+    nodes::{self, Nodes},
+    report::{AIMS, Report},
+    workload::{SCHEMA, Table},
+    writer::Pace,
+};
 use crate::cli::orders;
 
-/// What starts costs for some seconds: first connections, first pages.
-const SETTLE: Duration = Duration::from_secs(5);
+/// Nodes: one may die.
+const NODES: usize = 3;
 
-pub(super) async fn run(
-    args: &ClusterArgs,
-    data: &Path,
-    progress: &Progress,
-) -> anyhow::Result<Report> {
-    progress.step("starting PostgreSQL");
+/// Begins the names of slots and publications.
+const PREFIX: &str = "pgcapture_bench_s";
+
+/// Connections beside the walsenders: agents look at their slots, 16 of each node start at once, and
+/// a catch-up has its own.
+const CONNECTIONS_MORE: u32 = 400;
+
+/// Slots beside those of the sources: temporary copies of a catch-up.
+const SLOTS_MORE: u32 = 16;
+
+/// Tables that one statement makes.
+const TABLES_TOGETHER: usize = 100;
+
+/// What starts costs for some seconds: first connections, first pages.
+const SETTLE_IDLE: Duration = Duration::from_secs(5);
+
+/// Sources that are added side by side.
+const ADDS_MAX: usize = 16;
+
+/// Every slot must be read within this time after it was added, and after the death of its reader.
+const READ_MAX: Duration = Duration::from_secs(120);
+
+/// How often the server is asked who reads what; the answer takes a millisecond.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+
+/// Cursors are saved, homes given back and caches filled within this time.
+const SETTLE_MANY: Duration = Duration::from_secs(10);
+
+/// Sessions that are opened side by side: each waits until its home is agreed on.
+const OPENS_MAX: usize = 256;
+
+/// How often a session is opened before the measurement gives up.
+const OPEN_TRIES_MAX: u32 = 10;
+
+/// The source of the part `load`, and its stream.
+const STREAM: &str = "pgcapture_bench_sload";
+
+/// Transactions a second, at every rate.
+const TRANSACTIONS_A_SECOND: u32 = 100;
+
+/// Changes in a message to the consumer.
+const BATCH: u32 = 1_024;
+
+/// A consumer that has not got everything this long after the last commit is too slow to count.
+const CATCH_UP_MAX: Duration = Duration::from_secs(120);
+
+/// Arguments of `bench cluster`.
+#[derive(Args, Debug)]
+pub(super) struct ClusterArgs {
+    /// What to measure; without, all of it.
+    #[arg(long = "part", value_enum, value_delimiter = ',')]
+    parts: Vec<Part>,
+    /// Sources of the part `sources`: one table and one slot each.
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(3..=1_000))]
+    sources: u32,
+    /// Subscriptions of all sources together, each with a cursor.
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(0..=50_000))]
+    subscriptions: u32,
+    /// Subscriptions that keep an idle session; half of them when not said.
+    #[arg(long)]
+    sessions: Option<u32>,
+    /// The node that is killed leads the Raft group as well; without, it never does.
+    #[arg(long)]
+    with_raft_leader: bool,
+    /// Seconds of every idle time and of every load.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    seconds: u64,
+    /// Changes a second of the part `load`, one after the other.
+    #[arg(long, value_delimiter = ',', default_values_t = [1_000, 10_000, 100_000],
+          value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
+    rates: Vec<u32>,
+    #[command(flatten)]
+    database: DatabaseArgs,
+}
+
+/// A part of the measurement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Part {
+    /// Memory and processor time of idle nodes, without a source and with one.
+    Idle,
+    /// Many sources and subscriptions, and the death of a node.
+    Sources,
+    /// Proposals a second while changes are written.
+    Load,
+}
+
+impl ClusterArgs {
+    fn has(&self, part: Part) -> bool {
+        self.parts.is_empty() || self.parts.contains(&part)
+    }
+
+    /// Subscriptions that keep a session.
+    fn sessions(&self) -> u32 {
+        let wanted = self.sessions.unwrap_or(self.subscriptions / 2);
+        wanted.min(self.subscriptions)
+    }
+}
+
+pub(super) async fn run(args: &ClusterArgs, bench: &Bench) -> anyhow::Result<Report> {
+    bench.step("starting PostgreSQL");
     let is_large = args.has(Part::Sources);
-    let server = Server::open(&args.database, if is_large { args.sources } else { 1 }).await?;
-    let measured = measure(&Site {
+    let database = open(&args.database, if is_large { args.sources } else { 1 }).await?;
+    let mut report = Report::new("cluster")
+        .what("nodes", NODES)
+        .what("processors", processors())
+        .what("server_version", database.version.as_str());
+    report.beside = AIMS;
+    let mut site = Site {
         args,
-        server: &server,
-        data,
-        progress,
-    })
-    .await;
+        bench,
+        database,
+        report,
+    };
+    let measured = site.measure().await;
     // No node runs any more: what they made in a server of the user can go.
-    match (measured, server.clean().await) {
+    match (measured, clean(site.database).await) {
         (Err(error), Err(left)) => {
             Err(error.context(format!("and the server could not be cleaned: {left:#}")))
         }
-        (measured, cleaned) => cleaned.and(measured),
+        (measured, cleaned) => cleaned.and(measured).map(|()| site.report),
     }
 }
 
-async fn measure(site: &Site<'_>) -> anyhow::Result<Report> {
-    let mut report = Report::with_aims("cluster")
-        .what("nodes", NODES)
-        .what("processors", processors())
-        .what("server_version", site.server.database.version.as_str());
-    if site.args.has(Part::Idle) {
-        let idle = idle(site, &mut report).await?;
-        report.part("idle", idle);
-    }
-    if site.args.has(Part::Sources) {
-        let sources = many::measure(site, &mut report).await?;
-        report.part("sources", sources);
-    }
-    if site.args.has(Part::Load) {
-        let load = load::measure(site, &mut report).await?;
-        report.part("load", load);
-    }
-    Ok(report)
+/// What the parts work with. One database holds a table, a publication and a slot for each source: what is measured
+/// are the nodes.
+struct Site<'a> {
+    args: &'a ClusterArgs,
+    bench: &'a Bench,
+    database: Database,
+    report: Report,
 }
 
-/// Idle nodes: without a source, and with one.
-async fn idle(site: &Site<'_>, report: &mut Report) -> anyhow::Result<Vec<Value>> {
-    site.server.make_tables(1).await?;
-    site.progress.step("starting three nodes");
-    let trio = Trio::start(site.data).await?;
-    let mut measured = Vec::new();
-    for sources in [0, 1] {
-        if sources > 0 {
-            let source = site.server.source(sources);
-            orders::add_source(&trio.first()?.address(), source).await?;
+impl Site<'_> {
+    async fn measure(&mut self) -> anyhow::Result<()> {
+        if self.args.has(Part::Idle) {
+            let idle = self.idle().await?;
+            self.report.part("idle", idle);
         }
-        site.progress.step(format!("idle with {sources} sources"));
-        tokio::time::sleep(SETTLE).await;
-        let window = trio.rest(Duration::from_secs(site.args.seconds)).await?;
-        let found = format!("{sources} sources: {}", window.text());
-        site.progress.result(&found);
-        window.tell(report, &format!("idle, {sources} sources"), "60 MiB, 1 %");
-        measured.push(json!({
-            "sources": sources,
-            "nodes": window.nodes,
-            "proposals_per_second": window.proposals_per_second,
-            "state_bytes": window.state_bytes,
-        }));
+        if self.args.has(Part::Sources) {
+            let sources = self.many().await?;
+            self.report.part("sources", sources);
+        }
+        if self.args.has(Part::Load) {
+            let load = self.load().await?;
+            self.report.part("load", load);
+        }
+        Ok(())
     }
-    orders::remove_source(&trio.first()?.address(), &source_name(1)).await?;
-    Ok(measured)
+
+    async fn start_nodes(&self) -> anyhow::Result<Nodes> {
+        self.bench.step("starting three nodes");
+        Nodes::start(self.bench, Some(NODES)).await
+    }
+
+    /// Defines a source of one table; `ending` makes the names of slot and publication.
+    fn source(&self, name: &str, ending: &str, table: &str) -> SourceDefinition {
+        SourceDefinition {
+            slot: format!("{PREFIX}{ending}"),
+            publication: format!("{PREFIX}{ending}"),
+            ..self.database.source(name, &[table])
+        }
+    }
+
+    /// Adds the source of this number through a node; returns how long that took.
+    async fn add_source(&self, node: &Node, number: u32) -> anyhow::Result<Duration> {
+        let (name, began) = (source_name(number), Instant::now());
+        let source = self.source(&name, &number.to_string(), &name);
+        orders::add_source(&node.address(), source).await?;
+        Ok(began.elapsed())
+    }
+
+    /// Makes an empty table for each source.
+    async fn make_tables(&self, count: u32) -> anyhow::Result<()> {
+        let make = |number| {
+            let name = source_name(number);
+            format!("CREATE TABLE {SCHEMA}.{name} (id bigint PRIMARY KEY)")
+        };
+        let tables: Vec<String> = (1..=count).map(make).collect();
+        let tables = tables.chunks(TABLES_TOGETHER).map(|some| some.join("; "));
+        let schema = [
+            format!("DROP SCHEMA IF EXISTS {SCHEMA} CASCADE"),
+            format!("CREATE SCHEMA {SCHEMA}"),
+        ];
+        let statements: Vec<String> = schema.into_iter().chain(tables).collect();
+        self.database.run(&statements).await
+    }
+
+    /// Idle nodes: without a source, and with one.
+    async fn idle(&mut self) -> anyhow::Result<Vec<Value>> {
+        self.make_tables(1).await?;
+        let nodes = self.start_nodes().await?;
+        let mut measured = Vec::new();
+        for sources in [0, 1] {
+            if sources > 0 {
+                self.add_source(nodes.first()?, sources).await?;
+            }
+            self.bench.step(format!("idle with {sources} sources"));
+            sleep(SETTLE_IDLE).await;
+            let window = rest(&nodes, self.args.seconds).await?;
+            let found = format!("{sources} sources: {}", window.text());
+            self.bench.result(&found);
+            let what = format!("idle, {sources} sources");
+            window.tell(&mut self.report, &what, "60 MiB, 1 %");
+            measured.push(json!({
+                "sources": sources,
+                "nodes": window.nodes,
+                "proposals_per_second": window.proposals_per_second,
+                "state_bytes": window.state_bytes,
+            }));
+        }
+        orders::remove_source(&nodes.first()?.address(), &source_name(1)).await?;
+        Ok(measured)
+    }
+
+    /// Many sources with many subscriptions: adding them, letting them rest, and the death of a node.
+    ///
+    /// Every subscription has acknowledged a change and so has a cursor; some keep an idle session.
+    async fn many(&mut self) -> anyhow::Result<Value> {
+        let (args, bench) = (self.args, self.bench);
+        let (sources, subscriptions) = (args.sources, args.subscriptions);
+        bench.step(format!("making {sources} tables"));
+        self.make_tables(sources).await?;
+        let mut nodes = self.start_nodes().await?;
+        bench.step(format!("adding {sources} sources"));
+        let (adds, add_seconds) = self.add_all(&nodes).await?;
+        let spent = format!("{sources} sources added in {add_seconds:.1} s");
+        bench.result(&format!("{spent}: {}", adds.text()));
+        let began = Instant::now();
+        let subscribers = self.subscribe(&nodes).await?;
+        let subscribe_seconds = began.elapsed().as_secs_f64();
+        bench.result(&format!(
+            "{subscriptions} subscriptions have a cursor after {subscribe_seconds:.1} s"
+        ));
+        bench.step(format!("idle for {} s", args.seconds));
+        sleep(SETTLE_MANY).await;
+        let server = self.database.meter();
+        let idle = rest(&nodes, args.seconds).await?;
+        let server_cpu_percent = server.map(|meter| meter.read().busy() * 100.0);
+        bench.result(&idle.text());
+
+        let report = &mut self.report;
+        report.line("source add, each", adds.text(), "");
+        report.line("  all", format!("{add_seconds:.1} s"), "");
+        report.line("subscriptions", format!("{subscribe_seconds:.1} s"), "");
+        let sessions = args.sessions();
+        let what = format!("{sources} sources, {subscriptions} subscriptions, {sessions} sessions");
+        idle.tell(report, &what, "");
+        let state = format!("{:.0} KiB", idle.state_bytes as f64 / 1024.0);
+        report.line("  agreed state", state, "");
+        if let Some(cpu) = server_cpu_percent {
+            report.line("  PostgreSQL", format!("{cpu:.1} % of a core"), "");
+        }
+        let take_over = self.kill(&mut nodes).await?;
+        drop(subscribers);
+        let mut fields = json!({
+            "sources": sources,
+            "subscriptions": subscriptions,
+            "sessions": sessions,
+            "add_seconds": add_seconds,
+            "adds": adds,
+            "subscribe_seconds": subscribe_seconds,
+            "idle": idle,
+            "take_over": take_over,
+        });
+        if let (Some(fields), Some(cpu)) = (fields.as_object_mut(), server_cpu_percent) {
+            fields.insert("server_cpu_percent".to_owned(), cpu.into());
+        }
+        Ok(fields)
+    }
+
+    /// Adds all sources, through all nodes in turn; returns how long each took and all together, until
+    /// every slot is read.
+    async fn add_all(&self, nodes: &Nodes) -> anyhow::Result<(Spans, f64)> {
+        let (began, count) = (Instant::now(), self.args.sources);
+        let adds = (1..=count).zip(nodes.all.iter().cycle());
+        let adds = adds.map(|(number, node)| self.add_source(node, number));
+        let adds = stream::iter(adds).buffer_unordered(ADDS_MAX);
+        let adds: Vec<Duration> = adds.try_collect().await?;
+        let mut connection = self.database.connect().await?;
+        let all_read = async {
+            while readers(&mut connection).await?.len() < usize::try_from(count)? {
+                sleep(LOOK_EVERY).await;
+            }
+            anyhow::Ok(())
+        };
+        let all_read = timeout(READ_MAX, all_read).await;
+        all_read.context("not every slot is read")??;
+        Ok((Spans::of(adds), began.elapsed().as_secs_f64()))
+    }
+
+    /// Gives every subscription a cursor; the kept sessions live as long as what is returned.
+    async fn subscribe(&self, nodes: &Nodes) -> anyhow::Result<Option<Child>> {
+        let (args, bench) = (self.args, self.bench);
+        if args.subscriptions == 0 {
+            return Ok(None);
+        }
+        bench.step(format!("opening {} sessions", args.subscriptions));
+        // Each source has as many subscriptions as any other, or one less.
+        let source = |number: u32| source_name(number % args.sources + 1);
+        let uris = (0..args.subscriptions).map(|number| format!("{}/c{number}", source(number)));
+        let order = hold::Order {
+            nodes: nodes.all.iter().map(Node::address).collect(),
+            uris: uris.collect(),
+            at_once: OPENS_MAX,
+            tries: OPEN_TRIES_MAX,
+            kept: Some(usize::try_from(args.sessions())?),
+        };
+        let (mut child, _) = order.start().await?;
+        bench.step("one change to each");
+        // All in one query, and so in one transaction: every walsender decodes every commit of the database, so that
+        // as many commits would cost the square of that.
+        let insert = |number| format!("INSERT INTO {SCHEMA}.{} VALUES (1)", source_name(number));
+        let inserts: Vec<String> = (1..=args.sources).map(insert).collect();
+        self.database.run(&[inserts.join("; ")]).await?;
+        let _reached: usize = child.answer().await?;
+        Ok(Some(child))
+    }
+
+    /// Kills a node and waits until others read all of its slots.
+    ///
+    /// The clock starts just before `kill -9` and stops, for each slot of the dead node, when the server says that
+    /// another node reads it; when the nodes have agreed on that one they remember themselves. Consumers that lost
+    /// their session do not come back.
+    async fn kill(&mut self, nodes: &mut Nodes) -> anyhow::Result<Value> {
+        let with_raft_leader = self.args.with_raft_leader;
+        let mut cluster = ClusterClient::new(nodes.first()?.questions()?);
+        let status = cluster.get_cluster(GetClusterRequest {}).await?;
+        let leader = status.into_inner().leader;
+        let mut connection = self.database.connect().await?;
+        // One that was given up meanwhile has none: slots do not go back by themselves.
+        let mut missing: BTreeMap<String, String> = readers(&mut connection).await?;
+        let slots = |name: &str| missing.values().filter(|node| *node == name).count();
+        let victims = (0..).map(nodes::name).zip(&mut nodes.all);
+        let victims = victims.filter(|(name, _)| (*name == leader) == with_raft_leader);
+        let victim = victims.max_by_key(|(name, _)| slots(name));
+        let (name, victim) = victim.context("no node to kill")?;
+        missing.retain(|_, node| *node == name);
+        let lost = missing.len();
+        ensure!(lost > 0, "{name} reads no slot");
+        let step = format!("killing {name} with {lost} sources");
+        self.bench.step(step);
+        let (began, killed_at) = (Instant::now(), clock::now().unix_micros());
+        victim.kill().await?;
+        let mut taken = Vec::new();
+        while !missing.is_empty() {
+            ensure!(
+                began.elapsed() < READ_MAX,
+                "{} slots are read by nobody: {missing:?}",
+                missing.len()
+            );
+            let now = readers(&mut connection).await?;
+            let took = began.elapsed();
+            missing.retain(|slot, dead| {
+                let is_dead = now.get(slot).is_none_or(|node| node == dead);
+                taken.extend((!is_dead).then_some(took));
+                is_dead
+            });
+            sleep(LOOK_EVERY).await;
+        }
+        // As those that live remember it.
+        let alive = nodes.all.iter().find(|node| node.process().is_some());
+        let events = alive.context("a node that lives")?.events().await?;
+        let events = events.into_iter();
+        let events = events.filter(|event| event.kind == "assigned" && event.at >= killed_at);
+        let owned = events.map(|event| Duration::from_micros(event.at.abs_diff(killed_at)));
+        let (owned, times) = (Spans::of(owned.collect()), Spans::of(taken));
+        let (said, read) = (owned.text(), times.text());
+        self.bench.result(&format!(
+            "{name} died, its {lost} sources have other owners: {said}; are read again: {read}"
+        ));
+        let report = &mut self.report;
+        report.line(&format!("other owners of {lost}"), said, "3 s");
+        report.line("  read again", read, "");
+        Ok(json!({
+            "node": name,
+            "with_raft_leader": with_raft_leader,
+            "sources": lost,
+            "owned": owned,
+            "times": times,
+        }))
+    }
+
+    /// Proposals of the Raft group while changes are written at several rates and a consumer acknowledges
+    /// all of them: the data path itself asks the group for nothing, so that they should not grow.
+    async fn load(&mut self) -> anyhow::Result<Vec<Value>> {
+        self.database.run(&Table::Narrow.setup()).await?;
+        let nodes = self.start_nodes().await?;
+        let first = nodes.first()?.address();
+        orders::add_source(&first, self.source(STREAM, "load", "t")).await?;
+        let transactions = self.args.seconds * u64::from(TRANSACTIONS_A_SECOND);
+        let (mut measured, mut written) = (Vec::new(), 0);
+        for rate in &self.args.rates {
+            self.bench.step(format!("{rate} changes/s"));
+            let rows = u64::from(rate / TRANSACTIONS_A_SECOND);
+            let mut order = Order::new(&first, STREAM, rows * transactions);
+            (order.batch, order.client) = (BATCH, ClientKind::Raw);
+            let mut consumer = order.start().await?;
+            let mut connection = self.database.connect().await?;
+            let (mark, began) = (Mark::now(&nodes).await?, Instant::now());
+            let pace = Pace {
+                began,
+                rate: TRANSACTIONS_A_SECOND,
+                rows,
+                first: written,
+            };
+            for number in 0..transactions {
+                pace.write(&mut connection, number).await?;
+            }
+            written += rows * transactions;
+            let seconds = began.elapsed().as_secs_f64();
+            let window = mark.window(&nodes).await?;
+            let done = timeout(CATCH_UP_MAX, consumer.answer::<Done>()).await;
+            done.context("the consumer did not get everything in time")??;
+            let behind = began.elapsed().as_secs_f64() - seconds;
+            consumer.end().await?;
+            let changes = format!("{:.0} changes/s", (rows * transactions) as f64 / seconds);
+            let proposals = format!("{:.2} proposals/s", window.proposals_per_second);
+            self.bench.result(&format!(
+                "{changes}: {proposals}; the consumer is done {behind:.2} s after the last commit"
+            ));
+            self.report.line(&changes, proposals, "flat");
+            measured.push(json!({
+                "wanted_per_second": rate,
+                "changes_per_second": (rows * transactions) as f64 / seconds,
+                "proposals_per_second": window.proposals_per_second,
+                "behind_seconds": behind,
+                "nodes": window.nodes,
+            }));
+        }
+        orders::remove_source(&first, STREAM).await?;
+        Ok(measured)
+    }
+}
+
+/// Name of a source, of its stream and of its table.
+fn source_name(number: u32) -> String {
+    format!("s{number}")
+}
+
+/// Starts a server with room for so many slots, or looks whether the user's has it.
+async fn open(args: &DatabaseArgs, slots: u32) -> anyhow::Result<Database> {
+    let slots = slots + SLOTS_MORE;
+    let (walsenders, connections) = (slots.to_string(), (slots + CONNECTIONS_MORE).to_string());
+    let settings = [
+        ("max_replication_slots", walsenders.as_str()),
+        ("max_wal_senders", &walsenders),
+        ("max_connections", &connections),
+    ];
+    let database = Database::open(args, &settings).await?;
+    for (name, wanted) in settings {
+        let query = format!("SELECT current_setting('{name}')");
+        let found = database.value(&query).await?;
+        ensure!(
+            found.parse::<u32>()? >= wanted.parse()?,
+            "{name} of the server is {found}; this measurement needs {wanted}"
+        );
+    }
+    Ok(database)
+}
+
+/// Drops what was made in a server of the user; an own server is just ended.
+async fn clean(database: Database) -> anyhow::Result<()> {
+    if database.server.is_none() {
+        let mut connection = database.connect().await?;
+        let ours = |column: &str, catalog: &str| {
+            format!("SELECT {column} FROM {catalog} WHERE starts_with({column}, '{PREFIX}')")
+        };
+        let slots = ours("slot_name", "pg_replication_slots");
+        for name in connection.query(&slots).await?.iter().flatten().flatten() {
+            // A walsender of a killed node may not have noticed yet.
+            database.drop_slot(name).await?;
+        }
+        let publications = connection.query(&ours("pubname", "pg_publication")).await?;
+        for name in publications.iter().flatten().flatten() {
+            let sql = format!("DROP PUBLICATION IF EXISTS {name}");
+            connection.query(&sql).await?;
+        }
+    }
+    database.clean().await
+}
+
+/// Returns the node of every slot that is read now: only the server knows when a slot is read again.
+async fn readers(connection: &mut Connection) -> anyhow::Result<BTreeMap<String, String>> {
+    let sql = format!(
+        "SELECT s.slot_name, split_part(a.application_name, '/', 2) \
+         FROM pg_replication_slots s JOIN pg_stat_activity a ON a.pid = s.active_pid \
+         WHERE starts_with(s.slot_name, '{PREFIX}')"
+    );
+    let rows = connection.query(&sql).await?;
+    let pairs = rows.into_iter().filter_map(|row| {
+        let mut cells = row.into_iter();
+        Some((cells.next()??, cells.next()??))
+    });
+    Ok(pairs.collect())
 }

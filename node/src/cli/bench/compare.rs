@@ -13,7 +13,7 @@ use clap::Args;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{measure::Spread, progress::Progress, report::Report};
+use super::{context::Bench, measure::Spread, report::Report};
 
 /// The chance that the true ratio lies below the interval, and above it, at most.
 const MISS: f64 = 0.025;
@@ -38,14 +38,10 @@ pub(super) struct CompareArgs {
     measurement: Vec<String>,
 }
 
-pub(super) async fn run(
-    args: &CompareArgs,
-    data: &Path,
-    progress: &Progress,
-) -> anyhow::Result<Report> {
-    let mut ratios = Vec::new();
+pub(super) async fn run(args: &CompareArgs, bench: &Bench) -> anyhow::Result<Report> {
+    let (mut ratios, data) = (Vec::new(), &bench.data);
     for pair in 1..=args.pairs {
-        progress.step(format!("pair {pair} of {}", args.pairs));
+        bench.step(format!("pair {pair} of {}", args.pairs));
         let (old, new) = (figure(args, &args.old, data), figure(args, &args.new, data));
         let (old, new) = if pair % 2 == 1 {
             (old.await?, new.await?)
@@ -53,7 +49,7 @@ pub(super) async fn run(
             let new = new.await?;
             (old.await?, new)
         };
-        progress.result(&format!("{}: {old:.2} before, {new:.2} now", args.figure));
+        bench.result(&format!("{}: {old:.2} before, {new:.2} now", args.figure));
         ratios.push(new / old);
     }
     let interval = interval(ratios).context("too few pairs")?;
@@ -65,7 +61,7 @@ pub(super) async fn run(
     let report = Report::new("compare")
         .what("figure", args.figure.as_str())
         .runs(args.pairs);
-    let mut report = report.spread("ratio_interval", Some(interval));
+    let mut report = report.spread("ratio_interval", interval);
     report.line(&args.figure, verdict.to_owned(), "");
     report.part("verdict", verdict);
     Ok(report)

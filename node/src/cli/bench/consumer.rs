@@ -3,7 +3,10 @@
 //!
 //! Checks that positions only grow, so that a figure is never one of messages lost or doubled.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::{
+    any::Any,
+    time::{Duration, Instant, SystemTime},
+};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::{Bytes, BytesMut};
@@ -27,7 +30,7 @@ use tonic::{Streaming, transport::Channel};
 use super::{
     child::{self, Child},
     frames::{self, ACKS_QUEUE_MAX, SILENCE_MAX, Stream},
-    measure,
+    measure::{self, Cost},
 };
 
 /// Work of a child.
@@ -63,7 +66,7 @@ pub(super) enum Crowd {
 impl Crowd {
     /// Starts their process and waits until all streams are open.
     pub(super) async fn start(&self) -> anyhow::Result<Child> {
-        let mut child = Child::start(KIND, self).await?;
+        let mut child = Child::start(KIND, serde_json::to_value(self)?).await?;
         let (Self::Fast(orders) | Self::Slow(orders)) = self;
         for _ in orders {
             let () = child.answer().await?;
@@ -104,7 +107,7 @@ impl Turn<'_> {
 }
 
 /// What to consume.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Order {
     /// Address of the node.
     pub(super) address: String,
@@ -122,6 +125,26 @@ pub(super) struct Order {
     pub(super) wants: Wants,
 }
 
+impl Order {
+    /// So many changes from the begin of the log, one by one, by the generated client.
+    pub(super) fn new(address: &str, uri: &str, changes: u64) -> Self {
+        Self {
+            address: address.to_owned(),
+            uri: uri.to_owned(),
+            changes,
+            batch: 0,
+            client: ClientKind::Generated,
+            latency_from: None,
+            wants: Wants::Log,
+        }
+    }
+
+    /// Starts a consumer whose stream is open; it answers with [`Done`].
+    pub(super) async fn start(self) -> anyhow::Result<Child> {
+        Crowd::Fast(vec![self]).start().await
+    }
+}
+
 /// Which messages a consumer wants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Wants {
@@ -135,7 +158,7 @@ pub(super) enum Wants {
 
 impl Wants {
     /// Parameters of the stream.
-    fn parameters(&self) -> Vec<(&'static str, Value)> {
+    pub(super) fn parameters(&self) -> Vec<(&'static str, Value)> {
         match self {
             Self::Log => vec![("Start", "earliest".to_owned().into())],
             Self::Live(table) | Self::Rows(table) => {
@@ -159,30 +182,13 @@ pub(super) enum ClientKind {
     Raw,
 }
 
-impl ClientKind {
-    /// Returns the word of the command line.
-    pub(super) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Generated => "generated",
-            Self::Raw => "raw",
-        }
-    }
-}
-
 /// Everything is received and acknowledged.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Done {
-    /// Seconds from the request to the last acknowledgement.
-    pub(super) seconds: f64,
-    /// Processor seconds of this process.
-    pub(super) cpu_seconds: f64,
+    /// From the request to the last acknowledgement, and the processor time of this process.
+    pub(super) cost: Cost,
     /// Latencies in milliseconds: p50, p99 and the largest.
     pub(super) latency: Option<[f64; 3]>,
-}
-
-/// Starts a consumer whose stream is open; it answers with [`Done`].
-pub(super) async fn start(order: &Order) -> anyhow::Result<Child> {
-    Crowd::Fast(vec![order.clone()]).start().await
 }
 
 /// Consumes as ordered: the work of the child.
@@ -209,11 +215,12 @@ pub(super) async fn run(crowd: &Crowd) -> anyhow::Result<()> {
         // They share a task, whose budget the first few would use up at every turn.
         _ => unconstrained(reading).await?,
     };
-    child::answer(&Done {
+    let cost = Cost {
         seconds: began.elapsed().as_secs_f64(),
         cpu_seconds: measure::own_cpu().as_secs_f64(),
-        latency: read.first().and_then(|(tally, _)| tally.latency()),
-    })?;
+    };
+    let latency = read.first().and_then(|(tally, _)| tally.latency());
+    child::answer(&Done { cost, latency })?;
     // The last acknowledgements are still under way; a dump ends only when they have arrived.
     child::parent_ended().await?;
     drop(read);
@@ -221,21 +228,18 @@ pub(super) async fn run(crowd: &Crowd) -> anyhow::Result<()> {
 }
 
 /// Reads everything; returns what keeps the stream open as well.
-async fn fast(order: &Order, gate: &Gate) -> anyhow::Result<(Tally, impl Sized)> {
+async fn fast(order: &Order, gate: &Gate) -> anyhow::Result<(Tally, Box<dyn Any>)> {
     let turn = gate.turn().await?;
     let channel = frames::connect(&order.address).await?;
     let mut parameters = order.wants.parameters();
     parameters.push(("BatchSize", f64::from(order.batch).into()));
     let init = frames::init(&order.uri, parameters);
     let mut tally = Tally::new(order)?;
-    let (mut by_hand, mut generated_parts) = (None, None);
-    match order.client {
-        ClientKind::Raw => by_hand = Some(raw(order, channel, init, turn, &mut tally).await?),
-        ClientKind::Generated => {
-            generated_parts = Some(generated(order, channel, init, turn, &mut tally).await?);
-        }
-    }
-    Ok((tally, (by_hand, generated_parts)))
+    let open: Box<dyn Any> = match order.client {
+        ClientKind::Raw => Box::new(raw(channel, init, turn, &mut tally).await?),
+        ClientKind::Generated => Box::new(generated(channel, init, turn, &mut tally).await?),
+    };
+    Ok((tally, open))
 }
 
 /// Takes changes one by one, so that each acknowledgement makes room for one more: the dearest way for a node.
@@ -247,22 +251,17 @@ async fn slow(order: &Order, gate: &Gate) -> anyhow::Result<()> {
     stream.receive().await?;
     turn.received().await;
     child::answer(&())?;
-    while tally.changes < order.changes {
-        let Some(message) = stream.next() else {
-            stream.receive().await?;
-            continue;
-        };
+    while !tally.is_done() {
+        let message = stream.message().await?;
         sleep(SLOW_PAUSE).await;
-        let (delivered, mut ack) = (frames::look(&message)?, BytesMut::new());
+        let delivered = frames::look(&message)?;
         tally.count(delivered.position()?, delivered.changes)?;
-        delivered.acknowledge(&mut ack);
-        stream.send(ack.freeze()).await?;
+        stream.acknowledge(delivered).await?;
     }
     Ok(())
 }
 
 async fn raw(
-    order: &Order,
     channel: Channel,
     init: CaptureRequest,
     mut turn: Turn<'_>,
@@ -270,7 +269,7 @@ async fn raw(
 ) -> anyhow::Result<Stream> {
     let mut stream = Stream::open(channel, &init).await?;
     child::answer(&())?;
-    while tally.changes < order.changes {
+    while !tally.is_done() {
         stream.receive().await?;
         turn.received().await;
         let mut acks = BytesMut::new();
@@ -287,7 +286,6 @@ async fn raw(
 }
 
 async fn generated(
-    order: &Order,
     channel: Channel,
     init: CaptureRequest,
     mut turn: Turn<'_>,
@@ -299,7 +297,7 @@ async fn generated(
     let outbound = ReceiverStream::new(outbound).flat_map(stream::iter);
     let mut stream = client.capture(outbound).await?.into_inner();
     child::answer(&())?;
-    while tally.changes < order.changes {
+    while !tally.is_done() {
         let message = timeout(SILENCE_MAX, stream.message()).await;
         let mut received = message.context("the stream is silent")??;
         turn.received().await;
@@ -308,7 +306,7 @@ async fn generated(
         let mut acks = Vec::new();
         loop {
             acks.push(take(received.context("the stream ended")?, tally)?);
-            if acks.len() >= ACKS_TOGETHER_MAX || tally.changes >= order.changes {
+            if acks.len() >= ACKS_TOGETHER_MAX || tally.is_done() {
                 break;
             }
             match stream.message().now_or_never() {
@@ -346,6 +344,7 @@ fn take(mut message: CaptureMessage, tally: &mut Tally) -> anyhow::Result<Captur
 /// What was received so far.
 #[derive(Debug)]
 struct Tally {
+    wanted: u64,
     changes: u64,
     is_dump: bool,
     last: (u64, u64),
@@ -357,12 +356,17 @@ impl Tally {
     fn new(order: &Order) -> anyhow::Result<Self> {
         let histogram = || Histogram::new_with_max(LATENCY_MAX, 3);
         Ok(Self {
+            wanted: order.changes,
             changes: 0,
             is_dump: matches!(order.wants, Wants::Rows(_)),
             last: (0, 0),
             latency_from: order.latency_from.unwrap_or_default(),
             latencies: order.latency_from.map(|_| histogram()).transpose()?,
         })
+    }
+
+    const fn is_done(&self) -> bool {
+        self.changes >= self.wanted
     }
 
     fn count(&mut self, position: (u64, u64), changes: u64) -> anyhow::Result<()> {

@@ -17,10 +17,12 @@ use pgcapture_engine::{
     codes::{Explanation, source},
     lsn::Lsn,
 };
+use pgcapture_proto::admin::v1::SourceDefinition;
 use pgcapture_world::{NoPrograms, Server};
 
 use super::{
-    progress::Progress,
+    measure::{Meter, Whose},
+    report::Report,
     workload::{PUBLICATION, SCHEMA, Table},
 };
 
@@ -86,12 +88,9 @@ pub(super) async fn start_server(
     programs: Option<&Path>,
     more: &[(&str, &str)],
 ) -> anyhow::Result<Server> {
-    let mut setup = Server::setup();
+    let mut setup = Server::setup().settings(&SETTINGS).settings(more);
     if let Some(programs) = programs {
         setup = setup.programs(programs);
-    }
-    for (name, value) in SETTINGS.iter().chain(more) {
-        setup = setup.setting(name, value);
     }
     setup.start().await.map_err(|error| {
         let is_missing = error.is::<NoPrograms>();
@@ -111,7 +110,7 @@ pub(super) struct Database {
     /// `server_version` as it says it.
     pub(super) version: String,
     /// `tcp` or `unix`, or `url` for a server that the user named.
-    pub(super) socket: &'static str,
+    socket: &'static str,
     /// The same without a password.
     pub(super) url: String,
     /// The password, for programs beside this one.
@@ -122,20 +121,20 @@ pub(super) struct Database {
     pub(super) server: Option<Server>,
 }
 
-/// Opens a server, has it measured, and leaves nothing in it.
-pub(super) async fn measured<T>(
-    args: &DatabaseArgs,
-    progress: &Progress,
-    measure: impl AsyncFnOnce(&Database) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    progress.step("starting PostgreSQL");
-    let database = Database::open(args, &[]).await?;
-    let measured = measure(&database).await;
-    database.clean().await?;
-    measured
-}
-
 impl Database {
+    /// Starts an own server with more settings, for a measurement that takes no other.
+    pub(super) async fn start(
+        programs: Option<&Path>,
+        more: &[(&str, &str)],
+    ) -> anyhow::Result<Self> {
+        let args = DatabaseArgs {
+            url: None,
+            pg_bin: programs.map(Path::to_owned),
+            socket: Socket::Tcp,
+        };
+        Self::open(&args, more).await
+    }
+
     /// Starts the own server, with more settings, or connects to the user's.
     pub(super) async fn open(args: &DatabaseArgs, more: &[(&str, &str)]) -> anyhow::Result<Self> {
         let (server, socket, url) = if let Some(url) = &args.url {
@@ -166,6 +165,34 @@ impl Database {
         Ok(database)
     }
 
+    /// The server, where it is an own one.
+    pub(super) fn own(&self) -> anyhow::Result<&Server> {
+        self.server.as_ref().context("the server is not ours")
+    }
+
+    /// Ends what a report tells of what was run: on which server, and how often.
+    pub(super) fn tell(&self, report: Report, runs: u32) -> Report {
+        let report = report.what("socket", self.socket);
+        let report = report.what("server_version", self.version.as_str());
+        report.runs(runs)
+    }
+
+    /// Begins to count the processor time of an own server.
+    pub(super) fn meter(&self) -> Option<Meter> {
+        let process = self.server.as_ref()?.process()?;
+        Some(Whose::Servers(vec![process]).meter())
+    }
+
+    /// Defines a source of some tables of the schema.
+    pub(super) fn source(&self, name: &str, tables: &[&str]) -> SourceDefinition {
+        SourceDefinition {
+            name: name.to_owned(),
+            url: self.url.clone(),
+            tables: tables.iter().map(|it| format!("{SCHEMA}.{it}")).collect(),
+            ..SourceDefinition::default()
+        }
+    }
+
     /// One of PostgreSQL's programs: beside `postgres`, behind a link to it as well, else on the path.
     pub(super) fn program(&self, name: &str) -> PathBuf {
         let given = self.programs.as_deref();
@@ -182,13 +209,10 @@ impl Database {
     }
 
     /// Runs statements in a session, one after the other.
-    pub(super) async fn run(
-        &self,
-        statements: impl IntoIterator<Item = String>,
-    ) -> Result<(), PgError> {
+    pub(super) async fn run(&self, statements: &[String]) -> anyhow::Result<()> {
         let mut connection = self.connect().await?;
         for statement in statements {
-            connection.query(&statement).await?;
+            connection.query(statement).await?;
         }
         Ok(())
     }
@@ -204,8 +228,14 @@ impl Database {
     pub(super) async fn prepare(&self, table: Table) -> anyhow::Result<()> {
         self.drop_slot(RUN_SLOT).await?;
         self.drop_slot(BASE_SLOT).await?;
-        let slot = format!("SELECT pg_create_logical_replication_slot('{BASE_SLOT}', 'pgoutput')");
-        Ok(self.run(table.setup().into_iter().chain([slot])).await?)
+        self.run(&table.setup()).await?;
+        self.make_slot(BASE_SLOT).await
+    }
+
+    /// Makes a slot at the end of WAL.
+    pub(super) async fn make_slot(&self, name: &str) -> anyhow::Result<()> {
+        let sql = format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')");
+        self.run(&[sql]).await
     }
 
     /// Position of the end of WAL.
@@ -217,7 +247,7 @@ impl Database {
     /// Makes the slot that one run reads.
     pub(super) async fn copy_slot(&self) -> anyhow::Result<()> {
         let sql = format!("SELECT pg_copy_logical_replication_slot('{BASE_SLOT}', '{RUN_SLOT}')");
-        Ok(self.run([sql]).await?)
+        self.run(&[sql]).await
     }
 
     /// Drops a slot once nobody reads it, or does nothing when there is none.
@@ -246,6 +276,6 @@ impl Database {
         self.drop_slot(BASE_SLOT).await?;
         let publication = format!("DROP PUBLICATION IF EXISTS {PUBLICATION}");
         let schema = format!("DROP SCHEMA IF EXISTS {SCHEMA} CASCADE");
-        Ok(self.run([publication, schema]).await?)
+        self.run(&[publication, schema]).await
     }
 }

@@ -7,7 +7,7 @@
 
 use std::{
     collections::HashMap,
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::{Duration, Instant, SystemTime},
 };
 
@@ -15,24 +15,20 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use hdrhistogram::Histogram;
 use pgcapture_proto::{
-    admin::v1::{
-        GetClusterRequest, SourceDefinition, TransferLeadershipRequest,
-        cluster_client::ClusterClient,
-    },
+    admin::v1::{GetClusterRequest, TransferLeadershipRequest, cluster_client::ClusterClient},
     pgcapture::CaptureMessage,
 };
-use pgcapture_world::{Consumer, Folder, Message, Network, Node, Server, id, until};
+use pgcapture_world::{Consumer, Message, Network, Node, Server, id, until};
 use serde_json::Value;
 
 use super::{
-    child::Child,
     consumer::written_at,
-    database::start_server,
-    histogram::Bucket,
-    keeper::{Keeper, LogPlaceArgs},
+    context::Bench,
+    database::Database,
     measure::micros_as_ms,
-    progress::Progress,
-    report::Report,
+    node_side::{Keeper, LogPlaceArgs},
+    nodes::{self, name},
+    report::{Report, word},
     workload::{SCHEMA, Table},
     writer,
 };
@@ -99,91 +95,63 @@ impl How {
     const fn is_orderly(self) -> bool {
         matches!(self, Self::Stop | Self::Move)
     }
-
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Kill => "kill",
-            Self::Stop => "stop",
-            Self::Move => "move",
-            Self::Partition => "partition",
-        }
-    }
 }
 
-pub(super) async fn run(args: &FailoverArgs, data: &Path, progress: &Progress) -> Result<Report> {
-    let keeper = Keeper::start(&args.log, progress).await?;
-    progress.step("starting PostgreSQL");
-    let server = start_server(args.pg_bin.as_deref(), &[]).await?;
-    for statement in Table::Narrow.setup() {
-        server.sql(&statement).await?;
-    }
-    let folder = Folder::new(Some(data))?;
-    progress.step(format!("starting {NODES} nodes"));
-    let node = Node::setup(std::env::current_exe()?).within(folder.path());
-    let network = Network::start(&vec![node; NODES]).await?;
+pub(super) async fn run(args: &FailoverArgs, bench: &Bench) -> Result<Report> {
+    let keeper = Keeper::start(&args.log, bench).await?;
+    bench.step("starting PostgreSQL");
+    let database = Database::start(args.pg_bin.as_deref(), &[]).await?;
+    database.run(&Table::Narrow.setup()).await?;
+    let folder = bench.folder()?;
+    bench.step(format!("starting {NODES} nodes"));
+    let network = Network::start(&vec![nodes::setup(&folder)?; NODES]).await?;
     let first = network.nodes.first().context("a node")?;
-    add_source(first, &server, &keeper).await?;
+    let has_agreed =
+        |status: &Value| status.get("protocol").and_then(Value::as_u64) >= Some(TOPICS_SINCE);
+    first.until("cluster status", has_agreed).await?;
+    let mut source = database.source(STREAM, &["t"]);
+    source.log = keeper
+        .new_topic()
+        .map_or_else(String::new, |it| it.to_string());
+    orders::add_source(&first.address(), source).await?;
     let consumer = Consumer::of(STREAM).open(&[first]).await?;
-    let order = writer::Order {
-        url: server.url("postgres"),
-        password: None,
-        rate: args.rate,
-        count: u64::from(args.rate) * WRITER_SECONDS,
-    };
-    let writer = Child::start(writer::KIND, &order).await?;
-    progress.step("warming up");
+    let count = u64::from(args.rate) * WRITER_SECONDS;
+    let writer = writer::start(&database, args.rate, count).await?;
+    bench.step("warming up");
     let warm = usize::try_from(args.rate * WARM_UP_SECONDS)?;
     let is_warm = |messages: &[Message]| (messages.len() >= warm).then_some(());
     consumer.until("the first rows", is_warm).await?;
 
     let mut rounds = Rounds {
-        how: args.how,
-        is_with_leader: args.with_raft_leader,
+        args,
         network,
         ledger: Ledger::default(),
     };
-    let (consumer, waits) = rounds.run(args, consumer, progress).await?;
-    progress.step("looking for holes and doubles");
+    let (consumer, waits) = rounds.run(consumer, bench).await?;
+    bench.step("looking for holes and doubles");
     // Killed by its drop: a row that it is writing is committed, or not.
     drop(writer);
-    let table = settled_ids(&server).await?;
-    consumer.caught_up(&server).await?;
+    let server = database.own()?;
+    let table = settled_ids(server).await?;
+    consumer.caught_up(server).await?;
     rounds.ledger.record_all(consumer.leave().await)?;
     rounds.ledger.check(&table)?;
 
-    let of = |micros: u64| micros_as_ms(micros);
-    Ok(Report::new("failover")
-        .what("mode", args.how.as_str())
+    let report = Report::new("failover")
+        .what("mode", word(args.how))
         .what("log", keeper.as_str())
-        .what("table", Table::Narrow.as_str())
+        .what("table", word(Table::Narrow))
         .what("rows", table.len())
         .what("transaction_rows", 1)
         .what("written_rate", f64::from(args.rate))
-        .what("with_raft_leader", args.with_raft_leader)
-        .what("socket", "tcp")
-        .what("server_version", server.value("SHOW server_version").await?)
-        .runs(args.kills)
-        .figure("p50_ms", of(waits.value_at_quantile(0.5)))
-        .figure("p99_ms", of(waits.value_at_quantile(0.99)))
-        .figure("max_ms", of(waits.max()))
+        .what("with_raft_leader", args.with_raft_leader);
+    let report = database.tell(report, args.kills);
+    Ok(report
+        .figure("p50_ms", micros_as_ms(waits.value_at_quantile(0.5)))
+        .figure("p99_ms", micros_as_ms(waits.value_at_quantile(0.99)))
+        .figure("max_ms", micros_as_ms(waits.max()))
         .figure("redelivered", rounds.ledger.redelivered)
-        .histogram(&Bucket::of(&waits)))
-}
-
-async fn add_source(first: &Node, server: &Server, keeper: &Keeper) -> Result<()> {
-    let has_agreed =
-        |status: &Value| status.get("protocol").and_then(Value::as_u64) >= Some(TOPICS_SINCE);
-    first.until("cluster status", has_agreed).await?;
-    let topic = keeper.new_topic();
-    let definition = SourceDefinition {
-        name: STREAM.to_owned(),
-        url: server.url("postgres"),
-        tables: vec![format!("{SCHEMA}.t")],
-        log: topic.map(|it| it.to_string()).unwrap_or_default(),
-        ..SourceDefinition::default()
-    };
-    orders::add_source(&first.address(), definition).await?;
-    Ok(())
+        .histogram(&waits))
 }
 
 /// The keys of all rows, once the writer's sessions are gone: what they commit last counts.
@@ -197,9 +165,8 @@ async fn settled_ids(server: &Server) -> Result<Vec<i64>> {
 
 /// One failure after another: make sure that all is well, do it, measure, make it well again.
 #[derive(Debug)]
-struct Rounds {
-    how: How,
-    is_with_leader: bool,
+struct Rounds<'a> {
+    args: &'a FailoverArgs,
     network: Network,
     ledger: Ledger,
 }
@@ -214,17 +181,16 @@ struct Roles {
     consumer: usize,
 }
 
-impl Rounds {
+impl Rounds<'_> {
     /// Runs them all; returns the last consumer and how long they waited.
     async fn run(
         &mut self,
-        args: &FailoverArgs,
         mut consumer: Consumer,
-        progress: &Progress,
+        bench: &Bench,
     ) -> Result<(Consumer, Histogram<u64>)> {
         let mut waits = Histogram::<u64>::new_with_max(WAIT_MAX_MICROS, 3)?;
-        for number in 1..=args.kills {
-            progress.step(format!("failure {number} of {}", args.kills));
+        for number in 1..=self.args.kills {
+            bench.step(format!("failure {number} of {}", self.args.kills));
             let roles = until("the cluster to be well", async || {
                 let roles = self.roles().await;
                 roles.map_err(|error| format!("{error:#}"))
@@ -235,17 +201,16 @@ impl Rounds {
             consumer = Consumer::of(STREAM).open(&[there]).await?;
             let wait = self.fail(roles, &consumer).await;
             let wait = wait.with_context(|| format!("failure {number}"))?;
-            progress.result(&format!(
-                "{number}: {} {}: {} {:.0} ms",
+            let what = match self.args.how.is_orderly() {
+                true => "longest pause",
+                false => "next change after",
+            };
+            let (owner, how, ms) = (
                 name(roles.owner),
-                self.how.as_str(),
-                if self.how.is_orderly() {
-                    "longest pause"
-                } else {
-                    "next change after"
-                },
-                wait.as_secs_f64() * 1e3
-            ));
+                word(self.args.how),
+                wait.as_secs_f64() * 1e3,
+            );
+            bench.result(&format!("{number}: {owner} {how}: {what} {ms:.0} ms"));
             waits.saturating_record(u64::try_from(wait.as_micros())?);
         }
         Ok((consumer, waits))
@@ -266,12 +231,12 @@ impl Rounds {
         let (failed, arrived) = tokio::join!(self.hit(roles), next_change(consumer));
         failed?;
         let mut waited = arrived?.saturating_duration_since(began);
-        if self.how.is_orderly() {
+        if self.args.how.is_orderly() {
             self.moved(roles).await?;
             next_change(consumer).await?;
             waited = longest_pause(&consumer.received(), began);
         }
-        match self.how {
+        match self.args.how {
             How::Kill | How::Stop => self.network.start_again(roles.owner).await?,
             How::Partition => {
                 self.network.groups.clear();
@@ -285,7 +250,7 @@ impl Rounds {
     async fn hit(&mut self, roles: Roles) -> Result<()> {
         let nodes = &mut self.network.nodes;
         let owner = nodes.get_mut(roles.owner).context("a node")?;
-        match self.how {
+        match self.args.how {
             How::Kill => owner.kill().await?,
             How::Stop => drop(owner.stop().await?),
             How::Move => {
@@ -335,7 +300,7 @@ impl Rounds {
             bail!("nobody reads the source");
         };
         let leads = status.leader == source.owner;
-        if leads != self.is_with_leader {
+        if leads != self.args.with_raft_leader {
             let name = name(if leads { *heir } else { *owner });
             let order = TransferLeadershipRequest { name };
             cluster.transfer_leadership(order).await?;
@@ -347,11 +312,6 @@ impl Rounds {
             consumer: *consumer,
         })
     }
-}
-
-/// What the cluster calls a node.
-fn name(index: usize) -> String {
-    format!("n{}", index + 1)
 }
 
 /// Waits for the first change that is written from now on; returns when it came.

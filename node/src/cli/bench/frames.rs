@@ -110,6 +110,23 @@ impl Stream {
         next_message(&mut self.received)
     }
 
+    /// Waits for the next message.
+    pub(super) async fn message(&mut self) -> anyhow::Result<Bytes> {
+        loop {
+            if let Some(message) = self.next() {
+                return Ok(message);
+            }
+            self.receive().await?;
+        }
+    }
+
+    /// Acknowledges one message by itself.
+    pub(super) async fn acknowledge(&mut self, delivered: Delivered<'_>) -> anyhow::Result<()> {
+        let mut ack = BytesMut::new();
+        delivered.acknowledge(&mut ack);
+        self.send(ack.freeze()).await
+    }
+
     /// Sends acknowledgements.
     pub(super) async fn send(&mut self, acks: Bytes) -> anyhow::Result<()> {
         self.requests.send(acks).await.context("the stream ended")
@@ -201,10 +218,7 @@ fn take<'a>(rest: &mut &'a [u8]) -> anyhow::Result<&'a [u8]> {
 }
 
 /// Returns the request that opens a stream.
-pub(super) fn init(
-    uri: &str,
-    parameters: impl IntoIterator<Item = (&'static str, Value)>,
-) -> CaptureRequest {
+pub(super) fn init(uri: &str, parameters: Vec<(&'static str, Value)>) -> CaptureRequest {
     let fields = parameters.into_iter();
     CaptureRequest {
         r#type: Some(capture_request::Type::Init(CaptureInit {
@@ -281,7 +295,7 @@ mod tests {
 
     #[test]
     fn half_a_frame_is_no_message() {
-        let mut received = BytesMut::from(&request(&init("u", []))[..4]);
+        let mut received = BytesMut::from(&request(&init("u", Vec::new()))[..4]);
         assert_eq!(next_message(&mut received), None);
     }
 }

@@ -5,14 +5,14 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use bytes::BytesMut;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
 use super::{
-    child,
+    child::{self, Child},
+    consumer::Wants,
     frames::{self, Stream},
 };
 
@@ -40,18 +40,15 @@ pub(super) struct Order {
     pub(super) kept: Option<usize>,
 }
 
-/// All sessions are open.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Opened {
-    /// Seconds that it took.
-    pub(super) seconds: f64,
-}
-
-/// So many sessions have acknowledged a change, and all but the kept ones are closed.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Reached {
-    /// Sessions.
-    pub(super) count: usize,
+impl Order {
+    /// Starts the process and waits until all sessions are open; returns the seconds that this took.
+    ///
+    /// Its next answer is the number of sessions that have acknowledged a change; all but the kept ones are closed then.
+    pub(super) async fn start(&self) -> anyhow::Result<(Child, f64)> {
+        let mut child = Child::start(KIND, serde_json::to_value(self)?).await?;
+        let seconds = child.answer().await?;
+        Ok((child, seconds))
+    }
 }
 
 /// Does as ordered; the kept sessions end with this process.
@@ -69,9 +66,7 @@ pub(super) async fn run(order: &Order) -> anyhow::Result<()> {
     }
     let opened = stream::iter(consumers.iter().map(Consumer::open)).buffered(order.at_once);
     let streams: Vec<Stream> = opened.try_collect().await?;
-    child::answer(&Opened {
-        seconds: began.elapsed().as_secs_f64(),
-    })?;
+    child::answer(&began.elapsed().as_secs_f64())?;
     let Some(kept) = order.kept else {
         child::parent_ended().await?;
         drop(streams);
@@ -85,7 +80,7 @@ pub(super) async fn run(order: &Order) -> anyhow::Result<()> {
     let held: Vec<_> = numbered
         .filter(|(number, _)| is_kept(*number, kept, total))
         .collect();
-    child::answer(&Reached { count: total })?;
+    child::answer(&total)?;
     child::parent_ended().await?;
     drop(held);
     Ok(())
@@ -106,7 +101,7 @@ struct Consumer<'a> {
 
 impl Consumer<'_> {
     async fn open(&self) -> anyhow::Result<Stream> {
-        let init = frames::init(self.uri, [("Start", "earliest".to_owned().into())]);
+        let init = frames::init(self.uri, Wants::Log.parameters());
         let opened = Stream::open(self.channel.clone(), &init).await;
         opened.with_context(|| format!("open {}", self.uri))
     }
@@ -128,14 +123,8 @@ impl Consumer<'_> {
 }
 
 async fn one_change(stream: &mut Stream) -> anyhow::Result<()> {
-    loop {
-        stream.receive().await?;
-        if let Some(message) = stream.next() {
-            let mut ack = BytesMut::new();
-            frames::look(&message)?.acknowledge(&mut ack);
-            return stream.send(ack.freeze()).await;
-        }
-    }
+    let message = stream.message().await?;
+    stream.acknowledge(frames::look(&message)?).await
 }
 
 #[cfg(test)]

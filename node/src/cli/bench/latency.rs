@@ -4,27 +4,20 @@
 //! while the row is inserted, just before its commit; the consumer reads the same machine's clock.
 //! So the commit itself is part of every figure.
 
-use std::path::Path;
-
 use anyhow::Context as _;
 use clap::Args;
-use pgcapture_actors::{
-    agent::{AgentLimits, AgentState},
-    postgres::Secret,
-};
+use pgcapture_actors::agent::AgentState;
 use pgcapture_engine::reader_choice::ReaderWish;
 
 use super::{
-    child::Child,
-    consumer::{self, ClientKind, Done, Wants},
-    database::{Database, DatabaseArgs, RUN_SLOT, measured},
-    keeper::{Keeper, LogPlaceArgs},
-    measure::{Spread, own_cpu, resident_mib},
-    node_side::{NodeSide, STREAM, trouble},
-    progress::Progress,
-    report::Report,
+    consumer::{Done, Order},
+    context::{Bench, rounds},
+    database::{Database, DatabaseArgs, RUN_SLOT},
+    measure::{Spread, Whose, resident_mib},
+    node_side::{Keeper, LogPlaceArgs, STREAM, limits, trouble},
+    report::{Figures, Report, word},
     workload::Table,
-    writer::{self, Written},
+    writer,
 };
 
 /// Seconds at the begin that are not measured: connections, caches, first segments.
@@ -51,25 +44,6 @@ pub(super) struct LatencyArgs {
     database: DatabaseArgs,
 }
 
-/// A writer at a pace, and a consumer of what it writes.
-#[derive(Debug)]
-pub(super) struct Paced<'a> {
-    /// Of the server, without a password.
-    pub(super) url: &'a str,
-    /// The password.
-    pub(super) password: Option<&'a Secret>,
-    /// Of the node.
-    pub(super) address: &'a str,
-    /// What the consumer subscribes to.
-    pub(super) uri: &'a str,
-    /// Which changes it wants.
-    pub(super) wants: Wants,
-    /// One-row transactions a second.
-    pub(super) rate: u32,
-    /// Seconds that are measured.
-    pub(super) seconds: u64,
-}
-
 /// What the consumer saw.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Latency {
@@ -81,124 +55,87 @@ pub(super) struct Latency {
     written_rate: f64,
 }
 
-impl Paced<'_> {
-    /// Lets both work.
-    pub(super) async fn run(self) -> anyhow::Result<Latency> {
-        let count = u64::from(self.rate) * (self.seconds + WARM_UP_SECONDS);
-        let mut consumer = consumer::start(&consumer::Order {
-            address: self.address.to_owned(),
-            uri: self.uri.to_owned(),
-            changes: count,
-            batch: 0,
-            client: ClientKind::Generated,
-            latency_from: Some(u64::from(self.rate) * WARM_UP_SECONDS),
-            wants: self.wants,
-        })
-        .await?;
-        let order = writer::Order {
-            url: self.url.to_owned(),
-            password: self.password.map(|secret| secret.expose().to_owned()),
-            rate: self.rate,
-            count,
-        };
-        let mut writer = Child::start(writer::KIND, &order).await?;
-        let written: Written = writer.answer().await?;
-        let done: Done = consumer.answer().await?;
-        writer.end().await?;
-        consumer.end().await?;
-        Ok(Latency {
-            ms: done.latency.context("the consumer measured nothing")?,
-            count,
-            written_rate: count as f64 / written.seconds,
-        })
+/// Writes one-row transactions at a rate, for seconds that are measured, to a consumer that is ordered to take them.
+pub(super) async fn paced(
+    database: &Database,
+    mut order: Order,
+    rate: u32,
+    seconds: u64,
+) -> anyhow::Result<Latency> {
+    let count = u64::from(rate) * (seconds + WARM_UP_SECONDS);
+    order.changes = count;
+    order.latency_from = Some(u64::from(rate) * WARM_UP_SECONDS);
+    let mut consumer = order.start().await?;
+    let mut writer = writer::start(database, rate, count).await?;
+    let written_seconds: f64 = writer.answer().await?;
+    let done: Done = consumer.answer().await?;
+    writer.end().await?;
+    consumer.end().await?;
+    Ok(Latency {
+        ms: done.latency.context("the consumer measured nothing")?,
+        count,
+        written_rate: count as f64 / written_seconds,
+    })
+}
+
+impl Latency {
+    pub(super) fn note(&self, figures: &mut Figures) {
+        for (name, ms) in ["p50_ms", "p99_ms", "max_ms"].into_iter().zip(self.ms) {
+            figures.note(name, ms);
+        }
     }
 }
 
-pub(super) async fn run(
-    args: &LatencyArgs,
-    data: &Path,
-    progress: &Progress,
-) -> anyhow::Result<Report> {
-    let measure = async |database: &_| measure(args, database, data, progress).await;
-    measured(&args.database, progress, measure).await
+pub(super) async fn run(args: &LatencyArgs, bench: &Bench) -> anyhow::Result<Report> {
+    bench.step("starting PostgreSQL");
+    let database = Database::open(&args.database, &[]).await?;
+    let measured = measure(args, &database, bench).await;
+    database.clean().await?;
+    measured
 }
 
-async fn measure(
-    args: &LatencyArgs,
-    database: &Database,
-    data: &Path,
-    progress: &Progress,
-) -> anyhow::Result<Report> {
-    let keeper = Keeper::start(&args.log, progress).await?;
-    let mut rounds = Vec::new();
-    for number in 1..=args.runs {
-        progress.step(format!("round {number} of {}", args.runs));
-        let round = round(args, database, keeper.open(data).await?).await?;
-        let ([p50, p99, max], rate) = (round.0.ms, round.0.written_rate);
-        progress.result(&format!(
+async fn measure(args: &LatencyArgs, database: &Database, bench: &Bench) -> anyhow::Result<Report> {
+    let keeper = Keeper::start(&args.log, bench).await?;
+    let (mut figures, mut written_rates) = (Figures::default(), Vec::new());
+    for (_, round) in rounds(args.runs) {
+        bench.step(round);
+        let node = keeper.open(bench).await?;
+        database.prepare(Table::Narrow).await?;
+        database.copy_slot().await?;
+        let served = node.serve().await?;
+        let agent = node.capture(database.config.clone(), limits(args.reader));
+        let followed = async {
+            let mut status = agent.status();
+            let following = status.wait_for(|status| status.state == AgentState::Following);
+            following.await.map(drop).context("the agent ended")?;
+            let (order, meter) = (Order::new(served.address(), STREAM, 0), Whose::Own.meter());
+            let latency = paced(database, order, args.rate, args.seconds).await?;
+            anyhow::Ok((latency, meter.read()))
+        };
+        let (latency, cost) = tokio::select! {
+            found = followed => found?,
+            trouble = trouble(&agent) => return Err(trouble),
+        };
+        agent.drain().await;
+        served.stop().await?;
+        node.close().await;
+        database.drop_slot(RUN_SLOT).await?;
+        let ([p50, p99, max], rate) = (latency.ms, latency.written_rate);
+        bench.result(&format!(
             "{rate:.0} transactions/s: p50 {p50:.2} ms, p99 {p99:.2} ms, max {max:.2} ms"
         ));
-        rounds.push(round);
+        written_rates.push(rate);
+        latency.note(&mut figures);
+        figures.note("cpu_seconds_per_million", cost.per_million(latency.count));
     }
-    let median = |of: fn(&(Latency, f64)) -> f64| Spread::median(rounds.iter().map(of));
-    Ok(Report::new("latency")
+    figures.note("rss_mib", resident_mib());
+    let written_rate = Spread::of(written_rates).map(|all| all.median);
+    let report = Report::new("latency")
         .what("log", keeper.as_str())
         .what("reader", args.reader.as_str())
-        .what("table", Table::Narrow.as_str())
+        .what("table", word(Table::Narrow))
         .what("transaction_rows", 1)
-        .what("written_rate", median(|round| round.0.written_rate))
-        .what("seconds", args.seconds)
-        .what("socket", database.socket)
-        .what("server_version", database.version.as_str())
-        .runs(args.runs)
-        .figure("cpu_seconds_per_million", median(|round| round.1))
-        .figure("p50_ms", median(|round| round.0.ms[0]))
-        .figure("p99_ms", median(|round| round.0.ms[1]))
-        .figure("max_ms", median(|round| round.0.ms[2]))
-        .figure("rss_mib", resident_mib()))
-}
-
-/// Returns as well what a million changes cost this process.
-async fn round(
-    args: &LatencyArgs,
-    database: &Database,
-    node: NodeSide,
-) -> anyhow::Result<(Latency, f64)> {
-    database.prepare(Table::Narrow).await?;
-    database.copy_slot().await?;
-    let served = node.serve().await?;
-    let agent = node.capture(
-        database.config.clone(),
-        AgentLimits {
-            reader: args.reader,
-            ..AgentLimits::default()
-        },
-    );
-    let followed = async {
-        let mut status = agent.status();
-        let following = status.wait_for(|status| status.state == AgentState::Following);
-        following.await.map(drop).context("the agent ended")?;
-        let paced = Paced {
-            url: &database.url,
-            password: database.password.as_ref(),
-            address: &served.address,
-            uri: STREAM,
-            wants: Wants::Log,
-            rate: args.rate,
-            seconds: args.seconds,
-        };
-        let cpu = own_cpu();
-        let latency = paced.run().await?;
-        let cpu = own_cpu().saturating_sub(cpu).as_secs_f64();
-        anyhow::Ok((latency, cpu / (latency.count as f64 / 1e6)))
-    };
-    let found = tokio::select! {
-        found = followed => found?,
-        trouble = trouble(&agent) => return Err(trouble),
-    };
-    agent.drain().await;
-    served.stop().await?;
-    node.close().await;
-    database.drop_slot(RUN_SLOT).await?;
-    Ok(found)
+        .what("written_rate", written_rate)
+        .what("seconds", args.seconds);
+    Ok(database.tell(report, args.runs).figures(&figures))
 }

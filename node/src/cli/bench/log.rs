@@ -1,27 +1,42 @@
-//! `bench log`: from a full log to consumers in another process. No PostgreSQL is needed.
+//! `bench log` and `bench remote`: from a full log to consumers in another process. No PostgreSQL is needed.
+//!
+//! In `remote` they are on another node than the one that has the log, beside the same on that node. Both nodes run
+//! in this process, with a real connection between them: what the peer API costs shows in full, a network does not.
 
 mod program;
 
-use std::path::Path;
+use std::{path::Path, sync::Arc, time::Duration};
 
 use clap::{Args, ValueEnum};
 use pgcapture_actors::log::ChangeLog;
+use pgcapture_agreed::{
+    logs::Logs,
+    peer_log::readers::RemoteReaders,
+    peers::Peers,
+    routes::{Known, Routes},
+};
 use pgcapture_engine::{
     batch::{BatchBuilder, EntryKind},
     checkpoint::{Checkpoint, Epoch},
+    cluster::{Command, Node, State},
     lsn::{Lsn, PgTime},
 };
-use pgcapture_proto::pgcapture::{Change, Field, Message, field, message};
-use pgcapture_settings::process::raise_open_files;
+use pgcapture_proto::{
+    peer::v1::peer_log_server::PeerLogServer,
+    pgcapture::{Change, Field, Message, field, message},
+};
+use pgcapture_services::rpc::{capture::configure, peer_log::PeerLogService};
+use pgcapture_settings::{config::Config, process::raise_open_files};
 use prost::Message as _;
+use tokio::sync::watch;
+use tonic::transport::Server;
 
 use super::{
-    consumer::{ClientKind, Crowd, Done, Order, Wants},
-    keeper::{Keeper, LogPlaceArgs},
-    measure::{Spread, own_cpu, resident_mib, with_memory},
-    node_side::{STREAM, Served},
-    progress::Progress,
-    report::Report,
+    consumer::{ClientKind, Crowd, Done, Order},
+    context::{Bench, rounds},
+    measure::{Cost, Whose, resident_mib, with_memory},
+    node_side::{Keeper, Listener, LogPlaceArgs, STREAM, Served, source},
+    report::{Figures, Report, word},
 };
 
 /// Changes of a transaction in the log.
@@ -36,8 +51,14 @@ const BATCH_SIZE: u32 = 1_000;
 /// Consumers of a kind at most: each has a connection, and leaves a subscription every round.
 const CONSUMERS_MAX: i64 = 2_000;
 
-/// What the rate beside slow consumers is compared with.
-const PEER: &str = "the same without slow ones";
+/// The node that has the log.
+const OWNER: &str = "owner";
+
+/// The node that the consumer is connected to.
+const OTHER: &str = "other";
+
+/// The other node finds the log within this time.
+const FOUND_WITHIN: Duration = Duration::from_secs(10);
 
 /// How the consumer gets its changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -49,14 +70,6 @@ pub(super) enum Delivery {
 }
 
 impl Delivery {
-    /// Returns the word of the command line.
-    pub(super) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Single => "single",
-            Self::Batch => "batch",
-        }
-    }
-
     /// Changes in a message; 0 for one by one.
     pub(super) const fn batch(self) -> u32 {
         match self {
@@ -80,146 +93,159 @@ pub(super) struct LogArgs {
     consumers: u32,
     /// Consumers beside them that take 10 ms for a change.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=CONSUMERS_MAX))]
-    pub(super) slow: u32,
+    slow: u32,
     /// A program to measure, such as "python3 consumer.py": it is given ADDRESS STREAM/NAME and prints a line a change.
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["delivery", "client", "consumers"])]
     consumer: Option<String>,
     /// Changes of a run.
     #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(1..))]
-    pub(super) rows: u64,
+    rows: u64,
     /// Rounds; the result is their median.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
-    pub(super) runs: u32,
+    runs: u32,
 }
 
-/// What it took to read the log, round by round.
-#[derive(Debug, Default)]
-pub(super) struct Reads {
+/// What it took to read the log once.
+#[derive(Debug)]
+struct Read {
     /// Changes a second.
-    pub(super) rates: Vec<f64>,
+    rate: f64,
     /// Processor seconds of this process for a million.
-    costs: Vec<f64>,
+    cpu: f64,
     /// The same of the consumers.
-    consumer_costs: Vec<f64>,
+    consumer_cpu: f64,
     /// The most memory that this process had.
     peak_mib: f64,
 }
 
-impl Reads {
-    /// Lets the consumers read everything, beside so many slow ones.
-    pub(super) async fn add(
-        &mut self,
+impl LogArgs {
+    /// Lets the consumers of a round read everything, beside so many slow ones.
+    async fn read(
+        &self,
         served: &Served,
-        args: &LogArgs,
+        round: u32,
         slow: u32,
-        data: &Path,
-    ) -> anyhow::Result<()> {
+        bench: &Bench,
+    ) -> anyhow::Result<Read> {
         raise_open_files();
-        let order = |number| Order {
-            address: served.address.clone(),
+        let order = |number| {
             // A subscription of its own, which starts at the begin.
-            uri: format!("{STREAM}/{}-{slow}-{number}", self.rates.len()),
-            changes: args.rows,
-            batch: args.delivery.batch(),
-            client: args.client,
-            latency_from: None,
-            wants: Wants::Log,
+            let uri = format!("{STREAM}/{}-{slow}-{number}", round - 1);
+            Order {
+                batch: self.delivery.batch(),
+                client: self.client,
+                ..Order::new(served.address(), &uri, self.rows)
+            }
         };
         let mut children = Vec::new();
         if slow > 0 {
-            let orders = (args.consumers..args.consumers + slow).map(order);
+            let orders = (self.consumers..self.consumers + slow).map(order);
             children.push(Crowd::Slow(orders.collect()).start().await?);
         }
         let read = async {
-            if let Some(line) = &args.consumer {
-                return program::run(line, &order(0), data).await;
+            if let Some(line) = &self.consumer {
+                return program::run(line, &order(0), &bench.data).await;
             }
-            let crowd = Crowd::Fast((0..args.consumers).map(order).collect());
+            let crowd = Crowd::Fast((0..self.consumers).map(order).collect());
             let mut child = crowd.start().await?;
             let done: Done = child.answer().await?;
             children.push(child);
-            Ok(done)
+            Ok(done.cost)
         };
-        let cpu = own_cpu();
-        let (done, peak_mib) = with_memory(resident_mib, Box::pin(read)).await?;
-        let cpu = own_cpu().saturating_sub(cpu).as_secs_f64();
+        let meter = Whose::Own.meter();
+        let (consumers, peak_mib): (Cost, f64) = with_memory(resident_mib, Box::pin(read)).await?;
+        let own = meter.read();
         for child in children {
             child.end().await?;
         }
-        let changes = args.rows as f64 * f64::from(args.consumers);
-        self.rates.push(changes / done.seconds);
-        self.costs.push(cpu / (changes / 1e6));
-        self.consumer_costs.push(done.cpu_seconds / (changes / 1e6));
-        self.peak_mib = self.peak_mib.max(peak_mib);
-        Ok(())
+        let changes = self.rows.saturating_mul(self.consumers.into());
+        Ok(Read {
+            rate: consumers.rate(changes),
+            cpu: own.per_million(changes),
+            consumer_cpu: consumers.per_million(changes),
+            peak_mib,
+        })
     }
 
-    /// The rate of the last round.
-    pub(super) fn last_rate(&self) -> f64 {
-        self.rates.last().copied().unwrap_or_default()
-    }
-
-    /// The cost of a million changes.
-    pub(super) fn cost(&self) -> Option<f64> {
-        Spread::median(self.costs.iter().copied())
+    /// What both measurements tell of what they run.
+    fn report(&self, benchmark: &str) -> Report {
+        let is_ours = self.consumer.is_none();
+        let client = self.consumer.clone().unwrap_or_else(|| word(self.client));
+        Report::new(benchmark)
+            .what("delivery", is_ours.then(|| word(self.delivery)))
+            .what("client", client)
+            .what("consumers", self.consumers)
+            .what("slow_consumers", self.slow)
+            .what("rows", self.rows)
+            .what("transaction_rows", TRANSACTION_CHANGES)
+            .runs(self.runs)
     }
 }
 
-/// What both measurements tell of what they run.
-pub(super) fn report(benchmark: &str, args: &LogArgs) -> Report {
-    let is_ours = args.consumer.is_none();
-    Report::new(benchmark)
-        .what("delivery", is_ours.then_some(args.delivery.as_str()))
-        .what(
-            "client",
-            args.consumer.as_deref().unwrap_or(args.client.as_str()),
-        )
-        .what("consumers", args.consumers)
-        .what("slow_consumers", args.slow)
-        .what("rows", args.rows)
-        .what("transaction_rows", TRANSACTION_CHANGES)
-        .runs(args.runs)
-}
-
-pub(super) async fn run(
+/// `bench log`.
+pub(super) async fn near(
     args: &LogArgs,
     place: &LogPlaceArgs,
-    data: &Path,
-    progress: &Progress,
+    bench: &Bench,
 ) -> anyhow::Result<Report> {
-    let keeper = Keeper::start(place, progress).await?;
-    progress.step(format!("writing {} changes", args.rows));
-    let node = keeper.open(data).await?;
+    let keeper = Keeper::start(place, bench).await?;
+    bench.step(format!("writing {} changes", args.rows));
+    let node = keeper.open(bench).await?;
     fill(node.log.as_ref(), args.rows).await?;
     let served = node.serve().await?;
-    let before = resident_mib();
-    let (mut reads, mut alone) = (Reads::default(), Reads::default());
-    for round in 1..=args.runs {
-        progress.step(format!("round {round} of {}", args.runs));
+    let mut figures = Figures::beside("the same without slow ones");
+    figures.note("rss_before_mib", resident_mib());
+    for (number, round) in rounds(args.runs) {
+        bench.step(round);
         if args.slow > 0 {
-            alone.add(&served, args, 0, data).await?;
+            let alone = args.read(&served, number, 0, bench).await?;
+            figures.theirs.push(alone.rate);
         }
-        reads.add(&served, args, args.slow, data).await?;
-        progress.result(&format!(
+        let read = args.read(&served, number, args.slow, bench).await?;
+        bench.result(&format!(
             "{:.0} changes/s, {:.2} s of CPU per 1 M, the consumer's {:.2}",
-            reads.last_rate(),
-            reads.costs.last().copied().unwrap_or_default(),
-            reads.consumer_costs.last().copied().unwrap_or_default()
+            read.rate, read.cpu, read.consumer_cpu
         ));
+        figures.ours.push(read.rate);
+        figures.note("cpu_seconds_per_million", read.cpu);
+        figures.note("consumer_cpu_seconds_per_million", read.consumer_cpu);
+        figures.note("rss_peak_mib", read.peak_mib);
     }
     served.stop().await?;
     node.close().await;
-    Ok(report("log", args)
-        .what("log", keeper.as_str())
-        .rates_beside(&reads.rates, PEER, &alone.rates)
-        .figure("cpu_seconds_per_million", reads.cost())
-        .figure(
-            "consumer_cpu_seconds_per_million",
-            Spread::median(reads.consumer_costs),
-        )
-        .figure("rss_before_mib", before)
-        .figure("rss_peak_mib", reads.peak_mib)
-        .figure("rss_mib", resident_mib()))
+    figures.note("rss_mib", resident_mib());
+    let report = args.report("log").what("log", keeper.as_str());
+    Ok(report.figures(&figures))
+}
+
+/// `bench remote`.
+pub(super) async fn remote(args: &LogArgs, bench: &Bench) -> anyhow::Result<Report> {
+    bench.step(format!("writing {} changes", args.rows));
+    let folder = bench.folder()?;
+    let pair = Pair::start(folder.path()).await?;
+    fill(pair.logs.open(STREAM)?.as_ref(), args.rows).await?;
+    let here = pair.served(OWNER, folder.path()).await?;
+    let there = pair.served(OTHER, folder.path()).await?;
+    let mut figures = Figures::beside("the same on the agent's node");
+    for (number, round) in rounds(args.runs) {
+        bench.step(round);
+        let beside = args.read(&here, number, args.slow, bench).await?;
+        let ours = args.read(&there, number, args.slow, bench).await?;
+        bench.result(&format!(
+            "{:.0} changes/s, on the agent's node {:.0}",
+            ours.rate, beside.rate
+        ));
+        figures.ours.push(ours.rate);
+        figures.theirs.push(beside.rate);
+        figures.note("cpu_seconds_per_million", ours.cpu);
+        figures.note("peer_cpu_seconds_per_million", beside.cpu);
+    }
+    there.stop().await?;
+    here.stop().await?;
+    pair.listener.stop().await?;
+    pair.logs.close().await;
+    figures.note("rss_mib", resident_mib());
+    Ok(args.report("remote").figures(&figures))
 }
 
 /// Writes inserts of six columns, some 150 bytes.
@@ -260,4 +286,78 @@ pub(super) async fn fill(log: &dyn ChangeLog, count: u64) -> anyhow::Result<()> 
     }
     writer.flush().await?;
     Ok(())
+}
+
+/// Two nodes that agree on who has the log.
+struct Pair {
+    logs: Arc<Logs>,
+    state: watch::Sender<Arc<State>>,
+    peers: Peers,
+    listener: Listener,
+}
+
+impl Pair {
+    /// Starts the owner's listener.
+    async fn start(directory: &Path) -> anyhow::Result<Self> {
+        let config = Config::from_text("bench", "");
+        let mut config = config.map_err(|error| anyhow::Error::msg(error.to_string()))?;
+        config.node.data_dir = directory.to_owned();
+        let logs = Arc::new(Logs::new(&config));
+        let state = watch::Sender::<Arc<State>>::default();
+        let listener = Listener::start(|address, stop| {
+            state.send_replace(Arc::new(agreed(address)?));
+            let service = PeerLogService {
+                node: OWNER.to_owned(),
+                cluster: String::new(),
+                state: state.subscribe(),
+                logs: Arc::clone(&logs),
+                readers: RemoteReaders::default(),
+                stop: stop.clone(),
+            };
+            Ok(configure(Server::builder()).add_service(PeerLogServer::new(service)))
+        });
+        Ok(Self {
+            listener: listener.await?,
+            logs,
+            state,
+            peers: Peers::new(&config)?,
+        })
+    }
+
+    /// A gateway on one of the nodes.
+    async fn served(&self, node: &str, directory: &Path) -> anyhow::Result<Served> {
+        let routes = Routes::new(Known {
+            node: node.to_owned(),
+            cluster: String::new(),
+            state: self.state.subscribe(),
+            logs: Arc::clone(&self.logs),
+            peers: self.peers.clone(),
+            consensus: None,
+        });
+        let log = routes.log(STREAM);
+        let ready = log.ready(FOUND_WITHIN).await;
+        ready.map_err(anyhow::Error::msg)?;
+        let log: Arc<dyn ChangeLog> = log;
+        Served::start(log, &directory.join(node)).await
+    }
+}
+
+/// What they agree on; both are at one address.
+fn agreed(address: &str) -> anyhow::Result<State> {
+    let mut state = State::default();
+    state.apply(source())?;
+    for (id, name) in [(1, OWNER), (2, OTHER)] {
+        state.apply(Command::AddNode(Node {
+            name: name.to_owned(),
+            id,
+            address: address.to_owned(),
+            joined_at: PgTime(0),
+        }))?;
+    }
+    state.apply(Command::Assign {
+        name: STREAM.to_owned(),
+        node: OWNER.to_owned(),
+        after: Epoch(0),
+    })?;
+    Ok(state)
 }

@@ -3,10 +3,15 @@
 //!
 //! Reads clocks and `/proc`; decides nothing. Linux only, as the figures are.
 
-use std::{cell::Cell, fs, time::Duration};
+use std::{
+    cell::Cell,
+    fs,
+    time::{Duration, Instant},
+};
 
 use anyhow::bail;
 use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
 
 /// Ticks of `/proc` a second; fixed in Linux' interface.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -15,7 +20,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 const MEMORY_EVERY: Duration = Duration::from_millis(20);
 
 /// A median and how far the runs lie from it.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(super) struct Spread {
     /// The middle one; of an even number the mean of the two middle ones.
     pub(super) median: f64,
@@ -38,10 +43,90 @@ impl Spread {
             max: *values.last()?,
         })
     }
+}
 
-    /// Returns the median alone.
-    pub(super) fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
-        Self::of(values).map(|spread| spread.median)
+/// Whose processor time is counted.
+#[derive(Debug)]
+pub(super) enum Whose {
+    /// That of this process.
+    Own,
+    /// That of its children that end meanwhile.
+    Children,
+    /// That of other processes.
+    Processes(Vec<u32>),
+    /// That of servers, by their first processes.
+    Servers(Vec<u32>),
+}
+
+impl Whose {
+    /// Begins to count.
+    pub(super) fn meter(self) -> Meter {
+        Meter {
+            cpu: self.cpu(),
+            began: Instant::now(),
+            whose: self,
+        }
+    }
+
+    fn cpu(&self) -> Duration {
+        match self {
+            Self::Own => own_cpu(),
+            Self::Children => children_cpu(),
+            Self::Processes(all) => all.iter().copied().map(process_cpu).sum(),
+            Self::Servers(all) => all.iter().copied().map(server_cpu).sum(),
+        }
+    }
+}
+
+/// Counts time, by the clock and of processors.
+#[derive(Debug)]
+pub(super) struct Meter {
+    whose: Whose,
+    cpu: Duration,
+    began: Instant,
+}
+
+impl Meter {
+    /// What it has counted so far.
+    pub(super) fn read(&self) -> Cost {
+        Cost {
+            seconds: self.began.elapsed().as_secs_f64(),
+            cpu_seconds: self.whose.cpu().saturating_sub(self.cpu).as_secs_f64(),
+        }
+    }
+}
+
+/// What something took.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Cost {
+    /// By the clock.
+    pub(super) seconds: f64,
+    /// Processor time.
+    pub(super) cpu_seconds: f64,
+}
+
+impl Cost {
+    /// What somebody else took of processors in the same time.
+    pub(super) const fn with_cpu(self, cpu_seconds: f64) -> Self {
+        Self {
+            cpu_seconds,
+            ..self
+        }
+    }
+
+    /// Changes a second, when it was for so many.
+    pub(super) fn rate(self, changes: u64) -> f64 {
+        changes as f64 / self.seconds
+    }
+
+    /// Processor seconds for a million, when it was for so many changes.
+    pub(super) fn per_million(self, changes: u64) -> f64 {
+        self.cpu_seconds / (changes as f64 / 1e6)
+    }
+
+    /// How many processors were busy, on average.
+    pub(super) fn busy(self) -> f64 {
+        self.cpu_seconds / self.seconds
     }
 }
 
@@ -58,7 +143,7 @@ pub(super) fn own_cpu() -> Duration {
 }
 
 /// Processor time of the children that ended and were waited for; in steps of 10 ms.
-pub(super) fn children_cpu() -> Duration {
+fn children_cpu() -> Duration {
     let ticks = proc_stat("self").map_or(0.0, |stat| stat.ended_ticks);
     Duration::from_secs_f64(ticks / TICKS_PER_SECOND)
 }
@@ -107,7 +192,7 @@ pub(super) fn server_cpu(pid: u32) -> Duration {
 }
 
 /// Processor time of another process, all threads, in steps of 10 ms; zero when there is none.
-pub(super) fn process_cpu(pid: u32) -> Duration {
+fn process_cpu(pid: u32) -> Duration {
     let ticks = proc_stat(&pid.to_string()).map_or(0.0, |stat| stat.ticks);
     Duration::from_secs_f64(ticks / TICKS_PER_SECOND)
 }

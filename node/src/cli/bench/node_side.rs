@@ -1,11 +1,14 @@
-//! The node's side of a measurement, in this process: a log on disk, an agent, a gateway.
+//! The node's side of a measurement, in this process: a log, an agent, a gateway.
 //!
-//! The same parts as in `pgcapture start`, without HTTP and the administration.
+//! The same parts as in `pgcapture start`, without HTTP and the administration. The log is kept on the disk, or in
+//! Apache Pulsar, one of its own or one that is there.
 
-use std::{path::Path, sync::Arc};
+use std::{path::Path, str::FromStr, sync::Arc};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use async_trait::async_trait;
+use clap::Args;
+use futures_util::future::try_join_all;
 use pgcapture_actors::{
     agent::{self, AgentHandle, AgentLimits, AgentSpec, AgentState, Durability, Lease},
     consensus::Consensus as _,
@@ -21,14 +24,16 @@ use pgcapture_actors::{
 };
 use pgcapture_agreed::{raft::RaftConsensus, resolver::subscription_of};
 use pgcapture_engine::{
+    batch::Batch,
     checkpoint::Epoch,
     cluster::{Command, OnGap, Origin, Source},
     fence::ClusterId,
-    log_place::PulsarTopic,
-    lsn::PgTime,
+    log_place::{InvalidLogPlace, LogPlace, PulsarTopic},
+    lsn::{Lsn, PgTime},
+    reader_choice::ReaderWish,
 };
 use pgcapture_services::rpc::capture::{CaptureService, configure};
-use pgcapture_world::Folder;
+use pgcapture_world::{Folder, Pulsar};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{
@@ -36,10 +41,123 @@ use tonic::transport::{
     server::{Router, TcpIncoming},
 };
 
-use super::{database::RUN_SLOT, workload::PUBLICATION};
+use super::{context::Bench, database::RUN_SLOT, workload::PUBLICATION};
 
 /// The stream of every measurement.
 pub(super) const STREAM: &str = "bench";
+
+/// Topics that are written at once, and entries in each, before anything is measured. A JVM compiles a method well after
+/// some 15,000 calls, and a round is a few thousand entries: else its compilers would take a processor in every round.
+const WARM_UP: (usize, u64) = (24, 1_500);
+
+/// Which log is measured.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Wanted {
+    /// On the disk, or in topics whose names begin so.
+    At(LogPlace),
+    /// In a Pulsar that is started for it.
+    OwnPulsar,
+}
+
+impl FromStr for Wanted {
+    type Err = InvalidLogPlace;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "pulsar" => Ok(Self::OwnPulsar),
+            place => place.parse().map(Self::At),
+        }
+    }
+}
+
+/// Arguments about the log.
+#[derive(Args, Debug)]
+pub(super) struct LogPlaceArgs {
+    /// Where the log is kept: embedded, pulsar (a broker is started for it), or a topic, pulsar://BROKER:6650/…,
+    /// whose name each run makes longer.
+    #[arg(long = "log", value_name = "PLACE", default_value = "embedded")]
+    place: Wanted,
+}
+
+/// Makes logs where they are wanted.
+#[derive(Debug)]
+pub(super) struct Keeper {
+    place: LogPlace,
+    /// The Pulsar that was started for this; ends with this value.
+    pub(super) own: Option<Pulsar>,
+}
+
+impl Keeper {
+    pub(super) async fn start(args: &LogPlaceArgs, bench: &Bench) -> anyhow::Result<Self> {
+        if let Wanted::At(place) = &args.place {
+            return Ok(Self {
+                place: place.clone(),
+                own: None,
+            });
+        }
+        bench.step("starting Apache Pulsar");
+        let pulsar = Pulsar::setup().optimized().start().await?;
+        let pulsar = pulsar.context(
+            "Apache Pulsar is not installed: run `deploy/quickstart install --test`, or name a running one with \
+             --log pulsar://BROKER:6650/public/default/bench",
+        )?;
+        // No subscription holds what is read later.
+        pulsar.keep_everything("public/default").await?;
+        let keeper = Self {
+            place: pulsar.topic("bench").parse()?,
+            own: Some(pulsar),
+        };
+        bench.step("warming up Apache Pulsar");
+        let topics = (0..WARM_UP.0).filter_map(|_| keeper.new_topic());
+        try_join_all(topics.map(warm_up)).await?;
+        Ok(keeper)
+    }
+
+    /// Names a topic that is not there yet; `None` for a log on the disk.
+    pub(super) fn new_topic(&self) -> Option<PulsarTopic> {
+        let topic = self.place.topic()?;
+        Some(PulsarTopic {
+            name: format!("{}-{:016x}", topic.name, rand::random::<u64>()),
+            ..topic.clone()
+        })
+    }
+
+    /// Opens an empty log.
+    pub(super) async fn open(&self, bench: &Bench) -> anyhow::Result<NodeSide> {
+        let Some(topic) = self.new_topic() else {
+            return NodeSide::open(bench);
+        };
+        Ok(NodeSide {
+            log: open_topic(topic).await?,
+            files: None,
+            folder: bench.folder()?,
+        })
+    }
+
+    /// The word for reports.
+    pub(super) const fn as_str(&self) -> &'static str {
+        match self.place.topic() {
+            None => "embedded",
+            Some(_) => "pulsar",
+        }
+    }
+}
+
+async fn open_topic(topic: PulsarTopic) -> anyhow::Result<Arc<PulsarLog>> {
+    Ok(PulsarLog::open(PulsarLogOptions::new(topic, "pgcapture/bench")).await?)
+}
+
+async fn warm_up(topic: PulsarTopic) -> anyhow::Result<()> {
+    let log = open_topic(topic).await?;
+    let mut writer = log.open_writer(Epoch(1)).await?;
+    for number in 1..=WARM_UP.1 {
+        writer
+            .append(Batch::progress(Lsn(number), PgTime(1)))
+            .await?;
+        writer.flush().await?;
+    }
+    Ok(())
+}
 
 /// What makes the stream known to the agreed state, which keeps cursors of known streams alone.
 pub(super) fn source() -> Command {
@@ -72,13 +190,16 @@ pub(super) struct NodeSide {
 
 impl NodeSide {
     /// Opens an empty log.
-    pub(super) fn open(data: &Path) -> anyhow::Result<Self> {
-        Self::open_keeping(data, EmbeddedLogOptions::default().retention_bytes)
+    pub(super) fn open(bench: &Bench) -> anyhow::Result<Self> {
+        Self::open_keeping(bench, EmbeddedLogOptions::default().retention_bytes)
     }
 
     /// The same for one that keeps no more than this.
-    pub(super) fn open_keeping(data: &Path, retention_bytes: Option<u64>) -> anyhow::Result<Self> {
-        let folder = Folder::new(Some(data))?;
+    pub(super) fn open_keeping(
+        bench: &Bench,
+        retention_bytes: Option<u64>,
+    ) -> anyhow::Result<Self> {
+        let folder = bench.folder()?;
         let options = EmbeddedLogOptions {
             source: STREAM.to_owned(),
             retention_bytes,
@@ -89,16 +210,6 @@ impl NodeSide {
             log: Arc::<EmbeddedLog>::clone(&log),
             files: Some(log),
             folder,
-        })
-    }
-
-    /// Opens a log in a topic; the node's own files lie in `data`.
-    pub(super) async fn open_topic(data: &Path, topic: PulsarTopic) -> anyhow::Result<Self> {
-        let options = PulsarLogOptions::new(topic, "pgcapture/bench");
-        Ok(Self {
-            log: PulsarLog::open(options).await?,
-            files: None,
-            folder: Folder::new(Some(data))?,
         })
     }
 
@@ -126,17 +237,29 @@ impl NodeSide {
             wal_guard: None,
             limits,
         };
-        agent::start(spec, Arc::new(config), self.shared())
+        agent::start(spec, Arc::new(config), Arc::clone(&self.log))
     }
 
     /// Serves the log to consumers.
     pub(super) async fn serve(&self) -> anyhow::Result<Served> {
-        Served::start(self.shared(), &self.folder.path().join("node")).await
+        Served::start(Arc::clone(&self.log), &self.folder.path().join("node")).await
     }
+}
 
-    fn shared(&self) -> Arc<dyn ChangeLog> {
-        Arc::clone(&self.log)
+/// The usual limits of an agent that has this reader.
+pub(super) fn limits(reader: ReaderWish) -> AgentLimits {
+    AgentLimits {
+        reader,
+        ..AgentLimits::default()
     }
+}
+
+/// A figure of the log reader counts only when the slot has done none of its work.
+pub(super) fn check_reader(agent: &AgentHandle, wish: ReaderWish) -> anyhow::Result<()> {
+    let reader = agent.status().borrow().reader.clone();
+    let is_alone = wish != ReaderWish::Log || reader.handover_count == 0;
+    ensure!(is_alone, "the slot has decoded: {}", reader.reason);
+    Ok(())
 }
 
 /// Waits until an agent has failed: a measurement does not go on after that.
@@ -153,8 +276,7 @@ pub(super) async fn trouble(agent: &AgentHandle) -> anyhow::Error {
 /// A gRPC listener on a free port.
 #[derive(Debug)]
 pub(super) struct Listener {
-    /// Where it listens.
-    pub(super) address: String,
+    address: String,
     stop: CancellationToken,
     task: Task<()>,
 }
@@ -192,8 +314,6 @@ impl Listener {
 /// A gateway over one log.
 #[derive(Debug)]
 pub(super) struct Served {
-    /// Where it listens.
-    pub(super) address: String,
     gateway: GatewayHandle,
     listener: Listener,
 }
@@ -208,11 +328,12 @@ impl Served {
         let service = CaptureService::new(gateway.clone());
         let make = |_: &str, _: &_| Ok(configure(Server::builder()).add_service(service));
         let listener = Listener::start(make).await?;
-        Ok(Self {
-            address: listener.address.clone(),
-            gateway,
-            listener,
-        })
+        Ok(Self { gateway, listener })
+    }
+
+    /// Where it listens.
+    pub(super) fn address(&self) -> &str {
+        &self.listener.address
     }
 
     /// Ends the sessions and the listener.

@@ -13,7 +13,7 @@ use tokio::process::Command;
 
 use super::{
     database::{Database, RUN_SLOT},
-    measure::children_cpu,
+    measure::{Cost, Whose},
     workload::PUBLICATION,
 };
 
@@ -22,15 +22,6 @@ pub(super) const RECEIVER: &str = "pg_recvlogical";
 
 /// The bare disk is synced after so much, as the log is when it cannot keep up.
 const SYNC_BYTES: u64 = 16 << 20;
-
-/// What one run took, from the start to the last change.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Cost {
-    /// By the clock.
-    pub(super) seconds: f64,
-    /// Processor time.
-    pub(super) cpu_seconds: f64,
-}
 
 /// Runs a program to its end.
 pub(super) async fn run(mut command: Command) -> anyhow::Result<()> {
@@ -45,18 +36,6 @@ pub(super) async fn run(mut command: Command) -> anyhow::Result<()> {
         output.status
     );
     Ok(())
-}
-
-/// Measures what runs programs to their end.
-pub(super) async fn measure(
-    programs: impl Future<Output = anyhow::Result<()>>,
-) -> anyhow::Result<Cost> {
-    let (cpu, began) = (children_cpu(), Instant::now());
-    programs.await?;
-    Ok(Cost {
-        seconds: began.elapsed().as_secs_f64(),
-        cpu_seconds: children_cpu().saturating_sub(cpu).as_secs_f64(),
-    })
 }
 
 /// Tells whether the receiver can be run.
@@ -88,7 +67,9 @@ pub(super) async fn receive(database: &Database, end: Lsn) -> anyhow::Result<Cos
     database.copy_slot().await?;
     let mut command = receiver(database);
     command.arg(format!("--endpos={end}"));
-    let cost = measure(run(command)).await?;
+    let meter = Whose::Children.meter();
+    run(command).await?;
+    let cost = meter.read();
     database.drop_slot(RUN_SLOT).await?;
     Ok(cost)
 }

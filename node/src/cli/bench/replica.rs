@@ -1,13 +1,43 @@
-//! What replicas are measured on: two throw-away servers, and PostgreSQL's own subscription between them.
+//! `bench apply` and `bench copy`: a replica on a second throw-away server, beside PostgreSQL's own subscription.
+//!
+//! `apply`: changes from the slot through the durable log into a replica. Each load is written while nobody reads;
+//! then one after the other catches up. Our time begins before the agent and the applier connect. The subscription's
+//! begins when its first row is there: the wait for its worker says nothing about its speed.
+//!
+//! `copy`: the first copy, from an empty database to tables with rows and indexes. Beside it, with as many sessions at
+//! once: `pg_dump -j` into a directory without compression, then `pg_restore -j`, which reads no pipe; and the table
+//! synchronization of a subscription, until its last row is there.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use pgcapture_world::{Server, Session};
-use tokio::time::{sleep, timeout};
+use pgcapture_actors::{
+    agent::AgentLimits,
+    apply::{Applier, ApplyOptions},
+    copy::{CopyOptions, STREAMS_MAX, Scope},
+    postgres::{Config, apply::position::Position},
+};
+use pgcapture_engine::copy::{CopyProgress, PIECE_BYTES};
+use pgcapture_world::Session;
+use tokio::{
+    process::Command,
+    sync::watch,
+    time::{sleep, timeout},
+};
 
-use super::{database::start_server, report::Report, workload::PUBLICATION};
+use super::{
+    context::{Bench, rounds},
+    database::{Database, RUN_SLOT},
+    node_side::{NodeSide, STREAM, trouble},
+    peer,
+    report::{Figures, Report},
+    workload::PUBLICATION,
+};
 
 /// Name of the peer in the results.
 pub(super) const SUBSCRIPTION: &str = "subscription";
@@ -26,68 +56,316 @@ const ASK_EVERY: Duration = Duration::from_millis(5);
 /// One round takes no longer.
 const ROUND_MAX: Duration = Duration::from_secs(1_800);
 
+/// The tables of `apply`; `$N` is the number of rows.
+const TABLES: &str = "CREATE TABLE account (id int PRIMARY KEY, balance int, filler text); \
+     CREATE TABLE history (id bigint PRIMARY KEY, account int, delta int, at timestamptz, note text); \
+     CREATE TABLE marker (id serial PRIMARY KEY); \
+     INSERT INTO account SELECT i, 0, repeat('f', 80) FROM generate_series(0, $N - 1) i; ANALYZE account";
+
+const ALL: &str =
+    "SELECT sum(hashtext(t::text)) FROM account t; SELECT sum(hashtext(t::text)) FROM history t";
+
+/// A name, the changes of a transaction, and transaction number `i`. Together they leave `history` empty.
+const LOADS: [(&str, u32, &str); 7] = [
+    (
+        "insert_1000",
+        1_000,
+        "INSERT INTO history SELECT i * 1000 + g, g, i, now(), 'a note of some length' FROM generate_series(0, 999) g",
+    ),
+    (
+        "update_1000",
+        1_000,
+        "UPDATE account SET balance = balance + 1 WHERE id BETWEEN i * 1000 AND i * 1000 + 999",
+    ),
+    (
+        "delete_1000",
+        1_000,
+        "DELETE FROM history WHERE id BETWEEN i * 1000 AND i * 1000 + 999",
+    ),
+    (
+        "insert_1",
+        1,
+        "INSERT INTO history VALUES (i, i, i, now(), 'a note of some length')",
+    ),
+    (
+        "update_1",
+        1,
+        "UPDATE account SET balance = balance + 1 WHERE id = i::bigint * 7919 % $N",
+    ),
+    (
+        "mixed_3",
+        3,
+        "UPDATE account SET balance = i WHERE id = i::bigint * 7919 % $N; DELETE FROM history WHERE id = i; \
+         INSERT INTO history VALUES (i, i, -i, now(), 'another note')",
+    ),
+    ("delete_1", 1, "DELETE FROM history WHERE id = i"),
+];
+
+/// The database that `copy` fills.
+const REPLICA: &str = "replica";
+
+/// A table of `copy`; `$T` is its name.
+const TABLE: &str = "CREATE TABLE $T (id bigint PRIMARY KEY, account int, total numeric(12, 2), at timestamptz, note text); \
+     CREATE INDEX ON $T (account);";
+
+/// Arguments of `bench apply`.
+#[derive(Args, Debug)]
+pub(super) struct ApplyArgs {
+    /// Changes of each load.
+    #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u32).range(1_000..=100_000_000))]
+    rows: u32,
+    #[command(flatten)]
+    servers: ServersArgs,
+}
+
+/// Arguments of `bench copy`.
+#[derive(Args, Debug)]
+pub(super) struct CopyArgs {
+    /// Rows of all tables together.
+    #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u32).range(1_000..))]
+    rows: u32,
+    /// Tables that share them.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    tables: u32,
+    #[command(flatten)]
+    servers: ServersArgs,
+}
+
+impl CopyArgs {
+    /// Repeats a statement for every table.
+    fn each(&self, sql: &str) -> String {
+        (0..self.tables)
+            .map(|number| sql.replace("$T", &format!("t{number}")))
+            .collect()
+    }
+}
+
 /// What both measurements are told.
 #[derive(Args, Debug)]
-pub(super) struct ServersArgs {
+struct ServersArgs {
     /// Rounds of each, in alternation.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
-    pub(super) runs: u32,
+    runs: u32,
     /// Directory of PostgreSQL's programs.
     #[arg(long, value_name = "DIR")]
     pg_bin: Option<PathBuf>,
 }
 
+/// `bench apply`.
+pub(super) async fn apply(args: &ApplyArgs, bench: &Bench) -> anyhow::Result<Report> {
+    bench.step("starting PostgreSQL");
+    let sized = |sql: &str| sql.replace("$N", &args.rows.to_string());
+    let servers = Servers::start(&args.servers, &sized(TABLES)).await?;
+    let ours = servers.database("ours").await?;
+    let theirs = servers.database("theirs").await?;
+    for replica in [&ours, &theirs] {
+        replica.sql(&sized(TABLES)).await?;
+    }
+    let source = servers.source.own()?.session("postgres").await?;
+    servers.source.make_slot(RUN_SLOT).await?;
+    let waiting = "enabled = false, copy_data = false";
+    servers.subscribe(&theirs, waiting).await?;
+    let side = NodeSide::open(bench)?;
+    let mut figures = LOADS.map(|_| Figures::beside(SUBSCRIPTION));
+    for (_, round) in rounds(args.servers.runs) {
+        for ((name, size, sql), figures) in LOADS.iter().zip(&mut figures) {
+            bench.step(format!("{round}: {name}"));
+            let count = args.rows / size;
+            let load =
+                format!("DO $$ BEGIN FOR i IN 0..{count} - 1 LOOP {sql}; COMMIT; END LOOP; END $$");
+            let has_begun = mark(&source).await?;
+            source.sql(&sized(&load)).await?;
+            let has_all = mark(&source).await?;
+            let changes = f64::from(count * size);
+            let seconds = servers.apply(&side, &ours, &has_all).await?;
+            figures.ours.push(changes / seconds);
+            let seconds = let_subscription_apply(&theirs, &has_begun, &has_all).await?;
+            figures.theirs.push(changes / seconds);
+            servers.compare(&ours, ALL).await?;
+        }
+    }
+    side.close().await;
+    let report = servers.report("apply", args.rows);
+    let mut report = report.runs(args.servers.runs);
+    for ((name, ..), figures) in LOADS.iter().zip(&figures) {
+        report = report.comparison(name, figures);
+    }
+    Ok(report)
+}
+
+/// Writes a row, and returns the question whether a replica has it.
+async fn mark(source: &Session) -> anyhow::Result<String> {
+    let id = source
+        .value("INSERT INTO marker DEFAULT VALUES RETURNING id")
+        .await?;
+    Ok(format!("SELECT true FROM marker WHERE id = {id}"))
+}
+
+/// Returns the seconds that the subscription takes.
+async fn let_subscription_apply(
+    replica: &Session,
+    has_begun: &str,
+    has_all: &str,
+) -> anyhow::Result<f64> {
+    replica.sql("ALTER SUBSCRIPTION native ENABLE").await?;
+    until_true(replica, has_begun).await?;
+    let began = Instant::now();
+    until_true(replica, has_all).await?;
+    let seconds = began.elapsed().as_secs_f64();
+    replica.sql("ALTER SUBSCRIPTION native DISABLE").await?;
+    until_true(replica, "SELECT count(pid) = 0 FROM pg_stat_subscription").await?;
+    Ok(seconds)
+}
+
+/// `bench copy`.
+pub(super) async fn copy(args: &CopyArgs, bench: &Bench) -> anyhow::Result<Report> {
+    let each = args.rows / args.tables;
+    let rows = each * args.tables;
+    bench.step(format!("writing {rows} rows"));
+    let fill = format!(
+        "{TABLE} INSERT INTO $T SELECT i, i % 9973, i / 100.0, now(), md5(i::text) FROM generate_series(1, {each}) i;"
+    );
+    let servers = Servers::start(&args.servers, &args.each(&fill)).await?;
+    let all = args.each("SELECT count(*), sum(id) FROM $T;");
+    let rate = |began: Instant| f64::from(rows) / began.elapsed().as_secs_f64();
+    let mut restore = Figures::beside("pg_dump, pg_restore");
+    let mut table_sync = Figures::beside(SUBSCRIPTION);
+    for (_, round) in rounds(args.servers.runs) {
+        bench.step(round);
+        let (replica, began) = (servers.database(REPLICA).await?, Instant::now());
+        Box::pin(servers.copy()).await?;
+        restore.ours.push(rate(began));
+        servers.compare(&replica, &all).await?;
+
+        let folder = bench.folder()?;
+        let (replica, began) = (servers.database(REPLICA).await?, Instant::now());
+        servers.restore(&folder.path().join("dump")).await?;
+        restore.theirs.push(rate(began));
+        servers.compare(&replica, &all).await?;
+
+        let (replica, began) = (servers.database(REPLICA).await?, Instant::now());
+        replica.sql(&args.each(TABLE)).await?;
+        servers.subscribe(&replica, "copy_data").await?;
+        let has_all = "SELECT bool_and(srsubstate NOT IN ('i', 'd')) FROM pg_subscription_rel";
+        until_true(&replica, has_all).await?;
+        table_sync.theirs.push(rate(began));
+        servers.compare(&replica, &all).await?;
+        replica.sql("DROP SUBSCRIPTION native").await?;
+    }
+    table_sync.ours.clone_from(&restore.ours);
+    let report = servers.report("copy", rows);
+    Ok(report
+        .what("tables", args.tables)
+        .runs(args.servers.runs)
+        .comparison("restore", &restore)
+        .comparison("table_sync", &table_sync))
+}
+
 /// A source, and a server for its replicas.
 #[derive(Debug)]
-pub(super) struct Servers {
-    pub(super) target: Server,
-    pub(super) source: Server,
+struct Servers {
+    target: Database,
+    source: Database,
 }
 
 impl Servers {
     /// Starts both; the source has these tables and publishes them.
-    pub(super) async fn start(args: &ServersArgs, tables: &str) -> anyhow::Result<Self> {
-        let start = || start_server(args.pg_bin.as_deref(), &SETTINGS);
+    async fn start(args: &ServersArgs, tables: &str) -> anyhow::Result<Self> {
+        let start = || Database::start(args.pg_bin.as_deref(), &SETTINGS);
         let (source, target) = tokio::try_join!(start(), start())?;
-        source
-            .sql(&format!(
-                "{tables}; CREATE PUBLICATION {PUBLICATION} FOR ALL TABLES"
-            ))
-            .await?;
-        source.sql("VACUUM (FREEZE, ANALYZE)").await?;
+        let publish = format!("{tables}; CREATE PUBLICATION {PUBLICATION} FOR ALL TABLES");
+        let vacuum = "VACUUM (FREEZE, ANALYZE)".to_owned();
+        source.run(&[publish, vacuum]).await?;
         Ok(Self { target, source })
     }
 
     /// Begins a report.
-    pub(super) async fn report(&self, benchmark: &str, rows: u32) -> anyhow::Result<Report> {
-        let version = self.source.value("SHOW server_version").await?;
-        Ok(Report::new(benchmark)
-            .what("rows", rows)
-            .what("server_version", version))
+    fn report(&self, benchmark: &str, rows: u32) -> Report {
+        let report = Report::new(benchmark).what("rows", rows);
+        report.what("server_version", self.source.version.as_str())
     }
 
     /// Makes an empty database for a replica, anew.
-    pub(super) async fn database(&self, name: &str) -> anyhow::Result<Session> {
-        self.target
-            .sql(&format!("DROP DATABASE IF EXISTS {name} (FORCE)"))
-            .await?;
-        self.target.sql(&format!("CREATE DATABASE {name}")).await?;
-        self.target.session(name).await
+    async fn database(&self, name: &str) -> anyhow::Result<Session> {
+        let drop = format!("DROP DATABASE IF EXISTS {name} (FORCE)");
+        let create = format!("CREATE DATABASE {name}");
+        self.target.run(&[drop, create]).await?;
+        self.target.own()?.session(name).await
     }
 
     /// Makes the subscription `native`.
-    pub(super) async fn subscribe(&self, replica: &Session, options: &str) -> anyhow::Result<()> {
-        let url = self.source.url("postgres");
+    async fn subscribe(&self, replica: &Session, options: &str) -> anyhow::Result<()> {
+        let url = &self.source.url;
         let sql = format!(
             "CREATE SUBSCRIPTION native CONNECTION '{url}' PUBLICATION {PUBLICATION} WITH (binary, {options})"
         );
         replica.sql(&sql).await.map(drop)
     }
 
+    /// Returns the seconds that we take for what is in the slot.
+    async fn apply(
+        &self,
+        side: &NodeSide,
+        replica: &Session,
+        has_all: &str,
+    ) -> anyhow::Result<f64> {
+        let is_free = "SELECT NOT bool_or(active) FROM pg_replication_slots";
+        until_true(&self.source.own()?.session("postgres").await?, is_free).await?;
+        let target = Config::parse(&self.target.own()?.url("ours"))?;
+        let mut options = ApplyOptions::new(Arc::clone(&side.log), target, STREAM);
+        options.start = Some(Position::default());
+        let began = Instant::now();
+        let agent = side.capture(self.source.config.clone(), AgentLimits::default());
+        let mut applier = Applier::start(options);
+        tokio::select! {
+            done = until_true(replica, has_all) => done?,
+            error = trouble(&agent) => return Err(error),
+            ended = applier.join() => {
+                ended??;
+                bail!("the applier has ended");
+            }
+        }
+        let seconds = began.elapsed().as_secs_f64();
+        agent.drain().await;
+        Ok(seconds)
+    }
+
+    /// Our first copy.
+    async fn copy(&self) -> anyhow::Result<()> {
+        let options = CopyOptions {
+            source: self.source.config.clone(),
+            target: Config::parse(&self.target.own()?.url(REPLICA))?,
+            scope: Scope {
+                publication: PUBLICATION.to_owned(),
+                ..Scope::default()
+            },
+            id: STREAM.to_owned(),
+            streams_max: STREAMS_MAX,
+            piece_bytes: PIECE_BYTES,
+        };
+        let (progress, _) = watch::channel(CopyProgress::default());
+        pgcapture_actors::copy::copy(&options, &progress, async |at| Ok(at)).await?;
+        Ok(())
+    }
+
+    /// The same by `pg_dump` and `pg_restore`, through a directory.
+    async fn restore(&self, directory: &Path) -> anyhow::Result<()> {
+        let command = |program: &str, url: String, options: &[&str]| {
+            let mut command = Command::new(self.source.program(program));
+            command.args(["-j", &STREAMS_MAX.to_string(), "-d", &url]);
+            command.args(options).arg(directory);
+            command
+        };
+        let (source, target) = (self.source.url.clone(), self.target.own()?.url(REPLICA));
+        let plain = ["-Fd", "-Z0", "--no-sync", "-f"];
+        peer::run(command("pg_dump", source, &plain)).await?;
+        peer::run(command("pg_restore", target, &["--no-publications"])).await
+    }
+
     /// A figure counts only when the replica answers this as the source does.
-    pub(super) async fn compare(&self, replica: &Session, query: &str) -> anyhow::Result<()> {
+    async fn compare(&self, replica: &Session, query: &str) -> anyhow::Result<()> {
         ensure!(
-            replica.sql(query).await? == self.source.sql(query).await?,
+            replica.sql(query).await? == self.source.own()?.sql(query).await?,
             "a replica differs from its source"
         );
         Ok(())
@@ -95,7 +373,7 @@ impl Servers {
 }
 
 /// Waits until a query answers true.
-pub(super) async fn until_true(session: &Session, query: &str) -> anyhow::Result<()> {
+async fn until_true(session: &Session, query: &str) -> anyhow::Result<()> {
     let asked = async {
         while session.value(query).await? != "t" {
             sleep(ASK_EVERY).await;

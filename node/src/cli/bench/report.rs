@@ -3,24 +3,21 @@
 //! A program finds one number a figure: spreads of rates stand in the table only. What does not apply is
 //! left out.
 
-use std::io;
+use std::{io, ops::Range};
 
+use clap::ValueEnum;
+use hdrhistogram::Histogram;
 use pgcapture_commands::{
     Format, Global,
-    show::output::{self, View},
+    show::output::{self, Column, View},
 };
 use serde::Serialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-use super::{
-    histogram::Bucket,
-    measure::{Spread, processors},
-};
+use super::measure::{Spread, processors};
 
-/// Figures: the name for programs and the words for people.
+/// Figures in the order in which they are told: the name for programs and the words for people.
 const FIGURES: &[(&str, &str)] = &[
-    ("rate", "ours, per second"),
-    ("ratio", "ratio"),
     ("ratio_interval", "now / before, 95 % interval"),
     ("bare_producer_rate", "pulsar-perf, per second"),
     ("bare_disk_rate", "the bare disk, per second"),
@@ -46,63 +43,73 @@ const FIGURES: &[(&str, &str)] = &[
     ("rss_mib", "RSS MiB"),
 ];
 
+/// Widths to choose from, in milliseconds: the first that needs no more than [`BUCKETS_MAX`].
+const WIDTHS_MS: [u64; 12] = [1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 5_000, 15_000];
+/// Buckets between the shortest and the longest wait; wider ones hide the shape.
+const BUCKETS_MAX: u64 = 12;
+/// The longest bar, in characters.
+const BAR_MAX: u64 = 30;
+
+/// What the rounds of a measurement have found.
+#[derive(Debug, Default)]
+pub(super) struct Figures {
+    /// Our rates, a second.
+    pub(super) ours: Vec<f64>,
+    /// Those of the peer in the same rounds; none when there was no peer.
+    pub(super) theirs: Vec<f64>,
+    peer: &'static str,
+    noted: Vec<(&'static str, f64)>,
+}
+
+impl Figures {
+    /// None yet, of us and of this peer.
+    pub(super) fn beside(peer: &'static str) -> Self {
+        Self {
+            peer,
+            ..Self::default()
+        }
+    }
+
+    /// Notes what a round has found for one of [`FIGURES`].
+    pub(super) fn note(&mut self, name: &'static str, value: f64) {
+        debug_assert!(FIGURES.iter().any(|figure| figure.0 == name), "{name}");
+        self.noted.push((name, value));
+    }
+
+    fn spread(&self, name: &str) -> Option<Spread> {
+        let noted = self.noted.iter().filter(|noted| noted.0 == name);
+        Spread::of(noted.map(|noted| noted.1))
+    }
+}
+
 /// The result of a measurement, filled in order: what was run, [`Self::runs`], the figures.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct Report {
     fields: Map<String, Value>,
     headline: Vec<String>,
-    lines: Vec<Line>,
-    beside: Beside,
+    lines: Vec<[String; 3]>,
+    /// What the third column has.
+    pub(super) beside: u8,
 }
 
-/// What the third column has.
-#[derive(Clone, Copy, Debug)]
-enum Beside {
-    Spreads,
-    Aims,
-    Notes,
-}
+/// What the third column may have.
+const SPREADS: u8 = 0;
+pub(super) const AIMS: u8 = 1;
+pub(super) const NOTES: u8 = 2;
 
-/// One line of the table.
-#[derive(Clone, Debug, Serialize)]
-struct Line {
-    what: String,
-    median: String,
-    spread: String,
-}
+/// A line of the table, under the heads of one kind of third column.
+#[derive(Serialize)]
+struct Line<const BESIDE: u8>([String; 3]);
 
-impl View for Line {
-    const COLUMNS: &'static [output::Column] =
-        &[("FIGURE", false), ("MEDIAN", false), ("MIN..MAX", false)];
+impl<const BESIDE: u8> View for Line<BESIDE> {
+    const COLUMNS: &'static [Column] = match BESIDE {
+        SPREADS => &[("FIGURE", false), ("MEDIAN", false), ("MIN..MAX", false)],
+        AIMS => &[("FIGURE", false), ("VALUE", false), ("AIM", false)],
+        _ => &[("FIGURE", false), ("VALUE", false), ("NOTE", false)],
+    };
 
     fn cells(&self) -> Vec<String> {
-        vec![self.what.clone(), self.median.clone(), self.spread.clone()]
-    }
-}
-
-/// A line with an aim.
-#[derive(Clone, Debug, Serialize)]
-struct Aimed(Line);
-
-impl View for Aimed {
-    const COLUMNS: &'static [output::Column] =
-        &[("FIGURE", false), ("VALUE", false), ("AIM", false)];
-
-    fn cells(&self) -> Vec<String> {
-        self.0.cells()
-    }
-}
-
-/// A line with a note.
-#[derive(Clone, Debug, Serialize)]
-struct Noted(Line);
-
-impl View for Noted {
-    const COLUMNS: &'static [output::Column] =
-        &[("FIGURE", false), ("VALUE", false), ("NOTE", false)];
-
-    fn cells(&self) -> Vec<String> {
-        self.0.cells()
+        self.0.to_vec()
     }
 }
 
@@ -113,22 +120,8 @@ impl Report {
             fields: Map::from_iter([("benchmark".to_owned(), benchmark.into())]),
             headline: vec![benchmark.to_owned()],
             lines: Vec::new(),
-            beside: Beside::Spreads,
+            beside: SPREADS,
         }
-    }
-
-    /// Begins one whose figures are shown beside aims.
-    pub(super) fn with_aims(benchmark: &str) -> Self {
-        Self {
-            beside: Beside::Aims,
-            ..Self::new(benchmark)
-        }
-    }
-
-    /// Has the figures shown beside notes.
-    pub(super) const fn with_notes(mut self) -> Self {
-        self.beside = Beside::Notes;
-        self
     }
 
     /// Tells something of what was run.
@@ -146,7 +139,24 @@ impl Report {
         self.what("runs", runs).what("processors", processors())
     }
 
-    /// Adds one number; those of rounds by their median.
+    /// Adds what the rounds have found; a figure is their median, where nothing else is said here.
+    pub(super) fn figures(mut self, figures: &Figures) -> Self {
+        self.rates(figures);
+        for (name, _) in FIGURES {
+            let Some(spread) = figures.spread(name) else {
+                continue;
+            };
+            self = match *name {
+                "p50_ratio" | "p99_ratio" | "p99_noise" => self.spread(name, spread),
+                "rss_before_mib" => self.figure(name, spread.min),
+                "rss_peak_mib" | "rss_mib" => self.figure(name, spread.max),
+                _ => self.figure(name, spread.median),
+            };
+        }
+        self
+    }
+
+    /// Adds one number.
     pub(super) fn figure(mut self, name: &str, value: impl Into<Value>) -> Self {
         let value = value.into();
         if let Some(number) = value.as_f64() {
@@ -157,66 +167,50 @@ impl Report {
     }
 
     /// Adds a figure whose spread matters to programs as well.
-    pub(super) fn spread(mut self, name: &str, spread: Option<Spread>) -> Self {
-        if let Some(spread) = spread {
-            self.spread_line(words_of(name), spread, 2);
-            let Spread { median, min, max } = spread;
-            let spread = serde_json::json!({ "median": median, "min": min, "max": max });
-            self.part(name, spread);
-        }
+    pub(super) fn spread(mut self, name: &str, spread: Spread) -> Self {
+        self.spread_line(words_of(name), spread, 2);
+        self.part(name, json!(spread));
         self
     }
 
-    /// Adds the rates of the rounds, a second.
-    pub(super) fn rates(mut self, ours: &[f64]) -> Self {
-        if let Some(spread) = Spread::of(ours.iter().copied()) {
-            self.spread_line(words_of("rate"), spread, 0);
-            self.part("rate", spread.median);
+    /// Adds our rates, those of the peer, and the ratios of the rounds.
+    fn rates(&mut self, figures: &Figures) {
+        let Figures { ours, theirs, .. } = figures;
+        if let Some(rate) = Spread::of(ours.iter().copied()) {
+            self.spread_line("ours, per second", rate, 0);
+            self.part("rate", rate.median);
         }
-        self
-    }
-
-    /// The same beside those of a peer in the same rounds, and their ratio; none when there was no peer.
-    pub(super) fn rates_beside(self, ours: &[f64], peer: &'static str, theirs: &[f64]) -> Self {
-        let mut report = self.rates(ours);
         let ratios = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs);
-        let spreads = Spread::of(theirs.iter().copied()).zip(Spread::of(ratios));
-        if let Some((rate, ratio)) = spreads {
-            report.spread_line(peer, rate, 0);
-            report.spread_line(words_of("ratio"), ratio, 2);
-            report.part("peer", peer);
-            report.part("peer_rate", rate.median);
-            report.part("ratio", ratio.median);
+        if let Some((rate, ratio)) = Spread::of(theirs.iter().copied()).zip(Spread::of(ratios)) {
+            self.spread_line(figures.peer, rate, 0);
+            self.spread_line("ratio", ratio, 2);
+            self.part("peer", figures.peer);
+            self.part("peer_rate", rate.median);
+            self.part("ratio", ratio.median);
         }
-        report
     }
 
-    /// The same as one comparison of several, under a name of its own.
-    pub(super) fn comparison(
-        mut self,
-        name: &str,
-        ours: &[f64],
-        peer: &'static str,
-        theirs: &[f64],
-    ) -> Self {
-        let mut one = Self::new(name).rates_beside(ours, peer, theirs);
+    /// Adds figures as one comparison of several, under a name of its own.
+    pub(super) fn comparison(mut self, name: &str, figures: &Figures) -> Self {
+        let mut one = Self::new(name).figures(figures);
         one.fields.remove("benchmark");
         self.part(name, one.fields);
-        for line in one.lines {
-            self.line(&format!("{name}: {}", line.what), line.median, line.spread);
+        for [what, median, spread] in one.lines {
+            self.line(&format!("{name}: {what}"), median, spread);
         }
         self
     }
 
-    /// Adds the waits themselves, where they are few.
-    pub(super) fn histogram(mut self, buckets: &[Bucket]) -> Self {
+    /// Adds the waits themselves, in buckets of one width, few enough to be seen at a glance.
+    pub(super) fn histogram(mut self, waits: &Histogram<u64>) -> Self {
+        let buckets = Bucket::of(waits);
         let highest = buckets.iter().map(|bucket| bucket.count).max();
-        for bucket in buckets {
+        for bucket in &buckets {
+            let bounds = format!("  {}..{} ms", bucket.from_ms, bucket.below_ms);
             let bar = bucket.bar(highest.unwrap_or_default());
-            self.line(&bucket.bounds(), bucket.count.to_string(), bar);
+            self.line(&bounds, bucket.count.to_string(), bar);
         }
-        let buckets: Vec<Value> = buckets.iter().map(Bucket::as_json).collect();
-        self.part("histogram", buckets);
+        self.part("histogram", json!(buckets));
         self
     }
 
@@ -233,12 +227,7 @@ impl Report {
 
     /// Adds a line for people alone.
     pub(super) fn line(&mut self, what: &str, median: String, spread: impl Into<String>) {
-        let (what, spread) = (what.to_owned(), spread.into());
-        self.lines.push(Line {
-            what,
-            median,
-            spread,
-        });
+        self.lines.push([what.to_owned(), median, spread.into()]);
     }
 
     /// Prints it.
@@ -247,15 +236,65 @@ impl Report {
             output::talk(&format!("{}\n", self.headline.join(", ")));
             let lines = self.lines.into_iter();
             return match self.beside {
-                Beside::Spreads => output::list(global, lines.as_slice()),
-                Beside::Aims => output::list(global, &Vec::from_iter(lines.map(Aimed))),
-                Beside::Notes => output::list(global, &Vec::from_iter(lines.map(Noted))),
+                SPREADS => output::list(global, &Vec::from_iter(lines.map(Line::<SPREADS>))),
+                AIMS => output::list(global, &Vec::from_iter(lines.map(Line::<AIMS>))),
+                _ => output::list(global, &Vec::from_iter(lines.map(Line::<NOTES>))),
             };
         }
         // The figures of a debug build mean nothing.
         self.part("debug_build", cfg!(debug_assertions));
         output::value(global, &self.fields)
     }
+}
+
+/// How many waits fell between two bounds.
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Bucket {
+    /// Milliseconds, this included.
+    from_ms: u64,
+    /// Milliseconds, this excluded.
+    below_ms: u64,
+    /// Waits.
+    count: u64,
+}
+
+impl Bucket {
+    /// Sorts recorded microseconds into buckets, those in between that stayed empty included.
+    fn of(waits: &Histogram<u64>) -> Vec<Self> {
+        if waits.is_empty() {
+            return Vec::new();
+        }
+        let (shortest, longest) = (waits.min() / 1_000, waits.max() / 1_000);
+        let span = |width: u64| shortest / width..longest / width + 1;
+        let fits = |width: &u64| {
+            let Range { start, end } = span(*width);
+            end - start <= BUCKETS_MAX
+        };
+        let [.., widest] = WIDTHS_MS;
+        let width = WIDTHS_MS.into_iter().find(fits).unwrap_or(widest);
+        let bucket = |place: u64| Self {
+            from_ms: place * width,
+            below_ms: (place + 1) * width,
+            count: waits
+                .iter_recorded()
+                .filter(|step| step.value_iterated_to() / 1_000 / width == place)
+                .map(|step| step.count_since_last_iteration())
+                .sum(),
+        };
+        span(width).map(bucket).collect()
+    }
+
+    /// A bar as long as the count is beside the highest one; no wait is too few to be seen.
+    fn bar(&self, highest: u64) -> String {
+        let length = (self.count * BAR_MAX).div_ceil(highest.max(1));
+        "#".repeat(usize::try_from(length).unwrap_or_default())
+    }
+}
+
+/// The word of the command line for a value.
+pub(super) fn word(value: impl ValueEnum) -> String {
+    let value = value.to_possible_value();
+    value.map(|it| it.get_name().to_owned()).unwrap_or_default()
 }
 
 fn words_of(figure: &str) -> &str {
@@ -296,13 +335,14 @@ mod tests {
 
     #[test]
     fn a_program_finds_the_figures_and_what_was_run_and_nothing_else() {
+        let mut figures = Figures::beside("peer");
+        (figures.ours, figures.theirs) = (vec![2.0, 9.0, 8.0], vec![1.0, 3.0, 2.0]);
+        figures.note("p50_ms", 1.0);
         let report = Report::new("test")
             .what("rows", 5)
             .what("workers", None::<u32>)
             .runs(3)
-            .rates_beside(&[2.0, 9.0, 8.0], "peer", &[1.0, 3.0, 2.0])
-            .figure("p50_ms", 1.0)
-            .figure("p99_ms", None::<f64>);
+            .figures(&figures);
         let names: Vec<&String> = report.fields.keys().collect();
         let wanted = [
             "benchmark",
@@ -321,11 +361,7 @@ mod tests {
         assert_eq!(field("peer_rate"), Some(2.0.into()));
         let headline = report.headline.join(", ");
         assert!(headline.starts_with("test, 5 changes, 3 runs, "));
-        let cells: Vec<String> = report
-            .lines
-            .iter()
-            .map(|line| line.cells().join("|"))
-            .collect();
+        let cells: Vec<String> = report.lines.iter().map(|line| line.join("|")).collect();
         let lines = [
             "ours, per second|8|2..9",
             "peer|2|1..3",
@@ -333,5 +369,42 @@ mod tests {
             "latency p50 ms|1.00|",
         ];
         assert_eq!(cells, lines);
+    }
+
+    fn of(waits_ms: &[u64]) -> Vec<(u64, u64, u64)> {
+        let mut waits = Histogram::<u64>::new_with_max(60_000_000, 3).unwrap();
+        for wait in waits_ms {
+            waits.record(wait * 1_000).unwrap();
+        }
+        let buckets = Bucket::of(&waits).into_iter();
+        buckets
+            .map(|bucket| (bucket.from_ms, bucket.below_ms, bucket.count))
+            .collect()
+    }
+
+    #[test]
+    fn every_wait_is_in_one_bucket_and_empty_ones_between_are_shown() {
+        assert_eq!(of(&[]), []);
+        assert_eq!(
+            of(&[30, 31, 33]),
+            [(30, 31, 1), (31, 32, 1), (32, 33, 0), (33, 34, 1)]
+        );
+        let wide = of(&[60, 70, 99, 300]);
+        assert_eq!(wide.len(), 11);
+        assert_eq!(wide.first(), Some(&(50, 75, 2)));
+        assert_eq!(wide.last(), Some(&(300, 325, 1)));
+        assert_eq!(wide.iter().map(|bucket| bucket.2).sum::<u64>(), 4);
+    }
+
+    #[test]
+    fn one_wait_among_many_still_has_a_bar() {
+        let bucket = |count| Bucket {
+            from_ms: 0,
+            below_ms: 1,
+            count,
+        };
+        assert_eq!(bucket(1).bar(1_000), "#");
+        assert_eq!(bucket(0).bar(1_000), "");
+        assert_eq!(bucket(1_000).bar(1_000).len(), 30);
     }
 }

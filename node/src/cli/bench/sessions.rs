@@ -1,25 +1,37 @@
-//! `bench sessions`: what many idle consumers cost one node. No PostgreSQL is needed.
+//! `bench sessions` and `bench stuck`: what consumers that do nothing cost one node. No PostgreSQL is needed.
 //!
-//! Every session is a consumer of its own on the same stream. One change at the end must reach
-//! them all.
+//! Every session is a consumer of its own on the same stream. In `sessions` they are idle, and one change at the end
+//! must reach them all. In `stuck` they are open before the first change and never take one off their streams, nor
+//! acknowledge any. The log grows by many GiB meanwhile; the node must not grow with it.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use clap::Args;
 
 use super::{
     child::Child,
-    hold::{self, Opened, Reached},
-    log::fill,
-    measure::{own_cpu, resident_mib},
+    context::Bench,
+    hold,
+    log::{TRANSACTION_CHANGES, fill},
+    measure::{Whose, resident_mib, with_memory},
     node_side::{NodeSide, STREAM, Served},
-    progress::Progress,
-    report::Report,
+    report::{Figures, Report},
 };
 
 /// Time over which the cost of doing nothing is measured.
 const IDLE: Duration = Duration::from_secs(5);
+
+/// What one change of the written log takes, near enough to know how many to write.
+const CHANGE_BYTES: u64 = 228;
+
+const GIB: f64 = (1 << 30) as f64;
+
+fn gib(text: &str) -> Result<f64, String> {
+    let number = text.parse::<f64>().ok();
+    let number = number.filter(|number| (0.001..=1024.0).contains(number));
+    number.ok_or_else(|| "expected 0.001 to 1024".to_owned())
+}
 
 /// Arguments of `bench sessions`.
 #[derive(Args, Debug)]
@@ -29,63 +41,83 @@ pub(super) struct SessionsArgs {
     count: u64,
 }
 
-/// Opens so many sessions, one after the other; with `reads` they take what comes.
-pub(super) async fn open(
-    served: &Served,
+/// Arguments of `bench stuck`.
+#[derive(Args, Debug)]
+pub(super) struct StuckArgs {
+    /// GiB that the log grows by.
+    #[arg(long, default_value_t = 10.0, value_parser = gib)]
+    backlog_gib: f64,
+    /// Consumers that read nothing.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
-    reads: bool,
-) -> anyhow::Result<(Child, Opened)> {
+}
+
+/// Opens so many sessions, one after the other, and returns the seconds; with `reads` they take what comes.
+async fn open(served: &Served, count: u64, reads: bool) -> anyhow::Result<(Child, f64)> {
+    let uris = (0..count).map(|number| format!("{STREAM}/{number}"));
     let order = hold::Order {
-        nodes: vec![served.address.clone()],
-        uris: (0..count)
-            .map(|number| format!("{STREAM}/{number}"))
-            .collect(),
+        nodes: vec![served.address().to_owned()],
+        uris: uris.collect(),
         at_once: 1,
         tries: 1,
         kept: reads.then_some(usize::try_from(count)?),
     };
-    let mut child = Child::start(hold::KIND, &order).await?;
-    let opened = child.answer().await?;
-    Ok((child, opened))
+    order.start().await
 }
 
-pub(super) async fn run(
-    args: &SessionsArgs,
-    data: &Path,
-    progress: &Progress,
-) -> anyhow::Result<Report> {
-    let node = NodeSide::open(data)?;
+/// `bench sessions`.
+pub(super) async fn idle(args: &SessionsArgs, bench: &Bench) -> anyhow::Result<Report> {
+    let (count, node) = (args.count, NodeSide::open(bench)?);
     let served = node.serve().await?;
     let before = resident_mib();
-    progress.step(format!("opening {} sessions", args.count));
-    let (mut child, opened) = open(&served, args.count, true).await?;
-    progress.step("idle");
-    let cpu = own_cpu();
+    bench.step(format!("opening {count} sessions"));
+    let (mut child, seconds) = open(&served, count, true).await?;
+    bench.step("idle");
+    let meter = Whose::Own.meter();
     tokio::time::sleep(IDLE).await;
-    let idle = own_cpu().saturating_sub(cpu).as_secs_f64() / IDLE.as_secs_f64();
-    let after = resident_mib();
-    progress.result(&format!(
-        "{} sessions in {:.1} s; {:.1} KiB each; idle they take {:.1} % of a processor",
-        args.count,
-        opened.seconds,
-        (after - before) * 1024.0 / args.count as f64,
-        idle * 100.0
+    let (percent, after) = (meter.read().busy() * 100.0, resident_mib());
+    let kib = (after - before) * 1024.0 / count as f64;
+    bench.result(&format!(
+        "{count} sessions in {seconds:.1} s; {kib:.1} KiB each; idle they take {percent:.1} % of a processor"
     ));
-    progress.step("one change to all");
+    bench.step("one change to all");
     fill(node.log.as_ref(), 1).await?;
-    let Reached { count } = child.answer().await?;
+    let reached: u64 = child.answer().await?;
     ensure!(
-        u64::try_from(count)? == args.count,
-        "a change reached {count} of {} sessions",
-        args.count
+        reached == count,
+        "a change reached {reached} of {count} sessions"
     );
     child.end().await?;
     served.stop().await?;
     node.close().await;
-    Ok(Report::new("sessions")
+    let mut figures = Figures::default();
+    figures.ours.push(count as f64 / seconds);
+    figures.note("rss_before_mib", before);
+    figures.note("rss_mib", after);
+    let report = Report::new("sessions").what("sessions", count);
+    Ok(report.runs(1).figures(&figures))
+}
+
+/// `bench stuck`.
+pub(super) async fn stuck(args: &StuckArgs, bench: &Bench) -> anyhow::Result<Report> {
+    let node = NodeSide::open(bench)?;
+    let served = node.serve().await?;
+    let (child, _) = open(&served, args.count, false).await?;
+    let before = resident_mib();
+    let rows = (args.backlog_gib * GIB) as u64 / CHANGE_BYTES;
+    bench.step(format!("writing {rows} changes"));
+    let ((), peak) = with_memory(resident_mib, fill(node.log.as_ref(), rows)).await?;
+    let written = node.log.tail().borrow().offset;
+    bench.result(&format!("{before:.1} MiB before, {peak:.1} MiB at most"));
+    child.end().await.context("a session did not stay open")?;
+    served.stop().await?;
+    node.close().await;
+    Ok(Report::new("stuck")
+        .what("rows", rows)
+        .what("transaction_rows", TRANSACTION_CHANGES)
+        .what("log_bytes", written)
         .what("sessions", args.count)
         .runs(1)
-        .rates(&[args.count as f64 / opened.seconds])
         .figure("rss_before_mib", before)
-        .figure("rss_mib", after))
+        .figure("rss_mib", peak))
 }

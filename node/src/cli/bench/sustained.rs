@@ -8,11 +8,7 @@ mod load;
 mod reader;
 mod search;
 
-use std::{
-    os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
@@ -22,14 +18,14 @@ use serde_json::{Map, Value, json};
 use self::{
     load::Pace,
     reader::{Reader, SETTINGS, Stage, Who},
-    search::{Limit, Search, Trial},
+    search::{Limit, Search},
 };
 use super::{
+    context::Bench,
     database::{Database, DatabaseArgs, RUN_SLOT},
     peer::{self, RECEIVER},
-    progress::Progress,
     replica::SUBSCRIPTION,
-    report::Report,
+    report::{NOTES, Report, word},
     workload::{SCHEMA, Table},
 };
 
@@ -106,39 +102,35 @@ impl Plan<'_> {
     }
 }
 
-pub(super) async fn run(
-    plan: &Plan<'_>,
-    data: &Path,
-    progress: &Progress,
-) -> anyhow::Result<Report> {
+pub(super) async fn run(plan: &Plan<'_>, bench: &Bench) -> anyhow::Result<Report> {
     let readers = plan.readers()?;
-    progress.step("starting PostgreSQL");
+    bench.step("starting PostgreSQL");
     let database = Database::open(plan.database, &SETTINGS).await?;
     let server = database.server.as_ref();
     let stage = Stage {
         database: &database,
         server: server
             .context("sustained overloads a server and fills its disk: leave --url out")?,
-        data,
+        bench,
         table: plan.table,
         transaction_rows: plan.transaction_rows,
     };
-    if stage.server.data().metadata()?.dev() == data.metadata()?.dev() {
-        progress.result("the server's bursts of writes will hold up our syncs: set TMPDIR to another disk than --data");
+    if stage.server.data().metadata()?.dev() == bench.data.metadata()?.dev() {
+        bench.result("the server's bursts of writes will hold up our syncs: set TMPDIR to another disk than --data");
     }
     let mut setup = plan.table.setup_appending(plan.transaction_rows);
     // The Go pgcapture takes the slot's name for the publication's.
     setup.push(format!(
         "CREATE PUBLICATION {RUN_SLOT} FOR TABLE {SCHEMA}.t WITH (publish = 'insert')"
     ));
-    database.run(setup).await?;
+    database.run(&setup).await?;
     let mut found = Vec::new();
     for (name, who) in readers {
         if who == Who::Receiver && !peer::is_there(&database).await {
-            progress.result("pg_recvlogical was not found: it is left out (see --pg-bin)");
+            bench.result("pg_recvlogical was not found: it is left out (see --pg-bin)");
             continue;
         }
-        let search = match Box::pin(search(plan, &stage, (name, &who), progress)).await {
+        let search = match Box::pin(search(plan, &stage, name, &who)).await {
             // Somebody else's program must not cost the figures of all.
             Err(error) if matches!(who, Who::Program(_)) => Err(format!("{error:#}")),
             search => Ok(search.with_context(|| format!("measure {name}"))?),
@@ -147,22 +139,20 @@ pub(super) async fn run(
     }
     let report = Report::new("capture")
         .what("mode", "sustained")
-        .what("table", plan.table.as_str())
+        .what("table", word(plan.table))
         .what("transaction_rows", plan.transaction_rows)
         .what("seconds", plan.args.seconds)
-        .what("writers", load::writers())
-        .what("socket", database.socket)
-        .what("server_version", database.version.as_str())
-        .runs(1);
-    Ok(tell(report.with_notes(), &found))
+        .what("writers", load::writers());
+    Ok(tell(database.tell(report, 1), &found))
 }
 
 async fn search(
     plan: &Plan<'_>,
     stage: &Stage<'_>,
-    (name, who): (&str, &Who),
-    progress: &Progress,
+    name: &str,
+    who: &Who,
 ) -> anyhow::Result<Search> {
+    let bench = stage.bench;
     let time = Duration::from_secs(plan.args.seconds);
     let rate_max = plan.rows_max.map_or(f64::INFINITY, |rows| rows as f64) / time.as_secs_f64();
     let part = |part| Pace {
@@ -172,13 +162,13 @@ async fn search(
     let mut reader = Reader::start(who, stage).await?;
     let mut estimate = rate_max;
     if *who != Who::Nobody {
-        progress.step(format!("{name}: estimating"));
+        bench.step(format!("{name}: estimating"));
         load::greet(stage, &mut reader).await?;
         estimate = load::probe(stage, &mut reader, part(PROBE_PART)).await?;
     }
     if matches!(who, Who::Program(_)) {
         for _ in 0..WARM_UPS_MAX {
-            progress.step(format!("{name}: warming up, {estimate:.0} changes/s"));
+            bench.step(format!("{name}: warming up, {estimate:.0} changes/s"));
             let before = estimate;
             estimate = load::probe(stage, &mut reader, part(WARM_UP_PART)).await?;
             if estimate < before * WARM_UP_GAIN {
@@ -188,7 +178,7 @@ async fn search(
     }
     let mut search = Search::new(estimate, rate_max);
     while let Some(rate) = search.next_rate() {
-        progress.step(match rate.is_finite() {
+        bench.step(match rate.is_finite() {
             true => format!("{name}: trying {rate:.0} changes/s"),
             false => format!("{name}: writing as fast as possible"),
         });
@@ -200,7 +190,7 @@ async fn search(
             Some(Limit::Disk) => "had filled the disk after",
             Some(_) => "failed after",
         };
-        progress.result(&format!(
+        bench.result(&format!(
             "{name:15} {:9.0} changes/s {end} {:.1} s, lag at most {:.2} s",
             trial.committed, trial.seconds, trial.lag_seconds_max
         ));
@@ -244,24 +234,15 @@ impl Found<'_> {
             "rate": self.rate(),
             "ratio": ratio,
             "lag_seconds_max": lag,
-            "limit": search.limit().as_str(),
-            "trials": Vec::from_iter(search.trials.iter().map(trial_fields)),
+            "limit": search.limit(),
+            "trials": search.trials,
         });
         (notes.join(", "), fields)
     }
 }
 
-fn trial_fields(trial: &Trial) -> Value {
-    json!({
-        "asked_rate": trial.asked,
-        "rate": trial.committed,
-        "seconds": trial.seconds,
-        "lag_seconds_max": trial.lag_seconds_max,
-        "held": trial.failed_by.is_none(),
-    })
-}
-
 fn tell(mut report: Report, found: &[Found<'_>]) -> Report {
+    report.beside = NOTES;
     let peer = found.iter().find(|one| one.who == Who::Receiver);
     let peer_rate = peer.and_then(Found::rate);
     // The first of ours stands where programs find it in the other modes.

@@ -27,14 +27,6 @@ pub(super) enum Table {
 }
 
 impl Table {
-    /// Returns the word of the command line.
-    pub(super) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Narrow => "narrow",
-            Self::Wide => "wide",
-        }
-    }
-
     /// Rows whose WAL, inserted and updated once, is near 1 GiB.
     pub(super) const fn rows_of_a_gibibyte(self) -> u64 {
         match self {

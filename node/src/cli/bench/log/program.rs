@@ -16,9 +16,9 @@ use tempfile::NamedTempFile;
 use tokio::process::{Child, Command};
 
 use crate::cli::bench::{
-    consumer::{Done, Order},
+    consumer::{Order, Wants},
     frames::{self, SILENCE_MAX, Stream},
-    measure::server_cpu,
+    measure::{Cost, server_cpu},
 };
 
 /// How often its lines are counted.
@@ -36,7 +36,7 @@ impl Drop for Group {
 }
 
 /// Runs `line` with address and uri until it has printed all changes.
-pub(super) async fn run(line: &str, order: &Order, data: &Path) -> anyhow::Result<Done> {
+pub(super) async fn run(line: &str, order: &Order, data: &Path) -> anyhow::Result<Cost> {
     subscribe(order).await?;
     let printed = NamedTempFile::new_in(data)?;
     let mut words = line.split_whitespace();
@@ -48,17 +48,17 @@ pub(super) async fn run(line: &str, order: &Order, data: &Path) -> anyhow::Resul
     let id = process.id().context("the consumer has an id")?;
     let _group = Pid::from_raw(id.cast_signed()).map(Group);
     let took = count(&mut process, printed.into_file(), order.changes).await;
-    Ok(Done {
+    Ok(Cost {
         seconds: took.with_context(|| format!("run {line}"))?.as_secs_f64(),
         cpu_seconds: server_cpu(id).as_secs_f64(),
-        latency: None,
     })
 }
 
 /// Leaves a subscription at the begin of the log: one that the program made would start at its end.
 async fn subscribe(order: &Order) -> anyhow::Result<()> {
-    let start = ("Start", "earliest".to_owned().into());
-    let init = frames::init(&order.uri, [start, ("MaxUnacked", 1.0.into())]);
+    let mut parameters = Wants::Log.parameters();
+    parameters.push(("MaxUnacked", 1.0.into()));
+    let init = frames::init(&order.uri, parameters);
     let channel = frames::connect(&order.address).await?;
     Stream::open(channel, &init).await?.receive().await
 }

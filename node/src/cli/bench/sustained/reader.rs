@@ -5,14 +5,11 @@
 //! It prints the number of changes that it has so far, a line each time and within 20 ms of a change, confirms them
 //! now and then, and ends when its stdin does, or is killed.
 
-use std::{
-    path::{Path, PathBuf},
-    process::Stdio,
-};
+use std::{path::PathBuf, process::Stdio};
 
 use anyhow::{Context as _, bail, ensure};
 use futures_util::FutureExt as _;
-use pgcapture_actors::agent::{AgentHandle, AgentLimits};
+use pgcapture_actors::agent::AgentHandle;
 use pgcapture_engine::{lsn::Lsn, reader_choice::ReaderWish};
 use pgcapture_world::{Server, Session};
 use tokio::{
@@ -22,8 +19,9 @@ use tokio::{
 
 use super::backlog::Reached;
 use crate::cli::bench::{
+    context::Bench,
     database::{Database, RUN_SLOT, start_server},
-    node_side::{NodeSide, trouble},
+    node_side::{NodeSide, check_reader, limits, trouble},
     peer,
     workload::{PUBLICATION, SCHEMA, Table},
 };
@@ -63,7 +61,7 @@ pub(super) enum Who {
 pub(super) struct Stage<'a> {
     pub(super) database: &'a Database,
     pub(super) server: &'a Server,
-    pub(super) data: &'a Path,
+    pub(super) bench: &'a Bench,
     pub(super) table: Table,
     pub(super) transaction_rows: u64,
 }
@@ -87,25 +85,18 @@ pub(super) enum Reader {
 impl Reader {
     /// Starts one on an empty table and a new slot.
     pub(super) async fn start(who: &Who, stage: &Stage<'_>) -> anyhow::Result<Self> {
-        let Stage {
-            database, server, ..
-        } = stage;
+        let (database, server) = (stage.database, stage.server);
         database.drop_slot(RUN_SLOT).await?;
         make_room(server).await?;
         if *who != Who::Nobody {
-            let slot =
-                format!("SELECT pg_create_logical_replication_slot('{RUN_SLOT}', 'pgoutput')");
-            database.run([slot]).await?;
+            database.make_slot(RUN_SLOT).await?;
         }
         Ok(match who {
             Who::Nobody => Self::Nobody,
             &Who::Ours(reader) => {
-                let node = NodeSide::open_keeping(stage.data, Some(LOG_BYTES_MAX))?;
-                let limits = AgentLimits {
-                    reader,
-                    ..AgentLimits::default()
-                };
-                Self::Ours(reader, node.capture(database.config.clone(), limits), node)
+                let node = NodeSide::open_keeping(stage.bench, Some(LOG_BYTES_MAX))?;
+                let agent = node.capture(database.config.clone(), limits(reader));
+                Self::Ours(reader, agent, node)
             }
             Who::Receiver => Self::Receiver(
                 spawn(peer::receiver(database))?,
@@ -177,12 +168,7 @@ impl Reader {
                 if let Some(trouble) = trouble(agent).now_or_never() {
                     return Err(trouble);
                 }
-                let reader = agent.status().borrow().reader.clone();
-                ensure!(
-                    *wish != ReaderWish::Log || reader.handover_count == 0,
-                    "the slot has decoded: {}",
-                    reader.reason
-                );
+                check_reader(agent, *wish)?;
                 node.log.tail().borrow().resume_lsn
             }
             Self::Receiver(process, source) => {

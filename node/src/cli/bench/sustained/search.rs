@@ -3,6 +3,8 @@
 //! A rate that is too high fails within seconds and one that holds takes the whole time. So the search begins a little
 //! above the estimate and goes down; it goes up only as long as nothing has failed.
 
+use serde::{Serialize, Serializer};
+
 /// The first rate, as a part of the estimate.
 const FIRST: f64 = 1.05;
 
@@ -16,7 +18,8 @@ const UP: [f64; 3] = [1.12, 1.2, 1.5];
 const KEPT_PACE: f64 = 0.98;
 
 /// Why a rate is not higher.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(super) enum Limit {
     /// It has lagged at a higher one.
     Reader,
@@ -28,26 +31,22 @@ pub(super) enum Limit {
     Search,
 }
 
-impl Limit {
-    pub(super) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Reader => "reader",
-            Self::Writers => "writers",
-            Self::Disk => "disk",
-            Self::Search => "search",
-        }
-    }
-}
-
 /// How one rate went. Rates are changes a second.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(super) struct Trial {
+    #[serde(rename = "asked_rate")]
     pub(super) asked: f64,
+    #[serde(rename = "rate")]
     pub(super) committed: f64,
     pub(super) seconds: f64,
     pub(super) lag_seconds_max: f64,
     /// `None` when it has held.
+    #[serde(rename = "held", serialize_with = "has_held")]
     pub(super) failed_by: Option<Limit>,
+}
+
+fn has_held<S: Serializer>(failed_by: &Option<Limit>, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_bool(failed_by.is_none())
 }
 
 /// The trials of one reader.

@@ -1,27 +1,17 @@
-//! Three nodes in a folder of their own, and what they cost.
+//! What the nodes of a cluster cost for a while, and how long things took.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::try_join_all;
-use pgcapture_world::{Folder, Node};
 use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::cli::bench::{
-    measure::{process_cpu, process_resident_mib},
+    measure::{Meter, Whose, process_resident_mib},
+    nodes::{self, Nodes},
     report::Report,
 };
-
-/// Nodes: one may die.
-pub(super) const NODES: usize = 3;
-
-/// Three nodes; they are killed and their folder is removed when this is dropped.
-#[derive(Debug)]
-pub(super) struct Trio {
-    pub(super) nodes: Vec<Node>,
-    _folder: Folder,
-}
 
 /// What one node costs.
 #[derive(Clone, Debug, Serialize)]
@@ -58,9 +48,7 @@ impl Window {
             self.proposals_per_second
         )
     }
-}
 
-impl Window {
     /// Adds itself to a table.
     pub(super) fn tell(&self, report: &mut Report, what: &str, aim: &str) {
         let proposals = format!("{:.2} proposals/s", self.proposals_per_second);
@@ -95,12 +83,8 @@ impl Spans {
 
     /// In words.
     pub(super) fn text(&self) -> String {
-        let Self {
-            first_ms,
-            median_ms,
-            last_ms,
-        } = self;
-        format!("first {first_ms:.0} ms, median {median_ms:.0} ms, last {last_ms:.0} ms")
+        let (first, median, last) = (self.first_ms, self.median_ms, self.last_ms);
+        format!("first {first:.0} ms, median {median:.0} ms, last {last:.0} ms")
     }
 }
 
@@ -110,82 +94,54 @@ pub(super) struct Mark {
     began: Instant,
     /// The last entry that the Raft group has applied.
     applied: u64,
-    /// Processor time of each node.
-    cpu: Vec<Duration>,
+    /// Of each node.
+    meters: Vec<Meter>,
 }
 
-impl Trio {
-    /// Starts the nodes on empty disks.
-    pub(super) async fn start(data: &Path) -> anyhow::Result<Self> {
-        let folder = Folder::new(Some(data))?;
-        let node = Node::setup(std::env::current_exe()?).within(folder.path());
-        Ok(Self {
-            nodes: node.start_cluster(NODES).await?,
-            _folder: folder,
-        })
-    }
-
-    /// The first node.
-    pub(super) fn first(&self) -> anyhow::Result<&Node> {
-        self.nodes.first().context("the first node")
-    }
-
-    /// Where the nodes listen.
-    pub(super) fn addresses(&self) -> Vec<String> {
-        self.nodes.iter().map(Node::address).collect()
-    }
-
+impl Mark {
     /// Begins to count.
-    pub(super) async fn mark(&self) -> anyhow::Result<Mark> {
-        Ok(Mark {
-            applied: self.agreed("pgcapture_raft_applied_index").await?,
-            cpu: self.cpu(),
+    pub(super) async fn now(nodes: &Nodes) -> anyhow::Result<Self> {
+        let each = nodes.all.iter().map(|node| Vec::from_iter(node.process()));
+        Ok(Self {
+            applied: agreed(nodes, "pgcapture_raft_applied_index").await?,
+            meters: each.map(|it| Whose::Processes(it).meter()).collect(),
             began: Instant::now(),
         })
     }
 
     /// What it cost since then.
-    pub(super) async fn since(&self, mark: &Mark) -> anyhow::Result<Window> {
-        let seconds = mark.began.elapsed().as_secs_f64();
-        let used = self.cpu().into_iter().zip(&mark.cpu);
-        let used = used.map(|(after, before)| after.saturating_sub(*before).as_secs_f64());
-        let nodes = (1..).zip(&self.nodes).zip(used);
-        let nodes = nodes.map(|((number, node), used)| NodeCost {
-            node: format!("n{number}"),
+    pub(super) async fn window(&self, nodes: &Nodes) -> anyhow::Result<Window> {
+        let seconds = self.began.elapsed().as_secs_f64();
+        let each = nodes.all.iter().zip(&self.meters).enumerate();
+        let costs = each.map(|(index, (node, meter))| NodeCost {
+            node: nodes::name(index),
             rss_mib: node.process().map_or(0.0, process_resident_mib),
-            cpu_percent: used / seconds * 100.0,
+            cpu_percent: meter.read().busy() * 100.0,
         });
-        let nodes = nodes.collect();
-        let applied = self.agreed("pgcapture_raft_applied_index").await?;
+        let costs = costs.collect();
+        let applied = agreed(nodes, "pgcapture_raft_applied_index").await?;
         Ok(Window {
-            nodes,
-            proposals_per_second: applied.saturating_sub(mark.applied) as f64 / seconds,
-            state_bytes: self.agreed("pgcapture_raft_state_bytes").await?,
+            nodes: costs,
+            proposals_per_second: applied.saturating_sub(self.applied) as f64 / seconds,
+            state_bytes: agreed(nodes, "pgcapture_raft_state_bytes").await?,
         })
     }
+}
 
-    /// Lets the nodes be for a while and returns what they cost.
-    pub(super) async fn rest(&self, span: Duration) -> anyhow::Result<Window> {
-        let mark = self.mark().await?;
-        tokio::time::sleep(span).await;
-        self.since(&mark).await
-    }
+/// Lets the nodes be for a while and returns what they cost.
+pub(super) async fn rest(nodes: &Nodes, seconds: u64) -> anyhow::Result<Window> {
+    let mark = Mark::now(nodes).await?;
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+    mark.window(nodes).await
+}
 
-    fn cpu(&self) -> Vec<Duration> {
-        let processes = self.nodes.iter().map(Node::process);
-        processes
-            .map(|pid| pid.map_or(Duration::ZERO, process_cpu))
-            .collect()
-    }
-
-    /// A metric of what was agreed on, which only grows here, from the node that knows most.
-    async fn agreed(&self, name: &str) -> anyhow::Result<u64> {
-        let pages = self.nodes.iter().map(|node| node.page("/metrics"));
-        let values = try_join_all(pages).await?;
-        let values = values.iter().map(|page| metric(page, name));
-        let values: Vec<u64> = values.collect::<anyhow::Result<_>>()?;
-        Ok(values.into_iter().max().unwrap_or_default())
-    }
+/// A metric of what was agreed on, which only grows here, from the node that knows most.
+async fn agreed(nodes: &Nodes, name: &str) -> anyhow::Result<u64> {
+    let pages = nodes.all.iter().map(|node| node.page("/metrics"));
+    let values = try_join_all(pages).await?;
+    let values = values.iter().map(|page| metric(page, name));
+    let values: Vec<u64> = values.collect::<anyhow::Result<_>>()?;
+    Ok(values.into_iter().max().unwrap_or_default())
 }
 
 /// Finds a metric without labels.
