@@ -183,19 +183,3 @@ async fn bench_compare_runs_both_programs_in_pairs() -> Result<()> {
     let refused = compare("speed") + " # 1: no positive number";
     shell.run(&refused).await.map(drop)
 }
-
-/// All of them have consumers, whose subscriptions the agreed state must take.
-#[tokio::test]
-async fn every_measurement_with_consumers_reaches_them() -> Result<()> {
-    let shell = shell()?;
-    for line in [
-        "capture --mode end-to-end --runs 1 --rows 2000",
-        "latency --rate 100 --seconds 1 --runs 1",
-        "log --rows 2000 --runs 1",
-        "sessions --count 20",
-    ] {
-        measure(&shell, line).await?;
-    }
-    assert_eq!(entries(&shell.file("data")), [""; 0]);
-    Ok(())
-}

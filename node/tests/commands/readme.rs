@@ -37,6 +37,9 @@ const SMALL: &[(&str, &str)] = &[
     ),
 ];
 
+/// These run whatever the figures name: they have consumers, whose subscriptions the agreed state must take.
+const WITH_CONSUMERS: [&str; 4] = ["capture --mode end-to-end", "latency", "log", "sessions"];
+
 /// Measurements that run at the same time.
 const AT_ONCE: usize = 4;
 
@@ -81,8 +84,9 @@ fn small(line: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_measurement_of_the_figures_runs() -> Result<()> {
-    let measurements = measurements();
+    let mut measurements = measurements();
     assert!(measurements.len() > 10, "{measurements:?}");
+    measurements.extend(WITH_CONSUMERS.map(small));
     let shell = shell()?;
     // Most of their time they wait for servers and nodes.
     let running = stream::iter(&measurements).map(|line| measure(&shell, line));
