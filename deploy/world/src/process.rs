@@ -41,7 +41,9 @@ impl Process {
         // A group of its own keeps the terminal's Ctrl-C from it: its owner ends it.
         command.stderr(log).process_group(0);
         let child = command.spawn();
-        let child = child.with_context(|| format!("start {name}: {command:?}"))?;
+        // Only its name: its environment may hold a password.
+        let program = command.get_program().display();
+        let child = child.with_context(|| format!("start {name}: {program}"))?;
         let note = folder.note_of(child.id());
         let process = Self {
             name: name.to_owned(),

@@ -27,12 +27,15 @@ const SYNC_BYTES: u64 = 16 << 20;
 pub(super) async fn run(mut command: Command) -> anyhow::Result<()> {
     command.stdin(Stdio::null()).stdout(Stdio::null());
     command.stderr(Stdio::piped()).kill_on_drop(true);
-    let output = command.output().await;
-    let output = output.with_context(|| format!("run {command:?}"))?;
+    // Only its name: its environment may hold a password.
+    let program = command.as_std().get_program().display().to_string();
+    // `output` would put a pipe in the place of `/dev/null`, and keep all that comes through it.
+    let output = async { command.spawn()?.wait_with_output().await }.await;
+    let output = output.with_context(|| format!("run {program}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success(),
-        "{command:?} failed ({}): {said}",
+        "{program} failed ({}): {said}",
         output.status
     );
     Ok(())
@@ -91,4 +94,30 @@ pub(super) async fn write_bare(data: &Path, mut bytes: u64) -> anyhow::Result<f6
         io::Result::Ok(began.elapsed().as_secs_f64())
     };
     Ok(tokio::task::spawn_blocking(write).await??)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shell(script: &str) -> Command {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).env("PGPASSWORD", "sesame");
+        command
+    }
+
+    #[tokio::test]
+    async fn what_a_peer_prints_goes_nowhere() {
+        run(shell("test -c /dev/stdout")).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_failure_tells_the_reason_and_no_password() {
+        let error = run(shell("echo refused >&2; exit 1")).await.unwrap_err();
+        let said = format!("{error:#}");
+        assert!(
+            said.contains("refused") && !said.contains("sesame"),
+            "{said}"
+        );
+    }
 }
