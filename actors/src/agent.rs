@@ -58,9 +58,7 @@ pub use self::{
     host::{AgentHost, Behind, HostError, Wanted},
     looks::{Looks, ServerLooks},
     spec::{AgentLimits, AgentSpec, Durability, Lease},
-    status::{
-        AgentState, AgentStatus, ReaderStatus, TableLeftOut, TableList, TakeOverTimes, Trouble,
-    },
+    status::{AgentState, AgentStatus, ReaderStatus, TableLeftOut, TableList, Trouble},
 };
 use crate::{
     log::ChangeLog,

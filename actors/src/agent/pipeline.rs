@@ -110,9 +110,6 @@ async fn begin(
     let (fenced, connection) = tokio::join!(fence, connect);
     let (publisher, publisher_gone, tail, (attested, behind), (publication, history)) = fenced?;
     let connection = connection?;
-    parts
-        .status
-        .send_modify(|status| status.take_over.prepared = since.elapsed());
     let take_over = TakeOver {
         parts,
         config: &config,
@@ -299,7 +296,6 @@ fn build_reader(
         host: Arc::clone(&parts.host),
         name: Arc::clone(&parts.name),
         walsender: walsender.filter(|_| is_followed),
-        began: began.since,
         probe: Probe::default(),
         asked: Asked::new(parts.log.asked_progress()),
         meter: DecodeMeter::new(&parts.spec.source, *decoder.counters()),

@@ -1,6 +1,6 @@
 //! What an agent is doing, as operators see it.
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::{error::Error, sync::Arc};
 
 use pgcapture_engine::{
     codes::Explanation,
@@ -37,8 +37,6 @@ pub struct AgentStatus {
     pub transaction_count: u64,
     /// Times the pipeline was built again.
     pub rebuild_count: u64,
-    /// How long the steps of the last take-over took.
-    pub take_over: TakeOverTimes,
     /// The last trouble, kept until the next success.
     pub trouble: Option<Trouble>,
     /// What should be mended though the source is read.
@@ -147,20 +145,4 @@ pub struct TableLeftOut {
     pub reason: String,
     /// The statement that helps; empty when none does.
     pub next: String,
-}
-
-/// How long the steps of a take-over took, counted from its begin, in this order. Connecting and
-/// fencing run side by side.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TakeOverTimes {
-    /// Until the log is fenced, its tail is read and PostgreSQL has let us in.
-    pub prepared: Duration,
-    /// Until slot, publication and types were looked at.
-    pub looked: Duration,
-    /// Until whoever had the slot was gone.
-    pub freed: Duration,
-    /// Until the log was ready to go on, anew where it must be, and a walsender was there.
-    pub ready: Duration,
-    /// Until the server has begun to stream; zero when the backlog is read by COPY.
-    pub streaming: Duration,
 }

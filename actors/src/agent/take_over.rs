@@ -22,7 +22,7 @@ use pgcapture_engine::{
 use pgcapture_proto::pgcapture as wire;
 use prost::Message as _;
 use tokio::time::{Instant, sleep};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::{
     AgentSpec, Behind, Durability,
@@ -32,7 +32,6 @@ use super::{
     history::{Comparison, identify},
     lost::{Lost, Passing, declare_let_go, declare_open},
     parts::PipelineParts,
-    status::TakeOverTimes,
 };
 use crate::{
     clock, failpoint,
@@ -178,7 +177,6 @@ impl TakeOver<'_> {
         let is_accepted = &self.parts.decision.is_accepted;
         is_accepted.store(false, Ordering::SeqCst);
         failpoint::reach("slot-taken");
-        self.note(|times, took| times.ready = took);
         Ok(TakenSlot {
             resume_lsn,
             confirmed_lsn,
@@ -203,13 +201,13 @@ impl TakeOver<'_> {
         let (slot, publication) = (&spec.slot, &spec.publication);
         let mut look = catalog::look(connection, slot, publication).await?;
         let holders = std::mem::take(&mut look.holders);
-        self.note(|times, took| times.looked = took);
+        self.tell("looked at the slot");
         let name = &self.parts.name;
         let connection = &mut self.connection;
         if free_slot::free_from(connection, name, slot, holders).await? {
             look.slot = catalog::slot(connection, slot).await?;
         }
-        self.note(|times, took| times.freed = took);
+        self.tell("nobody else has the slot");
         Ok(look)
     }
 
@@ -674,11 +672,9 @@ impl TakeOver<'_> {
         Ok(())
     }
 
-    fn note(&self, set: impl FnOnce(&mut TakeOverTimes, Duration)) {
-        let took = self.began.elapsed();
-        self.parts
-            .status
-            .send_modify(|status| set(&mut status.take_over, took));
+    /// Shows where the time of a slow take-over goes.
+    fn tell(&self, step: &str) {
+        debug!(source = %self.parts.spec.source, took = ?self.began.elapsed(), "{step}");
     }
 }
 

@@ -182,11 +182,7 @@ impl SlotReader {
                     let mut control = Connection::connect(&self.config, Replication::Off).await?;
                     free_slot(&mut control, &self.name, &spec.slot).await?;
                 }
-                started => {
-                    let stream = started?;
-                    self.show_streaming();
-                    return Ok(stream);
-                }
+                started => return Ok(started?),
             }
         }
     }

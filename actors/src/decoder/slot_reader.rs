@@ -107,8 +107,6 @@ pub(crate) struct SlotReader {
     pub(crate) started_at: Lsn,
     /// Open already, for the first stream.
     pub(crate) walsender: Option<Connection>,
-    /// When the take-over began.
-    pub(crate) began: Instant,
     /// Whether the server may be waiting for a position that we cannot confirm.
     pub(crate) probe: Probe,
 }
@@ -319,15 +317,6 @@ impl SlotReader {
             }
             .as_str();
             reason.clone_into(&mut status.reader.reason);
-        });
-    }
-
-    /// Shows how long the take-over has taken, when the first stream has begun.
-    pub(super) fn show_streaming(&self) {
-        self.status.send_modify(|status| {
-            if status.take_over.streaming.is_zero() {
-                status.take_over.streaming = self.began.elapsed();
-            }
         });
     }
 

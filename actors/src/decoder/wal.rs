@@ -160,7 +160,6 @@ impl SlotReader {
         };
         let keeper = Some(spawn(TaskKind::StatusUpdates, &spec.source, keeper.run()));
         self.decoder.restart_stream();
-        self.show_streaming();
         info!(source = spec.source, %start, "reading the write-ahead log itself");
         self.show_reader(true, self.why_log());
         Ok(Reading {

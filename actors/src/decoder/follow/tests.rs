@@ -104,7 +104,6 @@ impl World {
             started_at: Lsn::ZERO,
             name: Arc::new(AgentName::new("n1", Epoch(1), ClusterId::default())),
             walsender: None,
-            began: Instant::now(),
             probe: Probe::default(),
             spec: Arc::new(spec()),
             form: AskedForm {
