@@ -156,6 +156,20 @@ async fn a_command_brings_no_file_of_the_node_and_no_password_of_others_to_a_ser
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_password_of_a_follower_goes_to_no_other_server() -> Result<()> {
+    let mut world = world().await?;
+    let other = Server::start().await?;
+    world.node.set("OTHER", &other.url("postgres"));
+    let story = format!(
+        "source add shop --url $URL
+         replica add r1 --source shop --follow --url $OTHER {FILE}
+         source add second --url $URL {FILE} # 3: belongs to other servers … SCRAM"
+    );
+    world.node.run(&story).await?;
+    Ok(())
+}
+
 /// A password that came in by a URL is in one file, readable by the node only, and nowhere else.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_password_reaches_no_state_log_error_or_answer() -> Result<()> {

@@ -10,7 +10,7 @@ use pgcapture_engine::cluster::{Origin, SecretRef, State};
 
 use super::{Definition, SourceError, Sources, chain, connection};
 
-/// What a source or a replica logs in with.
+/// What a source, a replica or a follower logs in with.
 struct Use {
     address: Address,
     password: Option<SecretRef>,
@@ -26,13 +26,19 @@ impl Use {
 fn uses(state: &State) -> Vec<Use> {
     let sources = state.sources.values().map(|it| (&it.url, &it.password));
     let replicas = state.replicas.values().map(|it| (&it.url, &it.password));
+    let followers = state.added_sixth.followers.values();
+    let followers = followers.map(|it| (&it.url, &it.password));
     let read = |(url, password): (&String, &Option<SecretRef>)| {
         Some(Use {
             address: Address::parse(url).ok()?,
             password: password.clone(),
         })
     };
-    sources.chain(replicas).filter_map(read).collect()
+    sources
+        .chain(replicas)
+        .chain(followers)
+        .filter_map(read)
+        .collect()
 }
 
 impl Sources {
