@@ -46,7 +46,7 @@ pub use self::{check::check, exposure::refuse_open_listener};
 use crate::{
     http::{self, Access, Pages},
     replicas::Replicas,
-    rpc::admin::{AdminService, NodeInfo},
+    rpc::admin::NodeInfo,
     sources::Sources,
 };
 
@@ -150,12 +150,8 @@ async fn start_node(
     let reconciler = context.sources.start(lease, agents.clone());
 
     let (ready, is_ready) = watch::channel(false);
-    let admin = admin(
-        config,
-        (&grpc_listener, &http_listener),
-        &context,
-        &is_ready,
-    )?;
+    let info = node_info(config, (&grpc_listener, &http_listener))?;
+    let admin = context.admin(info, is_ready.clone());
     let listener = (grpc_listener, &thread);
     let served = server::serve(listener, &context, admin, &credentials).await?;
     let (listen, health, [grpc, signs]) = served;
@@ -335,23 +331,6 @@ fn add_configured(config: &Config, context: &Context) {
             });
         }
     });
-}
-
-fn admin(
-    config: &Config,
-    listeners: (&TcpListener, &TcpListener),
-    context: &Context,
-    ready: &watch::Receiver<bool>,
-) -> std::io::Result<AdminService> {
-    Ok(AdminService {
-        info: Arc::new(node_info(config, listeners)?),
-        ready: ready.clone(),
-        consensus: Arc::clone(&context.consensus),
-        sources: Arc::clone(&context.sources),
-        logs: Arc::clone(&context.logs),
-        gateway: context.gateway.clone(),
-        orders: context.orders.clone(),
-    })
 }
 
 fn node_info(

@@ -100,7 +100,7 @@ pub(super) async fn serve(
     } = credentials.clone();
     let signs = signs_of_life(&guard, context);
     let capture = context.capture();
-    let admin = AdminServer::new(context.admin(admin));
+    let admin = AdminServer::new(admin);
     let admin = admin.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
     let cluster = ClusterServer::new(context.cluster());
     let cluster = cluster.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use pgcapture_agreed::liveness::service::LivenessService;
+use tokio::sync::watch;
 
 use super::context::Context;
 use crate::rpc::{
-    admin::{AdminService, ForwardingAdmin},
+    admin::{AdminService, NodeInfo},
     agent::AgentService,
     capture::CaptureService,
     cluster::ClusterService,
@@ -34,12 +35,17 @@ impl Context {
         capture.with_names(Arc::clone(&self.uris))
     }
 
-    pub(super) fn admin(&self, local: AdminService) -> ForwardingAdmin {
-        ForwardingAdmin {
-            local,
+    pub(super) fn admin(&self, info: NodeInfo, ready: watch::Receiver<bool>) -> AdminService {
+        AdminService {
+            info: Arc::new(info),
+            ready,
             forward: self.forward(),
             events: self.events.clone(),
             homes: self.homes.clone(),
+            sources: Arc::clone(&self.sources),
+            logs: Arc::clone(&self.logs),
+            gateway: self.gateway.clone(),
+            orders: self.orders.clone(),
         }
     }
 

@@ -21,13 +21,13 @@ use std::{
     time::Duration,
 };
 
-use pgcapture_actors::{consensus::Consensus, gateway::GatewayHandle};
+use pgcapture_actors::gateway::GatewayHandle;
 use pgcapture_agreed::{
     homes::Homes,
     logs::Logs,
     resolver::{subscription_of, uri_of},
 };
-use pgcapture_engine::cluster::{PROTOCOL_SEVENTH, PROTOCOL_SIXTH, State};
+use pgcapture_engine::cluster::{PROTOCOL_SEVENTH, PROTOCOL_SIXTH};
 use pgcapture_proto::admin::v1::{
     AddSourceRequest, ChangeSourceRequest, ChangeSourceResponse, Consumer, ExplainOidsRequest,
     ExplainOidsResponse, Failover, GetConsumerRequest, GetNodeRequest, GetSetupRequest,
@@ -78,15 +78,19 @@ pub struct NodeInfo {
     pub metrics: SocketAddr,
 }
 
-/// What this node answers from. Cheap to clone.
+/// The service. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AdminService {
     /// What the node says of itself.
     pub info: Arc<NodeInfo>,
     /// Whether it takes sessions.
     pub ready: watch::Receiver<bool>,
-    /// The agreed state.
-    pub consensus: Arc<dyn Consensus>,
+    /// The agreed state, and the way to other nodes.
+    pub forward: Forward,
+    /// What this node remembers.
+    pub events: Events,
+    /// Who keeps the books of subscriptions.
+    pub homes: Homes,
     /// Its sources.
     pub sources: Arc<Sources>,
     /// Its logs.
@@ -98,12 +102,8 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    fn state(&self) -> Arc<State> {
-        Arc::clone(&self.consensus.state().borrow())
-    }
-
     fn source_answer(&self, name: &str) -> Result<Response<Source>, Status> {
-        let state = self.state();
+        let state = self.forward.state();
         let source = state.record(name).map_err(SourceError::from)?;
         Ok(Response::new(answer::source(
             &self.sources,
@@ -111,22 +111,7 @@ impl AdminService {
             &source,
         )))
     }
-}
 
-/// The service. Cheap to clone.
-#[derive(Clone, Debug)]
-pub struct ForwardingAdmin {
-    /// What this node has by itself.
-    pub local: AdminService,
-    /// The way to others.
-    pub forward: Forward,
-    /// What this node remembers.
-    pub events: Events,
-    /// Who keeps the books of subscriptions.
-    pub homes: Homes,
-}
-
-impl ForwardingAdmin {
     /// Adds what this node remembers of a source that it owns.
     fn remember(&self, source: &mut Source) {
         if source.owner != self.forward.node || source.last_failover.is_some() {
@@ -208,17 +193,17 @@ impl ForwardingAdmin {
 }
 
 #[tonic::async_trait]
-impl Admin for ForwardingAdmin {
+impl Admin for AdminService {
     async fn get_node(&self, _: Request<GetNodeRequest>) -> Result<Response<Node>, Status> {
-        let reasons = self.local.sources.complaints();
+        let reasons = self.sources.complaints();
         Ok(Response::new(Node {
-            name: self.local.info.name.clone(),
+            name: self.info.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            started_at: self.local.info.started_at,
-            ready: *self.local.ready.borrow(),
-            data_dir: self.local.info.data_dir.display().to_string(),
-            listen: self.local.info.listen.to_string(),
-            metrics: self.local.info.metrics.to_string(),
+            started_at: self.info.started_at,
+            ready: *self.ready.borrow(),
+            data_dir: self.info.data_dir.display().to_string(),
+            listen: self.info.listen.to_string(),
+            metrics: self.info.metrics.to_string(),
             reasons: reasons.iter().map(ToString::to_string).collect(),
         }))
     }
@@ -233,7 +218,7 @@ impl Admin for ForwardingAdmin {
             ddl,
         } = request.into_inner();
         let definition = definition::read(wanted, take_slot, &ddl)?;
-        let plan = self.local.sources.plan(&definition).await?;
+        let plan = self.sources.plan(&definition).await?;
         Ok(Response::new(answer::plan(&definition, plan)))
     }
 
@@ -247,13 +232,13 @@ impl Admin for ForwardingAdmin {
             ddl,
         } = request.into_inner();
         let definition = definition::read(wanted, take_slot, &ddl)?;
-        let sources = Arc::clone(&self.local.sources);
+        let sources = Arc::clone(&self.sources);
         // Dropped with the call: a caller who hangs up does not wait for a slot any more.
         let gone = CancellationToken::new();
         let _gone = gone.clone().drop_guard();
         let added = async move { sources.add(definition, &gone).await };
-        let name = order(&self.local.orders, added).await?.name;
-        let added = self.local.source_answer(&name)?;
+        let name = order(&self.orders, added).await?.name;
+        let added = self.source_answer(&name)?;
         match self.forward.owner_in(&self.forward.state(), &name) {
             Some(_) => self.first_status(name, added).await,
             None => Ok(added),
@@ -264,9 +249,9 @@ impl Admin for ForwardingAdmin {
         &self,
         request: Request<ListSourcesRequest>,
     ) -> Result<Response<ListSourcesResponse>, Status> {
-        let state = self.local.state();
+        let state = self.forward.state();
         let sources = state.records();
-        let sources = sources.map(|source| answer::source(&self.local.sources, &state, &source));
+        let sources = sources.map(|source| answer::source(&self.sources, &state, &source));
         let mut sources: Vec<Source> = sources.map(answer::without_tables).collect();
         sources.iter_mut().for_each(|source| self.remember(source));
         let mut unreachable = Vec::new();
@@ -288,11 +273,11 @@ impl Admin for ForwardingAdmin {
     ) -> Result<Response<Source>, Status> {
         let name = &request.get_ref().name;
         let answer = match self.forward.owner(&request, name) {
-            None => self.local.source_answer(name),
+            None => self.source_answer(name),
             Some(owner) => match self.forward.ask(&owner, "Admin/GetSource", &request).await {
                 // What is agreed on is known here as well.
                 Err(status) if is_away(&status) => {
-                    let mut answer = self.local.source_answer(name)?;
+                    let mut answer = self.source_answer(name)?;
                     merge::unreachable_source(answer.get_mut());
                     return Ok(answer);
                 }
@@ -314,11 +299,11 @@ impl Admin for ForwardingAdmin {
         if let Some(answer) = asked.await {
             return answer;
         }
-        let (sources, name) = (Arc::clone(&self.local.sources), request.into_inner().name);
-        let paused = order(&self.local.orders, async move {
+        let (sources, name) = (Arc::clone(&self.sources), request.into_inner().name);
+        let paused = order(&self.orders, async move {
             sources.set_paused(&name, true).await
         });
-        self.local.source_answer(&paused.await?.name)
+        self.source_answer(&paused.await?.name)
     }
 
     async fn resume_source(
@@ -329,15 +314,15 @@ impl Admin for ForwardingAdmin {
             let asked = self.forward.ask(&owner, "Admin/ResumeSource", &request);
             return asked.await;
         }
-        let (sources, request) = (Arc::clone(&self.local.sources), request.into_inner());
-        let resumed = order(&self.local.orders, async move {
+        let (sources, request) = (Arc::clone(&self.sources), request.into_inner());
+        let resumed = order(&self.orders, async move {
             let source = sources.set_paused(&request.name, false).await?;
             if request.accept_gap {
                 sources.accept_gap(&request.name).await?;
             }
             Ok::<_, SourceError>(source)
         });
-        self.local.source_answer(&resumed.await?.name)
+        self.source_answer(&resumed.await?.name)
     }
 
     async fn remove_source(
@@ -350,13 +335,12 @@ impl Admin for ForwardingAdmin {
         }
         let request = request.into_inner();
         let actions = self
-            .local
             .sources
             .removal_plan(&request.name, request.keep_slot)?;
         if !request.dry_run {
-            let (sources, gateway) = (Arc::clone(&self.local.sources), self.local.gateway.clone());
-            let consensus = Arc::clone(&self.local.consensus);
-            order(&self.local.orders, async move {
+            let (sources, gateway) = (Arc::clone(&self.sources), self.gateway.clone());
+            let consensus = Arc::clone(&self.forward.consensus);
+            order(&self.orders, async move {
                 let source = sources.detach(&request.name, request.keep_slot).await?;
                 consumers::remove_all(&gateway, consensus.as_ref(), &source.stream).await?;
                 sources.forget(&source).await
@@ -384,15 +368,15 @@ impl Admin for ForwardingAdmin {
             Some(Err(status)) if status.code() == Code::Unimplemented => {}
             Some(answer) => return answer,
         }
-        let (request, sources) = (request.into_inner(), Arc::clone(&self.local.sources));
+        let (request, sources) = (request.into_inner(), Arc::clone(&self.sources));
         let (name, dry_run) = (request.name.clone(), request.dry_run);
         let change = definition::read_change(request)?;
-        let changed = order(&self.local.orders, async move {
+        let changed = order(&self.orders, async move {
             sources.change(change, dry_run).await
         });
         let changed = changed.await?;
         let source = if changed.is_done && !dry_run {
-            Some(self.local.source_answer(&name)?.into_inner())
+            Some(self.source_answer(&name)?.into_inner())
         } else {
             None
         };
@@ -408,8 +392,8 @@ impl Admin for ForwardingAdmin {
             let asked = self.forward.ask(&owner, "Admin/SetDdlCapture", &request);
             return asked.await;
         }
-        let (request, sources) = (request.into_inner(), Arc::clone(&self.local.sources));
-        let sql = order(&self.local.orders, async move {
+        let (request, sources) = (request.into_inner(), Arc::clone(&self.sources));
+        let sql = order(&self.orders, async move {
             sources
                 .set_ddl_capture(&request.name, request.captured, request.dry_run)
                 .await
@@ -421,10 +405,7 @@ impl Admin for ForwardingAdmin {
         &self,
         request: Request<GetSetupRequest>,
     ) -> Result<Response<GetSetupResponse>, Status> {
-        let waits_for = self
-            .local
-            .sources
-            .setup_waits_for(&request.into_inner().name);
+        let waits_for = self.sources.setup_waits_for(&request.into_inner().name);
         let open = waits_for.iter().map(|open| OpenTransaction {
             text: open.to_string(),
             end: open.end_sql(),
@@ -437,10 +418,10 @@ impl Admin for ForwardingAdmin {
         &self,
         request: Request<ListStreamsRequest>,
     ) -> Result<Response<ListStreamsResponse>, Status> {
-        let counts = consumers::counts(&self.local.gateway).await?;
-        let state = self.local.state();
+        let counts = consumers::counts(&self.gateway).await?;
+        let state = self.forward.state();
         let streams = state.sources.values();
-        let streams = streams.map(|source| answer::stream(&self.local.logs, source, &counts));
+        let streams = streams.map(|source| answer::stream(&self.logs, source, &counts));
         let mut streams: Vec<Stream> = streams.collect();
         let mut unreachable = Vec::new();
         if !is_marked(&request) {
@@ -465,14 +446,10 @@ impl Admin for ForwardingAdmin {
         if let Some(owner) = self.forward.owner_of_stream(&request, name) {
             return self.forward.ask(&owner, "Admin/GetStream", &request).await;
         }
-        let counts = consumers::counts(&self.local.gateway).await?;
-        let state = self.local.state();
+        let counts = consumers::counts(&self.gateway).await?;
+        let state = self.forward.state();
         let source = consumers::known_stream(&state, name)?;
-        Ok(Response::new(answer::stream(
-            &self.local.logs,
-            source,
-            &counts,
-        )))
+        Ok(Response::new(answer::stream(&self.logs, source, &counts)))
     }
 
     async fn explain_oids(
@@ -486,8 +463,8 @@ impl Admin for ForwardingAdmin {
             return asked.await;
         }
         let request = request.into_inner();
-        let source = consumers::known_stream(&self.local.state(), &request.stream)?.clone();
-        let explained = types::explain(&self.local.sources, &source, &request.references).await?;
+        let source = consumers::known_stream(&self.forward.state(), &request.stream)?.clone();
+        let explained = types::explain(&self.sources, &source, &request.references).await?;
         Ok(Response::new(explained))
     }
 
@@ -496,8 +473,7 @@ impl Admin for ForwardingAdmin {
         request: Request<ListConsumersRequest>,
     ) -> Result<Response<ListConsumersResponse>, Status> {
         let stream = &request.get_ref().stream;
-        let mut consumers =
-            consumers::list(&self.local.gateway, &self.local.state(), stream).await?;
+        let mut consumers = consumers::list(&self.gateway, &self.forward.state(), stream).await?;
         let mut unreachable = Vec::new();
         if !is_marked(&request) {
             let (home_of, homes) = self.homes(stream);
@@ -525,7 +501,7 @@ impl Admin for ForwardingAdmin {
             return answer;
         }
 
-        let consumer = consumers::get(&self.local.gateway, &self.local.state(), uri).await?;
+        let consumer = consumers::get(&self.gateway, &self.forward.state(), uri).await?;
         Ok(Response::new(consumer))
     }
 
@@ -540,12 +516,8 @@ impl Admin for ForwardingAdmin {
             AtHome::Answered(answer) => return Ok(answer),
             AtHome::Here(held) => held,
         };
-        let moved = consumers::seek(
-            &self.local.gateway,
-            &self.local.state(),
-            request.into_inner(),
-        )
-        .await?;
+        let moved =
+            consumers::seek(&self.gateway, &self.forward.state(), request.into_inner()).await?;
         Ok(Response::new(moved))
     }
 
@@ -560,9 +532,8 @@ impl Admin for ForwardingAdmin {
             AtHome::Answered(answer) => return Ok(answer),
             AtHome::Here(held) => held,
         };
-        let consensus = self.local.consensus.as_ref();
-        let removed =
-            consumers::remove(&self.local.gateway, consensus, request.into_inner()).await?;
+        let consensus = self.forward.consensus.as_ref();
+        let removed = consumers::remove(&self.gateway, consensus, request.into_inner()).await?;
         Ok(Response::new(removed))
     }
 }

@@ -6,7 +6,10 @@ use pgcapture_proto::{
 };
 
 use super::*;
-use crate::testing::{Given, add_node, refusing};
+use crate::{
+    rpc::auth::methods::is_listed,
+    testing::{Given, add_node, refusing},
+};
 
 /// `n1`, which knows `n2` where nobody listens; `n2` owns shop, `n1` owns audit, `gone` owns old.
 fn forward() -> Forward {
@@ -84,4 +87,29 @@ async fn a_refusal_of_the_other_node_stays_what_it_is() {
     assert_eq!(kept.message(), refused().message());
     let missing = target.away(Status::not_found("unknown source"));
     assert_eq!(missing.code(), Code::NotFound);
+}
+
+/// No type holds these names, and a node that is asked for a wrong one would pass for one that is away.
+#[test]
+fn every_method_that_is_sent_on_exists() {
+    for service in [
+        include_str!("../admin.rs"),
+        include_str!("../cluster.rs"),
+        include_str!("../replicas.rs"),
+        include_str!("../upgrades.rs"),
+        include_str!("dumps.rs"),
+    ] {
+        let is_word = |part: &str| {
+            part.starts_with(char::is_uppercase) && part.chars().all(char::is_alphabetic)
+        };
+        let is_method = |text: &&str| text.contains('/') && text.split('/').all(is_word);
+        let methods: Vec<_> = service.split('"').filter(is_method).collect();
+        assert!(!methods.is_empty());
+        for method in methods {
+            assert!(
+                is_listed(&format!("/pgcapture.admin.v1.{method}")),
+                "{method}"
+            );
+        }
+    }
 }
