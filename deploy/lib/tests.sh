@@ -182,7 +182,7 @@ run_tests() {
         step "licences, origins and fences" check_dependencies
         step "documentation" documentation
         # Before the tests: the one that runs the quickstart must not spend its time on building.
-        step "release build" cargo build --release --locked -p pgcapture-node
+        step "the program as it is shipped" build
     fi
     counted "tests: unit, property, contract, end to end, examples, documentation" \
         cargo test --workspace --locked --no-fail-fast -- "${left_out[@]}"

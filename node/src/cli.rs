@@ -21,6 +21,7 @@ mod version;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
+use futures_util::future::LocalBoxFuture;
 use pgcapture_commands::{
     Global,
     ask::{self, AskCommand},
@@ -121,7 +122,13 @@ impl Command {
 }
 
 /// Runs a command and returns its exit code; errors are printed here.
-pub async fn run(cli: Cli) -> ExitCode {
+#[must_use]
+pub fn run(cli: Cli) -> LocalBoxFuture<'static, ExitCode> {
+    // Boxed, the commands are compiled with this crate, beside the others, and not once more after all of them.
+    Box::pin(run_command(cli))
+}
+
+async fn run_command(cli: Cli) -> ExitCode {
     let mut global = cli.global;
     if cli.command.runs_node() {
         process::raise_open_files();

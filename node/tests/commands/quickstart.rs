@@ -1,7 +1,7 @@
 //! The README's own command, as a new user runs it: `deploy/quickstart run`, changes arriving in a
 //! second terminal, Ctrl-C, nothing left behind.
 //!
-//! Runs the release build and looks from outside only: output, exit codes, processes, the temporary
+//! Runs the program that it builds, and looks from outside only: output, exit codes, processes, the temporary
 //! directory. The test's name begins with `quickstart_`, by which `deploy/quickstart test --fast` leaves it
 //! out.
 
@@ -52,11 +52,7 @@ fn processes_that_name(place: &Path) -> Vec<String> {
 /// The words of `env` that forget what cargo sets for a test: a user's shell has none of it, and with it some
 /// build scripts would run again, and the whole build after them.
 fn forget_cargo() -> String {
-    let keep = [
-        "CARGO_HOME",
-        "CARGO_TARGET_DIR",
-        "CARGO_PROFILE_RELEASE_OPT_LEVEL",
-    ];
+    let keep = ["CARGO_HOME", "CARGO_TARGET_DIR"];
     let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
     let names = names.filter(|name| name.starts_with("CARGO") && !keep.contains(&name.as_str()));
     names.map(|name| format!("-u {name} ")).collect()
@@ -86,7 +82,8 @@ async fn quickstart_shows_changes_to_a_new_user_and_leaves_nothing_behind() -> R
     // The second terminal.
     let target =
         env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from);
-    let program = target.join("release/pgcapture");
+    let profile = env::var("PGCAPTURE_PROFILE").unwrap_or_else(|_| "release".to_owned());
+    let program = target.join(profile).join("pgcapture");
     let tail = format!(
         "{} tail orders --endpoint http://{address}",
         program.display()
