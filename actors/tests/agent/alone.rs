@@ -4,11 +4,11 @@
 use pgcapture_actors::agent::{AgentHandle, AgentState, Durability};
 use pgcapture_engine::{batch::EntryKind, codes};
 
-use crate::{
+use super::{
     cluster::Cluster,
-    slot_truth::next_after,
-    world::{on_node_runtime, wait_for},
+    world::{code_when, wait_for},
 };
+use crate::support::runtime::on_node_runtime;
 
 /// Starts the agent of a node that no other one could replace.
 fn start_alone(cluster: &mut Cluster, node: usize, epoch: u64) -> AgentHandle {
@@ -28,14 +28,13 @@ fn a_log_that_was_lost_is_a_declared_gap() {
         agent.drain().await;
         // The other directory is empty, as this one would be.
         let agent = start_alone(&mut cluster, 1, 2);
-        let halted = wait_for(&agent, AgentState::Halted).await;
-        let code = codes::source::POSITION_AHEAD.code;
-        assert_eq!(halted.trouble.expect("a reason").code, code);
+        let code = code_when(&agent, AgentState::Halted).await;
+        assert_eq!(code, codes::source::POSITION_AHEAD.code);
         assert!(agent.accept_gap());
         wait_for(&agent, AgentState::Following).await;
         cluster.write("INSERT INTO t VALUES (9)").await;
-        assert_eq!(next_after(&cluster, cursor).await[0], EntryKind::Gap);
-        assert_eq!(cluster.world.inserted_ids().await, [9]);
+        assert_eq!(cluster.kind_after(cursor).await, EntryKind::Gap);
+        assert_eq!(cluster.inserted_ids().await, [9]);
         agent.drain().await;
     });
 }
@@ -52,20 +51,20 @@ fn what_is_left_of_a_cluster_goes_on_at_the_slot() {
             agent.drain().await;
         }
         let cursor = cluster.consume_all();
-        cluster.world.sql("INSERT INTO t VALUES (3)").await;
+        cluster.sql("INSERT INTO t VALUES (3)").await;
         // Its log ends where the other node took over.
         let agent = start_alone(&mut cluster, 0, 3);
         wait_for(&agent, AgentState::Following).await;
         cluster.write("INSERT INTO t VALUES (4)").await;
-        assert_eq!(cluster.agreed.gaps.lock().unwrap().len(), 0);
-        assert_eq!(next_after(&cluster, cursor).await[0], EntryKind::Begin);
-        let ids = cluster.world.inserted_ids().await;
+        assert_eq!(cluster.agreed.declared().len(), 0);
+        assert_eq!(cluster.kind_after(cursor).await, EntryKind::Begin);
+        let ids = cluster.inserted_ids().await;
         assert!(ids.ends_with(&[3, 4]), "{ids:?}");
         agent.drain().await;
         // It goes on in its own log.
         let agent = start_alone(&mut cluster, 0, 4);
         cluster.write("INSERT INTO t VALUES (5)").await;
-        assert_eq!(cluster.world.inserted_ids().await, [ids, vec![5]].concat());
+        assert_eq!(cluster.inserted_ids().await, [ids, vec![5]].concat());
         agent.drain().await;
     });
 }
@@ -78,7 +77,7 @@ fn a_node_that_was_alone_hands_an_idle_source_on_without_a_gap() {
         cluster.write("INSERT INTO t VALUES (1)").await;
         let cursor = cluster.consume_all();
         agent.drain().await;
-        assert!(cluster.world.confirmed().await > cursor.lsn);
+        assert!(cluster.confirmed().await > cursor.lsn);
         // Others have joined: from now on the slot is the truth.
         let agent = cluster.start(0, 2);
         cluster.attested_beyond(cursor.lsn).await;
@@ -86,8 +85,8 @@ fn a_node_that_was_alone_hands_an_idle_source_on_without_a_gap() {
         let agent = cluster.start(1, 3);
         wait_for(&agent, AgentState::Following).await;
         cluster.write("INSERT INTO t VALUES (2)").await;
-        assert_eq!(cluster.agreed.gaps.lock().unwrap().len(), 0);
-        assert_eq!(cluster.world.inserted_ids().await, [2]);
+        assert_eq!(cluster.agreed.declared().len(), 0);
+        assert_eq!(cluster.inserted_ids().await, [2]);
         agent.drain().await;
     });
 }

@@ -1,17 +1,17 @@
 //! Two nodes with a log each, one slot, and what they agree on: in one process, with a real server.
 
-use std::sync::{
-    Arc, Mutex,
-    atomic::{AtomicBool, AtomicUsize, Ordering},
+use std::{
+    ops::Deref,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
 };
 
 use async_trait::async_trait;
 use pgcapture_actors::{
     agent::{self, AgentHandle, AgentHost, AgentSpec, Behind, Durability, HostError},
-    log::{
-        ChangeLog,
-        embedded::{EmbeddedLog, EmbeddedLogOptions},
-    },
+    log::{ChangeLog, embedded::RealDisk},
     postgres::{Config, Connection, Replication, ReplicationOptions, ReplicationStream},
 };
 use pgcapture_engine::{
@@ -25,8 +25,8 @@ use pgcapture_engine::{
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use crate::address::Address as _;
-use crate::world::{PATIENCE, World};
+use super::world::{World, open};
+use crate::support::{server::Address as _, wait::watch_for};
 
 /// The cluster of these tests.
 pub(crate) const OURS: ClusterId = ClusterId(0xC1);
@@ -53,12 +53,16 @@ impl Agreed {
         let behind = self.behind.lock().expect("no test panics under it").clone();
         // As the state of a cluster finds it.
         let mut state = State::default();
-        let gaps = self.gaps.lock().expect("no test panics under it").clone();
-        state.gaps.insert(String::new(), gaps);
+        state.gaps.insert(String::new(), self.declared());
         let let_go = behind.let_go.clone().map(|it| (String::new(), it));
         state.let_go.extend(let_go);
         let open_gap = state.open_gap("").cloned();
         Behind { open_gap, ..behind }
+    }
+
+    /// The gaps that were declared.
+    pub(crate) fn declared(&self) -> Vec<Gap> {
+        self.gaps.lock().expect("no test panics under it").clone()
     }
 
     /// A consumer goes back: from now on this is the least cursor, and it was further.
@@ -139,12 +143,20 @@ impl AgentHost for Agreed {
     }
 }
 
+/// It is also a [`World`], whose log is that of the node which is looked at.
 pub(crate) struct Cluster {
-    /// Its log is that of the node which is looked at.
     pub(crate) world: World,
     pub(crate) agreed: Arc<Agreed>,
     pub(crate) logs: [Arc<dyn ChangeLog>; 2],
     _directories: [TempDir; 2],
+}
+
+impl Deref for Cluster {
+    type Target = World;
+
+    fn deref(&self) -> &World {
+        &self.world
+    }
 }
 
 impl Cluster {
@@ -164,11 +176,7 @@ impl Cluster {
         let directory = || tempfile::tempdir().expect("a temporary directory can be made");
         let directories = [directory(), directory()];
         let logs = directories.each_ref().map(|directory| {
-            let options = EmbeddedLogOptions {
-                segment_bytes: 1 << 20,
-                ..EmbeddedLogOptions::default()
-            };
-            let log = EmbeddedLog::open(directory.path(), options).expect("a new log opens");
+            let log = open(directory.path(), Arc::new(RealDisk)).expect("a new log opens");
             log as Arc<dyn ChangeLog>
         });
         let mut cluster = Self {
@@ -201,6 +209,15 @@ impl Cluster {
         }
     }
 
+    /// Captures row 1 on the first node and ends its agent; the consumer has got it.
+    pub(crate) async fn captured_one(&mut self) -> Checkpoint {
+        let agent = self.start(0, 1);
+        self.write("INSERT INTO t VALUES (1)").await;
+        let cursor = self.consume_all();
+        agent.drain().await;
+        cursor
+    }
+
     /// Starts the agent of a node and looks at its log.
     pub(crate) fn start(&mut self, node: usize, epoch: u64) -> AgentHandle {
         self.start_with(node, self.spec(node, epoch))
@@ -212,32 +229,24 @@ impl Cluster {
         agent::start(spec, host, self.log(node))
     }
 
-    /// Runs a statement and waits until the log has what it changed.
-    pub(crate) async fn write(&self, statement: &str) {
-        self.world.sql(statement).await;
-        self.world.caught_up().await;
-    }
-
     /// Every consumer has got what the log holds now.
     pub(crate) fn consume_all(&self) -> Checkpoint {
-        let last = self.world.log.tail().borrow().last.expect("an entry");
+        let last = self.log.tail().borrow().last.expect("an entry");
         self.agreed.floor.send_replace(Some(last));
         last
     }
 
     /// Waits until it is agreed on that everything before a place beyond `lsn` is consumed.
     pub(crate) async fn attested_beyond(&self, lsn: Lsn) {
-        let mut attested = self.agreed.attested.subscribe();
         let is_beyond = |(_, origin): &(Epoch, Option<Origin>)| {
             origin.is_some_and(|origin| origin.resume_lsn > lsn)
         };
-        let waited = tokio::time::timeout(PATIENCE, attested.wait_for(is_beyond)).await;
-        assert!(matches!(waited, Ok(Ok(_))), "it is attested");
+        watch_for(self.agreed.attested.subscribe(), is_beyond).await;
     }
 
     /// Reads the slot under a name and does nothing with it: a client that hangs.
     pub(crate) async fn hold_slot(&self, application_name: &str) -> ReplicationStream {
-        let config = self.world.server.config("postgres");
+        let config = self.server.config("postgres");
         let config = config.with_application_name(application_name);
         let connection = Connection::connect(&config, Replication::Database).await;
         let connection = connection.expect("the server takes sessions");
@@ -250,7 +259,7 @@ impl Cluster {
     pub(crate) async fn holder(&self) -> Option<String> {
         let sql = "SELECT application_name FROM pg_replication_slots s \
                    JOIN pg_stat_activity a ON a.pid = s.active_pid WHERE slot_name = 's'";
-        let rows = self.world.sql(sql).await;
+        let rows = self.sql(sql).await;
         rows.into_iter().flatten().next().flatten()
     }
 }

@@ -7,12 +7,8 @@ use std::sync::{
 
 use async_trait::async_trait;
 use pgcapture_actors::{
-    agent::{AgentLimits, AgentState},
-    log::{
-        ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail,
-        memory::MemoryLog,
-    },
-    postgres::{Connection, Replication},
+    agent::{AgentLimits, AgentSpec, AgentState},
+    log::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail},
 };
 use pgcapture_engine::{
     batch::{Batch, EntryKind},
@@ -23,8 +19,12 @@ use pgcapture_engine::{
 use pgcapture_world::Stop;
 use tokio::sync::watch;
 
-use crate::address::Address as _;
-use crate::world::{PATIENCE, World, on_node_runtime, wait_for};
+use super::world::{World, wait_for};
+use crate::support::{
+    runtime::on_node_runtime,
+    server::{Address as _, Sql as _, stops_at_once},
+    wait::soon,
+};
 
 #[test]
 fn a_committed_row_reaches_the_log_and_frees_wal() {
@@ -32,19 +32,10 @@ fn a_committed_row_reaches_the_log_and_frees_wal() {
         let world = World::new().await;
         let agent = world.start(World::spec());
         world.sql("INSERT INTO t VALUES (1, 'one')").await;
-        world.sql("UPDATE t SET v = 'uno'; DELETE FROM t").await;
-        world.caught_up().await;
-        let kinds: Vec<_> = world
-            .entries()
-            .await
-            .iter()
-            .map(|(_, kind, _)| *kind)
-            .collect();
-        let changes = kinds
-            .iter()
-            .filter(|kind| **kind == EntryKind::Change)
-            .count();
-        assert_eq!((changes, kinds[0]), (3, EntryKind::Begin));
+        world.write("UPDATE t SET v = 'uno'; DELETE FROM t").await;
+        let entries = world.entries().await;
+        let changes = entries.iter().filter(|it| it.1 == EntryKind::Change);
+        assert_eq!((changes.count(), entries[0].1), (3, EntryKind::Begin));
         agent.drain().await;
         let rows = world
             .sql("SELECT confirmed_flush_lsn, active FROM pg_replication_slots")
@@ -70,16 +61,13 @@ fn what_readers_ask_about_an_idle_source_is_told_each_time() {
         let world = World::new().await;
         let agent = world.start(World::spec());
         wait_for(&agent, AgentState::Following).await;
-        let mut tail = world.log.tail();
         for _ in 0..100 {
             // WAL that brings nothing to the stream.
             world.sql("SELECT txid_current()").await;
             let at = world.wal_end().await;
             world.log.ask_progress(at);
             world.log.ask_progress(Lsn(at.0 + 1));
-            let told = tail.wait_for(|tail| tail.resume_lsn >= at);
-            let told = tokio::time::timeout(PATIENCE, told).await;
-            drop(told.expect("it is told").unwrap());
+            world.reached(at).await;
         }
         agent.drain().await;
     });
@@ -90,26 +78,16 @@ fn nothing_is_lost_or_doubled_when_the_server_goes_away() {
     on_node_runtime(async {
         let mut world = World::new().await;
         let agent = world.start(World::spec());
-        world
-            .sql("INSERT INTO t SELECT i FROM generate_series(1, 5000) i")
-            .await;
+        world.insert(1..=5_000).await;
         wait_for(&agent, AgentState::Following).await;
         world
             .sql("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots")
             .await;
-        world
-            .sql("INSERT INTO t SELECT i FROM generate_series(5001, 10000) i")
-            .await;
-        world.server.stop(Stop::Immediate).await.expect("it stops");
-        world.server.start_again().await.expect("it starts");
-        world
-            .sql("INSERT INTO t SELECT i FROM generate_series(10001, 15000) i")
-            .await;
-        world.server.stop(Stop::Kill).await.expect("it dies");
-        world.server.start_again().await.expect("it starts");
-        world
-            .sql("INSERT INTO t SELECT i FROM generate_series(15001, 20000) i")
-            .await;
+        world.insert(5_001..=10_000).await;
+        world.server.restart(Stop::Immediate).await.unwrap();
+        world.insert(10_001..=15_000).await;
+        world.server.restart(Stop::Kill).await.unwrap();
+        world.insert(15_001..=20_000).await;
         world.caught_up().await;
         assert_eq!(
             world.inserted_ids().await,
@@ -117,6 +95,19 @@ fn nothing_is_lost_or_doubled_when_the_server_goes_away() {
         );
         agent.drain().await;
     });
+}
+
+/// Sizes at which a backlog of some MiB is read by COPY, in several chunks.
+fn by_copy() -> AgentSpec {
+    let mut spec = World::spec();
+    spec.limits = AgentLimits {
+        catch_up_above: 1 << 20,
+        read_log_above: u64::MAX,
+        follow_below: 64 << 10,
+        catch_up_chunk: 4 << 20,
+        ..AgentLimits::default()
+    };
+    spec
 }
 
 #[test]
@@ -129,23 +120,10 @@ fn a_backlog_is_read_by_copy_and_then_followed() {
                 .sql(&format!("{rows}({first}, {}) i", first + 19_999))
                 .await;
         }
-        let mut spec = World::spec();
-        spec.limits = AgentLimits {
-            catch_up_above: 1 << 20,
-            read_log_above: u64::MAX,
-            follow_below: 64 << 10,
-            catch_up_chunk: 4 << 20,
-            ..AgentLimits::default()
-        };
-        let agent = world.start(spec);
-        let mut status = agent.status();
-        status
-            .wait_for(|status| status.state == AgentState::CatchingUp)
-            .await
-            .expect("it lives");
+        let agent = world.start(by_copy());
+        wait_for(&agent, AgentState::CatchingUp).await;
         wait_for(&agent, AgentState::Following).await;
-        world.sql(&format!("{rows}(60001, 60010) i")).await;
-        world.caught_up().await;
+        world.write(&format!("{rows}(60001, 60010) i")).await;
         assert_eq!(
             world.inserted_ids().await,
             (1..=60_010).collect::<Vec<i64>>()
@@ -158,44 +136,29 @@ fn a_backlog_is_read_by_copy_and_then_followed() {
 #[test]
 fn a_drain_in_the_middle_of_a_chunk_leaves_nothing_behind_on_the_server() {
     on_node_runtime(async {
-        let mut world = World::new().await;
-        let memory = MemoryLog::new(Default::default());
-        world.log = Arc::clone(&memory) as Arc<dyn ChangeLog>;
+        let (world, memory) = World::in_memory().await;
         for step in 0..10 {
             let first = step * 20_000;
             let rows = format!("generate_series({first}, {}) i", first + 19_999);
             let sql = format!("INSERT INTO t SELECT i, repeat('x', 100) FROM {rows}");
             world.sql(&sql).await;
         }
-        let mut spec = World::spec();
-        spec.limits = AgentLimits {
-            catch_up_above: 1 << 20,
-            read_log_above: u64::MAX,
-            follow_below: 64 << 10,
-            catch_up_chunk: 4 << 20,
-            ..AgentLimits::default()
-        };
-        let agent = world.start(spec);
+        let agent = world.start(by_copy());
         wait_for(&agent, AgentState::CatchingUp).await;
         memory.hold();
         wait_for(&agent, AgentState::Blocked).await;
         // From here on no chunk can be decoded to its end.
-        let config = world.server.config("postgres");
-        let mut holder = Connection::connect(&config, Replication::Off)
-            .await
-            .expect("it connects");
+        let mut holder = world.server.connect("postgres").await;
         let lock = "ALTER PUBLICATION p SET (publish = 'insert, update, delete'); \
                     BEGIN; LOCK TABLE pg_publication";
         for statement in lock.split("; ") {
-            holder.query(statement).await.expect("it is locked");
+            holder.run(statement).await;
         }
         memory.release();
         let waits = "SELECT FROM pg_locks JOIN pg_stat_activity USING (pid) \
                      WHERE NOT granted AND query LIKE 'COPY %'";
         let waits = async { while world.sql(waits).await.is_empty() {} };
-        tokio::time::timeout(PATIENCE, waits)
-            .await
-            .expect("a chunk is being collected");
+        soon("a chunk is being collected", waits).await;
         agent.drain().await;
         let left = "SELECT slot_name FROM pg_replication_slots WHERE temporary OR active \
                     UNION ALL SELECT pid::text FROM pg_locks WHERE locktype = 'advisory'";
@@ -206,9 +169,7 @@ fn a_drain_in_the_middle_of_a_chunk_leaves_nothing_behind_on_the_server() {
 #[test]
 fn a_blocked_log_does_not_delay_a_shutdown_of_the_server() {
     on_node_runtime(async {
-        let mut world = World::new().await;
-        let memory = MemoryLog::new(Default::default());
-        world.log = Arc::clone(&memory) as Arc<dyn ChangeLog>;
+        let (mut world, memory) = World::in_memory().await;
         let agent = world.start(World::spec());
         wait_for(&agent, AgentState::Following).await;
         memory.hold();
@@ -216,13 +177,7 @@ fn a_blocked_log_does_not_delay_a_shutdown_of_the_server() {
             .sql("INSERT INTO t SELECT i, repeat('x', 500) FROM generate_series(1, 300000) i")
             .await;
         wait_for(&agent, AgentState::Blocked).await;
-        let started = std::time::Instant::now();
-        world.server.stop(Stop::Fast).await.expect("it stops");
-        let took = started.elapsed();
-        assert!(
-            took.as_secs() < 10,
-            "the default wal_sender_timeout is 60 s; it took {took:?}"
-        );
+        stops_at_once(&mut world.server).await;
         memory.release();
         world.server.start_again().await.expect("it starts");
         world.caught_up().await;
@@ -241,11 +196,9 @@ fn a_panicking_publisher_is_rebuilt_and_loses_nothing() {
             panics: Arc::clone(&panics),
         });
         let agent = world.start(World::spec());
-        world.sql("INSERT INTO t VALUES (1, 'one')").await;
-        world.caught_up().await;
+        world.write("INSERT INTO t VALUES (1, 'one')").await;
         panics.store(true, Ordering::SeqCst);
-        world.sql("INSERT INTO t VALUES (2, 'two')").await;
-        world.caught_up().await;
+        world.write("INSERT INTO t VALUES (2, 'two')").await;
         assert!(!panics.load(Ordering::SeqCst), "it panicked");
         assert_eq!(world.inserted_ids().await, [1, 2]);
         assert_eq!(agent.status().borrow().rebuild_count, 1);

@@ -2,14 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pgcapture_actors::{
-    agent::{AgentHandle, AgentSpec, AgentStatus},
-    log::memory::MemoryLog,
-};
+use pgcapture_actors::{agent::AgentSpec, log::memory::MemoryLog};
 use pgcapture_engine::reader_choice::ReaderWish;
-use tokio::time::timeout;
 
-use crate::world::{PATIENCE, World, on_node_runtime};
+use super::world::World;
+use crate::support::{runtime::on_node_runtime, wait::watch_for};
 
 fn spec(reader: ReaderWish) -> AgentSpec {
     let mut spec = World::spec();
@@ -17,15 +14,6 @@ fn spec(reader: ReaderWish) -> AgentSpec {
     spec.limits.read_log_above = 1 << 20;
     spec.limits.reorder_bytes_max = 1 << 20;
     spec
-}
-
-async fn until(agent: &AgentHandle, holds: impl Fn(&AgentStatus) -> bool) -> AgentStatus {
-    let is_late = timeout(PATIENCE, agent.status().wait_for(holds))
-        .await
-        .is_err();
-    let status = agent.status().borrow().clone();
-    assert!(!is_late, "{status:?}");
-    status
 }
 
 fn rows(first: u32, count: u32) -> String {
@@ -48,7 +36,7 @@ fn the_slot_takes_over_in_the_middle_of_a_transaction_and_the_log_is_the_same() 
             "ALTER TABLE t ADD c int",
             "TRUNCATE t",
         ]) {
-            until(&agent, |it| it.reader.name == "log").await;
+            watch_for(agent.status(), |it| it.reader.name == "log").await;
             world
                 .sql(&format!(
                     "{} {odd}; {}",
@@ -56,19 +44,19 @@ fn the_slot_takes_over_in_the_middle_of_a_transaction_and_the_log_is_the_same() 
                     rows(round * 100_000 + 50_000, 9)
                 ))
                 .await;
-            until(&agent, |it| {
+            watch_for(agent.status(), |it| {
                 it.reader.handover_count > round.into() && it.reader.name == "slot"
             })
             .await;
         }
-        until(&agent, |it| it.reader.name == "log").await;
+        watch_for(agent.status(), |it| it.reader.name == "log").await;
         world.sql(&rows(900_000, 20_000)).await;
         let end = world.wal_end().await;
         let moved = format!(
             "SELECT confirmed_flush_lsn >= '{end}' FROM pg_replication_slots WHERE slot_name = 's'"
         );
         world.server.until(&moved, "t").await.unwrap();
-        let status = until(&agent, |it| it.row_count == 50_028).await;
+        let status = watch_for(agent.status(), |it| it.row_count == 50_028).await;
         assert_eq!((status.reader.handover_count, status.rebuild_count), (3, 0));
         agent.drain().await;
 
@@ -92,7 +80,7 @@ fn auto_reads_a_backlog_from_the_log_unless_the_server_refuses() {
         {
             world.sql(&rows(first, 20_000)).await;
             let agent = world.start(spec(ReaderWish::Auto));
-            until(&agent, |it| {
+            watch_for(agent.status(), |it| {
                 it.reader.name == reader && it.reader.reason.contains(reason)
             })
             .await;
@@ -123,13 +111,13 @@ fn a_sample_that_differs_ends_the_log_reader_with_a_warning() {
             }
         };
         let watch = async {
-            let status = until(&agent, |it| it.reader.verified_bytes > 0).await;
+            let status = watch_for(agent.status(), |it| it.reader.verified_bytes > 0).await;
             assert_eq!((status.reader.name, status.warnings), ("log", vec![]));
             // No DDL does this to a built-in type, so the log reader does not look for it.
             world
                 .sql("UPDATE pg_type SET typsend = 0 WHERE typname = 'text'")
                 .await;
-            until(&agent, |it| it.reader.name == "slot").await
+            watch_for(agent.status(), |it| it.reader.name == "slot").await
         };
         tokio::select! {
             () = write => unreachable!(),

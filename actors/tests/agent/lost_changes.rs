@@ -8,18 +8,17 @@ use std::sync::{
 use async_trait::async_trait;
 use pgcapture_actors::{
     agent::{AgentHandle, AgentHost, AgentState, HostError},
-    postgres::{Config, Connection, Replication, catalog},
+    postgres::{Config, catalog},
 };
 use pgcapture_engine::{cluster::Gap, codes};
 
-use crate::address::Address as _;
-use crate::world::{World, on_node_runtime, wait_for};
+use super::world::{World, code_when, wait_for};
+use crate::support::{runtime::on_node_runtime, server::Address as _};
 
 /// An agent that has captured row 1.
 async fn captured_one(world: &World) -> AgentHandle {
     let agent = world.start(World::spec());
-    world.sql("INSERT INTO t VALUES (1, 'one')").await;
-    world.caught_up().await;
+    world.write("INSERT INTO t VALUES (1, 'one')").await;
     agent
 }
 
@@ -33,8 +32,7 @@ async fn accept_gap(world: &World, halted: AgentHandle) {
     spec.accepts_gap = true;
     let agent = world.start(spec);
     wait_for(&agent, AgentState::Following).await;
-    world.sql("INSERT INTO t VALUES (9, 'nine')").await;
-    world.caught_up().await;
+    world.write("INSERT INTO t VALUES (9, 'nine')").await;
     let gaps = world.gaps().await;
     let last = gaps.last().expect("a gap is declared");
     assert!(last.to_lsn > last.from_lsn, "its end is known: {last:?}");
@@ -44,9 +42,7 @@ async fn accept_gap(world: &World, halted: AgentHandle) {
 
 /// Drops the slot under the agent, which comes back to it: again until the drop was faster.
 async fn drop_slot(world: &World) {
-    let config = world.server.config("postgres");
-    let connection = Connection::connect(&config, Replication::Off).await;
-    let mut connection = connection.expect("the server takes sessions");
+    let mut connection = world.server.connect("postgres").await;
     while let Err(error) = catalog::drop_slot(&mut connection, "s", true).await {
         assert_eq!(
             error.code(),
@@ -62,8 +58,8 @@ fn a_dropped_slot_is_a_declared_gap() {
         let world = World::new().await;
         let agent = captured_one(&world).await;
         drop_slot(&world).await;
-        let halted = wait_for(&agent, AgentState::Halted).await;
-        assert_eq!(halted.trouble.expect("a reason").code, "PGC-S13");
+        let code = code_when(&agent, AgentState::Halted).await;
+        assert_eq!(code, "PGC-S13");
         let gaps = world.gaps().await;
         assert_eq!(
             (gaps.len(), gaps[0].reason.as_str(), gaps[0].to_lsn),
@@ -98,8 +94,8 @@ fn a_publication_dropped_while_running_is_a_declared_gap() {
         world.sql("DROP PUBLICATION p").await;
         world.sql("INSERT INTO t VALUES (2, 'lost')").await;
         world.sql("CREATE PUBLICATION p FOR TABLE t").await;
-        let halted = wait_for(&agent, AgentState::Halted).await;
-        assert_eq!(halted.trouble.expect("a reason").code, "PGC-S33");
+        let code = code_when(&agent, AgentState::Halted).await;
+        assert_eq!(code, "PGC-S33");
         assert_eq!(world.gaps().await[0].reason, "publication_dropped");
         accept_gap(&world, agent).await;
     });
@@ -122,8 +118,8 @@ fn an_invalidated_slot_is_a_declared_gap() {
         }
         world.sql("CHECKPOINT").await;
         let agent = world.start(World::spec());
-        let halted = wait_for(&agent, AgentState::Halted).await;
-        assert_eq!(halted.trouble.expect("a reason").code, "PGC-S14");
+        let code = code_when(&agent, AgentState::Halted).await;
+        assert_eq!(code, "PGC-S14");
         assert_eq!(world.gaps().await[0].reason, "slot_invalidated");
         accept_gap(&world, agent).await;
     });

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use pgcapture_actors::agent::{AgentHandle, AgentState};
+use pgcapture_actors::agent::AgentState;
 use pgcapture_engine::{
     batch::EntryKind,
     checkpoint::{Checkpoint, Epoch},
@@ -12,11 +12,11 @@ use pgcapture_engine::{
     lsn::PgTime,
 };
 
-use crate::{
+use super::{
     cluster::{Agreed, Cluster},
-    slot_truth::next_after,
-    world::{PATIENCE, World, on_node_runtime, wait_for},
+    world::{World, code_when, wait_for},
 };
+use crate::support::{runtime::on_node_runtime, wait::watch_for};
 
 /// Row 2 is written while there is no publication.
 async fn remake_publication(world: &World) {
@@ -25,53 +25,34 @@ async fn remake_publication(world: &World) {
     world.sql("CREATE PUBLICATION p FOR TABLE t").await;
 }
 
-/// Captures row 1 on the first node and ends its agent; the consumer has got it.
-async fn captured_one(cluster: &mut Cluster) -> Checkpoint {
-    let agent = cluster.start(0, 1);
-    cluster.write("INSERT INTO t VALUES (1)").await;
-    let cursor = cluster.consume_all();
-    agent.drain().await;
-    cursor
-}
-
-fn declared(agreed: &Agreed) -> Vec<Gap> {
-    agreed.gaps.lock().expect("no test panics under it").clone()
-}
-
-async fn halted_by(agent: &AgentHandle) -> &'static str {
-    let halted = wait_for(agent, AgentState::Halted).await;
-    halted.trouble.expect("a reason").code
-}
-
 /// Takes the source to the second node, which must halt with `code`, and goes on after the gap.
 async fn halts_and_goes_on(cluster: &mut Cluster, cursor: Option<Checkpoint>, code: &str) {
     let agent = cluster.start(1, 2);
-    assert_eq!(halted_by(&agent).await, code);
-    assert_eq!(cluster.world.inserted_ids().await, Vec::<i64>::new());
-    let open = cluster.world.gaps().await;
+    assert_eq!(code_when(&agent, AgentState::Halted).await, code);
+    assert_eq!(cluster.inserted_ids().await, Vec::<i64>::new());
+    let open = cluster.gaps().await;
     let ends: Vec<u64> = open.iter().map(|gap| gap.to_lsn).collect();
     assert_eq!(ends, [0], "{open:?}");
     // Nothing is passed by coming again.
     agent.drain().await;
     let agent = cluster.start(1, 3);
     wait_for(&agent, AgentState::Halted).await;
-    assert_eq!(cluster.world.gaps().await.len(), 1);
+    assert_eq!(cluster.gaps().await.len(), 1);
     assert!(agent.accept_gap());
     wait_for(&agent, AgentState::Following).await;
     cluster.write("INSERT INTO t VALUES (9)").await;
     if let Some(cursor) = cursor {
-        let next = next_after(cluster, cursor).await;
-        assert_eq!(next.first(), Some(&EntryKind::Gap));
+        assert_eq!(cluster.kind_after(cursor).await, EntryKind::Gap);
     }
-    assert_eq!(cluster.world.inserted_ids().await, [9]);
+    assert_eq!(cluster.inserted_ids().await, [9]);
     cluster.consume_all();
     agent.drain().await;
     // It was passed for every later owner.
-    let before = declared(&cluster.agreed).len();
+    let before = cluster.agreed.declared().len();
     let agent = cluster.start(0, 4);
     wait_for(&agent, AgentState::Following).await;
     cluster.write("INSERT INTO t VALUES (10)").await;
-    assert_eq!(declared(&cluster.agreed).len(), before);
+    assert_eq!(cluster.agreed.declared().len(), before);
     agent.drain().await;
 }
 
@@ -79,12 +60,12 @@ async fn halts_and_goes_on(cluster: &mut Cluster, cursor: Option<Checkpoint>, co
 fn a_publication_remade_while_a_source_moves_is_a_declared_gap() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
-        let cursor = captured_one(&mut cluster).await;
+        let cursor = cluster.captured_one().await;
         let before = *cluster.agreed.publication.borrow();
         remake_publication(&cluster.world).await;
         let code = codes::source::PUBLICATION_DROPPED.code;
         halts_and_goes_on(&mut cluster, Some(cursor), code).await;
-        let gaps = declared(&cluster.agreed);
+        let gaps = cluster.agreed.declared();
         assert!(gaps.iter().all(|gap| gap.reason == "publication_dropped"));
         let after = *cluster.agreed.publication.borrow();
         assert!(before.is_some() && after.is_some() && before != after);
@@ -95,7 +76,7 @@ fn a_publication_remade_while_a_source_moves_is_a_declared_gap() {
 fn a_decision_counts_until_the_gap_is_passed() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
-        captured_one(&mut cluster).await;
+        cluster.captured_one().await;
         remake_publication(&cluster.world).await;
         let agent = cluster.start(1, 2);
         wait_for(&agent, AgentState::Halted).await;
@@ -105,8 +86,8 @@ fn a_decision_counts_until_the_gap_is_passed() {
         wait_for(&agent, AgentState::Following).await;
         assert_eq!(cluster.agreed.keep_failures.load(Ordering::SeqCst), 0);
         cluster.write("INSERT INTO t VALUES (9)").await;
-        assert_eq!(cluster.world.inserted_ids().await, [9]);
-        let gaps = cluster.world.gaps().await;
+        assert_eq!(cluster.inserted_ids().await, [9]);
+        let gaps = cluster.gaps().await;
         assert!(gaps.last().is_some_and(|gap| gap.to_lsn > gap.from_lsn));
         agent.drain().await;
     });
@@ -117,20 +98,14 @@ fn a_publication_that_could_not_be_kept_is_kept_later() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         // A state of an earlier version, in a cluster that is being upgraded.
-        cluster
-            .agreed
-            .keeps_publication
-            .store(false, Ordering::SeqCst);
+        let agreed = Arc::clone(&cluster.agreed);
+        agreed.keeps_publication.store(false, Ordering::SeqCst);
         let agent = cluster.start(0, 1);
         cluster.write("INSERT INTO t VALUES (1)").await;
         assert_eq!(*cluster.agreed.publication.borrow(), None);
-        cluster
-            .agreed
-            .keeps_publication
-            .store(true, Ordering::SeqCst);
-        let mut kept = cluster.agreed.publication.subscribe();
-        let kept = tokio::time::timeout(PATIENCE, kept.wait_for(Option::is_some)).await;
-        assert!(matches!(kept, Ok(Ok(_))), "it is kept without a new start");
+        agreed.keeps_publication.store(true, Ordering::SeqCst);
+        // It is kept without a new start.
+        watch_for(cluster.agreed.publication.subscribe(), Option::is_some).await;
         assert_eq!(agent.status().borrow().state, AgentState::Following);
         agent.drain().await;
     });
@@ -140,23 +115,20 @@ fn a_publication_that_could_not_be_kept_is_kept_later() {
 fn a_publication_that_was_altered_is_the_same() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
-        captured_one(&mut cluster).await;
-        cluster
-            .world
-            .sql("CREATE TABLE u (id bigint PRIMARY KEY)")
-            .await;
+        cluster.captured_one().await;
+        cluster.sql("CREATE TABLE u (id bigint PRIMARY KEY)").await;
         for statement in [
             "ALTER PUBLICATION p ADD TABLE u",
             "ALTER PUBLICATION p SET (publish = 'insert, update')",
             "ALTER PUBLICATION p RENAME TO q",
             "ALTER PUBLICATION q RENAME TO p",
         ] {
-            cluster.world.sql(statement).await;
+            cluster.sql(statement).await;
         }
         let agent = cluster.start(1, 2);
         wait_for(&agent, AgentState::Following).await;
         cluster.write("INSERT INTO t VALUES (2)").await;
-        assert_eq!(declared(&cluster.agreed).len(), 0);
+        assert_eq!(cluster.agreed.declared().len(), 0);
         agent.drain().await;
     });
 }
@@ -176,7 +148,7 @@ fn declare_open(agreed: &Agreed, cursor: Checkpoint) {
 fn a_gap_that_nobody_accepted_halts_the_next_owner() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
-        let cursor = captured_one(&mut cluster).await;
+        let cursor = cluster.captured_one().await;
         declare_open(&cluster.agreed, cursor);
         let code = codes::source::POSITION_AHEAD.code;
         halts_and_goes_on(&mut cluster, Some(cursor), code).await;
@@ -187,7 +159,7 @@ fn a_gap_that_nobody_accepted_halts_the_next_owner() {
 fn a_gap_that_nobody_accepted_is_there_without_consumers_too() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
-        let cursor = captured_one(&mut cluster).await;
+        let cursor = cluster.captured_one().await;
         cluster.agreed.floor.send_replace(None);
         declare_open(&cluster.agreed, cursor);
         let code = codes::source::POSITION_AHEAD.code;
@@ -211,17 +183,17 @@ fn a_publication_remade_while_a_single_node_is_down_is_a_declared_gap() {
         remake_publication(&cluster.world).await;
         let agent = start(2);
         let code = codes::source::PUBLICATION_DROPPED.code;
-        assert_eq!(halted_by(&agent).await, code);
+        assert_eq!(code_when(&agent, AgentState::Halted).await, code);
         assert!(agent.accept_gap());
         wait_for(&agent, AgentState::Following).await;
         cluster.write("INSERT INTO t VALUES (9)").await;
-        let gaps = cluster.world.gaps().await;
+        let gaps = cluster.gaps().await;
         assert!(gaps.last().is_some_and(|gap| gap.to_lsn > gap.from_lsn));
-        assert_eq!(cluster.world.inserted_ids().await, [1, 9]);
+        assert_eq!(cluster.inserted_ids().await, [1, 9]);
         agent.drain().await;
         let agent = start(3);
         wait_for(&agent, AgentState::Following).await;
-        assert_eq!(cluster.world.gaps().await.len(), gaps.len());
+        assert_eq!(cluster.gaps().await.len(), gaps.len());
         agent.drain().await;
     });
 }

@@ -1,19 +1,18 @@
 //! A lease that is lost and comes back, and a source that keeps more WAL than it may.
 
-use std::sync::Arc;
-
-use pgcapture_actors::{
-    agent::{AgentHandle, AgentState, Lease},
-    log::{ChangeLog, memory::MemoryLog},
-};
+use pgcapture_actors::agent::{AgentState, Lease};
 use pgcapture_engine::{
     codes,
     wal_guard::{WalGuard, WalLevel, WalPolicy},
 };
 use tokio::sync::watch;
 
-use crate::address::Address as _;
-use crate::world::{PATIENCE, World, on_node_runtime, wait_for};
+use super::world::{World, code_when, wait_for, wait_for_code};
+use crate::support::{
+    runtime::on_node_runtime,
+    server::{Address as _, Sql as _},
+    wait::watch_for,
+};
 
 fn with_lease() -> (watch::Sender<bool>, pgcapture_actors::agent::AgentSpec) {
     let (keeper, lease) = watch::channel(true);
@@ -22,22 +21,9 @@ fn with_lease() -> (watch::Sender<bool>, pgcapture_actors::agent::AgentSpec) {
     (keeper, spec)
 }
 
-async fn wait_for_code(agent: &AgentHandle, code: &str) {
-    let mut status = agent.status();
-    let told = status.wait_for(|status| {
-        let trouble = status.trouble.as_ref();
-        trouble.is_some_and(|trouble| trouble.code == code)
-    });
-    let told = tokio::time::timeout(PATIENCE, told).await;
-    drop(told.expect("it is told").expect("it lives"));
-}
-
-async fn is_slot_free(world: &World) -> bool {
-    let rows = world
-        .sql("SELECT active FROM pg_replication_slots WHERE slot_name = 's'")
-        .await;
-    let active = rows.into_iter().flatten().next().flatten();
-    active.as_deref() == Some("f")
+async fn until_slot_is_free(world: &World) {
+    let active = "SELECT active FROM pg_replication_slots WHERE slot_name = 's'";
+    world.server.until(active, "f").await.unwrap();
 }
 
 #[test]
@@ -46,11 +32,10 @@ fn without_the_lease_nothing_is_published_and_the_slot_is_free() {
         let world = World::new().await;
         let (keeper, spec) = with_lease();
         let agent = world.start(spec);
-        world.sql("INSERT INTO t VALUES (1)").await;
-        world.caught_up().await;
+        world.write("INSERT INTO t VALUES (1)").await;
         keeper.send_replace(false);
         wait_for_code(&agent, codes::source::LEASE_LOST.code).await;
-        while !is_slot_free(&world).await {}
+        until_slot_is_free(&world).await;
         let before = *world.log.tail().borrow();
         world.sql("INSERT INTO t VALUES (2)").await;
         assert_eq!(*world.log.tail().borrow(), before);
@@ -60,7 +45,7 @@ fn without_the_lease_nothing_is_published_and_the_slot_is_free() {
         // A keeper that is gone proves nothing: the same.
         drop(keeper);
         wait_for_code(&agent, codes::source::LEASE_LOST.code).await;
-        while !is_slot_free(&world).await {}
+        until_slot_is_free(&world).await;
         agent.drain().await;
     });
 }
@@ -68,21 +53,18 @@ fn without_the_lease_nothing_is_published_and_the_slot_is_free() {
 #[test]
 fn a_lease_lost_inside_a_transaction_leaves_no_half_of_it() {
     on_node_runtime(async {
-        let mut world = World::new().await;
-        let memory = MemoryLog::new(Default::default());
-        world.log = Arc::clone(&memory) as Arc<dyn ChangeLog>;
+        let (world, _) = World::in_memory().await;
         let (keeper, spec) = with_lease();
         let agent = world.start(spec);
         wait_for(&agent, AgentState::Following).await;
-        let mut tail = world.log.tail();
-        tail.mark_unchanged();
         world
             .sql("INSERT INTO t SELECT i, repeat('x', 100) FROM generate_series(1, 200000) i")
             .await;
         // A part of it is in the log.
-        let some = tail.wait_for(|tail| tail.last.is_some_and(|last| last.seq > 1_000));
-        let some = tokio::time::timeout(PATIENCE, some).await;
-        drop(some.expect("it comes").expect("it lives"));
+        watch_for(world.log.tail(), |tail| {
+            tail.last.is_some_and(|it| it.seq > 1_000)
+        })
+        .await;
         keeper.send_replace(false);
         wait_for_code(&agent, codes::source::LEASE_LOST.code).await;
         let end = world.wal_end().await;
@@ -119,19 +101,10 @@ async fn fill(world: &World) {
     }
 }
 
-async fn wait_for_level(agent: &AgentHandle, level: WalLevel) {
-    let mut status = agent.status();
-    let reached = status.wait_for(|status| status.wal_outlook.level == level);
-    let reached = tokio::time::timeout(PATIENCE, reached).await;
-    drop(reached.expect("it is reached").expect("it lives"));
-}
-
 #[test]
 fn the_guard_that_alerts_keeps_the_slot() {
     on_node_runtime(async {
-        let mut world = World::new().await;
-        let memory = MemoryLog::new(Default::default());
-        world.log = Arc::clone(&memory) as Arc<dyn ChangeLog>;
+        let (world, memory) = World::in_memory().await;
         let mut spec = World::spec();
         spec.wal_guard = guard(WalPolicy::Alert);
         let agent = world.start(spec);
@@ -139,7 +112,10 @@ fn the_guard_that_alerts_keeps_the_slot() {
         memory.hold();
         world.sql("INSERT INTO t VALUES (1)").await;
         fill(&world).await;
-        wait_for_level(&agent, WalLevel::Reached).await;
+        watch_for(agent.status(), |it| {
+            it.wal_outlook.level == WalLevel::Reached
+        })
+        .await;
         memory.release();
         world.caught_up().await;
         assert_eq!(world.inserted_ids().await, [1]);
@@ -153,36 +129,24 @@ fn the_guard_that_protects_lets_the_slot_go_with_a_gap() {
     on_node_runtime(async {
         let world = World::new().await;
         // An open transaction keeps the WAL of the slot, whatever is confirmed.
-        let config = world.server.config("postgres");
-        let open = pgcapture_actors::postgres::Connection::connect(
-            &config,
-            pgcapture_actors::postgres::Replication::Off,
-        );
-        let mut open = open.await.expect("the server takes sessions");
-        open.query("BEGIN; INSERT INTO t VALUES (0)")
-            .await
-            .expect("it runs");
+        let mut open = world.server.connect("postgres").await;
+        open.run("BEGIN; INSERT INTO t VALUES (0)").await;
         let mut spec = World::spec();
         spec.wal_guard = guard(WalPolicy::DropWithGap);
         let agent = world.start(spec);
-        world.sql("INSERT INTO t VALUES (1)").await;
-        world.caught_up().await;
+        world.write("INSERT INTO t VALUES (1)").await;
         fill(&world).await;
-        let halted = wait_for(&agent, AgentState::Halted).await;
-        assert_eq!(
-            halted.trouble.expect("a reason").code,
-            codes::source::WAL_GUARD.code
-        );
+        let code = code_when(&agent, AgentState::Halted).await;
+        assert_eq!(code, codes::source::WAL_GUARD.code);
         let slots = world
             .sql("SELECT slot_name FROM pg_replication_slots")
             .await;
         assert!(slots.is_empty(), "{slots:?}");
         assert_eq!(world.gaps().await[0].reason, "wal_guard");
-        open.query("ROLLBACK").await.expect("it runs");
+        open.run("ROLLBACK").await;
         assert!(agent.accept_gap());
         wait_for(&agent, AgentState::Following).await;
-        world.sql("INSERT INTO t VALUES (2)").await;
-        world.caught_up().await;
+        world.write("INSERT INTO t VALUES (2)").await;
         let gaps = world.gaps().await;
         assert!(
             gaps.last().is_some_and(|gap| gap.to_lsn > gap.from_lsn),
@@ -196,24 +160,20 @@ fn the_guard_that_protects_lets_the_slot_go_with_a_gap() {
 #[test]
 fn a_source_is_protected_even_if_the_log_takes_nothing() {
     on_node_runtime(async {
-        let mut world = World::new().await;
-        let memory = MemoryLog::new(Default::default());
-        world.log = Arc::clone(&memory) as Arc<dyn ChangeLog>;
+        let (world, memory) = World::in_memory().await;
         let mut spec = World::spec();
         spec.wal_guard = guard(WalPolicy::DropWithGap);
         spec.accepts_gap = true;
         let agent = world.start(spec);
         wait_for(&agent, AgentState::Following).await;
-        world.sql("INSERT INTO t VALUES (1)").await;
-        world.caught_up().await;
+        world.write("INSERT INTO t VALUES (1)").await;
         memory.hold();
         world.sql("INSERT INTO t VALUES (2)").await;
         fill(&world).await;
         wait_for_code(&agent, codes::source::WAL_GUARD.code).await;
         memory.release();
         wait_for(&agent, AgentState::Following).await;
-        world.sql("INSERT INTO t VALUES (3)").await;
-        world.caught_up().await;
+        world.write("INSERT INTO t VALUES (3)").await;
         let gaps = world.gaps().await;
         assert!(gaps.iter().any(|gap| gap.to_lsn > gap.from_lsn), "{gaps:?}");
         assert_eq!(world.inserted_ids().await.last(), Some(&3));

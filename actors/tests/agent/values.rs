@@ -5,15 +5,16 @@ use std::sync::Arc;
 
 use pgcapture_actors::{
     agent::{AgentHandle, AgentLimits, AgentSpec, AgentState},
-    postgres::{Connection, Replication},
+    postgres::Connection,
 };
-use pgcapture_engine::batch::EntryKind;
 use pgcapture_proto::pgcapture::{Change, field::Value};
 use pgcapture_world::Stop;
-use prost::Message as _;
 
-use crate::address::Address as _;
-use crate::world::{World, on_node_runtime, wait_for};
+use super::world::{World, wait_for};
+use crate::support::{
+    runtime::on_node_runtime,
+    server::{Address as _, Sql as _},
+};
 
 /// Sizes at which every backlog is caught up by COPY, and its end is followed.
 fn caught_up() -> AgentLimits {
@@ -45,12 +46,8 @@ impl Odd {
             "CREATE DATABASE odd ENCODING '{encoding}' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0"
         );
         world.sql(&create).await;
-        let config = world.server.config("odd");
-        let sql = Connection::connect(&config, Replication::Off).await;
-        let mut odd = Self {
-            world,
-            sql: sql.expect("it takes sessions"),
-        };
+        let sql = world.server.connect("odd").await;
+        let mut odd = Self { world, sql };
         odd.run("CREATE PUBLICATION odd FOR ALL TABLES").await;
         odd.run("SELECT pg_create_logical_replication_slot('odd', 'pgoutput')")
             .await;
@@ -58,7 +55,7 @@ impl Odd {
     }
 
     async fn run(&mut self, sql: &str) {
-        self.sql.query(sql).await.expect("the statement runs");
+        self.sql.run(sql).await;
     }
 
     fn start(&self, limits: AgentLimits) -> AgentHandle {
@@ -77,7 +74,7 @@ impl Odd {
         let agent = self.start(limits);
         self.caught_up().await;
         agent.drain().await;
-        changes(&self.world).await
+        self.world.changes().await
     }
 
     async fn caught_up(&mut self) {
@@ -85,15 +82,6 @@ impl Odd {
             .await;
         self.world.reached(self.world.wal_end().await).await;
     }
-}
-
-async fn changes(world: &World) -> Vec<Change> {
-    let entries = world.entries().await;
-    let changes = entries.iter().filter(|entry| entry.1 == EntryKind::Change);
-    let decode = |(.., bytes): &(_, _, Vec<u8>)| Change::decode(bytes.as_slice());
-    changes
-        .map(|entry| decode(entry).expect("a change"))
-        .collect()
 }
 
 /// The binary values of a row, and texts marked as such.
@@ -193,7 +181,7 @@ fn a_type_that_is_made_while_texts_are_translated_is_asked_for() {
             .await;
         odd.caught_up().await;
         agent.drain().await;
-        let changes = changes(&odd.world).await;
+        let changes = odd.world.changes().await;
         assert_eq!(values(&changes[1]), ["é".as_bytes(), "groß".as_bytes()]);
     });
 }
@@ -218,7 +206,7 @@ fn a_type_without_binary_form_comes_as_text_alone() {
             .await;
             odd.caught_up().await;
             agent.drain().await;
-            let changes = changes(&odd.world).await;
+            let changes = odd.world.changes().await;
             let first = [&[0, 0, 0, 1][..], b"text postgres=r/postgres"];
             assert_eq!(values(&changes[0]), first);
             // Only that column is text all the same.
@@ -262,7 +250,7 @@ fn changes_tell_the_key_of_their_table_whatever_its_identity_is() {
             odd.run("INSERT INTO whole VALUES ('x', 1, 2)").await;
             odd.caught_up().await;
             agent.drain().await;
-            let changes = changes(&odd.world).await;
+            let changes = odd.world.changes().await;
             let keys: Vec<_> = changes.iter().map(key).collect();
             let both = vec!["b", "a"];
             assert_eq!(keys, [both.clone(), both.clone(), vec![], both, vec!["b"]]);
@@ -318,20 +306,17 @@ fn prepared_transactions_come_when_they_are_committed() {
                     format!("BEGIN; INSERT INTO t VALUES ({id}); PREPARE TRANSACTION '{gid}'");
                 world.sql(&prepare).await;
             }
-            world.sql("INSERT INTO t VALUES (4)").await;
-            world.caught_up().await;
+            world.write("INSERT INTO t VALUES (4)").await;
             assert_eq!(world.inserted_ids().await, [4]);
             world.sql("COMMIT PREPARED 'kept'").await;
             world.sql("ROLLBACK PREPARED 'undone'").await;
-            world.sql("INSERT INTO t VALUES (5)").await;
-            world.caught_up().await;
+            world.write("INSERT INTO t VALUES (5)").await;
             assert_eq!(world.inserted_ids().await, [4, 1, 5]);
             agent.drain().await;
             // What was prepared before this life began.
             world.sql("COMMIT PREPARED 'late'").await;
             let agent = world.start(spec());
-            world.sql("INSERT INTO t VALUES (6)").await;
-            world.caught_up().await;
+            world.write("INSERT INTO t VALUES (6)").await;
             assert_eq!(world.inserted_ids().await, [4, 1, 5, 3, 6]);
             assert_eq!(agent.status().borrow().rebuild_count, 0);
             agent.drain().await;
@@ -339,16 +324,12 @@ fn prepared_transactions_come_when_they_are_committed() {
     });
 }
 
-/// From here on PostgreSQL can be told to let consumers wait for standbys.
-const V17: u32 = 170_000;
-
+/// From 17 on PostgreSQL can be told to let consumers wait for standbys.
 #[test]
 fn a_backlog_waits_for_the_standbys_that_postgresql_waits_for() {
     on_node_runtime(async {
         let world = World::new().await;
-        let config = world.server.config("postgres");
-        let sql = Connection::connect(&config, Replication::Off).await;
-        if sql.expect("it takes sessions").server_version() < V17 {
+        if world.server.major() < 17 {
             return;
         }
         for sql in [
@@ -371,8 +352,7 @@ fn a_backlog_waits_for_the_standbys_that_postgresql_waits_for() {
         world
             .sql("ALTER SYSTEM RESET synchronized_standby_slots")
             .await;
-        world.sql("SELECT pg_reload_conf()").await;
-        world.caught_up().await;
+        world.write("SELECT pg_reload_conf()").await;
         assert_eq!(world.inserted_ids().await.len(), 3_000);
         agent.drain().await;
     });

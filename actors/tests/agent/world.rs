@@ -1,6 +1,6 @@
 //! One server, one log, one agent: what every test of the agent begins with.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{ops::RangeInclusive, path::Path, sync::Arc};
 
 use pgcapture_actors::{
     agent::{
@@ -10,37 +10,24 @@ use pgcapture_actors::{
     log::{
         ChangeLog, LogError, Start,
         embedded::{Disk, EmbeddedLog, EmbeddedLogOptions, RealDisk},
+        memory::MemoryLog,
     },
-    postgres::{Connection, Replication},
 };
 use pgcapture_engine::{
-    batch::EntryKind,
+    batch::{Batch, EntryKind},
     checkpoint::{Checkpoint, Epoch},
     fence::ClusterId,
     lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::{Change, Gap, field};
 use pgcapture_world::Server;
-use prost::Message as _;
+use prost::Message;
 use tempfile::TempDir;
 
-use crate::address::Address as _;
-
-/// Longest wait for a fact. Far beyond what any step takes, so that it only ends a hung test.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Runs a test on the runtime of a node: actors on this thread, tasks on workers.
-pub(crate) fn on_node_runtime(test: impl Future<Output = ()>) {
-    actix_rt::System::with_tokio_rt(|| {
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        builder
-            .worker_threads(2)
-            .enable_all()
-            .build()
-            .expect("a runtime can be built")
-    })
-    .block_on(test);
-}
+use crate::support::{
+    server::{Address as _, Sql as _},
+    wait::watch_for,
+};
 
 pub(crate) struct World {
     pub(crate) server: Server,
@@ -72,6 +59,13 @@ impl World {
             .sql("SELECT pg_create_logical_replication_slot('s', 'pgoutput')")
             .await;
         world
+    }
+
+    /// The same with the log in memory, where the test can hold it.
+    pub(crate) async fn in_memory() -> (Self, Arc<MemoryLog>) {
+        let (mut world, memory) = (Self::new().await, MemoryLog::new(Default::default()));
+        world.log = Arc::<MemoryLog>::clone(&memory);
+        (world, memory)
     }
 
     /// Opens the log again, as another life of the node does, on a disk that works.
@@ -112,31 +106,36 @@ impl World {
     }
 
     pub(crate) async fn sql(&self, sql: &str) -> Vec<Vec<Option<String>>> {
-        let config = self.server.config("postgres");
-        let mut connection = Connection::connect(&config, Replication::Off)
-            .await
-            .expect("the server takes sessions");
-        connection.query(sql).await.expect("the statement runs")
+        self.server.connect("postgres").await.run(sql).await
+    }
+
+    /// Runs a statement and waits until the log has what it changed.
+    pub(crate) async fn write(&self, statement: &str) {
+        self.sql(statement).await;
+        self.caught_up().await;
+    }
+
+    /// Inserts rows in one transaction.
+    pub(crate) async fn insert(&self, ids: RangeInclusive<i64>) {
+        let (first, last) = ids.into_inner();
+        let insert = format!("INSERT INTO t SELECT generate_series({first}, {last})");
+        self.sql(&insert).await;
+    }
+
+    async fn lsn(&self, sql: &str) -> Lsn {
+        let mut session = self.server.connect("postgres").await;
+        session.value(sql).await.parse().expect("an LSN")
     }
 
     /// The end of the server's WAL.
     pub(crate) async fn wal_end(&self) -> Lsn {
-        let rows = self.sql("SELECT pg_current_wal_flush_lsn()").await;
-        let row = rows.first().expect("a row");
-        row.first()
-            .and_then(Option::as_deref)
-            .expect("an LSN")
-            .parse()
-            .expect("an LSN")
+        self.lsn("SELECT pg_current_wal_flush_lsn()").await
     }
 
     /// What the slot may let go of.
     pub(crate) async fn confirmed(&self) -> Lsn {
         let sql = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 's'";
-        let rows = self.sql(sql).await;
-        let position = rows.first().and_then(|row| row.first());
-        let position = position.and_then(Option::as_deref).expect("a position");
-        position.parse().expect("an LSN")
+        self.lsn(sql).await
     }
 
     /// Waits until the log is durable up to everything that is committed now.
@@ -148,14 +147,7 @@ impl World {
 
     /// Waits until the log is durable up to a position.
     pub(crate) async fn reached(&self, end: Lsn) {
-        let mut tail = self.log.tail();
-        let reached = tokio::time::timeout(PATIENCE, tail.wait_for(|tail| tail.resume_lsn >= end));
-        let found = reached.await.map(|found| found.map(|_| ()));
-        assert!(
-            matches!(found, Ok(Ok(()))),
-            "the log stays at {:?}, wanted {end}",
-            self.log.tail().borrow()
-        );
+        watch_for(self.log.tail(), |tail| tail.resume_lsn >= end).await;
     }
 
     /// Everything in the log.
@@ -187,31 +179,44 @@ impl World {
         entries
     }
 
+    /// The changes in the log.
+    pub(crate) async fn changes(&self) -> Vec<Change> {
+        self.decoded(EntryKind::Change).await
+    }
+
     /// The ids of all inserted rows, in log order.
     pub(crate) async fn inserted_ids(&self) -> Vec<i64> {
-        let entries = self.entries().await;
-        let changes = entries
-            .iter()
-            .filter(|(_, kind, _)| *kind == EntryKind::Change);
-        let changes =
-            changes.map(|(.., bytes)| Change::decode(bytes.as_slice()).expect("a change"));
-        changes
-            .filter(|change| change.op == 0)
-            .map(|change| id(&change))
-            .collect()
+        let changes = self.changes().await;
+        changes.iter().filter(|it| it.op == 0).map(id).collect()
     }
 
     pub(crate) async fn gaps(&self) -> Vec<Gap> {
-        let entries = self.entries().await;
-        let gaps = entries
-            .iter()
-            .filter(|(_, kind, _)| *kind == EntryKind::Gap);
-        gaps.map(|(.., bytes)| Gap::decode(bytes.as_slice()).expect("a gap"))
-            .collect()
+        self.decoded(EntryKind::Gap).await
+    }
+
+    async fn decoded<M: Message + Default>(&self, wanted: EntryKind) -> Vec<M> {
+        let entries = self.entries().await.into_iter();
+        let entries = entries.filter(|(_, kind, _)| *kind == wanted);
+        let decoded = entries.map(|(.., bytes)| M::decode(&*bytes).expect("well formed"));
+        decoded.collect()
+    }
+
+    /// What a consumer reads next after its cursor.
+    pub(crate) async fn next_after(&self, cursor: Checkpoint) -> Batch {
+        let reader = self.log.open_reader(Start::After(cursor)).await;
+        let batch = reader.expect("nothing is missing").next().await;
+        batch.expect("something follows")
+    }
+
+    /// The kind of its first entry.
+    pub(crate) async fn kind_after(&self, cursor: Checkpoint) -> EntryKind {
+        let batch = self.next_after(cursor).await;
+        let first = batch.iter().next().expect("an entry");
+        first.expect("well formed").kind
     }
 }
 
-fn open(directory: &Path, disk: Arc<dyn Disk>) -> Result<Arc<EmbeddedLog>, LogError> {
+pub(crate) fn open(directory: &Path, disk: Arc<dyn Disk>) -> Result<Arc<EmbeddedLog>, LogError> {
     let options = EmbeddedLogOptions {
         segment_bytes: 1 << 20,
         disk,
@@ -230,13 +235,16 @@ fn id(change: &Change) -> i64 {
 
 /// Waits until the agent is in a state and returns its status.
 pub(crate) async fn wait_for(agent: &AgentHandle, state: AgentState) -> AgentStatus {
-    let mut status = agent.status();
-    let reached = tokio::time::timeout(PATIENCE, status.wait_for(|status| status.state == state));
-    match reached.await {
-        Ok(Ok(status)) => status.clone(),
-        _ => panic!(
-            "wanted {state:?}, the agent stays at {:?}",
-            agent.status().borrow()
-        ),
-    }
+    watch_for(agent.status(), |status| status.state == state).await
+}
+
+/// Waits until the agent is in a state and returns the code of the reason.
+pub(crate) async fn code_when(agent: &AgentHandle, state: AgentState) -> &'static str {
+    wait_for(agent, state).await.trouble.expect("a reason").code
+}
+
+/// Waits until the agent has this trouble, in whatever state, and returns its status.
+pub(crate) async fn wait_for_code(agent: &AgentHandle, code: &str) -> AgentStatus {
+    let is_told = |status: &AgentStatus| status.trouble.as_ref().is_some_and(|it| it.code == code);
+    watch_for(agent.status(), is_told).await
 }

@@ -2,10 +2,8 @@
 
 use pgcapture_actors::apply::{Applier, ApplyError, ApplyState, OnConflict};
 
-use crate::{
-    pair::{Pair, wait_for},
-    world::on_node_runtime,
-};
+use super::pair::{Pair, wait_for};
+use crate::support::{runtime::on_node_runtime, server::Sql as _};
 
 const TABLES: &str = "CREATE TABLE a (id int PRIMARY KEY, v text, secret text)";
 
@@ -18,10 +16,7 @@ async fn differing() -> Pair {
     pair.applied(&applier).await;
     drop(applier);
     let differ = "DELETE FROM a WHERE id IN (2, 3); INSERT INTO a VALUES (10, 'mine', 'hidden')";
-    pair.target
-        .query(differ)
-        .await
-        .expect("the rows of the replica are changed");
+    pair.target.run(differ).await;
     pair
 }
 
@@ -43,21 +38,14 @@ fn a_conflict_halts_before_its_transaction_and_names_the_row() {
             "{text}"
         );
         assert_eq!(status.trouble.unwrap().code, "PGC-A06");
-        let rows = pair
-            .target
-            .query("SELECT id FROM a WHERE v = 'w'")
-            .await
-            .unwrap();
+        let rows = pair.target.run("SELECT id FROM a WHERE v = 'w'").await;
         assert_eq!(
             rows,
             [[Some("1".to_owned())]],
             "what comes before is applied, half of it is not"
         );
         // Once the row is there it goes on.
-        pair.target
-            .query("INSERT INTO a VALUES (2), (3)")
-            .await
-            .unwrap();
+        pair.target.run("INSERT INTO a VALUES (2), (3)").await;
         let applier = pair.apply();
         pair.applied(&applier).await;
         pair.assert_same("SELECT id FROM a WHERE v = 'w'").await;
@@ -92,12 +80,9 @@ fn conflicts_are_skipped_with_a_record() {
         assert_eq!(status.conflict_count, 3);
         let rows = pair
             .target
-            .query("SELECT v FROM a WHERE id IN (2, 4, 10) ORDER BY id")
+            .column("SELECT v FROM a WHERE id IN (2, 4, 10) ORDER BY id")
             .await;
-        assert_eq!(
-            rows.unwrap(),
-            [[Some("w".to_owned())], [Some("mine".to_owned())]]
-        );
+        assert_eq!(rows, ["w", "mine"]);
     });
 }
 
@@ -123,13 +108,11 @@ fn a_missing_table_and_a_missing_column_are_told() {
             ),
         ] {
             let mut pair = Pair::new(TABLES).await;
-            pair.target.query(change).await.unwrap();
+            pair.target.run(change).await;
             pair.run("INSERT INTO a VALUES (1, 'v', 'hidden')").await;
             let applier = pair.apply();
-            let trouble = wait_for(&applier, ApplyState::Halted)
-                .await
-                .trouble
-                .unwrap();
+            let status = wait_for(&applier, ApplyState::Halted).await;
+            let trouble = status.trouble.unwrap();
             assert!(trouble.text.contains(text), "{trouble:?}");
             assert!(!trouble.text.contains("hidden"), "{trouble:?}");
         }

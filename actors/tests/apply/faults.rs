@@ -3,9 +3,11 @@
 use pgcapture_actors::apply::{Applier, ApplyState};
 use pgcapture_world::Stop;
 
-use crate::{
-    pair::{LOG, Pair, wait_for},
-    world::{PATIENCE, on_node_runtime},
+use super::pair::{LOG, Pair, wait_for};
+use crate::support::{
+    runtime::on_node_runtime,
+    server::Sql as _,
+    wait::{soon, watch_for},
 };
 
 /// `seen` has no key: a change that is applied twice stays visible.
@@ -43,22 +45,18 @@ fn sessions_that_are_ended_again_and_again_lose_and_double_nothing() {
         let end = format!(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgcapture applier {LOG}'"
         );
-        let mut status = applier.status();
+
         for _ in 0..15 {
-            let applied = status.borrow().applied;
+            let applied = applier.status().borrow().applied;
             pair.run(WORK).await;
-            let further = status.wait_for(|status| status.applied > applied);
-            tokio::time::timeout(PATIENCE, further)
-                .await
-                .unwrap()
-                .unwrap();
+            watch_for(applier.status(), |status| status.applied > applied).await;
             // It is in the middle of these.
             pair.run(WORK).await;
             let ended = async {
                 // Right after the end of the one before there is none.
-                while pair.target.query(&end).await.unwrap().is_empty() {}
+                while pair.target.run(&end).await.is_empty() {}
             };
-            tokio::time::timeout(PATIENCE, ended).await.unwrap();
+            soon("a session to end", ended).await;
         }
         assert_equal(pair, &applier).await;
     });
@@ -75,9 +73,8 @@ fn an_applier_that_is_dropped_and_started_again_goes_on() {
             // Dropped in the middle of whatever it does; the next one finds a session that is about to end.
             drop(applier);
             applier = pair.apply();
-            let mut status = applier.status();
-            let as_far = status.wait_for(|status| status.applied >= applied);
-            as_far.await.unwrap();
+
+            watch_for(applier.status(), |status| status.applied >= applied).await;
         }
         assert_equal(pair, &applier).await;
     });
@@ -90,18 +87,13 @@ fn a_server_that_crashes_is_applied_to_again() {
         let applier = pair.apply();
         for _ in 0..3 {
             pair.run(WORK).await;
-            pair.world.server.stop(Stop::Immediate).await.unwrap();
-            pair.world.server.start_again().await.unwrap();
+            pair.world.server.restart(Stop::Immediate).await.unwrap();
             pair.reconnect().await;
         }
         pair.run(WORK).await;
-        let mut status = applier.status();
+
         pair.applied(&applier).await;
-        let durable = status.wait_for(|status| status.durable == status.applied);
-        tokio::time::timeout(PATIENCE, durable)
-            .await
-            .unwrap()
-            .unwrap();
+        watch_for(applier.status(), |status| status.durable == status.applied).await;
         assert_equal(pair, &applier).await;
     });
 }
@@ -113,10 +105,8 @@ fn a_second_applier_waits_and_says_for_whom() {
         let first = pair.apply();
         pair.applied(&first).await;
         let second = pair.apply();
-        let trouble = wait_for(&second, ApplyState::Retrying)
-            .await
-            .trouble
-            .unwrap();
+        let status = wait_for(&second, ApplyState::Retrying).await;
+        let trouble = status.trouble.unwrap();
         assert_eq!(trouble.code, "PGC-A01");
         assert!(
             trouble.text.contains("pgcapture applier shop"),

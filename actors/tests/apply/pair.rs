@@ -5,11 +5,16 @@ use std::sync::Arc;
 use pgcapture_actors::{
     agent::AgentHandle,
     apply::{Applier, ApplyOptions, ApplyState, ApplyStatus},
-    postgres::{Connection, Replication, apply::position::Position},
+    postgres::{Connection, apply::position::Position},
 };
 
-use crate::address::Address as _;
-use crate::world::{PATIENCE, World};
+use crate::{
+    agent::world::World,
+    support::{
+        server::{Address as _, Sql as _},
+        wait::watch_for,
+    },
+};
 
 /// Name of the log in the target.
 pub(crate) const LOG: &str = "shop";
@@ -28,13 +33,10 @@ impl Pair {
         world.sql("CREATE DATABASE replica").await;
         world.sql("DROP PUBLICATION p").await;
         world.sql("CREATE PUBLICATION p FOR ALL TABLES").await;
-        let mut source = connect(&world, "postgres").await;
-        let mut target = connect(&world, "replica").await;
+        let mut source = world.server.connect("postgres").await;
+        let mut target = world.server.connect("replica").await;
         for connection in [&mut source, &mut target] {
-            connection
-                .query(tables)
-                .await
-                .expect("the tables can be made");
+            connection.run(tables).await;
         }
         let agent = world.start(World::spec());
         Self {
@@ -47,8 +49,8 @@ impl Pair {
 
     /// Connects again, after a crash of the server.
     pub(crate) async fn reconnect(&mut self) {
-        self.source = connect(&self.world, "postgres").await;
-        self.target = connect(&self.world, "replica").await;
+        self.source = self.world.server.connect("postgres").await;
+        self.target = self.world.server.connect("replica").await;
     }
 
     /// Options for an empty target.
@@ -64,48 +66,29 @@ impl Pair {
     }
 
     pub(crate) async fn run(&mut self, sql: &str) {
-        self.source.query(sql).await.expect("the statement runs");
+        self.source.run(sql).await;
     }
 
     /// Waits until everything that is committed now is applied.
     pub(crate) async fn applied(&self, applier: &Applier) -> ApplyStatus {
         self.world.caught_up().await;
         let last = self.world.log.tail().borrow().last;
-        let mut status = applier.status();
-        let reached =
-            status.wait_for(|status| status.applied >= last || status.state == ApplyState::Halted);
-        let reached = tokio::time::timeout(PATIENCE, reached).await;
-        let status = reached.map(|status| status.expect("it lives").clone());
-        match status {
-            Ok(status) if status.applied >= last => status,
-            other => panic!(
-                "wanted {last:?}, got {other:?} {:?}",
-                applier.status().borrow()
-            ),
-        }
+        let has_ended = |it: &ApplyStatus| it.applied >= last || it.state == ApplyState::Halted;
+        let status = watch_for(applier.status(), has_ended).await;
+        assert!(status.applied >= last, "wanted {last:?}, got {status:?}");
+        status
     }
 
     /// Compares all rows of a query in both databases.
     pub(crate) async fn assert_same(&mut self, query: &str) {
         let sql = format!("SELECT q::text FROM ({query}) q ORDER BY 1");
-        let wanted = self.source.query(&sql).await.expect("it runs");
-        let found = self.target.query(&sql).await.expect("it runs");
+        let wanted = self.source.run(&sql).await;
+        let found = self.target.run(&sql).await;
         assert_eq!(found, wanted, "{query}");
     }
 }
 
 /// Waits until an applier is in a state.
 pub(crate) async fn wait_for(applier: &Applier, state: ApplyState) -> ApplyStatus {
-    let mut status = applier.status();
-    let reached = status.wait_for(|status| status.state == state);
-    match tokio::time::timeout(PATIENCE, reached).await {
-        Ok(Ok(status)) => status.clone(),
-        _ => panic!("wanted {state:?}, got {:?}", applier.status().borrow()),
-    }
-}
-
-async fn connect(world: &World, database: &str) -> Connection {
-    let config = world.server.config(database);
-    let connection = Connection::connect(&config, Replication::Off).await;
-    connection.expect("the server takes sessions")
+    watch_for(applier.status(), |status| status.state == state).await
 }

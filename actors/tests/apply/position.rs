@@ -1,7 +1,7 @@
 //! The table of positions, made by us or by the extension of the Go program, and the lock on it.
 
 use pgcapture_actors::postgres::{
-    Connection, Replication,
+    Connection,
     apply::position::{self, Position, PositionError},
 };
 use pgcapture_engine::{
@@ -10,22 +10,15 @@ use pgcapture_engine::{
 };
 use pgcapture_world::Server;
 
-use crate::address::Address as _;
-
-async fn server() -> Server {
-    let server = Server::start().await;
-    server.expect("it starts")
-}
+use crate::support::server::{Address as _, Sql as _, connect};
 
 async fn session(server: &Server) -> Connection {
-    let config = server.config("postgres").with_application_name("first");
-    let connection = Connection::connect(&config, Replication::Off).await;
-    connection.expect("it takes sessions")
+    connect(&server.config("postgres").with_application_name("first")).await
 }
 
 #[tokio::test]
 async fn a_position_is_read_as_it_was_written() {
-    let server = server().await;
+    let server = Server::start().await.unwrap();
     let mut session = session(&server).await;
     position::prepare(&mut session).await.unwrap();
     position::prepare(&mut session).await.unwrap();
@@ -47,7 +40,7 @@ async fn a_position_is_read_as_it_was_written() {
     assert_eq!(found.checkpoint, copied.checkpoint);
     // Where the Go program seeks to, which takes a moment as well as a message.
     let seek = "SELECT convert_from(mid, 'UTF8') FROM pgcapture.sources";
-    let seek = session.query(seek).await.unwrap();
+    let seek = session.run(seek).await;
     assert_eq!(seek, [[Some("2026-07-16T12:00:00.123457Z".to_owned())]]);
     position::forget(&mut session, "it's").await.unwrap();
     assert_eq!(position::read(&mut session, "it's").await.unwrap(), None);
@@ -55,14 +48,14 @@ async fn a_position_is_read_as_it_was_written() {
 
 #[tokio::test]
 async fn the_table_of_the_go_extension_is_used_as_it_is() {
-    let server = server().await;
+    let server = Server::start().await.unwrap();
     let mut session = session(&server).await;
     let made = "CREATE SCHEMA pgcapture; \
         CREATE TABLE pgcapture.sources (id TEXT PRIMARY KEY, commit pg_lsn, seq int, commit_ts timestamptz, \
         mid bytea, apply_ts timestamptz DEFAULT CURRENT_TIMESTAMP); \
         INSERT INTO pgcapture.sources (id) VALUES ('new'); \
         INSERT INTO pgcapture.sources VALUES ('old', '0/15AC920', 10, '2030-01-31 08:00:00.000001+00', '\\x0804')";
-    session.query(made).await.unwrap();
+    session.run(made).await;
     position::prepare(&mut session).await.unwrap();
     assert_eq!(position::read(&mut session, "new").await.unwrap(), None);
     let old = position::read(&mut session, "old").await.unwrap().unwrap();
@@ -72,7 +65,7 @@ async fn the_table_of_the_go_extension_is_used_as_it_is() {
 
 #[tokio::test]
 async fn one_applier_serves_a_database() {
-    let server = server().await;
+    let server = Server::start().await.unwrap();
     let (mut first, mut second) = (session(&server).await, session(&server).await);
     position::lock(&mut first).await.unwrap();
     let refused = position::lock(&mut second).await.unwrap_err();

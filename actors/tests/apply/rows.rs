@@ -1,6 +1,7 @@
 //! Every kind of key, of value and of change arrives.
 
-use crate::{pair::Pair, world::on_node_runtime};
+use super::pair::Pair;
+use crate::support::{runtime::on_node_runtime, server::Sql as _};
 
 #[test]
 fn rows_are_found_by_every_kind_of_key() {
@@ -82,10 +83,8 @@ fn values_of_every_form_arrive() {
         .await;
         // Numbers of types differ between the two.
         pair.target
-            .query("CREATE TYPE mood_2 AS ENUM ('x'); ALTER TABLE v ALTER m TYPE text; DROP TYPE part CASCADE; \
-                    CREATE TYPE part AS (size int, feels mood, more mood[]); ALTER TABLE v ADD p part, ADD ps part[]")
-            .await
-            .unwrap();
+            .run("CREATE TYPE mood_2 AS ENUM ('x'); ALTER TABLE v ALTER m TYPE text; DROP TYPE part CASCADE; \
+                    CREATE TYPE part AS (size int, feels mood, more mood[]); ALTER TABLE v ADD p part, ADD ps part[]").await;
         let applier = pair.apply();
         pair.run(
             "INSERT INTO v SELECT i, 'sad', '{sad,NULL,ok}', ROW(i, 'ok', '{ok}')::part, ARRAY[ROW(i, NULL, NULL)::part], 'ü', \

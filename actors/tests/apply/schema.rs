@@ -2,10 +2,8 @@
 
 use pgcapture_actors::apply::{ApplyState, OnConflict};
 
-use crate::{
-    pair::{Pair, wait_for},
-    world::on_node_runtime,
-};
+use super::pair::{Pair, wait_for};
+use crate::support::{runtime::on_node_runtime, server::Sql as _};
 
 const LOGS: &str = "CREATE SCHEMA pgcapture; CREATE TABLE pgcapture.ddl_logs (id serial PRIMARY KEY, query text, \
      tags text[], activity jsonb, search_path text, role text, statement int)";
@@ -35,9 +33,8 @@ fn the_schema_follows_in_order_with_the_rows() {
         pair.run("CREATE ROLE owner; CREATE SCHEMA shop; GRANT ALL ON SCHEMA shop TO owner; GRANT ALL ON base TO owner")
             .await;
         pair.target
-            .query("CREATE SCHEMA shop; GRANT ALL ON SCHEMA shop TO owner")
-            .await
-            .unwrap();
+            .run("CREATE SCHEMA shop; GRANT ALL ON SCHEMA shop TO owner")
+            .await;
         let applier = pair.apply();
         pair.run("INSERT INTO base SELECT i, i FROM generate_series(1, 5) i")
             .await;
@@ -118,10 +115,8 @@ fn a_statement_that_fails_here_halts_before_its_transaction_or_is_left_out() {
         ))
         .await;
         let applier = pair.apply();
-        let trouble = wait_for(&applier, ApplyState::Halted)
-            .await
-            .trouble
-            .unwrap();
+        let status = wait_for(&applier, ApplyState::Halted).await;
+        let trouble = status.trouble.unwrap();
         assert_eq!(trouble.code, "PGC-A10");
         assert!(
             trouble
@@ -129,7 +124,7 @@ fn a_statement_that_fails_here_halts_before_its_transaction_or_is_left_out() {
                 .contains("ALTER TABLE: relation \"none\" does not exist"),
             "{trouble:?}"
         );
-        let rows = pair.target.query("SELECT id FROM base").await.unwrap();
+        let rows = pair.target.run("SELECT id FROM base").await;
         assert_eq!(rows, [[Some("1".to_owned())]]);
         let mut options = pair.options();
         options.on_conflict = OnConflict::Skip;

@@ -10,7 +10,8 @@ use pgcapture_actors::{
 use pgcapture_engine::copy::{CopyProgress, CopyStep};
 use tokio::sync::watch;
 
-use super::world::{World, column, connect, rows};
+use super::world::{World, rows};
+use crate::support::server::{Address as _, Sql as _};
 
 const LEDGER: &str = "CREATE TABLE ledger (id bigserial PRIMARY KEY, xid bigint DEFAULT txid_current(), note text); \
      INSERT INTO ledger (xid, note) SELECT 0, repeat('x', 500) FROM generate_series(1, 20000); \
@@ -27,13 +28,13 @@ const BEGUN: &str = "SELECT ('x' || encode(substr(data, 18, 4), 'hex'))::bit(32)
 async fn the_copy_holds_exactly_the_transactions_before_its_position() {
     let mut world = World::start(LEDGER).await;
     let slot = "SELECT pg_create_logical_replication_slot('seen', 'pgoutput')";
-    world.shop.query(slot).await.unwrap();
+    world.shop.run(slot).await;
     let is_over = Cell::new(false);
     let writers = join_all((0..4).map(|_| async {
-        let mut writer = connect(&world.server, "shop").await;
+        let mut writer = world.server.connect("shop").await;
         while !is_over.get() {
             let insert = "INSERT INTO ledger (note) VALUES ('new')";
-            writer.query(insert).await.unwrap();
+            writer.run(insert).await;
         }
     }));
     let copies = async {
@@ -50,14 +51,14 @@ async fn the_copy_holds_exactly_the_transactions_before_its_position() {
     let mut last_count = 0;
     for (mut replica, position) in copies {
         let until = position.checkpoint.lsn.0;
-        let before = column(&mut world.shop, &format!("{BEGUN} <= {until}")).await;
+        let before = world.shop.column(&format!("{BEGUN} <= {until}")).await;
         let copied = "SELECT xid FROM ledger WHERE xid > 0";
-        let copied = column(&mut replica, copied).await;
+        let copied = replica.column(copied).await;
         assert!(copied.len() > last_count, "writers were at work");
         last_count = copied.len();
         assert_eq!(BTreeSet::from_iter(copied), BTreeSet::from_iter(before));
         let noted = "SELECT commit - '0/0' FROM pgcapture.sources WHERE id = 'shop'";
-        assert_eq!(column(&mut replica, noted).await, [until.to_string()]);
+        assert_eq!(replica.column(noted).await, [until.to_string()]);
     }
 }
 
@@ -66,7 +67,7 @@ async fn a_copy_that_is_cut_off_at_any_step_is_finished_by_the_next() {
     let mut world = World::start(LEDGER).await;
     let mut replica = world.replica("r").await;
     let theirs = "CREATE TABLE theirs (id int); INSERT INTO theirs VALUES (7)";
-    replica.query(theirs).await.unwrap();
+    replica.run(theirs).await;
     for last in [CopyStep::Schema, CopyStep::Rows, CopyStep::Indexes] {
         let (progress, mut seen) = watch::channel(CopyProgress::default());
         let options = world.options("r");
@@ -76,15 +77,11 @@ async fn a_copy_that_is_cut_off_at_any_step_is_finished_by_the_next() {
             copied = copy(&options, &progress, async |at| Ok(at)) => panic!("{copied:?}"),
         }
     }
-    world
-        .shop
-        .query("DELETE FROM ledger WHERE id < 100")
-        .await
-        .unwrap();
+    world.shop.run("DELETE FROM ledger WHERE id < 100").await;
     // The server notices within a second that nobody waits for the sessions of the last attempt.
     let is_held = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity \
          WHERE application_name = 'pgcapture/copy'";
-    replica.query(is_held).await.unwrap();
+    replica.run(is_held).await;
     world.copy("r").await.unwrap();
     assert_eq!(
         rows(&mut replica, "ledger").await,
@@ -103,7 +100,7 @@ async fn cut_off(options: &CopyOptions, replica: &mut Connection) {
         copied = copy(options, &progress, async |at| Ok(at)) => panic!("{copied:?}"),
     }
     let end = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE application_name = 'pgcapture/copy'";
-    replica.query(end).await.unwrap();
+    replica.run(end).await;
 }
 
 #[tokio::test]
@@ -130,10 +127,10 @@ async fn a_copy_that_goes_on_keeps_the_pieces_that_have_not_changed() {
         ("VACUUM FULL ledger", [false; 4]),
         ("ALTER TABLE ledger DROP note, ADD note text", [false; 4]),
     ] {
-        let before = column(&mut replica, writers).await;
-        world.shop.query(change).await.unwrap();
+        let before = replica.column(writers).await;
+        world.shop.run(change).await;
         cut_off(&options, &mut replica).await;
-        let after = column(&mut replica, writers).await;
+        let after = replica.column(writers).await;
         let same: Vec<_> = before.iter().zip(&after).map(|(a, b)| a == b).collect();
         assert_eq!(same, kept, "{change}");
         assert!(

@@ -1,11 +1,11 @@
 //! Databases that are not copied to, and what is said of them.
 
-use pgcapture_actors::postgres::{Config, copy::look};
+use pgcapture_actors::postgres::copy::look;
 use pgcapture_engine::codes::{apply, initial_copy as codes};
 use pgcapture_world::Server;
 
 use super::world::{World, rows, scope};
-use crate::address::Address as _;
+use crate::support::server::{Address as _, Sql as _};
 
 const SCHEMA: &str = "CREATE TABLE orders (id int PRIMARY KEY); CREATE TABLE lines (id int PRIMARY KEY); \
      INSERT INTO orders VALUES (1); CREATE PUBLICATION p FOR TABLE orders, lines";
@@ -23,7 +23,7 @@ async fn a_table_of_somebody_else_is_never_written() {
     let world = World::start(SCHEMA).await;
     let mut replica = world.replica("r").await;
     let theirs = "CREATE TABLE lines (id int); INSERT INTO lines VALUES (7)";
-    replica.query(theirs).await.unwrap();
+    replica.run(theirs).await;
     let refused = refusals(&world.server, "r").await;
     let [(code, text)] = &refused[..] else {
         panic!("{refused:?}");
@@ -43,7 +43,7 @@ async fn what_cannot_work_is_found_before_anything_is_done() {
         codes::SAME_DATABASE.code
     );
     let latin = "CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0";
-    world.shop.query(latin).await.unwrap();
+    world.shop.run(latin).await;
     assert_eq!(
         refusals(&world.server, "latin").await[0].0,
         codes::ENCODING.code
@@ -58,20 +58,15 @@ async fn what_cannot_work_is_found_before_anything_is_done() {
         "a copy that is finished is not made again"
     );
     let weak = "CREATE ROLE weak LOGIN; GRANT CREATE ON DATABASE latin TO weak";
-    world.shop.query(weak).await.unwrap();
+    world.shop.run(weak).await;
     let _other = world.replica("other").await;
-    let config = world.server.url("other").replace("postgres@", "weak@");
-    let found = look(
-        &world.server.config("shop"),
-        &Config::parse(&config).unwrap(),
-        &scope(),
-    )
-    .await;
+    let weak = world.server.config_as("weak", "other");
+    let found = look(&world.server.config("shop"), &weak, &scope()).await;
     let found = found.unwrap().into_iter();
     let found: Vec<_> = found.filter_map(|it| Some(it.explanation?.code)).collect();
     assert!(found.contains(&codes::NOT_WRITABLE.code), "{found:?}");
     assert!(found.contains(&apply::NO_RIGHT.code), "{found:?}");
-    world.shop.query("DROP PUBLICATION p").await.unwrap();
+    world.shop.run("DROP PUBLICATION p").await;
     let refused = refusals(&world.server, "r").await;
     assert_eq!(refused[0].0, codes::NOTHING_TO_COPY.code);
 }

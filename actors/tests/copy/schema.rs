@@ -3,7 +3,8 @@
 use pgcapture_engine::table_pattern::TablePattern;
 use tokio::sync::watch;
 
-use super::world::{World, column, rows};
+use super::world::{World, rows};
+use crate::support::server::Sql as _;
 
 const SCHEMA: &str = "\
     CREATE SCHEMA app; CREATE TYPE app.mood AS ENUM ('ok', 'sad'); \
@@ -46,20 +47,17 @@ async fn tables_come_with_what_they_need_and_nothing_else() {
     }
     let relations = "SELECT relname FROM pg_class WHERE relnamespace IN \
          ('public'::regnamespace, 'app'::regnamespace) AND relname NOT IN ('secret', 'seen') ORDER BY 1";
-    let expected = column(&mut world.shop, relations).await;
-    assert_eq!(column(&mut replica, relations).await, expected);
-    assert_eq!(
-        column(&mut replica, "SELECT to_regclass('secret')").await,
-        [""]
-    );
+    let expected = world.shop.column(relations).await;
+    assert_eq!(replica.column(relations).await, expected);
+    assert_eq!(replica.column("SELECT to_regclass('secret')").await, [""]);
     let constraints = "SELECT conname || pg_get_constraintdef(oid) FROM pg_constraint \
          WHERE conrelid IS DISTINCT FROM to_regclass('secret') AND connamespace <> 'pg_catalog'::regnamespace \
          AND connamespace <> 'information_schema'::regnamespace AND connamespace::regnamespace::text <> 'pgcapture' \
          ORDER BY 1";
-    let expected = column(&mut world.shop, constraints).await;
-    assert_eq!(column(&mut replica, constraints).await, expected);
+    let expected = world.shop.column(constraints).await;
+    assert_eq!(replica.column(constraints).await, expected);
     let next = "INSERT INTO lines (order_id) VALUES (1) RETURNING id";
-    assert_eq!(column(&mut replica, next).await, ["51"], "sequences go on");
+    assert_eq!(replica.column(next).await, ["51"], "sequences go on");
 }
 
 #[tokio::test]
@@ -73,7 +71,7 @@ async fn only_wanted_tables_come_and_partitions_with_their_root() {
     copied.await.unwrap();
     let made = "SELECT relname FROM pg_class WHERE relkind IN ('r', 'p') \
          AND relnamespace = 'public'::regnamespace ORDER BY 1";
-    let made = column(&mut replica, made).await;
+    let made = replica.column(made).await;
     assert_eq!(made, ["events", "events_1", "events_2"]);
     assert_eq!(rows(&mut replica, "events").await.len(), 400);
 }

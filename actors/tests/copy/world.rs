@@ -2,13 +2,13 @@
 
 use pgcapture_actors::{
     copy::{CopyError, CopyOptions, Scope, copy},
-    postgres::{Connection, Replication, apply::position::Position},
+    postgres::{Connection, apply::position::Position},
 };
 use pgcapture_engine::copy::CopyProgress;
 use pgcapture_world::Server;
 use tokio::sync::watch;
 
-use crate::address::Address as _;
+use crate::support::server::{Address as _, Sql as _};
 
 pub(crate) struct World {
     pub(crate) server: Server,
@@ -17,21 +17,18 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) async fn start(schema: &str) -> Self {
-        let server = Server::start().await;
-        let server = server.unwrap();
-        let mut admin = connect(&server, "postgres").await;
-        admin.query("CREATE DATABASE shop").await.unwrap();
-        let mut shop = connect(&server, "shop").await;
-        shop.query(schema).await.unwrap();
+        let server = Server::start().await.unwrap();
+        server.sql("CREATE DATABASE shop").await.unwrap();
+        let mut shop = server.connect("shop").await;
+        shop.run(schema).await;
         Self { server, shop }
     }
 
     /// Makes an empty database.
     pub(crate) async fn replica(&self, name: &str) -> Connection {
-        let mut admin = connect(&self.server, "postgres").await;
         let create = format!("CREATE DATABASE {name}");
-        admin.query(&create).await.unwrap();
-        connect(&self.server, name).await
+        self.server.sql(&create).await.unwrap();
+        self.server.connect(name).await
     }
 
     pub(crate) fn options(&self, replica: &str) -> CopyOptions {
@@ -58,24 +55,8 @@ pub(crate) fn scope() -> Scope {
     }
 }
 
-pub(crate) async fn connect(server: &Server, database: &str) -> Connection {
-    let config = server.config(database);
-    let connection = Connection::connect(&config, Replication::Off).await;
-    connection.unwrap()
-}
-
-/// Returns the first column.
-pub(crate) async fn column(connection: &mut Connection, sql: &str) -> Vec<String> {
-    let rows = connection.query(sql).await.unwrap();
-    let values = rows.into_iter().map(|mut row| row.swap_remove(0));
-    values.map(Option::unwrap_or_default).collect()
-}
-
 /// Returns every row of a table as text, sorted.
 pub(crate) async fn rows(connection: &mut Connection, table: &str) -> Vec<String> {
-    column(
-        connection,
-        &format!("SELECT t::text FROM {table} t ORDER BY 1"),
-    )
-    .await
+    let sql = format!("SELECT t::text FROM {table} t ORDER BY 1");
+    connection.column(&sql).await
 }

@@ -2,15 +2,12 @@
 
 use pgcapture_actors::{
     dump::RangeRemedy,
-    postgres::{
-        Connection, Replication,
-        dump::{Replica, ReplicaKind, ReplicaOptions},
-    },
+    postgres::dump::{Replica, ReplicaKind, ReplicaOptions},
 };
 use pgcapture_proto::pgcapture::{Change, field::Value};
 
-use crate::address::Address as _;
-use crate::world::{World, read, rest, table, whole};
+use super::world::{World, read, rest, table, whole};
+use crate::support::server::{Address as _, Sql as _, connect};
 
 /// A database of its own with one table of all that is published.
 async fn replica(world: &mut World, encoding: &str, setup: &str) -> Replica {
@@ -19,13 +16,9 @@ async fn replica(world: &mut World, encoding: &str, setup: &str) -> Replica {
     );
     world.run(&[&create]).await;
     let config = world.source.config("odd");
-    let mut sql = Connection::connect(&config, Replication::Off)
-        .await
-        .unwrap();
-    sql.query("CREATE PUBLICATION p FOR ALL TABLES")
-        .await
-        .unwrap();
-    sql.query(setup).await.unwrap();
+    let mut sql = connect(&config).await;
+    sql.run("CREATE PUBLICATION p FOR ALL TABLES").await;
+    sql.run(setup).await;
     let options = world.options(ReplicaKind::Source).await;
     Replica::new(ReplicaOptions { config, ..options })
 }
@@ -41,7 +34,7 @@ fn binary(bytes: impl AsRef<[u8]>) -> Option<Value> {
 
 #[tokio::test]
 async fn a_text_without_translation_costs_one_more_try() {
-    let mut world = World::start(&[]).await;
+    let mut world = World::of(&[]).await;
     let setup = "CREATE DOMAIN label AS text; CREATE TABLE \"Größe\" (\"Maß\" label, a text[]); \
                  INSERT INTO \"Größe\" VALUES ('é', NULL), (E'\\x81', '{ö}')";
     let replica = replica(&mut world, "WIN1252", setup).await;
@@ -60,7 +53,7 @@ async fn a_text_without_translation_costs_one_more_try() {
 
 #[tokio::test]
 async fn texts_without_encoding_come_as_their_bytes() {
-    let mut world = World::start(&[]).await;
+    let mut world = World::of(&[]).await;
     // An array of a type without binary form is text; that text is no UTF-8 here.
     let setup = "CREATE TABLE t (v text, who aclitem[], n int); \
                  DO $$ BEGIN EXECUTE format('CREATE ROLE %I', E'\\xe9'); END $$; \

@@ -8,8 +8,8 @@ use pgcapture_actors::{
 };
 use pgcapture_world::{Server, Stop};
 
-use crate::address::Address as _;
-use crate::world::{V15, World, connect, in_steps, pages, read, read_again, rest, table, whole};
+use super::world::{World, in_steps, names, pages, plan, read, read_again, rest, table, whole};
+use crate::support::server::{Address as _, Sql as _, V15};
 
 /// 60 MiB: more than fits into the buffers between the server and us.
 const LARGE: &[&str] = &[
@@ -23,6 +23,9 @@ const SMALL: &[&str] = &[
     "INSERT INTO t VALUES (1, 'one'), (2, 'two')",
     "CREATE PUBLICATION p FOR TABLE t",
 ];
+
+/// Replay hardly waits for a query that is in its way.
+const HASTY_REPLAY: &[(&str, &str)] = &[("max_standby_streaming_delay", "10ms")];
 
 fn assert_is(error: ReadError, code: &str, remedy: RangeRemedy) {
     assert_eq!(error.explanation().code, code, "{}", error.what());
@@ -75,16 +78,16 @@ async fn catch_up_watched(world: &World, replica: &Replica) {
 /// somebody read on.
 #[tokio::test]
 async fn replay_does_not_wait_for_a_reader_that_stands_still() {
-    let mut world = World::with_standby(&[("max_standby_streaming_delay", "10ms")]).await;
-    world
-        .run(&[
+    let mut world = World::with_standby_settings(
+        HASTY_REPLAY,
+        &[
             "CREATE TABLE t (id int PRIMARY KEY, v text)",
             "ALTER TABLE t ALTER v SET STORAGE EXTERNAL",
             "INSERT INTO t SELECT i, repeat('x', 30000000) FROM generate_series(1, 3) i",
             "CREATE PUBLICATION p FOR TABLE t",
-        ])
-        .await;
-    world.catch_up().await;
+        ],
+    )
+    .await;
     let mut options = world.options(ReplicaKind::Standby).await;
     options.limits.row_bytes_max = 64 << 20;
     let replica = Replica::new(options);
@@ -98,9 +101,7 @@ async fn replay_does_not_wait_for_a_reader_that_stands_still() {
 
 #[tokio::test]
 async fn a_conflict_with_replay_ends_the_range() {
-    let mut world = World::with_standby(&[("max_standby_streaming_delay", "10ms")]).await;
-    world.run(LARGE).await;
-    world.catch_up().await;
+    let mut world = World::with_standby_settings(HASTY_REPLAY, LARGE).await;
     let replica = world.replica(ReplicaKind::Standby).await;
     let t = table(&replica, "t").await;
     let mut readers = both_begun(&replica, &whole(&t)).await;
@@ -128,8 +129,7 @@ async fn a_conflict_with_replay_ends_the_range() {
 
 #[tokio::test]
 async fn a_cancelled_or_ended_statement_ends_the_range() {
-    let mut world = World::start(&[]).await;
-    world.run(LARGE).await;
+    let mut world = World::of(LARGE).await;
     // A default of the role is none for us.
     world
         .run(&["ALTER ROLE postgres SET statement_timeout = '1ms'"])
@@ -146,66 +146,41 @@ async fn a_cancelled_or_ended_statement_ends_the_range() {
         let mut reader = replica.open(request).await.unwrap();
         assert!(reader.next().await.unwrap().is_some());
         world.run(&[&format!("SELECT {how}(pid) {ours}")]).await;
-        assert_is(
-            rest(&mut reader).await.unwrap_err(),
-            code,
-            RangeRemedy::Retry,
-        );
+        let error = rest(&mut reader).await.unwrap_err();
+        assert_is(error, code, RangeRemedy::Retry);
     }
 }
 
 #[tokio::test]
 async fn a_standby_that_is_killed_ends_the_range_and_serves_the_next_when_it_is_back() {
-    let mut world = World::with_standby(&[]).await;
-    world.run(LARGE).await;
-    world.catch_up().await;
+    let mut world = World::with_standby(LARGE).await;
     let replica = world.replica(ReplicaKind::Standby).await;
-    let position = crate::world::plan(&replica, "t").await.position;
+    let position = plan(&replica, "t").await.position;
     let t = table(&replica, "t").await;
     read(&replica, pages(&t, 0, 0)).await.unwrap();
     let mut reader = replica.open(whole(&t)).await.unwrap();
     assert!(reader.next().await.unwrap().is_some());
-    world
-        .standby
-        .as_mut()
-        .unwrap()
-        .stop(Stop::Immediate)
-        .await
-        .unwrap();
-    assert_is(
-        rest(&mut reader).await.unwrap_err(),
-        "PGC-E31",
-        RangeRemedy::Retry,
-    );
+    world.standby_mut().stop(Stop::Immediate).await.unwrap();
+    let error = rest(&mut reader).await.unwrap_err();
+    assert_is(error, "PGC-E31", RangeRemedy::Retry);
     fails(&replica, &whole(&t), "PGC-E20", RangeRemedy::Retry).await;
-    assert_is(
-        replica.health().await.unwrap_err(),
-        "PGC-E20",
-        RangeRemedy::Retry,
-    );
-    world.standby.as_mut().unwrap().start_again().await.unwrap();
+    let error = replica.health().await.unwrap_err();
+    assert_is(error, "PGC-E20", RangeRemedy::Retry);
+    world.standby_mut().start_again().await.unwrap();
     // It serves queries again before it has replayed what it had.
     let mut request = whole(&t);
     request.at_least = position.at;
     let count = async || read(&replica, request.clone()).await.unwrap().len();
     assert_eq!(count().await, 1_000);
     // A session that went stale while it was idle is replaced.
-    world
-        .standby
-        .as_mut()
-        .unwrap()
-        .restart(Stop::Fast)
-        .await
-        .unwrap();
+    world.standby_mut().restart(Stop::Fast).await.unwrap();
     assert_eq!(count().await, 1_000);
     replica.health().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_promoted_standby_is_read_no_more() {
-    let mut world = World::with_standby(&[]).await;
-    world.run(SMALL).await;
-    world.catch_up().await;
+    let mut world = World::with_standby(SMALL).await;
     let replica = world.replica(ReplicaKind::Standby).await;
     let request = whole(&table(&replica, "t").await);
     assert_eq!(read(&replica, request.clone()).await.unwrap().len(), 2);
@@ -225,24 +200,17 @@ async fn a_promoted_standby_is_read_no_more() {
 
 #[tokio::test]
 async fn a_server_that_is_no_replica_of_the_source_is_refused() {
-    let mut world = World::with_standby(&[]).await;
-    world.run(SMALL).await;
+    let mut world = World::with_standby(SMALL).await;
     let other = Server::start().await.unwrap();
     let mut options = world.options(ReplicaKind::Standby).await;
     options.config = other.config("postgres");
     let replica = Replica::new(options.clone());
-    assert_is(
-        replica.check().await.unwrap_err(),
-        "PGC-E22",
-        RangeRemedy::Retry,
-    );
-    assert_is(
-        replica.plan(&[]).await.unwrap_err(),
-        "PGC-E22",
-        RangeRemedy::Retry,
-    );
+    let error = replica.check().await.unwrap_err();
+    assert_is(error, "PGC-E22", RangeRemedy::Retry);
+    let error = replica.plan(&[]).await.unwrap_err();
+    assert_is(error, "PGC-E22", RangeRemedy::Retry);
     let subscribe = "CREATE SUBSCRIPTION s CONNECTION '' PUBLICATION p WITH (connect = false)";
-    connect(&other).await.query(subscribe).await.unwrap();
+    other.connect("postgres").await.run(subscribe).await;
     let error = replica.check().await.unwrap_err();
     assert!(error.is_about_replica());
     assert_is(error, "PGC-E35", RangeRemedy::Retry);
@@ -305,8 +273,7 @@ const CHANGES: &[(&str, &str, &str, RangeRemedy)] = &[
 
 #[tokio::test]
 async fn a_table_that_changed_since_the_plan_is_planned_anew_or_fails() {
-    let mut world = World::with_standby(&[]).await;
-    world.run(SMALL).await;
+    let mut world = World::with_standby(SMALL).await;
     world
         .run(&[
             "CREATE TABLE root (id int, v text) PARTITION BY LIST (id)",
@@ -335,32 +302,24 @@ async fn change(world: &mut World, sql: &str) {
 
 #[tokio::test]
 async fn a_column_that_was_added_is_there_and_a_dropped_one_is_not() {
-    let mut world = World::start(&[]).await;
-    world.run(SMALL).await;
+    let mut world = World::of(SMALL).await;
     let replica = world.replica(ReplicaKind::Source).await;
     let request = whole(&table(&replica, "t").await);
     world
         .run(&["ALTER TABLE t ADD w int DEFAULT 7", "ALTER TABLE t DROP v"])
         .await;
     let rows = read(&replica, request).await.unwrap();
-    let names: Vec<_> = rows[0]
-        .new
-        .iter()
-        .map(|field| field.name.as_str())
-        .collect();
-    assert_eq!(names, ["id", "w"]);
+    assert_eq!(names(&rows[0]), ["id", "w"]);
 }
 
 #[tokio::test]
 async fn a_locked_table_is_waited_for_and_given_up_in_time() {
-    let mut world = World::with_standby(&[]).await;
-    world.run(SMALL).await;
-    world.catch_up().await;
-    let mut holder = connect(&world.source).await;
+    let mut world = World::with_standby(SMALL).await;
+    let mut holder = world.source.connect("postgres").await;
     for kind in [ReplicaKind::Source, ReplicaKind::Standby] {
         let replica = world.replica(kind).await;
         let request = whole(&table(&replica, "t").await);
-        holder.query("BEGIN; LOCK TABLE t").await.unwrap();
+        holder.run("BEGIN; LOCK TABLE t").await;
         world
             .run(&["CREATE TABLE IF NOT EXISTS noise (id int)"])
             .await;
@@ -372,7 +331,7 @@ async fn a_locked_table_is_waited_for_and_given_up_in_time() {
             "{}",
             error.what()
         );
-        holder.query("ROLLBACK").await.unwrap();
+        holder.run("ROLLBACK").await;
         world.catch_up().await;
         assert_eq!(read_again(&impatient, &request).await.len(), 2);
         assert_eq!(read(&replica, request).await.unwrap().len(), 2);
@@ -381,14 +340,12 @@ async fn a_locked_table_is_waited_for_and_given_up_in_time() {
 
 #[tokio::test]
 async fn rights_that_are_missing_have_a_name_each() {
-    let mut world = World::start(&[("max_replication_slots", "1")]).await;
-    world.run(SMALL).await;
+    let mut world = World::with_settings(&[("max_replication_slots", "1")], SMALL).await;
     world.run(&["CREATE ROLE reader LOGIN REPLICATION"]).await;
     let mut options = world.options(ReplicaKind::Source).await;
-    let url = world.source.url("postgres").replace("postgres@", "reader@");
-    options.config = pgcapture_actors::postgres::Config::parse(&url).unwrap();
+    options.config = world.source.config_as("reader", "postgres");
     let replica = Replica::new(options);
-    let plan = crate::world::plan(&replica, "t").await;
+    let plan = plan(&replica, "t").await;
     assert_eq!(plan.problems[0].error.explanation().code, "PGC-E28");
     let owner = world.replica(ReplicaKind::Source).await;
     let request = whole(&table(&owner, "t").await);
@@ -412,7 +369,7 @@ async fn rights_that_are_missing_have_a_name_each() {
 
 #[tokio::test]
 async fn a_row_that_cannot_be_read_fails_the_table_with_the_servers_words() {
-    let mut world = World::start(&[]).await;
+    let mut world = World::of(&[]).await;
     if world.sql.server_version() < V15 {
         return;
     }

@@ -2,7 +2,8 @@
 
 use pgcapture_actors::postgres::dump::ReplicaKind;
 
-use crate::world::World;
+use super::world::{World, plan};
+use crate::support::server::{Address as _, Sql as _};
 
 const TABLES: &[&str] = &[
     "CREATE EXTENSION IF NOT EXISTS postgres_fdw",
@@ -30,8 +31,7 @@ const TABLES: &[&str] = &[
 
 #[tokio::test]
 async fn names_and_patterns_lead_to_heaps_under_their_labels() {
-    let mut world = World::with_standby(&[]).await;
-    world.run(TABLES).await;
+    let mut world = World::with_standby(TABLES).await;
     for via_root in [false, true] {
         let set = format!("ALTER PUBLICATION p SET (publish_via_partition_root = {via_root})");
         world.run(&[&set]).await;
@@ -73,7 +73,7 @@ async fn names_and_patterns_lead_to_heaps_under_their_labels() {
                 "public.T x"
             ]
         );
-        let plan = crate::world::plan(&replica, "root").await;
+        let plan = plan(&replica, "root").await;
         let label = if via_root {
             "public.root"
         } else {
@@ -85,18 +85,16 @@ async fn names_and_patterns_lead_to_heaps_under_their_labels() {
 
 #[tokio::test]
 async fn tables_are_measured_and_the_moment_is_told() {
-    let mut world = World::with_standby(&[]).await;
-    world.run(TABLES).await;
-    world.catch_up().await;
+    let mut world = World::with_standby(TABLES).await;
     for kind in [ReplicaKind::Source, ReplicaKind::Standby] {
         let replica = world.replica(kind).await;
-        let plan = crate::world::plan(&replica, "public.t").await;
+        let plan = plan(&replica, "public.t").await;
         let t = &plan.tables[0];
-        let pages = world.value("SELECT pg_relation_size('t') / 8192").await;
+        let pages = world.sql.value("SELECT pg_relation_size('t') / 8192").await;
         assert_eq!(t.page_count.to_string(), pages);
         assert_eq!(
             t.byte_count.to_string(),
-            world.value("SELECT pg_table_size('t')").await
+            world.sql.value("SELECT pg_table_size('t')").await
         );
         assert_eq!(
             (t.row_estimate, t.has_toast, plan.page_bytes),
@@ -104,7 +102,7 @@ async fn tables_are_measured_and_the_moment_is_told() {
         );
         assert_eq!(
             t.heap.oid.to_string(),
-            world.value("SELECT 't'::regclass::oid").await
+            world.sql.value("SELECT 't'::regclass::oid").await
         );
         assert!(plan.position.since_xid > 700);
         assert!(plan.position.at <= world.insert_lsn().await);
@@ -120,8 +118,7 @@ async fn tables_are_measured_and_the_moment_is_told() {
 
 #[tokio::test]
 async fn what_cannot_be_dumped_is_told_apart() {
-    let mut world = World::start(&[]).await;
-    world.run(TABLES).await;
+    let mut world = World::of(TABLES).await;
     world.run(&["CREATE TEMPORARY TABLE temp (id int)"]).await;
     let replica = world.replica(ReplicaKind::Source).await;
     for (name, code, word) in [
@@ -151,11 +148,10 @@ async fn what_cannot_be_dumped_is_told_apart() {
 
 #[tokio::test]
 async fn waiting_and_long_statements_of_others_are_seen() {
-    let mut world = World::start(&[]).await;
-    world.run(TABLES).await;
+    let mut world = World::of(TABLES).await;
     let replica = world.replica(ReplicaKind::Source).await;
     world.run(&["BEGIN", "LOCK TABLE t"]).await;
-    let mut waits = crate::world::connect(&world.source).await;
+    let mut waits = world.source.connect("postgres").await;
     let waiting = waits.query("SELECT FROM t");
     let look = async {
         loop {

@@ -10,37 +10,32 @@ use std::{
 
 use pgcapture_actors::{
     postgres::{
-        SlotCopy, SlotCopyOptions, catalog,
+        catalog,
         dump::{Place, ReadError, ReplicaKind},
     },
     supervise::{self, Task, TaskKind},
 };
-use pgcapture_engine::{
-    decoder::{Decoder, DecoderOptions},
-    lsn::Lsn,
-};
-use pgcapture_proto::pgcapture::{Message, field::Value, message::Type};
-use prost::Message as _;
+use pgcapture_engine::lsn::Lsn;
 
-use crate::address::Address as _;
-use crate::world::{World, changes_in, connect, read_again, table, whole};
+use super::world::{World, changes_in, number, read_again, rest, table, whole};
+use crate::support::server::{Address as _, Sql as _, connect};
 
 const WRITERS: i32 = 6;
+
+const EMPTY: &[&str] = &[
+    "CREATE TABLE t (id int)",
+    "CREATE PUBLICATION p FOR TABLE t",
+];
 
 /// Each writer counts up its own row, one transaction a step.
 fn write(world: &World, stop: &Arc<AtomicBool>) -> Vec<Task<()>> {
     let start = |id: i32| {
         let (stop, config) = (Arc::clone(stop), world.source.config("postgres"));
         supervise::spawn(TaskKind::Tool, "writer", async move {
-            let mut sql = pgcapture_actors::postgres::Connection::connect(
-                &config,
-                pgcapture_actors::postgres::Replication::Off,
-            )
-            .await
-            .unwrap();
+            let mut sql = connect(&config).await;
             let statement = format!("UPDATE t SET n = n + 1 WHERE id = {id}");
             while !stop.load(Ordering::Relaxed) {
-                sql.query(&statement).await.unwrap();
+                sql.run(&statement).await;
             }
         })
     };
@@ -49,51 +44,20 @@ fn write(world: &World, stop: &Arc<AtomicBool>) -> Vec<Task<()>> {
 
 /// The commits of each row, in order, from the slot.
 async fn commits(world: &mut World) -> BTreeMap<i32, Vec<Lsn>> {
-    let end = world.insert_lsn().await;
-    let config = world.source.config("postgres");
-    let mut copy = SlotCopy::open(&config, SlotCopyOptions::new("s", "p"))
-        .await
-        .unwrap();
-    let mut chunk = copy.chunk(end).await.unwrap();
-    let options = DecoderOptions {
-        row_bytes_max: 1 << 20,
-    };
-    let mut decoder = Decoder::new(options, None, Lsn::ZERO);
     let mut commits: BTreeMap<i32, Vec<Lsn>> = BTreeMap::new();
-    while let Some(rows) = chunk.receive().await.unwrap() {
-        for row in rows {
-            decoder.decode(row.payload).unwrap();
-        }
-    }
-    for entry in &decoder.take().unwrap() {
-        let entry = entry.unwrap();
-        let message = Message::decode(entry.payload).unwrap();
-        if let Some(Type::Change(change)) = message.r#type {
-            commits
-                .entry(number(&change.new[0]))
-                .or_default()
-                .push(entry.checkpoint.lsn);
-        }
+    for (lsn, change) in world.changes(true, None).await {
+        commits.entry(number(&change.new[0])).or_default().push(lsn);
     }
     commits
 }
 
-fn number(field: &pgcapture_proto::pgcapture::Field) -> i32 {
-    let Some(Value::Binary(bytes)) = &field.value else {
-        panic!("{field:?} is no number");
-    };
-    i32::from_be_bytes(bytes[..].try_into().unwrap())
-}
-
 async fn is_a_prefix(kind: ReplicaKind, reads: usize) {
-    let mut world = World::with_standby(&[]).await;
-    world
-        .run(&[
-            "CREATE TABLE t (id int PRIMARY KEY, n int)",
-            "INSERT INTO t SELECT i, 0 FROM generate_series(0, 5) i",
-            "CREATE PUBLICATION p FOR TABLE t",
-        ])
-        .await;
+    let mut world = World::with_standby(&[
+        "CREATE TABLE t (id int PRIMARY KEY, n int)",
+        "INSERT INTO t SELECT i, 0 FROM generate_series(0, 5) i",
+        "CREATE PUBLICATION p FOR TABLE t",
+    ])
+    .await;
     catalog::create_slot(&mut world.sql, "s").await.unwrap();
     world.catch_up().await;
     let replica = world.replica(kind).await;
@@ -153,14 +117,7 @@ async fn rows_of_a_standby_are_a_prefix_of_the_stream() {
 /// What was received and not replayed may be half applied: nobody can tell from outside.
 #[tokio::test]
 async fn a_place_is_sure_only_while_nothing_more_was_received() {
-    let mut world = World::with_standby(&[]).await;
-    world
-        .run(&[
-            "CREATE TABLE t (id int)",
-            "CREATE PUBLICATION p FOR TABLE t",
-        ])
-        .await;
-    world.catch_up().await;
+    let mut world = World::with_standby(EMPTY).await;
     let replica = world.replica(ReplicaKind::Standby).await;
     let request = whole(&table(&replica, "t").await);
     let idle = replica.open(request.clone()).await.unwrap();
@@ -169,11 +126,8 @@ async fn a_place_is_sure_only_while_nothing_more_was_received() {
     world.standby().pause_replay().await.unwrap();
     world.run(&["INSERT INTO t VALUES (1)"]).await;
     let sent = world.insert_lsn().await;
-    let mut standby = connect(world.standby()).await;
     let question = format!("SELECT pg_last_wal_receive_lsn() >= '{sent}'");
-    while standby.query(&question).await.unwrap()[0][0].as_deref() != Some("t") {
-        tokio::task::yield_now().await;
-    }
+    world.standby().until(&question, "t").await.unwrap();
     let behind = replica.open(request).await.unwrap();
     assert_eq!(behind.place(), Place::Probable);
     assert!(behind.snapshot_tries() > 1);
@@ -186,14 +140,7 @@ async fn rows_of_the_source_are_a_prefix_of_the_stream() {
 
 #[tokio::test]
 async fn a_range_waits_for_a_standby_that_is_behind_and_gives_up_in_time() {
-    let mut world = World::with_standby(&[]).await;
-    world
-        .run(&[
-            "CREATE TABLE t (id int)",
-            "CREATE PUBLICATION p FOR TABLE t",
-        ])
-        .await;
-    world.catch_up().await;
+    let mut world = World::with_standby(EMPTY).await;
     let replica = world.replica(ReplicaKind::Standby).await;
     let mut request = whole(&table(&replica, "t").await);
     world.standby().pause_replay().await.unwrap();
@@ -219,43 +166,34 @@ async fn a_range_waits_for_a_standby_that_is_behind_and_gives_up_in_time() {
     resumed.unwrap();
     let mut reader = opened.unwrap();
     assert!(reader.at() >= request.at_least && reader.place() == Place::Exact);
-    assert_eq!(crate::world::rest(&mut reader).await.unwrap().len(), 1);
+    assert_eq!(rest(&mut reader).await.unwrap().len(), 1);
 }
 
 #[tokio::test]
 async fn an_open_transaction_holds_up_the_source_and_is_named() {
-    let mut world = World::start(&[("max_prepared_transactions", "2")]).await;
-    world
-        .run(&[
-            "CREATE TABLE t (id int)",
-            "CREATE PUBLICATION p FOR TABLE t",
-        ])
-        .await;
+    let mut world = World::with_settings(&[("max_prepared_transactions", "2")], EMPTY).await;
     let replica = world.replica(ReplicaKind::Source).await;
     let request = whole(&table(&replica, "t").await);
-    let mut open = connect(&world.source).await;
-    open.query("BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
+    let mut open = world.source.connect("postgres").await;
+    open.run("BEGIN; INSERT INTO t VALUES (1)").await;
     let impatient = world.impatient(ReplicaKind::Source).await;
     let error = impatient.open(request.clone()).await.unwrap_err();
     assert_eq!(error.explanation().code, "PGC-E32", "{error}");
     let pid = open.backend_pid().to_string();
     assert!(error.to_string().contains(&pid), "{error} names {pid}");
     // Reading does not wait for those who write nothing.
-    open.query("COMMIT; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT * FROM t")
-        .await
-        .unwrap();
+    open.run("COMMIT; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT * FROM t")
+        .await;
     assert_eq!(read_again(&impatient, &request).await.len(), 1);
-    open.query("COMMIT; BEGIN; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'two'")
-        .await
-        .unwrap();
+    open.run("COMMIT; BEGIN; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'two'")
+        .await;
     let error = impatient.open(request.clone()).await.unwrap_err();
     assert!(error.to_string().contains("\"two\""), "{error}");
-    open.query("COMMIT PREPARED 'two'").await.unwrap();
+    open.run("COMMIT PREPARED 'two'").await;
     assert_eq!(read_again(&impatient, &request).await.len(), 2);
     // The slots went with their sessions.
-    while world
-        .value("SELECT count(*) FROM pg_replication_slots")
-        .await
-        != "0"
-    {}
+    world
+        .sql
+        .until("SELECT count(*) FROM pg_replication_slots", "0")
+        .await;
 }

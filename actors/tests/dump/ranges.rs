@@ -5,8 +5,10 @@ use std::time::Duration;
 use pgcapture_actors::postgres::dump::{ReadError, Replica, ReplicaKind};
 use pgcapture_engine::dump::{Extent, PageRange};
 
-use crate::world::{
-    V15, World, connect, in_steps, numbers, pages, read, request, rest, table, whole,
+use super::world::{World, in_steps, numbers, pages, plan, read, request, rest, table, whole};
+use crate::support::{
+    process::test_alone,
+    server::{Address as _, Sql as _, V15},
 };
 
 const TABLE: &[&str] = &[
@@ -18,8 +20,7 @@ const TABLE: &[&str] = &[
 
 #[tokio::test]
 async fn ranges_side_by_side_have_every_row_once() {
-    let mut world = World::with_standby(&[]).await;
-    world.run(TABLE).await;
+    let mut world = World::with_standby(TABLE).await;
     world.run(&["DELETE FROM t WHERE id % 10 = 0"]).await;
     world.catch_up().await;
     for kind in [ReplicaKind::Source, ReplicaKind::Standby] {
@@ -54,8 +55,7 @@ async fn ranges_side_by_side_have_every_row_once() {
 
 #[tokio::test]
 async fn a_range_beyond_the_end_backwards_or_of_an_empty_table_is_whole_and_empty() {
-    let mut world = World::start(&[]).await;
-    world.run(TABLE).await;
+    let mut world = World::of(TABLE).await;
     world
         .run(&["CREATE TABLE e (id int)", "ALTER PUBLICATION p ADD TABLE e"])
         .await;
@@ -78,25 +78,21 @@ async fn a_range_beyond_the_end_backwards_or_of_an_empty_table_is_whole_and_empt
 
 #[tokio::test]
 async fn a_sweep_has_what_was_written_since_the_plan_wherever_it_lies() {
-    let mut world = World::with_standby(&[]).await;
-    world.run(TABLE).await;
+    let mut world = World::with_standby(TABLE).await;
     world.run(&["VACUUM FREEZE t"]).await;
     // Open while the dump is planned: its number is older than those of transactions before.
-    let mut open = crate::world::connect(&world.source).await;
-    open.query("BEGIN; INSERT INTO t VALUES (9001, 'open')")
-        .await
-        .unwrap();
+    let mut open = world.source.connect("postgres").await;
+    open.run("BEGIN; INSERT INTO t VALUES (9001, 'open')").await;
     world.run(&["INSERT INTO t VALUES (9000, 'before')"]).await;
     world.catch_up().await;
     let replica = world.replica(ReplicaKind::Standby).await;
-    let position = crate::world::plan(&replica, "t").await.position;
+    let position = plan(&replica, "t").await.position;
     let t = table(&replica, "t").await;
-    open.query(
+    open.run(
         "SAVEPOINT a; INSERT INTO t VALUES (9002, 'sub'); SAVEPOINT b; \
          UPDATE t SET v = 'moved' WHERE id = 7; COMMIT",
     )
-    .await
-    .unwrap();
+    .await;
     world
         .run(&[
             "DELETE FROM t WHERE id = 8",
@@ -116,13 +112,12 @@ async fn a_sweep_has_what_was_written_since_the_plan_wherever_it_lies() {
 
 #[tokio::test]
 async fn a_sweep_whose_start_is_beyond_comparison_reads_everything() {
-    let mut world = World::start(&[]).await;
-    world.run(TABLE).await;
+    let mut world = World::of(TABLE).await;
     let replica = world.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;
     // Beyond 2^31 transactions a number seems to be ahead.
-    let now: u32 = world.value("SELECT txid_current()").await.parse().unwrap();
-    let since_xid = now + 1_000;
+    let now = world.sql.value("SELECT txid_current()").await;
+    let since_xid = now.parse::<u32>().unwrap() + 1_000;
     let rows = read(&replica, request(&t, Extent::Sweep { since_xid }))
         .await
         .unwrap();
@@ -131,8 +126,7 @@ async fn a_sweep_whose_start_is_beyond_comparison_reads_everything() {
 
 #[tokio::test]
 async fn only_the_pages_of_a_range_are_read() {
-    let mut world = World::start(&[]).await;
-    world.run(TABLE).await;
+    let mut world = World::of(TABLE).await;
     let replica = world.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;
     let fetched = "SELECT heap_blks_read + heap_blks_hit FROM pg_statio_user_tables \
@@ -143,14 +137,14 @@ async fn only_the_pages_of_a_range_are_read() {
         begin_counters_anew(&mut world).await;
     }
     for request in [pages(&t, 10, 19), in_steps(pages(&t, 20, 29))] {
-        let before: u32 = world.value(fetched).await.parse().unwrap();
+        let before: u32 = world.sql.value(fetched).await.parse().unwrap();
         let mut reader = replica.open(request).await.unwrap();
         rest(&mut reader).await.unwrap();
         replica.close_idle();
         let mut after = before;
         // Counters come when the session has ended.
         while after == before {
-            after = world.value(fetched).await.parse().unwrap();
+            after = world.sql.value(fetched).await.parse().unwrap();
         }
         assert_eq!(after - before, 10);
     }
@@ -158,12 +152,11 @@ async fn only_the_pages_of_a_range_are_read() {
 
 #[tokio::test]
 async fn the_server_of_a_range_at_a_rate_waits_as_long_as_its_reader() {
-    let mut world = World::start(&[]).await;
-    world.run(TABLE).await;
+    let mut world = World::of(TABLE).await;
+    let t = table(&world.replica(ReplicaKind::Source).await, "t").await;
     let mut options = world.options(ReplicaKind::Source).await;
-    options.limits.idle_transaction_max = Duration::from_millis(100);
+    options.limits.idle_transaction_max = Duration::from_secs(1);
     let replica = Replica::new(options);
-    let t = table(&replica, "t").await;
     let mut reader = replica.open(in_steps(whole(&t))).await.unwrap();
     let first = reader.next().await.unwrap().unwrap();
     assert_eq!(
@@ -174,8 +167,8 @@ async fn the_server_of_a_range_at_a_rate_waits_as_long_as_its_reader() {
     let waits = "SELECT count(*) FROM pg_stat_activity \
                  WHERE application_name = 'pgcapture/dump/d-41' \
                  AND state = 'idle in transaction' AND query LIKE 'FETCH%' \
-                 AND clock_timestamp() > state_change + interval '300 ms'";
-    while world.value(waits).await != "1" {}
+                 AND clock_timestamp() > state_change + interval '2 s'";
+    world.sql.until(waits, "1").await;
     while reader.next().await.unwrap().is_some() {}
     assert_eq!(reader.row_count(), 5_000);
 }
@@ -184,21 +177,20 @@ async fn the_server_of_a_range_at_a_rate_waits_as_long_as_its_reader() {
 /// has forgotten what it was told to, nothing from before is on its way any more.
 async fn begin_counters_anew(world: &mut World) {
     let before = world.sql.backend_pid();
-    world.sql = connect(&world.source).await;
+    world.sql = world.source.connect("postgres").await;
     let ended = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {before}");
-    while world.value(&ended).await != "0" {}
+    world.sql.until(&ended, "0").await;
     let rows = "SELECT n_tup_ins FROM pg_stat_user_tables WHERE relname = 't'";
-    while world.value(rows).await != "5000" {}
+    world.sql.until(rows, "5000").await;
     world
         .run(&["SELECT pg_stat_reset_single_table_counters('t'::regclass)"])
         .await;
-    while world.value(rows).await != "0" {}
+    world.sql.until(rows, "0").await;
 }
 
 #[tokio::test]
 async fn sessions_are_named_used_again_and_end_with_a_dropped_reader() {
-    let mut world = World::start(&[]).await;
-    world.run(TABLE).await;
+    let mut world = World::of(TABLE).await;
     let sessions = "SELECT coalesce(string_agg(application_name, ' '), '') FROM pg_stat_activity \
                     WHERE application_name LIKE 'pgcapture/dump/%'";
     let replica = world.replica(ReplicaKind::Source).await;
@@ -206,13 +198,13 @@ async fn sessions_are_named_used_again_and_end_with_a_dropped_reader() {
     let pid =
         "SELECT max(pid) FROM pg_stat_activity WHERE application_name LIKE 'pgcapture/dump/%'";
     read(&replica, whole(&t)).await.unwrap();
-    let first = world.value(pid).await;
+    let first = world.sql.value(pid).await;
     read(&replica, whole(&t)).await.unwrap();
-    assert_eq!(world.value(pid).await, first);
-    assert_eq!(world.value(sessions).await, "pgcapture/dump/d-41");
+    assert_eq!(world.sql.value(pid).await, first);
+    assert_eq!(world.sql.value(sessions).await, "pgcapture/dump/d-41");
     let slots = "SELECT count(*) FROM pg_replication_slots";
     assert_eq!(
-        world.value(slots).await,
+        world.sql.value(slots).await,
         "0",
         "the slot goes before the rows"
     );
@@ -220,7 +212,7 @@ async fn sessions_are_named_used_again_and_end_with_a_dropped_reader() {
     let mut one = replica.open(whole(&t)).await.unwrap();
     let two = replica.open(whole(&t)).await.unwrap();
     assert_eq!(
-        world.value(sessions).await,
+        world.sql.value(sessions).await,
         "pgcapture/dump/d-41 pgcapture/dump/d-41"
     );
     let third = replica.open(whole(&t));
@@ -230,20 +222,28 @@ async fn sessions_are_named_used_again_and_end_with_a_dropped_reader() {
     let mut third = third.await.unwrap();
     assert_eq!(rest(&mut one).await.unwrap().len(), 5_000);
     assert_eq!(rest(&mut third).await.unwrap().len(), 5_000);
-    while world.value(sessions).await.split(' ').count() > 2 {}
+    while world.sql.value(sessions).await.split(' ').count() > 2 {}
 }
 
 #[tokio::test]
 async fn rows_flow_with_flat_memory_and_a_row_above_the_limit_is_refused() {
-    let mut world = World::start(&[]).await;
-    world
-        .run(&[
-            "CREATE TABLE t (id int, v text)",
-            "ALTER TABLE t ALTER v SET STORAGE EXTERNAL",
-            "INSERT INTO t SELECT i, repeat('x', 500000) FROM generate_series(1, 400) i",
-            "CREATE PUBLICATION p FOR TABLE t WITH (publish = 'insert')",
-        ])
-        .await;
+    // The memory of a process is measured: no other test may run in it.
+    const IS_ALONE: &str = "PGCAPTURE_TEST_IS_ALONE";
+    if std::env::var_os(IS_ALONE).is_none() {
+        let name = "rows_flow_with_flat_memory_and_a_row_above_the_limit_is_refused";
+        let mut alone = test_alone(module_path!(), name);
+        let output = alone.env(IS_ALONE, "1").output().unwrap();
+        let said = String::from_utf8_lossy(&output.stdout);
+        assert!(said.contains("ok. 1 passed"), "{output:?}");
+        return;
+    }
+    let mut world = World::of(&[
+        "CREATE TABLE t (id int, v text)",
+        "ALTER TABLE t ALTER v SET STORAGE EXTERNAL",
+        "INSERT INTO t SELECT i, repeat('x', 500000) FROM generate_series(1, 400) i",
+        "CREATE PUBLICATION p FOR TABLE t WITH (publish = 'insert')",
+    ])
+    .await;
     let replica = world.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;
     assert!(t.has_toast && t.byte_count > 200_000_000, "{t:?}");
@@ -260,7 +260,6 @@ async fn rows_flow_with_flat_memory_and_a_row_above_the_limit_is_refused() {
     assert_eq!(rows, 400);
     assert!(bytes > 200_000_000);
     let grown = resident_bytes().saturating_sub(first.unwrap());
-    // Other tests run in this process.
     assert!(grown < 100 << 20, "{grown} bytes more");
     world
         .run(&["INSERT INTO t VALUES (401, repeat('x', 1100000))"])

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pgcapture_actors::{
     dump::RowBatch,
     postgres::{
-        Connection, Replication, catalog,
+        Connection, SlotCopy, SlotCopyOptions, catalog,
         dump::{
             DumpTable, RangeReader, RangeRequest, ReadError, ReadLimits, Replica, ReplicaKind,
             ReplicaOptions, TablePlan,
@@ -13,19 +13,16 @@ use pgcapture_actors::{
     },
 };
 use pgcapture_engine::{
+    decoder::{Decoder, DecoderOptions},
     dump::{DumpId, Extent, PageRange},
     lsn::Lsn,
+    transcode::Transcoder,
 };
-use pgcapture_proto::pgcapture::{Change, Message, message::Type};
+use pgcapture_proto::pgcapture::{Change, Field, Message, field::Value, message::Type};
 use pgcapture_world::{PATIENCE, Server, until_within};
 use prost::Message as _;
 
-use crate::address::Address as _;
-
-/// From here on publications have column lists and row filters, and counters can be flushed.
-pub(crate) const V15: u32 = 150_000;
-/// From here on generated columns can be published, and must be where they belong to the identity.
-pub(crate) const V18: u32 = 180_000;
+use crate::support::server::{Address as _, Sql as _};
 
 pub(crate) struct World {
     pub(crate) sql: Connection,
@@ -34,46 +31,58 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) async fn start(settings: &[(&str, &str)]) -> Self {
-        let source = Server::setup().settings(settings).start().await.unwrap();
-        let sql = connect(&source).await;
-        let standby = None;
-        Self {
-            sql,
-            standby,
-            source,
-        }
+    /// A source that has run these statements.
+    pub(crate) async fn of(statements: &[&str]) -> Self {
+        Self::with_settings(&[], statements).await
     }
 
-    pub(crate) async fn with_standby(settings: &[(&str, &str)]) -> Self {
-        let mut world = Self::start(&[("wal_keep_size", "256MB")]).await;
+    pub(crate) async fn with_settings(settings: &[(&str, &str)], statements: &[&str]) -> Self {
+        let source = Server::setup().settings(settings).start().await.unwrap();
+        let mut world = Self {
+            sql: source.connect("postgres").await,
+            standby: None,
+            source,
+        };
+        world.run(statements).await;
+        world
+    }
+
+    /// A source that has run these statements, and a standby that has replayed them.
+    pub(crate) async fn with_standby(statements: &[&str]) -> Self {
+        Self::with_standby_settings(&[], statements).await
+    }
+
+    pub(crate) async fn with_standby_settings(
+        settings: &[(&str, &str)],
+        statements: &[&str],
+    ) -> Self {
+        let mut world = Self::with_settings(&[("wal_keep_size", "256MB")], &[]).await;
         // As PostgreSQL has it when nobody says: replay may conflict with a query.
         let settings = [&[("hot_standby_feedback", "off")], settings].concat();
         world.standby = Some(world.source.standby_with(&settings).await.unwrap());
+        world.run(statements).await;
+        world.catch_up().await;
         world
     }
 
     /// Runs statements one after another on the source.
     pub(crate) async fn run(&mut self, statements: &[&str]) {
         for statement in statements {
-            self.sql.query(statement).await.unwrap();
+            self.sql.run(statement).await;
         }
     }
 
-    pub(crate) async fn value(&mut self, sql: &str) -> String {
-        let rows = self.sql.query(sql).await.unwrap();
-        rows[0][0].clone().unwrap()
-    }
-
     pub(crate) async fn insert_lsn(&mut self) -> Lsn {
-        self.value("SELECT pg_current_wal_insert_lsn()")
-            .await
-            .parse()
-            .unwrap()
+        let lsn = self.sql.value("SELECT pg_current_wal_insert_lsn()").await;
+        lsn.parse().unwrap()
     }
 
     pub(crate) fn standby(&self) -> &Server {
         self.standby.as_ref().unwrap()
+    }
+
+    pub(crate) fn standby_mut(&mut self) -> &mut Server {
+        self.standby.as_mut().unwrap()
     }
 
     pub(crate) async fn catch_up(&self) {
@@ -115,6 +124,41 @@ impl World {
         Replica::new(self.options(kind).await)
     }
 
+    /// The changes that the slot `s` has, each with the place of its commit.
+    pub(crate) async fn changes(
+        &mut self,
+        binary: bool,
+        mut transcoder: Option<Transcoder>,
+    ) -> Vec<(Lsn, Change)> {
+        let end = self.insert_lsn().await;
+        let mut options = SlotCopyOptions::new("s", "p");
+        options.binary = binary;
+        let config = self.source.config("postgres");
+        let mut copy = SlotCopy::open(&config, options).await.unwrap();
+        let mut chunk = copy.chunk(end).await.unwrap();
+        let options = DecoderOptions {
+            row_bytes_max: 1 << 20,
+        };
+        let mut decoder = Decoder::new(options, None, Lsn::ZERO);
+        while let Some(rows) = chunk.receive().await.unwrap() {
+            for row in rows {
+                let message = match &mut transcoder {
+                    Some(transcoder) => transcoder.message(row.payload).unwrap(),
+                    None => row.payload,
+                };
+                decoder.decode(message).unwrap();
+            }
+        }
+        let mut changes = Vec::new();
+        for entry in &decoder.take().unwrap() {
+            let entry = entry.unwrap();
+            if let Some(Type::Change(change)) = Message::decode(entry.payload).unwrap().r#type {
+                changes.push((entry.checkpoint.lsn, change));
+            }
+        }
+        changes
+    }
+
     /// For reads that must give up. On a busy machine others do too: see [`read_again`].
     pub(crate) async fn impatient(&mut self, kind: ReplicaKind) -> Replica {
         let mut options = self.options(kind).await;
@@ -123,13 +167,6 @@ impl World {
         options.limits.lock_max = Duration::from_millis(300);
         Replica::new(options)
     }
-}
-
-pub(crate) async fn connect(server: &Server) -> Connection {
-    let config = server.config("postgres");
-    Connection::connect(&config, Replication::Off)
-        .await
-        .unwrap()
 }
 
 pub(crate) async fn plan(replica: &Replica, name: &str) -> TablePlan {
@@ -230,20 +267,23 @@ async fn read_once(replica: &Replica, request: RangeRequest) -> Result<Vec<Chang
     rest(&mut reader).await
 }
 
-/// The values of a column of numbers (`int4`), sorted.
-pub(crate) fn numbers(changes: &[Change], column: &str) -> Vec<i32> {
-    let number = |change: &Change| {
-        let field = change
-            .new
-            .iter()
-            .find(|field| field.name == column)
-            .unwrap();
-        let Some(pgcapture_proto::pgcapture::field::Value::Binary(bytes)) = &field.value else {
-            panic!("{field:?} is no number");
-        };
-        i32::from_be_bytes(bytes[..].try_into().unwrap())
+/// The value of a field of `int4`.
+pub(crate) fn number(field: &Field) -> i32 {
+    let Some(Value::Binary(bytes)) = &field.value else {
+        panic!("{field:?} is no number");
     };
-    let mut numbers: Vec<i32> = changes.iter().map(number).collect();
+    i32::from_be_bytes(bytes[..].try_into().unwrap())
+}
+
+/// The values of a column of them, sorted.
+pub(crate) fn numbers(changes: &[Change], column: &str) -> Vec<i32> {
+    let value = |it: &Change| number(it.new.iter().find(|it| it.name == column).unwrap());
+    let mut numbers: Vec<i32> = changes.iter().map(value).collect();
     numbers.sort_unstable();
     numbers
+}
+
+/// The names of the columns of a row.
+pub(crate) fn names(row: &Change) -> Vec<&str> {
+    row.new.iter().map(|field| field.name.as_str()).collect()
 }

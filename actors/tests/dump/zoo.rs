@@ -1,20 +1,15 @@
 //! Existing rows have exactly the columns, types and bytes of the change stream.
 
 use pgcapture_actors::postgres::{
-    SlotCopy, SlotCopyOptions, catalog,
+    catalog,
     dump::{Replica, ReplicaKind},
 };
-use pgcapture_engine::{
-    asked_form::AskedForm,
-    decoder::{Decoder, DecoderOptions},
-    lsn::Lsn,
-    transcode::Transcoder,
-};
-use pgcapture_proto::pgcapture::{Change, Message, field, message::Type};
+use pgcapture_engine::{asked_form::AskedForm, transcode::Transcoder};
+use pgcapture_proto::pgcapture::{Change, field};
 use prost::Message as _;
 
-use crate::address::Address as _;
-use crate::world::{V15, V18, World, numbers, pages, plan, read, table, whole};
+use super::world::{World, names, numbers, pages, plan, read, table, whole};
+use crate::support::server::{V15, V18};
 
 /// Tables and rows of every kind. Every table has a column `touched`.
 const ZOO: &[&str] = &[
@@ -103,86 +98,42 @@ async fn zoo(world: &mut World, publication: &str) {
 }
 
 /// Updates every row to what it is, and returns what the slot gives, without the old rows.
-async fn streamed(world: &mut World, binary: bool) -> Vec<Message> {
-    streamed_through(world, binary, None).await
-}
-
-async fn streamed_through(
-    world: &mut World,
-    binary: bool,
-    mut transcoder: Option<Transcoder>,
-) -> Vec<Message> {
+async fn streamed(world: &mut World, binary: bool, transcoder: Option<Transcoder>) -> Vec<Change> {
     for (table, _) in TABLES {
         let sql = format!("UPDATE ONLY {table} SET touched = touched");
         world.run(&[&sql]).await;
     }
-    let end = world.insert_lsn().await;
-    let mut options = SlotCopyOptions::new("s", "p");
-    options.binary = binary;
-    let config = world.source.config("postgres");
-    let mut copy = SlotCopy::open(&config, options).await.unwrap();
-    let mut chunk = copy.chunk(end).await.unwrap();
-    let options = DecoderOptions {
-        row_bytes_max: 1 << 20,
+    let without_old = |(_, change)| Change {
+        old: Vec::new(),
+        ..change
     };
-    let mut decoder = Decoder::new(options, None, Lsn::ZERO);
-    while let Some(rows) = chunk.receive().await.unwrap() {
-        for row in rows {
-            let message = match &mut transcoder {
-                Some(transcoder) => transcoder.message(row.payload).unwrap(),
-                None => row.payload,
-            };
-            decoder.decode(message).unwrap();
-        }
-    }
-    let batch = decoder.take().unwrap();
-    let messages = batch
-        .iter()
-        .map(|entry| Message::decode(entry.unwrap().payload).unwrap());
-    let without_old = |message: Message| match message.r#type {
-        Some(Type::Change(change)) => Some(Message {
-            r#type: Some(Type::Change(Change {
-                old: Vec::new(),
-                ..change
-            })),
-        }),
-        _ => None,
-    };
-    messages.filter_map(without_old).collect()
+    let changes = world.changes(binary, transcoder).await;
+    changes.into_iter().map(without_old).collect()
 }
 
 /// Dumps everything that the publication holds.
-async fn dumped(replica: &Replica) -> Vec<Message> {
+async fn dumped(replica: &Replica) -> Vec<Change> {
     let plan = plan(replica, "*.*").await;
     assert!(plan.problems.is_empty(), "{:?}", plan.problems);
-    let mut messages = Vec::new();
+    let mut rows = Vec::new();
     for table in &plan.tables {
-        for change in read(replica, whole(table)).await.unwrap() {
-            messages.push(Message {
-                r#type: Some(Type::Change(change)),
-            });
-        }
+        rows.extend(read(replica, whole(table)).await.unwrap());
     }
-    messages
+    rows
 }
 
-fn sorted(messages: &[Message]) -> Vec<Vec<u8>> {
-    let mut bytes: Vec<_> = messages.iter().map(Message::encode_to_vec).collect();
+fn sorted(rows: &[Change]) -> Vec<Vec<u8>> {
+    let mut bytes: Vec<_> = rows.iter().map(Change::encode_to_vec).collect();
     bytes.sort();
     bytes
 }
 
-fn assert_same(dumped: &[Message], streamed: &[Message]) {
-    for message in dumped {
-        if !streamed.contains(message) {
-            let change = |message: &&Message| match &message.r#type {
-                Some(Type::Change(change)) => (change.schema.clone(), change.table.clone()),
-                _ => Default::default(),
-            };
-            let other = streamed
-                .iter()
-                .find(|other| change(other) == change(&message));
-            panic!("dumped {message:#?}\nstreamed {other:#?}");
+fn assert_same(dumped: &[Change], streamed: &[Change]) {
+    for row in dumped {
+        if !streamed.contains(row) {
+            let is_alike = |it: &&Change| it.schema == row.schema && it.table == row.table;
+            let other = streamed.iter().find(is_alike);
+            panic!("dumped {row:#?}\nstreamed {other:#?}");
         }
     }
     assert!(
@@ -191,12 +142,12 @@ fn assert_same(dumped: &[Message], streamed: &[Message]) {
     );
 }
 
-async fn agrees(publication: &str, binary: bool) -> Vec<Message> {
-    let mut world = World::start(&[("wal_keep_size", "256MB")]).await;
+async fn agrees(publication: &str, binary: bool) -> Vec<Change> {
+    let mut world = World::with_settings(&[("wal_keep_size", "256MB")], &[]).await;
     agree(&mut world, publication, binary).await
 }
 
-async fn agree(world: &mut World, publication: &str, binary: bool) -> Vec<Message> {
+async fn agree(world: &mut World, publication: &str, binary: bool) -> Vec<Change> {
     zoo(world, publication).await;
     let standby = world.source.standby().await.unwrap();
     world.standby = Some(standby);
@@ -206,29 +157,21 @@ async fn agree(world: &mut World, publication: &str, binary: bool) -> Vec<Messag
     let mut options = world.options(ReplicaKind::Standby).await;
     options.binary = binary;
     let from_standby = dumped(&Replica::new(options)).await;
-    let streamed = streamed(world, binary).await;
+    let streamed = streamed(world, binary, None).await;
     assert_same(&from_source, &streamed);
     assert_same(&from_standby, &streamed);
     from_source
 }
 
 /// Columns that are marked as the key of a table.
-fn key(messages: &[Message], table: &str) -> Vec<String> {
-    let changes = messages.iter().filter_map(|message| match &message.r#type {
-        Some(Type::Change(change)) => Some(change),
-        _ => None,
-    });
-    let change = changes.into_iter().find(|change| change.table == table);
+fn key(rows: &[Change], table: &str) -> Vec<String> {
+    let change = rows.iter().find(|change| change.table == table);
     let fields = change.unwrap().new.iter().filter(|field| field.key);
     fields.map(|field| field.name.clone()).collect()
 }
 
-fn count(messages: &[Message], table: &str) -> usize {
-    let is_of = |message: &&Message| match &message.r#type {
-        Some(Type::Change(change)) => change.table == table,
-        _ => false,
-    };
-    messages.iter().filter(is_of).count()
+fn count(rows: &[Change], table: &str) -> usize {
+    rows.iter().filter(|it| it.table == table).count()
 }
 
 #[tokio::test]
@@ -264,22 +207,18 @@ const RARE: &[&str] = &[
 
 #[tokio::test]
 async fn a_stream_of_texts_has_the_binary_form_of_common_types() {
-    let mut world = World::start(&[]).await;
+    let mut world = World::of(&[]).await;
     zoo(&mut world, "CREATE PUBLICATION p FOR ALL TABLES").await;
-    let binary = streamed(&mut world, true).await;
+    let binary = streamed(&mut world, true, None).await;
     let form = AskedForm {
         is_binary: false,
         is_converted: true,
     };
     let transcoder = world.sql.transcoder(form).await.unwrap();
-    let texts = streamed_through(&mut world, false, transcoder).await;
+    let texts = streamed(&mut world, false, transcoder).await;
     // The second time the rows of both times came.
     assert_eq!(texts.len(), binary.len() * 2);
     for (binary, text) in binary.iter().zip(&texts) {
-        let (Some(Type::Change(binary)), Some(Type::Change(text))) = (&binary.r#type, &text.r#type)
-        else {
-            panic!("{binary:?}, {text:?}");
-        };
         for (binary, text) in binary.new.iter().zip(&text.new) {
             let is_text = matches!(text.value, Some(field::Value::Text(_)));
             assert!(
@@ -293,7 +232,7 @@ async fn a_stream_of_texts_has_the_binary_form_of_common_types() {
 /// Generated columns are of the stream, and of the dump, where the publication says so.
 #[tokio::test]
 async fn generated_columns_are_dumped_where_they_are_published() {
-    let mut world = World::start(&[("wal_keep_size", "256MB")]).await;
+    let mut world = World::with_settings(&[("wal_keep_size", "256MB")], &[]).await;
     let can_publish = world.sql.server_version() >= V18;
     let publication = if can_publish {
         "CREATE PUBLICATION p FOR ALL TABLES WITH (publish_generated_columns = stored)"
@@ -301,27 +240,22 @@ async fn generated_columns_are_dumped_where_they_are_published() {
         "CREATE PUBLICATION p FOR ALL TABLES"
     };
     let rows = agree(&mut world, publication, true).await;
-    let has_made = rows.iter().any(|message| match &message.r#type {
-        Some(Type::Change(change)) => change.new.iter().any(|field| field.name == "made"),
-        _ => false,
-    });
+    let has_made = rows.iter().any(|row| names(row).contains(&"made"));
     assert_eq!(has_made, can_publish);
 }
 
 #[tokio::test]
 async fn column_lists_and_row_filters_are_those_of_the_publication() {
-    let mut world = World::start(&[]).await;
-    world
-        .run(&[
-            "CREATE SCHEMA other",
-            "CREATE TABLE other.t (secret text, id int PRIMARY KEY, \"Ab c\" text, more int)",
-            "INSERT INTO other.t VALUES ('s', 1, 'x', 1), ('s', 2, 'y', NULL), ('s', 3, 'x', 3)",
-            "CREATE TABLE root (id int, k int) PARTITION BY LIST (k)",
-            "CREATE TABLE leaf (k int, id int)",
-            "ALTER TABLE root ATTACH PARTITION leaf FOR VALUES IN (1)",
-            "INSERT INTO root SELECT i, 1 FROM generate_series(1, 9) i",
-        ])
-        .await;
+    let mut world = World::of(&[
+        "CREATE SCHEMA other",
+        "CREATE TABLE other.t (secret text, id int PRIMARY KEY, \"Ab c\" text, more int)",
+        "INSERT INTO other.t VALUES ('s', 1, 'x', 1), ('s', 2, 'y', NULL), ('s', 3, 'x', 3)",
+        "CREATE TABLE root (id int, k int) PARTITION BY LIST (k)",
+        "CREATE TABLE leaf (k int, id int)",
+        "ALTER TABLE root ATTACH PARTITION leaf FOR VALUES IN (1)",
+        "INSERT INTO root SELECT i, 1 FROM generate_series(1, 9) i",
+    ])
+    .await;
     let has_lists = world.sql.server_version() >= V15;
     // 14 publishes whole tables: then every column and row is there, in the root's order.
     let (tables, columns, ids, leaf_ids): (_, &[&str], &[i32], &[i32]) = if has_lists {
@@ -343,12 +277,7 @@ async fn column_lists_and_row_filters_are_those_of_the_publication() {
     let rows = read(&replica, whole(&table(&replica, "other.t").await))
         .await
         .unwrap();
-    let names: Vec<_> = rows[0]
-        .new
-        .iter()
-        .map(|field| field.name.as_str())
-        .collect();
-    assert_eq!(names, columns);
+    assert_eq!(names(&rows[0]), columns);
     assert_eq!(numbers(&rows, "id"), ids);
     let leaf = table(&replica, "leaf").await;
     let rows = read(&replica, whole(&leaf)).await.unwrap();

@@ -33,7 +33,7 @@ use prost::Message as _;
 use prost_types::{Struct, Value, value::Kind};
 use tokio::{sync::mpsc, time::Instant};
 
-use super::{run, shop};
+use super::paused::{run, shop};
 
 /// A wait ends at its limit, but for the hand-overs between tasks, which take no time here.
 const SLACK: Duration = Duration::from_millis(500);

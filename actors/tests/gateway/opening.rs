@@ -21,7 +21,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{run, shop};
+use super::paused::{run, shop};
 
 /// Longer than any take-over, shorter than anybody's patience.
 const SILENT_MAX: Duration = Duration::from_secs(15);

@@ -4,55 +4,37 @@ use std::{
     env, fs,
     io::{BufRead as _, BufReader, Write as _},
     path::Path,
-    process::{Command, Stdio},
     sync::Arc,
 };
 
 use pgcapture_actors::log::{
     ChangeLog as _, LogError, Start,
-    embedded::{EmbeddedLog, EmbeddedLogOptions},
+    embedded::EmbeddedLog,
     memory::{MemoryLog, MemoryLogOptions},
     transfer,
 };
-use pgcapture_engine::{
-    checkpoint::{Checkpoint, Epoch},
-    confirm::Origin,
-    lsn::Lsn,
-};
+use pgcapture_engine::checkpoint::{Checkpoint, Epoch};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use crate::rows::{append_all, commit_lsn, read_durable};
+use super::{
+    files::{DIRECTORY, segments, small_segments, start_writer},
+    rows::{append_all, assert_removed, before, checkpoints, commit_lsn, read, transaction},
+};
 
-const DIRECTORY: &str = "PGCAPTURE_TEST_LOG_DIRECTORY";
 const ROUNDS: u32 = 15;
 
 /// Transactions between two starts, and how far the next one is ahead.
 const STRIDE: u64 = 10;
 
 fn open(directory: &Path) -> Result<Arc<EmbeddedLog>, LogError> {
-    let options = EmbeddedLogOptions {
-        segment_bytes: 64 << 10,
-        ..EmbeddedLogOptions::default()
-    };
-    EmbeddedLog::open(directory, options)
-}
-
-fn before(number: u64) -> Origin {
-    let lsn = commit_lsn(number);
-    Origin {
-        previous: Some(Checkpoint::new(Lsn(lsn.0 - 1), u32::MAX)),
-        resume_lsn: lsn,
-    }
+    EmbeddedLog::open(directory, small_segments())
 }
 
 fn copy_segments(from: &Path, to: &Path) {
-    for entry in fs::read_dir(from).unwrap() {
-        let path = entry.unwrap().path();
-        if path.extension().is_some_and(|found| found == "segment") {
-            let target = to.join(path.file_name().unwrap());
-            if !target.exists() {
-                fs::copy(&path, target).unwrap();
-            }
+    for path in segments(from) {
+        let target = to.join(path.file_name().unwrap());
+        if !target.exists() {
+            fs::copy(&path, target).unwrap();
         }
     }
 }
@@ -64,8 +46,7 @@ async fn what_a_crash_left_of_the_old_log_is_removed() {
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, 1..=40, 20).await;
     copy_segments(directory.path(), kept.path());
-    let segments = |path: &Path| fs::read_dir(path).unwrap().count();
-    assert!(segments(kept.path()) > 2, "several segments");
+    assert!(segments(kept.path()).len() > 2, "several segments");
     writer.reset(before(50)).await.unwrap();
     assert_eq!(log.extent().segments, 1);
     append_all(&mut writer, 50..=51, 1).await;
@@ -75,14 +56,9 @@ async fn what_a_crash_left_of_the_old_log_is_removed() {
     copy_segments(kept.path(), directory.path());
     let log = open(directory.path()).unwrap();
     assert_eq!(log.extent().segments, 1);
-    let mut reader = log.open_reader(Start::Earliest).await.unwrap();
-    let found = read_durable(&mut reader).await;
+    let found = read(&*log, Start::Earliest).await;
     assert_eq!(found.first(), Some(&Checkpoint::new(commit_lsn(50), 0)));
-    let refused = log.open_reader(Start::AtLsn(commit_lsn(40))).await.err();
-    assert!(
-        matches!(refused, Some(LogError::Removed { .. })),
-        "{refused:?}"
-    );
+    assert_removed(&*log, Start::AtLsn(commit_lsn(40))).await;
     log.close().await;
     let left: Vec<_> = fs::read_dir(directory.path()).unwrap().collect();
     assert_eq!(left.len(), 2, "the lock and a segment: {left:?}");
@@ -117,8 +93,7 @@ async fn a_kill_leaves_the_old_log_or_the_new_one() {
         let told = run_and_kill(directory.path(), random.random_range(1..40));
         let why = format!("round {round} of seed {seed}, told {told}");
         let log = open(directory.path()).unwrap_or_else(|error| panic!("{why}: {error}"));
-        let mut reader = log.open_reader(Start::Earliest).await.unwrap();
-        let found = read_durable(&mut reader).await;
+        let found = read(&*log, Start::Earliest).await;
         let tail = *log.tail().borrow();
         // One start of the log, from its first transaction on, none of another one.
         let from = tail.resume_lsn.0 / 100 / STRIDE * STRIDE;
@@ -141,13 +116,7 @@ async fn a_kill_leaves_the_old_log_or_the_new_one() {
 
 /// Runs a writer until it has told `lines` starts, kills it, and returns the last one told.
 fn run_and_kill(directory: &Path, lines: usize) -> u64 {
-    let mut child = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "anew::writer_that_is_killed", "--nocapture"])
-        .env(DIRECTORY, directory)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
+    let mut child = start_writer(module_path!(), directory);
     let output = BufReader::new(child.stdout.take().unwrap());
     let told = output.lines().map_while(Result::ok).filter_map(|line| {
         let (_, number) = line.split_once("anew ")?;
@@ -172,23 +141,18 @@ async fn a_copy_is_started_anew_at_the_first_cursor_that_its_source_still_serves
     let cursors = [behind(7), behind(15)].into();
     for numbers in [1..=5, 6..=20] {
         for number in numbers {
-            writer
-                .append(crate::rows::transaction(number, 2))
-                .await
-                .unwrap();
+            writer.append(transaction(number, 2)).await.unwrap();
         }
         let end = writer.flush().await.unwrap();
         source.retain(5);
         let copied = transfer::copy(&*source, &mut *copier, end, &cursors).await;
         assert_eq!(copied.unwrap().origin(), end.origin());
     }
-    let mut reader = target.open_reader(Start::After(behind(15))).await.unwrap();
     assert_eq!(
-        read_durable(&mut reader).await,
-        crate::rows::checkpoints(16..=20, 2)
+        read(&*target, Start::After(behind(15))).await,
+        checkpoints(16..=20, 2)
     );
-    let lost = target.open_reader(Start::After(behind(7))).await;
-    assert!(matches!(lost, Err(LogError::Removed { .. })));
+    assert_removed(&*target, Start::After(behind(7))).await;
     let left_behind = async || {
         transfer::left_behind(&*source, &*target, &cursors)
             .await

@@ -12,10 +12,50 @@ use pgcapture_engine::{
 };
 
 use super::rows::{
-    append_all, checkpoints, collect, commit_lsn, commit_time, read_durable, transaction,
+    append_all, assert_removed, before, checkpoints, collect, commit_lsn, commit_time, read,
+    read_durable, transaction,
 };
 
-type Log = Arc<dyn ChangeLog>;
+pub(crate) type Log = Arc<dyn ChangeLog>;
+
+/// Makes a module with a test for each check. `$make` gives an empty log and what must live as long, or nothing where
+/// there is no such backend.
+macro_rules! contract {
+    ($backend:ident, $make:expr) => {
+        checks::contract!($backend, $make;
+            batches_are_read_in_the_order_of_acceptance
+            flush_returns_the_tail_of_what_was_accepted
+            an_older_epoch_is_refused
+            a_newer_epoch_fences_the_writer_before
+            the_same_epoch_opened_again_fences_the_writer_before
+            a_batch_that_does_not_follow_is_refused
+            a_batch_without_entries_makes_its_resume_lsn_durable
+            a_reader_at_the_tail_waits_for_the_next_batch
+            a_dropped_call_of_next_loses_nothing
+            a_reader_starts_where_it_is_told
+            many_readers_see_the_same_entries
+            the_order_survives_a_change_of_epoch
+            a_log_started_anew_refuses_what_was_before
+            readers_of_a_log_started_anew_are_told_or_go_on
+            a_log_is_started_anew_only_ahead_and_by_its_writer
+        );
+    };
+    ($backend:ident, $make:expr; $($check:ident)*) => {
+        mod $backend {
+            use super::*;
+
+            $(
+                #[tokio::test]
+                async fn $check() {
+                    if let Some((log, _keep)) = $make {
+                        checks::$check(log).await;
+                    }
+                }
+            )*
+        }
+    };
+}
+pub(crate) use contract;
 
 pub(crate) async fn batches_are_read_in_the_order_of_acceptance(log: Log) {
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
@@ -78,8 +118,7 @@ pub(crate) async fn a_newer_epoch_fences_the_writer_before(log: Log) {
     );
     assert!(matches!(old.flush().await, Err(LogError::Fenced { .. })));
     append_all(&mut new, 2..=2, 1).await;
-    let mut reader = log.open_reader(Start::Earliest).await.unwrap();
-    assert_eq!(read_durable(&mut reader).await, checkpoints(1..=2, 1));
+    assert_eq!(read(&*log, Start::Earliest).await, checkpoints(1..=2, 1));
 }
 
 pub(crate) async fn the_same_epoch_opened_again_fences_the_writer_before(log: Log) {
@@ -106,8 +145,7 @@ pub(crate) async fn a_batch_that_does_not_follow_is_refused(log: Log) {
     }
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, [6], 1).await;
-    let mut reader = log.open_reader(Start::Earliest).await.unwrap();
-    assert_eq!(read_durable(&mut reader).await, checkpoints([5, 6], 1));
+    assert_eq!(read(&*log, Start::Earliest).await, checkpoints([5, 6], 1));
 }
 
 pub(crate) async fn a_batch_without_entries_makes_its_resume_lsn_durable(log: Log) {
@@ -120,8 +158,7 @@ pub(crate) async fn a_batch_without_entries_makes_its_resume_lsn_durable(log: Lo
     let tail = writer.flush().await.unwrap();
     assert_eq!(tail.resume_lsn, Lsn(5_000));
     assert_eq!(tail.last, Some(Checkpoint::new(commit_lsn(1), 2)));
-    let mut reader = log.open_reader(Start::Earliest).await.unwrap();
-    assert_eq!(read_durable(&mut reader).await, checkpoints([1], 1));
+    assert_eq!(read(&*log, Start::Earliest).await, checkpoints([1], 1));
 }
 
 pub(crate) async fn a_reader_at_the_tail_waits_for_the_next_batch(log: Log) {
@@ -186,8 +223,7 @@ pub(crate) async fn a_reader_starts_where_it_is_told(log: Log) {
             checkpoints(41..=50, 2),
         ),
     ] {
-        let mut reader = log.open_reader(start).await.unwrap();
-        assert_eq!(read_durable(&mut reader).await, wanted, "{start:?}");
+        assert_eq!(read(&*log, start).await, wanted, "{start:?}");
     }
 }
 
@@ -208,19 +244,11 @@ pub(crate) async fn the_order_survives_a_change_of_epoch(log: Log) {
         let mut writer = log.open_writer(Epoch(epoch)).await.unwrap();
         append_all(&mut writer, epoch * 10..epoch * 10 + 10, 1).await;
     }
-    let mut reader = log.open_reader(Start::Earliest).await.unwrap();
-    assert_eq!(read_durable(&mut reader).await, checkpoints(10..60, 1));
-    let mut reader = log.open_reader(Start::AtLsn(commit_lsn(35))).await.unwrap();
-    assert_eq!(read_durable(&mut reader).await, checkpoints(35..60, 1));
-}
-
-/// The place before the transaction `number`; everything earlier is unknown there.
-const fn before(number: u64) -> Origin {
-    let lsn = commit_lsn(number);
-    Origin {
-        previous: Some(Checkpoint::new(Lsn(lsn.0 - 1), u32::MAX)),
-        resume_lsn: lsn,
-    }
+    assert_eq!(read(&*log, Start::Earliest).await, checkpoints(10..60, 1));
+    assert_eq!(
+        read(&*log, Start::AtLsn(commit_lsn(35))).await,
+        checkpoints(35..60, 1)
+    );
 }
 
 pub(crate) async fn a_log_started_anew_refuses_what_was_before(log: Log) {
@@ -241,11 +269,7 @@ pub(crate) async fn a_log_started_anew_refuses_what_was_before(log: Log) {
     ];
     for filled in [false, true] {
         for start in early {
-            let refused = log.open_reader(start).await.err();
-            assert!(
-                matches!(refused, Some(LogError::Removed { .. })),
-                "{start:?} {filled}: {refused:?}"
-            );
+            assert_removed(&*log, start).await;
         }
         if !filled {
             append_all(&mut writer, 50..=60, 1).await;
@@ -253,8 +277,7 @@ pub(crate) async fn a_log_started_anew_refuses_what_was_before(log: Log) {
     }
     assert_eq!(log.extent().earliest, Some(first));
     for start in [Start::Earliest, Start::AtLsn(commit_lsn(50))] {
-        let mut reader = log.open_reader(start).await.unwrap();
-        assert_eq!(read_durable(&mut reader).await, checkpoints(50..=60, 1));
+        assert_eq!(read(&*log, start).await, checkpoints(50..=60, 1));
     }
 }
 
@@ -296,8 +319,7 @@ pub(crate) async fn readers_of_a_log_started_anew_are_told_or_go_on(log: Log) {
         checkpoints(70..=72, 1)
     );
     let after = Start::After(last.unwrap());
-    let mut reader = log.open_reader(after).await.unwrap();
-    assert_eq!(read_durable(&mut reader).await, checkpoints(70..=72, 1));
+    assert_eq!(read(&*log, after).await, checkpoints(70..=72, 1));
     // What it had fetched already may come, whole; else it is told.
     match ahead.next().await {
         Ok(batch) => {
@@ -336,6 +358,5 @@ pub(crate) async fn a_log_is_started_anew_only_ahead_and_by_its_writer(log: Log)
     );
     let mut new = log.open_writer(Epoch(2)).await.unwrap();
     append_all(&mut new, 50..=50, 1).await;
-    let mut reader = log.open_reader(Start::Earliest).await.unwrap();
-    assert_eq!(read_durable(&mut reader).await, checkpoints([50], 1));
+    assert_eq!(read(&*log, Start::Earliest).await, checkpoints([50], 1));
 }

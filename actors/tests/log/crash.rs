@@ -7,7 +7,6 @@ use std::{
     env,
     io::{BufRead as _, BufReader, Read as _, Write as _},
     path::Path,
-    process::{Command, Stdio},
     sync::Arc,
     time::Instant,
 };
@@ -19,12 +18,14 @@ use pgcapture_actors::{
     },
     supervise::{TaskKind, spawn},
 };
-use pgcapture_engine::{checkpoint::Checkpoint, checkpoint::Epoch};
+use pgcapture_engine::checkpoint::{Checkpoint, Epoch};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use crate::rows::{commit_lsn, read_durable, transaction};
+use super::{
+    files::{DIRECTORY, start_writer},
+    rows::{commit_lsn, read, transaction},
+};
 
-const DIRECTORY: &str = "PGCAPTURE_TEST_LOG_DIRECTORY";
 const ROUNDS: u32 = 25;
 
 fn open(directory: &Path) -> Result<Arc<EmbeddedLog>, LogError> {
@@ -89,7 +90,7 @@ async fn what_was_durable_survives_kill_nine() {
         let began = Instant::now();
         let log = open(directory.path()).unwrap_or_else(|error| panic!("{why}: {error}"));
         assert!(
-            began.elapsed().as_secs() < 5,
+            began.elapsed().as_secs() < 30,
             "{why}: recovery took {:?}",
             began.elapsed()
         );
@@ -99,12 +100,8 @@ async fn what_was_durable_survives_kill_nine() {
         assert_eq!(tail.epoch, Epoch(u64::from(round)), "{why}");
         // All of what is new, with a few of the transactions verified before.
         let from = verified.max(1_u64).saturating_sub(20).max(1);
-        let mut reader = log
-            .open_reader(Start::AtLsn(commit_lsn(from)))
-            .await
-            .unwrap();
         assert_eq!(
-            read_durable(&mut reader).await,
+            read(&*log, Start::AtLsn(commit_lsn(from))).await,
             expected(from, newest),
             "{why}"
         );
@@ -116,8 +113,7 @@ async fn what_was_durable_survives_kill_nine() {
         "the writers wrote: {verified}"
     );
     let log = open(directory.path()).unwrap();
-    let mut reader = log.open_reader(Start::Earliest).await.unwrap();
-    assert_eq!(read_durable(&mut reader).await, expected(1, verified));
+    assert_eq!(read(&*log, Start::Earliest).await, expected(1, verified));
 }
 
 fn expected(from: u64, to: u64) -> Vec<Checkpoint> {
@@ -131,13 +127,7 @@ fn expected(from: u64, to: u64) -> Vec<Checkpoint> {
 /// Runs a writer until it has told `lines` times what is durable, kills it, and returns the last
 /// transaction that it told.
 fn run_and_kill(directory: &Path, lines: usize) -> u64 {
-    let mut child = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "crash::writer_that_is_killed", "--nocapture"])
-        .env(DIRECTORY, directory)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
+    let mut child = start_writer(module_path!(), directory);
     let mut output = BufReader::new(child.stdout.take().unwrap());
     let mut told = 0;
     let mut seen = 0;

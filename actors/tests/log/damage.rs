@@ -7,30 +7,23 @@ use std::{
     sync::Arc,
 };
 
-use pgcapture_actors::log::{
-    ChangeLog as _, LogError, Start,
-    embedded::{EmbeddedLog, EmbeddedLogOptions},
-};
+use pgcapture_actors::log::{ChangeLog as _, LogError, Start, embedded::EmbeddedLog};
 use pgcapture_engine::{
-    checkpoint::{Checkpoint, Epoch},
+    checkpoint::Epoch,
     segment::{BLOCK_HEADER_BYTES, BlockHeader, HEADER_PAGE_BYTES, MARK_AT, MARK_BYTES},
 };
-
-use crate::rows::{append_all, checkpoints, collect, read_durable, transaction};
 use tempfile::TempDir;
+
+use super::{
+    files::{segments, small_segments},
+    rows::{append_all, checkpoints, collect, read, transaction},
+};
 
 /// Transactions of [`crashed`]; each is one block and one sync of its own.
 const WRITTEN: u64 = 5;
 
-fn options() -> EmbeddedLogOptions {
-    EmbeddedLogOptions {
-        segment_bytes: 64 << 10,
-        ..EmbeddedLogOptions::default()
-    }
-}
-
 fn open(directory: &Path) -> Result<Arc<EmbeddedLog>, LogError> {
-    EmbeddedLog::open(directory, options())
+    EmbeddedLog::open(directory, small_segments())
 }
 
 /// A log with [`WRITTEN`] transactions that was closed properly.
@@ -52,17 +45,24 @@ async fn crashed() -> TempDir {
     directory
 }
 
-fn erase_mark(segment: &Path) {
-    let file = fs::File::options().write(true).open(segment).unwrap();
-    file.write_all_at(&[0; MARK_BYTES], MARK_AT).unwrap();
+/// A closed log of 300 transactions with five rows.
+async fn several_segments() -> TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    let log = open(directory.path()).unwrap();
+    let mut writer = log.open_writer(Epoch(1)).await.unwrap();
+    append_all(&mut writer, 1..=300, 5).await;
+    log.close().await;
+    directory
 }
 
-fn segments(directory: &Path) -> Vec<PathBuf> {
-    let files = fs::read_dir(directory).unwrap();
-    let mut files: Vec<_> = files.map(|file| file.unwrap().path()).collect();
-    files.retain(|path| path.extension().is_some_and(|end| end == "segment"));
-    files.sort();
-    files
+fn writable(file: &Path) -> fs::File {
+    let mut options = fs::File::options();
+    options.read(true).write(true).open(file).unwrap()
+}
+
+fn erase_mark(segment: &Path) {
+    let file = writable(segment);
+    file.write_all_at(&[0; MARK_BYTES], MARK_AT).unwrap();
 }
 
 fn last_segment(directory: &Path) -> PathBuf {
@@ -86,32 +86,43 @@ fn boundaries(segment: &Path) -> Vec<u64> {
     }
 }
 
-fn flip(file: &Path, place: u64) {
-    let mut byte = [0];
-    let file = fs::File::options()
-        .read(true)
-        .write(true)
-        .open(file)
-        .unwrap();
-    file.read_exact_at(&mut byte, place).unwrap();
-    file.write_all_at(&[byte[0] ^ 0x10], place).unwrap();
+/// Where the last block of a log begins and ends.
+fn last_block(directory: &Path) -> (u64, u64) {
+    let [.., start, end] = boundaries(&last_segment(directory))[..] else {
+        panic!("blocks")
+    };
+    (start, end)
 }
 
-async fn content(log: &EmbeddedLog) -> Vec<Checkpoint> {
-    let mut reader = log.open_reader(Start::Earliest).await.unwrap();
-    read_durable(&mut reader).await
+fn flip(file: &Path, place: u64) {
+    let mut byte = [0];
+    let file = writable(file);
+    file.read_exact_at(&mut byte, place).unwrap();
+    file.write_all_at(&[byte[0] ^ 0x10], place).unwrap();
 }
 
 /// The log opens with the first `kept` transactions, takes more, and opens with those again.
 async fn is_whole_up_to(directory: &Path, kept: u64, what: &str) {
     let log = open(directory).unwrap_or_else(|error| panic!("{what}: {error}"));
-    assert_eq!(content(&log).await, checkpoints(1..=kept, 2), "{what}");
+    assert_eq!(
+        read(&*log, Start::Earliest).await,
+        checkpoints(1..=kept, 2),
+        "{what}"
+    );
     let mut writer = log.open_writer(Epoch(2)).await.unwrap();
     append_all(&mut writer, kept + 1..=kept + 3, 2).await;
-    assert_eq!(content(&log).await, checkpoints(1..=kept + 3, 2), "{what}");
+    assert_eq!(
+        read(&*log, Start::Earliest).await,
+        checkpoints(1..=kept + 3, 2),
+        "{what}"
+    );
     log.close().await;
     let log = open(directory).unwrap();
-    assert_eq!(content(&log).await, checkpoints(1..=kept + 3, 2), "{what}");
+    assert_eq!(
+        read(&*log, Start::Earliest).await,
+        checkpoints(1..=kept + 3, 2),
+        "{what}"
+    );
     assert_eq!(log.tail().borrow().epoch, Epoch(2));
 }
 
@@ -126,17 +137,11 @@ fn is_corrupt_at(directory: &Path, place: u64, what: &str) {
 #[tokio::test]
 async fn a_write_cut_at_any_byte_leaves_the_blocks_before_it() {
     let original = crashed().await;
-    let places = boundaries(&last_segment(original.path()));
-    let [.., start, end] = places[..] else {
-        panic!("blocks")
-    };
+    let (start, end) = last_block(original.path());
     let header = start..=start + BLOCK_HEADER_BYTES as u64;
     for cut in header.chain((start..end).step_by(97)).chain([end - 1]) {
         let copy = copy_of(original.path());
-        let file = fs::File::options()
-            .write(true)
-            .open(last_segment(copy.path()));
-        file.unwrap().set_len(cut).unwrap();
+        writable(&last_segment(copy.path())).set_len(cut).unwrap();
         is_whole_up_to(copy.path(), WRITTEN - 1, &format!("cut at {cut}")).await;
     }
     is_whole_up_to(original.path(), WRITTEN, "cut nowhere").await;
@@ -145,10 +150,7 @@ async fn a_write_cut_at_any_byte_leaves_the_blocks_before_it() {
 #[tokio::test]
 async fn any_damage_in_the_last_unattested_block_cuts_it() {
     let original = crashed().await;
-    let places = boundaries(&last_segment(original.path()));
-    let [.., start, end] = places[..] else {
-        panic!("blocks")
-    };
+    let (start, end) = last_block(original.path());
     // Magic, checksums, length, counts, epoch, offsets, span, and the payload's first and last.
     for place in (start..start + 96).step_by(4).chain([start + 96, end - 1]) {
         let copy = copy_of(original.path());
@@ -177,9 +179,7 @@ async fn damage_below_a_later_block_is_corruption() {
 async fn damage_below_the_mark_of_a_log_at_rest_is_corruption() {
     let original = closed().await;
     let places = boundaries(&last_segment(original.path()));
-    let [.., start, end] = places[..] else {
-        panic!("blocks")
-    };
+    let (start, end) = last_block(original.path());
     for place in [start, start + 12, start + 96, end - 1] {
         let copy = copy_of(original.path());
         flip(&last_segment(copy.path()), place);
@@ -187,10 +187,7 @@ async fn damage_below_the_mark_of_a_log_at_rest_is_corruption() {
     }
     for cut in [HEADER_PAGE_BYTES, start, start + 50, end - 1] {
         let copy = copy_of(original.path());
-        let file = fs::File::options()
-            .write(true)
-            .open(last_segment(copy.path()));
-        file.unwrap().set_len(cut).unwrap();
+        writable(&last_segment(copy.path())).set_len(cut).unwrap();
         let place = places.iter().rfind(|place| **place <= cut).unwrap();
         is_corrupt_at(copy.path(), *place, &format!("cut at {cut}"));
     }
@@ -211,35 +208,34 @@ async fn what_was_cut_never_comes_back() {
     log.close().await;
     erase_mark(&segment);
     let lost = *places.last().unwrap();
-    let places = boundaries(&segment);
-    let [.., second, end] = places[..] else {
-        panic!("blocks")
-    };
+    let (second, end) = last_block(original.path());
     let bytes = fs::read(&segment).unwrap();
     let mut block = BlockHeader::decode(&bytes[second as usize..], second - 4096).unwrap();
     block.durable = lost - 4096;
-    let file = fs::File::options().write(true).open(&segment).unwrap();
+    let file = writable(&segment);
     file.write_all_at(&block.encode(), second).unwrap();
     file.write_all_at(&vec![0; (second - lost) as usize], lost)
         .unwrap();
     assert!(end > second);
     // The place of the lost block is taken by one of exactly its length.
     let log = open(original.path()).unwrap();
-    assert_eq!(content(&log).await, checkpoints(1..=WRITTEN, 2));
+    assert_eq!(
+        read(&*log, Start::Earliest).await,
+        checkpoints(1..=WRITTEN, 2)
+    );
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, [WRITTEN + 1], 2).await;
     log.close().await;
     let log = open(original.path()).unwrap();
-    assert_eq!(content(&log).await, checkpoints(1..=WRITTEN + 1, 2));
+    assert_eq!(
+        read(&*log, Start::Earliest).await,
+        checkpoints(1..=WRITTEN + 1, 2)
+    );
 }
 
 #[tokio::test]
 async fn damage_in_a_closed_segment_is_met_by_the_reader_and_never_delivered() {
-    let directory = tempfile::tempdir().unwrap();
-    let log = open(directory.path()).unwrap();
-    let mut writer = log.open_writer(Epoch(1)).await.unwrap();
-    append_all(&mut writer, 1..=300, 5).await;
-    log.close().await;
+    let directory = several_segments().await;
     let files = segments(directory.path());
     assert!(files.len() > 3, "{files:?}");
     let places = boundaries(&files[1]);
@@ -272,7 +268,7 @@ async fn a_bad_segment_header_names_the_file() {
     for (place, bytes) in [(0, &b"SQLite f"[..]), (20, b"\xff"), (50, b"\xff")] {
         let directory = closed().await;
         let segment = last_segment(directory.path());
-        let file = fs::File::options().write(true).open(&segment).unwrap();
+        let file = writable(&segment);
         file.write_all_at(bytes, place).unwrap();
         let error = open(directory.path()).unwrap_err();
         assert!(
@@ -283,20 +279,12 @@ async fn a_bad_segment_header_names_the_file() {
     for length in [0, 7, 50, 95] {
         let directory = closed().await;
         let segment = last_segment(directory.path());
-        fs::File::options()
-            .write(true)
-            .open(&segment)
-            .unwrap()
-            .set_len(length)
-            .unwrap();
+        writable(&segment).set_len(length).unwrap();
         let error = open(directory.path()).unwrap_err();
         assert!(matches!(&error, LogError::Corrupt { .. }), "{error}");
     }
     let directory = closed().await;
-    let file = fs::File::options()
-        .write(true)
-        .open(last_segment(directory.path()))
-        .unwrap();
+    let file = writable(&last_segment(directory.path()));
     file.write_all_at(&9_u32.to_le_bytes(), 8).unwrap();
     let error = open(directory.path()).unwrap_err();
     assert!(
@@ -314,23 +302,14 @@ async fn a_bad_segment_header_names_the_file() {
 
 #[tokio::test]
 async fn a_missing_or_shortened_segment_is_seen_at_once() {
-    let directory = tempfile::tempdir().unwrap();
-    let log = open(directory.path()).unwrap();
-    let mut writer = log.open_writer(Epoch(1)).await.unwrap();
-    append_all(&mut writer, 1..=300, 5).await;
-    log.close().await;
+    let directory = several_segments().await;
     let copy = copy_of(directory.path());
     fs::remove_file(&segments(copy.path())[1]).unwrap();
     let error = open(copy.path()).unwrap_err();
     assert!(matches!(error, LogError::Corrupt { .. }), "{error}");
     let short = &segments(directory.path())[1];
     let length = short.metadata().unwrap().len();
-    fs::File::options()
-        .write(true)
-        .open(short)
-        .unwrap()
-        .set_len(length - 1)
-        .unwrap();
+    writable(short).set_len(length - 1).unwrap();
     is_corrupt_at(directory.path(), length - 1, "one byte short");
 }
 

@@ -1,18 +1,14 @@
 //! The embedded log on a disk that is full or read-only, and in a directory that is taken.
 //!
-//! The filesystems are real: a tmpfs is mounted for each test. Where mounting is refused the same
-//! happens through the limits of a process; see [`Disk`].
+//! The filesystems are real: a tmpfs is mounted for each test, which takes root.
 
 use std::{
     fs,
-    io::Write as _,
-    path::Path,
-    process::Command,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
 };
 
 use pgcapture_actors::{
@@ -27,89 +23,52 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     lsn::Lsn,
 };
-
-use crate::rows::{
-    append_all, checkpoints, commit_lsn, commit_time, push_transaction, read_durable, transaction,
-};
+use pgcapture_world::Disk;
 use tempfile::TempDir;
 
-/// Far more than anything here takes, far less than the limit of a CI job.
-const PATIENCE: Duration = Duration::from_secs(30);
+use super::files::small_segments;
+use super::rows::{
+    append_all, checkpoints, commit_lsn, commit_time, push_transaction, read, read_durable,
+    transaction,
+};
+use crate::support::wait::{soon, watch_for};
 
-/// A small filesystem of its own, unmounted when dropped.
-struct Disk {
-    mount: TempDir,
+/// A small filesystem of its own, for one log.
+struct Mounted {
+    // Goes before its folder.
+    disk: Disk,
+    folder: TempDir,
 }
 
-impl Disk {
+impl Mounted {
     fn new(size: &str) -> Self {
-        let mount = tempfile::tempdir().unwrap();
-        let options = format!("size={size}");
-        run(Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &options, "tmpfs"])
-            .arg(mount.path()));
-        Self { mount }
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Disk::over(folder.path(), size).unwrap();
+        Self { disk, folder }
     }
 
-    fn log_directory(&self) -> std::path::PathBuf {
-        self.mount.path().join("log")
+    fn log_directory(&self) -> PathBuf {
+        self.folder.path().join("log")
     }
 
-    fn make_read_only(&self) {
-        run(Command::new("mount")
-            .args(["-o", "remount,ro"])
-            .arg(self.mount.path()));
+    /// Fills the disk but for `left` bytes.
+    fn fill(&self, left: usize) {
+        let spared = self.folder.path().join("spared");
+        fs::write(&spared, vec![0; left]).unwrap();
+        self.disk.fill().unwrap();
+        fs::remove_file(spared).unwrap();
     }
-
-    /// Fills the disk but for `left` bytes; the space returns with [`Self::empty`].
-    fn fill(&self, left: u64) {
-        let path = self.mount.path().join("filler");
-        let mut filler = fs::File::create(path).unwrap();
-        // The log may take and give back space meanwhile: only a refused write proves it full.
-        let mut length = 0;
-        while let Ok(written) = filler.write(&[0; 4_096]) {
-            length += written as u64;
-        }
-        filler.set_len(length.saturating_sub(left)).unwrap();
-    }
-
-    fn empty(&self) {
-        fs::remove_file(self.mount.path().join("filler")).unwrap();
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        run(Command::new("umount").arg("--lazy").arg(self.mount.path()));
-    }
-}
-
-fn run(command: &mut Command) {
-    let output = command.output().unwrap();
-    assert!(
-        output.status.success(),
-        "{command:?}: {output:?} (these tests run as root)"
-    );
 }
 
 fn options() -> EmbeddedLogOptions {
     EmbeddedLogOptions {
-        segment_bytes: 64 << 10,
         queue_bytes_max: 64 << 10,
-        ..EmbeddedLogOptions::default()
+        ..small_segments()
     }
 }
 
 fn open(directory: &Path) -> Result<Arc<EmbeddedLog>, LogError> {
     EmbeddedLog::open(directory, options())
-}
-
-async fn wait_for(log: &EmbeddedLog, wanted: impl Fn(&LogHealth) -> bool) -> LogHealth {
-    let mut health = log.health();
-    let reached = tokio::time::timeout(PATIENCE, health.wait_for(|health| wanted(health))).await;
-    let last = log.health().borrow().clone();
-    let reached = reached.unwrap_or_else(|_| panic!("the health stays {last:?}"));
-    reached.unwrap().clone()
 }
 
 fn is_blocked(health: &LogHealth) -> bool {
@@ -118,11 +77,11 @@ fn is_blocked(health: &LogHealth) -> bool {
 
 #[tokio::test]
 async fn a_full_disk_blocks_and_the_log_goes_on_when_there_is_space() {
-    let disk = Disk::new("4m");
-    let log = open(&disk.log_directory()).unwrap();
+    let mounted = Mounted::new("4m");
+    let log = open(&mounted.log_directory()).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, 1..=20, 5).await;
-    disk.fill(32 << 10);
+    mounted.fill(32 << 10);
 
     let mut writing = spawn(TaskKind::Tool, "writing", async move {
         for number in 21..=1_000 {
@@ -131,7 +90,7 @@ async fn a_full_disk_blocks_and_the_log_goes_on_when_there_is_space() {
         writer.flush().await.unwrap();
         writer
     });
-    let health = wait_for(&log, is_blocked).await;
+    let health = watch_for(log.health(), is_blocked).await;
     assert!(
         matches!(&health, LogHealth::Blocked { reason } if reason.starts_with("PGC-L01: ")),
         "{health:?}"
@@ -144,29 +103,28 @@ async fn a_full_disk_blocks_and_the_log_goes_on_when_there_is_space() {
     assert_eq!(read_durable(&mut reader).await, checkpoints(1..=numbers, 5));
     assert!(!writing.is_finished(), "the queue is bounded");
 
-    disk.empty();
-    wait_for(&log, |health| *health == LogHealth::Writable).await;
-    tokio::time::timeout(PATIENCE, writing.join())
-        .await
-        .unwrap()
-        .unwrap();
+    mounted.disk.empty().unwrap();
+    watch_for(log.health(), |health| *health == LogHealth::Writable).await;
+    soon("the writing", writing.join()).await.unwrap();
     assert_eq!(
         read_durable(&mut reader).await,
         checkpoints(numbers + 1..=1_000, 5)
     );
     log.close().await;
-    let log = open(&disk.log_directory()).unwrap();
-    let mut reader = log.open_reader(Start::Earliest).await.unwrap();
-    assert_eq!(read_durable(&mut reader).await, checkpoints(1..=1_000, 5));
+    let log = open(&mounted.log_directory()).unwrap();
+    assert_eq!(
+        read(&*log, Start::Earliest).await,
+        checkpoints(1..=1_000, 5)
+    );
 }
 
 #[tokio::test]
 async fn a_log_closed_on_a_full_disk_keeps_what_was_durable() {
-    let disk = Disk::new("2m");
-    let log = open(&disk.log_directory()).unwrap();
+    let mounted = Mounted::new("2m");
+    let log = open(&mounted.log_directory()).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, 1..=20, 5).await;
-    disk.fill(16 << 10);
+    mounted.fill(16 << 10);
     let mut writing = spawn(TaskKind::Tool, "writing", async move {
         let mut number = 21;
         loop {
@@ -176,18 +134,15 @@ async fn a_log_closed_on_a_full_disk_keeps_what_was_durable() {
             number += 1;
         }
     });
-    wait_for(&log, is_blocked).await;
+    watch_for(log.health(), is_blocked).await;
     log.close().await;
-    let error = tokio::time::timeout(PATIENCE, writing.join())
-        .await
-        .unwrap()
-        .unwrap();
+    let error = soon("the writing", writing.join()).await.unwrap();
     assert!(matches!(error, LogError::Closed { .. }), "{error}");
     let tail = *log.tail().borrow();
     drop(log);
 
     // Even the disk as full as it is: what is there can be read.
-    let log = open(&disk.log_directory()).unwrap();
+    let log = open(&mounted.log_directory()).unwrap();
     assert_eq!(*log.tail().borrow(), tail);
     let mut reader = log.open_reader(Start::Earliest).await.unwrap();
     let numbers = tail.last.unwrap().lsn.0 / 100;
@@ -196,16 +151,14 @@ async fn a_log_closed_on_a_full_disk_keeps_what_was_durable() {
 
 #[tokio::test]
 async fn a_log_with_a_size_limit_never_fills_its_disk() {
-    let disk = Disk::new("2m");
+    let mounted = Mounted::new("2m");
     let options = EmbeddedLogOptions {
         retention_bytes: Some(512 << 10),
         ..options()
     };
-    let log = EmbeddedLog::open(disk.log_directory(), options).unwrap();
+    let log = EmbeddedLog::open(mounted.log_directory(), options).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
-    tokio::time::timeout(PATIENCE, append_all(&mut writer, 1..=5_000, 5))
-        .await
-        .unwrap();
+    soon("the writing", append_all(&mut writer, 1..=5_000, 5)).await;
     let extent = log.extent();
     assert!(extent.bytes <= 640 << 10, "{extent:?}");
     assert_eq!(*log.health().borrow(), LogHealth::Writable);
@@ -226,19 +179,17 @@ impl Consumers for UpTo {
 
 #[tokio::test]
 async fn a_disk_smaller_than_the_retention_keeps_what_a_consumer_lacks_and_no_more() {
-    let disk = Disk::new("2m");
+    let mounted = Mounted::new("2m");
     let consumers = Arc::new(UpTo::default());
     let options = EmbeddedLogOptions {
         consumers: Arc::<UpTo>::clone(&consumers),
         ..options()
     };
-    let log = EmbeddedLog::open(disk.log_directory(), options).unwrap();
+    let log = EmbeddedLog::open(mounted.log_directory(), options).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     // All of it is more than the disk holds.
     consumers.0.store(2_000, Ordering::SeqCst);
-    tokio::time::timeout(PATIENCE, append_all(&mut writer, 1..=2_000, 5))
-        .await
-        .unwrap();
+    soon("the writing", append_all(&mut writer, 1..=2_000, 5)).await;
     assert_eq!(*log.health().borrow(), LogHealth::Writable);
     assert!(log.is_short());
     assert!(log.extent().earliest.unwrap().lsn > commit_lsn(1));
@@ -246,60 +197,53 @@ async fn a_disk_smaller_than_the_retention_keeps_what_a_consumer_lacks_and_no_mo
     let mut writing = spawn(TaskKind::Tool, "writing", async move {
         append_all(&mut writer, 2_001..=5_000, 5).await;
     });
-    wait_for(&log, is_blocked).await;
+    watch_for(log.health(), is_blocked).await;
     assert!(log.extent().earliest.unwrap().lsn <= commit_lsn(2_001));
     consumers.0.store(5_000, Ordering::SeqCst);
-    tokio::time::timeout(PATIENCE, writing.join())
-        .await
-        .unwrap()
-        .unwrap();
-    wait_for(&log, |health| *health == LogHealth::Writable).await;
+    soon("the writing", writing.join()).await.unwrap();
+    watch_for(log.health(), |health| *health == LogHealth::Writable).await;
 }
 
 #[tokio::test]
 async fn an_epoch_waits_for_space_and_fences_all_the_same() {
-    let disk = Disk::new("2m");
-    let log = open(&disk.log_directory()).unwrap();
+    let mounted = Mounted::new("2m");
+    let log = open(&mounted.log_directory()).unwrap();
     let mut old = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut old, 1..=3, 5).await;
-    disk.fill(4 << 10);
+    mounted.fill(4 << 10);
     let mut opening = spawn(TaskKind::Tool, "opening", {
         let log = Arc::clone(&log);
         async move { log.open_writer(Epoch(2)).await.map(drop) }
     });
-    wait_for(&log, is_blocked).await;
+    watch_for(log.health(), is_blocked).await;
     let refused = old.append(transaction(4, 5)).await;
     assert!(
         matches!(refused, Err(LogError::Fenced { .. })),
         "{refused:?}"
     );
     assert_eq!(log.tail().borrow().epoch, Epoch(1), "not durable yet");
-    disk.empty();
-    tokio::time::timeout(PATIENCE, opening.join())
-        .await
-        .unwrap()
-        .unwrap()
-        .unwrap();
+    mounted.disk.empty().unwrap();
+    soon("the opening", opening.join()).await.unwrap().unwrap();
     assert_eq!(log.tail().borrow().epoch, Epoch(2));
     log.close().await;
     drop(log);
-    let log = open(&disk.log_directory()).unwrap();
+    let log = open(&mounted.log_directory()).unwrap();
     assert_eq!(log.tail().borrow().epoch, Epoch(2), "the epoch was durable");
 }
 
 #[tokio::test]
 async fn a_read_only_disk_is_told_with_the_path() {
-    let disk = Disk::new("2m");
-    let log = open(&disk.log_directory()).unwrap();
+    let mounted = Mounted::new("2m");
+    let log = open(&mounted.log_directory()).unwrap();
     log.close().await;
-    disk.make_read_only();
-    let error = open(&disk.log_directory()).unwrap_err();
+    mounted.disk.make_read_only().unwrap();
+    let error = open(&mounted.log_directory()).unwrap_err();
     let LogError::Io { path, source, .. } = &error else {
         panic!("{error}")
     };
-    assert!(path.starts_with(disk.log_directory()));
+    assert!(path.starts_with(mounted.log_directory()));
     assert_eq!(source.kind(), std::io::ErrorKind::ReadOnlyFilesystem);
-    let missing = open(&disk.mount.path().join("other")).unwrap_err();
+    let missing = open(&mounted.folder.path().join("other")).unwrap_err();
     assert!(
         matches!(
             missing,
@@ -383,12 +327,15 @@ async fn a_write_that_fails_ends_the_log_and_loses_nothing_durable() {
         log.open_writer(Epoch(2)).await,
         Err(LogError::Closed { .. })
     ));
-    wait_for(&log, |health| matches!(health, LogHealth::Failed { .. })).await;
+    watch_for(log.health(), |health| {
+        matches!(health, LogHealth::Failed { .. })
+    })
+    .await;
     // Readers get what was durable, from memory or from files, and are then told.
     let durable = log.tail().borrow().last.unwrap().lsn.0 / 100;
     let mut last = 20;
     let end = loop {
-        match tokio::time::timeout(PATIENCE, reader.next()).await.unwrap() {
+        match soon("a batch", reader.next()).await {
             Ok(batch) => last = batch.span.unwrap().1.lsn.0 / 100,
             Err(error) => break error,
         }
@@ -399,7 +346,6 @@ async fn a_write_that_fails_ends_the_log_and_loses_nothing_durable() {
 
     fs::rename(&elsewhere, &directory).unwrap();
     let log = open(&directory).unwrap();
-    let mut reader = log.open_reader(Start::Earliest).await.unwrap();
-    let seen = read_durable(&mut reader).await;
+    let seen = read(&*log, Start::Earliest).await;
     assert_eq!(seen, checkpoints(1..=durable, 5));
 }

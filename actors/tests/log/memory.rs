@@ -7,7 +7,7 @@ use pgcapture_actors::log::{
 };
 use pgcapture_engine::checkpoint::{Checkpoint, Epoch};
 
-use crate::rows::{append_all, checkpoints, commit_lsn, read_durable, transaction};
+use super::rows::{append_all, checkpoints, commit_lsn, read, read_durable, transaction};
 
 #[tokio::test]
 async fn what_is_held_is_accepted_and_not_visible_until_released() {
@@ -44,8 +44,10 @@ async fn retention_removes_the_oldest_and_tells_readers() {
     let mut overtaken = log.open_reader(Start::Earliest).await.unwrap();
     append_all(&mut writer, 1..=10, 1).await;
     let floor = Checkpoint::new(commit_lsn(5), 2);
-    let mut reader = log.open_reader(Start::After(floor)).await.unwrap();
-    assert_eq!(read_durable(&mut reader).await, checkpoints(6..=10, 1));
+    assert_eq!(
+        read(&*log, Start::After(floor)).await,
+        checkpoints(6..=10, 1)
+    );
     let missing = Start::After(Checkpoint::new(commit_lsn(5), 1));
     for error in [
         log.open_reader(missing).await.map(drop).unwrap_err(),
@@ -77,6 +79,5 @@ async fn a_failed_log_loses_what_was_accepted_only() {
         "{refused:?}"
     );
     assert!(matches!(writer.flush().await, Err(LogError::Closed { .. })));
-    let mut reader = log.open_reader(Start::Earliest).await.unwrap();
-    assert_eq!(read_durable(&mut reader).await, checkpoints([1], 1));
+    assert_eq!(read(&*log, Start::Earliest).await, checkpoints([1], 1));
 }

@@ -1,6 +1,10 @@
 //! Retention of the embedded log: what is removed, and what readers are told.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use pgcapture_actors::log::{
     ChangeLog as _, LogError, Start,
@@ -11,27 +15,24 @@ use pgcapture_engine::{
     lsn::{Lsn, PgTime},
 };
 
-use crate::rows::{append_all, checkpoints, commit_lsn, commit_time, read_durable};
+use super::{
+    files::{segments, small_segments},
+    rows::{append_all, checkpoints, commit_lsn, commit_time, read, read_durable},
+};
 
 fn open(directory: &Path) -> Arc<EmbeddedLog> {
     let options = EmbeddedLogOptions {
-        segment_bytes: 64 << 10,
         retention_bytes: Some(256 << 10),
         tail_cache_bytes: 0,
-        ..EmbeddedLogOptions::default()
+        ..small_segments()
     };
     EmbeddedLog::open(directory, options).unwrap()
 }
 
 /// Lengths of the segments in a directory, oldest first.
 fn lengths(directory: &Path) -> Vec<u64> {
-    let files = std::fs::read_dir(directory).unwrap().flatten();
-    let segments = files.filter(|file| file.path().extension().is_some_and(|it| it == "segment"));
-    let mut lengths: Vec<_> = segments
-        .map(|file| (file.file_name(), file.metadata().unwrap().len()))
-        .collect();
-    lengths.sort();
-    lengths.into_iter().map(|(_, length)| length).collect()
+    let length = |file: &PathBuf| file.metadata().unwrap().len();
+    segments(directory).iter().map(length).collect()
 }
 
 #[tokio::test]
@@ -99,8 +100,7 @@ async fn size_removes_whole_segments_and_the_start_tells_so() {
             Start::AtLsn(Lsn(last_removed.lsn.0 + 1)),
             Start::AtTime(PgTime(commit_time(first - 1).0 + 1)),
         ] {
-            let mut reader = log.open_reader(start).await.unwrap();
-            let seen = read_durable(&mut reader).await;
+            let seen = read(&*log, start).await;
             assert_eq!(seen, checkpoints(first..=1_000, 4), "{start:?}");
         }
         for start in [
@@ -138,9 +138,8 @@ async fn a_reader_that_has_everything_removed_goes_on() {
 async fn age_removes_closed_segments_while_the_log_is_idle() {
     let directory = tempfile::tempdir().unwrap();
     let options = EmbeddedLogOptions {
-        segment_bytes: 64 << 10,
         retention_time: Some(Duration::from_millis(1)),
-        ..EmbeddedLogOptions::default()
+        ..small_segments()
     };
     let log = EmbeddedLog::open(directory.path(), options).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
@@ -148,9 +147,8 @@ async fn age_removes_closed_segments_while_the_log_is_idle() {
     // A later rotation meets segments that are older than the limit.
     append_all(&mut writer, 501..=1_000, 4).await;
     assert!(log.extent().segments < 10, "{:?}", log.extent());
-    let mut reader = log
-        .open_reader(Start::AtLsn(commit_lsn(1_000)))
-        .await
-        .unwrap();
-    assert_eq!(read_durable(&mut reader).await, checkpoints([1_000], 4));
+    assert_eq!(
+        read(&*log, Start::AtLsn(commit_lsn(1_000))).await,
+        checkpoints([1_000], 4)
+    );
 }

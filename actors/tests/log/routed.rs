@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::FutureExt as _;
 use pgcapture_actors::{
     log::{
-        ChangeLog, LogError, LogHealth, LogReader, LogWriter, Start,
+        ChangeLog as _, LogError, LogHealth, LogReader, LogWriter, Start,
         memory::{MemoryLog, MemoryLogOptions},
         routed::{Place, RoutedLog, Site},
     },
@@ -17,44 +17,21 @@ use pgcapture_engine::{
 };
 use tokio::sync::watch;
 
-use crate::rows::{append_all, checkpoints, collect, commit_lsn, transaction};
+use super::{
+    apart::Apart,
+    checks::{self, Log},
+    rows::{append_all, checkpoints, collect, commit_lsn, commit_time, transaction},
+};
+use crate::support::wait::watch_for;
 
-macro_rules! contract {
-    ($($check:ident)*) => {
-        mod contract {
-            use super::*;
-
-            $(
-                #[tokio::test]
-                async fn $check() {
-                    let log = memory();
-                    let world = World::at(&log, 1, true);
-                    let read: Arc<dyn ChangeLog> = Arc::<RoutedLog>::clone(&world.routed);
-                    let written: Arc<dyn ChangeLog> = log;
-                    crate::checks::$check(Arc::new(crate::apart::Apart { written, read })).await;
-                }
-            )*
-        }
-    };
+fn routed() -> Option<(Log, World)> {
+    let written = memory();
+    let world = World::at(&written, 1, true);
+    let read = Arc::<RoutedLog>::clone(&world.routed);
+    Some((Arc::new(Apart { written, read }), world))
 }
 
-contract!(
-    batches_are_read_in_the_order_of_acceptance
-    flush_returns_the_tail_of_what_was_accepted
-    an_older_epoch_is_refused
-    a_newer_epoch_fences_the_writer_before
-    the_same_epoch_opened_again_fences_the_writer_before
-    a_batch_that_does_not_follow_is_refused
-    a_batch_without_entries_makes_its_resume_lsn_durable
-    a_reader_at_the_tail_waits_for_the_next_batch
-    a_dropped_call_of_next_loses_nothing
-    a_reader_starts_where_it_is_told
-    many_readers_see_the_same_entries
-    the_order_survives_a_change_of_epoch
-    a_log_started_anew_refuses_what_was_before
-    readers_of_a_log_started_anew_are_told_or_go_on
-    a_log_is_started_anew_only_ahead_and_by_its_writer
-);
+checks::contract!(contract, routed());
 
 /// A routed log and the hand that moves it.
 struct World {
@@ -154,7 +131,7 @@ async fn a_move_in_the_middle_of_a_transaction_neither_repeats_nor_skips() {
         }
     }
     let mut old = writer(&first, 1).await;
-    old.append(half.finish(commit_lsn(1), crate::rows::commit_time(1)))
+    old.append(half.finish(commit_lsn(1), commit_time(1)))
         .await
         .unwrap();
     let world = World::at(&first, 1, false);
@@ -176,12 +153,8 @@ async fn while_the_log_is_nowhere_readers_wait_and_its_health_says_why() {
     let world = World::at(&first, 1, false);
     let mut reader = world.routed.open_reader(Start::Latest).await.unwrap();
     world.nowhere();
-    let mut health = world.routed.health();
-    let blocked = health
-        .wait_for(|health| matches!(health, LogHealth::Blocked { .. }))
-        .await
-        .unwrap()
-        .clone();
+    let is_blocked = |health: &LogHealth| matches!(health, LogHealth::Blocked { .. });
+    let blocked = watch_for(world.routed.health(), is_blocked).await;
     assert!(format!("{blocked:?}").contains("PGC-L09: nobody runs it"));
     assert!(reader.next().now_or_never().is_none());
     let tail = *world.routed.tail().borrow();
@@ -193,7 +166,7 @@ async fn while_the_log_is_nowhere_readers_wait_and_its_health_says_why() {
     read_until(&mut reader, &mut seen, checkpoints(3..=4, 3).len()).await;
     assert_eq!(seen, checkpoints(3..=4, 3));
     let writable = |health: &LogHealth| *health == LogHealth::Writable;
-    drop(health.wait_for(writable).await.unwrap());
+    watch_for(world.routed.health(), writable).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -303,12 +276,10 @@ async fn what_is_asked_for_reaches_the_log_wherever_it_is() {
     let (first, _writer) = filled(1, 1).await;
     let world = World::at(&first, 1, true);
     world.routed.ask_progress(Lsn(500));
-    let mut asked = first.asked_progress().unwrap();
-    drop(asked.wait_for(|at| *at == Lsn(500)).await.unwrap());
+    watch_for(first.asked_progress().unwrap(), |at| *at == Lsn(500)).await;
     let (second, _writer) = filled(1, 2).await;
     world.move_to(&second, 2, false);
-    let mut asked = second.asked_progress().unwrap();
-    drop(asked.wait_for(|at| *at == Lsn(500)).await.unwrap());
+    watch_for(second.asked_progress().unwrap(), |at| *at == Lsn(500)).await;
 }
 
 #[tokio::test(start_paused = true)]

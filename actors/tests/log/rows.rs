@@ -1,19 +1,14 @@
 //! Transactions for log tests: real encoded messages whose positions and times follow a rule.
 
-use pgcapture_actors::log::{LogReader, LogWriter};
+use pgcapture_actors::log::{ChangeLog, LogError, LogReader, LogWriter, Start};
 use pgcapture_engine::{
     batch::{Batch, BatchBuilder, EntryKind},
     checkpoint::Checkpoint,
+    confirm::Origin,
     lsn::{Lsn, PgTime},
 };
 use pgcapture_proto::pgcapture::{Begin, Change, Commit, Message, message::Type};
 use prost::Message as _;
-
-/// Entries of a transaction of [`transaction`] with `rows` rows.
-#[allow(dead_code, reason = "each test binary uses its part")]
-pub(crate) const fn entries(rows: u32) -> usize {
-    rows as usize + 2
-}
 
 /// Commit LSN of the transaction `number`.
 pub(crate) const fn commit_lsn(number: u64) -> Lsn {
@@ -72,7 +67,6 @@ fn push(builder: &mut BatchBuilder, checkpoint: Checkpoint, kind: EntryKind, inn
 }
 
 /// Appends the transactions `numbers`, one a batch, and waits until they are durable.
-#[allow(dead_code, reason = "each test binary uses its part")]
 pub(crate) async fn append_all(
     writer: &mut Box<dyn LogWriter>,
     numbers: impl IntoIterator<Item = u64>,
@@ -85,13 +79,26 @@ pub(crate) async fn append_all(
 }
 
 /// Reads everything that is durable; checks every batch against its own header.
-#[allow(dead_code, reason = "each test binary uses its part")]
 pub(crate) async fn read_durable(reader: &mut Box<dyn LogReader>) -> Vec<Checkpoint> {
     let mut seen = Vec::new();
     while let Some(batch) = reader.try_next().await.unwrap() {
         collect(&batch, &mut seen);
     }
     seen
+}
+
+/// The same from a start.
+pub(crate) async fn read(log: &dyn ChangeLog, start: Start) -> Vec<Checkpoint> {
+    read_durable(&mut log.open_reader(start).await.unwrap()).await
+}
+
+/// A reader is told that what it asks for is gone.
+pub(crate) async fn assert_removed(log: &dyn ChangeLog, start: Start) {
+    let refused = log.open_reader(start).await.err();
+    assert!(
+        matches!(refused, Some(LogError::Removed { .. })),
+        "{start:?}: {refused:?}"
+    );
 }
 
 /// Adds the checkpoints of `batch` to `seen` and checks its span, counts and bytes.
@@ -109,11 +116,19 @@ pub(crate) fn collect(batch: &Batch, seen: &mut Vec<Checkpoint>) {
 }
 
 /// The checkpoints of the transactions `numbers`.
-#[allow(dead_code, reason = "each test binary uses its part")]
 pub(crate) fn checkpoints(numbers: impl IntoIterator<Item = u64>, rows: u32) -> Vec<Checkpoint> {
     let mut all = Vec::new();
     for number in numbers {
         all.extend((0..=rows + 1).map(|seq| Checkpoint::new(commit_lsn(number), seq)));
     }
     all
+}
+
+/// The place before the transaction `number`; everything earlier is unknown there.
+pub(crate) const fn before(number: u64) -> Origin {
+    let lsn = commit_lsn(number);
+    Origin {
+        previous: Some(Checkpoint::new(Lsn(lsn.0 - 1), u32::MAX)),
+        resume_lsn: lsn,
+    }
 }

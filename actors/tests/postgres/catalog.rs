@@ -6,12 +6,11 @@ use pgcapture_actors::postgres::{
     Config, Connection, PgError, Replication, Secret,
     catalog::{self, PreflightRequest, SourceRequest},
 };
-
 use pgcapture_engine::coverage::{Why, Wish, judge};
 use pgcapture_world::{Server, until};
 
-use crate::address::Address as _;
-use crate::support::{Source, with_password};
+use super::source::{Source, hand_over, with_password};
+use crate::support::server::{Address as _, Sql as _, V18, connect, refusal};
 
 fn request(must_exist: bool) -> PreflightRequest {
     PreflightRequest {
@@ -41,7 +40,7 @@ async fn a_good_source_has_no_problem_and_each_bad_one_its_code() {
     let mut other = request(false);
     other.slot = "new".to_owned();
     assert_eq!(codes(&mut source, &other).await, ["PGC-S10"]);
-    source.insert_sql("DROP PUBLICATION p").await;
+    source.run("DROP PUBLICATION p").await;
     assert_eq!(codes(&mut source, &request(true)).await, ["PGC-S18"]);
     catalog::drop_slot(&mut source.sql, "s", false)
         .await
@@ -54,11 +53,11 @@ async fn a_good_source_has_no_problem_and_each_bad_one_its_code() {
         ["PGC-S13", "PGC-S18"]
     );
     source
-        .insert_sql("SELECT pg_create_logical_replication_slot('s', 'test_decoding')")
+        .run("SELECT pg_create_logical_replication_slot('s', 'test_decoding')")
         .await;
     assert_eq!(codes(&mut source, &request(true)).await[0], "PGC-S15");
-    source.insert_sql("CREATE ROLE nobody LOGIN").await;
-    source.insert_sql("SET ROLE nobody").await;
+    source.run("CREATE ROLE nobody LOGIN").await;
+    source.run("SET ROLE nobody").await;
     assert_eq!(codes(&mut source, &request(false)).await[0], "PGC-S08");
 }
 
@@ -72,10 +71,7 @@ async fn wal_level_replica_is_told_before_and_by_the_server() {
         .start()
         .await
         .unwrap();
-    let config = server.config("postgres");
-    let mut sql = Connection::connect(&config, Replication::Off)
-        .await
-        .unwrap();
+    let mut sql = server.connect("postgres").await;
     let problems = catalog::preflight(&mut sql, &request(false)).await.unwrap();
     let created = catalog::create_slot(&mut sql, "s").await;
     if sql.server_version() >= RAISES_WAL_LEVEL_SINCE {
@@ -92,27 +88,22 @@ async fn wal_level_replica_is_told_before_and_by_the_server() {
 async fn rights_slots_and_walsenders_that_lack_have_their_codes() {
     let settings = [("max_wal_senders", "1"), ("max_replication_slots", "1")];
     let mut source = Source::start_with(&settings).await;
-    source.insert_sql("CREATE ROLE plain LOGIN").await;
-    let url = source.server.url("postgres").replace("postgres@", "plain@");
-    let plain = Config::parse(&url).unwrap();
-    let error = Connection::connect(&plain, Replication::Database)
-        .await
-        .unwrap_err();
+    source.run("CREATE ROLE plain LOGIN").await;
+    let plain = source.server.config_as("plain", "postgres");
+    let error = refusal(&plain, Replication::Database).await;
     assert_eq!(error.code(), "PGC-S08", "{error}");
     let error = catalog::create_slot(&mut source.sql, "second")
         .await
         .unwrap_err();
     assert_eq!(error.code(), "PGC-S10", "{error}");
-    let config = source.server.config("postgres");
+    let config = source.config();
     // The process that was refused keeps the only place until it has ended.
     let first = async || {
         let connected = Connection::connect(&config, Replication::Database).await;
         connected.map_err(|error| error.to_string())
     };
     let _first = until("a free walsender", first).await.unwrap();
-    let error = Connection::connect(&config, Replication::Database)
-        .await
-        .unwrap_err();
+    let error = refusal(&config, Replication::Database).await;
     assert_eq!(error.code(), "PGC-S11", "{error}");
 }
 
@@ -120,7 +111,7 @@ async fn rights_slots_and_walsenders_that_lack_have_their_codes() {
 async fn a_plan_makes_the_publication_before_the_slot_and_leaves_bad_tables_out() {
     let mut source = Source::start().await;
     source
-        .insert_sql(
+        .run(
             "CREATE TABLE good (id int PRIMARY KEY); CREATE TABLE full_row (a int); \
              ALTER TABLE full_row REPLICA IDENTITY FULL; CREATE TABLE \"We\"\"ird\" (id int PRIMARY KEY); \
              CREATE SCHEMA pgcapture; CREATE TABLE pgcapture.ddl_logs (id int PRIMARY KEY); \
@@ -134,9 +125,7 @@ async fn a_plan_makes_the_publication_before_the_slot_and_leaves_bad_tables_out(
         tables: vec!["public.*".to_owned(), "nowhere.*".to_owned()],
         excludes: vec!["secret".to_owned()],
     };
-    let plan = catalog::plan_source(&mut source.sql, &request)
-        .await
-        .unwrap();
+    let plan = source.plan(&request).await;
     assert_eq!(plan.statements.len(), 2);
     assert!(plan.statements[0].starts_with("CREATE PUBLICATION \"all\" FOR TABLE"));
     assert!(plan.statements[1].contains("pg_create_logical_replication_slot"));
@@ -146,27 +135,15 @@ async fn a_plan_makes_the_publication_before_the_slot_and_leaves_bad_tables_out(
     assert_eq!(left_out, ["t", "u"]);
     assert_eq!(plan.coverage.unmatched, ["nowhere.*"]);
     for statement in &plan.statements {
-        source.insert_sql(statement).await;
+        source.run(statement).await;
     }
     let held = "SELECT tablename FROM pg_publication_tables WHERE pubname = 'all' ORDER BY 1";
-    let held = source.sql.query(held).await.unwrap();
-    let held: Vec<_> = held
-        .iter()
-        .flatten()
-        .flatten()
-        .map(String::as_str)
-        .collect();
+    let held = source.sql.column(held).await;
     assert_eq!(held, ["We\"ird", "ddl_logs", "full_row", "good"]);
-    let again = catalog::plan_source(&mut source.sql, &request)
-        .await
-        .unwrap();
+    let again = source.plan(&request).await;
     assert!(again.statements.is_empty(), "{:?}", again.statements);
-    source
-        .insert_sql("CREATE TABLE late (id int PRIMARY KEY)")
-        .await;
-    let later = catalog::plan_source(&mut source.sql, &request)
-        .await
-        .unwrap();
+    source.run("CREATE TABLE late (id int PRIMARY KEY)").await;
+    let later = source.plan(&request).await;
     assert_eq!(
         later.statements,
         ["ALTER PUBLICATION \"all\" ADD TABLE ONLY \"public\".\"late\""]
@@ -180,7 +157,7 @@ async fn tables_whose_updates_fail_are_found_and_mended() {
     let mut source = Source::start().await;
     let made = "made int GENERATED ALWAYS AS (id + 1) STORED";
     source
-        .insert_sql(&format!(
+        .run(&format!(
             "CREATE TABLE late (id int PRIMARY KEY DEFERRABLE); CREATE TABLE made (id int, {made}); \
              ALTER TABLE made REPLICA IDENTITY FULL; \
              CREATE TABLE keyed (id int PRIMARY KEY, {made}); \
@@ -192,7 +169,7 @@ async fn tables_whose_updates_fail_are_found_and_mended() {
              ALTER PUBLICATION p SET (publish = 'insert, update')"
         ))
         .await;
-    let hides_generated = source.sql.server_version() >= 180_000;
+    let hides_generated = source.sql.server_version() >= V18;
     let tables = [
         ("keyed", false),
         ("late", true),
@@ -213,12 +190,10 @@ async fn tables_whose_updates_fail_are_found_and_mended() {
         .map(|it| (it.table.table.as_str(), !it.harmed.is_empty()));
     assert_eq!(harmed.collect::<Vec<_>>(), tables);
     for (_, help) in found.captured.iter().flat_map(|it| &it.harmed) {
-        source.insert_sql(help.as_ref().unwrap()).await;
+        source.run(help.as_ref().unwrap()).await;
     }
     for (table, _) in tables {
-        source
-            .insert_sql(&format!("UPDATE {table} SET id = 3"))
-            .await;
+        source.run(&format!("UPDATE {table} SET id = 3")).await;
     }
 }
 
@@ -231,15 +206,14 @@ async fn what_a_table_costs_does_not_grow_with_their_number() {
         "DO $$BEGIN FOR i IN 1..{TABLES} LOOP \
          EXECUTE format('CREATE TABLE many_%s (id int PRIMARY KEY)', i); END LOOP; END$$"
     );
-    source.insert_sql(&make).await;
-    source.sql.query("BEGIN").await.unwrap();
+    source.run(&make).await;
+    source.run("BEGIN").await;
     let (_, all) = catalog::published_tables(&mut source.sql, "p")
         .await
         .unwrap();
     assert!(all.len() as i64 > TABLES);
     let read = "SELECT sum(seq_tup_read + idx_tup_fetch)::int8 FROM pg_stat_xact_sys_tables";
-    let rows = source.sql.query(read).await.unwrap();
-    let read: i64 = rows[0][0].as_ref().unwrap().parse().unwrap();
+    let read: i64 = source.sql.value(read).await.parse().unwrap();
     assert!(read < 200 * TABLES, "{read} rows of the catalog were read");
 }
 
@@ -247,7 +221,7 @@ async fn what_a_table_costs_does_not_grow_with_their_number() {
 async fn types_that_only_seem_to_have_a_binary_form_are_found() {
     let mut source = Source::start().await;
     source
-        .insert_sql(
+        .run(
             "CREATE TYPE pair AS (n int, who aclitem[]); CREATE DOMAIN pairs AS pair[]; \
              ALTER TABLE t ADD alone aclitem, ADD many aclitem[], ADD deep pairs, ADD other int[]",
         )
@@ -266,15 +240,13 @@ async fn scram_md5_and_clear_passwords_log_in_over_tls_with_every_mode() {
         .hba("host postgres clear all password");
     let server = with_password(setup, "it's ünïcode").await;
     let config = server.unix_config("postgres");
-    let mut sql = Connection::connect(&config, Replication::Off)
-        .await
-        .unwrap();
+    let mut sql = connect(&config).await;
     let roles = "CREATE ROLE clear LOGIN PASSWORD 'pw'; SET password_encryption = md5; \
                  CREATE ROLE hashed LOGIN PASSWORD 'pw'";
-    sql.query(roles).await.unwrap();
+    sql.run(roles).await;
     let certificate = certify(&server);
-    sql.query("ALTER SYSTEM SET ssl = on").await.unwrap();
-    sql.query("SELECT pg_reload_conf()").await.unwrap();
+    sql.run("ALTER SYSTEM SET ssl = on").await;
+    sql.run("SELECT pg_reload_conf()").await;
     let password = Secret::new("it's ünïcode");
     let url = |user: &str, tail: &str| {
         let url = server
@@ -303,16 +275,11 @@ async fn scram_md5_and_clear_passwords_log_in_over_tls_with_every_mode() {
             let mut connection =
                 connection.unwrap_or_else(|error| panic!("{mode} {user}: {error}"));
             let sql = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
-            assert_eq!(
-                connection.query(sql).await.unwrap(),
-                [[Some("t".to_owned())]]
-            );
+            assert_eq!(connection.column(sql).await, ["t"]);
         }
     }
     let untrusted = Config::parse(&url("postgres", "sslmode=verify-full")).unwrap();
-    let error = Connection::connect(&untrusted, Replication::Off)
-        .await
-        .unwrap_err();
+    let error = refusal(&untrusted, Replication::Off).await;
     assert_eq!(error.code(), "PGC-S04", "{error}");
     let by_address = format!("{}?sslmode=verify-full&{root}", server.url("postgres"));
     let error = Connection::connect(&Config::parse(&by_address).unwrap(), Replication::Off).await;
@@ -321,9 +288,7 @@ async fn scram_md5_and_clear_passwords_log_in_over_tls_with_every_mode() {
     let clear = Config::parse(&clear)
         .unwrap()
         .with_password(Secret::new("pw"));
-    let error = Connection::connect(&clear, Replication::Off)
-        .await
-        .unwrap_err();
+    let error = refusal(&clear, Replication::Off).await;
     assert!(matches!(error, PgError::Authentication(_)), "{error}");
 }
 
@@ -331,24 +296,10 @@ async fn scram_md5_and_clear_passwords_log_in_over_tls_with_every_mode() {
 fn certify(server: &Server) -> String {
     let data = server.data();
     let file = data.join("server.crt").display().to_string();
+    let request = "req -new -x509 -nodes -days 2 -subj /CN=localhost -newkey rsa:2048 \
+                   -addext subjectAltName=DNS:localhost -addext basicConstraints=critical,CA:FALSE";
     let status = Command::new("openssl")
-        .args([
-            "req",
-            "-new",
-            "-x509",
-            "-nodes",
-            "-days",
-            "2",
-            "-subj",
-            "/CN=localhost",
-        ])
-        .args([
-            "-addext",
-            "subjectAltName=DNS:localhost",
-            "-newkey",
-            "rsa:2048",
-        ])
-        .args(["-addext", "basicConstraints=critical,CA:FALSE"])
+        .args(request.split(' '))
         .arg("-keyout")
         .arg(data.join("server.key"))
         .args(["-out", &file])
@@ -359,13 +310,8 @@ fn certify(server: &Server) -> String {
         "{}",
         String::from_utf8_lossy(&status.stderr)
     );
-    let owner = std::fs::metadata(&data).unwrap();
-    for name in ["server.key", "server.crt"] {
-        use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
-        let path = data.join(name);
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-        chown(&path, Some(owner.uid()), Some(owner.gid())).unwrap();
-    }
+    hand_over(server, "server.key");
+    hand_over(server, "server.crt");
     file
 }
 
@@ -390,7 +336,7 @@ async fn the_mark_of_the_tables_changes_with_them_and_with_nothing_else() {
         ("ALTER TABLE u RENAME TO v", true),
     ];
     for (statement, is_change) in steps {
-        source.insert_sql(statement).await;
+        source.run(statement).await;
         let now = catalog::tables_mark(&mut source.sql).await.unwrap();
         assert_eq!(now != mark, is_change, "{statement}");
         mark = now;

@@ -1,16 +1,14 @@
 //! Catching up a slot by COPY, on real servers: the same bytes as the walsender's, and the real
 //! slot never moves.
 
-use std::time::Duration;
-
 use pgcapture_actors::postgres::{
-    Config, Connection, PgError, Replication, ReplicationEvent, SlotCopies, SlotCopy,
-    SlotCopyError, SlotCopyOptions, advance_slot, catalog,
+    Config, PgError, Replication, ReplicationEvent, SlotCopies, SlotCopy, SlotCopyError,
+    SlotCopyOptions, advance_slot, catalog,
 };
 use pgcapture_engine::lsn::Lsn;
 
-use crate::address::Address as _;
-use crate::support::Source;
+use super::source::Source;
+use crate::support::server::{Address as _, Sql as _, connect, refusal};
 
 /// From 18 on a publication that is missing is a warning in the server's log; the agent's watch
 /// notices it by SQL.
@@ -24,16 +22,12 @@ async fn fill(source: &mut Source) {
             "INSERT INTO t SELECT i, repeat('{step}', i % 700) FROM generate_series(1, 200) i; \
              SELECT pg_logical_emit_message(true, 'note', 'step {step}')"
         );
-        source.sql.query(&sql).await.unwrap();
+        source.run(&sql).await;
     }
     source
-        .sql
-        .query("ALTER TABLE t ADD COLUMN more numeric DEFAULT 1")
-        .await
-        .unwrap();
-    source
-        .insert_sql("INSERT INTO t VALUES (9, 'last', 3.5)")
+        .run("ALTER TABLE t ADD COLUMN more numeric DEFAULT 1")
         .await;
+    source.run("INSERT INTO t VALUES (9, 'last', 3.5)").await;
 }
 
 /// Reads chunks until `end`.
@@ -81,7 +75,7 @@ async fn copied_in_turns(copies: &mut SlotCopies, end: Lsn, chunk: u64) -> (Mess
 }
 
 async fn followed(source: &Source, count: usize) -> Messages {
-    let config = source.server.config("postgres");
+    let config = source.config();
     let mut stream = source.stream(&config).await.unwrap();
     let mut messages = Vec::new();
     while messages.len() < count {
@@ -97,10 +91,14 @@ async fn followed(source: &Source, count: usize) -> Messages {
     messages
 }
 
+async fn open(config: &Config) -> Result<SlotCopy, SlotCopyError> {
+    SlotCopy::open(config, SlotCopyOptions::new("s", "p")).await
+}
+
 /// Opens a copy of the slot, once the session of an earlier one has ended on the server too.
 async fn opened(config: &Config) -> SlotCopy {
     loop {
-        match SlotCopy::open(config, SlotCopyOptions::new("s", "p")).await {
+        match open(config).await {
             Err(SlotCopyError::Locked { .. }) => {}
             opened => return opened.unwrap(),
         }
@@ -115,7 +113,7 @@ async fn chunks_hold_the_bytes_of_the_walsender_whatever_their_size() {
     let end = source.flush_lsn().await;
     let mut all = Vec::new();
     for (config, chunk) in [
-        (source.server.config("postgres"), 1 << 30),
+        (source.config(), 1 << 30),
         (source.server.unix_config("postgres"), 100_000),
     ] {
         let mut copy = opened(&config).await;
@@ -159,15 +157,13 @@ async fn two_copies_in_turns_read_what_one_reads_and_the_real_slot_stays() {
     fill(&mut source).await;
     let before = source.slot().await;
     let end = source.flush_lsn().await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let options = SlotCopyOptions::new("s", "p");
     let mut copies = SlotCopies::open(&config, options.clone()).await.unwrap();
     let (in_turns, ahead_count) = copied_in_turns(&mut copies, end, 100_000).await;
     assert!(ahead_count > 5, "{ahead_count} chunks were asked for ahead");
     drop(copies);
-    while catalog::slots(&mut source.sql).await.unwrap().len() > 1 {
-        tokio::task::yield_now().await;
-    }
+    source.wait_for_no_copies().await;
     let mut copy = SlotCopy::open(&config, options).await.unwrap();
     let whole = copied(&mut copy, end, 1 << 30).await;
     assert!(rows_of(&in_turns) == rows_of(&whole));
@@ -180,7 +176,7 @@ async fn with_one_free_slot_one_copy_does_alone() {
     let mut source = Source::start_with(&[("max_replication_slots", "2")]).await;
     fill(&mut source).await;
     let end = source.flush_lsn().await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let options = SlotCopyOptions::new("s", "p");
     let mut copies = SlotCopies::open(&config, options).await.unwrap();
     assert_eq!(copies.chunk_count_max(), 2);
@@ -199,11 +195,9 @@ async fn with_one_free_slot_one_copy_does_alone() {
 async fn the_real_slot_is_advanced_on_its_own_and_never_back() {
     let mut source = Source::start().await;
     fill(&mut source).await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let end = source.flush_lsn().await;
-    let mut copy = SlotCopy::open(&config, SlotCopyOptions::new("s", "p"))
-        .await
-        .unwrap();
+    let mut copy = open(&config).await.unwrap();
     copied(&mut copy, end, 1 << 30).await;
     let reached = advance_slot(&mut source.sql, "s", copy.position())
         .await
@@ -221,16 +215,9 @@ async fn the_real_slot_is_advanced_on_its_own_and_never_back() {
 #[tokio::test]
 async fn the_copy_ends_with_its_session_and_two_cannot_be() {
     let mut source = Source::start().await;
-    let config = source
-        .server
-        .config("postgres")
-        .with_application_name("first");
-    let copy = SlotCopy::open(&config, SlotCopyOptions::new("s", "p"))
-        .await
-        .unwrap();
-    let error = SlotCopy::open(&config, SlotCopyOptions::new("s", "p"))
-        .await
-        .unwrap_err();
+    let config = source.config().with_application_name("first");
+    let copy = open(&config).await.unwrap();
+    let error = open(&config).await.unwrap_err();
     assert!(matches!(error, SlotCopyError::Locked { .. }), "{error}");
     let holder = catalog::slot_holder(&mut source.sql, "s")
         .await
@@ -248,9 +235,7 @@ async fn the_copy_ends_with_its_session_and_two_cannot_be() {
     let names: Vec<_> = catalog::slots(&mut source.sql).await.unwrap();
     let names: Vec<_> = names.iter().map(|slot| slot.name.as_str()).collect();
     assert_eq!(names, ["s"]);
-    SlotCopy::open(&config, SlotCopyOptions::new("s", "p"))
-        .await
-        .unwrap();
+    open(&config).await.unwrap();
 }
 
 /// A session that collects a chunk sends nothing, and so does not notice that nobody listens.
@@ -259,40 +244,27 @@ async fn a_copy_that_is_dropped_while_the_server_collects_does_not_outlive_it() 
     let mut source = Source::start().await;
     fill(&mut source).await;
     let end = source.flush_lsn().await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let mut copy = opened(&config).await;
-    let mut holder = Connection::connect(&config, Replication::Off)
-        .await
-        .unwrap();
-    holder
-        .query("BEGIN; LOCK TABLE pg_publication")
-        .await
-        .unwrap();
+    let mut holder = connect(&config).await;
+    holder.run("BEGIN; LOCK TABLE pg_publication").await;
     let waits = "SELECT FROM pg_locks JOIN pg_stat_activity USING (pid) \
                  WHERE NOT granted AND query LIKE 'COPY %'";
-    let collects = async { while source.sql.query(waits).await.unwrap().is_empty() {} };
+    let collects = async { while source.sql.run(waits).await.is_empty() {} };
     tokio::select! {
         chunk = copy.chunk(end) => panic!("it cannot be collected: {:?}", chunk.is_ok()),
         () = collects => {}
     }
     drop(copy);
-    let ends = async {
-        while catalog::slots(&mut source.sql).await.unwrap().len() > 1 {
-            tokio::task::yield_now().await;
-        }
-    };
-    let ended = tokio::time::timeout(Duration::from_secs(60), ends).await;
-    ended.expect("the server looks for us");
+    source.wait_for_no_copies().await;
     opened(&config).await;
 }
 
 #[tokio::test]
 async fn without_a_free_slot_it_says_unavailable_and_the_slot_can_be_followed() {
     let mut source = Source::start_with(&[("max_replication_slots", "1")]).await;
-    let config = source.server.config("postgres");
-    let error = SlotCopy::open(&config, SlotCopyOptions::new("s", "p"))
-        .await
-        .unwrap_err();
+    let config = source.config();
+    let error = open(&config).await.unwrap_err();
     assert!(
         matches!(error, SlotCopyError::Unavailable { .. }),
         "{error}"
@@ -306,33 +278,15 @@ async fn without_a_free_slot_it_says_unavailable_and_the_slot_can_be_followed() 
 async fn a_role_with_replication_alone_can_catch_up() {
     let mut source = Source::start().await;
     source.insert("x").await;
-    source
-        .sql
-        .query("CREATE ROLE reader LOGIN REPLICATION")
-        .await
-        .unwrap();
+    source.run("CREATE ROLE reader LOGIN REPLICATION").await;
     let end = source.flush_lsn().await;
-    let url = source
-        .server
-        .url("postgres")
-        .replace("postgres@", "reader@");
-    let config = Config::parse(&url).unwrap();
-    let mut copy = SlotCopy::open(&config, SlotCopyOptions::new("s", "p"))
-        .await
-        .unwrap();
+    let config = source.server.config_as("reader", "postgres");
+    let mut copy = open(&config).await.unwrap();
     assert!(!copied(&mut copy, end, 1 << 30).await.is_empty());
-    source
-        .sql
-        .query("ALTER ROLE reader NOREPLICATION")
-        .await
-        .unwrap();
+    source.run("ALTER ROLE reader NOREPLICATION").await;
     drop(copy);
-    while catalog::slots(&mut source.sql).await.unwrap().len() > 1 {
-        tokio::task::yield_now().await;
-    }
-    let error = SlotCopy::open(&config, SlotCopyOptions::new("s", "p"))
-        .await
-        .unwrap_err();
+    source.wait_for_no_copies().await;
+    let error = open(&config).await.unwrap_err();
     assert!(
         matches!(error, SlotCopyError::Unavailable { .. }),
         "{error}"
@@ -345,7 +299,7 @@ async fn an_error_inside_a_chunk_is_told_and_the_real_slot_stays() {
     source.insert("x").await;
     let before = source.slot().await.confirmed_flush_lsn;
     let end = source.flush_lsn().await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let options = SlotCopyOptions::new("s", "no_such_publication");
     let mut copy = SlotCopy::open(&config, options).await.unwrap();
     let mut reader = copy.chunk(end).await.unwrap();
@@ -358,8 +312,6 @@ async fn an_error_inside_a_chunk_is_told_and_the_real_slot_stays() {
     }
     assert_eq!(source.slot().await.confirmed_flush_lsn, before);
     let config = source.server.config("nowhere");
-    let error = Connection::connect(&config, Replication::Off)
-        .await
-        .unwrap_err();
+    let error = refusal(&config, Replication::Off).await;
     assert_eq!(error.code(), "PGC-S05", "{error}");
 }

@@ -3,11 +3,12 @@
 
 use std::{
     fs,
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use pgcapture_actors::postgres::{Config, Connection, PgError, Replication, catalog};
 use pgcapture_world::{Server, Stop};
 use tokio::{
@@ -15,20 +16,18 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use crate::address::Address as _;
+use super::source::hand_over;
+use crate::support::server::{Address as _, Sql as _, connect};
 
 fn certificate(name: &str) -> PathBuf {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/postgres/certificates");
     folder.join(name)
 }
 
-/// Puts a file where the server, who may be another user, can read it.
+/// Gives the server one of the files with certificates and keys.
 fn give(server: &Server, from: &str, to: &str) {
-    let file = server.data().join(to);
-    fs::copy(certificate(from), &file).unwrap();
-    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
-    let owner = fs::metadata(server.data()).unwrap();
-    chown(&file, Some(owner.uid()), Some(owner.gid())).unwrap();
+    fs::copy(certificate(from), server.data().join(to)).unwrap();
+    hand_over(server, to);
 }
 
 /// Starts a server that takes connections over TLS alone.
@@ -46,7 +45,7 @@ async fn server_with_tls() -> Server {
     give(&server, "server.key", "server.key");
     give(&server, "root.crt", "root.crt");
     let unix = server.unix_config("postgres");
-    let mut sql = Connection::connect(&unix, Replication::Off).await.unwrap();
+    let mut sql = connect(&unix).await;
     let statements = [
         "CREATE ROLE signed LOGIN",
         "CREATE ROLE plain LOGIN",
@@ -54,7 +53,7 @@ async fn server_with_tls() -> Server {
         "ALTER SYSTEM SET ssl_ca_file = 'root.crt'",
     ];
     for statement in statements {
-        sql.query(statement).await.unwrap();
+        sql.run(statement).await;
     }
     drop(sql);
     present(&mut server, "server.crt").await;
@@ -185,7 +184,7 @@ async fn the_other_way_is_tried_where_tls_is_a_matter_of_taste() {
 
 #[tokio::test]
 async fn a_login_goes_as_the_address_allows() {
-    let server = crate::support::with_password(Server::setup(), "pass:word").await;
+    let server = super::source::with_password(Server::setup(), "pass:word").await;
     let error = log_in(&server, "password=wrong").await.unwrap_err();
     assert_eq!(error.code(), "PGC-S03", "{error}");
     let error = log_in(&server, "").await.unwrap_err();
@@ -234,7 +233,7 @@ async fn the_wanted_one_of_several_servers_is_found() {
     let [silent_port, standby_port, primary_port] = ports.map(|port| port.to_string());
     let all = format!("{silent_port},{standby_port},{primary_port}");
     let only = |port: &str| format!("{silent_port},{port}");
-    for (ports, wanted, found) in [
+    let cases = [
         (all.clone(), "any", Ok(&standby_port)),
         (all.clone(), "primary", Ok(&primary_port)),
         (all.clone(), "read-write", Ok(&primary_port)),
@@ -252,33 +251,30 @@ async fn the_wanted_one_of_several_servers_is_found() {
         (only(&primary_port), "prefer-standby", Ok(&primary_port)),
         (only(&standby_port), "primary", Err("is a standby")),
         (only(&primary_port), "standby", Err("is no standby")),
-    ] {
-        let hosts = vec!["127.0.0.1"; ports.split(',').count()].join(",");
+    ];
+    // Side by side, since most wait for the silent one; the limit is that of the others too.
+    let asked = cases.map(|(ports, wanted, found)| async move { let hosts = vec!["127.0.0.1"; ports.split(',').count()].join(",");
         let address = format!(
-            "host={hosts} port={ports} user=postgres connect_timeout=1 target_session_attrs={wanted}"
+            "host={hosts} port={ports} user=postgres connect_timeout=4 target_session_attrs={wanted}"
         );
         let config = Config::parse(&address).unwrap();
         match (Connection::connect(&config, Replication::Off).await, found) {
             (Ok(mut connection), Ok(port)) => {
-                let rows = connection.query("SHOW port").await.unwrap();
+                let rows = connection.run("SHOW port").await;
                 assert_eq!(rows, [[Some(port.clone())]], "{address}");
             }
             (Err(error), Err(reason)) => {
                 assert!(error.to_string().contains(reason), "{address}: {error}");
                 assert_eq!(error.remedy(), pgcapture_actors::postgres::Remedy::Retry);
-            }
-            (found, _) => panic!("{address}: {found:?}"),
-        }
-    }
+            } (found, _) => panic!("{address}: {found:?}"), } });
+    join_all(asked).await;
 }
 
 #[tokio::test]
 async fn what_a_role_has_set_changes_nothing() {
     let server = Server::start().await.unwrap();
     let config = server.config("postgres");
-    let mut sql = Connection::connect(&config, Replication::Off)
-        .await
-        .unwrap();
+    let mut sql = connect(&config).await;
     let wishes = [
         ("statement_timeout", "'20ms'", "0"),
         ("lock_timeout", "'1ms'", "0"),
@@ -318,11 +314,11 @@ async fn what_a_role_has_set_changes_nothing() {
         let mut connection = Connection::connect(&config, protocol).await.unwrap();
         tokio::time::sleep(Duration::from_millis(5)).await;
         for (name, _, expected) in &wishes {
-            let rows = connection.query(&format!("SHOW {name}")).await.unwrap();
+            let rows = connection.run(&format!("SHOW {name}")).await;
             assert_eq!(rows, [[Some((*expected).to_owned())]], "{name}");
         }
         let slow = "CREATE TABLE IF NOT EXISTS t (); SELECT pg_sleep(0.1)";
-        connection.query(slow).await.unwrap();
+        connection.run(slow).await;
     }
     catalog::try_replication(&config).await.unwrap();
 }

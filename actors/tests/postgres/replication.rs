@@ -9,8 +9,8 @@ use pgcapture_actors::postgres::{
 use pgcapture_engine::lsn::Lsn;
 use pgcapture_world::Stop;
 
-use crate::address::Address as _;
-use crate::support::{Source, cutting_proxy};
+use super::source::{Source, cutting_proxy};
+use crate::support::server::{Address as _, Sql as _, refusal, stops_at_once};
 
 /// Reads until the transaction that inserted `marker` has been seen, and returns the payloads.
 async fn read_until(stream: &mut ReplicationStream, marker: &str) -> Result<Vec<Vec<u8>>, PgError> {
@@ -29,6 +29,19 @@ async fn read_until(stream: &mut ReplicationStream, marker: &str) -> Result<Vec<
             }
         }
     }
+}
+
+/// Reads until the stream ends, for a reason that a new one gets over.
+async fn ends_for_a_while(stream: &mut ReplicationStream) {
+    let error = loop {
+        if let Err(error) = stream.receive().await {
+            break error;
+        }
+    };
+    assert!(
+        matches!(error.remedy(), Remedy::Retry | Remedy::Rebuild),
+        "{error}"
+    );
 }
 
 /// Reads keepalives and confirms them until the slot stands at `to` at least.
@@ -51,10 +64,7 @@ async fn confirm_until(stream: &mut ReplicationStream, source: &mut Source, to: 
 #[tokio::test]
 async fn changes_arrive_and_the_confirmed_position_reaches_the_slot() {
     let mut source = Source::start().await;
-    for config in [
-        source.server.config("postgres"),
-        source.server.unix_config("postgres"),
-    ] {
+    for config in [source.config(), source.server.unix_config("postgres")] {
         let mut stream = source.stream(&config).await.unwrap();
         source.insert("first").await;
         let payloads = read_until(&mut stream, "first").await.unwrap();
@@ -70,7 +80,7 @@ async fn changes_arrive_and_the_confirmed_position_reaches_the_slot() {
 async fn nothing_is_confirmed_that_was_not_asked_for() {
     let mut source = Source::start().await;
     let before = source.slot().await.confirmed_flush_lsn;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let mut stream = source.stream(&config).await.unwrap();
     source.insert("x").await;
     read_until(&mut stream, "x").await.unwrap();
@@ -83,13 +93,13 @@ async fn nothing_is_confirmed_that_was_not_asked_for() {
 #[tokio::test]
 async fn a_stopped_stream_frees_the_slot_and_gives_its_connection_back_for_sql() {
     let mut source = Source::start().await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let mut stream = source.stream(&config).await.unwrap();
     for round in ["one", "two", "three"] {
         source.insert(round).await;
         read_until(&mut stream, round).await.unwrap();
         let mut connection = stream.stop().await.unwrap();
-        let rows = connection.query("SELECT 1").await.unwrap();
+        let rows = connection.run("SELECT 1").await;
         assert_eq!(rows, [[Some("1".to_owned())]]);
         assert_eq!(source.slot().await.active_pid, None);
         let again = connection.start_replication(&source.options()).await;
@@ -101,7 +111,7 @@ async fn a_stopped_stream_frees_the_slot_and_gives_its_connection_back_for_sql()
 #[tokio::test]
 async fn a_dropped_stream_frees_the_slot() {
     let mut source = Source::start().await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     for _ in 0..3 {
         drop(source.stream(&config).await.unwrap());
         source.wait_free().await;
@@ -111,10 +121,7 @@ async fn a_dropped_stream_frees_the_slot() {
 #[tokio::test]
 async fn a_slot_in_use_names_who_has_it() {
     let mut source = Source::start().await;
-    let config = source
-        .server
-        .config("postgres")
-        .with_application_name("holder");
+    let config = source.config().with_application_name("holder");
     let stream = source.stream(&config).await.unwrap();
     let error = source.stream(&config).await.unwrap_err();
     assert_eq!(error.code(), "PGC-S12", "{error}");
@@ -134,43 +141,25 @@ async fn a_slot_in_use_names_who_has_it() {
 #[tokio::test]
 async fn a_take_over_ends_the_walsender_and_its_client_hears_of_it() {
     let mut source = Source::start().await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let mut stream = source.stream(&config).await.unwrap();
     let holder = catalog::terminate_walsender(&mut source.sql, "s")
         .await
         .unwrap();
     assert!(holder.is_some());
-    let error = loop {
-        if let Err(error) = stream.receive().await {
-            break error;
-        }
-    };
-    assert!(
-        matches!(error.remedy(), Remedy::Retry | Remedy::Rebuild),
-        "{error}"
-    );
+    ends_for_a_while(&mut stream).await;
     source.stream(&config).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_killed_postmaster_is_an_error_that_rebuilds_and_the_stream_goes_on_after_it() {
     let mut source = Source::start().await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let mut stream = source.stream(&config).await.unwrap();
     source.insert("before").await;
     source.server.stop(Stop::Kill).await.expect("it dies");
-    let error = loop {
-        if let Err(error) = stream.receive().await {
-            break error;
-        }
-    };
-    assert!(
-        matches!(error.remedy(), Remedy::Retry | Remedy::Rebuild),
-        "{error}"
-    );
-    let refused = Connection::connect(&config, Replication::Off)
-        .await
-        .unwrap_err();
+    ends_for_a_while(&mut stream).await;
+    let refused = refusal(&config, Replication::Off).await;
     assert_eq!(refused.remedy(), Remedy::Retry, "{refused}");
     source.server.start_again().await.unwrap();
     source.reconnect().await;
@@ -183,7 +172,7 @@ async fn a_killed_postmaster_is_an_error_that_rebuilds_and_the_stream_goes_on_af
 #[tokio::test]
 async fn a_fast_shutdown_is_not_delayed_by_a_drained_stream() {
     let mut source = Source::start().await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let mut stream = source.stream(&config).await.unwrap();
     source.insert("last").await;
     read_until(&mut stream, "last").await.unwrap();
@@ -202,14 +191,7 @@ async fn a_fast_shutdown_is_not_delayed_by_a_drained_stream() {
             }
         }
     };
-    let began = Instant::now();
-    let (error, stopped) = tokio::join!(reader, source.server.stop(Stop::Fast));
-    stopped.unwrap();
-    assert!(
-        began.elapsed() < Duration::from_secs(2),
-        "{:?}",
-        began.elapsed()
-    );
+    let (error, ()) = tokio::join!(reader, stops_at_once(&mut source.server));
     assert!(
         matches!(error, PgError::Closed | PgError::Server(_)),
         "{error}"
@@ -219,7 +201,7 @@ async fn a_fast_shutdown_is_not_delayed_by_a_drained_stream() {
 #[tokio::test]
 async fn a_reader_that_waits_for_its_log_stays_connected() {
     let mut source = Source::start_with(&[("wal_sender_timeout", "3s")]).await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let mut stream = source.stream(&config).await.unwrap();
     source.insert("x").await;
     read_until(&mut stream, "x").await.unwrap();
@@ -238,12 +220,10 @@ async fn a_reader_that_waits_for_its_log_stays_connected() {
 async fn a_connection_cut_at_any_byte_is_an_error_and_nothing_is_lost() {
     let mut source = Source::start().await;
     source
-        .sql
-        .query("INSERT INTO t SELECT i, repeat('x', 300) FROM generate_series(1, 300) i")
-        .await
-        .unwrap();
+        .run("INSERT INTO t SELECT i, repeat('x', 300) FROM generate_series(1, 300) i")
+        .await;
     source.insert("end").await;
-    let direct = source.server.config("postgres");
+    let direct = source.config();
     let mut stream = source.stream(&direct).await.unwrap();
     let wanted = read_until(&mut stream, "end").await.unwrap();
     drop(stream);
@@ -267,11 +247,9 @@ async fn a_connection_cut_at_any_byte_is_an_error_and_nothing_is_lost() {
 async fn a_message_above_the_limit_is_a_clear_error() {
     let mut source = Source::start().await;
     source
-        .sql
-        .query("INSERT INTO t VALUES (1, repeat('x', 200000))")
-        .await
-        .unwrap();
-    let config = source.server.config("postgres");
+        .run("INSERT INTO t VALUES (1, repeat('x', 200000))")
+        .await;
+    let config = source.config();
     let connection = Connection::connect(&config, Replication::Database)
         .await
         .unwrap();
@@ -290,12 +268,10 @@ async fn a_message_above_the_limit_is_a_clear_error() {
 async fn a_huge_row_passes_and_so_does_what_follows() {
     let mut source = Source::start().await;
     source
-        .sql
-        .query("INSERT INTO t VALUES (1, repeat('x', 20000000))")
-        .await
-        .unwrap();
+        .run("INSERT INTO t VALUES (1, repeat('x', 20000000))")
+        .await;
     source.insert("small").await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let mut stream = source.stream(&config).await.unwrap();
     let payloads = read_until(&mut stream, "small").await.unwrap();
     assert!(payloads.iter().any(|payload| payload.len() > 20_000_000));
@@ -304,7 +280,7 @@ async fn a_huge_row_passes_and_so_does_what_follows() {
 #[tokio::test]
 async fn an_old_position_is_forwarded_and_a_missing_slot_halts() {
     let source = Source::start().await;
-    let config = source.server.config("postgres");
+    let config = source.config();
     let connection = Connection::connect(&config, Replication::Database)
         .await
         .unwrap();

@@ -3,13 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use pgcapture_actors::postgres::{
-    Config, Connection, Replication,
-    catalog::{self, SourceRequest},
-};
+use pgcapture_actors::postgres::catalog::{self, SourceRequest};
 use pgcapture_engine::coverage::{Coverage, Why};
 
-use super::support::Source;
+use super::source::Source;
+use crate::support::server::{Address as _, Sql as _, V18, connect};
 
 /// A table as applications make them, and what they go on doing with it.
 struct Shape {
@@ -153,15 +151,11 @@ async fn works(source: &mut Source, shapes: &[&Shape], when: &str) {
 
 /// Plans, runs what is planned and returns what is captured then.
 async fn set_up(source: &mut Source, request: &SourceRequest) -> Coverage {
-    let plan = catalog::plan_source(&mut source.sql, request)
-        .await
-        .unwrap();
+    let plan = source.plan(request).await;
     for statement in &plan.statements {
-        source.insert_sql(statement).await;
+        source.run(statement).await;
     }
-    let again = catalog::plan_source(&mut source.sql, request)
-        .await
-        .unwrap();
+    let again = source.plan(request).await;
     assert_eq!(again.statements, [""; 0]);
     again.coverage
 }
@@ -177,18 +171,18 @@ async fn the_application_works_on_tables_of_every_shape() {
     let version = source.sql.server_version();
     let mut shapes: Vec<&Shape> = SHAPES.iter().collect();
     let wrapper = "SELECT 1 FROM pg_available_extensions WHERE name = 'postgres_fdw'";
-    if !source.sql.query(wrapper).await.unwrap().is_empty() {
+    if !source.sql.run(wrapper).await.is_empty() {
         let port = source.server.port();
         let here = format!(
             "CREATE EXTENSION postgres_fdw; CREATE SERVER here FOREIGN DATA WRAPPER postgres_fdw \
              OPTIONS (host '127.0.0.1', port '{port}', dbname 'postgres'); \
              CREATE USER MAPPING FOR postgres SERVER here OPTIONS (user 'postgres')"
         );
-        source.insert_sql(&here).await;
+        source.run(&here).await;
         shapes.push(&FOREIGN);
     }
     for shape in &shapes {
-        source.insert_sql(shape.make).await;
+        source.run(shape.make).await;
     }
     works(&mut source, &shapes, "before").await;
     let coverage = set_up(&mut source, &request()).await;
@@ -196,7 +190,7 @@ async fn the_application_works_on_tables_of_every_shape() {
     let wanted = shapes.iter();
     let wanted = wanted.flat_map(|shape| shape.captured.split_whitespace());
     let mut wanted: Vec<_> = wanted.collect();
-    if version < 180_000 {
+    if version < V18 {
         // Before, nobody minds generated columns.
         wanted.extend(["gen_full", "gen_key"]);
     }
@@ -205,7 +199,7 @@ async fn the_application_works_on_tables_of_every_shape() {
     assert!(coverage.captured.iter().all(|it| it.harmed.is_empty()));
 
     for shape in &shapes {
-        source.insert_sql(shape.later).await;
+        source.run(shape.later).await;
     }
     works(&mut source, &shapes, "later").await;
     set_up(&mut source, &request()).await;
@@ -219,7 +213,7 @@ async fn what_is_advised_leads_to_a_captured_table() {
     let mut source = Source::start().await;
     let shapes: Vec<&Shape> = SHAPES.iter().collect();
     for shape in &shapes {
-        source.insert_sql(shape.make).await;
+        source.run(shape.make).await;
     }
     let mut advised = BTreeMap::new();
     // A second statement may be needed, as for a full row whose generated columns are not published.
@@ -230,7 +224,7 @@ async fn what_is_advised_leads_to_a_captured_table() {
                 continue;
             };
             assert!(help.ends_with(';'), "{help}");
-            source.insert_sql(&help).await;
+            source.run(&help).await;
             advised.insert(missing.table.table, missing.why);
         }
     }
@@ -253,31 +247,25 @@ async fn what_is_advised_leads_to_a_captured_table() {
 async fn a_table_of_another_owner_is_published_by_what_is_advised() {
     let mut source = Source::start().await;
     source
-        .insert_sql(
+        .run(
             "CREATE ROLE app; CREATE ROLE reader LOGIN REPLICATION; GRANT CREATE ON DATABASE postgres TO reader; \
              CREATE TABLE theirs (id int PRIMARY KEY); ALTER TABLE theirs OWNER TO app; \
              CREATE TABLE ours (id int PRIMARY KEY); ALTER TABLE ours OWNER TO reader",
         )
         .await;
-    let url = source
-        .server
-        .url("postgres")
-        .replace("postgres@", "reader@");
-    let config = Config::parse(&url).unwrap();
-    let mut reader = Connection::connect(&config, Replication::Off)
-        .await
-        .unwrap();
+    let config = source.server.config_as("reader", "postgres");
+    let mut reader = connect(&config).await;
     let plan = catalog::plan_source(&mut reader, &request()).await.unwrap();
     // As it is printed, for the owners.
     assert!(plan.statements[0].contains("\"theirs\""));
     assert!(reader.query(&plan.statements[0]).await.is_err());
     let ours = "CREATE PUBLICATION own FOR TABLE ours";
-    reader.query(ours).await.unwrap();
+    reader.run(ours).await;
     let plan = catalog::plan_source(&mut reader, &request()).await.unwrap();
     assert_eq!(names(&plan.coverage), ["ours"]);
     let missing = &plan.coverage.missing[0];
     assert_eq!(missing.why, Why::OtherOwner("app".to_owned()));
-    source.insert_sql(missing.help.as_ref().unwrap()).await;
+    source.run(missing.help.as_ref().unwrap()).await;
     let plan = catalog::plan_source(&mut reader, &request()).await.unwrap();
     assert_eq!(names(&plan.coverage), ["ours", "theirs"]);
 }

@@ -10,7 +10,7 @@ use pgcapture_world::{EDGE_VALUES, Regression, Result, Stop};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
 use self::both::Both;
-use crate::address::Address as _;
+use crate::support::server::Address as _;
 
 const TABLES: &str = "CREATE TYPE mood AS ENUM ('a'); CREATE TYPE pair AS (x int, y int); CREATE SCHEMA app; \
      CREATE TABLE app.t (id serial PRIMARY KEY, m mood DEFAULT 'a', p pair DEFAULT (1, 2), v text); \

@@ -5,16 +5,18 @@
     reason = "those of the crate that stands for an earlier writer"
 )]
 
+use pgcapture_actors::log::{ChangeLog as _, LogHealth};
 use pgcapture_engine::checkpoint::Epoch;
-use pgcapture_world::{Disk, judge_topic, until};
+use pgcapture_world::{Disk, Pulsar, judge_topic, until};
 use pulsar::{ProducerOptions, TokioExecutor, producer::Message};
 use rustix::process::Signal;
+use serde_json::Value;
 
-use super::*;
-use crate::{
+use super::{
+    broker::{OWNER, open, stored, until_shown},
     faults::write,
-    rows::{append_all, checkpoints, transaction},
 };
+use crate::log::rows::{append_all, checkpoints, transaction};
 
 /// One test, since the start of a cluster takes longer than all of it.
 #[tokio::test]
@@ -37,9 +39,8 @@ async fn a_bookie_in_trouble_loses_and_doubles_nothing() {
 
 async fn holds(pulsar: &Pulsar, topic: &str, count: u64) {
     assert_eq!(judge_topic(&pulsar.messages(topic).await.unwrap()), []);
-    let log = open(&pulsar.topic(topic)).await;
     assert_eq!(
-        read(&*log, Start::Earliest).await,
+        stored(&pulsar.topic(topic)).await,
         checkpoints(1..=count, 1)
     );
 }
@@ -111,13 +112,8 @@ async fn finds_what_was_on_its_way(pulsar: &Pulsar, topic: &str, heir_lives: boo
     holds(pulsar, topic, 3).await;
 }
 
+/// Waits until so many entries are on their way to the bookie.
 async fn on_their_way(pulsar: &Pulsar, topic: &str, count: u64) {
-    let path = format!("/admin/v2/persistent/public/default/{topic}/internalStats");
-    let waited = until("entries on their way to the bookie", async || {
-        let stats = pulsar.get(&path).await.map_err(|error| error.to_string())?;
-        (stats["pendingAddEntriesCount"] == count)
-            .then_some(())
-            .ok_or_else(|| stats.to_string())
-    });
-    waited.await.unwrap();
+    let is_so = |stats: &Value| stats["pendingAddEntriesCount"] == count;
+    until_shown(pulsar, topic, "internalStats", is_so).await;
 }

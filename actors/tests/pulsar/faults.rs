@@ -1,15 +1,17 @@
 //! Brokers that move a topic or die, and writers that others have replaced.
 
-use pgcapture_actors::log::{LogError, LogWriter};
-use pgcapture_engine::checkpoint::Epoch;
-use pgcapture_world::until;
+use std::sync::Arc;
 
-use super::*;
-use crate::{
+use pgcapture_actors::log::{ChangeLog as _, LogError, LogWriter, Start, pulsar::PulsarLog};
+use pgcapture_engine::checkpoint::Epoch;
+use pgcapture_world::{Pulsar, until};
+
+use super::{
+    broker::{name, open, open_for, options, shared, stored},
     kept::Readers,
-    rows::{append_all, checkpoints, transaction},
     taken_over::has_open,
 };
+use crate::log::rows::{append_all, checkpoints, read_durable, transaction};
 
 /// As an agent does: whatever fails, the next writer goes on from the end of the topic.
 pub(crate) async fn write(log: &PulsarLog, epoch: Epoch, numbers: std::ops::RangeInclusive<u64>) {
@@ -53,10 +55,7 @@ async fn a_topic_that_moves_loses_and_doubles_nothing() {
         };
         tokio::join!(write(&log, Epoch(1), first..=first + 49), moving);
     }
-    assert_eq!(
-        read(&*open(&url).await, Start::Earliest).await,
-        checkpoints(1..=250, 1)
-    );
+    assert_eq!(stored(&url).await, checkpoints(1..=250, 1));
 }
 
 #[tokio::test]
@@ -79,10 +78,7 @@ async fn a_writer_that_was_replaced_elsewhere_writes_nothing_more() {
         "{refused:?}"
     );
     append_all(&mut new, 4..=5, 1).await;
-    assert_eq!(
-        read(&*open(&url).await, Start::Earliest).await,
-        checkpoints(1..=5, 1)
-    );
+    assert_eq!(stored(&url).await, checkpoints(1..=5, 1));
 }
 
 #[tokio::test]
@@ -92,11 +88,7 @@ async fn a_broker_that_dies_is_waited_for() {
     };
     let url = pulsar.topic("shop");
     let readers = Arc::new(Readers::default());
-    let log = PulsarLog::open(PulsarLogOptions {
-        consumers: Arc::<Readers>::clone(&readers),
-        ..options(&url)
-    });
-    let log = log.await.unwrap();
+    let log = open_for(&url, Arc::<Readers>::clone(&readers)).await;
     write(&log, Epoch(1), 1..=20).await;
     readers.set("mail", 10);
     let mut reader = log.open_reader(Start::Latest).await.unwrap();
@@ -106,14 +98,8 @@ async fn a_broker_that_dies_is_waited_for() {
         pulsar.start_broker(0).await.unwrap();
     };
     tokio::join!(write(&log, Epoch(1), 21..=60), fault);
-    assert_eq!(
-        rows::read_durable(&mut reader).await,
-        checkpoints(21..=60, 1)
-    );
-    assert_eq!(
-        read(&*open(&url).await, Start::Earliest).await,
-        checkpoints(1..=60, 1)
-    );
+    assert_eq!(read_durable(&mut reader).await, checkpoints(21..=60, 1));
+    assert_eq!(stored(&url).await, checkpoints(1..=60, 1));
     // What was acknowledged meanwhile reaches the broker.
     readers.set("mail", 60);
     has_open(&pulsar, "shop", "mail", 0).await;

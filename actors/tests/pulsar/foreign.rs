@@ -8,15 +8,16 @@
 use std::ops::RangeInclusive;
 
 use pgcapture_actors::log::{
-    LogError,
-    pulsar::{PulsarError, may_write},
+    ChangeLog as _, LogError, Start,
+    pulsar::{PulsarError, PulsarLog, may_write},
 };
-use pgcapture_engine::checkpoint::Epoch;
-use pgcapture_world::until;
+use pgcapture_engine::checkpoint::{Checkpoint, Epoch};
+use pgcapture_world::Pulsar;
 use pulsar::{Producer, ProducerOptions, TokioExecutor, producer::Message};
+use serde_json::Value;
 
-use super::*;
-use crate::rows::{append_all, checkpoints, commit_lsn, transaction};
+use super::broker::{follow, name, open, options, shared, stored, until_shown};
+use crate::log::rows::{append_all, checkpoints, collect, commit_lsn, read, transaction};
 
 /// A producer of the crate `pulsar`, which knows nothing of ours.
 pub(crate) async fn stranger(
@@ -140,7 +141,7 @@ async fn a_writer_that_a_stranger_throws_out_waits_until_he_is_gone() {
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, 4..=5, 1).await;
     let whole = checkpoints(1..=5, 1);
-    assert_eq!(read(&*open(&url).await, Start::Earliest).await, whole);
+    assert_eq!(stored(&url).await, whole);
 }
 
 /// It may be a change that somebody lacks.
@@ -169,7 +170,7 @@ async fn a_broken_message_is_never_passed_over() {
     let mut seen = Vec::new();
     let ended = loop {
         match reader.try_next().await {
-            Ok(Some(batch)) => rows::collect(&batch, &mut seen),
+            Ok(Some(batch)) => collect(&batch, &mut seen),
             ended => break ended,
         }
     };
@@ -201,14 +202,7 @@ async fn a_topic_that_is_written_elsewhere_is_followed() {
     let Some(pulsar) = shared().await else { return };
     let name = name();
     let url = pulsar.topic(&name);
-    let (ours, theirs) = (
-        open(&url).await,
-        PulsarLog::open(PulsarLogOptions {
-            is_followed: true,
-            ..options(&url)
-        }),
-    );
-    let theirs = theirs.await.unwrap();
+    let (ours, theirs) = (open(&url).await, follow(&url).await);
     let mut reader = theirs.open_reader(Start::Earliest).await.unwrap();
     let mut writer = ours.open_writer(Epoch(1)).await.unwrap();
     let (mut seen, wanted) = (Vec::new(), checkpoints(1..=30, 2));
@@ -221,18 +215,9 @@ async fn a_topic_that_is_written_elsewhere_is_followed() {
     assert!(theirs.open_writer(Epoch(9)).await.is_err());
 
     // What holds the topic for its writer is not for those who follow it to remove.
-    let stats = format!("/admin/v2/persistent/public/default/{name}/stats");
-    let is_held = async || {
-        let stats = pulsar
-            .get(&stats)
-            .await
-            .map_err(|error| error.to_string())?;
-        let held = stats["subscriptions"].get("pgcapture:log");
-        held.map(drop).ok_or_else(|| stats.to_string())
-    };
-    until("the subscription of the writer", is_held)
-        .await
-        .unwrap();
+    let is_held = |stats: &Value| stats["subscriptions"].get("pgcapture:log").is_some();
+    until_shown(pulsar, &name, "stats", is_held).await;
     theirs.let_go().await.unwrap();
-    is_held().await.unwrap();
+    let stats = format!("/admin/v2/persistent/public/default/{name}/stats");
+    assert!(is_held(&pulsar.get(&stats).await.unwrap()));
 }

@@ -1,16 +1,25 @@
 //! What another process finds in a topic, and what the broker keeps of it.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
 
-use pgcapture_actors::log::{LogError, embedded::Consumers};
+use pgcapture_actors::log::{ChangeLog as _, LogError, Start, embedded::Consumers};
 use pgcapture_engine::{
-    batch::Batch, checkpoint::Epoch, confirm::Origin, ledger::Cursor, lsn::Lsn,
+    batch::Batch,
+    checkpoint::{Checkpoint, Epoch},
+    confirm::Origin,
+    ledger::Cursor,
+    lsn::Lsn,
 };
 use pgcapture_world::{PATIENCE, until, until_within};
 use serde_json::Value;
 
-use super::*;
-use crate::rows::{append_all, checkpoints, commit_lsn, commit_time, transaction};
+use super::broker::{follow, name, open, open_for, shared, stored, until_shown};
+use crate::log::rows::{
+    append_all, assert_removed, checkpoints, commit_lsn, commit_time, read, transaction,
+};
 
 #[tokio::test]
 async fn another_process_goes_on_where_the_topic_ends() {
@@ -47,7 +56,7 @@ async fn another_process_goes_on_where_the_topic_ends() {
     assert_eq!(nothing, []);
 
     let mut writer = log.open_writer(Epoch(2)).await.unwrap();
-    let refused = writer.append(crate::rows::transaction(40, 2)).await;
+    let refused = writer.append(transaction(40, 2)).await;
     assert!(
         matches!(refused, Err(LogError::OutOfOrder { .. })),
         "{refused:?}"
@@ -55,7 +64,7 @@ async fn another_process_goes_on_where_the_topic_ends() {
     let mut writer = log.open_writer(Epoch(2)).await.unwrap();
     append_all(&mut writer, 71..=80, 2).await;
     let whole = checkpoints((1..=40).chain(71..=80), 2);
-    assert_eq!(read(&*open(&url).await, Start::Earliest).await, whole);
+    assert_eq!(stored(&url).await, whole);
 }
 
 #[tokio::test]
@@ -64,11 +73,7 @@ async fn a_log_started_anew_stays_so_for_other_processes() {
     let url = pulsar.topic(&name());
     let log = open(&url).await;
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
-    let followed = PulsarLog::open(PulsarLogOptions {
-        is_followed: true,
-        ..options(&url)
-    });
-    let followed = followed.await.unwrap();
+    let followed = follow(&url).await;
     let mut reader = followed.open_reader(Start::Earliest).await.unwrap();
     append_all(&mut writer, [1], 1).await;
     reader.next().await.unwrap();
@@ -84,11 +89,7 @@ async fn a_log_started_anew_stays_so_for_other_processes() {
 
     let log = open(&url).await;
     assert_eq!(read(&*log, Start::Earliest).await, checkpoints(10..=12, 1));
-    let refused = log.open_reader(Start::AtLsn(commit_lsn(3))).await.err();
-    assert!(
-        matches!(refused, Some(LogError::Removed { .. })),
-        "{refused:?}"
-    );
+    assert_removed(&*log, Start::AtLsn(commit_lsn(3))).await;
 }
 
 /// What somebody removes from a topic is missed, and never left out in silence.
@@ -116,11 +117,7 @@ async fn entries_that_are_gone_are_told() {
         Start::AtLsn(commit_lsn(1)),
         Start::After(Checkpoint::new(commit_lsn(2), 0)),
     ] {
-        let refused = log.open_reader(start).await.err();
-        assert!(
-            matches!(refused, Some(LogError::Removed { .. })),
-            "{start:?}: {refused:?}"
-        );
+        assert_removed(&*log, start).await;
     }
 }
 
@@ -166,11 +163,7 @@ async fn a_full_namespace_is_waited_for() {
     let readers = Arc::new(Readers::default());
     readers.set("mail", 0);
     let url = format!("{}/{space}/shop", pulsar.url());
-    let log = PulsarLog::open(PulsarLogOptions {
-        consumers: Arc::<Readers>::clone(&readers),
-        ..options(&url)
-    });
-    let log = log.await.unwrap();
+    let log = open_for(&url, Arc::<Readers>::clone(&readers)).await;
     let last = || log.tail().borrow().last.map_or(0, |last| last.lsn.0 / 100);
     let refused = loop {
         let mut writer = match log.open_writer(Epoch(1)).await {
@@ -202,41 +195,21 @@ async fn the_broker_shows_how_far_each_consumer_is() {
     let readers = Arc::new(Readers::default());
     readers.set("mail", 1);
     readers.set("search", 3);
-    let log = PulsarLog::open(PulsarLogOptions {
-        consumers: Arc::<Readers>::clone(&readers),
-        ..options(&pulsar.topic(&name))
-    });
-    let log = log.await.unwrap();
+    let log = open_for(&pulsar.topic(&name), Arc::<Readers>::clone(&readers)).await;
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     for number in 1..=3 {
         append_all(&mut writer, [number], 1).await;
     }
-    let stats = format!("/admin/v2/persistent/public/default/{name}/stats");
     let backlogs = async |wanted: &[(&str, u64)]| {
-        until("the backlogs", async || {
-            let stats = pulsar
-                .get(&stats)
-                .await
-                .map_err(|error| error.to_string())?;
-            let shown = stats["subscriptions"]
-                .as_object()
-                .cloned()
-                .unwrap_or_default();
-            let backlog = |it: &Value| it["msgBacklog"].as_u64().unwrap_or(u64::MAX);
-            let shown = shown.iter().map(|(name, it)| (name.as_str(), backlog(it)));
-            let shown: BTreeMap<_, _> = shown.collect();
-            if shown
-                .iter()
-                .map(|(name, count)| (*name, *count))
-                .eq(wanted.iter().copied())
-            {
-                Ok(())
-            } else {
-                Err(format!("{shown:?}"))
-            }
-        })
-        .await
-        .unwrap();
+        let is_so = |stats: &Value| {
+            let shown = &stats["subscriptions"];
+            let is_all = shown.as_object().map(|all| all.len()) == Some(wanted.len());
+            is_all
+                && wanted
+                    .iter()
+                    .all(|(name, count)| shown[*name]["msgBacklog"] == *count)
+        };
+        until_shown(pulsar, &name, "stats", is_so).await;
     };
     // Counted in entries of the topic: each transaction is one here.
     backlogs(&[("mail", 2), ("pgcapture:log", 2), ("search", 0)]).await;
@@ -254,11 +227,7 @@ async fn many_idle_consumers_each_have_a_subscription_and_no_connection() {
     let count = std::env::var("PGCAPTURE_SUBSCRIPTIONS").map_or(100, |it| it.parse().unwrap());
     let (name, readers) = (name(), Arc::new(Readers::default()));
     (0..count).for_each(|number| readers.set(&format!("c{number}"), 0));
-    let log = PulsarLog::open(PulsarLogOptions {
-        consumers: readers,
-        ..options(&pulsar.topic(&name))
-    });
-    let log = log.await.unwrap();
+    let log = open_for(&pulsar.topic(&name), readers).await;
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     let topic = format!("/admin/v2/persistent/public/default/{name}");
     // They are made in the order of their names.

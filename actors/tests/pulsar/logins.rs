@@ -2,21 +2,22 @@
 
 use std::{
     path::PathBuf,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use pgcapture_actors::log::{
-    LogError,
-    pulsar::{Access, AccessSource, Login},
+    ChangeLog as _, LogError, LogHealth, Start,
+    pulsar::{Access, AccessSource, Login, PulsarLog, PulsarLogOptions},
 };
 use pgcapture_engine::checkpoint::Epoch;
+use pgcapture_world::Pulsar;
 
-use super::*;
-use crate::{
+use super::{
+    broker::{name, options},
     faults::write,
-    rows::{append_all, checkpoints},
 };
+use crate::log::rows::{append_all, checkpoints, read, transaction};
 
 /// What a node's configuration says at the moment.
 #[derive(Debug, Default)]
@@ -177,7 +178,7 @@ async fn whoever_may_come_in_does_and_the_others_are_told_why() {
 async fn waits_for_a_token_that_is_renewed_late(pulsar: &Pulsar) {
     let url = pulsar.topic(&name());
     let access = Configured::new(Access::default());
-    access.set_token(pulsar.token_for(Duration::from_secs(3)));
+    access.set_token(pulsar.token_for(Duration::from_secs(5)));
     let log = open_as(&url, &access).await.unwrap();
     write(&log, Epoch(1), 1..=10).await;
     let mut health = log.health();
@@ -185,10 +186,7 @@ async fn waits_for_a_token_that_is_renewed_late(pulsar: &Pulsar) {
     let blocked = health.wait_for(|health| matches!(health, LogHealth::Blocked { .. }));
     let reason = format!("{:?}", *blocked.await.unwrap());
     assert!(reason.contains("PGC-P02"), "{reason}");
-    writer
-        .append(crate::rows::transaction(11, 1))
-        .await
-        .unwrap_err();
+    writer.append(transaction(11, 1)).await.unwrap_err();
     let refused = log.open_writer(Epoch(1)).await.err().unwrap();
     assert_eq!(refused.explanation().unwrap().code, "PGC-P02");
     access.set_token(pulsar.token());
@@ -199,12 +197,12 @@ async fn waits_for_a_token_that_is_renewed_late(pulsar: &Pulsar) {
 /// The broker asks again who this is when a login ends.
 async fn is_kept_by_a_token_that_was_renewed_in_time(pulsar: &Pulsar) {
     let access = Configured::new(Access::default());
-    access.set_token(pulsar.token_for(Duration::from_secs(3)));
+    access.set_token(pulsar.token_for(Duration::from_secs(5)));
     let log = open_as(&pulsar.topic(&name()), &access).await.unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     access.set_token(pulsar.token());
     // Longer than the first one is good.
-    let end = tokio::time::Instant::now() + Duration::from_secs(6);
+    let end = tokio::time::Instant::now() + Duration::from_secs(8);
     let mut number = 0;
     while tokio::time::Instant::now() < end {
         number += 1;

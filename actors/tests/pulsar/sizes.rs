@@ -1,16 +1,17 @@
 //! What is longer than a broker takes in one message.
 
+use pgcapture_actors::log::{ChangeLog as _, Start};
 use pgcapture_engine::{
     batch::{Batch, BatchBuilder, EntryKind},
-    checkpoint::Epoch,
+    checkpoint::{Checkpoint, Epoch},
     lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::{Change, Field, Message, field, message::Type};
 use prost::Message as _;
 use rand::RngCore as _;
 
-use super::*;
-use crate::rows::{commit_lsn, commit_time, transaction};
+use super::broker::{name, open, shared};
+use crate::log::rows::{commit_lsn, commit_time, transaction};
 
 /// A transaction of which no end is there yet, with a row for each length, in bytes that nobody can compress.
 fn rows(number: u64, lengths: &[usize]) -> Batch {

@@ -8,22 +8,29 @@
 use std::collections::BTreeSet;
 
 use futures_util::TryStreamExt as _;
-use pgcapture_actors::log::pulsar::{PulsarError, remove_subscription, taken_over};
-use pgcapture_engine::ledger::Cursor;
-use pgcapture_world::until;
+use pgcapture_actors::log::{
+    Start,
+    pulsar::{PulsarError, PulsarLog, remove_subscription, taken_over},
+};
+use pgcapture_engine::{checkpoint::Checkpoint, ledger::Cursor};
+use pgcapture_world::{Pulsar, until};
 use pulsar::{
     Consumer, ConsumerOptions, ProducerOptions, SubType, TokioExecutor, consumer::InitialPosition,
 };
+use serde_json::Value;
 
-use super::*;
-use crate::foreign::write_as_stranger;
+use super::{
+    broker::{name, options, shared, until_shown},
+    foreign::write_as_stranger,
+};
+use crate::log::rows::read;
 
 /// Messages of a transaction with two rows.
 const MESSAGES: u32 = 4;
 
 /// Connects to a subscription as that gateway does.
 async fn gateway(pulsar: &Pulsar, topic: &str, name: &str) -> Consumer<Vec<u8>, TokioExecutor> {
-    let client = ::pulsar::Pulsar::builder(pulsar.url(), TokioExecutor);
+    let client = pulsar::Pulsar::builder(pulsar.url(), TokioExecutor);
     let client = client.build().await.unwrap();
     let options = ConsumerOptions::default().with_initial_position(InitialPosition::Earliest);
     let consumer = client.consumer().with_topic(topic).with_options(options);
@@ -51,15 +58,8 @@ async fn deliver(consumer: &mut Consumer<Vec<u8>, TokioExecutor>, count: u64, do
 
 /// Waits until the broker has taken the acknowledgements.
 pub(crate) async fn has_open(pulsar: &Pulsar, topic: &str, subscription: &str, entries: usize) {
-    let stats = format!("/admin/v2/persistent/public/default/{topic}/stats");
-    let backlog = until("the backlog", async || {
-        let stats = pulsar.get(&stats).await;
-        let stats = stats.map_err(|error| error.to_string())?;
-        let about = &stats["subscriptions"][subscription];
-        let is_it = about["msgBacklog"].as_u64() == Some(entries as u64);
-        is_it.then_some(()).ok_or_else(|| about.to_string())
-    });
-    backlog.await.unwrap();
+    let is_so = |it: &Value| it["subscriptions"][subscription]["msgBacklog"] == entries;
+    until_shown(pulsar, topic, "stats", is_so).await;
 }
 
 /// A topic with a transaction an entry, in the form of the Go program.

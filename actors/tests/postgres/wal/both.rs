@@ -15,7 +15,7 @@ use pgcapture_engine::{
 use pgcapture_world::{PATIENCE, Result, Server, Session, Stop};
 use tokio::time::timeout;
 
-use crate::address::Address as _;
+use crate::support::server::Address as _;
 
 /// The messages that count, each behind its context, by the place of their transaction.
 #[derive(Default)]

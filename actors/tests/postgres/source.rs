@@ -1,6 +1,9 @@
 //! A server with a table `t`, a publication `p` and a slot `s`; a proxy that cuts connections.
 
-use std::time::Duration;
+use std::{
+    fs,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+};
 
 use pgcapture_actors::{
     postgres::{
@@ -15,7 +18,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use crate::address::Address as _;
+use crate::support::server::{Address as _, Sql as _, connect};
 
 pub(crate) struct Source {
     pub(crate) sql: Connection,
@@ -29,16 +32,16 @@ impl Source {
 
     pub(crate) async fn start_with(settings: &[(&str, &str)]) -> Self {
         let server = Server::setup().settings(settings).start().await.unwrap();
-        let config = server.config("postgres");
-        let mut sql = Connection::connect(&config, Replication::Off)
-            .await
-            .unwrap();
-        sql.query("CREATE TABLE t (id int, v text)").await.unwrap();
-        sql.query("CREATE PUBLICATION p FOR TABLE t WITH (publish = 'insert')")
-            .await
-            .unwrap();
+        let mut sql = server.connect("postgres").await;
+        sql.run("CREATE TABLE t (id int, v text)").await;
+        sql.run("CREATE PUBLICATION p FOR TABLE t WITH (publish = 'insert')")
+            .await;
         catalog::create_slot(&mut sql, "s").await.unwrap();
         Self { sql, server }
+    }
+
+    pub(crate) fn config(&self) -> Config {
+        self.server.config("postgres")
     }
 
     pub(crate) fn options(&self) -> ReplicationOptions {
@@ -51,21 +54,20 @@ impl Source {
     }
 
     pub(crate) async fn reconnect(&mut self) {
-        let config = self.server.config("postgres");
-        self.sql = Connection::connect(&config, Replication::Off)
-            .await
-            .unwrap();
+        self.sql = connect(&self.config()).await;
     }
 
-    pub(crate) async fn insert_sql(&mut self, sql: &str) {
-        self.sql.query(sql).await.unwrap();
+    pub(crate) async fn run(&mut self, sql: &str) {
+        self.sql.run(sql).await;
     }
 
     pub(crate) async fn insert(&mut self, text: &str) {
-        self.sql
-            .query(&format!("INSERT INTO t VALUES (0, '{text}')"))
-            .await
-            .unwrap();
+        self.run(&format!("INSERT INTO t VALUES (0, '{text}')"))
+            .await;
+    }
+
+    pub(crate) async fn plan(&mut self, request: &catalog::SourceRequest) -> catalog::SourcePlan {
+        catalog::plan_source(&mut self.sql, request).await.unwrap()
     }
 
     pub(crate) async fn slot(&mut self) -> catalog::SlotState {
@@ -74,9 +76,14 @@ impl Source {
 
     /// Waits until nobody reads the slot.
     pub(crate) async fn wait_free(&mut self) {
-        while self.slot().await.active_pid.is_some() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        let active = "SELECT active FROM pg_replication_slots WHERE slot_name = 's'";
+        self.sql.until(active, "f").await;
+    }
+
+    /// Waits until the copies of the slot have gone with their sessions.
+    pub(crate) async fn wait_for_no_copies(&mut self) {
+        let slots = "SELECT count(*) FROM pg_replication_slots";
+        self.sql.until(slots, "1").await;
     }
 
     pub(crate) async fn flush_lsn(&mut self) -> Lsn {
@@ -94,6 +101,16 @@ pub(crate) async fn with_password(setup: pgcapture_world::ServerSetup, password:
     let set = format!("ALTER ROLE postgres PASSWORD $${password}$$");
     server.sql(&set).await.unwrap();
     server
+}
+
+/// Makes a file among its data that of the server alone, who may be another user.
+pub(crate) fn hand_over(server: &Server, name: &str) {
+    let (file, owner) = (
+        server.data().join(name),
+        fs::metadata(server.data()).unwrap(),
+    );
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+    chown(&file, Some(owner.uid()), Some(owner.gid())).unwrap();
 }
 
 /// Passes one connection on to `port` and cuts it after `bytes` from the server.

@@ -1,0 +1,22 @@
+//! The runtime of a node: actors on this thread, tasks on workers.
+
+use std::{pin::Pin, time::Duration};
+
+/// Ends a test that hangs where it has no limit of its own.
+const TEST_MAX: Duration = Duration::from_secs(600);
+
+/// Runs a test on it.
+pub(crate) fn on_node_runtime(test: impl Future<Output = ()>) {
+    run(Box::pin(test));
+}
+
+/// Not generic, so that the runtime is compiled once and not for each test.
+fn run(test: Pin<Box<dyn Future<Output = ()> + '_>>) {
+    let runtime = || {
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        builder.worker_threads(2).enable_all().build().unwrap()
+    };
+    let limited = async { tokio::time::timeout(TEST_MAX, test).await };
+    let ended = actix::System::with_tokio_rt(runtime).block_on(limited);
+    ended.expect("the test ends");
+}

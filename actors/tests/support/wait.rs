@@ -1,0 +1,23 @@
+//! Waiting for a fact, with a limit that only ends a hung test.
+
+use std::fmt::Debug;
+
+use pgcapture_world::PATIENCE;
+use tokio::{sync::watch, time::timeout};
+
+/// Awaits what must come.
+pub(crate) async fn soon<T>(what: &str, wait: impl Future<Output = T>) -> T {
+    let waited = timeout(PATIENCE, wait).await;
+    waited.unwrap_or_else(|_| panic!("{what}: not within {PATIENCE:?}"))
+}
+
+/// Waits until a watched value is as wanted, and returns it.
+pub(crate) async fn watch_for<T: Clone + Debug>(
+    mut watched: watch::Receiver<T>,
+    is_wanted: impl FnMut(&T) -> bool,
+) -> T {
+    if let Ok(Ok(found)) = timeout(PATIENCE, watched.wait_for(is_wanted)).await {
+        return found.clone();
+    }
+    panic!("it stays at {:?}", *watched.borrow())
+}
