@@ -3,7 +3,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::PathBuf, sync::Arc};
 
-use pgcapture_world::{Node, Result, get, until};
+use pgcapture_world::{Node, Result, get};
 use rustls::{
     ClientConfig, RootCertStore,
     pki_types::{CertificateDer, ServerName, pem::PemObject as _},
@@ -12,9 +12,10 @@ use serde_json::json;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::tls::{authority, flags, issue};
 use crate::{
     PROGRAM,
-    tls::{authority, flags, issue},
+    support::facts::{has_metrics, until_runs},
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -93,12 +94,7 @@ async fn roles_hold_and_end_while_the_node_runs() -> Result<()> {
     .await?;
 
     fs::write(&roles, search)?;
-    until("the operator to be refused", async || {
-        let refused = node.run("source ls $OPERATOR # 5: PGC-N08").await;
-        refused.map_err(|error| format!("{error:#}"))
-    })
-    .await?;
-    Ok(())
+    until_runs(&node, "source ls $OPERATOR # 5: PGC-N08").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,7 +160,5 @@ async fn strangers_learn_only_whether_the_node_is_ready() -> Result<()> {
     let told = format!("{open}\nmetrics_open = true");
     node.configure(&node.configuration()?.replace(&open, &told))?;
     node.start_again().await?;
-    let page = node.page("/metrics").await?;
-    assert!(page.contains("pgcapture_node_ready 1"), "{page}");
-    Ok(())
+    has_metrics(&node, &["pgcapture_node_ready 1"]).await
 }

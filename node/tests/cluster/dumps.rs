@@ -3,10 +3,8 @@
 
 use pgcapture_world::{Node, Result};
 
-use crate::{
-    PROGRAM,
-    work::{LIMITS, PARALLEL, TABLE_COUNT, Work},
-};
+use super::work::{LIMITS, PARALLEL, TABLE_COUNT, Work};
+use crate::{PROGRAM, support::facts::has_metrics};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dump_outlives_a_node_that_reads_and_a_new_node_takes_its_part() -> Result<()> {
@@ -29,10 +27,8 @@ async fn a_dump_outlives_a_node_that_reads_and_a_new_node_takes_its_part() -> Re
     }
     let lost = "pgcapture_dump_chunks_total{result=\"failed\"}";
     assert!(metrics.contains(lost), "no range was lost: {metrics}");
-    let read = work.cluster.node(3).page("/metrics").await?;
     let counted = "pgcapture_dump_rows_read_total{replica=\"r1\"}";
-    assert!(read.contains(counted), "{read}");
-    Ok(())
+    has_metrics(work.cluster.node(3), &[counted]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,10 @@ use pgcapture_world::{Cluster, Consumer, Load, Numbers, Port, Result, SOURCE, Wr
 use serde_json::Value;
 use tonic::Code;
 
-use crate::{captured, take_in_order, three};
+use crate::support::{
+    clusters::{captured, take_in_order, three},
+    facts::until_runs,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_on_another_node_goes_on_when_owners_die() -> Result<()> {
@@ -148,12 +151,8 @@ async fn a_consumer_that_went_back_halts_no_next_owner_and_is_told_what_is_left(
     })
     .await?;
     consumer.close().await?;
-    until("the consumer to go back", async || {
-        let seek = "consumer seek shop --to earliest --yes";
-        let sought = cluster.node(reader).run(seek).await;
-        sought.map_err(|error| format!("{error:#}"))
-    })
-    .await?;
+    let seek = "consumer seek shop --to earliest --yes";
+    until_runs(cluster.node(reader), seek).await?;
     // The log of the owner still has it all.
     let mut consumer = cluster.node(reader).capture("shop", &[]).await?;
     assert_eq!(id(&consumer.next().await?), 1);
@@ -211,7 +210,8 @@ async fn a_node_that_was_told_other_peers_is_warned() -> Result<()> {
     let node = &mut cluster.nodes[2];
     let log = node.stop().await?;
     assert!(!log.contains("PGC-R13"), "{log}");
-    let another = Port::reserve()?.address();
+    let nobody = Port::reserve()?;
+    let another = nobody.address();
     let more = format!("\", \"{another}\"]");
     let more = node.configuration()?.replacen("\"]", &more, 1);
     node.configure(&more)?;

@@ -5,18 +5,18 @@ use pgcapture_engine::formats;
 use pgcapture_world::{Cluster, Node, Result};
 use tonic::Code;
 
-use crate::{
-    captured,
+use super::{
     failover::{IS_FREE, SPILLS},
-    publication::{shows, speaks},
+    publication::shows,
 };
+use crate::support::{clusters::captured, facts::speaks};
 
 /// A cluster with a source, and a consumer that has read the first row and is away; then the owner of the
 /// source, and the node that is asked.
 async fn left_behind(options: &str) -> Result<(Cluster, usize, usize)> {
     let (cluster, owner, asked) = captured(options).await?;
     let node = cluster.node(asked);
-    speaks(node, formats::PROTOCOL.into()).await?;
+    speaks(node, formats::PROTOCOL).await?;
     let mut slow = node.join("shop/slow", &[("Gaps", true.into())]).await?;
     cluster.server.sql("INSERT INTO t VALUES (1)").await?;
     assert_eq!(slow.take_until(1).await?, [1]);

@@ -6,7 +6,11 @@ use pgcapture_world::{
     Consumer, Load, Node, Numbers, Port, Pulsar, Result, Running, SOURCE, World, Writer, id, until,
 };
 
-use crate::{PROGRAM, T, captured, take_in_order, topics::topic};
+use super::topics::topic;
+use crate::{
+    PROGRAM, T,
+    support::clusters::{captured, take_in_order},
+};
 
 const SLOW: &str = "shop/slow";
 

@@ -3,13 +3,13 @@
 use pgcapture_engine::formats;
 use pgcapture_world::Result;
 
-use crate::{publication::speaks, three};
+use crate::support::{clusters::three, facts::speaks};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_neighbour_costs_two_lines() -> Result<()> {
     let mut cluster = three().await?;
     // What is said once in the life of a cluster was said then.
-    speaks(cluster.node(0), formats::PROTOCOL.into()).await?;
+    speaks(cluster.node(0), formats::PROTOCOL).await?;
     let (leader, _) = cluster.leader(0).await?;
     let (dead, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let before = cluster.node(leader).log();

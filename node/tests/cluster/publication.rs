@@ -4,14 +4,7 @@
 use pgcapture_world::{Node, Result, id};
 use serde_json::Value;
 
-use crate::captured;
-
-/// Waits until the cluster has agreed on this version of the protocol between nodes, or a newer one.
-pub(crate) async fn speaks(node: &Node, protocol: u64) -> Result<()> {
-    let is_so = |status: &Value| status["protocol"].as_u64() >= Some(protocol);
-    node.until("cluster status", is_so).await?;
-    Ok(())
-}
+use crate::support::{clusters::captured, facts::speaks};
 
 /// Waits until the source is in a state, as `source show` says; returns all of it.
 pub(crate) async fn shows(node: &Node, state: &str) -> Result<Value> {

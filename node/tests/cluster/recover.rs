@@ -1,10 +1,13 @@
 //! A cluster that lost the disks of a majority: one survivor goes on by `pgcapture cluster recover`, with
 //! its sources and positions; new nodes join it, and one that comes back with its old data is refused.
 
-use pgcapture_world::{Capture, Node, Numbers, Result, id, until};
+use pgcapture_world::{Capture, Node, Numbers, Result, id};
 use serde_json::{Value, json};
 
-use crate::{PROGRAM, T, three};
+use crate::{
+    PROGRAM,
+    support::{clusters::captured, facts::until_runs},
+};
 
 /// Takes and acknowledges rows until `last`. What was acknowledged just before a node died may come
 /// again; nowhere is there a hole.
@@ -32,8 +35,7 @@ const HEALTHY: &str = "cluster health --until healthy --timeout 50s";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
-    let mut cluster = three().await?;
-    cluster.captures(T, "").await?;
+    let (mut cluster, ..) = captured("").await?;
     cluster.node(2).run(HEALTHY).await?;
     // The survivor has had the source before: its log ends there.
     cluster.move_source(0, 2).await?;
@@ -97,12 +99,7 @@ async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
     // Three again: they agree without the survivor.
     consumer.close().await?;
     survivor.kill().await?;
-    until("a change to be agreed on", async || {
-        let paused = first.run("source pause shop").await;
-        paused.map_err(|error| format!("{error:#}"))
-    })
-    .await?;
-    Ok(())
+    until_runs(first, "source pause shop").await
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use pgcapture_world::{Capture, Node, Numbers, Result, id};
 use tokio::time::timeout;
 use tonic::Code;
 
-use crate::{T, three};
+use crate::support::clusters::captured;
 
 /// A uri that brings nothing for this long while rows are written hangs.
 const SILENT_MAX: Duration = Duration::from_secs(20);
@@ -47,8 +47,7 @@ async fn reopen(node: &Node, uri: &str) -> Result<i64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_that_reopens_while_its_home_stops_is_served_soon() -> Result<()> {
-    let mut cluster = three().await?;
-    cluster.captures(T, "").await?;
+    let (mut cluster, ..) = captured("").await?;
     let writer = Numbers::start(&cluster.server.url("postgres"));
     for round in 0..ROUNDS {
         let home = round % 3;

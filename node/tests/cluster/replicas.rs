@@ -2,7 +2,7 @@
 
 use pgcapture_world::{Numbers, Result, Server};
 
-use crate::captured;
+use crate::support::clusters::captured;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_next_owner_goes_on_where_the_replica_is() -> Result<()> {

@@ -5,7 +5,7 @@ use pgcapture::{Client, RawEvents, RawMessage};
 use pgcapture_world::{Cluster, Numbers, PATIENCE, Result};
 use tokio::time::timeout;
 
-use crate::{T, three};
+use crate::support::clusters::captured;
 
 /// Takes and acknowledges rows until `last`. Every row comes in order; one that was taken before may come
 /// again where a connection was lost, and nowhere is there a hole.
@@ -27,8 +27,7 @@ async fn take(events: &mut RawEvents, seen: &mut i64, last: i64) -> Result<()> {
 /// A cluster with a source, and a consumer that is connected to this node and has learned from it where the
 /// others are.
 async fn connected_to(index: usize) -> Result<(Cluster, RawEvents)> {
-    let cluster = three().await?;
-    cluster.captures(T, "").await?;
+    let (cluster, ..) = captured("").await?;
     let node = cluster.node(index);
     node.run("cluster health --until healthy").await?;
     let client = Client::builder(node.address()).connect().await?;
@@ -73,8 +72,7 @@ async fn a_consumer_follows_when_its_node_drains() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_and_tail_take_the_next_node() -> Result<()> {
-    let mut cluster = three().await?;
-    cluster.captures(T, "").await?;
+    let (mut cluster, ..) = captured("").await?;
     let all: Vec<_> = cluster.nodes.iter().map(|node| node.address()).collect();
     let mut writer = Numbers::start(&cluster.server.url("postgres"));
     let [first, second, _] = cluster.nodes.get_disjoint_mut([0, 1, 2])?;

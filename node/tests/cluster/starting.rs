@@ -1,20 +1,15 @@
 //! A node on its way to its cluster says so to everybody, whatever is asked.
 
-use pgcapture_world::{Capture, Result, until};
+use pgcapture_world::{Capture, Result};
 use tonic::Code;
 
-use crate::lonely;
+use crate::support::{clusters::lonely, facts::until_runs};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_its_cluster_says_what_it_waits_for() -> Result<()> {
     let (node, other) = lonely()?;
     let waits = format!("node n1 starts and waits for {} to answer", other.address());
-    until("the reason", async || {
-        let told = format!("cluster status # 6: {waits}");
-        let told = node.run(&told).await;
-        told.map_err(|error| format!("{error:#}"))
-    })
-    .await?;
+    until_runs(&node, &format!("cluster status # 6: {waits}")).await?;
     for command in ["cluster health", "tail shop", "dump ls"] {
         let told = format!("{command} # 6: PGC-R09 … {waits}");
         node.run(&told).await?;

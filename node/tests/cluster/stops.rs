@@ -5,7 +5,7 @@ use std::time::Duration;
 use pgcapture_world::Result;
 use tokio::time::timeout;
 
-use crate::{captured, lonely};
+use crate::support::clusters::{captured, lonely};
 
 /// A stop takes some tenths of a second; waiting for what cannot come took nine. A busy machine is
 /// somewhere between.

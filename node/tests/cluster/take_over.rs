@@ -13,7 +13,8 @@ use pgcapture_world::{
 use rustix::process::Signal;
 
 use self::Fate::{Frozen, Killed};
-use crate::{PROGRAM, topics::capture_into};
+use super::topics::capture_into;
+use crate::PROGRAM;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {

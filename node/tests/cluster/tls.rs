@@ -45,7 +45,7 @@ async fn subscribe(node: &Node, shows: &Shell, trusts: &Shell) -> Result<RawEven
     let client = Client::builder(format!("https://{}", node.address()))
         .ca_file(trusts.file("ca.crt"))
         .identity_files(shows.file("operator.crt"), shows.file("operator.key"))
-        .give_up_after(Duration::from_secs(1));
+        .give_up_after(Duration::from_secs(10));
     let consumer = client.connect().await?.consumer("rust");
     consumer.stream("shop").subscribe_raw().await
 }

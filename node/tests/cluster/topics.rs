@@ -7,14 +7,20 @@ use pgcapture_world::{
     Cluster, Consumer, Load, Node, NodeSetup, Pulsar, Result, SOURCE, Server, Stop, World, Writer,
     judge_topic, until,
 };
+use serde_json::json;
 
-use serde_json::{Value, json};
-
-use crate::{PROGRAM, three};
+use crate::{
+    PROGRAM,
+    support::{
+        clusters::three,
+        facts::{speaks, until_runs},
+        worlds::{captured_with, strangers, topic_name, with_tables},
+    },
+};
 
 /// A topic that no other test has.
 pub(crate) fn topic(pulsar: &Pulsar) -> String {
-    pulsar.topic(&format!("t-{:016x}", rand::random::<u64>()))
+    pulsar.topic(&topic_name())
 }
 
 /// Three nodes that capture the writer's tables into a topic.
@@ -27,8 +33,7 @@ async fn captured(topic: &str) -> Result<Cluster> {
 /// Logs in topics are known to nodes that have agreed on the fifth version of their protocol, which takes them a moment.
 pub(crate) async fn capture_into(cluster: &Cluster, topic: &str) -> Result<()> {
     Writer::make_tables(&cluster.server).await?;
-    let has_agreed = |status: &Value| status["protocol"].as_u64() >= Some(5);
-    cluster.node(0).until("cluster status", has_agreed).await?;
+    speaks(cluster.node(0), 5).await?;
     cluster.captures("", &format!("--log {topic}")).await
 }
 
@@ -84,7 +89,7 @@ async fn a_failover_of_postgresql_is_declared_in_the_topic() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
-    let mut world = World::bare(Server::setup(), Node::setup(PROGRAM)).await?;
+    let mut world = strangers().await?;
     Writer::make_tables(&world.server).await?;
     world
         .captures("", &format!("--log {}", pulsar.topic("promoted")))
@@ -139,7 +144,7 @@ async fn a_dry_run_tells_of_policies_that_lose_and_of_another_writer() -> Result
     pulsar
         .post(&format!("{namespace}/backlogQuota"), quota)
         .await?;
-    let world = World::bare(Server::setup(), Node::setup(PROGRAM)).await?;
+    let world = strangers().await?;
     let mut other = asking(pulsar).start().await?;
     other.set("URL", &world.server.url("postgres"));
     world.server.sql(crate::T).await?;
@@ -170,12 +175,9 @@ async fn existing_rows_join_a_stream_from_a_topic() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
-    let world = World::bare(Server::setup(), Node::setup(PROGRAM)).await?;
     let rows =
         "CREATE TABLE t (id bigint PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 500)";
-    world
-        .captures(rows, &format!("--log {}", topic(pulsar)))
-        .await?;
+    let world = captured_with(rows, &format!("--log {}", topic(pulsar))).await?;
     let replica = "replica add itself --source shop --url $URL --kind source";
     world.node.run(replica).await?;
     let consumer = world.consumer().await?;
@@ -204,12 +206,8 @@ async fn what_stands_against_a_topic_is_said_before_anything_is_made() -> Result
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
-    let world = World::bare(Server::setup(), Node::setup(PROGRAM)).await?;
-    world
-        .server
-        .sql("CREATE TABLE t (id bigint PRIMARY KEY)")
-        .await?;
-    let parted = format!("t-{:016x}", rand::random::<u64>());
+    let world = with_tables("CREATE TABLE t (id bigint PRIMARY KEY)").await?;
+    let parted = topic_name();
     let partitions = format!("/admin/v2/persistent/public/default/{parted}/partitions");
     pulsar.put(&partitions, 2).await?;
     let port = world.server.port();
@@ -217,7 +215,7 @@ async fn what_stands_against_a_topic_is_said_before_anything_is_made() -> Result
         (pulsar.topic(&parted), "PGC-P03", 3),
         (format!("{}/no/such/topic", pulsar.url()), "PGC-P05", 3),
         (format!("pulsar://127.0.0.1:{port}/t"), "PGC-P01", 3),
-        ("http://127.0.0.1/t".to_owned(), "PGC-N12", 2),
+        (format!("http://127.0.0.1:{port}/t"), "PGC-N12", 2),
     ] {
         let add = format!("source add shop --url $URL --log {log} # {exit}: {code}");
         world.node.run(&add).await?;
@@ -232,12 +230,9 @@ async fn a_source_that_is_removed_lets_go_of_its_topic() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
-    let world = World::bare(Server::setup(), Node::setup(PROGRAM)).await?;
-    let name = format!("t-{:016x}", rand::random::<u64>());
+    let name = topic_name();
     let log = format!("--log {}", pulsar.topic(&name));
-    world
-        .captures("CREATE TABLE t (id bigint PRIMARY KEY)", &log)
-        .await?;
+    let world = captured_with("CREATE TABLE t (id bigint PRIMARY KEY)", &log).await?;
     let stats = format!("/admin/v2/persistent/public/default/{name}/stats");
     let holds = async |count: usize| {
         until("the subscriptions of the topic", async || {
@@ -277,7 +272,7 @@ async fn a_token_that_ends_costs_a_pause() -> Result<()> {
     world.captures(schema, &log).await?;
     let consumer = world.consumer().await?;
     // The connections of before are let in with a token that ends soon.
-    std::fs::write(&token, pulsar.token_for(Duration::from_secs(5)))?;
+    std::fs::write(&token, pulsar.token_for(Duration::from_secs(8)))?;
     world
         .node
         .run("source pause shop\nsource resume shop")
@@ -302,9 +297,8 @@ async fn a_source_finds_its_topic_at_brokers_that_have_moved() -> Result<()> {
     let urls = pulsar.url();
     let brokers: Vec<_> = urls.trim_start_matches("pulsar://").split(',').collect();
     let log = |broker| format!("--log pulsar://{broker}/public/default/shop");
-    let world = World::bare(Server::setup(), Node::setup(PROGRAM)).await?;
     let schema = "CREATE TABLE t (id bigint PRIMARY KEY)";
-    world.captures(schema, &log(brokers[0])).await?;
+    let world = captured_with(schema, &log(brokers[0])).await?;
     let consumer = world.consumer().await?;
     world.server.sql("INSERT INTO t VALUES (1)").await?;
     consumer.caught_up(&world.server).await?;
@@ -319,11 +313,7 @@ async fn a_source_finds_its_topic_at_brokers_that_have_moved() -> Result<()> {
     world.server.sql("INSERT INTO t VALUES (2)").await?;
     let set = format!("source set shop {}", log(brokers[1]));
     // That one takes the dead one's topics over a few seconds later.
-    until("the move", async || {
-        let moved = world.node.run(&set).await;
-        moved.map(drop).map_err(|error| format!("{error:#}"))
-    })
-    .await?;
+    until_runs(&world.node, &set).await?;
     world.node.until_state("shop", "following").await?;
     consumer.caught_up(&world.server).await?;
     assert_eq!(consumer.rows("t").len(), 2);

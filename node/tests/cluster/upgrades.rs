@@ -2,7 +2,7 @@
 
 use pgcapture_world::{Result, Server};
 
-use crate::{captured, take_in_order};
+use crate::support::clusters::{captured, take_in_order};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cutover_survives_its_node_and_a_consumer_that_is_behind() -> Result<()> {

@@ -3,23 +3,19 @@
 use pgcapture_world::{Port, Result, Server, Stop, World, id};
 use serde_json::{Value, json};
 
-use crate::{
-    PROGRAM, T,
-    dumps::{dump_when, finished, is_dump_row, start_dump, world_with_rows},
-    strangers,
-};
+use super::dumps::{dump_when, finished, is_dump_row, start_dump, world_with_rows};
+use crate::{PROGRAM, T};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_dumped_says_why_and_what_next() -> Result<()> {
-    let world = strangers().await?;
-    let World { server, node, .. } = &world;
     let schema = "CREATE TABLE t (id bigint PRIMARY KEY); INSERT INTO t VALUES (1); \
          CREATE TABLE empty (id bigint PRIMARY KEY); CREATE VIEW v AS SELECT * FROM t; \
          CREATE UNLOGGED TABLE fast (id bigint PRIMARY KEY); CREATE EXTENSION postgres_fdw; \
          CREATE SERVER away FOREIGN DATA WRAPPER postgres_fdw; \
          CREATE FOREIGN TABLE foreign_t (id bigint) SERVER away; CREATE SEQUENCE s";
-    world.captures(schema, "").await?;
-    let standby = crate::dumps::replica(&world).await?;
+    let world = World::of(PROGRAM, schema).await?;
+    let World { server, node, .. } = &world;
+    let standby = super::dumps::replica(&world).await?;
     // The node will find it by itself, and take it into the publication.
     let late = "CREATE TABLE uncaptured (id bigint PRIMARY KEY)";
     server.sql(late).await?;

@@ -7,7 +7,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::{PROGRAM, T, strangers};
+use crate::{PROGRAM, T, support::worlds::with_tables};
 
 const ADD: &str = "source add shop --url $URL";
 
@@ -44,8 +44,7 @@ async fn wal_level_replica_is_refused() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_rights_databases_tables_and_servers_are_refused() -> Result<()> {
-    let mut world = strangers().await?;
-    world.server.sql(T).await?;
+    let mut world = with_tables(T).await?;
     world.server.sql("CREATE ROLE plain LOGIN").await?;
     let plain = world.server.url("postgres").replace("postgres@", "plain@");
     world.node.set("PLAIN", &plain);
@@ -59,7 +58,7 @@ async fn missing_rights_databases_tables_and_servers_are_refused() -> Result<()>
              source add shop --url $NOWHERE # 3: PGC-S05
              source add shop --url $URL --tables none.* # 3: no table matches
              source add shop --url postgres://postgres@$GONE/postgres # 3: PGC-S02
-             source add shop --url mysql://localhost/shop # 3: PGC-S01",
+             source add shop --url mysql://$GONE/shop # 3: PGC-S01",
         )
         .await?;
     nothing_was_made(&world).await
@@ -155,9 +154,8 @@ async fn without_a_free_walsender_the_source_waits_for_one() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_without_replica_identity_is_left_out_and_stays_usable() -> Result<()> {
-    let world = strangers().await?;
+    let world = with_tables(T).await?;
     let World { server, node, .. } = &world;
-    server.sql(T).await?;
     server.sql("CREATE TABLE bare (id int)").await?;
     let added = format!("{ADD} # PGC-S19 … bare … REPLICA IDENTITY FULL");
     node.run(&added).await?;
@@ -176,9 +174,8 @@ async fn a_table_without_replica_identity_is_left_out_and_stays_usable() -> Resu
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_publication_that_breaks_updates_of_the_application_is_refused() -> Result<()> {
-    let world = strangers().await?;
+    let world = with_tables(T).await?;
     let World { server, node, .. } = &world;
-    server.sql(T).await?;
     server.sql("CREATE TABLE bare (id int)").await?;
     let publish = "CREATE PUBLICATION mine FOR TABLE t, bare";
     server.sql(publish).await?;
@@ -196,9 +193,8 @@ async fn a_publication_that_breaks_updates_of_the_application_is_refused() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_older_than_its_publication_never_loses_silently() -> Result<()> {
-    let world = strangers().await?;
+    let world = with_tables(T).await?;
     let World { server, node, .. } = &world;
-    server.sql(T).await?;
     let make = "SELECT pg_create_logical_replication_slot('shop_pgcapture', 'pgoutput')";
     server.sql(make).await?;
     server.sql("INSERT INTO t VALUES (1)").await?;

@@ -4,7 +4,7 @@ use pgcapture_proto::pgcapture::{
     CaptureAck, CaptureInit, CaptureRequest, Checkpoint, capture_request::Type,
     db_log_gateway_client::DbLogGatewayClient,
 };
-use pgcapture_world::{Capture, Result, World, id, until};
+use pgcapture_world::{Capture, Result, World, id};
 use serde_json::Value;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -123,9 +123,5 @@ async fn a_consumer_that_cannot_get_past_a_long_row_is_named() -> Result<()> {
         let refused = stream.into_inner().message().await;
         assert_eq!(refused.unwrap_err().code(), Code::OutOfRange);
     }
-    until("the warning", async || {
-        let log = node.log();
-        log.contains(warned).then_some(()).ok_or(log)
-    })
-    .await
+    node.until_logged(warned).await.map(drop)
 }

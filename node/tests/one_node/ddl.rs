@@ -7,7 +7,10 @@ use pgcapture_proto::admin::v1::SourceStatus;
 use pgcapture_world::{Result, Server, Session, World};
 use tokio_postgres::error::SqlState;
 
-use crate::{T, strangers};
+use crate::{
+    T,
+    support::worlds::{strangers, with_tables},
+};
 
 /// Messages, and what is recorded of them.
 const STATEMENTS: &str = include_str!("ddl/statements.sql");
@@ -42,8 +45,7 @@ async fn send_extended(session: &Session, message: &str) -> Result<()> {
 
 /// A source whose DDL is captured, and databases that record theirs by the same SQL.
 async fn recording(databases: &[&str]) -> Result<(World, Vec<Session>)> {
-    let world = strangers().await?;
-    world.server.sql(T).await?;
+    let world = with_tables(T).await?;
     let install = "source add shop --url $URL --ddl off
                    source ddl install shop";
     world.node.run(install).await?;

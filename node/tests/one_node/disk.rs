@@ -2,9 +2,9 @@
 
 use std::{fs, path::Path};
 
-use pgcapture_world::{Disk, Node, Result, Server, World, until};
+use pgcapture_world::{Disk, Node, Port, Result, Server, World};
 
-use crate::{PROGRAM, T};
+use crate::{PROGRAM, T, support::facts::until_runs};
 
 /// A node on a disk of its own, whose log soon begins a new segment, and its server.
 pub(crate) async fn world_on_disk() -> Result<(World, Disk)> {
@@ -30,11 +30,7 @@ async fn a_full_disk_blocks_the_source_and_loses_nothing() -> Result<()> {
     server.sql(insert).await?;
     node.until_trouble("shop", "PGC-L01").await?;
     let told = "cluster health # 3: source shop is blocked: PGC-L01 … the disk of node n1 is full";
-    until("health", async || {
-        let health = node.run(told).await;
-        health.map_err(|error| format!("{error:#}"))
-    })
-    .await?;
+    until_runs(node, told).await?;
     let ready = node.page("/readyz").await?;
     assert!(
         ready.contains("the disk of this node is full: PGC-L01"),
@@ -86,6 +82,9 @@ fn set_format(file: &Path, version: u32) -> Result<()> {
 async fn a_configuration_that_cannot_work_is_told_with_its_place() -> Result<()> {
     let node = Node::setup(PROGRAM).make()?;
     let bare = node.configuration()?;
+    let nobody = Port::reserve()?;
+    let url = format!("postgres://u:canary@{}/d", nobody.address());
+    let with_password = format!("[source.shop]\nurl = \"{url}\"\n");
     for (more, says) in [
         ("[limits]\nsesions = 5\n", "did you mean … sessions"),
         ("[limits]\nsessions = \"many\"\n", "limits.sessions"),
@@ -98,10 +97,7 @@ async fn a_configuration_that_cannot_work_is_told_with_its_place() -> Result<()>
             "[agent]\ncatch_up_above = \"1MiB\"\nfollow_below = \"1MiB\"\n",
             "agent.follow_below",
         ),
-        (
-            "[source.shop]\nurl = \"postgres://u:canary@h/d\"\n",
-            "password … env:NAME",
-        ),
+        (with_password.as_str(), "password … env:NAME"),
         ("not toml", "TOML"),
     ] {
         node.configure(&format!("{bare}{more}"))?;

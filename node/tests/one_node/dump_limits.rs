@@ -7,12 +7,11 @@ use pgcapture_proto::pgcapture::{CaptureMessage, field};
 use pgcapture_world::{Capture, Node, Result, Server, World, id, until};
 use serde_json::Value;
 
-use crate::{
-    PROGRAM, T,
+use super::{
     disk::world_on_disk,
     dumps::{RANGES, dump_when, finished, is_dump_row, ranges, replica, start_dump},
-    strangers,
 };
+use crate::{PROGRAM, T, support::worlds::strangers};
 
 /// Rows of a mebibyte each: together one gibibyte.
 const WIDE_ROWS: i64 = 1_024;

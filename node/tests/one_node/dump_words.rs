@@ -1,14 +1,11 @@
 //! What a dump says of itself: its events in the node's log, its numbers, its bar on a terminal.
 
-use pgcapture_world::{Capture, Ended, Node, Result};
+use pgcapture_world::{Capture, Ended, Node, Result, World};
 use serde_json::json;
 use tokio::process::Command;
 
-use crate::{
-    PROGRAM,
-    dumps::{RANGES, is_dump_row, ranges, replica, start_dump, world_with_rows},
-    strangers,
-};
+use super::dumps::{RANGES, is_dump_row, ranges, replica, start_dump, world_with_rows};
+use crate::{PROGRAM, support::facts::has_metrics};
 
 /// Takes everything; the first row is sent back once.
 async fn take_all(consumer: &mut Capture) -> Result<()> {
@@ -48,13 +45,7 @@ async fn the_log_and_the_metrics_tell_the_life_of_a_dump() -> Result<()> {
     ] {
         assert_eq!(refused[name], wanted, "{refused}");
     }
-    let has = async |lines: &[&str]| {
-        let metrics = node.page("/metrics").await?;
-        for line in lines {
-            assert!(metrics.contains(line), "no {line}: {metrics}");
-        }
-        anyhow::Ok(())
-    };
+    let has = async |lines: &[&str]| has_metrics(node, lines).await;
     has(&[
         "pgcapture_dump_chunks_total{result=\"requeued\"} 1",
         "pgcapture_dumps{state=\"active\"} 1",
@@ -109,8 +100,7 @@ fn without_escapes(text: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn on_a_terminal_a_bar_shows_rows_rate_time_left_and_retries() -> Result<()> {
-    let world = strangers().await?;
-    world.captures(&ranges(&RANGES), "").await?;
+    let world = World::of(PROGRAM, &ranges(&RANGES)).await?;
     let _standby = replica(&world).await?;
     let node = &world.node;
     let mut consumer = node.join("shop", &[]).await?;

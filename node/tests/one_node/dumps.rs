@@ -4,7 +4,7 @@ use pgcapture_proto::pgcapture::{CaptureMessage, change::Operation};
 use pgcapture_world::{Capture, Result, Server, World, id};
 use serde_json::{Value, json};
 
-use crate::{PROGRAM, T, strangers};
+use crate::{PROGRAM, T, support::facts::has_metrics};
 
 /// Rows of `t` before anything is captured.
 const ROW_COUNT: i64 = 500;
@@ -38,9 +38,8 @@ pub(crate) async fn replica(world: &World) -> Result<Server> {
 
 /// Table `t` with rows, captured, and a standby as replica `r1`.
 pub(crate) async fn world_with_rows() -> Result<(World, Server)> {
-    let world = strangers().await?;
     let rows = format!("{T}; INSERT INTO t SELECT n, 'old' FROM generate_series(1, {ROW_COUNT}) n");
-    world.captures(&format!("{rows}; ANALYZE t"), "").await?;
+    let world = World::of(PROGRAM, &format!("{rows}; ANALYZE t")).await?;
     let standby = replica(&world).await?;
     Ok((world, standby))
 }
@@ -127,8 +126,7 @@ async fn rows_of_a_standby_arrive_between_changes() -> Result<()> {
     node.run("dump ls # finished … public.t").await?;
     let shown = node.json("source show shop").await?;
     assert_eq!(shown["replicas"], json!(["r1"]));
-    let metrics = node.page("/metrics").await?;
-    for name in [
+    let metrics = [
         "pgcapture_dumps{state=\"finished\"} 1",
         "pgcapture_dump_rows_total 501",
         "pgcapture_dump_bytes_total ",
@@ -137,10 +135,8 @@ async fn rows_of_a_standby_arrive_between_changes() -> Result<()> {
         "pgcapture_dump_progress_ratio",
         "pgcapture_replica_lag_seconds{replica=\"r1\"",
         "pgcapture_replica_busy_ratio{replica=\"r1\"",
-    ] {
-        assert!(metrics.contains(name), "no {name}: {metrics}");
-    }
-    Ok(())
+    ];
+    has_metrics(node, &metrics).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -233,8 +229,7 @@ async fn what_failed_is_tried_again() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_node_goes_on_where_ranges_were_finished() -> Result<()> {
-    let mut world = strangers().await?;
-    world.captures(&ranges(&RANGES[..3]), "").await?;
+    let mut world = World::of(PROGRAM, &ranges(&RANGES[..3])).await?;
     let _standby = replica(&world).await?;
     let mut consumer = world.node.join("shop", &[]).await?;
     let dump = start_dump(&world, "--table public.* --parallel 1").await?;

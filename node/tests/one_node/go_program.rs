@@ -17,7 +17,8 @@ use prost_types::Value;
 use rustix::process::Signal;
 use tonic::transport::Endpoint;
 
-use crate::{PROGRAM, T, pglogical};
+use super::pglogical;
+use crate::{PROGRAM, T};
 
 /// Everything that such an installation consists of.
 struct Old {
@@ -428,7 +429,7 @@ async fn is_dumped_from(old: &Old) -> Result<()> {
     .await?;
     let mut consumer = node.join("shop", &[]).await?;
     for _ in 0..60 {
-        assert!(crate::dumps::is_dump_row(&consumer.take().await?));
+        assert!(super::dumps::is_dump_row(&consumer.take().await?));
     }
     node.until("dump show d-1", |dump| dump["state"] == "finished")
         .await?;

@@ -6,10 +6,8 @@ use pgcapture_proto::pgcapture::Field;
 use pgcapture_world::{Capture, Result, Server, Stop, World, id, until};
 use serde_json::{Value, json};
 
-use crate::{
-    PROGRAM,
-    dumps::{dump_when, finished, is_dump_row, start_dump},
-};
+use super::dumps::{dump_when, finished, is_dump_row, start_dump};
+use crate::PROGRAM;
 
 /// Types whose OIDs differ on every replica, also inside of values; a partition of enough pages to be shared.
 const TABLES: &str = "CREATE TYPE mood AS ENUM ('sad', 'glad'); CREATE TYPE pair AS (m mood, n int); \

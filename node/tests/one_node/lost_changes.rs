@@ -5,7 +5,13 @@ use pgcapture_world::{Capture, Node, Pulsar, Result, Server, World, id, until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::{PROGRAM, T};
+use crate::{
+    PROGRAM, T,
+    support::{
+        facts::has_metrics,
+        worlds::{captured_with, topic_name},
+    },
+};
 
 const ACCEPT: &str = "source resume shop --accept-gap";
 
@@ -26,12 +32,6 @@ async fn drop_slot(world: &World) -> Result<()> {
         dropped.map(drop).map_err(|error| format!("{error:#}"))
     })
     .await
-}
-
-async fn tells(world: &World, line: &str) -> Result<()> {
-    let page = world.node.page("/metrics").await?;
-    assert!(page.contains(line), "{line} {page}");
-    Ok(())
 }
 
 /// The number of a position that a command shows.
@@ -66,7 +66,7 @@ async fn lost_and_accepted(
     assert_eq!(watcher.take_until(1).await?, [1]);
     // The counter is there before, so that the first gap is an increase.
     let counted = format!("pgcapture_gaps_total{{source=\"shop\",reason=\"{reason}\"}}");
-    tells(&world, &format!("{counted} 0\n")).await?;
+    has_metrics(&world.node, &[&format!("{counted} 0\n")]).await?;
     lose(&world).await?;
     world.node.until_state("shop", "halted").await?;
     let trouble = world.node.until_trouble("shop", code).await?;
@@ -77,7 +77,7 @@ async fn lost_and_accepted(
     let gap = next_gap(&mut watcher).await?;
     let told = (gap.reason.as_str(), gap.to_lsn);
     assert_eq!(told, (reason, 0), "its end is not known");
-    tells(&world, &format!("{counted} 1\n")).await?;
+    has_metrics(&world.node, &[&format!("{counted} 1\n")]).await?;
     let from = Some(gap.from_lsn);
     let open = (from, None, reason.to_owned());
     assert_eq!(shown_gaps(&world).await?, [open]);
@@ -184,10 +184,9 @@ async fn a_topic_that_is_deleted_while_running_halts_until_the_gap_is_accepted()
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
-    let world = World::bare(Server::setup(), Node::setup(PROGRAM)).await?;
-    let topic = format!("t-{:016x}", rand::random::<u64>());
+    let topic = topic_name();
     let log = format!("--log {}", pulsar.topic(&topic));
-    world.captures(T, &log).await?;
+    let world = captured_with(T, &log).await?;
     let World { server, node, .. } = &world;
     let parameters = [("Gaps", true.into())];
     let mut consumer = node.capture("shop", &parameters).await?;

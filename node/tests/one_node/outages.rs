@@ -15,7 +15,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{PROGRAM, T, strangers};
+use crate::{PROGRAM, T, support::worlds::strangers};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_restarts_under_load_loses_and_doubles_nothing() -> Result<()> {

@@ -3,16 +3,14 @@
 
 use std::fs;
 
-use pgcapture_world::{Node, Result, Server, Syncs, World};
+use pgcapture_world::{Node, Result, Syncs, World};
 
-use crate::{PROGRAM, T};
+use crate::{PROGRAM, support::worlds::captured_by};
 
 /// Small segments, so that the log begins a new one soon.
 async fn world(syncs: &Syncs) -> Result<World> {
     let node = Node::setup(PROGRAM).config("[log]\nsegment = \"1MiB\"");
-    let world = World::bare(Server::setup(), syncs.of(node)).await?;
-    world.captures(T, "").await?;
-    Ok(world)
+    captured_by(syncs.of(node)).await
 }
 
 /// Rows of a kilobyte each.

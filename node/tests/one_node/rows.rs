@@ -1,10 +1,10 @@
 //! Rows of every kind on their way from SQL to `tail` and to consumers.
 
 use pgcapture_proto::pgcapture::{CaptureMessage, field::Value};
-use pgcapture_world::{Node, Result, Server, World, id};
+use pgcapture_world::{Node, Result, World, id};
 use serde_json::json;
 
-use crate::{PROGRAM, T, strangers};
+use crate::{PROGRAM, T, support::worlds::captured_by};
 
 /// A row for the limit of the test; compression must not help.
 const LARGE_ROW: &str = "INSERT INTO t SELECT 2, string_agg(md5(i::text), '') \
@@ -12,12 +12,11 @@ const LARGE_ROW: &str = "INSERT INTO t SELECT 2, string_agg(md5(i::text), '') \
 
 #[tokio::test(flavor = "multi_thread")]
 async fn types_come_through_as_they_were_written() -> Result<()> {
-    let world = strangers().await?;
     let kinds = "CREATE TYPE mood AS ENUM ('sad', 'happy'); \
          CREATE TABLE kinds (id bigint PRIMARY KEY, n numeric, j jsonb, a int[], m mood, \
          at timestamptz, b bytea, f boolean, u uuid, d date, missing text, large text); \
          ALTER TABLE kinds ALTER large SET STORAGE EXTERNAL";
-    world.captures(kinds, "").await?;
+    let world = World::of(PROGRAM, kinds).await?;
     for statement in [
         "INSERT INTO kinds VALUES (1, 12345678901234567890.000123, '{\"k\": [1, null]}', \
          '{1,NULL,3}', 'happy', '2026-01-31 08:00:00.123456+00', '\\x00ff', true, \
@@ -67,10 +66,9 @@ fn value(message: &CaptureMessage, index: usize) -> Option<Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_type_without_binary_form_comes_as_text_alone() -> Result<()> {
-    let world = strangers().await?;
-    let World { server, node, .. } = &world;
     let table = "CREATE TABLE t (id bigint PRIMARY KEY, acl aclitem, more aclitem[])";
-    world.captures(table, "").await?;
+    let world = World::of(PROGRAM, table).await?;
+    let World { server, node, .. } = &world;
     let mut consumer = node.join("shop", &[]).await?;
     let row = "INSERT INTO t VALUES (7, 'postgres=r/postgres', '{postgres=r/postgres}')";
     server.sql(row).await?;
@@ -136,8 +134,7 @@ async fn boundaries_truncates_and_messages_come_to_those_who_ask() -> Result<()>
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_above_the_limit_halts_by_name_and_passes_once_the_limit_is_raised() -> Result<()> {
     let node = Node::setup(PROGRAM).config("[limits]\nmax_row = \"1MiB\"");
-    let mut world = World::bare(Server::setup(), node).await?;
-    world.captures(T, "").await?;
+    let mut world = captured_by(node).await?;
     for row in [
         "INSERT INTO t VALUES (1)",
         LARGE_ROW,

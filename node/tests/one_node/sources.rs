@@ -1,7 +1,7 @@
 //! A source that has to change: its server moved, its password is another one, its publication is kept by
 //! somebody else, its slot is wanted by two, its database is gone.
 
-use pgcapture_world::{Node, Result, SOURCE, Server, Stop, World};
+use pgcapture_world::{Node, Port, Result, SOURCE, Server, Stop, World};
 
 use crate::PROGRAM;
 
@@ -110,15 +110,16 @@ async fn a_source_whose_server_never_answers_can_be_removed() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_place_of_a_log_is_checked_and_shown() -> Result<()> {
-    let mut world = World::start(PROGRAM).await?;
+    let (mut world, nobody) = (World::start(PROGRAM).await?, Port::reserve()?);
     world.node.set("URL", &world.server.url("postgres"));
+    world.node.set("NOBODY", &nobody.address());
     let node = &world.node;
     node.run(
         "source set shop --log embedded
-         source set shop --log follow:pulsar://broker/shop # 2: PGC-N12 … is not moved
-         source add shop --url $URL --log pulsar://broker/shop # 7: PGC-N11 … is embedded
-         source add other --url $URL --log pulsar://127.0.0.1:1/shop --dry-run # 3: nothing was changed
-         source add other --url $URL --log kafka://broker/shop --dry-run # 2: PGC-N12 … pulsar://",
+         source set shop --log follow:pulsar://$NOBODY/shop # 2: PGC-N12 … is not moved
+         source add shop --url $URL --log pulsar://$NOBODY/shop # 7: PGC-N11 … is embedded
+         source add other --url $URL --log pulsar://$NOBODY/shop --dry-run # 3: nothing was changed
+         source add other --url $URL --log kafka://$NOBODY/shop --dry-run # 2: PGC-N12 … pulsar://",
     )
     .await?;
     for command in ["source ls", "source show shop"] {

@@ -12,16 +12,15 @@ use tonic_reflection::pb::v1::{
     server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
 };
 
-use crate::{PROGRAM, T, strangers};
+use crate::{PROGRAM, T, support::worlds::with_tables};
 
 /// What a source leaves on its server.
 const LEFT: &str = "SELECT 1 FROM pg_replication_slots UNION ALL SELECT 2 FROM pg_publication";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_is_added_looked_at_paused_and_removed() -> Result<()> {
-    let world = strangers().await?;
+    let world = with_tables(T).await?;
     let World { server, node, .. } = &world;
-    server.sql(T).await?;
     server.sql("CREATE TABLE tmp (id int PRIMARY KEY)").await?;
     let add = "source add shop --url $URL --exclude public.tmp -o json";
     let plan = node.run(&format!("{add} --dry-run")).await?.json()?;

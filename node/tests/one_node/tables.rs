@@ -2,14 +2,7 @@
 
 use pgcapture_world::{Consumer, Result, World};
 
-use crate::strangers;
-
-/// A server with these tables, and a node that knows nothing of it.
-async fn with_tables(sql: &str) -> Result<World> {
-    let world = strangers().await?;
-    world.server.sql(sql).await?;
-    Ok(world)
-}
+use crate::support::worlds::with_tables;
 
 /// Rows of a partitioned table have its name and its columns, as changes and as existing rows, whatever
 /// partition holds them and whenever that was made.

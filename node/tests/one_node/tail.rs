@@ -2,18 +2,15 @@
 
 use std::process::Stdio;
 
-use pgcapture_world::{Node, Result, World};
+use pgcapture_world::{Node, PATIENCE, Result, World};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     process::{Child, ChildStdout},
-    time::{Duration, timeout},
+    time::timeout,
 };
 
 use crate::PROGRAM;
-
-/// Far beyond what an end takes, and no change comes meanwhile.
-const END_MAX: Duration = Duration::from_secs(10);
 
 /// A name that clears the screen, ends the line and turns what follows.
 const EVIL: &str = "U&\"a\\001b[2J\\000ab\\202e\"";
@@ -34,7 +31,7 @@ async fn begun(node: &Node) -> Result<(Child, BufReader<ChildStdout>)> {
     let mut tail = command.stdout(Stdio::piped()).spawn()?;
     let mut lines = BufReader::with_capacity(64, tail.stdout.take().expect("it is piped"));
     let mut line = String::new();
-    timeout(END_MAX, lines.read_line(&mut line)).await??;
+    timeout(PATIENCE, lines.read_line(&mut line)).await??;
     assert!(line.contains("INSERT public.t id=1 "), "{line}");
     Ok((tail, lines))
 }
@@ -44,7 +41,7 @@ async fn a_reader_that_leaves_ends_it_at_once() -> Result<()> {
     let world = captured("VALUES (1, 'a')").await?;
     let (mut tail, lines) = begun(&world.node).await?;
     drop(lines);
-    let ended = timeout(END_MAX, tail.wait()).await??;
+    let ended = timeout(PATIENCE, tail.wait()).await??;
     assert_eq!(ended.code(), Some(0));
     Ok(())
 }
@@ -56,7 +53,7 @@ async fn a_reader_that_stops_reading_does_not_keep_it() -> Result<()> {
     let (mut tail, _lines) = begun(&world.node).await?;
     let pid = tail.id().and_then(|id| Pid::from_raw(id.cast_signed()));
     kill_process(pid.expect("it runs"), Signal::TERM)?;
-    let ended = timeout(END_MAX, tail.wait()).await??;
+    let ended = timeout(PATIENCE, tail.wait()).await??;
     assert_eq!(ended.code(), Some(130));
     Ok(())
 }

@@ -3,7 +3,7 @@
 use pgcapture_world::{Load, Node, Outcome, PgBouncer, Result, Server, Session, World, Writer};
 use rustix::process::Signal;
 
-use crate::{PROGRAM, T, strangers};
+use crate::{PROGRAM, T, support::worlds::strangers};
 
 const SCHEMA: &str = "CREATE TYPE mood AS ENUM ('good', 'bad'); \
      CREATE TABLE tickets (id serial PRIMARY KEY, mood mood DEFAULT 'good') PARTITION BY RANGE (id); \

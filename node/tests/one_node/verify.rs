@@ -5,7 +5,7 @@ use std::time::Duration;
 use pgcapture_world::{Load, Node, Result, Server, World, Writer};
 use serde_json::{Value, json};
 
-use crate::{PROGRAM, strangers};
+use crate::{PROGRAM, support::worlds::strangers};
 
 const ADD: &str = "replica add r1 --source shop --follow --url $REPLICA";
 

@@ -2,9 +2,15 @@
 //! says.
 
 use pgcapture_proto::admin::v1::{SourceStatus, WalOutlook};
-use pgcapture_world::{Node, Result, Server, Session, World, until};
+use pgcapture_world::{Node, Result, Session, World};
 
-use crate::{PROGRAM, T, strangers};
+use crate::{
+    PROGRAM, T,
+    support::{
+        facts::until_runs,
+        worlds::{captured_by, captured_with, with_tables},
+    },
+};
 
 /// A transaction that stays open keeps the WAL of every slot from its beginning on.
 async fn open_transaction(world: &World) -> Result<Session> {
@@ -32,11 +38,8 @@ async fn until_budget(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_budget_that_is_reached_is_told_everywhere_and_can_be_changed() -> Result<()> {
-    let world = strangers().await?;
+    let world = captured_with(T, "--wal-budget 8MiB --wal-alert 25%").await?;
     let World { server, node, .. } = &world;
-    world
-        .captures(T, "--wal-budget 8MiB --wal-alert 25%")
-        .await?;
     let open = open_transaction(&world).await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
     world.caught_up().await?;
@@ -57,12 +60,8 @@ async fn a_budget_that_is_reached_is_told_everywhere_and_can_be_changed() -> Res
     }
     let kept = page.matches("pgcapture_slot_wal_retained_bytes{").count();
     assert_eq!(kept, 1, "{page}");
-    until("the event", async || {
-        let told = "cluster events # keeps as much WAL as it may: 8 MiB";
-        let told = node.run(told).await;
-        told.map_err(|error| format!("{error:#}"))
-    })
-    .await?;
+    let told = "cluster events # keeps as much WAL as it may: 8 MiB";
+    until_runs(node, told).await?;
     // Told and nothing else: the stream goes on.
     node.until_state("shop", "following").await?;
     open.sql("ROLLBACK").await?;
@@ -82,10 +81,9 @@ async fn a_budget_that_is_reached_is_told_everywhere_and_can_be_changed() -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_budget_that_protects_the_source_lets_the_slot_go_with_a_gap() -> Result<()> {
-    let world = strangers().await?;
-    let World { server, node, .. } = &world;
     let budget = "--wal-budget 8MiB --wal-policy drop_with_gap";
-    world.captures(T, budget).await?;
+    let world = captured_with(T, budget).await?;
+    let World { server, node, .. } = &world;
     let parameters = [("Gaps", true.into()), ("Start", "earliest".into())];
     let mut watcher = node.capture("shop/watcher", &parameters).await?;
     let open = open_transaction(&world).await?;
@@ -113,8 +111,7 @@ async fn a_budget_that_protects_the_source_lets_the_slot_go_with_a_gap() -> Resu
 async fn a_budget_of_the_configuration_counts_where_the_source_says_nothing() -> Result<()> {
     let config = "[agent]\nwal_guard = { limit = \"3GiB\", policy = \"spill\" }";
     let node = Node::setup(PROGRAM).config(config);
-    let world = World::bare(Server::setup(), node).await?;
-    world.captures(T, "").await?;
+    let world = captured_by(node).await?;
     let is_known = |wal: Option<&WalOutlook>| wal.is_some_and(|wal| wal.limit_bytes > 0);
     let wal = until_budget(&world, is_known).await?;
     let said = (wal.limit_bytes, wal.alert_percent, wal.policy.as_str());
@@ -130,8 +127,7 @@ async fn a_budget_of_the_configuration_counts_where_the_source_says_nothing() ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_budget_that_is_none_is_refused_with_what_was_meant() -> Result<()> {
-    let world = strangers().await?;
-    world.server.sql(T).await?;
+    let world = with_tables(T).await?;
     world
         .node
         .run(

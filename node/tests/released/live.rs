@@ -4,10 +4,9 @@ use futures_util::future::try_join_all;
 use pgcapture_world::{Consumer, Result, until};
 use serde_json::Value;
 
-use crate::{
-    List, assert_kept,
+use super::{
     kept::{Kept, ONE},
-    list,
+    lists::{List, assert_kept, list},
 };
 
 const JSON: &str = include_str!("../../fixtures/released/json.txt");

@@ -6,7 +6,7 @@ use futures_util::future::try_join_all;
 use pgcapture_world::{Consumer, Message, Node, Result, text, until};
 use serde_json::{Value, json};
 
-use crate::{
+use super::{
     kept::{Kept, ONE, THREE, holds},
     upgrade::speaks_newest,
 };

@@ -11,7 +11,8 @@ use prost_types::{
 };
 use serde_json::Value;
 
-use crate::{List, PROGRAM, assert_kept, list};
+use super::lists::{List, assert_kept, list};
+use crate::PROGRAM;
 
 const CLI: &str = include_str!("../../fixtures/released/cli.txt");
 const CODES: &str = include_str!("../../fixtures/released/codes.txt");

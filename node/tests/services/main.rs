@@ -7,6 +7,11 @@
     reason = "helpers of tests: a panic is a failure"
 )]
 
+#[path = "../../../actors/tests/support/runtime.rs"]
+mod runtime;
+#[path = "../../../actors/tests/support/wait.rs"]
+mod wait;
+
 mod capture;
 mod dumps;
 mod peer_log;

@@ -6,7 +6,7 @@ mod harness;
 mod unanswered;
 use std::{sync::Arc, time::Duration};
 
-use harness::{Leader, batch, id, member, member_knowing, member_with, pull, soon};
+use harness::{Leader, batch, id, member, member_knowing, member_with, pull};
 use pgcapture_actors::dump::{
     Delivered, DumpError, GivenUp, OpenedRange, RangeRemedy, RangeSource as _, RangeTicket,
     RowEvent,
@@ -20,6 +20,8 @@ use pgcapture_engine::{
 use pgcapture_node::{peer_log::credit::READ_WINDOW_BYTES, peer_ranges::PeerRanges};
 use pgcapture_world::Port;
 use tokio::sync::{mpsc, watch};
+
+use crate::wait::soon;
 
 /// A node that leads and has a range to read, and a member of its cluster.
 async fn led() -> (watch::Sender<Option<String>>, Leader, PeerRanges) {

@@ -1,35 +1,31 @@
 //! What the tests of all services share.
 
-use std::time::Duration;
-
+use pgcapture_actors::supervise::{Task, TaskKind, spawn};
 use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{OnGap, Origin, Source},
     lsn::PgTime,
 };
+use tokio::net::TcpListener;
+use tonic::transport::{
+    Channel,
+    server::{Router, TcpIncoming},
+};
 
-/// Far beyond what anything here takes: reaching it is a failure.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-
-/// Awaits what must not take long.
-pub(crate) async fn soon<T>(what: &str, wait: impl Future<Output = T>) -> T {
-    let waited = tokio::time::timeout(PATIENCE, wait).await;
-    waited.unwrap_or_else(|_| panic!("{what}: not within {PATIENCE:?}"))
+/// Serves gRPC; returns the way there, and what serves until it is dropped.
+pub(crate) async fn serve_on(listener: TcpListener, services: Router) -> (Channel, Task<()>) {
+    let address = format!("http://{}", listener.local_addr().unwrap());
+    let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+    let server = spawn(TaskKind::Server, "grpc", async move {
+        services.serve_with_incoming(incoming).await.unwrap();
+    });
+    let channel = Channel::from_shared(address).unwrap().connect().await;
+    (channel.unwrap(), server)
 }
 
-/// Runs a test as the node runs: an actix system on a multi-thread runtime.
-pub(crate) fn run(test: impl Future<Output = ()>) {
-    let runtime = || {
-        tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .build()
-            .unwrap()
-    };
-    actix::System::with_tokio_rt(runtime).block_on(async {
-        let ended = tokio::time::timeout(4 * PATIENCE, test).await;
-        ended.expect("the test ends");
-    });
+/// Listens at a free port.
+pub(crate) async fn listen() -> TcpListener {
+    TcpListener::bind("127.0.0.1:0").await.unwrap()
 }
 
 /// A source that is captured whole.

@@ -2,12 +2,12 @@
 
 use pgcapture_actors::gateway::GatewayLimits;
 
-use super::harness::{earliest, node, position};
-use crate::support::run;
+use super::harness::{consuming, earliest, node, position};
+use crate::runtime::on_node_runtime;
 
 #[test]
 fn an_old_client_gets_changes_only_and_goes_on_where_it_acknowledged() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         node.publish(1, &["before"]).await;
         let mut consumer = node.join("shop", &[]).await;
@@ -41,7 +41,7 @@ fn an_old_client_gets_changes_only_and_goes_on_where_it_acknowledged() {
 
 #[test]
 fn the_table_regex_is_found_anywhere_in_the_name_and_the_rest_is_acknowledged() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         node.publish(1, &["orders", "items", "old_orders"]).await;
         node.publish(2, &["items"]).await;
@@ -63,10 +63,8 @@ fn the_table_regex_is_found_anywhere_in_the_name_and_the_rest_is_acknowledged() 
 
 #[test]
 fn a_requeued_message_is_delivered_again() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["a", "b"]).await;
-        let mut consumer = node.open("shop", &[earliest()]).await;
+    on_node_runtime(async {
+        let (node, mut consumer) = consuming(&["a", "b"], &[]).await;
         let first = consumer.next().await;
         let second = consumer.next().await;
         consumer.answer(&first, "try later", false).await;
@@ -83,10 +81,8 @@ fn a_requeued_message_is_delivered_again() {
 
 #[test]
 fn an_ack_that_comes_twice_is_harmless() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["a", "b", "c"]).await;
-        let mut consumer = node.open("shop", &[earliest()]).await;
+    on_node_runtime(async {
+        let (mut node, mut consumer) = consuming(&["a", "b", "c"], &[]).await;
         let first = consumer.next().await;
         let second = consumer.next().await;
         for message in [&second, &second, &first, &first, &second] {
@@ -101,10 +97,8 @@ fn an_ack_that_comes_twice_is_harmless() {
 
 #[test]
 fn acknowledgements_survive_a_node_that_is_not_drained() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["a", "b", "c", "d"]).await;
-        let mut consumer = node.open("shop", &[earliest()]).await;
+    on_node_runtime(async {
+        let (node, mut consumer) = consuming(&["a", "b", "c", "d"], &[]).await;
         let mut messages = Vec::new();
         for _ in 0..4 {
             messages.push(consumer.next().await);
@@ -125,12 +119,11 @@ fn acknowledgements_survive_a_node_that_is_not_drained() {
 
 #[test]
 fn a_subscription_exists_from_its_first_use_though_nothing_was_acknowledged() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         node.publish(1, &["before"]).await;
         drop(node.join("shop/reports", &[]).await);
-        node.status_when("shop/reports", |status| status.session_count == 0)
-            .await;
+        node.until_sessions("shop/reports", 0).await;
         let mut node = node.restart(GatewayLimits::default()).await;
         node.publish(2, &["between"]).await;
         let mut consumer = node.open("shop/reports", &[]).await;
@@ -140,12 +133,9 @@ fn a_subscription_exists_from_its_first_use_though_nothing_was_acknowledged() {
 
 #[test]
 fn closing_the_requests_ends_the_stream_without_an_error() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["a"]).await;
-        let mut consumer = node.open("shop", &[earliest()]).await;
-        let message = consumer.next().await;
-        consumer.ack(&message).await;
+    on_node_runtime(async {
+        let (node, mut consumer) = consuming(&["a"], &[]).await;
+        consumer.take().await;
         assert_eq!(consumer.close().await.code(), tonic::Code::Ok);
         node.status_when("shop", |status| {
             status.unacked == 0 && status.floor.seq == 2 && status.session_count == 0
@@ -156,7 +146,7 @@ fn closing_the_requests_ends_the_stream_without_an_error() {
 
 #[test]
 fn a_row_of_ten_mebibytes_passes() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         node.publish_large(1, 2, 10 << 20).await;
         let mut consumer = node.open("shop", &[earliest()]).await;

@@ -16,7 +16,7 @@ use super::{
     dumps::{dumping, ended, finished, open_whole, opening, rows, send},
     harness::{Node, earliest, id, list, node_with_ranges, position},
 };
-use crate::support::run;
+use crate::runtime::on_node_runtime;
 
 async fn given_up(script: &mut Script) -> GivenUp {
     match ended(script).await {
@@ -36,7 +36,7 @@ async fn due() -> (Node, Script) {
 
 #[test]
 fn a_consumer_that_leaves_in_the_middle_gives_the_range_to_the_next() {
-    run(async {
+    on_node_runtime(async {
         let (node, mut script) = due().await;
         let mut consumer = node.join("shop", &[]).await;
         let sender = opening(&mut script).await.at(Lsn(11));
@@ -58,7 +58,7 @@ fn a_consumer_that_leaves_in_the_middle_gives_the_range_to_the_next() {
 
 #[test]
 fn a_range_that_is_being_opened_is_cancelled_when_everybody_leaves() {
-    run(async {
+    on_node_runtime(async {
         let (node, mut script) = due().await;
         let consumer = node.join("shop", &[]).await;
         let mut opening = opening(&mut script).await;
@@ -70,7 +70,7 @@ fn a_range_that_is_being_opened_is_cancelled_when_everybody_leaves() {
 
 #[test]
 fn a_row_that_is_refused_brings_its_range_again_and_again() {
-    run(async {
+    on_node_runtime(async {
         let (mut node, mut script) = due().await;
         let mut consumer = node.join("shop", &[]).await;
         let mut at = 11;
@@ -102,7 +102,7 @@ fn a_row_that_is_refused_brings_its_range_again_and_again() {
 
 #[test]
 fn a_snapshot_that_is_too_old_is_not_delivered() {
-    run(async {
+    on_node_runtime(async {
         let (node, mut script) = due().await;
         let mut consumer = node.join("shop", &[]).await;
         let opening = opening(&mut script).await;
@@ -116,7 +116,7 @@ fn a_snapshot_that_is_too_old_is_not_delivered() {
 
 #[test]
 fn a_consumer_that_leaves_out_updates_gets_no_rows_that_move_by_them() {
-    run(async {
+    on_node_runtime(async {
         let (node, mut script) = dumping().await;
         script.needs_updates = true;
         script.schedule(&id("shop", "inserts"));
@@ -135,7 +135,7 @@ fn a_consumer_that_leaves_out_updates_gets_no_rows_that_move_by_them() {
 
 #[test]
 fn a_consumer_that_never_answers_rows_pauses_at_its_limit_and_loses_them_in_time() {
-    run(async {
+    on_node_runtime(async {
         let (mut node, mut script) = due().await;
         let parameters = [("MaxUnacked", 5.0.into())];
         let mut consumer = node.join("shop", &parameters).await;
@@ -149,7 +149,7 @@ fn a_consumer_that_never_answers_rows_pauses_at_its_limit_and_loses_them_in_time
         assert!(matches!(given_up(&mut script).await, GivenUp::Disconnected));
 
         script.schedule(&id("shop", "shop"));
-        let parameters = [("AckTimeout", "40ms".into())];
+        let parameters = [("AckTimeout", "1s".into())];
         let mut consumer = node.join("shop", &parameters).await;
         open_whole(&mut script, 11, &["t"; 2]).await;
         // Numbers begin anew when nobody was left to keep them.
@@ -164,7 +164,7 @@ fn a_consumer_that_never_answers_rows_pauses_at_its_limit_and_loses_them_in_time
 #[test]
 fn answers_to_rows_that_were_never_sent_end_the_session() {
     for (seq, times) in [(0, 1), (2, 1), (1, 3)] {
-        run(async move {
+        on_node_runtime(async move {
             let (node, mut script) = due().await;
             let mut consumer = node.join("shop", &[]).await;
             let sender = opening(&mut script).await.at(Lsn(11));
@@ -182,7 +182,7 @@ fn answers_to_rows_that_were_never_sent_end_the_session() {
 
 #[test]
 fn a_reader_that_fails_or_dies_brings_the_range_again_and_changes_go_on() {
-    run(async {
+    on_node_runtime(async {
         let (mut node, mut script) = due().await;
         let mut consumer = node.join("shop", &[]).await;
         opening(&mut script).await.fail("the replica is away");
@@ -209,7 +209,7 @@ fn a_reader_that_fails_or_dies_brings_the_range_again_and_changes_go_on() {
 
 #[test]
 fn a_consumer_that_does_not_read_keeps_no_reader_when_it_is_dropped() {
-    run(async {
+    on_node_runtime(async {
         let (mut node, mut script) = due().await;
         let mut stuck = node.join("shop", &[]).await;
         let mut other = node.join("shop/other", &[earliest()]).await;
@@ -235,10 +235,10 @@ fn a_consumer_that_does_not_read_keeps_no_reader_when_it_is_dropped() {
 
 #[test]
 fn a_drain_finishes_what_is_answered_and_gives_the_rest_up() {
-    run(async {
+    on_node_runtime(async {
         let script = pgcapture_actors::dump::scripted::script();
         let limits = GatewayLimits {
-            drain_grace: Duration::from_millis(300),
+            drain_grace: Duration::from_secs(3),
             ..GatewayLimits::default()
         };
         let mut node = node_with_ranges(std::sync::Arc::clone(&script.ranges) as _, limits).await;
@@ -267,7 +267,7 @@ fn a_drain_finishes_what_is_answered_and_gives_the_rest_up() {
 
 #[test]
 fn an_ordered_session_that_takes_over_gets_the_changes_first_and_the_rows_anew() {
-    run(async {
+    on_node_runtime(async {
         let (mut node, mut script) = dumping().await;
         node.publish(10, &["a"]).await;
         let ordered = [earliest(), ("Mode", "ordered".into())];

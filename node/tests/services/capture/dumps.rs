@@ -8,7 +8,7 @@ use pgcapture_actors::{
         scripted::{Ended, Opening, Script, script},
     },
     gateway::GatewayLimits,
-    log::ChangeLog,
+    log::ChangeLog as _,
 };
 use pgcapture_engine::lsn::Lsn;
 use pgcapture_proto::pgcapture::{CaptureMessage, Change, Message, change::Operation, message};
@@ -17,7 +17,7 @@ use prost_types::Value;
 use tokio::sync::mpsc;
 
 use super::harness::{Consumer, Node, earliest, id, node_with_ranges, position};
-use crate::support::{PATIENCE, run};
+use crate::{runtime::on_node_runtime, wait::soon};
 
 /// A node with a scripted source of ranges.
 pub(crate) async fn dumping() -> (Node, Script) {
@@ -72,13 +72,11 @@ pub(crate) fn rows(tables: &[&str]) -> RowEvent {
 }
 
 pub(crate) async fn opening(script: &mut Script) -> Opening {
-    let opening = tokio::time::timeout(PATIENCE, script.opening()).await;
-    opening.expect("a range is opened").unwrap()
+    soon("a range is opened", script.opening()).await.unwrap()
 }
 
 pub(crate) async fn ended(script: &mut Script) -> Ended {
-    let ended = tokio::time::timeout(PATIENCE, script.ended()).await;
-    ended.expect("a range ends").unwrap()
+    soon("a range ends", script.ended()).await.unwrap()
 }
 
 pub(crate) async fn finished(script: &mut Script) -> (u64, Delivered) {
@@ -117,13 +115,12 @@ fn data(message: &CaptureMessage) -> &[u8] {
 
 #[test]
 fn rows_come_after_every_change_before_them_and_before_every_other() {
-    run(async {
+    on_node_runtime(async {
         let (mut node, mut script) = dumping().await;
         node.publish(10, &["a", "b"]).await;
         let mut consumer = node.open("shop", &[earliest()]).await;
         for _ in 0..2 {
-            let message = consumer.next().await;
-            consumer.ack(&message).await;
+            consumer.take().await;
         }
         let ticket = script.schedule(&id("shop", "shop"));
         let opening = opening(&mut script).await;
@@ -166,7 +163,7 @@ fn rows_come_after_every_change_before_them_and_before_every_other() {
 
 #[test]
 fn on_an_idle_source_rows_come_when_the_log_says_that_nothing_is_missing() {
-    run(async {
+    on_node_runtime(async {
         let (mut node, mut script, mut consumer) = joined(&[]).await;
         let mut asked = node.log.asked_progress().unwrap();
         script.schedule(&id("shop", "shop"));
@@ -183,7 +180,7 @@ fn on_an_idle_source_rows_come_when_the_log_says_that_nothing_is_missing() {
 
 #[test]
 fn ranges_follow_each_other_while_the_next_is_opened() {
-    run(async {
+    on_node_runtime(async {
         let (_node, mut script, mut consumer) = joined(&[]).await;
         let shop = id("shop", "shop");
         for _ in 0..3 {
@@ -211,7 +208,7 @@ fn ranges_follow_each_other_while_the_next_is_opened() {
 
 #[test]
 fn in_batches_rows_carry_their_place_and_one_answer_covers_many() {
-    run(async {
+    on_node_runtime(async {
         let (mut node, mut script) = dumping().await;
         node.publish(10, &["a"]).await;
         let parameters = [earliest(), ("BatchSize", 4.0.into())];
@@ -240,7 +237,7 @@ fn in_batches_rows_carry_their_place_and_one_answer_covers_many() {
 /// As a consumer answers that works on several rows at a time.
 #[test]
 fn rows_answered_out_of_order_are_done_once_a_cumulative_answer_names_the_last() {
-    run(async {
+    on_node_runtime(async {
         let (mut node, mut script) = dumping().await;
         node.progress(1).await;
         let parameters = [("BatchSize", 10.0.into())];
@@ -262,7 +259,7 @@ fn rows_answered_out_of_order_are_done_once_a_cumulative_answer_names_the_last()
 
 #[test]
 fn a_cumulative_answer_without_a_place_counts_for_one_row() {
-    run(async {
+    on_node_runtime(async {
         let (mut node, mut script) = dumping().await;
         node.progress(1).await;
         let mut consumer = node.join("shop", &[]).await;
@@ -272,8 +269,7 @@ fn a_cumulative_answer_without_a_place_counts_for_one_row() {
         let received = receive_rows(&mut consumer, 1, 2).await;
         consumer.answer(&received[0], "", true).await;
         send(&sender, RowEvent::End).await;
-        let last = consumer.next().await;
-        consumer.ack(&last).await;
+        let last = consumer.take().await;
         node.status_when("shop", |status| status.range_count == 1)
             .await;
         consumer.answer(&last, "", true).await;
@@ -283,7 +279,7 @@ fn a_cumulative_answer_without_a_place_counts_for_one_row() {
 
 #[test]
 fn only_the_tables_that_a_session_wants_come_and_the_rest_counts_as_answered() {
-    run(async {
+    on_node_runtime(async {
         let (_node, mut script, mut consumer) = joined(&[("TableRegex", "^t".into())]).await;
         let shop = id("shop", "shop");
         script.schedule(&shop);
@@ -306,7 +302,7 @@ fn only_the_tables_that_a_session_wants_come_and_the_rest_counts_as_answered() {
 
 #[test]
 fn other_subscriptions_see_neither_rows_nor_a_pause() {
-    run(async {
+    on_node_runtime(async {
         let (mut node, mut script) = dumping().await;
         node.publish(10, &["a"]).await;
         let mut asking = node.join("shop/asking", &[]).await;
@@ -326,10 +322,8 @@ fn other_subscriptions_see_neither_rows_nor_a_pause() {
 
 #[test]
 fn beside_another_session_newer_changes_wait_until_the_rows_are_answered() {
-    run(async {
-        let (mut node, mut script) = dumping().await;
-        node.publish(10, &["a"]).await;
-        let mut first = node.join("shop", &[]).await;
+    on_node_runtime(async {
+        let (mut node, mut script, mut first) = joined(&[]).await;
         let mut second = node.join("shop", &[]).await;
         script.schedule(&id("shop", "shop"));
         open_whole(&mut script, 11, &["t", "t"]).await;
@@ -354,13 +348,12 @@ fn beside_another_session_newer_changes_wait_until_the_rows_are_answered() {
 
 #[test]
 fn in_order_rows_are_done_after_the_changes_before_them_and_come_again_with_them() {
-    run(async {
+    on_node_runtime(async {
         let (_node, mut script, mut consumer, change) = in_order().await;
         let shop = id("shop", "shop");
         script.schedule(&shop);
         open_whole(&mut script, 11, &["t"]).await;
-        let row = consumer.next().await;
-        consumer.ack(&row).await;
+        let row = consumer.take().await;
         consumer.answer(&change, "not now", false).await;
         let again = ended(&mut script).await;
         assert!(matches!(again, Ended::GivenUp(1, _)), "{again:?}");
@@ -378,7 +371,7 @@ fn in_order_rows_are_done_after_the_changes_before_them_and_come_again_with_them
 
 #[test]
 fn a_range_is_finished_only_once_its_cursors_are_durable() {
-    run(async {
+    on_node_runtime(async {
         let (node, mut script, mut consumer, change) = in_order().await;
         script.schedule(&id("shop", "shop"));
         open_whole(&mut script, 11, &["t"]).await;

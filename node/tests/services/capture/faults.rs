@@ -3,10 +3,9 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use async_trait::async_trait;
-use futures_util::StreamExt;
-use pgcapture_actors::{
-    cursors::Cursor,
-    gateway::{CaptureError, GatewayLimits, RequestError, RequestSource, Requested},
+use futures_util::StreamExt as _;
+use pgcapture_actors::gateway::{
+    CaptureError, GatewayLimits, RequestError, RequestSource, Requested,
 };
 use pgcapture_engine::{checkpoint::Checkpoint, ledger::Ack, lsn::Lsn};
 use pgcapture_proto::{
@@ -15,8 +14,8 @@ use pgcapture_proto::{
 };
 use tonic::{Code, Status};
 
-use super::harness::{Node, earliest, id, node, node_with, position};
-use crate::support::run;
+use super::harness::{Node, consuming, earliest, node, node_with, position};
+use crate::runtime::on_node_runtime;
 
 fn assert_status(status: &Status, code: Code, stable: &str, says: &str) {
     assert_eq!(status.code(), code, "{status}");
@@ -34,7 +33,7 @@ async fn is_served(node: &mut Node, lsn: u64) {
 
 #[test]
 fn an_unknown_uri_is_not_found_and_names_the_known_ones() {
-    run(async {
+    on_node_runtime(async {
         let node = node().await;
         for uri in ["shoop", "", "shoop/a"] {
             let status = node.open(uri, &[]).await.end().await;
@@ -45,7 +44,7 @@ fn an_unknown_uri_is_not_found_and_names_the_known_ones() {
 
 #[test]
 fn bad_parameters_are_refused_with_the_reason() {
-    run(async {
+    on_node_runtime(async {
         let node = node().await;
         for (name, value, says) in [
             ("TableRegex", "(", "unclosed group"),
@@ -61,7 +60,7 @@ fn bad_parameters_are_refused_with_the_reason() {
 
 #[test]
 fn init_comes_first_and_once() {
-    run(async {
+    on_node_runtime(async {
         let node = node().await;
         let mut consumer = node.open_bare().await;
         consumer.ack_at((1, 1)).await;
@@ -85,7 +84,7 @@ fn init_comes_first_and_once() {
 
 #[test]
 fn a_client_that_says_nothing_is_not_kept() {
-    run(async {
+    on_node_runtime(async {
         let node = node_with(GatewayLimits {
             init_deadline: Duration::from_millis(20),
             ..GatewayLimits::default()
@@ -98,7 +97,7 @@ fn a_client_that_says_nothing_is_not_kept() {
 
 #[test]
 fn an_ack_of_an_unknown_checkpoint_ends_only_its_session() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         node.publish(1, &["a", "b"]).await;
         for foreign in [(1, 9), (2, 1), (u64::MAX, u32::MAX)] {
@@ -120,7 +119,7 @@ fn an_ack_of_an_unknown_checkpoint_ends_only_its_session() {
 
 #[test]
 fn an_oversized_request_is_refused() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         let uri = "x".repeat(2 << 20);
         let status = node.open(&uri, &[]).await.end().await;
@@ -136,12 +135,11 @@ fn an_oversized_request_is_refused() {
 
 #[test]
 fn a_position_that_retention_removed_is_out_of_range_with_the_earliest_one() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         node.publish(1, &["a"]).await;
         drop(node.join("shop/slow", &[earliest()]).await);
-        node.status_when("shop/slow", |status| status.session_count == 0)
-            .await;
+        node.until_sessions("shop/slow", 0).await;
         for lsn in 2..=5 {
             node.publish(lsn, &["b"]).await;
         }
@@ -166,7 +164,7 @@ fn a_position_that_retention_removed_is_out_of_range_with_the_earliest_one() {
 
 #[test]
 fn limits_of_the_node_are_told() {
-    run(async {
+    on_node_runtime(async {
         let node = node_with(GatewayLimits {
             sessions_max: 2,
             subscriptions_max: 1,
@@ -182,20 +180,15 @@ fn limits_of_the_node_are_told() {
             "1 subscriptions",
         );
         let _second = node.join("shop/a", &[]).await;
-        let mut client = pgcapture_proto::pgcapture::db_log_gateway_client::DbLogGatewayClient::new(
-            node.channel.clone(),
-        );
-        let refused = client.capture(tokio_stream::pending()).await.unwrap_err();
+        let refused = node.refuses().await;
         assert_status(&refused, Code::ResourceExhausted, "PGC-G08", "2 sessions");
     });
 }
 
 #[test]
 fn acknowledgements_do_not_count_while_the_store_fails() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["a", "b"]).await;
-        let mut consumer = node.open("shop", &[earliest()]).await;
+    on_node_runtime(async {
+        let (node, mut consumer) = consuming(&["a", "b"], &[]).await;
         let first = consumer.next().await;
         node.cursors.is_failing.store(true, Ordering::SeqCst);
         consumer.ack(&first).await;
@@ -211,7 +204,7 @@ fn acknowledgements_do_not_count_while_the_store_fails() {
 
 #[test]
 fn the_end_is_told_once_what_was_acknowledged_is_durable() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         for lsn in 1..=20 {
             node.publish(lsn, &["a"]).await;
@@ -220,7 +213,7 @@ fn the_end_is_told_once_what_was_acknowledged_is_durable() {
             assert_eq!(position(&message), (lsn, 1), "nothing comes again");
             consumer.ack(&message).await;
             let told = consumer.close().await;
-            let cursor = node.cursors.cursors.lock().unwrap()[&id("shop", "shop")].clone();
+            let cursor = node.cursors.of_shop();
             assert_eq!(told.code(), Code::Ok);
             assert!(cursor.floor >= Checkpoint::new(Lsn(lsn), 1), "{cursor:?}");
         }
@@ -229,10 +222,8 @@ fn the_end_is_told_once_what_was_acknowledged_is_durable() {
 
 #[test]
 fn an_end_whose_acknowledgements_cannot_be_kept_is_an_error() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["a"]).await;
-        let mut consumer = node.open("shop", &[earliest()]).await;
+    on_node_runtime(async {
+        let (node, mut consumer) = consuming(&["a"], &[]).await;
         let message = consumer.next().await;
         node.cursors.is_failing.store(true, Ordering::SeqCst);
         consumer.ack(&message).await;
@@ -243,7 +234,7 @@ fn an_end_whose_acknowledgements_cannot_be_kept_is_an_error() {
 
 #[test]
 fn a_log_that_fails_ends_its_sessions_with_unavailable() {
-    run(async {
+    on_node_runtime(async {
         let node = node().await;
         let mut consumer = node.join("shop", &[]).await;
         node.log.fail("a disk that lies");
@@ -272,7 +263,7 @@ impl RequestSource for Defective {
 
 #[test]
 fn a_session_that_panics_is_told_so_and_affects_nobody_else() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         let mut healthy = node.join("shop", &[]).await;
         let defective = Box::<Defective>::default();
@@ -286,23 +277,16 @@ fn a_session_that_panics_is_told_so_and_affects_nobody_else() {
         assert!(matches!(end, Some(Err(CaptureError::Failed))), "{end:?}");
         node.publish(1, &["a"]).await;
         assert_eq!(healthy.positions(1).await, [(1, 1)]);
-        node.status_when("shop", |status| status.session_count == 1)
-            .await;
+        node.until_sessions("shop", 1).await;
     });
 }
 
 #[test]
 fn what_another_node_keeps_is_not_told_durable() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["t"]).await;
-        let mut consumer = node.open("shop", &[earliest()]).await;
+    on_node_runtime(async {
+        let (node, mut consumer) = consuming(&["t"], &[]).await;
         let message = consumer.next().await;
-        node.cursors
-            .refused
-            .lock()
-            .unwrap()
-            .insert(id("shop", "shop"));
+        node.cursors.refuse_shop();
         consumer.ack(&message).await;
         let status = consumer.close().await;
         assert_status(&status, Code::Unavailable, "PGC-G18", "another node");
@@ -315,28 +299,15 @@ fn what_another_node_keeps_is_not_told_durable() {
 
 #[test]
 fn sessions_end_when_another_node_has_moved_their_cursor() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["t", "u"]).await;
-        let mut consumer = node.open("shop", &[earliest()]).await;
+    on_node_runtime(async {
+        let (mut node, mut consumer) = consuming(&["t", "u"], &[]).await;
         let message = consumer.next().await;
-        node.cursors
-            .refused
-            .lock()
-            .unwrap()
-            .insert(id("shop", "shop"));
-        let moved = Cursor {
-            floor: Checkpoint::new(Lsn(1), 2),
-            acked_above: Vec::new(),
-        };
-        let mut cursors = node.cursors.cursors.lock().unwrap().clone();
-        cursors.insert(id("shop", "shop"), moved.clone());
-        *node.cursors.cursors.lock().unwrap() = cursors;
+        node.cursors.refuse_shop();
+        let moved = node.cursors.move_shop(Checkpoint::new(Lsn(1), 2));
         consumer.ack(&message).await;
         let status = consumer.end().await;
         assert_status(&status, Code::Unavailable, "PGC-G18", "another node");
-        let kept = node.cursors.cursors.lock().unwrap().clone();
-        assert_eq!(kept[&id("shop", "shop")], moved);
+        assert_eq!(node.cursors.of_shop(), moved);
         // Who comes now goes on from there.
         node.cursors.refused.lock().unwrap().clear();
         node.publish(2, &["t"]).await;

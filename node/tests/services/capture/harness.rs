@@ -17,10 +17,10 @@ use pgcapture_actors::{
         GatewayHandle, GatewayLimits, ResolveError, Resolved, SourceResolver, SubscriptionStatus,
     },
     log::{
-        ChangeLog, LogWriter,
+        ChangeLog as _, LogWriter,
         memory::{MemoryLog, MemoryLogOptions},
     },
-    supervise::{Task, TaskKind, spawn},
+    supervise::Task,
 };
 use pgcapture_engine::{
     batch::{Batch, BatchBuilder, EntryKind},
@@ -35,11 +35,12 @@ use pgcapture_proto::pgcapture::{
 use pgcapture_world::{Capture, until};
 use prost::Message as _;
 use prost_types::Value;
-use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{
     Status,
     transport::{Channel, Server},
 };
+
+use crate::support::{listen, serve_on};
 
 /// Cursors in memory, as durable as the value itself.
 #[derive(Debug, Default)]
@@ -48,6 +49,29 @@ pub(crate) struct MemoryCursors {
     pub(crate) is_failing: AtomicBool,
     /// Kept by another node.
     pub(crate) refused: Mutex<BTreeSet<SubscriptionId>>,
+}
+
+impl MemoryCursors {
+    /// The cursor of the uri `shop`.
+    pub(crate) fn of_shop(&self) -> Cursor {
+        self.cursors.lock().unwrap()[&id("shop", "shop")].clone()
+    }
+
+    /// Another node keeps it from now on.
+    pub(crate) fn refuse_shop(&self) {
+        self.refused.lock().unwrap().insert(id("shop", "shop"));
+    }
+
+    /// Another node has moved it.
+    pub(crate) fn move_shop(&self, floor: Checkpoint) -> Cursor {
+        let moved = Cursor {
+            floor,
+            acked_above: Vec::new(),
+        };
+        let mut cursors = self.cursors.lock().unwrap();
+        cursors.insert(id("shop", "shop"), moved.clone());
+        moved
+    }
 }
 
 #[async_trait]
@@ -125,6 +149,14 @@ pub(crate) async fn node() -> Node {
     node_with(GatewayLimits::default()).await
 }
 
+/// A node whose log has one transaction, and a consumer of `shop` from its beginning.
+pub(crate) async fn consuming(tables: &[&str], more: &[(&str, Value)]) -> (Node, Consumer) {
+    let mut node = node().await;
+    node.publish(1, tables).await;
+    let consumer = node.open("shop", &[&[earliest()], more].concat()).await;
+    (node, consumer)
+}
+
 pub(crate) async fn node_with(limits: GatewayLimits) -> Node {
     let log = MemoryLog::new(MemoryLogOptions::default());
     start(log, Arc::default(), limits).await
@@ -149,7 +181,7 @@ async fn start_with(
     let resolver = Arc::new(Shop(Arc::clone(&log)));
     let store: Arc<MemoryCursors> = Arc::clone(&cursors);
     let gateway = GatewayHandle::start(resolver, store, ranges, limits);
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = listen().await;
     let service = CaptureService::new(gateway.clone());
     serve(listener, service, gateway, (log, cursors)).await
 }
@@ -161,18 +193,8 @@ pub(crate) async fn serve(
     gateway: GatewayHandle,
     (log, cursors): (Arc<MemoryLog>, Arc<MemoryCursors>),
 ) -> Node {
-    let address = listener.local_addr().unwrap();
-    let serving = configure(Server::builder())
-        .add_service(service)
-        .serve_with_incoming(TcpListenerStream::new(listener));
-    let server = spawn(TaskKind::Server, "grpc", async move {
-        serving.await.unwrap();
-    });
-    let channel = Channel::from_shared(format!("http://{address}"))
-        .unwrap()
-        .connect()
-        .await
-        .unwrap();
+    let services = configure(Server::builder()).add_service(service);
+    let (channel, server) = serve_on(listener, services).await;
     Node {
         gateway,
         cursors,
@@ -265,6 +287,12 @@ impl Node {
         Consumer(stream.unwrap())
     }
 
+    /// Calls and says nothing; returns why the call is not taken.
+    pub(crate) async fn refuses(&self) -> Status {
+        let refused = Capture::without_init(self.channel.clone()).await;
+        refused.unwrap_err()
+    }
+
     /// Opens a stream and waits until it is part of its subscription.
     pub(crate) async fn join(&self, uri: &str, parameters: &[(&str, Value)]) -> Consumer {
         let before = self.status(uri).await.map_or(0, |s| s.session_count);
@@ -279,6 +307,11 @@ impl Node {
         let wanted = id(stream, consumer);
         let all = self.gateway.subscriptions().await.unwrap();
         all.into_iter().find(|status| status.id == wanted)
+    }
+
+    /// Waits until a uri has so many sessions.
+    pub(crate) async fn until_sessions(&self, uri: &str, count: usize) {
+        self.status_when(uri, |it| it.session_count == count).await;
     }
 
     /// Waits for a status.
@@ -309,6 +342,11 @@ impl Consumer {
 
     pub(crate) async fn next(&mut self) -> CaptureMessage {
         self.0.next().await.unwrap()
+    }
+
+    /// Receives a message and acknowledges it.
+    pub(crate) async fn take(&mut self) -> CaptureMessage {
+        self.0.take().await.unwrap()
     }
 
     /// Receives `count` messages and returns their positions.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use pgcapture_actors::cursors::Cursor;
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     cluster::{Command, HomeClaim, HomeCommand},
@@ -19,14 +18,13 @@ use super::{
     harness::{Consumer, earliest, id, position},
     members::Members,
 };
-use crate::support::run;
+use crate::runtime::on_node_runtime;
 
 /// Receives `count` messages and acknowledges each.
 async fn take(consumer: &mut Consumer, count: usize) -> BTreeSet<(u64, u32)> {
     let mut seen = BTreeSet::new();
     for _ in 0..count {
-        let message = consumer.next().await;
-        consumer.ack(&message).await;
+        let message = consumer.take().await;
         assert!(seen.insert(position(&message)), "delivered once");
     }
     seen
@@ -50,14 +48,12 @@ async fn second_gets(
 
 #[test]
 fn sessions_on_two_nodes_share_one_ledger() {
-    run(async {
+    on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         let mut first = members.node("a").join("shop", &[earliest()]).await;
         members.home_is(Some("a")).await;
         let second = members.node("b").open("shop", &[earliest()]).await;
-        let two =
-            |status: &pgcapture_actors::gateway::SubscriptionStatus| status.session_count == 2;
-        members.node("a").status_when("shop", two).await;
+        members.node("a").until_sessions("shop", 2).await;
         let elsewhere = members.node("b").status("shop").await;
         assert_eq!(elsewhere.map_or(0, |status| status.session_count), 0);
         let tables = vec!["t"; 400];
@@ -96,7 +92,7 @@ fn sessions_on_two_nodes_share_one_ledger() {
 
 #[test]
 fn a_forwarded_consumer_gets_what_a_local_one_gets() {
-    run(async {
+    on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         let _home = members.node("a").join("shop/x", &[earliest()]).await;
         members.home_is(Some("a")).await;
@@ -131,7 +127,7 @@ fn a_forwarded_consumer_gets_what_a_local_one_gets() {
 
 #[test]
 fn a_home_without_sessions_is_given_back_with_its_cursor() {
-    run(async {
+    on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         members.writer().publish(1, &["t", "u"]).await;
         let mut consumer = members.node("a").open("shop", &[earliest()]).await;
@@ -139,16 +135,9 @@ fn a_home_without_sessions_is_given_back_with_its_cursor() {
         members.home_is(Some("a")).await;
         assert_eq!(consumer.close().await.code(), Code::Ok);
         members.home_is(None).await;
-        let cursors = members.node("a").cursors.cursors.lock().unwrap().clone();
-        assert!(cursors[&id("shop", "shop")].floor.lsn.0 >= 1);
-        assert_eq!(
-            members
-                .node("a")
-                .status("shop")
-                .await
-                .map(|s| s.session_count),
-            Some(0)
-        );
+        assert!(members.node("a").cursors.of_shop().floor.lsn.0 >= 1);
+        let status = members.node("a").status("shop").await;
+        assert_eq!(status.map(|s| s.session_count), Some(0));
         // The next one begins elsewhere, where this one ended.
         members.writer().publish(2, &["t"]).await;
         let mut consumer = members.node("b").open("shop", &[earliest()]).await;
@@ -165,19 +154,15 @@ fn a_home_without_sessions_is_given_back_with_its_cursor() {
 
 #[test]
 fn a_home_that_dies_before_it_delivered_is_replaced_inside_the_stream() {
-    run(async {
+    on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         let _home = members.node("a").join("shop", &[]).await;
         members.home_is(Some("a")).await;
         let mut waiting = members.node("b").open("shop", &[]).await;
-        let two =
-            |status: &pgcapture_actors::gateway::SubscriptionStatus| status.session_count == 2;
-        members.node("a").status_when("shop", two).await;
+        members.node("a").until_sessions("shop", 2).await;
         members.cut_off("a").await;
         members.home_is(Some("b")).await;
-        let here =
-            |status: &pgcapture_actors::gateway::SubscriptionStatus| status.session_count == 1;
-        members.node("b").status_when("shop", here).await;
+        members.node("b").until_sessions("shop", 1).await;
         members.writer().publish(5, &["t"]).await;
         assert_eq!(take(&mut waiting, 1).await, BTreeSet::from([(5, 1)]));
     });
@@ -185,14 +170,12 @@ fn a_home_that_dies_before_it_delivered_is_replaced_inside_the_stream() {
 
 #[test]
 fn a_home_that_dies_after_it_delivered_ends_the_stream_with_a_next_step() {
-    run(async {
+    on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         let mut home = members.node("a").join("shop", &[]).await;
         members.home_is(Some("a")).await;
         let mut consumer = members.node("b").open("shop", &[]).await;
-        let two =
-            |status: &pgcapture_actors::gateway::SubscriptionStatus| status.session_count == 2;
-        members.node("a").status_when("shop", two).await;
+        members.node("a").until_sessions("shop", 2).await;
         let unanswered = second_gets(&mut members, &mut home, &mut consumer).await;
         members.cut_off("a").await;
         let status = consumer.end().await;
@@ -213,14 +196,12 @@ fn a_home_that_dies_after_it_delivered_ends_the_stream_with_a_next_step() {
 
 #[test]
 fn a_node_that_stops_ends_what_it_forwards_and_gives_its_homes_back() {
-    run(async {
+    on_node_runtime(async {
         let members = Members::start(&["a", "b"]).await;
         let mut local = members.node("a").join("shop", &[]).await;
         members.home_is(Some("a")).await;
         let mut forwarded = members.node("b").open("shop", &[]).await;
-        let two =
-            |status: &pgcapture_actors::gateway::SubscriptionStatus| status.session_count == 2;
-        members.node("a").status_when("shop", two).await;
+        members.node("a").until_sessions("shop", 2).await;
         members.homes["b"].stop().cancel();
         let status = forwarded.end().await;
         assert_eq!(status.metadata().get(CODE_KEY).unwrap(), "PGC-G09");
@@ -237,7 +218,7 @@ fn a_node_that_stops_ends_what_it_forwards_and_gives_its_homes_back() {
 
 #[test]
 fn who_comes_while_its_home_stops_is_served_by_the_next_one() {
-    run(async {
+    on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         members.writer().publish(1, &["t"]).await;
         let mut local = members.node("a").join("shop", &[earliest()]).await;
@@ -261,7 +242,7 @@ fn who_comes_while_its_home_stops_is_served_by_the_next_one() {
 /// As a node finds itself after it was frozen: the others took its home over, moved the cursor and went.
 #[test]
 fn a_home_that_slept_goes_on_from_what_the_others_saved() {
-    run(async {
+    on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         members.writer().publish(1, &["t"]).await;
         let mut consumer = members.node("a").open("shop", &[earliest()]).await;
@@ -276,14 +257,8 @@ fn a_home_that_slept_goes_on_from_what_the_others_saved() {
         })
         .await
         .unwrap();
-        let moved = Cursor {
-            floor: Checkpoint::new(Lsn(2), 2),
-            acked_above: Vec::new(),
-        };
-        {
-            let mut cursors = members.node("a").cursors.cursors.lock().unwrap();
-            cursors.insert(id.clone(), moved.clone());
-        }
+        let floor = Checkpoint::new(Lsn(2), 2);
+        let moved = members.node("a").cursors.move_shop(floor);
         let node = || "b".to_owned();
         let claim = HomeClaim {
             id: id.clone(),
@@ -301,8 +276,7 @@ fn a_home_that_slept_goes_on_from_what_the_others_saved() {
         members.agreement.agree_at_once(commands);
         let status = consumer.end().await;
         assert_eq!(status.metadata().get(CODE_KEY).unwrap(), "PGC-G18");
-        let cursors = members.node("a").cursors.cursors.lock().unwrap().clone();
-        assert_eq!(cursors[&id], moved);
+        assert_eq!(members.node("a").cursors.of_shop(), moved);
         members.writer().publish(2, &["t", "u"]).await;
         members.writer().publish(3, &["t"]).await;
         let mut again = members.node("a").open("shop", &[earliest()]).await;
@@ -312,7 +286,7 @@ fn a_home_that_slept_goes_on_from_what_the_others_saved() {
 
 #[test]
 fn sessions_end_everywhere_when_their_source_is_removed() {
-    run(async {
+    on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         members.writer().publish(1, &["t"]).await;
         let mut consumer = members.node("b").open("shop", &[earliest()]).await;
@@ -329,7 +303,7 @@ fn sessions_end_everywhere_when_their_source_is_removed() {
 
 #[test]
 fn a_peek_needs_no_home() {
-    run(async {
+    on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         members.writer().publish(1, &["t"]).await;
         let peek = ("Peek", true.into());

@@ -21,10 +21,13 @@ use pgcapture_engine::{
 };
 use pgcapture_node::{config::Config, homes::Homes, peers::Peers, rpc::capture::CaptureService};
 use pgcapture_world::Link;
-use tokio::{net::TcpListener, sync::watch};
+use tokio::sync::watch;
 
 use super::harness::{MemoryCursors, Node, Shop, serve};
-use crate::support::{soon, source};
+use crate::{
+    support::{listen, source},
+    wait::soon,
+};
 
 /// The agreed state, in memory.
 #[derive(Debug)]
@@ -117,7 +120,7 @@ impl Members {
         let consensus: Arc<Agreement> = Arc::clone(&self.agreement);
         let homes = Homes::start(name, consensus, gateway.clone(), peers);
         let service = CaptureService::with_homes(gateway.clone(), homes.clone());
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = listen().await;
         let link = Link::to(listener.local_addr().unwrap().port()).unwrap();
         let member = Command::AddNode(Member {
             name: name.to_owned(),

@@ -3,8 +3,8 @@
 use pgcapture_proto::pgcapture::{Gap, LogicalMessage, message};
 use prost_types::{Value, value::Kind};
 
-use super::harness::{earliest, list, node, position, truncate};
-use crate::support::run;
+use super::harness::{consuming, earliest, list, node, position, truncate};
+use crate::runtime::on_node_runtime;
 
 const YES: Value = Value {
     kind: Some(Kind::BoolValue(true)),
@@ -12,7 +12,7 @@ const YES: Value = Value {
 
 #[test]
 fn boundaries_and_other_kinds_come_to_those_who_ask() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         let messages = vec![
             truncate("orders"),
@@ -47,7 +47,7 @@ fn boundaries_and_other_kinds_come_to_those_who_ask() {
 
 #[test]
 fn tables_and_operations_narrow_the_stream() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         node.publish(1, &["shop.orders", "shop.audit", "hr.orders"])
             .await;
@@ -68,7 +68,7 @@ fn tables_and_operations_narrow_the_stream() {
 
 #[test]
 fn a_start_position_may_be_an_lsn_or_a_time() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         for lsn in 1..=4 {
             node.publish(lsn, &["t"]).await;
@@ -93,12 +93,9 @@ fn a_start_position_may_be_an_lsn_or_a_time() {
 
 #[test]
 fn the_cursor_wins_over_the_start_position() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["a", "b"]).await;
-        let mut consumer = node.open("shop", &[earliest()]).await;
-        let first = consumer.next().await;
-        consumer.ack(&first).await;
+    on_node_runtime(async {
+        let (node, mut consumer) = consuming(&["a", "b"], &[]).await;
+        consumer.take().await;
         node.status_when("shop", |status| status.floor.seq == 1)
             .await;
         drop(consumer);
@@ -109,11 +106,9 @@ fn the_cursor_wins_over_the_start_position() {
 
 #[test]
 fn credits_bound_what_is_delivered() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["t"; 10]).await;
-        let parameters = [earliest(), ("Credits", 3.0.into())];
-        let mut consumer = node.open("shop", &parameters).await;
+    on_node_runtime(async {
+        let parameters = [("Credits", 3.0.into())];
+        let (_node, mut consumer) = consuming(&["t"; 10], &parameters).await;
         assert_eq!(consumer.positions(3).await, [(1, 1), (1, 2), (1, 3)]);
         assert!(consumer.is_quiet().await);
         consumer.grant(2).await;
@@ -124,11 +119,9 @@ fn credits_bound_what_is_delivered() {
 
 #[test]
 fn batches_are_acknowledged_by_their_last_message() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["t"; 250]).await;
-        let parameters = [earliest(), ("BatchSize", 100.0.into())];
-        let mut consumer = node.open("shop", &parameters).await;
+    on_node_runtime(async {
+        let parameters = [("BatchSize", 100.0.into())];
+        let (node, mut consumer) = consuming(&["t"; 250], &parameters).await;
         for expected in [100, 100, 50] {
             let batch = consumer.next().await.batch.unwrap();
             assert_eq!(batch.messages.len(), expected);
@@ -144,7 +137,7 @@ fn batches_are_acknowledged_by_their_last_message() {
 
 #[test]
 fn a_peek_leaves_nothing_behind_and_may_end_at_the_tail() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         node.publish(1, &["a", "b"]).await;
         node.publish(2, &["c"]).await;
@@ -163,11 +156,9 @@ fn a_peek_leaves_nothing_behind_and_may_end_at_the_tail() {
 
 #[test]
 fn a_peek_that_follows_goes_on_with_what_comes() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["a"]).await;
-        let parameters = [earliest(), ("Peek", YES), ("Credits", 2.0.into())];
-        let mut consumer = node.open("shop", &parameters).await;
+    on_node_runtime(async {
+        let parameters = [("Peek", YES), ("Credits", 2.0.into())];
+        let (mut node, mut consumer) = consuming(&["a"], &parameters).await;
         assert_eq!(consumer.positions(1).await, [(1, 1)]);
         node.publish(2, &["b", "c"]).await;
         assert_eq!(consumer.positions(1).await, [(2, 1)]);
@@ -179,11 +170,9 @@ fn a_peek_that_follows_goes_on_with_what_comes() {
 
 #[test]
 fn parameters_of_other_versions_are_ignored() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["a"]).await;
-        let parameters = [earliest(), ("FancyNewThing", 1.0.into())];
-        let mut consumer = node.open("shop", &parameters).await;
+    on_node_runtime(async {
+        let parameters = [("FancyNewThing", 1.0.into())];
+        let (_node, mut consumer) = consuming(&["a"], &parameters).await;
         assert_eq!(consumer.positions(1).await, [(1, 1)]);
     });
 }

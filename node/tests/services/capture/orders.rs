@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use pgcapture_actors::gateway::{GatewayError, GatewayLimits};
 use pgcapture_engine::{capture_options::StartAt, lsn::Lsn};
+use pgcapture_world::PATIENCE;
 use tonic::Code;
 
 use super::harness::{earliest, id, node, node_with};
-use crate::support::run;
+use crate::{runtime::on_node_runtime, wait::soon};
 
 #[test]
 fn a_drain_waits_for_answers_saves_them_and_sends_consumers_elsewhere() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node_with(GatewayLimits {
-            drain_grace: Duration::from_secs(10),
+            drain_grace: 2 * PATIENCE,
             ..GatewayLimits::default()
         })
         .await;
@@ -21,7 +22,7 @@ fn a_drain_waits_for_answers_saves_them_and_sends_consumers_elsewhere() {
         let mut consumer = node.open("shop", &[earliest()]).await;
         let messages = [consumer.next().await, consumer.next().await];
         let gateway = node.gateway.clone();
-        let draining = tokio::time::timeout(Duration::from_secs(5), gateway.drain());
+        let draining = soon("a drain that has nothing to wait for", gateway.drain());
         let answering = async {
             for message in &messages {
                 consumer.ack(message).await;
@@ -29,24 +30,21 @@ fn a_drain_waits_for_answers_saves_them_and_sends_consumers_elsewhere() {
             consumer.end().await
         };
         let (drained, status) = tokio::join!(draining, answering);
-        drained.expect("nothing is left to wait for").unwrap();
+        drained.unwrap();
         assert_eq!(status.code(), Code::Unavailable);
         assert!(status.message().contains("node is draining"), "{status}");
-        let cursor = node.cursors.cursors.lock().unwrap()[&id("shop", "shop")].clone();
+        let cursor = node.cursors.of_shop();
         assert!(cursor.floor.seq >= 2, "{cursor:?}");
 
         gateway.drain().await.unwrap();
-        let mut client = pgcapture_proto::pgcapture::db_log_gateway_client::DbLogGatewayClient::new(
-            node.channel.clone(),
-        );
-        let refused = client.capture(tokio_stream::pending()).await.unwrap_err();
+        let refused = node.refuses().await;
         assert_eq!(refused.code(), Code::Unavailable);
     });
 }
 
 #[test]
 fn a_drain_does_not_wait_for_consumers_that_never_answer() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node_with(GatewayLimits {
             drain_grace: Duration::from_millis(30),
             ..GatewayLimits::default()
@@ -62,7 +60,7 @@ fn a_drain_does_not_wait_for_consumers_that_never_answer() {
 
 #[test]
 fn a_drain_does_not_wait_for_consumers_that_never_read() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node_with(GatewayLimits {
             drain_grace: Duration::from_millis(30),
             ..GatewayLimits::default()
@@ -74,15 +72,14 @@ fn a_drain_does_not_wait_for_consumers_that_never_read() {
         }
         node.status_when("shop", |status| status.retained_bytes > 2 << 20)
             .await;
-        let drained = tokio::time::timeout(Duration::from_secs(5), node.gateway.drain()).await;
-        drained.expect("the gateway lets go").unwrap();
+        soon("a drain", node.gateway.drain()).await.unwrap();
         assert_eq!(stuck.end().await.code(), Code::Unavailable);
     });
 }
 
 #[test]
 fn a_seek_ends_sessions_and_moves_the_subscription() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         for lsn in 1..=4 {
             node.publish(lsn, &["t"]).await;
@@ -108,12 +105,11 @@ fn a_seek_ends_sessions_and_moves_the_subscription() {
 
 #[test]
 fn a_removed_subscription_begins_anew() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         node.publish(1, &["a"]).await;
         let mut consumer = node.join("shop/a", &[earliest()]).await;
-        let first = consumer.next().await;
-        consumer.ack(&first).await;
+        consumer.take().await;
         let subscription = id("shop", "a");
         node.gateway.remove(&subscription).await.unwrap();
         assert_eq!(consumer.end().await.code(), Code::Aborted);

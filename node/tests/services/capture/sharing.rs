@@ -1,15 +1,15 @@
 //! Several consumers on one uri, slow ones beside fast ones, many at once.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use pgcapture_actors::gateway::GatewayLimits;
 
-use super::harness::{earliest, node, node_with};
-use crate::support::run;
+use super::harness::{consuming, earliest, node, node_with};
+use crate::{runtime::on_node_runtime, wait::soon};
 
 #[test]
 fn sessions_of_one_uri_share_its_messages_each_once() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         let mut first = node.join("shop", &[]).await;
         let mut second = node.join("shop", &[]).await;
@@ -36,7 +36,7 @@ fn sessions_of_one_uri_share_its_messages_each_once() {
 
 #[test]
 fn what_a_session_leaves_is_delivered_to_the_others() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         let mut first = node.join("shop", &[]).await;
         node.publish(1, &["a", "b", "c"]).await;
@@ -52,7 +52,7 @@ fn what_a_session_leaves_is_delivered_to_the_others() {
 
 #[test]
 fn an_ordered_subscription_has_one_active_session_and_the_next_takes_over_in_order() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         let ordered = [("Mode", "ordered".into())];
         let mut active = node.join("shop", &ordered).await;
@@ -77,11 +77,9 @@ fn an_ordered_subscription_has_one_active_session_and_the_next_takes_over_in_ord
 
 #[test]
 fn in_order_a_requeue_brings_everything_behind_it_again() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["a", "b", "c"]).await;
-        let parameters = [earliest(), ("Mode", "ordered".into())];
-        let mut consumer = node.open("shop", &parameters).await;
+    on_node_runtime(async {
+        let parameters = [("Mode", "ordered".into())];
+        let (_node, mut consumer) = consuming(&["a", "b", "c"], &parameters).await;
         let first = consumer.next().await;
         let second = consumer.next().await;
         let third = consumer.next().await;
@@ -94,12 +92,10 @@ fn in_order_a_requeue_brings_everything_behind_it_again() {
 
 #[test]
 fn unanswered_messages_come_again_after_the_time_out() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["a", "b"]).await;
+    on_node_runtime(async {
         // Long enough for the acknowledgement to arrive first on a busy machine.
-        let parameters = [earliest(), ("AckTimeout", "1s".into())];
-        let mut consumer = node.open("shop", &parameters).await;
+        let parameters = [("AckTimeout", "2s".into())];
+        let (node, mut consumer) = consuming(&["a", "b"], &parameters).await;
         assert_eq!(consumer.positions(2).await, [(1, 1), (1, 2)]);
         consumer.ack_at((1, 1)).await;
         assert_eq!(consumer.positions(2).await, [(1, 2), (1, 2)]);
@@ -110,11 +106,9 @@ fn unanswered_messages_come_again_after_the_time_out() {
 
 #[test]
 fn a_consumer_that_never_acknowledges_pauses_at_its_limit() {
-    run(async {
-        let mut node = node().await;
-        node.publish(1, &["t"; 20]).await;
-        let parameters = [earliest(), ("MaxUnacked", 5.0.into())];
-        let mut consumer = node.open("shop", &parameters).await;
+    on_node_runtime(async {
+        let parameters = [("MaxUnacked", 5.0.into())];
+        let (_node, mut consumer) = consuming(&["t"; 20], &parameters).await;
         let got = consumer.positions(5).await;
         assert!(consumer.is_quiet().await);
         consumer.ack_at(got[3]).await;
@@ -125,7 +119,7 @@ fn a_consumer_that_never_acknowledges_pauses_at_its_limit() {
 
 #[test]
 fn a_stuck_consumer_holds_up_nobody_and_keeps_little_memory() {
-    run(async {
+    on_node_runtime(async {
         let limits = GatewayLimits {
             in_flight_bytes_max: 1 << 20,
             ..GatewayLimits::default()
@@ -137,8 +131,7 @@ fn a_stuck_consumer_holds_up_nobody_and_keeps_little_memory() {
             node.publish_large(lsn, 64, 16 * 1024).await;
         }
         for _ in 0..32 * 64 {
-            let message = healthy.next().await;
-            healthy.ack(&message).await;
+            healthy.take().await;
         }
         node.status_when("shop/healthy", |status| status.unacked == 0)
             .await;
@@ -155,7 +148,7 @@ fn a_stuck_consumer_holds_up_nobody_and_keeps_little_memory() {
 
 #[test]
 fn a_thousand_sessions_open_idle_and_are_served() {
-    run(async {
+    on_node_runtime(async {
         let mut node = node().await;
         let mut consumers = Vec::new();
         for index in 0..1_000 {
@@ -164,14 +157,12 @@ fn a_thousand_sessions_open_idle_and_are_served() {
         }
         node.publish(1, &["t"]).await;
         for consumer in &mut consumers {
-            let message = consumer.next().await;
-            consumer.ack(&message).await;
+            consumer.take().await;
         }
         for index in [0, 499, 999] {
             node.status_when(&format!("shop/{index}"), |status| status.unacked == 0)
                 .await;
         }
-        let drained = tokio::time::timeout(Duration::from_secs(10), node.gateway.drain()).await;
-        drained.expect("a drain is quick").unwrap();
+        soon("a drain", node.gateway.drain()).await.unwrap();
     });
 }

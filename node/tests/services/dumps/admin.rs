@@ -5,10 +5,11 @@ use pgcapture_proto::admin::v1::{
     CancelDumpRequest, Dump, ListDumpsRequest, PageRange, PauseDumpRequest, ResumeDumpRequest,
     RetryDumpRequest, StartDumpRequest, WatchDumpRequest,
 };
+use pgcapture_world::PATIENCE;
 use tonic::{Code, Status, Streaming};
 
 use super::harness::Node;
-use crate::support::{PATIENCE, run};
+use crate::runtime::on_node_runtime;
 
 /// A dump that is watched.
 pub(crate) struct Watched(Streaming<Dump>);
@@ -62,7 +63,7 @@ pub(crate) fn orders(uri: &str) -> StartDumpRequest {
 
 #[test]
 fn a_dump_is_listed_paused_resumed_and_cancelled() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         let started = node
             .start_dump(StartDumpRequest {
@@ -144,7 +145,7 @@ async fn it_obeys(node: &Node) {
 
 #[test]
 fn lists_are_filtered_and_the_newest_comes_first() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         for uri in ["shop", "shop/a", "shop/b"] {
             node.start_dump(orders(uri)).await.unwrap();
@@ -241,7 +242,7 @@ fn bad_requests() -> Vec<(StartDumpRequest, Code, &'static str)> {
 
 #[test]
 fn what_cannot_be_dumped_is_refused_with_the_next_step() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         node.start_dump(orders("shop")).await.unwrap();
         for (request, code, word) in bad_requests() {
@@ -264,7 +265,7 @@ fn what_cannot_be_dumped_is_refused_with_the_next_step() {
 
 #[test]
 fn a_source_without_replica_says_how_to_add_one() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::without_replica().await;
         let refused = node.start_dump(orders("shop")).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition);
@@ -277,7 +278,7 @@ fn a_source_without_replica_says_how_to_add_one() {
 
 #[test]
 fn a_node_that_stops_ends_its_watches() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         node.start_dump(orders("shop")).await.unwrap();
         let mut watched = node.watch("d-1").await;

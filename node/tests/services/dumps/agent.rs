@@ -12,7 +12,7 @@ use super::{
     harness::Node,
     reader::{ROWS_A_PAGE, id},
 };
-use crate::support::run;
+use crate::runtime::on_node_runtime;
 
 fn ask(table: &str, page_begin: u32, page_end: u32, min_lsn: u64) -> AgentDumpRequest {
     AgentDumpRequest {
@@ -41,7 +41,7 @@ impl Node {
 
 #[test]
 fn both_forms_bring_the_same_rows() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         node.reader.at.store(50, Ordering::SeqCst);
         let rows = node.rows(ask("orders", 3, 4, 49)).await.unwrap();
@@ -72,7 +72,7 @@ fn both_forms_bring_the_same_rows() {
 
 #[test]
 fn each_refusal_has_its_old_status() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         node.reader.at.store(50, Ordering::SeqCst);
         assert_eq!(node.refused(ask("nope", 0, 9, 0)).await, Code::NotFound);
@@ -104,7 +104,7 @@ fn each_refusal_has_its_old_status() {
 /// A refusal would cost an old gateway a pause of seconds.
 #[test]
 fn readers_wait_in_line() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         let reads = (0..32).map(|_| node.rows(ask("orders", 0, 99, 0)));
         for rows in join_all(reads).await {
@@ -115,7 +115,7 @@ fn readers_wait_in_line() {
 
 #[test]
 fn no_replica_means_no_dumper() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::without_replica().await;
         assert_eq!(node.refused(ask("orders", 0, 9, 0)).await, Code::Aborted);
     });
@@ -123,7 +123,7 @@ fn no_replica_means_no_dumper() {
 
 #[test]
 fn a_node_of_several_sources_reads_the_one_that_has_the_table() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         node.add_source("stock").await;
         // It may have such a table as well, and nobody can look.

@@ -6,12 +6,13 @@ use pgcapture_proto::pgcapture::{
     DumpInfoRequest, DumpInfoResponse, ScheduleRequest, SetScheduleCoolDownRequest,
     StopScheduleRequest,
 };
+use pgcapture_world::PATIENCE;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::{admin::orders, harness::Node, reader::PAGES};
-use crate::support::{PATIENCE, run};
+use crate::runtime::on_node_runtime;
 
 fn info(page_begin: u32, page_end: u32) -> DumpInfoResponse {
     DumpInfoResponse {
@@ -99,7 +100,7 @@ impl Puller {
 
 #[test]
 fn a_schedule_is_handed_out_exactly_as_given() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         let ranges = vec![info(10, 19), info(7, 7), info(90, 5_000)];
         node.schedule("shop", ranges.clone()).await.unwrap();
@@ -133,7 +134,7 @@ fn a_schedule_is_handed_out_exactly_as_given() {
 /// Existing gateways count pages in signed numbers, and some ask for each of them.
 #[test]
 fn a_range_to_the_end_of_a_table_ends_behind_it() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         let end = 2 * PAGES + 1_024;
         node.start_dump(orders("shop")).await.unwrap();
@@ -151,7 +152,7 @@ fn a_range_to_the_end_of_a_table_ends_behind_it() {
 /// The rows that have moved meanwhile come to its consumers as changes.
 #[test]
 fn a_range_is_handed_out_once() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         node.reader.has_toast.store(true, Ordering::SeqCst);
         let ranges = [(0, 49), (50, 99)];
@@ -171,7 +172,7 @@ fn a_range_is_handed_out_once() {
 /// Gateways of the Go program ask again without any pause when they are refused.
 #[test]
 fn a_gateway_waits_for_a_stream_that_is_made_later() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         let mut puller = Puller::open(&node, "later/search").await;
         let before_it_is_there = node.schedule("later/search", vec![info(1, 2)]).await;
@@ -188,7 +189,7 @@ fn a_gateway_waits_for_a_stream_that_is_made_later() {
 /// The Go program's schedulers set one after each schedule.
 #[test]
 fn a_cool_down_ends_with_its_schedule() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         node.schedule("shop", vec![info(1, 2)]).await.unwrap();
         node.cool_down("shop", 3_600).await.unwrap();
@@ -207,7 +208,7 @@ fn a_cool_down_ends_with_its_schedule() {
 
 #[test]
 fn one_range_at_a_time_comes_and_comes_again() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         node.schedule("shop", vec![info(0, 9)]).await.unwrap();
         let mut first = Puller::open(&node, "shop").await;
@@ -227,7 +228,7 @@ fn one_range_at_a_time_comes_and_comes_again() {
 
 #[test]
 fn a_stopped_schedule_lets_its_running_range_end() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         node.schedule("shop", vec![info(0, 9), info(10, 19)])
             .await
@@ -249,7 +250,7 @@ fn a_stopped_schedule_lets_its_running_range_end() {
 
 #[test]
 fn a_node_that_stops_ends_its_pulls() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         let mut puller = Puller::open(&node, "shop").await;
         node.stop.cancel();
@@ -259,7 +260,7 @@ fn a_node_that_stops_ends_its_pulls() {
 
 #[test]
 fn what_cannot_be_scheduled_is_refused() {
-    run(async {
+    on_node_runtime(async {
         let node = Node::start().await;
         let nameless = DumpInfoResponse {
             page_end: 9,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pgcapture_actors::{
     consensus::Consensus,
     dump::{DumpControllerHandle, RowReader},
-    supervise::{Task, TaskKind, spawn},
+    supervise::Task,
 };
 use pgcapture_engine::{
     cluster::{Command, DEFAULT_LAG_MAX, DEFAULT_RANGES_MAX, Replica, ReplicaKind},
@@ -27,12 +27,11 @@ use pgcapture_proto::{
     },
 };
 use tempfile::TempDir;
-use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::transport::{Channel, Server};
 
 use super::reader::ScriptedReader;
-use crate::support::source;
+use crate::support::{listen, serve_on, source};
 
 /// A node with source `shop`; its stream has the same name.
 pub(crate) struct Node {
@@ -90,22 +89,16 @@ impl Node {
             stop: stop.clone(),
         };
         let agent = AgentService::new(consensus, rows, dumps);
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let serving = Server::builder()
+        let services = Server::builder()
             .add_service(DumpsServer::new(admin))
             .add_service(DbLogControllerServer::new(control))
-            .add_service(AgentServer::new(agent))
-            .serve_with_incoming(TcpListenerStream::new(listener));
-        let server = spawn(TaskKind::Server, "grpc", async move {
-            serving.await.unwrap();
-        });
-        let channel = Channel::from_shared(format!("http://{address}"));
+            .add_service(AgentServer::new(agent));
+        let (channel, server) = serve_on(listen().await, services).await;
         let node = Self {
             store,
             reader,
             stop,
-            channel: channel.unwrap().connect().await.unwrap(),
+            channel,
             _server: server,
             _folder: folder,
         };

@@ -24,7 +24,7 @@ use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Server, server::TcpIncoming};
 
-use crate::support::source;
+use crate::support::{listen, source};
 
 pub(crate) const SOURCE: &str = "shop";
 
@@ -160,7 +160,7 @@ impl TestNode {
             readers: RemoteReaders::default(),
             stop: CancellationToken::new(),
         };
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = listen().await;
         let address = listener.local_addr().unwrap();
         Self {
             address,

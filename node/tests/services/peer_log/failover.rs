@@ -2,18 +2,19 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pgcapture_actors::log::{ChangeLog, LogHealth, LogReader, Start};
+use pgcapture_actors::log::{ChangeLog as _, LogHealth, LogReader, Start};
 use pgcapture_engine::{
     batch::BatchBuilder,
     checkpoint::Checkpoint,
     lsn::{Lsn, PgTime},
 };
+use pgcapture_world::PATIENCE;
 
 use super::{
     cluster::{Cluster, SOURCE},
     rows::{append_all, checkpoints, collect, commit_lsn, commit_time, transaction},
 };
-use crate::support::PATIENCE;
+use crate::wait::{soon, watch_for};
 
 async fn read_until(reader: &mut Box<dyn LogReader>, seen: &mut Vec<Checkpoint>, count: usize) {
     let read = async {
@@ -21,9 +22,7 @@ async fn read_until(reader: &mut Box<dyn LogReader>, seen: &mut Vec<Checkpoint>,
             collect(&reader.next().await.unwrap(), seen);
         }
     };
-    tokio::time::timeout(PATIENCE, read)
-        .await
-        .expect("it comes");
+    soon("the entries", read).await;
 }
 
 #[tokio::test]
@@ -72,10 +71,8 @@ async fn an_owner_that_dies_in_a_transaction_is_a_pause() {
     read_until(&mut reader, &mut seen, checkpoints(1..=3, 3).len() + 20).await;
     let tail = *routed.tail().borrow();
     cluster.kill("a");
-    let mut health = routed.health();
-    let blocked = health.wait_for(|health| matches!(health, LogHealth::Blocked { .. }));
-    let blocked = tokio::time::timeout(PATIENCE, blocked).await.unwrap();
-    let blocked = format!("{:?}", *blocked.unwrap());
+    let is_blocked = |health: &LogHealth| matches!(health, LogHealth::Blocked { .. });
+    let blocked = format!("{:?}", watch_for(routed.health(), is_blocked).await);
     assert!(blocked.contains("PGC-L09"), "{blocked}");
     assert_eq!(*routed.tail().borrow(), tail, "what is known stays");
     // The next owner decodes from the slot's confirmed position.
@@ -89,9 +86,7 @@ async fn an_owner_that_dies_in_a_transaction_is_a_pause() {
     wanted.extend(checkpoints(5..=9, 3));
     read_until(&mut reader, &mut seen, wanted.len()).await;
     assert_eq!(seen, wanted);
-    let mut health = routed.health();
-    let writable = health.wait_for(|health| *health == LogHealth::Writable);
-    drop(tokio::time::timeout(PATIENCE, writable).await.unwrap());
+    watch_for(routed.health(), |health| *health == LogHealth::Writable).await;
 }
 
 #[tokio::test]
@@ -124,9 +119,7 @@ async fn what_a_reader_waits_for_is_asked_of_the_agent() {
     let routed = cluster.node("b").routes.log(SOURCE);
     routed.ready(PATIENCE).await.unwrap();
     routed.ask_progress(Lsn(77));
-    let mut asked = log.asked_progress().unwrap();
-    let came = asked.wait_for(|at| *at == Lsn(77));
-    drop(tokio::time::timeout(PATIENCE, came).await.unwrap());
+    watch_for(log.asked_progress().unwrap(), |at| *at == Lsn(77)).await;
 }
 
 #[tokio::test]
@@ -145,7 +138,5 @@ async fn the_way_is_shared_while_somebody_reads() {
     let batch = pgcapture_engine::batch::Batch::progress(Lsn(900), PgTime(1));
     let mut writer = cluster.writer("a").await;
     writer.append(batch).await.unwrap();
-    let mut tail = first.tail();
-    let shown = tail.wait_for(|tail| tail.resume_lsn == Lsn(900));
-    drop(tokio::time::timeout(PATIENCE, shown).await.unwrap());
+    watch_for(first.tail(), |tail| tail.resume_lsn == Lsn(900)).await;
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgcapture_actors::log::{ChangeLog, LogError, LogReader, LogWriter, Start};
+use pgcapture_actors::log::{ChangeLog as _, LogError, LogReader, LogWriter, Start};
 use pgcapture_engine::{
     batch::{BatchBuilder, EntryKind},
     checkpoint::Checkpoint,
@@ -12,13 +12,14 @@ use pgcapture_engine::{
     formats,
 };
 use pgcapture_proto::pgcapture::{Gap, Message, message::Type};
+use pgcapture_world::PATIENCE;
 use prost::Message as _;
 
 use super::{
     cluster::{Cluster, SOURCE},
     rows::{append_all, checkpoints, collect, commit_lsn, commit_time},
 };
-use crate::support::PATIENCE;
+use crate::wait::soon;
 
 /// Rows of a transaction.
 const ROWS: u32 = 3;
@@ -77,9 +78,7 @@ async fn read(reader: &mut Box<dyn LogReader>, count: usize) -> Vec<Checkpoint> 
             collect(&reader.next().await.unwrap(), &mut seen);
         }
     };
-    tokio::time::timeout(PATIENCE, read)
-        .await
-        .expect("it comes");
+    soon("the entries", read).await;
     seen
 }
 

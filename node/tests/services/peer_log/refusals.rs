@@ -1,14 +1,13 @@
 //! What a node answers that does not have the log, or not all of it.
 
-use std::time::Duration;
-
-use pgcapture_actors::log::{ChangeLog, LogError, Start};
+use pgcapture_actors::log::{ChangeLog as _, LogError, Start};
 use pgcapture_engine::checkpoint::Checkpoint;
 use pgcapture_node::peer_log::RemoteLog;
 use pgcapture_proto::peer::v1::{
     LogName, OpenLog, ReadLogRequest, log_refusal, open_log, peer_log_client::PeerLogClient,
     read_log_answer, read_log_request,
 };
+use pgcapture_world::PATIENCE;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -16,6 +15,7 @@ use super::{
     cluster::{CLUSTER, Cluster, SOURCE, log_name},
     rows::{append_all, commit_lsn},
 };
+use crate::wait::soon;
 
 async fn refused(cluster: &Cluster, owner: &str, name: LogName) -> String {
     let address = cluster.node(owner).address.to_string();
@@ -71,8 +71,8 @@ async fn streams_end_with_the_right_to_serve_them() {
     cluster.assign("b");
     let error = reader.next().await.unwrap_err();
     assert!(error.to_string().contains("that is b"), "{error}");
-    let ended = tokio::time::timeout(Duration::from_secs(20), remote.ended()).await;
-    assert!(ended.unwrap().contains("that is b"));
+    let ended = soon("the end", remote.ended()).await;
+    assert!(ended.contains("that is b"));
     assert!(reader.next().await.is_err(), "and stays so");
     assert!(remote.open_reader(Start::Earliest).await.is_err());
     let written = remote.open_writer(cluster.epoch()).await;
@@ -95,7 +95,7 @@ async fn a_removed_position_arrives_with_the_earliest_one() {
         append_all(&mut writer, [number], 100).await;
     }
     let routed = cluster.node("b").routes.log(SOURCE);
-    routed.ready(Duration::from_secs(20)).await.unwrap();
+    routed.ready(PATIENCE).await.unwrap();
     let wanted = log.extent().earliest.unwrap();
     match routed.open_reader(Start::After(begin)).await {
         Err(LogError::Removed { asked, earliest }) => {

@@ -21,7 +21,8 @@ use pgcapture_proto::peer::v1::{
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::harness::{Leader, id, member, pull, soon};
+use super::harness::{Leader, id, member, pull};
+use crate::wait::soon;
 
 /// Batches of many rows, of one that is larger than a frame, of empty ones, and of none.
 fn batches() -> Vec<RowBatch> {

@@ -8,7 +8,7 @@ use pgcapture_actors::{
         OpenedRange, RangeReader, RangeSource, RangeTicket, RowBatch, RowEvent,
         scripted::{Ended, Script, ScriptedRanges, script},
     },
-    supervise::{Task, TaskKind, spawn},
+    supervise::Task,
 };
 use pgcapture_engine::{cluster::State, lsn::Lsn};
 use pgcapture_node::{
@@ -18,49 +18,19 @@ use pgcapture_node::{
     rpc::peer_ranges::{Controller, PeerRangesService, RangesServer},
 };
 use pgcapture_proto::peer::v1::peer_ranges_server::PeerRangesServer;
-use tokio::{
-    net::TcpListener,
-    sync::{mpsc, watch},
-};
+use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tonic::transport::{
-    Server,
-    server::{Router, TcpIncoming},
-};
+use tonic::transport::{Server, server::Router};
 
-pub(crate) use crate::support::soon;
+use crate::{
+    support::{listen, serve_on},
+    wait::soon,
+};
 
 pub(crate) fn id() -> SubscriptionId {
     SubscriptionId {
         stream: "shop".to_owned(),
         consumer: "x".to_owned(),
-    }
-}
-
-/// What a node serves.
-struct Node {
-    service: PeerRangesService,
-    stop: CancellationToken,
-}
-
-impl Node {
-    async fn of(
-        leader: &watch::Sender<Option<String>>,
-        script: &Script,
-        ranges: Arc<dyn RangeSource>,
-    ) -> (TcpListener, Self) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let stop = CancellationToken::new();
-        let service = PeerRangesService::new(Controller {
-            cluster: "c1".to_owned(),
-            address: listener.local_addr().unwrap().to_string(),
-            leader: leader.subscribe(),
-            ranges,
-            reader: Arc::clone(&script.ranges) as Arc<dyn RangeReader>,
-            orders: TaskTracker::new(),
-            stop: stop.clone(),
-        });
-        (listener, Self { service, stop })
     }
 }
 
@@ -83,10 +53,8 @@ impl Leader {
     pub(crate) async fn start_old(leader: &watch::Sender<Option<String>>) -> Self {
         let script = script();
         let ranges = Arc::clone(&script.ranges) as Arc<dyn RangeSource>;
-        let (listener, node) = Node::of(leader, &script, ranges).await;
-        let service = PeerRangesServer::new(node.service);
-        let served = Server::builder().add_service(service);
-        Self::serve(script, listener, node.stop, served)
+        let routes = |service| Server::builder().add_service(PeerRangesServer::new(service));
+        Self::serve(leader, script, ranges, routes).await
     }
 
     /// The same with a controller of the test's own before the script.
@@ -95,23 +63,28 @@ impl Leader {
         script: Script,
         ranges: Arc<dyn RangeSource>,
     ) -> Self {
-        let (listener, node) = Node::of(leader, &script, ranges).await;
-        let service = RangesServer::new(node.service);
-        let served = Server::builder().add_service(service);
-        Self::serve(script, listener, node.stop, served)
+        let routes = |service| Server::builder().add_service(RangesServer::new(service));
+        Self::serve(leader, script, ranges, routes).await
     }
 
-    fn serve(
+    async fn serve(
+        leader: &watch::Sender<Option<String>>,
         script: Script,
-        listener: TcpListener,
-        stop: CancellationToken,
-        served: Router,
+        ranges: Arc<dyn RangeSource>,
+        routes: fn(PeerRangesService) -> Router,
     ) -> Self {
+        let (listener, stop) = (listen().await, CancellationToken::new());
         let address = listener.local_addr().unwrap();
-        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-        let server = spawn(TaskKind::Server, "leader", async move {
-            served.serve_with_incoming(incoming).await.unwrap();
+        let service = PeerRangesService::new(Controller {
+            cluster: "c1".to_owned(),
+            address: address.to_string(),
+            leader: leader.subscribe(),
+            ranges,
+            reader: Arc::clone(&script.ranges) as Arc<dyn RangeReader>,
+            orders: TaskTracker::new(),
+            stop: stop.clone(),
         });
+        let (_, server) = serve_on(listener, routes(service)).await;
         Self {
             script,
             address,

@@ -13,7 +13,8 @@ use pgcapture_actors::{
 use pgcapture_engine::lsn::Lsn;
 use tokio::sync::watch;
 
-use super::harness::{Leader, id, member, pull, soon};
+use super::harness::{Leader, id, member, pull};
+use crate::wait::soon;
 
 /// What becomes of a finish.
 #[derive(Clone, Copy, Debug)]

@@ -1,5 +1,7 @@
 //! What is agreed on is known everywhere, survives, and counts once.
 
+use std::sync::Arc;
+
 use pgcapture_actors::{
     consensus::{Consensus as _, ProposeError},
     cursors::{Cursor, CursorStore as _, SubscriptionId},
@@ -7,11 +9,12 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    cluster::{Answer, Command, HomeClaim, HomeCommand, Refusal},
+    cluster::{Answer, Command, HomeClaim, HomeCommand, Refusal, State},
     lsn::Lsn,
 };
 
-use super::harness::{Node, add_source, addresses, assign, leader, soon, three_nodes};
+use super::harness::{Node, add_source, addresses, assign, leader, start_all, three_nodes};
+use crate::wait::{soon, watch_for};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_has_what_it_proposed_when_it_is_answered() {
@@ -51,6 +54,10 @@ async fn a_follower_has_what_it_proposed_when_it_is_answered() {
     assert_eq!(hashes[1], hashes[2]);
 }
 
+fn epoch_in(state: &State) -> Option<Epoch> {
+    state.sources.get("shop").map(|source| source.epoch)
+}
+
 /// Proposes sixty epochs one after the other. They tell whether a proposal was applied twice: the
 /// second time would be refused.
 async fn assign_sixty_times(node: &Node, first: u64) -> Task<u64> {
@@ -74,25 +81,15 @@ async fn assign_sixty_times(node: &Node, first: u64) -> Task<u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_is_replaced_and_nothing_counts_twice_or_is_lost() {
     let (places, mut nodes) = three_nodes().await;
-    nodes[0].propose(add_source("shop")).await.unwrap();
+    nodes[0].agree(add_source("shop")).await.unwrap();
     let mut epoch = 0;
     for _ in 0..3 {
         let leading = leader(&nodes).await;
         let asked = (leading + 1) % nodes.len();
         let proposals = assign_sixty_times(&nodes[asked], epoch);
         let mut proposals = proposals.await;
-        let mut state = nodes[asked].raft.state();
-        let is_far = |state: &std::sync::Arc<pgcapture_engine::cluster::State>| {
-            state
-                .sources
-                .get("shop")
-                .is_some_and(|source| source.epoch.0 > epoch + 5)
-        };
-        let under_way = state.wait_for(is_far);
-        soon("proposals are under way", under_way)
-            .await
-            .map(drop)
-            .unwrap();
+        let is_far = |state: &Arc<State>| epoch_in(state) > Some(Epoch(epoch + 5));
+        watch_for(nodes[asked].raft.state(), is_far).await;
         let mut leadership = nodes[asked].raft.leadership();
         let old = leadership.borrow_and_update().clone();
         let killed = nodes.remove(leading);
@@ -101,25 +98,12 @@ async fn a_killed_leader_is_replaced_and_nothing_counts_twice_or_is_lost() {
         let is_new = |now: &pgcapture_actors::consensus::Leadership| {
             now.term > old.term && now.leader.is_some() && now.leader.as_deref() != Some(&name)
         };
-        soon("another one leads", leadership.wait_for(is_new))
-            .await
-            .map(drop)
-            .unwrap();
+        watch_for(leadership, is_new).await;
         epoch = soon("all proposals end", proposals.join()).await.unwrap();
         // Comes back with its log, and learns what it missed.
         let place = places.iter().find(|place| place.name == name).unwrap();
         let node = place.start(&addresses(&places)).ready().await;
-        let mut state = node.raft.state();
-        let known = state.wait_for(|state| {
-            state
-                .sources
-                .get("shop")
-                .is_some_and(|source| source.epoch == Epoch(epoch))
-        });
-        soon("it learns what it missed", known)
-            .await
-            .map(drop)
-            .unwrap();
+        watch_for(node.raft.state(), |it| epoch_in(it) == Some(Epoch(epoch))).await;
         nodes.push(node);
     }
 }
@@ -127,7 +111,7 @@ async fn a_killed_leader_is_replaced_and_nothing_counts_twice_or_is_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_die_at_once_and_nothing_is_forgotten() {
     let (places, nodes) = three_nodes().await;
-    nodes[1].propose(add_source("shop")).await.unwrap();
+    nodes[1].agree(add_source("shop")).await.unwrap();
     nodes[2].propose(assign("shop", 0)).await.unwrap();
     let id = SubscriptionId {
         stream: "shop".to_owned(),
@@ -158,12 +142,7 @@ async fn all_die_at_once_and_nothing_is_forgotten() {
     for node in nodes {
         node.kill().await;
     }
-    let peers = addresses(&places);
-    let starting: Vec<_> = places.iter().map(|place| place.start(&peers)).collect();
-    let mut nodes = Vec::new();
-    for starting in starting {
-        nodes.push(starting.ready().await);
-    }
+    let nodes = start_all(&places).await;
     leader(&nodes).await;
     for node in &nodes {
         let id = id.clone();

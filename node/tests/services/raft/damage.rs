@@ -8,7 +8,7 @@ use std::{
 
 use pgcapture_actors::consensus::Consensus as _;
 
-use super::harness::{Place, add_source, addresses, soon, three_nodes, voters};
+use super::harness::{Place, add_source, addresses, three_nodes, voters};
 
 /// The files of snapshots that a node has, in the order of their names.
 fn snapshots(place: &Place) -> Vec<PathBuf> {
@@ -52,10 +52,8 @@ async fn a_store_that_was_damaged_is_refused_and_the_node_joins_anew() {
         .run(|raft| Box::pin(async move { raft.remove("n3").await }))
         .await
         .unwrap();
-    let anew = Place {
-        folder: tempfile::tempdir().unwrap(),
-        ..place
-    };
+    let mut anew = place;
+    anew.folder = tempfile::tempdir().unwrap();
     let back = anew.start(&peers).ready().await;
     assert!(back.raft.state().borrow().sources.contains_key("shop"));
     back.wait("three vote again", |status| voters(status) == 3)
@@ -95,9 +93,7 @@ async fn a_node_whose_snapshots_are_damaged_still_brings_others_up() {
     let second = places[1].start(&peers).ready().await;
     let first = first.ready().await;
     let third = places[2].start(&peers).ready().await;
-    let mut state = third.raft.state();
-    let known = state.wait_for(|state| state.sources.contains_key("shop"));
-    soon("the third learns it", known).await.map(drop).unwrap();
+    third.knows("shop").await;
     assert!(first.raft.state().borrow().sources.contains_key("shop"));
     assert!(second.raft.state().borrow().sources.contains_key("shop"));
 }

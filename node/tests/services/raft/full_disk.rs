@@ -4,8 +4,8 @@ use pgcapture_actors::consensus::Consensus as _;
 use pgcapture_engine::cluster::{Command, Source};
 use pgcapture_world::Disk;
 
-use super::harness::{Place, add_source, leader, soon, start_all};
-use crate::support::source;
+use super::harness::{Place, add_source, leader, start_all};
+use crate::{support::source, wait::soon};
 
 /// A source that takes some space.
 fn large_source(name: &str) -> Command {
@@ -43,7 +43,7 @@ async fn a_leader_whose_disk_is_full_yields_and_catches_up_later() {
     };
     soon("another one leads", yielded).await;
     // The others agree on, and go on without it.
-    other.propose(add_source("after")).await.unwrap();
+    other.agree(add_source("after")).await.unwrap();
     assert!(
         !nodes[full]
             .raft
@@ -54,9 +54,7 @@ async fn a_leader_whose_disk_is_full_yields_and_catches_up_later() {
     );
 
     disks[full].empty().unwrap();
-    let mut state = nodes[full].raft.state();
-    let known = state.wait_for(|state| state.sources.contains_key("after"));
-    soon("it catches up", known).await.map(drop).unwrap();
+    nodes[full].knows("after").await;
     for node in nodes {
         node.kill().await;
     }

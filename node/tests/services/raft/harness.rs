@@ -18,12 +18,15 @@ use pgcapture_node::{
     store::Store,
 };
 use pgcapture_proto::peer::v1::raft_server::RaftServer;
+use pgcapture_world::{PATIENCE, Port, until};
 use tempfile::TempDir;
 use tokio::{runtime::Runtime, sync::watch};
 use tonic::transport::{Server, server::TcpIncoming};
 
-pub(crate) use crate::support::soon;
-use crate::support::{PATIENCE, source};
+use crate::{
+    support::source,
+    wait::{soon, watch_for},
+};
 
 /// Where a node is and where its data lies; what a restart needs.
 #[derive(Debug)]
@@ -36,19 +39,21 @@ pub(crate) struct Place {
     pub(crate) folder: TempDir,
     /// The versions of the protocol that the node speaks which is started here.
     pub(crate) spoken: Spoken,
+    /// Nobody else gets it while the node is down.
+    _port: Port,
 }
 
 impl Place {
     /// A place on a free port.
     pub(crate) fn new(name: &str) -> Self {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let listen = listener.local_addr().unwrap();
+        let port = Port::reserve().unwrap();
         Self {
             name: name.to_owned(),
-            listen,
-            address: listen.to_string(),
+            listen: port.address().parse().unwrap(),
+            address: port.address(),
             folder: tempfile::tempdir().unwrap(),
             spoken: Spoken::OURS,
+            _port: port,
         }
     }
 
@@ -165,6 +170,25 @@ impl Node {
             .await
     }
 
+    /// Has a change agreed on. A busy machine may keep a majority away for longer than one proposal waits.
+    pub(crate) async fn agree(&self, command: Command) -> Result<Answer, ProposeError> {
+        let asked = async || match self.propose(command.clone()).await {
+            Err(ProposeError::Unavailable { reason }) => Err(reason),
+            answer => Ok(answer),
+        };
+        until("a majority", asked).await.unwrap()
+    }
+
+    /// Has the node of this name lead, however many elections that takes.
+    pub(crate) async fn hand_over_to(&self, name: &str) {
+        let asked = async || {
+            let name = name.to_owned();
+            let handed = self.run(|raft| Box::pin(async move { raft.transfer(&name).await }));
+            handed.await.map_err(|error| error.to_string())
+        };
+        until("the heir to lead", asked).await.unwrap();
+    }
+
     pub(crate) async fn wait(
         &self,
         what: &str,
@@ -174,6 +198,11 @@ impl Node {
         let status = self.raft.status();
         assert!(waited.is_ok(), "{what}: {status:?}");
         status
+    }
+
+    /// Waits until its state has this source.
+    pub(crate) async fn knows(&self, source: &str) {
+        watch_for(self.raft.state(), |it| it.sources.contains_key(source)).await;
     }
 
     pub(crate) fn is_leader(&self) -> bool {

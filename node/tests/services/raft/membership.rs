@@ -14,7 +14,8 @@ use pgcapture_node::{
 use pgcapture_proto::peer::v1::{IdentifyRequest, raft_client::RaftClient};
 use tokio::{sync::watch, time::Instant};
 
-use super::harness::{Place, add_source, addresses, leader, soon, three_nodes, voters};
+use super::harness::{Place, add_source, addresses, leader, three_nodes, voters};
+use crate::wait::{soon, watch_for};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_alone_takes_others_in_with_all_it_had() {
@@ -36,10 +37,7 @@ async fn a_node_that_was_alone_takes_others_in_with_all_it_had() {
         first.raft.identity().cluster
     );
     second.wait("both vote", |status| voters(status) == 2).await;
-    assert_eq!(
-        second.propose(add_source("two")).await.unwrap(),
-        Answer::Done
-    );
+    assert_eq!(second.agree(add_source("two")).await.unwrap(), Answer::Done);
     assert!(first.raft.state().borrow().sources.contains_key("two"));
 }
 
@@ -70,23 +68,15 @@ async fn a_node_that_joins_while_another_hangs_gets_its_vote() {
         node.wait("three vote", |status| voters(status) == 3).await;
     }
     second.kill().await;
-    let agreed = async {
-        while first.propose(add_source("after")).await.is_err() {
-            tokio::task::yield_now().await;
-        }
-    };
-    soon("two of three agree", agreed).await;
+    first.agree(add_source("after")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_node_comes_back_only_after_it_was_removed() {
     let (mut places, mut nodes) = three_nodes().await;
     nodes.pop().unwrap().kill().await;
-    let old = places.pop().unwrap();
-    let wiped = Place {
-        folder: tempfile::tempdir().unwrap(),
-        ..old
-    };
+    let mut wiped = places.pop().unwrap();
+    wiped.folder = tempfile::tempdir().unwrap();
     let peers = addresses(&places);
     let error = wiped.start(&peers).refused().await;
     let text = error.to_string();
@@ -155,14 +145,8 @@ async fn leadership_is_handed_over_and_a_leader_can_be_removed() {
     let heir = (leading + 1) % 3;
     let name = nodes[heir].name().to_owned();
     let asked = (leading + 2) % 3;
-    let transferred = nodes[asked].run(|raft| Box::pin(async move { raft.transfer(&name).await }));
-    transferred.await.unwrap();
-    let is_me = |now: &pgcapture_actors::consensus::Leadership| now.is_me;
-    let mut leadership = nodes[heir].raft.leadership();
-    soon("the heir leads", leadership.wait_for(is_me))
-        .await
-        .map(drop)
-        .unwrap();
+    nodes[asked].hand_over_to(&name).await;
+    watch_for(nodes[heir].raft.leadership(), |now| now.is_me).await;
 
     let name = nodes[heir].name().to_owned();
     let removed = nodes[asked].run(|raft| Box::pin(async move { raft.remove(&name).await }));
@@ -179,7 +163,7 @@ async fn leadership_is_handed_over_and_a_leader_can_be_removed() {
         })
         .await;
     }
-    nodes[asked].propose(add_source("shop")).await.unwrap();
+    nodes[asked].agree(add_source("shop")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -190,7 +174,7 @@ async fn a_node_that_is_gone_is_not_asked_to_lead() {
     let name = gone.name().to_owned();
     gone.kill().await;
     let leading = &nodes[leader(&nodes).await];
-    leading.propose(add_source("shop")).await.unwrap();
+    leading.agree(add_source("shop")).await.unwrap();
     let mut paused = false;
     let mut agree = async || {
         paused = !paused;
@@ -293,10 +277,5 @@ async fn an_heir_that_is_dead_leaves_a_cluster_that_still_agrees() {
         nodes[leading].run(|raft| Box::pin(async move { raft.transfer(&name).await }));
     let error = transferred.await.unwrap_err();
     assert!(error.to_string().starts_with("PGC-R01"), "{error}");
-    let agreed = async {
-        while nodes[0].propose(add_source("after")).await.is_err() {
-            tokio::task::yield_now().await;
-        }
-    };
-    soon("something is agreed on again", agreed).await;
+    nodes[0].agree(add_source("after")).await.unwrap();
 }

@@ -1,12 +1,11 @@
 //! Strangers are refused, and a node that hears nobody harms nobody.
 
-use pgcapture_actors::consensus::Consensus as _;
 use pgcapture_engine::cluster::Spoken;
 use pgcapture_proto::peer::v1::{Envelope, RaftMessage, raft_client::RaftClient};
 use pgcapture_world::Link;
 use tonic::Code;
 
-use super::harness::{Place, add_source, addresses, leader, soon, voters};
+use super::harness::{Place, add_source, leader, start_all};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_cluster_and_another_protocol_are_refused() {
@@ -48,22 +47,11 @@ async fn a_node_that_nobody_reaches_does_not_raise_the_term() {
     // What it is sent does not arrive while this is silent; what it sends by itself does.
     let link = Link::to(places[2].listen.port()).unwrap();
     places[2].address = format!("127.0.0.1:{}", link.port());
-    let peers = addresses(&places);
-    let starting: Vec<_> = places.iter().map(|place| place.start(&peers)).collect();
-    let mut nodes = Vec::new();
-    for starting in starting {
-        nodes.push(starting.ready().await);
-    }
-    for node in &nodes {
-        node.wait("three vote", |status| voters(status) == 3).await;
-    }
+    let nodes = start_all(&places).await;
     // The third must follow; it can then be deaf.
     let leading = leader(&nodes).await;
     if leading == 2 {
-        nodes[2]
-            .run(|raft| Box::pin(async move { raft.transfer("n1").await }))
-            .await
-            .unwrap();
+        nodes[2].hand_over_to("n1").await;
     }
     let leading = leader(&nodes[..2]).await;
     let term = nodes[leading].raft.status().term;
@@ -71,19 +59,14 @@ async fn a_node_that_nobody_reaches_does_not_raise_the_term() {
     // Longer than several elections, measured in what the others agree on meanwhile.
     for index in 0..8 {
         let other = &nodes[1 - leading];
-        other
-            .propose(add_source(&format!("s{index}")))
-            .await
-            .unwrap();
+        other.agree(add_source(&format!("s{index}"))).await.unwrap();
         let waited = nodes[2].raft.wait_until(|status| status.term > term);
         let pause = std::time::Duration::from_millis(400);
         let raised = tokio::time::timeout(pause, waited).await;
         assert!(raised.is_err(), "the deaf one raised the term");
     }
     link.heal().await.unwrap();
-    let mut state = nodes[2].raft.state();
-    let known = state.wait_for(|state| state.sources.contains_key("s7"));
-    soon("it hears again", known).await.map(drop).unwrap();
+    nodes[2].knows("s7").await;
     assert_eq!(nodes[leading].raft.status().term, term);
     assert!(nodes[leading].is_leader());
 }

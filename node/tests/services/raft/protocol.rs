@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use pgcapture_actors::consensus::Consensus as _;
+use pgcapture_actors::consensus::{Consensus as _, ProposeError};
 use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{Answer, Command, SourceRecord},
@@ -11,7 +11,6 @@ use pgcapture_engine::{
     log_place::LogPlace,
     wal_guard::WalWish,
 };
-
 use pgcapture_node::raft::GroupStatus;
 
 use super::harness::{Node, Place, add_source, addresses, assign, leader, start_all, voters};
@@ -28,9 +27,21 @@ async fn raised(node: &Node, to: u32) {
 
 async fn let_lead(node: &Node) {
     if !node.is_leader() {
-        let to = node.name().to_owned();
-        let handed = node.run(|raft| Box::pin(async move { raft.transfer(&to).await }));
-        handed.await.unwrap();
+        node.hand_over_to(node.name()).await;
+    }
+}
+
+/// Has the next epoch assigned. A proposal that found no majority in time may count all the same; the next is refused
+/// then, and the epoch is there.
+async fn assign_after(node: &Node, epoch: u64) {
+    let next = Epoch(epoch + 1);
+    match node.propose(assign("shop", epoch)).await {
+        Err(ProposeError::Unavailable { .. }) => {
+            let again = node.agree(assign("shop", epoch)).await;
+            let now = node.raft.state().borrow().sources["shop"].epoch;
+            assert_eq!(now, next, "{again:?}");
+        }
+        assigned => assert_eq!(assigned.unwrap(), Answer::Assigned(next)),
     }
 }
 
@@ -72,15 +83,14 @@ async fn a_cluster_is_upgraded_node_by_node() {
         .into();
     let peers = addresses(&places);
     let mut nodes = start_all(&places).await;
-    nodes[0].propose(add_source("shop")).await.unwrap();
+    nodes[0].agree(add_source("shop")).await.unwrap();
     for (index, place) in places.iter_mut().enumerate() {
         nodes.remove(0).kill().await;
         place.spoken.newest = 2;
         let node = place.start(&peers).ready().await;
         nodes.push(node);
         let epoch = index as u64;
-        let assigned = nodes[0].propose(assign("shop", epoch)).await;
-        assert_eq!(assigned.unwrap(), Answer::Assigned(Epoch(epoch + 1)));
+        assign_after(&nodes[0], epoch).await;
         if index < 2 {
             assert_eq!(protocol(&nodes[2]), 1, "one does not speak it yet");
             assert!(nodes[2].propose(keep(epoch + 1, 7)).await.is_err());
@@ -92,7 +102,7 @@ async fn a_cluster_is_upgraded_node_by_node() {
     for node in &nodes {
         raised(node, 2).await;
     }
-    let kept = nodes[1].propose(keep(3, 7)).await;
+    let kept = nodes[1].agree(keep(3, 7)).await;
     assert_eq!(kept.unwrap(), Answer::Done);
     assert_same(&nodes).await;
     // Killed and back: it is still so.
@@ -134,7 +144,7 @@ async fn a_log_is_in_a_topic_once_every_node_knows_of_topics() {
         let refused = node.propose(in_topic("shop")).await.unwrap_err();
         assert!(refused.to_string().contains("version 5"), "{refused}");
     }
-    nodes[1].propose(add_source("audit")).await.unwrap();
+    nodes[1].agree(add_source("audit")).await.unwrap();
     assert_same(&nodes).await;
     nodes.remove(0).kill().await;
     places[0].spoken.newest = 5;
@@ -142,7 +152,7 @@ async fn a_log_is_in_a_topic_once_every_node_knows_of_topics() {
     for node in &nodes {
         raised(node, 5).await;
     }
-    let added = nodes[0].propose(in_topic("shop")).await;
+    let added = nodes[0].agree(in_topic("shop")).await;
     assert_eq!(added.unwrap(), Answer::Done);
     assert_same(&nodes).await;
     nodes.remove(0).kill().await;
@@ -182,7 +192,7 @@ async fn the_leader_tells_who_keeps_it_from_the_next_version() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_joins_must_speak_the_agreed_version() {
-    let (old, new) = (Place::speaking("n1", 1, 1), Place::speaking("n2", 1, 2));
+    let (mut old, new) = (Place::speaking("n1", 1, 1), Place::speaking("n2", 1, 2));
     let newest = Place::speaking("n3", 2, 2);
     let peers = vec![old.address.clone()];
     let first = old.start(&[]).ready().await;
@@ -193,11 +203,8 @@ async fn who_joins_must_speak_the_agreed_version() {
     assert_eq!((protocol(&first), protocol(&second)), (1, 1));
     // The older program is replaced; from then on there is no way back, and no way in for it.
     first.kill().await;
-    let upgraded = Place {
-        spoken: new.spoken,
-        ..old
-    };
-    let first = upgraded.start(&peers).ready().await;
+    old.spoken = new.spoken;
+    let first = old.start(&peers).ready().await;
     raised(&first, 2).await;
     raised(&second, 2).await;
     refused(&Place::speaking("n4", 1, 1), &peers).await;

@@ -1,29 +1,12 @@
-//! Version 0.1 is released: what users stored with it opens whole, and programs written against it go on working.
-//!
-//! `fixtures/released` has data directories of that version and its surface as lists. When a later version adds to
-//! what is stored or offered, new files come beside these; these never change.
-
-#![expect(
-    clippy::indexing_slicing,
-    reason = "helpers of tests: a panic is a failure"
-)]
-
-/// The program under test.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_pgcapture");
-
-mod kept;
-mod live;
-mod stored;
-mod surface;
-mod upgrade;
+//! The surface of the released version as lists.
 
 use std::collections::BTreeMap;
 
 /// Things and how they are, one a line.
-type List = BTreeMap<String, String>;
+pub(crate) type List = BTreeMap<String, String>;
 
 /// Reads a list of the released version.
-fn list(text: &str) -> List {
+pub(crate) fn list(text: &str) -> List {
     let lines = text.lines().map(|line| line.split_once('\t'));
     let lines = lines.zip(text.lines());
     lines
@@ -36,7 +19,7 @@ fn list(text: &str) -> List {
 
 /// Fails when something of the released version is gone or another one now; what is new does not matter.
 #[track_caller]
-fn assert_kept(released: &str, now: &List) {
+pub(crate) fn assert_kept(released: &str, now: &List) {
     let gone: Vec<String> = list(released)
         .into_iter()
         .filter(|(thing, how)| now.get(thing) != Some(how))

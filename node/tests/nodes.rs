@@ -1,0 +1,93 @@
+//! The program against real PostgreSQL. Every test has its own world and talks to it only as a user or an old client
+//! can: the command line, gRPC, HTTP, SQL, signals.
+
+#![expect(
+    clippy::indexing_slicing,
+    clippy::print_stdout,
+    reason = "helpers of tests: a panic is a failure, a measured figure is printed"
+)]
+
+/// Three nodes as three processes: whoever dies, leaves, joins or has a bad disk, a consumer on another node gets
+/// every row once and in order.
+mod cluster {
+    mod doors;
+    mod dumps;
+    mod failover;
+    mod holes;
+    mod log_moves;
+    mod neighbours;
+    mod publication;
+    mod recover;
+    mod reopen;
+    mod replicas;
+    mod rolling;
+    mod sdk;
+    mod slow_disk;
+    mod starting;
+    mod stops;
+    mod take_over;
+    mod tls;
+    mod topics;
+    mod upgrades;
+    mod work;
+}
+
+/// One node: what a user sees, and what happens when things break or change.
+mod one_node {
+    mod bad_dumps;
+    mod bad_sources;
+    mod consumers;
+    mod ddl;
+    mod disk;
+    mod dump_limits;
+    mod dump_words;
+    mod dumps;
+    mod go_program;
+    mod history;
+    mod judge;
+    mod log_lines;
+    mod logical_dumps;
+    mod login;
+    mod lost_changes;
+    mod outages;
+    mod passwords;
+    mod pglogical;
+    mod refused_sync;
+    mod replicas;
+    mod rows;
+    mod sessions;
+    mod sources;
+    mod story;
+    mod tables;
+    mod tail;
+    mod upgrades;
+    mod values;
+    mod verify;
+    mod wal_budget;
+    mod watch;
+}
+
+/// Version 0.1 is released: what users stored with it opens whole, and programs written against it go on working.
+///
+/// `fixtures/released` has data directories of that version and its surface as lists. When a later version adds to
+/// what is stored or offered, new files come beside these; these never change.
+mod released {
+    mod kept;
+    mod lists;
+    mod live;
+    mod stored;
+    mod surface;
+    mod upgrade;
+}
+
+mod support {
+    pub(crate) mod clusters;
+    pub(crate) mod facts;
+    pub(crate) mod worlds;
+}
+
+/// The program under test.
+const PROGRAM: &str = env!("CARGO_BIN_EXE_pgcapture");
+
+/// The table of most tests.
+const T: &str = "CREATE TABLE t (id bigint PRIMARY KEY, v text)";
