@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use crate::common::{Order, client, ids, order_row, within};
 use pgcapture::{Client, Code, Error, testkit::Gateway};
+
+use super::common::{
+    Order, client, gateway_with, ids, nobody, order_row, orders, subscribed, within,
+};
 
 #[tokio::test]
 async fn after_a_cut_the_stream_goes_on_where_acknowledgements_ended() {
@@ -11,12 +14,8 @@ async fn after_a_cut_the_stream_goes_on_where_acknowledgements_ended() {
     for id in 1..=4 {
         gateway.insert(order_row(id, "ann", "x")).commit();
     }
-    let mut events = client(&gateway)
-        .consumer("c")
-        .stream("orders")
-        .subscribe::<Order>()
-        .await
-        .unwrap();
+    let stream = client(&gateway).consumer("c").stream("orders");
+    let mut events = subscribed(stream).await;
     assert_eq!(ids(&mut events, 2).await, [1, 2]);
     gateway.wait_for_acks(2).await;
     let unanswered = events.try_next().await.unwrap().unwrap();
@@ -34,11 +33,7 @@ async fn after_a_cut_the_stream_goes_on_where_acknowledgements_ended() {
 async fn the_next_node_takes_over() {
     let gateway = Gateway::cluster(3).await;
     gateway.insert(order_row(1, "ann", "x")).commit();
-    let mut events = client(&gateway)
-        .stream("orders")
-        .subscribe::<Order>()
-        .await
-        .unwrap();
+    let mut events = orders(&gateway).await;
     assert_eq!(ids(&mut events, 1).await, [1]);
     gateway.wait_for_acks(1).await;
     gateway.stop_node(0).stop_node(2);
@@ -48,14 +43,9 @@ async fn the_next_node_takes_over() {
 
 #[tokio::test]
 async fn dedup_hides_what_was_acknowledged_before_the_gateway_stored_it() {
-    let gateway = Gateway::start().await;
-    gateway.insert(order_row(1, "ann", "x")).commit();
-    let mut events = client(&gateway)
-        .stream("orders")
-        .dedup(true)
-        .subscribe::<Order>()
-        .await
-        .unwrap();
+    let gateway = gateway_with([1]).await;
+    let stream = client(&gateway).stream("orders").dedup(true);
+    let mut events = subscribed(stream).await;
     let first = events.try_next().await.unwrap().unwrap();
     gateway.disconnect();
     // The first copy is answered while nobody is connected any more.
@@ -76,10 +66,9 @@ async fn dedup_hides_what_was_acknowledged_before_the_gateway_stored_it() {
 
 #[tokio::test]
 async fn dedup_shows_again_what_an_operator_moved_the_consumer_back_to() {
-    let gateway = Gateway::start().await;
-    gateway.insert(order_row(1, "ann", "x")).commit();
+    let gateway = gateway_with([1]).await;
     let stream = client(&gateway).stream("orders").dedup(true);
-    let mut events = stream.subscribe::<Order>().await.unwrap();
+    let mut events = subscribed(stream).await;
     assert_eq!(ids(&mut events, 1).await, [1]);
     gateway.wait_for_acks(1).await;
     gateway.reject(Code::Aborted, "the subscription was moved");
@@ -91,28 +80,18 @@ async fn dedup_shows_again_what_an_operator_moved_the_consumer_back_to() {
 async fn definite_answers_are_returned_and_others_are_retried() {
     let gateway = Gateway::start().await;
     gateway.reject(Code::NotFound, "no such stream");
-    let error = client(&gateway)
-        .stream("nope")
-        .subscribe::<Order>()
-        .await
-        .unwrap_err();
+    let stream = client(&gateway).stream("nope");
+    let error = stream.subscribe::<Order>().await.unwrap_err();
     assert_eq!(error.code(), Some(Code::NotFound));
     assert!(!error.is_retryable() && error.to_string().contains("no such stream"));
 
     gateway.reject(Code::ResourceExhausted, "too many sessions");
-    let error = client(&gateway)
-        .stream("orders")
-        .subscribe::<Order>()
-        .await
-        .unwrap_err();
+    let stream = client(&gateway).stream("orders");
+    let error = stream.subscribe::<Order>().await.unwrap_err();
     assert!(error.is_retryable());
 
     gateway.insert(order_row(1, "ann", "x")).commit();
-    let mut events = client(&gateway)
-        .stream("orders")
-        .subscribe::<Order>()
-        .await
-        .unwrap();
+    let mut events = orders(&gateway).await;
     assert_eq!(ids(&mut events, 1).await, [1]);
     gateway
         .reject(Code::Unavailable, "not yet")
@@ -138,35 +117,19 @@ async fn a_stream_can_give_up() {
 
 #[tokio::test]
 async fn no_node_is_an_error_of_connect_and_subscribe() {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    drop(listener);
+    let (address, _held) = nobody();
     let error = Client::builder(&address).connect().await.unwrap_err();
     assert!(matches!(&error, Error::Connect { endpoint, .. } if endpoint.contains(&address)));
     let client = Client::builder(&address).build().unwrap();
-    assert!(
-        client
-            .stream("orders")
-            .subscribe::<Order>()
-            .await
-            .unwrap_err()
-            .is_retryable()
-    );
+    let refused = client.stream("orders").subscribe::<Order>().await;
+    assert!(refused.unwrap_err().is_retryable());
 }
 
 #[tokio::test]
 async fn stop_sends_the_acknowledgements_first() {
     const CHANGES: i64 = 2_000;
-    let gateway = Gateway::start().await;
-    for id in 0..CHANGES {
-        gateway.insert(order_row(id, "ann", "x"));
-    }
-    gateway.commit();
-    let mut events = client(&gateway)
-        .stream("orders")
-        .subscribe::<Order>()
-        .await
-        .unwrap();
+    let gateway = gateway_with(0..CHANGES).await;
+    let mut events = orders(&gateway).await;
     let late = events.try_next().await.unwrap().unwrap();
     ids(&mut events, CHANGES as usize - 1).await;
     within(events.stop()).await.unwrap();

@@ -8,10 +8,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::common::{Order, client, ids, order, order_row};
 use pgcapture::{
     Change, Client, Code, Error, Field, OnGap, Operation, RawMessage, Row, Start,
     testkit::{Gateway, row},
+};
+
+use super::common::{
+    Order, client, gateway_with, ids, in_batches, next, order, order_row, orders, subscribed,
 };
 
 #[tokio::test]
@@ -29,14 +32,12 @@ async fn every_kind_of_change_is_typed() {
         .truncate(&["public.items", "public.orders"])
         .commit_at(committed)
         .dump([order_row(7, "eve", "old")]);
-    let mut events = client(&gateway)
+    let stream = client(&gateway)
         .consumer("search")
         .stream("orders")
         .truncates()
-        .commit_time()
-        .subscribe::<Order>()
-        .await
-        .unwrap();
+        .commit_time();
+    let mut events = subscribed(stream).await;
 
     let event = events.try_next().await.unwrap().unwrap();
     assert_eq!((event.schema(), event.table()), ("public", "orders"));
@@ -99,11 +100,7 @@ async fn under_full_identity_only_changed_columns_count_as_changed() {
     gateway
         .update_from(order_row(1, "ann", "x"), order_row(1, "bob", "x"))
         .commit();
-    let mut events = client(&gateway)
-        .stream("orders")
-        .subscribe::<Order>()
-        .await
-        .unwrap();
+    let mut events = orders(&gateway).await;
     let event = events.try_next().await.unwrap().unwrap();
     let Change::Update { old, changed, .. } = event.change() else {
         panic!("{event:?}")
@@ -118,16 +115,8 @@ async fn under_full_identity_only_changed_columns_count_as_changed() {
 
 #[tokio::test]
 async fn a_negative_answer_reaches_the_gateway_and_the_change_comes_again() {
-    let gateway = Gateway::start().await;
-    gateway
-        .insert(order_row(1, "ann", "x"))
-        .insert(order_row(2, "bob", "x"))
-        .commit();
-    let mut events = client(&gateway)
-        .stream("orders")
-        .subscribe::<Order>()
-        .await
-        .unwrap();
+    let gateway = gateway_with([1, 2]).await;
+    let mut events = orders(&gateway).await;
     let first = events.try_next().await.unwrap().unwrap();
     first.nack("index is down").await.unwrap();
     assert_eq!(ids(&mut events, 2).await, [2, 1]);
@@ -142,33 +131,16 @@ async fn a_negative_answer_reaches_the_gateway_and_the_change_comes_again() {
 
 #[tokio::test]
 async fn an_empty_reason_is_no_acknowledgement() {
-    let gateway = Gateway::start().await;
-    gateway.insert(order_row(1, "ann", "x")).commit();
-    let mut events = client(&gateway)
-        .stream("orders")
-        .subscribe::<Order>()
-        .await
-        .unwrap();
-    events
-        .try_next()
-        .await
-        .unwrap()
-        .unwrap()
-        .nack("")
-        .await
-        .unwrap();
+    let gateway = gateway_with([1]).await;
+    let mut events = orders(&gateway).await;
+    next(&mut events).await.nack("").await.unwrap();
     assert_eq!(ids(&mut events, 1).await, [1]);
 }
 
 #[tokio::test]
 async fn a_dropped_change_comes_again_after_the_time_out() {
-    let gateway = Gateway::start().await;
-    gateway.insert(order_row(1, "ann", "x")).commit();
-    let mut events = client(&gateway)
-        .stream("orders")
-        .subscribe::<Order>()
-        .await
-        .unwrap();
+    let gateway = gateway_with([1]).await;
+    let mut events = orders(&gateway).await;
     drop(events.try_next().await.unwrap().unwrap());
     gateway.expire();
     assert_eq!(ids(&mut events, 1).await, [1]);
@@ -271,12 +243,8 @@ async fn changes_of_other_tables_are_acknowledged() {
         .insert(order_row(2, "ann", "x"))
         .insert(row("other.orders").set("id", 3_i64))
         .commit();
-    let mut events = client(&gateway)
-        .stream("orders")
-        .table_regex(".")
-        .subscribe::<Order>()
-        .await
-        .unwrap();
+    let stream = client(&gateway).stream("orders").table_regex(".");
+    let mut events = subscribed(stream).await;
     assert_eq!(ids(&mut events, 1).await, [2]);
     tokio::select! {
         event = events.next() => panic!("nothing else is wanted: {event:?}"),
@@ -286,17 +254,8 @@ async fn changes_of_other_tables_are_acknowledged() {
 
 #[tokio::test]
 async fn batches_are_events_of_their_own_and_ordered_acknowledgements_travel_together() {
-    let gateway = Gateway::start().await;
-    for id in 1..=100 {
-        gateway.insert(order_row(id, "ann", "x"));
-    }
-    gateway.commit();
-    let stream = client(&gateway)
-        .consumer("c")
-        .stream("orders")
-        .batch(50)
-        .ordered();
-    let mut events = stream.subscribe::<Order>().await.unwrap();
+    let gateway = gateway_with(1..=100).await;
+    let mut events = in_batches(&gateway, 50).await;
     assert_eq!(ids(&mut events, 100).await, (1..=100).collect::<Vec<_>>());
     gateway.wait_for_acks(100).await;
     assert_eq!(gateway.answers().len(), 2, "{:?}", gateway.answers());
@@ -305,43 +264,19 @@ async fn batches_are_events_of_their_own_and_ordered_acknowledgements_travel_tog
 
 #[tokio::test]
 async fn a_negative_answer_in_a_batch_is_never_covered_by_a_cumulative_one() {
-    let gateway = Gateway::start().await;
-    for id in 1..=10 {
-        gateway.insert(order_row(id, "ann", "x"));
-    }
-    gateway.commit();
-    let stream = client(&gateway)
-        .consumer("c")
-        .stream("orders")
-        .batch(10)
-        .ordered();
-    let mut events = stream.subscribe::<Order>().await.unwrap();
+    let gateway = gateway_with(1..=10).await;
+    let mut events = in_batches(&gateway, 10).await;
     assert_eq!(ids(&mut events, 3).await, [1, 2, 3]);
-    events
-        .try_next()
-        .await
-        .unwrap()
-        .unwrap()
-        .nack("later")
-        .await
-        .unwrap();
+    next(&mut events).await.nack("later").await.unwrap();
     assert_eq!(ids(&mut events, 7).await, [5, 6, 7, 8, 9, 10, 4]);
     gateway.wait_for_acks(10).await;
 }
 
 #[tokio::test]
 async fn max_in_flight_holds_the_gateway_back() {
-    let gateway = Gateway::start().await;
-    gateway
-        .insert(order_row(1, "a", "x"))
-        .insert(order_row(2, "a", "x"))
-        .commit();
-    let mut events = client(&gateway)
-        .stream("orders")
-        .max_in_flight(1)
-        .subscribe::<Order>()
-        .await
-        .unwrap();
+    let gateway = gateway_with([1, 2]).await;
+    let stream = client(&gateway).stream("orders").max_in_flight(1);
+    let mut events = subscribed(stream).await;
     let first = events.try_next().await.unwrap().unwrap();
     let second = tokio::time::timeout(Duration::from_millis(50), events.next()).await;
     assert!(second.is_err(), "one in flight was asked for");
@@ -357,11 +292,7 @@ async fn a_gap_ends_the_stream_unless_the_callback_goes_on() {
         .commit()
         .gap("slot_lost");
     gateway.insert(order_row(2, "a", "x")).commit();
-    let mut events = client(&gateway)
-        .stream("orders")
-        .subscribe::<Order>()
-        .await
-        .unwrap();
+    let mut events = orders(&gateway).await;
     assert_eq!(ids(&mut events, 1).await, [1]);
     let error = events.try_next().await.unwrap_err();
     assert!(
@@ -388,8 +319,7 @@ async fn a_gap_ends_the_stream_unless_the_callback_goes_on() {
 
 #[tokio::test]
 async fn raw_streams_show_boundaries_and_undecoded_rows() {
-    let gateway = Gateway::start().await;
-    gateway.insert(order_row(1, "ann", "x")).commit();
+    let gateway = gateway_with([1]).await;
     let mut events = client(&gateway)
         .stream("orders")
         .tables(["public.orders"])

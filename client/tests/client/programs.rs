@@ -26,10 +26,10 @@ use tokio::process::Command;
     unreachable_pub,
     reason = "an example is a program of its own"
 )]
-#[path = "../examples/consumer.rs"]
+#[path = "../../examples/consumer.rs"]
 mod consumer;
 
-const PAGE: &str = include_str!("../../docs/consumers.md");
+const PAGE: &str = include_str!("../../../docs/consumers.md");
 
 /// Fetching and building on a busy machine; what is awaited is a fact, this only ends a hang.
 const PATIENCE: Duration = Duration::from_secs(900);

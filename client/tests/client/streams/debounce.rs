@@ -2,20 +2,18 @@
 
 use std::time::Duration;
 
-use crate::common::{Order, client, id_of, order_row, within};
 use pgcapture::{
     Change, Debounced, Field,
     testkit::{Gateway, row},
 };
 
+use super::common::{Order, client, id_of, order_row, subscribed, within};
+
 const INTERVAL: Duration = Duration::from_millis(30);
 
 async fn debounced(gateway: &Gateway) -> Debounced<Order, i64> {
     let stream = client(gateway).consumer("c").stream("orders").truncates();
-    let events = stream
-        .subscribe::<Order>()
-        .await
-        .expect("the mock gateway serves");
+    let events = subscribed(stream).await;
     events.debounce(INTERVAL, |row| row.get("id"))
 }
 

@@ -4,14 +4,14 @@ use std::{
     collections::HashMap,
     convert::Infallible,
     sync::{Arc, Mutex},
-    time::Duration,
 };
 
-use crate::common::{Order, client, id_of, order_row, within};
 use pgcapture::{
     Ack, Error, Event, Row,
     testkit::{Gateway, row},
 };
+
+use super::common::{Order, client, gateway_with, id_of, order_row, within};
 
 #[derive(Debug, Row)]
 #[pgcapture(table = "public.items")]
@@ -124,7 +124,7 @@ async fn a_row_that_does_not_fit_ends_the_run_before_anything_behind_it() {
         .stream("orders")
         .on(|event: Event<Order>| async move { assert!(id_of(&event) < 6, "behind the bad row") })
         .parallel_by_key(4)
-        .run_until(tokio::time::sleep(Duration::from_secs(20)));
+        .run_until(std::future::pending());
     let error = within(run).await.unwrap_err();
     assert!(matches!(error, Error::Decode(_)), "{error}");
     // What was handed out before it is answered.
@@ -133,14 +133,13 @@ async fn a_row_that_does_not_fit_ends_the_run_before_anything_behind_it() {
 
 #[tokio::test]
 async fn a_panicking_handler_ends_the_run_and_its_change_stays_unanswered() {
-    let gateway = Gateway::start().await;
-    gateway.insert(order_row(1, "ann", "x")).commit();
+    let gateway = gateway_with([1]).await;
     let run = client(&gateway)
         .stream("orders")
         .on(|event: Event<Order>| async move {
             assert!(id_of(&event) != 1, "on purpose");
         })
-        .run_until(tokio::time::sleep(Duration::from_secs(20)));
+        .run_until(std::future::pending());
     assert!(matches!(within(run).await, Err(Error::HandlerPanicked)));
     assert_eq!(gateway.acked(), 0);
 }

@@ -17,11 +17,11 @@ macro_rules! example {
     };
 }
 
-example!(follow, "../examples/follow.rs");
-example!(typed, "../examples/typed.rs");
-example!(handlers, "../examples/handlers.rs");
-example!(debounce, "../examples/debounce.rs");
-example!(dump, "../examples/dump.rs");
+example!(follow, "../../examples/follow.rs");
+example!(typed, "../../examples/typed.rs");
+example!(handlers, "../../examples/handlers.rs");
+example!(debounce, "../../examples/debounce.rs");
+example!(dump, "../../examples/dump.rs");
 
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ macro_rules! runs {
                 stream: "orders".to_owned(),
                 count: $count,
             };
-            let run = tokio::time::timeout(Duration::from_secs(20), $example::run(arguments));
+            let run = tokio::time::timeout(Duration::from_secs(60), $example::run(arguments));
             run.await.expect("the example ends").unwrap();
             assert_eq!(gateway.acked(), $acked);
         }

@@ -5,11 +5,12 @@ use std::{
     time::Duration,
 };
 
-use crate::common::{Order, client, id_of, ids, order_row, within};
 use pgcapture::{
     Change, Event, Field, RawMessage,
     testkit::{Gateway, row},
 };
+
+use super::common::{Order, client, id_of, ids, in_batches, order_row, subscribed, within};
 
 /// Two changes, a range of three rows, two changes.
 async fn changes_around_a_range() -> Gateway {
@@ -29,7 +30,7 @@ async fn changes_around_a_range() -> Gateway {
 async fn existing_rows_are_marked_and_their_checkpoints_echoed_untouched() {
     let gateway = changes_around_a_range().await;
     let stream = client(&gateway).stream("orders").dedup(true).commit_time();
-    let mut events = stream.subscribe::<Order>().await.unwrap();
+    let mut events = subscribed(stream).await;
     let mut seen = Vec::new();
     for _ in 0..7 {
         let event = within(events.try_next()).await.unwrap().unwrap();
@@ -73,12 +74,7 @@ async fn raw_streams_show_them_as_updates_that_exist() {
 #[tokio::test]
 async fn in_batches_rows_and_changes_are_acknowledged_together() {
     let gateway = changes_around_a_range().await;
-    let stream = client(&gateway)
-        .consumer("c")
-        .stream("orders")
-        .batch(100)
-        .ordered();
-    let mut events = stream.subscribe::<Order>().await.unwrap();
+    let mut events = in_batches(&gateway, 100).await;
     assert_eq!(ids(&mut events, 7).await, [1, 2, 11, 12, 13, 3, 4]);
     gateway.wait_for_acks(7).await;
     assert_eq!(gateway.finished_ranges(), 1);
@@ -90,12 +86,7 @@ async fn in_batches_rows_and_changes_are_acknowledged_together() {
 #[tokio::test]
 async fn a_row_without_an_answer_keeps_its_range_open_whatever_is_acknowledged_around_it() {
     let gateway = changes_around_a_range().await;
-    let stream = client(&gateway)
-        .consumer("c")
-        .stream("orders")
-        .batch(100)
-        .ordered();
-    let mut events = stream.subscribe::<Order>().await.unwrap();
+    let mut events = in_batches(&gateway, 100).await;
     for _ in 0..7 {
         let event = within(events.try_next()).await.unwrap().unwrap();
         if id_of(&event) != 12 {
@@ -115,7 +106,7 @@ async fn a_negative_answer_brings_the_whole_range_back_and_dedup_hides_none_of_i
     let gateway = Gateway::start().await;
     gateway.dump((1..=3).map(|id| order_row(id, "old", "x")));
     let stream = client(&gateway).consumer("c").stream("orders").dedup(true);
-    let mut events = stream.subscribe::<Order>().await.unwrap();
+    let mut events = subscribed(stream).await;
     assert_eq!(ids(&mut events, 1).await, [1]);
     let second = within(events.try_next()).await.unwrap().unwrap();
     second.nack("index is down").await.unwrap();
@@ -191,7 +182,7 @@ async fn debounced_they_are_written_over_what_waits_and_under_what_follows() {
         .update(row("public.orders").set("id", 1_i64).set("customer", "v3"))
         .commit();
     let stream = client(&gateway).consumer("c").stream("orders");
-    let events = stream.subscribe::<Order>().await.unwrap();
+    let events = subscribed(stream).await;
     let mut events = events.debounce(Duration::from_millis(30), |row| row.get::<i64>("id"));
     let first = within(events.try_next()).await.unwrap().unwrap();
     let Change::Update { new, .. } = first.change() else {
@@ -227,7 +218,7 @@ async fn dedup_shows_again_what_lies_behind_an_existing_row() {
         .update(order_row(1, "v2", "x"))
         .commit();
     let stream = client(&gateway).consumer("c").stream("orders").dedup(true);
-    let mut events = stream.subscribe::<Order>().await.unwrap();
+    let mut events = subscribed(stream).await;
     assert_eq!(ids(&mut events, 3).await, [1, 1, 1]);
     gateway.wait_for_acks(3).await;
     gateway.forget_acks().disconnect();

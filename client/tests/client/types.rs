@@ -265,7 +265,7 @@ fn every_line_of_the_table_holds() {
     seen.times();
     seen.addresses_and_ranges();
     seen.arrays_and_domains();
-    let lines = include_str!("../src/lib.rs").lines();
+    let lines = include_str!("../../src/lib.rs").lines();
     let table = lines.filter_map(|line| line.strip_prefix("//! | ")?.split(" | ").next());
     let table: BTreeSet<_> = table
         .filter(|line| !["PostgreSQL", "---"].contains(line))

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use crate::common::{Order, client, ids, order_row, within};
 use pgcapture::{Client, Code, DumpState, Error, testkit::Gateway};
+
+use super::common::{Order, client, ids, nobody, order_row, within};
 
 async fn gateway_with_rows() -> Gateway {
     let gateway = Gateway::start().await;
@@ -94,7 +95,10 @@ async fn what_cannot_be_is_said_at_once() {
     assert!(matches!(no_table, Error::Config(_)), "{no_table}");
     let no_stream = client.dump("").tables(["t"]).start().await.unwrap_err();
     assert!(matches!(no_stream, Error::Config(_)), "{no_stream}");
-    let nowhere = Client::builder("http://127.0.0.1:1").build().unwrap();
+    let (address, _held) = nobody();
+    let nowhere = Client::builder(format!("http://{address}"))
+        .build()
+        .unwrap();
     let error = nowhere.find_dump("d-1").get().await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
 }
