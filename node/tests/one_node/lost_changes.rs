@@ -189,7 +189,7 @@ async fn a_topic_that_is_deleted_while_running_halts_until_the_gap_is_accepted()
     let world = captured_with(T, &log).await?;
     let World { server, node, .. } = &world;
     let parameters = [("Gaps", true.into())];
-    let mut consumer = node.capture("shop", &parameters).await?;
+    let mut consumer = node.join("shop", &parameters).await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
     assert_eq!(consumer.take_until(1).await?, [1]);
     consumer.close().await?;
