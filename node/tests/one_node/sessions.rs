@@ -33,8 +33,8 @@ const ROWS: i64 = 100;
 const ROW_BYTES: usize = 8_000;
 
 /// What may stay once they are gone: what the log keeps in memory, code that has run, and pages that are partly used.
-/// At work they take 40 MiB and more.
-const LEFT_BYTES_MAX: u64 = 32 << 20;
+/// At work they take 25 to 65 MiB.
+const LEFT_BYTES_MAX: u64 = 16 << 20;
 
 /// A client that hangs is not waited for: a stop took as long as it may take at all.
 const STOP_MAX: Duration = Duration::from_secs(6);
