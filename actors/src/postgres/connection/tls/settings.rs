@@ -4,7 +4,6 @@ use std::{fmt::Display, fs, path::Path, sync::Arc};
 
 use rustls::{
     ClientConfig, SupportedProtocolVersion,
-    client::danger::ServerCertVerifier,
     crypto::{CryptoProvider, ring},
     pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject},
     sign::{CertifiedKey, SingleCertAndKey},
@@ -13,7 +12,7 @@ use rustls::{
 
 use super::{
     identity,
-    verifier::{AnyCertificate, KnownAuthority, Trust},
+    verifier::{Trust, Verifier},
 };
 use crate::postgres::config::{SslMode, TlsOptions, TlsVersion};
 
@@ -28,7 +27,7 @@ pub(super) fn client_config(options: &TlsOptions) -> Result<ClientConfig, String
         .with_protocol_versions(&versions(options))
         .map_err(|error| error.to_string())?
         .dangerous()
-        .with_custom_certificate_verifier(verifier);
+        .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match (&options.certificate, &options.key) {
         (Some(certificate), Some(key)) if !options.hides_certificate => {
             let chain = certificates(certificate)?;
@@ -56,21 +55,18 @@ fn versions(options: &TlsOptions) -> Vec<&'static SupportedProtocolVersion> {
     }
 }
 
-fn verifier(
-    options: &TlsOptions,
-    provider: &Arc<CryptoProvider>,
-) -> Result<Arc<dyn ServerCertVerifier>, String> {
+fn verifier(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Verifier, String> {
     let checks_name = options.mode == SslMode::VerifyFull;
     let checks_authority = checks_name || options.mode == SslMode::VerifyCa;
     if !checks_authority && options.root_cert.is_none() {
-        return Ok(Arc::new(AnyCertificate::new(provider)));
+        return Ok(Verifier::of_any_certificate(provider));
     }
     let trust = Trust {
         roots: roots(options)?,
         revoked: revoked(options)?,
         checks_name,
     };
-    Ok(Arc::new(KnownAuthority::new(trust, provider)?))
+    Verifier::trusting(trust, provider)
 }
 
 fn roots(options: &TlsOptions) -> Result<Vec<CertificateDer<'static>>, String> {

@@ -1,8 +1,8 @@
 //! Who is trusted, as libpq has it and rustls does not offer by itself.
 //!
-//! [`AnyCertificate`] is for `prefer` and `require`, which encrypt and check nothing; [`KnownAuthority`]
-//! is for `verify-ca`, which checks the authority, and `verify-full`, which checks the name too. Signatures
-//! of the handshake are always checked.
+//! A [`Verifier`] without an authority is for `prefer` and `require`, which encrypt and check nothing; one with a
+//! [`KnownAuthority`] is for `verify-ca`, which checks the authority, and `verify-full`, which checks the name too.
+//! Signatures of the handshake are always checked.
 
 use std::sync::Arc;
 
@@ -26,47 +26,93 @@ use super::{
     chain::{self, Chain},
 };
 
-/// Takes every certificate.
+/// Judges the server's certificate, and the signatures of the handshake.
 #[derive(Debug)]
-pub(super) struct AnyCertificate {
+pub(super) struct Verifier {
+    /// Without one, every certificate is taken.
+    authority: Option<KnownAuthority>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl AnyCertificate {
-    pub(super) fn new(provider: &CryptoProvider) -> Self {
-        let algorithms = provider.signature_verification_algorithms;
-        Self { algorithms }
+impl Verifier {
+    /// Takes every certificate.
+    pub(super) fn of_any_certificate(provider: &CryptoProvider) -> Self {
+        Self {
+            authority: None,
+            algorithms: provider.signature_verification_algorithms,
+        }
+    }
+
+    /// Takes a certificate of a known authority.
+    pub(super) fn trusting(trust: Trust, provider: &Arc<CryptoProvider>) -> Result<Self, String> {
+        Ok(Self {
+            authority: Some(KnownAuthority::new(trust, provider)?),
+            algorithms: provider.signature_verification_algorithms,
+        })
     }
 }
 
-impl ServerCertVerifier for AnyCertificate {
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
+        match &self.authority {
+            Some(known) => known.check(end_entity, intermediates, server_name, ocsp_response, now),
+            None => Ok(ServerCertVerified::assertion()),
+        }
     }
 
+    /// webpki does not read certificates of the first version, so their signature is checked with the bare key.
     fn verify_tls12_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        check_tls12(message, certificate, signature, &self.algorithms)
+        let read = Certificate::read(certificate);
+        let Some(plain) = read.filter(Certificate::is_version1) else {
+            return verify_tls12_signature(message, certificate, signature, &self.algorithms);
+        };
+        let key = plain.key();
+        let of_scheme = |(scheme, _): &&(SignatureScheme, _)| *scheme == signature.scheme;
+        let known = self.algorithms.mapping.iter().find(of_scheme);
+        let is_good = known.is_some_and(|(_, known)| {
+            known.iter().any(|known| {
+                verifies(key.as_ref(), known.public_key_alg_id(), |key| {
+                    let signature = signature.signature();
+                    known.verify_signature(key, message, signature).is_ok()
+                })
+            })
+        });
+        if is_good {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
+        }
     }
 
+    /// As for TLS 1.2.
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        check_tls13(message, certificate, signature, &self.algorithms)
+        let read = Certificate::read(certificate);
+        match read.filter(Certificate::is_version1) {
+            Some(plain) => verify_tls13_signature_with_raw_key(
+                message,
+                &plain.key(),
+                signature,
+                &self.algorithms,
+            ),
+            None => verify_tls13_signature(message, certificate, signature, &self.algorithms),
+        }
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -84,14 +130,14 @@ pub(super) struct Trust {
 
 /// Takes a certificate of a known authority.
 #[derive(Debug)]
-pub(super) struct KnownAuthority {
+struct KnownAuthority {
     trust: Trust,
     webpki: Arc<WebPkiServerVerifier>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl KnownAuthority {
-    pub(super) fn new(trust: Trust, provider: &Arc<CryptoProvider>) -> Result<Self, String> {
+    fn new(trust: Trust, provider: &Arc<CryptoProvider>) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trust.roots.iter().cloned());
         let builder =
@@ -123,10 +169,8 @@ impl KnownAuthority {
         };
         chain.check(server)
     }
-}
 
-impl ServerCertVerifier for KnownAuthority {
-    fn verify_server_cert(
+    fn check(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -157,78 +201,10 @@ impl ServerCertVerifier for KnownAuthority {
             Err(CertificateError::NotValidForName.into())
         }
     }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        check_tls12(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        check_tls13(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
 }
 
 /// Tells whether a certificate lists the name of the server.
 fn is_named(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
     let certificate = ParsedCertificate::try_from(certificate);
     certificate.is_ok_and(|certificate| verify_server_name(&certificate, name).is_ok())
-}
-
-/// Checks a signature of the handshake. webpki does not read certificates of the first version, so theirs is
-/// checked with the bare key.
-fn check_tls12(
-    message: &[u8],
-    certificate: &CertificateDer<'_>,
-    signature: &DigitallySignedStruct,
-    algorithms: &WebPkiSupportedAlgorithms,
-) -> Result<HandshakeSignatureValid, Error> {
-    let read = Certificate::read(certificate);
-    let Some(plain) = read.filter(Certificate::is_version1) else {
-        return verify_tls12_signature(message, certificate, signature, algorithms);
-    };
-    let key = plain.key();
-    let of_scheme = |(scheme, _): &&(SignatureScheme, _)| *scheme == signature.scheme;
-    let known = algorithms.mapping.iter().find(of_scheme);
-    let is_good = known.is_some_and(|(_, known)| {
-        known.iter().any(|known| {
-            verifies(key.as_ref(), known.public_key_alg_id(), |key| {
-                let signature = signature.signature();
-                known.verify_signature(key, message, signature).is_ok()
-            })
-        })
-    });
-    if is_good {
-        Ok(HandshakeSignatureValid::assertion())
-    } else {
-        Err(CertificateError::BadSignature.into())
-    }
-}
-
-/// As [`check_tls12`].
-fn check_tls13(
-    message: &[u8],
-    certificate: &CertificateDer<'_>,
-    signature: &DigitallySignedStruct,
-    algorithms: &WebPkiSupportedAlgorithms,
-) -> Result<HandshakeSignatureValid, Error> {
-    let read = Certificate::read(certificate);
-    match read.filter(Certificate::is_version1) {
-        Some(plain) => {
-            verify_tls13_signature_with_raw_key(message, &plain.key(), signature, algorithms)
-        }
-        None => verify_tls13_signature(message, certificate, signature, algorithms),
-    }
 }
