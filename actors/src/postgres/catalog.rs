@@ -23,9 +23,8 @@ pub use self::{
     preflight::{PreflightRequest, preflight},
     server::{Role, ServerInfo, can_decode, role, server_info, try_replication},
     slots::{
-        NOTES_FROM, SlotHolder, SlotState, WalStatus, create_slot, drop_slot,
-        log_running_transactions, slot, slot_holder, slot_holders, slot_in_use_error, slots,
-        terminate_holder, terminate_walsender,
+        NOTES_FROM, SlotHolder, SlotState, create_slot, drop_slot, log_running_transactions, slot,
+        slot_holder, slot_holders, slot_in_use_error, slots, terminate_holder, terminate_walsender,
     },
     standbys::{Standbys, safe_on_standbys, standbys, wake_standbys},
     tables::{filtered_tables, keys_of_whole_rows, publication, published_tables, tables_mark},

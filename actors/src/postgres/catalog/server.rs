@@ -37,10 +37,6 @@ pub struct ServerInfo {
     pub walsender_count_max: u32,
     /// Walsenders at work.
     pub walsender_count: u32,
-    /// `wal_sender_timeout` in milliseconds; 0 means never.
-    pub wal_sender_timeout_ms: u64,
-    /// Whether `synchronized failover slots` are known (17 and newer).
-    pub has_failover_slots: bool,
 }
 
 /// Asks the server about itself.
@@ -57,8 +53,7 @@ pub async fn server_info(connection: &mut Connection) -> Result<ServerInfo, PgEr
                current_setting('max_replication_slots'), \
                (SELECT count(*) FROM pg_replication_slots), \
                current_setting('max_wal_senders'), \
-               (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'walsender'), \
-               (SELECT setting FROM pg_settings WHERE name = 'wal_sender_timeout') \
+               (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'walsender') \
                FROM pg_control_system() s, pg_control_checkpoint() c";
     let row = only(connection.query(sql).await?)?;
     Ok(ServerInfo {
@@ -72,8 +67,6 @@ pub async fn server_info(connection: &mut Connection) -> Result<ServerInfo, PgEr
         slot_count: parsed(&row, 6).unwrap_or_default(),
         walsender_count_max: parsed(&row, 7).unwrap_or_default(),
         walsender_count: parsed(&row, 8).unwrap_or_default(),
-        wal_sender_timeout_ms: parsed(&row, 9).unwrap_or_default(),
-        has_failover_slots: version >= 170_000,
     })
 }
 

@@ -17,33 +17,6 @@ const RELEASE_MAX: Duration = Duration::from_secs(5);
 /// one operator's order may.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// What PostgreSQL keeps for a slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WalStatus {
-    /// Within `max_wal_size`.
-    Reserved,
-    /// Beyond it, kept for the slot.
-    Extended,
-    /// May be removed at the next checkpoint.
-    Unreserved,
-    /// Removed: the slot is of no use.
-    Lost,
-    /// A word that is not known here.
-    Unknown,
-}
-
-impl WalStatus {
-    fn from_word(word: Option<&str>) -> Self {
-        match word {
-            Some("reserved") => Self::Reserved,
-            Some("extended") => Self::Extended,
-            Some("unreserved") => Self::Unreserved,
-            Some("lost") => Self::Lost,
-            _ => Self::Unknown,
-        }
-    }
-}
-
 /// One slot as the server shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotState {
@@ -53,38 +26,32 @@ pub struct SlotState {
     pub plugin: Option<String>,
     /// Database; `None` for a physical slot.
     pub database: Option<String>,
-    /// Ends with its session.
-    pub temporary: bool,
     /// The process that reads it.
     pub active_pid: Option<i32>,
     /// WAL is kept from here.
     pub restart_lsn: Option<Lsn>,
     /// Everything before was confirmed.
     pub confirmed_flush_lsn: Option<Lsn>,
-    /// What is kept.
-    pub wal_status: WalStatus,
     /// Bytes of WAL until the slot may be lost; `None` when there is no limit.
     pub safe_wal_size: Option<i64>,
     /// Why it was invalidated (17 and newer; before: `wal_removed` when lost).
     pub invalidation_reason: Option<String>,
-    /// Is carried to standbys (17 and newer).
-    pub failover: bool,
     /// WAL that is kept for it, in bytes.
     pub retained_bytes: u64,
 }
 
 pub(super) fn query(version: u32, condition: &str) -> String {
     let newer = if version >= 170_000 {
-        "invalidation_reason, failover"
+        "invalidation_reason"
     } else if version >= 160_000 {
-        "CASE WHEN conflicting THEN 'conflicting' END, false"
+        "CASE WHEN conflicting THEN 'conflicting' END"
     } else {
-        "NULL, false"
+        "NULL"
     };
     let end = "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
                ELSE pg_current_wal_lsn() END";
     format!(
-        "SELECT slot_name, plugin, database, temporary, active_pid, restart_lsn, \
+        "SELECT slot_name, plugin, database, active_pid, restart_lsn, \
          confirmed_flush_lsn, wal_status, safe_wal_size, \
          greatest(0, ({end}) - restart_lsn)::int8, {newer} \
          FROM pg_replication_slots WHERE {condition} ORDER BY slot_name"
@@ -92,22 +59,18 @@ pub(super) fn query(version: u32, condition: &str) -> String {
 }
 
 pub(super) fn state(row: &Row) -> SlotState {
-    let wal_status = WalStatus::from_word(text(row, 7));
-    let reason = text(row, 10).map(str::to_owned);
+    let is_lost = text(row, 6) == Some("lost");
+    let reason = text(row, 9).map(str::to_owned);
     SlotState {
         name: owned(row, 0),
         plugin: text(row, 1).map(str::to_owned),
         database: text(row, 2).map(str::to_owned),
-        temporary: flag(row, 3),
-        active_pid: parsed(row, 4),
-        restart_lsn: parsed(row, 5),
-        confirmed_flush_lsn: parsed(row, 6),
-        wal_status,
-        safe_wal_size: parsed(row, 8),
-        invalidation_reason: reason
-            .or_else(|| (wal_status == WalStatus::Lost).then(|| "wal_removed".to_owned())),
-        failover: flag(row, 11),
-        retained_bytes: parsed(row, 9).unwrap_or_default(),
+        active_pid: parsed(row, 3),
+        restart_lsn: parsed(row, 4),
+        confirmed_flush_lsn: parsed(row, 5),
+        safe_wal_size: parsed(row, 7),
+        invalidation_reason: reason.or_else(|| is_lost.then(|| "wal_removed".to_owned())),
+        retained_bytes: parsed(row, 8).unwrap_or_default(),
     }
 }
 
