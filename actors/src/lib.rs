@@ -8,6 +8,8 @@ pub mod supervise;
 
 pub mod clock;
 
+mod causes;
+
 pub mod postgres;
 
 pub mod agent;

@@ -366,28 +366,11 @@ async fn write(
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_engine::{checkpoint::Epoch, fence::ClusterId};
-
     use super::*;
-    use crate::agent::{AgentLimits, Durability, Lease};
 
     #[test]
     fn an_error_of_reading_that_means_lost_changes_is_one() {
-        let spec = AgentSpec {
-            source: "shop".to_owned(),
-            node: "n1".to_owned(),
-            epoch: Epoch(1),
-            slot: "s".to_owned(),
-            publication: "p".to_owned(),
-            is_binary: true,
-            accepts_gap: false,
-            cluster: ClusterId::default(),
-            durability: Durability::Log,
-            floor: tokio::sync::watch::channel(None).1,
-            lease: Lease::permanent(),
-            wal_guard: None,
-            limits: AgentLimits::default(),
-        };
+        let spec = AgentSpec::example();
         let reason = |explanation, text: &str| {
             let error = PgError::check(explanation, text.to_owned());
             Lost::of(&spec, &error).map(|lost| lost.reason.into_owned())

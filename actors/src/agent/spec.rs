@@ -47,6 +47,28 @@ pub struct AgentSpec {
     pub limits: AgentLimits,
 }
 
+#[cfg(test)]
+impl AgentSpec {
+    /// A source with the slot `s` and the publication `p`, on a node that is alone.
+    pub(crate) fn example() -> Self {
+        Self {
+            source: "test".to_owned(),
+            node: "n1".to_owned(),
+            epoch: Epoch(1),
+            slot: "s".to_owned(),
+            publication: "p".to_owned(),
+            is_binary: true,
+            accepts_gap: false,
+            cluster: ClusterId::default(),
+            durability: Durability::Log,
+            floor: watch::channel(None).1,
+            lease: Lease::permanent(),
+            wal_guard: None,
+            limits: AgentLimits::default(),
+        }
+    }
+}
+
 /// The limits of one agent.
 #[derive(Clone, Debug)]
 pub struct AgentLimits {

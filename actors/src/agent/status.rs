@@ -8,7 +8,7 @@ use pgcapture_engine::{
     wal_guard::WalOutlook,
 };
 
-use crate::postgres::ddl::DdlRecorder;
+use crate::{causes::with_causes, postgres::ddl::DdlRecorder};
 
 /// What an agent is doing, for `source show`, `slot ls`, metrics and readiness.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -110,16 +110,9 @@ pub struct Trouble {
 impl Trouble {
     /// Says an error with its causes.
     pub(crate) fn of(error: &dyn Error, explanation: &Explanation) -> Self {
-        let mut text = error.to_string();
-        let mut cause = error.source();
-        while let Some(error) = cause {
-            text.push_str(": ");
-            text.push_str(&error.to_string());
-            cause = error.source();
-        }
         Self {
             code: explanation.code,
-            text,
+            text: with_causes(error),
             next: explanation.next.to_owned(),
         }
     }

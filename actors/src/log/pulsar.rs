@@ -76,9 +76,8 @@ impl PulsarLog {
     /// [`LogError::Pulsar`], which says what to mend.
     pub async fn open(options: PulsarLogOptions) -> Result<Arc<Self>, LogError> {
         let service = Service {
-            topic: options.topic.clone(),
-            access: Arc::clone(&options.access),
             makes_topic: true,
+            ..Service::new(&options)
         };
         let shared = Arc::new(Shared::new(service, options));
         shared.look().await?;

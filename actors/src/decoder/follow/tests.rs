@@ -24,7 +24,7 @@ use super::{
     *,
 };
 use crate::{
-    agent::{AgentLimits, AgentSpec, AgentStatus, Durability, Lease},
+    agent::{AgentSpec, AgentStatus, Lease},
     decoder::{asked::Asked, meter::DecodeMeter, slot_reader::Probe},
     log::{
         ChangeLog as _, LogReader, Start,
@@ -105,7 +105,7 @@ impl World {
             name: Arc::new(AgentName::new("n1", Epoch(1), ClusterId::default())),
             walsender: None,
             probe: Probe::default(),
-            spec: Arc::new(spec()),
+            spec: Arc::new(AgentSpec::example()),
             form: AskedForm {
                 is_binary: true,
                 is_converted: true,
@@ -168,24 +168,6 @@ impl World {
     async fn drained(mut self) {
         self.drain.cancel();
         self.follower.join().await.unwrap().unwrap();
-    }
-}
-
-fn spec() -> AgentSpec {
-    AgentSpec {
-        source: "test".to_owned(),
-        node: "n1".to_owned(),
-        epoch: Epoch(1),
-        slot: "s".to_owned(),
-        publication: "p".to_owned(),
-        is_binary: true,
-        accepts_gap: false,
-        cluster: ClusterId::default(),
-        durability: Durability::Log,
-        floor: tokio::sync::watch::channel(None).1,
-        lease: Lease::permanent(),
-        wal_guard: None,
-        limits: AgentLimits::default(),
     }
 }
 

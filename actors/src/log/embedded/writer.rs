@@ -34,7 +34,10 @@ use super::{
     segments::{Active, Segments},
     shared::Shared,
 };
-use crate::log::{LogError, LogHealth, Tail};
+use crate::{
+    causes::with_causes,
+    log::{LogError, LogHealth, Tail},
+};
 
 /// After this much rest the writer notes in the segment that the last group is durable: long
 /// enough not to happen between the groups of a busy log, where the next group attests it.
@@ -362,12 +365,5 @@ impl Drop for Writer {
 
 /// Writes code, title and the whole chain of causes.
 fn reason(code: &codes::Explanation, error: &LogError) -> String {
-    let mut reason = format!("{}: {}: {error}", code.code, code.title);
-    let mut source = std::error::Error::source(error);
-    while let Some(cause) = source {
-        reason.push_str(": ");
-        reason.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    reason
+    format!("{}: {}: {}", code.code, code.title, with_causes(error))
 }

@@ -1,7 +1,5 @@
 //! Looks whether a topic can be the log of a source; makes and changes nothing.
 
-use std::sync::Arc;
-
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     topic_policy::TopicPolicy,
@@ -32,7 +30,7 @@ pub struct TopicLook {
 ///
 /// What stands against it, with what to do: no broker, a wrong login, partitions, something else in the topic.
 pub async fn look(options: &PulsarLogOptions) -> Result<TopicLook, PulsarError> {
-    let service = service(options);
+    let service = Service::new(options);
     // What is missing beside the topic, its namespace for one, has the same word later.
     drop(service.connect().await?);
     let (exists, tail) = match read_end(&service, &options.owner).await {
@@ -58,13 +56,5 @@ pub async fn look(options: &PulsarLogOptions) -> Result<TopicLook, PulsarError> 
 ///
 /// Why not: another producer, no permission, a quota that is used up.
 pub async fn may_write(options: &PulsarLogOptions) -> Result<(), PulsarError> {
-    try_out(&service(options), &options.owner).await
-}
-
-fn service(options: &PulsarLogOptions) -> Service {
-    Service {
-        topic: options.topic.clone(),
-        access: Arc::clone(&options.access),
-        makes_topic: false,
-    }
+    try_out(&Service::new(options), &options.owner).await
 }

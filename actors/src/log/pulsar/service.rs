@@ -12,6 +12,7 @@ use super::{
     access::AccessSource,
     error::PulsarError,
     link::{Broker, Link},
+    options::PulsarLogOptions,
 };
 
 /// Brokers send one on to the next while a topic moves, but not for ever.
@@ -27,6 +28,15 @@ pub(super) struct Service {
 }
 
 impl Service {
+    /// Returns the way to the topic of a log, which makes no topic.
+    pub(super) fn new(options: &PulsarLogOptions) -> Self {
+        Self {
+            topic: options.topic.clone(),
+            access: Arc::clone(&options.access),
+            makes_topic: false,
+        }
+    }
+
     /// Connects to the broker that serves the topic now.
     pub(super) async fn connect(&self) -> Result<Link, PulsarError> {
         let mut failed = None;

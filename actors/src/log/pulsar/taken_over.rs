@@ -10,7 +10,7 @@
 //! - A subscription that somebody reads is not touched.
 //! - What was not seen to be done counts as open: it comes again rather than never.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use pgcapture_engine::{
     checkpoint::Checkpoint,
@@ -44,7 +44,7 @@ pub async fn taken_over(
     options: &PulsarLogOptions,
     name: &str,
 ) -> Result<Option<Position>, PulsarError> {
-    let service = service(options);
+    let service = Service::new(options);
     match Cursor::is_subscription(&service, name).await {
         Ok(true) => {}
         Ok(false) => return Ok(None),
@@ -83,20 +83,12 @@ pub async fn remove_subscription(
     options: &PulsarLogOptions,
     name: &str,
 ) -> Result<(), PulsarError> {
-    let service = service(options);
+    let service = Service::new(options);
     match Cursor::is_subscription(&service, name).await {
         Ok(true) => Subscriptions::connect(&service).await?.remove(name).await,
         Ok(false) => Ok(()),
         Err(error) if error.is_missing() => Ok(()),
         Err(error) => Err(error),
-    }
-}
-
-fn service(options: &PulsarLogOptions) -> Service {
-    Service {
-        topic: options.topic.clone(),
-        access: Arc::clone(&options.access),
-        makes_topic: false,
     }
 }
 

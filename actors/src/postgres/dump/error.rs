@@ -9,6 +9,7 @@ use pgcapture_engine::{
 };
 
 use crate::{
+    causes::with_causes,
     dump::{DumpError, RangeRemedy},
     postgres::PgError,
 };
@@ -320,14 +321,7 @@ impl ReadError {
     /// Returns the whole chain of causes in one line.
     #[must_use]
     pub fn what(&self) -> String {
-        let mut text = self.to_string();
-        let mut cause = std::error::Error::source(self);
-        while let Some(error) = cause {
-            text.push_str(": ");
-            text.push_str(&error.to_string());
-            cause = error.source();
-        }
-        text
+        with_causes(self)
     }
 }
 
