@@ -11,8 +11,6 @@ mod tables;
 
 mod session;
 
-mod conflicts;
-
 mod stale;
 
 pub use self::{

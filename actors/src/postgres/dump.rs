@@ -1,6 +1,6 @@
 //! Existing rows, read from a replica by ranges of heap pages. All SQL of dumps stands here.
 //!
-//! The modules stand in the order of use: `options` says what and where, `check` looks whether a
+//! The modules stand in the order of use: `options` says what and where, `replica` looks whether a
 //! replica can be used and how it is, `plan` lists the tables, `range` reads one range in one
 //! snapshot whose position is known (`position` for a standby, `slot_snapshot` for the source,
 //! `logical_snapshot` for a replica to which the log is `applied`) and whose columns are those of the stream (`facts`).
@@ -22,7 +22,6 @@
 //! again; [`ReadError::is_about_replica`] tells whether another replica may do better.
 
 mod applied;
-mod check;
 mod error;
 mod facts;
 mod logical_snapshot;

@@ -1,7 +1,6 @@
 //! What an upgrade does in a database: look at it, fence it, make it a source, open it.
 
 mod database;
-mod fence;
 mod inventory;
 mod pgbouncer;
 

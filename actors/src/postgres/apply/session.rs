@@ -12,7 +12,7 @@ use std::{convert::Infallible, mem, pin::pin};
 
 use fallible_iterator::FallibleIterator as _;
 use pgcapture_engine::{
-    apply::{ddl::Context, planner::Statements, table::Table},
+    apply::{conflict::Conflict, ddl::Context, planner::Statements, table::Table},
     codes::apply as codes,
     lsn::Lsn,
 };
@@ -66,6 +66,13 @@ const EQUALITIES: &str = "SELECT set_config('search_path', concat_ws(', ', 'pg_c
 /// What statements that change the schema have done to rows.
 const ROWS_MADE: &str = "SELECT schemaname, relname, n_tup_ins + n_tup_upd + n_tup_del, relid \
      FROM pg_catalog.pg_stat_xact_user_tables WHERE n_tup_ins + n_tup_upd + n_tup_del > 0";
+
+/// Records of conflicts that stay; the oldest go first.
+const CONFLICTS_KEPT_MAX: u32 = 100_000;
+
+const CONFLICTS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.conflicts (\
+     id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, at timestamptz NOT NULL DEFAULT now(), \
+     source text, commit pg_lsn, seq bigint, action text, table_name text, key text, code text, message text)";
 
 /// The database that is applied to.
 #[derive(Debug)]
@@ -494,4 +501,42 @@ fn context_sql(context: &Context) -> String {
         quote_literal(&context.search_path),
         role.unwrap_or_default()
     )
+}
+
+/// The record of changes that did not fit: `pgcapture.conflicts`, written in the transaction that goes on without them.
+impl Session {
+    /// Makes the table where it is not. The session must be settled.
+    ///
+    /// # Errors
+    ///
+    /// What the server refuses.
+    pub async fn prepare_conflicts(&mut self) -> Result<(), PgError> {
+        self.wire.query(CONFLICTS).await.map(drop)
+    }
+
+    /// Puts the record of a conflict of the log `id`.
+    pub fn record(&mut self, id: &str, conflict: &Conflict) {
+        let Conflict {
+            at,
+            action,
+            table,
+            key,
+            ..
+        } = conflict;
+        let message = conflict.to_string();
+        let texts: [&str; 6] = [
+            id,
+            action,
+            table,
+            key,
+            conflict.explanation().code,
+            &message,
+        ];
+        self.run(&format!(
+            "WITH new AS (INSERT INTO pgcapture.conflicts (commit, seq, source, action, table_name, key, code, message) \
+             VALUES ('{}', {}, {}) RETURNING id) \
+             DELETE FROM pgcapture.conflicts WHERE id <= (SELECT id - {CONFLICTS_KEPT_MAX} FROM new)",
+            at.lsn, at.seq, texts.map(quote_literal).join(", ")
+        ));
+    }
 }

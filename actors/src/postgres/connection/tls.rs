@@ -7,7 +7,6 @@
 
 mod certificate;
 mod chain;
-mod identity;
 mod settings;
 mod verifier;
 

@@ -17,7 +17,7 @@ use super::{
     DumpTable, PlanPosition, ReadError, Replica, ReplicaKind, ReplicaOptions, Sharing, TablePlan,
     TableProblem,
     applied::{applied_position, behind, hash_sql, unfit},
-    check,
+    replica::connect,
     session::{IDENTITY, check_history, identity, unreachable},
 };
 use crate::postgres::{
@@ -107,7 +107,7 @@ struct Catalog<'a> {
 
 impl<'a> Catalog<'a> {
     async fn open(options: &'a ReplicaOptions) -> Result<Self, ReadError> {
-        let connection = check::connect(options).await?;
+        let connection = connect(options).await?;
         let version = connection.server_version();
         let mut catalog = Self {
             connection,

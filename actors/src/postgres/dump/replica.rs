@@ -1,11 +1,11 @@
-//! One replica: its options, its sessions, and what was seen of it.
+//! One replica: its options, its sessions, whether it can be used, and how it is doing.
 
 use std::{
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use pgcapture_engine::{
@@ -13,8 +13,39 @@ use pgcapture_engine::{
     dump::ReplayStand,
 };
 
-use super::{ReplicaHealth, ReplicaOptions, session::Pool};
-use crate::postgres::{Connection, PgError};
+use super::{
+    ReadError, ReplicaHealth, ReplicaKind, ReplicaOptions, ReplicaStatus,
+    applied::applied_position,
+    session::{IDENTITY, Pool, identity, unreachable},
+};
+use crate::postgres::{
+    Connection, PgError, Replication,
+    catalog::{Row, flag, parsed},
+};
+
+/// Asks how the server is; what the role may not see of others is NULL.
+const HEALTH: &str = "WITH others AS (SELECT * FROM pg_stat_activity \
+       WHERE pid <> pg_backend_pid() AND backend_type = 'client backend' \
+       AND application_name NOT LIKE 'pgcapture/%'), \
+     place AS (SELECT pg_is_in_recovery() AS standby, \
+       CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
+       ELSE pg_current_wal_flush_lsn() END AS replayed, \
+       CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn() END AS received) \
+     SELECT replayed, received, \
+       CASE WHEN NOT standby OR received <= replayed THEN 0 \
+       ELSE extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp()) END, \
+       CASE WHEN standby THEN pg_is_wal_replay_paused() ELSE false END, \
+       (SELECT count(*) FROM others WHERE state = 'active'), \
+       (SELECT count(*) FROM others WHERE wait_event_type = 'Lock'), \
+       (SELECT extract(epoch FROM max(clock_timestamp() - query_start)) FROM others \
+         WHERE state = 'active'), \
+       standby, \
+       (SELECT setting FROM pg_settings WHERE name = 'max_standby_streaming_delay') FROM place";
+
+/// Ends the sessions of ranges that wait for their reader. Of another role's sessions their wait is not shown.
+const END_BLOCKED: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+     WHERE application_name LIKE 'pgcapture/dump/%' AND usename = current_user \
+     AND wait_event = 'ClientWrite'";
 
 /// A PostgreSQL that rows are read from. Cheap to clone; clones share the sessions. Connects when
 /// it is needed, not before.
@@ -84,7 +115,7 @@ impl Replica {
     }
 
     /// Tells whether replay has waited for longer than the server's own limit.
-    pub(super) fn is_replay_overdue(&self, health: &ReplicaHealth) -> bool {
+    fn is_replay_overdue(&self, health: &ReplicaHealth) -> bool {
         // A panic under the lock leaves what was seen last: go on.
         let mut stand = self
             .shared
@@ -105,7 +136,132 @@ impl Replica {
         &self.shared.pool
     }
 
-    pub(super) fn control(&self) -> &tokio::sync::Mutex<Option<Connection>> {
-        &self.shared.control
+    /// Checks that the replica can be reached and is what its options say.
+    ///
+    /// # Errors
+    ///
+    /// [`ReadError`], one of those that are about the replica.
+    pub async fn check(&self) -> Result<ReplicaStatus, ReadError> {
+        self.ask_control(async |connection, options| {
+            let version = connection.server_version();
+            let rows = asked(connection, options, IDENTITY).await?;
+            identity(rows.first(), version, options)?;
+            let timeline = "SELECT timeline_id FROM pg_control_checkpoint()";
+            let timeline = asked(connection, options, timeline).await?;
+            Ok(ReplicaStatus {
+                version,
+                system_identifier: options.system_identifier,
+                timeline: timeline
+                    .first()
+                    .and_then(|row| parsed(row, 0))
+                    .unwrap_or_default(),
+                health: health(connection, options).await?,
+            })
+        })
+        .await
     }
+
+    /// Asks how the replica is doing, over a connection of its own that is kept. A range that nobody takes
+    /// rows of, and that replay waits for, is ended: the server itself does not (see
+    /// [`pgcapture_engine::dump::ReplayStand`]).
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::check`]; a standby that was promoted is found here too.
+    pub async fn health(&self) -> Result<ReplicaHealth, ReadError> {
+        self.ask_control(async |connection, options| {
+            let health = health(connection, options).await?;
+            if self.is_replay_overdue(&health) {
+                let ended = asked(connection, options, END_BLOCKED).await?.len();
+                if ended > 0 {
+                    let replica = options.config.redacted();
+                    tracing::warn!(
+                        replica,
+                        ended,
+                        "replay waited for ranges that nobody took rows of"
+                    );
+                }
+            }
+            Ok(health)
+        })
+        .await
+    }
+
+    /// Runs queries over the control connection, which is closed after an error.
+    async fn ask_control<T>(
+        &self,
+        ask: impl AsyncFnOnce(&mut Connection, &ReplicaOptions) -> Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
+        let options = self.options();
+        let mut control = self.shared.control.lock().await;
+        // Taken out, so that a dropped call leaves no half-read answer behind.
+        let mut connection = match control.take() {
+            Some(connection) => connection,
+            None => connect(options).await?,
+        };
+        let answer = ask(&mut connection, options).await?;
+        *control = Some(connection);
+        Ok(answer)
+    }
+}
+
+/// Connects for questions.
+pub(super) async fn connect(options: &ReplicaOptions) -> Result<Connection, ReadError> {
+    let config = options.config.clone();
+    let config = config.with_application_name("pgcapture/dump");
+    let connected = Connection::connect(&config, Replication::Off).await;
+    let mut connection = connected.map_err(|source| unreachable(options, source))?;
+    // To compile the questions about a publication took a server 0.4 s, to answer them a few milliseconds.
+    asked(&mut connection, options, "SET jit = off").await?;
+    Ok(connection)
+}
+
+async fn asked(
+    connection: &mut Connection,
+    options: &ReplicaOptions,
+    sql: &str,
+) -> Result<Vec<Row>, ReadError> {
+    let rows = connection.query(sql).await;
+    rows.map_err(|source| unreachable(options, source))
+}
+
+async fn health(
+    connection: &mut Connection,
+    options: &ReplicaOptions,
+) -> Result<ReplicaHealth, ReadError> {
+    let rows = asked(connection, options, HEALTH).await?;
+    let nothing = || PgError::Protocol("an answer without row".to_owned());
+    let row = rows
+        .first()
+        .ok_or_else(|| unreachable(options, nothing()))?;
+    let target = options.config.redacted();
+    match (options.kind, flag(row, 7)) {
+        (ReplicaKind::Standby, false) => return Err(ReadError::NotAStandby { target }),
+        (ReplicaKind::Source, true) => return Err(ReadError::NotTheSource { target }),
+        _ => {}
+    }
+    let mut apply_delay = None;
+    if let Some(applied) = &options.applied {
+        let failed = |source| unreachable(options, source);
+        let position = applied_position(connection, &applied.ids)
+            .await
+            .map_err(failed)?;
+        apply_delay = Some(applied.lag(position).await.map_err(failed)?);
+    }
+    let seconds = |column| {
+        let seconds: Option<f64> = parsed(row, column);
+        // Clocks may differ: a negative delay is none.
+        seconds.map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default())
+    };
+    Ok(ReplicaHealth {
+        replayed: parsed(row, 0).unwrap_or_default(),
+        received: parsed(row, 1),
+        replay_delay: apply_delay.or(seconds(2)),
+        is_replay_paused: flag(row, 3),
+        active_count: parsed(row, 4).unwrap_or_default(),
+        waiting_count: parsed(row, 5).unwrap_or_default(),
+        longest_statement: seconds(6),
+        conflict_wait: parsed(row, 8)
+            .and_then(|wait: i64| u64::try_from(wait).ok().map(Duration::from_millis)),
+    })
 }

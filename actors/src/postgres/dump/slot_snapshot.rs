@@ -24,9 +24,10 @@
 use pgcapture_engine::{coverage::sql_name, lsn::Lsn};
 
 use super::{
-    RangeRequest, ReadError, Replica, check,
+    RangeRequest, ReadError, Replica,
     facts::{self, Facts},
     position::{Place, Snapshot, missing},
+    replica::connect,
     session::Session,
 };
 use crate::postgres::{
@@ -136,7 +137,7 @@ fn no_slot(table: &pgcapture_engine::dump::TableName, source: PgError) -> ReadEr
 /// Says which transaction holds the snapshot up, as far as it can be known.
 async fn blocker(replica: &Replica) -> String {
     let unknown = "it is not known which transaction is open".to_owned();
-    let Ok(mut connection) = check::connect(replica.options()).await else {
+    let Ok(mut connection) = connect(replica.options()).await else {
         return unknown;
     };
     let Ok(rows) = connection.query(BLOCKER).await else {

@@ -1,9 +1,9 @@
-//! One database of a switchover, and what makes it a source or a replica.
+//! One database of a switchover, what makes it a source or a replica, and its fence.
 
 use std::time::Duration;
 
-use pgcapture_engine::{history::Server, lsn::Lsn, upgrade::Inventory};
-use tokio::time::sleep;
+use pgcapture_engine::{codes::upgrade as codes, history::Server, lsn::Lsn, upgrade::Inventory};
+use tokio::time::{Instant, sleep};
 
 use super::inventory::{NAME, RELATIONS, ask, left_behind};
 use crate::postgres::{
@@ -16,7 +16,7 @@ use crate::postgres::{
 };
 
 /// How often a server is asked for what it tells nobody, while the application waits.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(2);
+const LOOK_EVERY: Duration = Duration::from_millis(2);
 
 /// The two keys of the advisory lock of a switchover: "pgcu", and 1.
 const LOCK: &str = "1885823861, 1";
@@ -29,10 +29,30 @@ const MARK: &str = "pgcapture.switchover";
 const SESSION: &str = "SET session_replication_role = replica; SET search_path = ''; SET jit = off; \
      SELECT set_config('synchronous_commit', 'local', false) WHERE current_setting('synchronous_commit') = 'off'";
 
+/// Time for transactions that have written to commit: whoever is cut off in a commit does not learn its outcome.
+const GRACE: Duration = Duration::from_millis(250);
+
+/// How long each attempt waits for a table, in milliseconds; the application waits behind it. The last is longer than
+/// the usual `deadlock_timeout`, after which autovacuum gives way.
+const LOCK_WAITS: [u64; 5] = [50, 50, 200, 200, 1_500];
+
+/// Finds a row while the database is fenced.
+const FENCED: &str = "SELECT FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
+     WHERE datname = current_database() AND setrole = 0 AND 'default_transaction_read_only=on' = ANY (setconfig)";
+
+/// The sessions of the application. A role that may not see the kind of a session tells a walsender by its slot.
+const SESSIONS: &str = "FROM pg_stat_activity WHERE datname = current_database() AND usesysid IS NOT NULL \
+     AND NOT (usename = session_user AND application_name ~ '^pgcapture') \
+     AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid)";
+
+/// Sessions that are logging in: they may have read the settings, and not be in `pg_stat_activity` yet.
+const STARTING: &str = "FROM pg_locks JOIN pg_database d ON d.oid = objid WHERE datname = current_database() \
+     AND classid = 'pg_database'::regclass AND locktype = 'object' AND mode = 'RowExclusiveLock' AND pid IS NOT NULL";
+
 /// The one session that may fence and open a database. Its calls wait without a limit: the caller has one.
 #[derive(Debug)]
 pub struct Database {
-    pub(super) connection: Connection,
+    connection: Connection,
     config: Config,
 }
 
@@ -66,17 +86,17 @@ impl Database {
         Ok(Self { connection, config })
     }
 
-    pub(super) async fn run(&mut self, sql: &str) -> Result<(), PgError> {
+    async fn run(&mut self, sql: &str) -> Result<(), PgError> {
         self.connection.query(sql).await.map(drop)
     }
 
     /// Returns the first column of an answer.
-    pub(super) async fn column(&mut self, sql: &str) -> Result<Vec<String>, PgError> {
+    async fn column(&mut self, sql: &str) -> Result<Vec<String>, PgError> {
         let rows = self.connection.query(sql).await?;
         Ok(rows.iter().map(|row| owned(row, 0)).collect())
     }
 
-    pub(super) async fn exists(&mut self, rows: &str) -> Result<bool, PgError> {
+    async fn exists(&mut self, rows: &str) -> Result<bool, PgError> {
         let sql = format!("SELECT EXISTS ({rows})");
         let rows = self.connection.query(&sql).await?;
         Ok(rows.first().is_some_and(|row| flag(row, 0)))
@@ -242,4 +262,124 @@ fn publication_sql(version: u32, publication: &str) -> String {
          WHERE pubname = {}",
         quote_literal(publication)
     )
+}
+
+/// Keeps the application from writing to a database, and lets it again.
+///
+/// The fence is the database's `default_transaction_read_only`, by which drivers also find the one of several hosts
+/// that takes writes. That is only a default, and some drivers begin every transaction `READ WRITE`. So each table has
+/// a trigger that refuses statements while the database has the setting. Appliers fire no triggers.
+impl Database {
+    /// Gives every table its trigger, which does nothing until the database is fenced.
+    pub async fn guard(&mut self) -> Result<(), PgError> {
+        position::prepare(&mut self.connection).await?;
+        let function = format!(
+            "CREATE OR REPLACE FUNCTION pgcapture.refuse_writes() RETURNS trigger LANGUAGE plpgsql \
+             SET search_path = pg_catalog, pg_temp AS $$ BEGIN IF EXISTS ({FENCED}) THEN \
+             RAISE read_only_sql_transaction USING MESSAGE = 'this database takes no writes during its upgrade', \
+             HINT = 'Connect to the one that pgcapture upgrade status names.'; END IF; RETURN NULL; END $$"
+        );
+        self.run(&function).await?;
+        // A statement fires the triggers of the table that it names, so partitions need their own.
+        self.alter_each(&format!(
+            "SELECT 'CREATE TRIGGER pgcapture_fence BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ' || {NAME} \
+             || ' EXECUTE FUNCTION pgcapture.refuse_writes()' FROM {RELATIONS} WHERE relkind IN ('r', 'p') \
+             AND pg_has_role(relowner, 'USAGE') \
+             AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'pgcapture_fence')"
+        ))
+        .await
+    }
+
+    /// Takes the triggers away.
+    pub async fn unguard(&mut self) -> Result<(), PgError> {
+        let triggers = "SELECT 'DROP TRIGGER IF EXISTS pgcapture_fence ON ' || tgrelid::regclass \
+                        FROM pg_trigger WHERE tgname = 'pgcapture_fence'";
+        self.alter_each(triggers).await?;
+        self.run("DROP FUNCTION IF EXISTS pgcapture.refuse_writes()")
+            .await
+    }
+
+    /// Runs the statements that a query returns, each for itself: whoever holds one table and waits for another
+    /// deadlocks with the application.
+    async fn alter_each(&mut self, statements: &str) -> Result<(), PgError> {
+        'statements: for statement in self.column(statements).await? {
+            for wait in LOCK_WAITS {
+                let limited = format!(
+                    "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = {wait}; {statement}"
+                );
+                match self.run(&limited).await {
+                    Ok(()) => continue 'statements,
+                    Err(error) if error.has_sqlstate("55P03") => {
+                        sleep(Duration::from_millis(wait)).await;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            let what = format!("a long transaction holds the table: {statement}");
+            return Err(PgError::check(&codes::GIVEN_UP, what));
+        }
+        Ok(())
+    }
+
+    /// Tells whether the database is read only.
+    pub async fn is_fenced(&mut self) -> Result<bool, PgError> {
+        self.exists(FENCED).await
+    }
+
+    /// Makes the database read only; on return no transaction of the application can commit a change any more.
+    pub async fn fence(&mut self) -> Result<(), PgError> {
+        let since = self
+            .alter_database("SET default_transaction_read_only = on")
+            .await?;
+        let writers = format!("SELECT {SESSIONS} AND backend_xid IS NOT NULL");
+        let began = Instant::now();
+        while began.elapsed() < GRACE && self.exists(&writers).await? {
+            sleep(LOOK_EVERY).await;
+        }
+        self.end_sessions(&since).await?;
+        let prepared = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
+        match self.column(prepared).await?.first() {
+            Some(gid) => {
+                let what = format!("transaction \"{gid}\" is prepared, and could commit later");
+                Err(PgError::check(&codes::CANNOT_FENCE, what))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Lets the database take writes. Sessions that began behind the fence would stay read only, and are ended.
+    pub async fn unfence(&mut self) -> Result<(), PgError> {
+        let since = self
+            .alter_database("RESET default_transaction_read_only")
+            .await?;
+        self.end_sessions(&since).await
+    }
+
+    /// Returns since when new sessions have the setting.
+    async fn alter_database(&mut self, action: &str) -> Result<String, PgError> {
+        let name = self.column("SELECT current_database()").await?.concat();
+        self.run(&format!("ALTER DATABASE {} {action}", quote_ident(&name)))
+            .await?;
+        Ok(self.column("SELECT now()").await?.concat())
+    }
+
+    /// Ends every session of the application that may have begun before a moment, and waits until they are gone.
+    async fn end_sessions(&mut self, before: &str) -> Result<(), PgError> {
+        let starting = self.column(&format!("SELECT pid {STARTING}")).await?;
+        self.until_gone(STARTING, &starting).await?;
+        let end = format!(
+            "SELECT pid, pg_terminate_backend(pid) {SESSIONS} AND coalesce(backend_start <= {}, true)",
+            quote_literal(before)
+        );
+        let ended = self.column(&end).await?;
+        self.until_gone(SESSIONS, &ended).await
+    }
+
+    async fn until_gone(&mut self, from: &str, pids: &[String]) -> Result<(), PgError> {
+        let left = format!("SELECT {from} AND pid IN ({})", pids.join(", "));
+        while !pids.is_empty() && self.exists(&left).await? {
+            sleep(LOOK_EVERY).await;
+        }
+        Ok(())
+    }
 }

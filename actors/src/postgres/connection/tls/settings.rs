@@ -1,23 +1,33 @@
-//! What is asked of a TLS connection: versions, trust, our own certificate.
+//! What is asked of a TLS connection: versions, trust, our own certificate and its private key.
 
-use std::{fmt::Display, fs, path::Path, sync::Arc};
+use std::{fmt::Display, fs, os::unix::fs::MetadataExt as _, path::Path, sync::Arc};
 
+use pkcs8::EncryptedPrivateKeyInfo;
 use rustls::{
     ClientConfig, SupportedProtocolVersion,
     crypto::{CryptoProvider, ring},
-    pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject},
+    pki_types::{
+        CertificateDer, CertificateRevocationListDer, PrivateKeyDer, PrivatePkcs8KeyDer,
+        pem::PemObject,
+    },
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
 
-use super::{
-    identity,
-    verifier::{Trust, Verifier},
+use super::verifier::{Trust, Verifier};
+use crate::postgres::{
+    config::{SslMode, TlsOptions, TlsVersion},
+    secret::Secret,
 };
-use crate::postgres::config::{SslMode, TlsOptions, TlsVersion};
 
 /// How PostgreSQL calls its protocol where TLS begins without a request.
 const ALPN: &[u8] = b"postgresql";
+
+/// The group may read a key that belongs to root, as PostgreSQL has it for its own key.
+const RIGHTS_OF_GROUP: u32 = 0o040;
+/// Rights of the group and of others.
+const RIGHTS_OF_OTHERS: u32 = 0o077;
+const ENCRYPTED: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
 
 /// Puts everything together; reads the files that the address names.
 pub(super) fn client_config(options: &TlsOptions) -> Result<ClientConfig, String> {
@@ -31,7 +41,7 @@ pub(super) fn client_config(options: &TlsOptions) -> Result<ClientConfig, String
     let mut config = match (&options.certificate, &options.key) {
         (Some(certificate), Some(key)) if !options.hides_certificate => {
             let chain = certificates(certificate)?;
-            let key_der = identity::read_key(key, options.key_password.as_ref())?;
+            let key_der = read_key(key, options.key_password.as_ref())?;
             let signer = provider.key_provider.load_private_key(key_der);
             let signer = signer.map_err(|error| format!("{}: {error}", key.display()))?;
             // Not by the shorter way, which looks whether both fit and cannot read version 1.
@@ -108,4 +118,48 @@ fn revoked(options: &TlsOptions) -> Result<Vec<CertificateRevocationListDer<'sta
         }
     }
     Ok(lists)
+}
+
+/// Reads a key; one that others may read is refused, as libpq does.
+fn read_key(file: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, String> {
+    let refused = |why: String| format!("{}: {why}", file.display());
+    let metadata = fs::metadata(file).map_err(|error| refused(error.to_string()))?;
+    let allowed = if metadata.uid() == 0 {
+        RIGHTS_OF_GROUP
+    } else {
+        0
+    };
+    if metadata.mode() & RIGHTS_OF_OTHERS & !allowed != 0 {
+        return Err(refused("others may read this key: chmod 600".to_owned()));
+    }
+    let bytes = fs::read(file).map_err(|error| refused(error.to_string()))?;
+    let text = String::from_utf8_lossy(&bytes);
+    if text.contains("Proc-Type: 4,ENCRYPTED") {
+        let why = "encrypted in an old form; write it anew: openssl pkcs8 -topk8 -in KEY -out NEW";
+        return Err(refused(why.to_owned()));
+    }
+    if let Some(at) = text.find(ENCRYPTED) {
+        let pem = text.get(at..).unwrap_or_default();
+        return open_key(pem, password).map_err(refused);
+    }
+    let key = if text.contains("-----BEGIN") {
+        PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| error.to_string())
+    } else {
+        PrivateKeyDer::try_from(bytes).map_err(str::to_owned)
+    };
+    key.map_err(refused)
+}
+
+fn open_key(pem: &str, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, String> {
+    let Some(password) = password else {
+        return Err("the key is encrypted; set sslpassword".to_owned());
+    };
+    let (_, document) =
+        pkcs8::SecretDocument::from_pem(pem).map_err(|error| format!("no key: {error}"))?;
+    let key = EncryptedPrivateKeyInfo::try_from(document.as_bytes());
+    let key = key.map_err(|error| format!("no encrypted key: {error}"))?;
+    let opened = key.decrypt(password.expose());
+    let opened = opened.map_err(|_| "sslpassword does not open the key".to_owned())?;
+    let opened = PrivatePkcs8KeyDer::from(opened.as_bytes().to_vec());
+    Ok(PrivateKeyDer::Pkcs8(opened))
 }
