@@ -17,7 +17,7 @@ pub mod dump;
 mod error;
 pub mod history;
 mod replication;
-
+mod row;
 mod secret;
 pub mod sequences;
 mod slot_copy;

@@ -41,6 +41,7 @@ use self::{
 use super::{
     config::{Config, Host, SslMode, TargetSession},
     error::PgError,
+    row::{first_flag, first_text},
 };
 
 /// How often the server looks whether we are still there while a statement sends nothing. It costs
@@ -164,7 +165,7 @@ impl Connection {
             return Ok(is_standby);
         }
         let rows = self.query("SELECT pg_is_in_recovery()").await?;
-        Ok(rows.first().and_then(|row| row.first()?.as_deref()) == Some("t"))
+        Ok(first_flag(&rows, 0))
     }
 
     async fn is_read_only(&mut self) -> Result<bool, PgError> {
@@ -174,7 +175,7 @@ impl Connection {
             return Ok(standby || read_only);
         }
         let rows = self.query("SHOW transaction_read_only").await?;
-        Ok(rows.first().and_then(|row| row.first()?.as_deref()) == Some("on"))
+        Ok(first_text(&rows, 0) == Some("on"))
     }
 
     pub(in crate::postgres) fn into_parts(self) -> (Wire, Session) {

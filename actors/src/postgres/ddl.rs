@@ -6,7 +6,7 @@
 
 use pgcapture_engine::coverage::Wish;
 
-use super::{Connection, PgError, quote_ident, quote_literal};
+use super::{Connection, PgError, quote_ident, quote_literal, row::first_flag};
 
 /// What installs it, in one transaction; over an older one as well.
 pub const INSTALL: &str = include_str!("ddl/install.sql");
@@ -107,8 +107,7 @@ pub async fn ddl_capture(
         quote_literal(OF_SOURCES),
     );
     let rows = connection.query(&sql).await?;
-    let row = rows.first().map(Vec::as_slice).unwrap_or_default();
-    let is = |column: usize| row.get(column).and_then(Option::as_deref) == Some("t");
+    let is = |column| first_flag(&rows, column);
     Ok(DdlCapture {
         recorder: match (is(0), is(1)) {
             (true, _) => DdlRecorder::Extension,

@@ -14,8 +14,8 @@ use pgcapture_engine::{
 
 use super::{
     Config, Connection, PgError, Replication,
-    catalog::{parsed, text},
     connection::wire::{Wire, error_in},
+    row::{first_text, parsed},
 };
 
 /// Bytes before the log in a message of a physical stream: kind, start, end, time.
@@ -49,7 +49,7 @@ pub async fn switches(connection: &mut Connection, timeline: u32) -> Result<Vec<
     let rows = connection
         .query(&format!("TIMELINE_HISTORY {timeline}"))
         .await?;
-    let file = rows.first().and_then(|row| text(row, 1));
+    let file = first_text(&rows, 1);
     let switches = file.and_then(Server::read_switches);
     switches.ok_or_else(|| {
         PgError::Protocol(format!("the history of timeline {timeline} cannot be read"))

@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Config, Connection, PgError, Replication,
-    catalog::{flag, owned, parsed},
-    quote_literal,
+    Config, Connection, PgError, Replication, quote_literal,
+    row::{first_column, flag, owned, parsed},
 };
 
 /// Sequences in one statement: the server holds a lock of each until the transaction ends.
@@ -28,7 +27,7 @@ const SEQUENCES: &str = "SELECT format('\"%s\".\"%s\"', replace(nspname, '\"', '
 /// When one cannot be read, or is missing in `to`.
 pub async fn copy_sequences(from: &mut Connection, to: &mut Connection) -> Result<usize, PgError> {
     let rows = from.query(SEQUENCES).await?;
-    let names: Vec<_> = rows.iter().map(|row| owned(row, 0)).collect();
+    let names = first_column(&rows);
     for sql in set_sql(from, &names).await? {
         to.query(&sql).await?;
     }

@@ -29,6 +29,7 @@ use super::{
     Config, Connection, PgError, Replication,
     connection::{copy, framing::FRAME_BYTES_MAX, reader::Reader, wire::Wire},
     quote_ident, quote_literal,
+    row::{first_flag, first_parsed, first_text},
 };
 
 /// First half of the key of our advisory locks: "pgcp". The second is a hash of the slot's name.
@@ -156,7 +157,7 @@ impl SlotCopy {
         let (slot, name) = (quote_literal(slot), quote_literal(&self.name));
         let sql = format!("SELECT lsn FROM pg_copy_logical_replication_slot({slot}, {name}, true)");
         let rows = self.reader.wire.query(&sql).await.map_err(unavailable)?;
-        self.position = lsn(&rows, 0).unwrap_or_default();
+        self.position = first_parsed(&rows, 0).unwrap_or_default();
         Ok(self.position)
     }
 
@@ -235,7 +236,7 @@ impl SlotCopy {
         );
         let rows = self.reader.wire.query(&sql).await?;
         let what = "the temporary slot vanished";
-        lsn(&rows, 0).ok_or_else(|| PgError::check(&source::CONNECTION_LOST, what))
+        first_parsed(&rows, 0).ok_or_else(|| PgError::check(&source::CONNECTION_LOST, what))
     }
 }
 
@@ -341,7 +342,7 @@ pub async fn advance_slot(
          FROM pg_replication_slots WHERE slot_name = {slot}"
     );
     let rows = connection.query(&sql).await?;
-    lsn(&rows, 0)
+    first_parsed(&rows, 0)
         .ok_or_else(|| PgError::check(&source::SLOT_MISSING, format!("slot {slot} does not exist")))
 }
 
@@ -375,13 +376,13 @@ pub(super) async fn take_lock(
     let rows = connection
         .query(&format!("SELECT pg_try_advisory_lock({key})"))
         .await?;
-    if text(&rows, 0) == Some("t") {
+    if first_flag(&rows, 0) {
         return Ok(());
     }
     let sql = holder_query(slot);
     let rows = connection.query(&sql).await?;
     let slot = slot.to_owned();
-    let holder = text(&rows, 0)
+    let holder = first_text(&rows, 0)
         .and_then(|pid| pid.parse().ok())
         .unwrap_or_default();
     Err(SlotCopyError::Locked { slot, holder })
@@ -410,12 +411,4 @@ fn unavailable(error: PgError) -> SlotCopyError {
     } else {
         SlotCopyError::Pg(error)
     }
-}
-
-fn text(rows: &[Vec<Option<String>>], column: usize) -> Option<&str> {
-    rows.first()?.get(column)?.as_deref()
-}
-
-fn lsn(rows: &[Vec<Option<String>>], column: usize) -> Option<Lsn> {
-    text(rows, column)?.parse().ok()
 }

@@ -15,9 +15,9 @@ use pgcapture_engine::{
 
 use crate::postgres::{
     Connection, PgError,
-    catalog::{flag, parsed, text},
     connection::wire::Wire,
     quote_literal,
+    row::{first_flag, first_text, parsed},
 };
 
 /// The lock that the Go program takes as well.
@@ -104,7 +104,7 @@ pub async fn lock(connection: &mut Connection) -> Result<(), PositionError> {
     let rows = connection
         .query(&format!("SELECT pg_try_advisory_lock({LOCK_KEY})"))
         .await?;
-    if rows.first().is_some_and(|row| flag(row, 0)) {
+    if first_flag(&rows, 0) {
         return Ok(());
     }
     let holder = format!(
@@ -115,7 +115,7 @@ pub async fn lock(connection: &mut Connection) -> Result<(), PositionError> {
          LEFT JOIN pg_stat_activity a ON a.pid = l.pid"
     );
     let rows = connection.query(&holder).await?;
-    let column = |at| rows.first().and_then(|row| text(row, at));
+    let column = |at| first_text(&rows, at);
     let backend_pid = column(1).and_then(|pid| pid.parse().ok()).unwrap_or(0);
     Err(PositionError::Held {
         database: column(0).unwrap_or_default().to_owned(),
@@ -138,7 +138,7 @@ pub async fn prepare(connection: &mut Connection) -> Result<(), PgError> {
     let found = "SELECT to_regnamespace('pgcapture') IS NOT NULL, \
                  to_regclass('pgcapture.sources') IS NOT NULL";
     let rows = connection.query(found).await?;
-    let has = |at| rows.first().is_some_and(|row| flag(row, at));
+    let has = |at| first_flag(&rows, at);
     if !has(0) {
         connection.query("CREATE SCHEMA pgcapture").await?;
     }

@@ -25,9 +25,9 @@ use super::{
 };
 use crate::postgres::{
     Config, Connection, PgError, Replication, ServerError,
-    catalog::{flag, parsed, text},
     connection::wire::{Wire, parse, server_error},
     quote_ident, quote_literal,
+    row::{Row, first_flag, first_parsed, parsed, text},
 };
 
 /// Triggers and foreign keys have done their work on the source. A commit need not wait for the disk: the position
@@ -83,7 +83,7 @@ pub struct Session {
     /// The first thing that did not go as expected since the session was settled.
     fault: Option<Fault>,
     /// The last row that came.
-    row: Vec<Option<String>>,
+    row: Row,
 }
 
 /// Why what was sent is not done.
@@ -239,11 +239,7 @@ impl Session {
     pub async fn wal(&mut self) -> Result<(Lsn, Lsn), PgError> {
         let sql = "SELECT pg_current_wal_insert_lsn(), pg_current_wal_flush_lsn()";
         let rows = self.wire.query(sql).await?;
-        let lsn = |at| {
-            rows.first()
-                .and_then(|row| parsed(row, at))
-                .unwrap_or_default()
-        };
+        let lsn = |at| first_parsed(&rows, at).unwrap_or_default();
         Ok((lsn(0), lsn(1)))
     }
 
@@ -392,11 +388,7 @@ impl Session {
     /// # Errors
     ///
     /// [`Fault::Refused`] when they are not of these types.
-    pub async fn texts(
-        &mut self,
-        types: &[u32],
-        values: &[u8],
-    ) -> Result<Vec<Option<String>>, Fault> {
+    pub async fn texts(&mut self, types: &[u32], values: &[u8]) -> Result<Row, Fault> {
         self.row.clear();
         self.outbox.ask_texts(types, values);
         self.settle().await?;
@@ -483,7 +475,7 @@ impl Session {
             quote_literal(table)
         );
         let rows = self.wire.query(&sql).await?;
-        Ok(rows.first().is_some_and(|row| flag(row, 0)))
+        Ok(first_flag(&rows, 0))
     }
 }
 

@@ -8,9 +8,9 @@ use pgcapture_engine::{coverage::sql_name, dump::TableName, lsn::Lsn};
 use super::Session;
 use crate::postgres::{
     Config, Connection, PgError,
-    catalog::{owned, parsed},
     copy::{ALL_PAGES, CopyError, Plan, Snapshot, pour},
     quote_literal,
+    row::{owned, parsed},
 };
 
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.stale_tables (relid oid PRIMARY KEY, is_due boolean NOT NULL)";

@@ -6,9 +6,10 @@ use pgcapture_engine::apply::table::{Column, FIRST_USER_OID, Form, MadeOf, Table
 
 use crate::postgres::{
     PgError,
-    catalog::{PARTS, flag, owned, parsed, text},
+    catalog::PARTS,
     connection::wire::Wire,
     quote_literal,
+    row::{flag, owned, parsed, text},
 };
 
 /// One row a column; one without a name for a table without columns. The key is the primary one, else the replica

@@ -8,12 +8,13 @@ use std::{collections::BTreeMap, sync::Arc};
 use pgcapture_engine::lsn::Lsn;
 
 use super::{
-    Row, owned, parsed,
     slots::{self, SlotHolder, SlotState},
     standbys::{self, Standbys},
-    text,
 };
-use crate::postgres::{Connection, PgError, quote_literal};
+use crate::postgres::{
+    Connection, PgError, quote_literal,
+    row::{Row, owned, parsed, text},
+};
 
 /// What a look at a source has found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

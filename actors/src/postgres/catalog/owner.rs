@@ -3,8 +3,10 @@
 
 use pgcapture_engine::slot_mark::{SlotMark, SlotPast};
 
-use super::{flag, parsed, text};
-use crate::postgres::{Connection, PgError, quote_ident, quote_literal};
+use crate::postgres::{
+    Connection, PgError, quote_ident, quote_literal,
+    row::{flag, only, parsed, text},
+};
 
 /// Returns what the database knows of who has read a slot.
 ///
@@ -68,7 +70,7 @@ pub async fn database_identity(
          (SELECT oid FROM pg_publication WHERE pubname = {})",
         quote_literal(publication)
     );
-    let row = super::only(connection.query(&sql).await?)?;
+    let row = only(connection.query(&sql).await?)?;
     Ok(DatabaseIdentity {
         system_identifier: parsed(&row, 0).unwrap_or_default(),
         database: parsed(&row, 1).unwrap_or_default(),

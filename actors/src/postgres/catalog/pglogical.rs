@@ -10,9 +10,11 @@ use pgcapture_engine::{
     plugin::{Plugin, replication_set},
 };
 
-use super::{Row, flag, only, owned, parsed, slot, text};
+use super::slot;
 use crate::postgres::{
-    Connection, PgError, quote_ident, quote_literal, slot_copy::plugin_arguments,
+    Connection, PgError, quote_ident, quote_literal,
+    row::{Row, first_column, flag, only, owned, parsed, text},
+    slot_copy::plugin_arguments,
 };
 
 /// Adding a table to a set locks out its writers, also while the lock is waited for.
@@ -213,12 +215,7 @@ pub async fn mirror(
     let sql = format!(
         "SELECT c.oid::regclass FROM {published} AND c.relkind = 'r' AND c.oid NOT IN ({members}) ORDER BY 1"
     );
-    Ok(connection
-        .query(&sql)
-        .await?
-        .iter()
-        .map(|row| owned(row, 0))
-        .collect())
+    Ok(first_column(&connection.query(&sql).await?))
 }
 
 /// Returns those of some tables, named as in SQL, that a set does not take.
@@ -233,12 +230,7 @@ pub async fn unfit(connection: &mut Connection, tables: &[String]) -> Result<Vec
          WHERE NOT {HAS_IDENTITY}",
         names.join(", ")
     );
-    Ok(connection
-        .query(&sql)
-        .await?
-        .iter()
-        .map(|row| owned(row, 0))
-        .collect())
+    Ok(first_column(&connection.query(&sql).await?))
 }
 
 /// Drops the set of a slot that is gone, if there is one that this role can see.

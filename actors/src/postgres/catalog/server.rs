@@ -2,8 +2,10 @@
 
 use pgcapture_engine::{codes::source, lsn::Lsn};
 
-use super::{flag, only, owned, parsed};
-use crate::postgres::{Config, Connection, PgError, Replication};
+use crate::postgres::{
+    Config, Connection, PgError, Replication,
+    row::{flag, only, owned, parsed},
+};
 
 /// First version that raises `wal_level` by itself with the first logical slot.
 const RAISES_WAL_LEVEL_SINCE: u32 = 190_000;

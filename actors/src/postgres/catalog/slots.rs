@@ -5,9 +5,9 @@ use std::time::Duration;
 use pgcapture_engine::{codes::source, lsn::Lsn, plugin::Plugin};
 use tokio::time::Instant;
 
-use super::{Row, flag, only, owned, parsed, text};
 use crate::postgres::{
     Connection, PgError, quote_literal,
+    row::{Row, flag, only, owned, parsed, text},
     slot_copy::{copy_prefix, holder_query, lock_key},
 };
 

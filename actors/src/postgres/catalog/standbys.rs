@@ -6,8 +6,10 @@ use pgcapture_engine::{
     synchronous::{StandbyNames, SyncPart},
 };
 
-use super::{Row, owned, parsed, text};
-use crate::postgres::{Connection, PgError, quote_literal};
+use crate::postgres::{
+    Connection, PgError, quote_literal,
+    row::{Row, first_parsed, owned, text},
+};
 
 /// First version with `synchronized_standby_slots`.
 const FAILOVER_SINCE: u32 = 170_000;
@@ -103,5 +105,5 @@ pub async fn safe_on_standbys(
         quote_literal(slot)
     );
     let rows = connection.query(&sql).await?;
-    Ok(rows.first().and_then(|row| parsed(row, 0)))
+    Ok(first_parsed(&rows, 0))
 }

@@ -11,8 +11,10 @@ use pgcapture_engine::{
     lsn::Lsn,
 };
 
-use super::{Row, flag, owned, parsed, text};
-use crate::postgres::{Connection, PgError, quote_literal};
+use crate::postgres::{
+    Connection, PgError, quote_literal,
+    row::{Row, flag, owned, parsed, text},
+};
 
 /// First version with schemas, row filters and lists of columns in a publication.
 const SCHEMAS_SINCE: u32 = 150_000;

@@ -6,8 +6,12 @@ use pgcapture_engine::{
     transcode::{Shape, Shapes, Transcoder},
 };
 
-use super::{Row, owned, parsed, text};
-use crate::postgres::{Connection, PgError, connection::wire::Wire, quote_literal};
+use crate::postgres::{
+    Connection, PgError,
+    connection::wire::Wire,
+    quote_literal,
+    row::{Row, first_column, first_text, owned, parsed, text},
+};
 
 /// The types that a type is made of: base type of a domain, elements of an array, members of a composite,
 /// bounds of a range. `t` is its row of `pg_type`.
@@ -83,12 +87,7 @@ pub(in crate::postgres) async fn transcoder(
         Charset::NONE
     } else {
         let encoding = wire.query("SHOW server_encoding").await?;
-        Charset::of(
-            encoding
-                .first()
-                .and_then(|row| text(row, 0))
-                .unwrap_or_default(),
-        )
+        Charset::of(first_text(&encoding, 0).unwrap_or_default())
     };
     if form.is_binary && !charset.has_table() {
         return Ok(None);
@@ -196,5 +195,5 @@ pub async fn object_names(
     }
     let sql = format!("SELECT unnest(ARRAY[{}])", casts.join(", "));
     let rows = connection.query(&sql).await?;
-    Ok(rows.iter().map(|row| owned(row, 0)).collect())
+    Ok(first_column(&rows))
 }

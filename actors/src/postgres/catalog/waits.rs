@@ -8,8 +8,10 @@ use std::fmt;
 
 use pgcapture_engine::lsn::Lsn;
 
-use super::{Row, owned, parsed, text};
-use crate::postgres::{Connection, PgError, quote_literal};
+use crate::postgres::{
+    Connection, PgError, quote_literal,
+    row::{Row, first_parsed, owned, parsed, text},
+};
 
 /// Transactions that are named; more are as good as these.
 const NAMED_MAX: u32 = 5;
@@ -142,7 +144,7 @@ impl WrittenMark {
     /// A lost connection.
     pub async fn of(connection: &mut Connection) -> Result<Self, PgError> {
         let rows = connection.query("SELECT pg_current_xact_id()").await?;
-        let newest = rows.first().and_then(|row| parsed(row, 0));
+        let newest = first_parsed(&rows, 0);
         Ok(Self {
             newest: newest.unwrap_or_default(),
         })
@@ -161,6 +163,6 @@ impl WrittenMark {
             self.newest
         );
         let rows = connection.query(&sql).await?;
-        Ok(rows.first().and_then(|row| parsed(row, 0)))
+        Ok(first_parsed(&rows, 0))
     }
 }

@@ -21,11 +21,10 @@ use super::{
     framing::{Frame, HEADER_BYTES, Inbound, malformed, unwritable},
     transport::Transport,
 };
-use crate::postgres::error::{PgError, ServerError};
-
-/// Rows of a simple query: text, or `None` for NULL. Bytes that are no UTF-8 are written out, as they are
-/// in the names of the stream.
-pub(in crate::postgres) type Rows = Vec<Vec<Option<String>>>;
+use crate::postgres::{
+    error::{PgError, ServerError},
+    row::Row,
+};
 
 /// What the server told at login.
 #[derive(Clone, Debug, Default)]
@@ -129,7 +128,7 @@ impl Wire {
     }
 
     /// Runs statements and returns all their rows. After an error the connection can be used again.
-    pub(in crate::postgres) async fn query(&mut self, sql: &str) -> Result<Rows, PgError> {
+    pub(in crate::postgres) async fn query(&mut self, sql: &str) -> Result<Vec<Row>, PgError> {
         self.send_query(sql).await?;
         self.answer().await
     }
@@ -145,7 +144,7 @@ impl Wire {
     }
 
     /// Receives the rows of a query that was sent.
-    pub(in crate::postgres) async fn answer(&mut self) -> Result<Rows, PgError> {
+    pub(in crate::postgres) async fn answer(&mut self) -> Result<Vec<Row>, PgError> {
         let mut rows = Vec::new();
         let mut failed = None;
         loop {

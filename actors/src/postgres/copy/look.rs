@@ -12,8 +12,9 @@ use super::{CopyError, Plan, Programs, Scope, target, whole};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, PositionError},
-    catalog::{ServerInfo, flag, owned, server_info, text},
+    catalog::{ServerInfo, server_info},
     quote_literal,
+    row::{flag, owned, text},
 };
 
 /// One thing that was looked at.

@@ -16,9 +16,8 @@ use pgcapture_engine::{
 
 use super::{CopyError, CopyTable, Plan, Snapshot, Target, target::signature_sql};
 use crate::postgres::{
-    Connection,
-    catalog::{Row, flag, owned, parsed},
-    quote_literal,
+    Connection, quote_literal,
+    row::{Row, flag, owned, parsed},
 };
 
 /// Numbers of transactions go round: beyond so many the age of a row says nothing.

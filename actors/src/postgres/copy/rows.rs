@@ -10,12 +10,12 @@ use postgres_protocol::message::{backend::Message, frontend};
 use super::{CopyError, CopyTable, Snapshot, resume, target};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
-    catalog::{flag, parsed},
     connection::{
         copy,
         framing::frame_bytes,
         wire::{Wire, parse},
     },
+    row::{flag, parsed},
 };
 
 /// A row of a COPY, in both directions.

@@ -13,8 +13,9 @@ use tokio::time::timeout;
 use super::CopyError;
 use crate::postgres::{
     Config, Connection, PgError, Replication,
-    catalog::{Row, owned, parsed, slot_waits_for},
+    catalog::slot_waits_for,
     quote_ident, quote_literal,
+    row::{Row, first_parsed, owned, parsed},
 };
 
 /// Time that a snapshot waits for the transactions that are writing. Then it is said which are open, and the copy
@@ -107,7 +108,7 @@ async fn make(keeper: &mut Connection, slot: &str) -> Result<(Lsn, String, u64),
     let exported = keeper
         .query("SELECT pg_export_snapshot(), pg_snapshot_xmin(pg_current_snapshot())")
         .await?;
-    let at = created.first().and_then(|row| parsed(row, 1));
+    let at = first_parsed(&created, 1);
     let name = |row: &Row| Some((owned(row, 0), parsed(row, 1)?));
     match (at, exported.first().and_then(name)) {
         (Some(at), Some((name, horizon))) => Ok((at, name, horizon)),

@@ -10,8 +10,10 @@ use pgcapture_engine::{
 use super::CopyError;
 use crate::postgres::{
     Connection,
-    catalog::{Row, flag, is_bound_to_database, owned, parsed, text},
-    quote_literal, sequences,
+    catalog::is_bound_to_database,
+    quote_literal,
+    row::{Row, first_column, flag, owned, parsed, text},
+    sequences,
 };
 
 /// First version with row filters and lists of columns in a publication.
@@ -210,7 +212,7 @@ impl Plan {
         }
         let rows = source.query(UNREADABLE).await;
         let rows = rows.map_err(CopyError::on_source("see which tables can be read"))?;
-        self.unreadable = rows.iter().map(|row| owned(row, 0)).collect();
+        self.unreadable = first_column(&rows);
         Ok(())
     }
 

@@ -16,8 +16,8 @@ use super::{CopyError, CopyTable, Plan, Snapshot, whole};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, Position, PositionError},
-    catalog::{Row, flag, owned},
     quote_literal,
+    row::{Row, first_flag, flag, owned},
 };
 
 /// Tables that are in the way are named one by one up to this many.
@@ -271,7 +271,7 @@ pub(super) async fn in_the_way(
 ) -> Result<Option<String>, PgError> {
     let has_marks = "SELECT to_regclass('pgcapture.copies') IS NOT NULL";
     let has_marks = connection.query(has_marks).await?;
-    let ours = if has_marks.first().is_some_and(|row| flag(row, 0)) {
+    let ours = if first_flag(&has_marks, 0) {
         "SELECT unnest(objects) FROM pgcapture.copies"
     } else {
         "SELECT 0::oid"

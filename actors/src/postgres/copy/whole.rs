@@ -4,9 +4,8 @@ use pgcapture_engine::{codes::initial_copy as codes, coverage::sql_name, dump::T
 
 use super::{CopyError, Plan, Scope};
 use crate::postgres::{
-    Connection, PgError,
-    catalog::{Row, flag, owned},
-    quote_literal,
+    Connection, PgError, quote_literal,
+    row::{Row, first_column, flag, owned},
 };
 
 /// Names in one message.
@@ -52,7 +51,7 @@ const REFRESHES: &str = "WITH RECURSIVE reads (view, relation) AS (\
 /// A lost connection.
 pub async fn refresh_sql(source: &mut Connection) -> Result<String, PgError> {
     let rows = source.query(REFRESHES).await?;
-    Ok(rows.iter().map(|row| owned(row, 0)).collect())
+    Ok(first_column(&rows).concat())
 }
 
 impl Plan {
@@ -87,7 +86,7 @@ impl Plan {
             }
         }
         let extensions = source.query(EXTENSIONS).await?;
-        self.extensions = extensions.iter().map(|row| owned(row, 0)).collect();
+        self.extensions = first_column(&extensions);
         Ok(())
     }
 
@@ -152,7 +151,7 @@ pub(super) async fn obstacles(
         (
             &codes::REFERS_TO_UNCAPTURED,
             "foreign keys lead to tables that are not captured:",
-            keys.iter().map(|row| owned(row, 0)).collect(),
+            first_column(&keys),
         ),
     ];
     let found = found.into_iter().filter(|(_, _, names)| !names.is_empty());

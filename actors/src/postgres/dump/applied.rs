@@ -17,9 +17,9 @@ use crate::{
     log::{ChangeLog, reach::complete_before},
     postgres::{
         Connection, PgError,
-        catalog::{flag, parsed},
         connection::wire::Wire,
         quote_literal,
+        row::{Row, flag, parsed},
     },
 };
 
@@ -182,7 +182,7 @@ pub(super) async fn position(wire: &mut Wire, ids: &[String]) -> Result<Checkpoi
 }
 
 /// Asks for one row. A table of ours that is missing or forbidden must not pass for the table that is dumped.
-async fn ask(wire: &mut Wire, sql: &str) -> Result<Option<Vec<Option<String>>>, PgError> {
+async fn ask(wire: &mut Wire, sql: &str) -> Result<Option<Row>, PgError> {
     match wire.query(sql).await {
         Err(PgError::Server(server))
             if matches!(server.sqlstate.as_str(), "42P01" | "3F000" | "42501") =>

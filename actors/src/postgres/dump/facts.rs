@@ -22,8 +22,9 @@ use super::{
     steps::CURSOR,
 };
 use crate::postgres::{
-    catalog::{PARTS, Row, flag, is_key, lacks_binary, owned, parsed, text},
+    catalog::{PARTS, is_key, lacks_binary},
     quote_ident, quote_literal,
+    row::{Row, flag, owned, parsed, text},
 };
 
 /// First version with row filters and column lists.

@@ -22,8 +22,9 @@ use super::{
 };
 use crate::postgres::{
     Connection,
-    catalog::{Row, flag, is_key, owned, parsed, text},
+    catalog::is_key,
     quote_literal,
+    row::{Row, first_parsed, flag, owned, parsed, text},
 };
 
 /// How often it is looked whether a new replica has its notes of the source's catalog.
@@ -144,10 +145,7 @@ impl<'a> Catalog<'a> {
         };
         let xmin = "SELECT pg_snapshot_xmin(pg_current_snapshot())";
         let rows = self.ask(&format!("{xmin}; SELECT {at}")).await?;
-        let xmin: u64 = rows
-            .first()
-            .and_then(|row| parsed(row, 0))
-            .unwrap_or_default();
+        let xmin: u64 = first_parsed(&rows, 0).unwrap_or_default();
         let at = match &self.options.applied {
             Some(applied) => {
                 let position = applied_position(&mut self.connection, &applied.ids).await;
@@ -288,7 +286,7 @@ impl<'a> Catalog<'a> {
             list.join(",")
         );
         let mut rows = self.ask(&sql).await?;
-        let page_bytes = rows.first().and_then(|row| parsed(row, 0)).unwrap_or(8_192);
+        let page_bytes = first_parsed(&rows, 0).unwrap_or(8_192);
         Ok((page_bytes, rows.split_off(1.min(rows.len()))))
     }
 

@@ -53,7 +53,7 @@ use super::{
 };
 use crate::postgres::{
     PgError,
-    catalog::{Row, flag, parsed, text},
+    row::{Row, first_parsed, flag, parsed, text},
 };
 
 /// Snapshots that are taken until replay stood still around one: under a load that keeps two cores busy
@@ -119,10 +119,7 @@ pub(super) async fn standby_snapshot(
         wire.send_queries(&questions).await.map_err(lost)?;
         let before = wire.answer().await.map_err(lost);
         let inside = wire.answer().await.map_err(lost);
-        let at: Lsn = before?
-            .first()
-            .and_then(|row| parsed(row, 0))
-            .unwrap_or_default();
+        let at: Lsn = first_parsed(&before?, 0).unwrap_or_default();
         if at < request.at_least {
             // Whatever is in it is too old; the table may not even be there yet.
             wire.query("ROLLBACK").await.map_err(lost)?;

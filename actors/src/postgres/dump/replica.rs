@@ -20,7 +20,7 @@ use super::{
 };
 use crate::postgres::{
     Connection, PgError, Replication,
-    catalog::{Row, flag, parsed},
+    row::{Row, first_parsed, flag, parsed},
 };
 
 /// Asks how the server is; what the role may not see of others is NULL.
@@ -151,10 +151,7 @@ impl Replica {
             Ok(ReplicaStatus {
                 version,
                 system_identifier: options.system_identifier,
-                timeline: timeline
-                    .first()
-                    .and_then(|row| parsed(row, 0))
-                    .unwrap_or_default(),
+                timeline: first_parsed(&timeline, 0).unwrap_or_default(),
                 health: health(connection, options).await?,
             })
         })

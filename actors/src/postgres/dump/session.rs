@@ -18,9 +18,9 @@ use tokio::{
 use super::{ReadError, ReplicaKind, ReplicaOptions, options::ReadLimits};
 use crate::postgres::{
     Connection, PgError, Replication,
-    catalog::{Row, flag, parsed},
     connection::wire::Wire,
     quote_literal,
+    row::{Row, flag, parsed},
 };
 
 /// A session that was not used for this long is closed: dumps are rare.

@@ -31,9 +31,8 @@ use super::{
     session::Session,
 };
 use crate::postgres::{
-    PgError,
-    catalog::{parsed, text},
-    quote_ident,
+    PgError, quote_ident,
+    row::{first_parsed, text},
 };
 
 /// Finds the oldest transaction that is writing, other than ours. Locks are shown to everybody;
@@ -100,10 +99,7 @@ async fn take(
         Err(ReadError::Missing { .. }) => return Err(missing(session, request).await),
         inside => inside?,
     };
-    let at: Lsn = created
-        .first()
-        .and_then(|row| parsed(row, 1))
-        .unwrap_or_default();
+    let at: Lsn = first_parsed(&created, 1).unwrap_or_default();
     if at < request.at_least {
         // The source cannot be behind its own stream, unless it is not the one it was.
         return Err(ReadError::Behind {

@@ -8,8 +8,9 @@ use pgcapture_engine::table_pattern::TablePattern;
 
 use crate::postgres::{
     Config, Connection, PgError, Replication,
-    catalog::{Row, flag, owned, tables_mark},
+    catalog::tables_mark,
     quote_literal,
+    row::{Row, first_flag, owned},
 };
 
 /// What both databases call the type `t`. The names of array types are made up, and not the same everywhere.
@@ -67,7 +68,7 @@ impl SourceCatalog {
         let is_ours = replica
             .query("SELECT to_regclass('pgcapture.sources') IS NOT NULL")
             .await?;
-        if !is_ours.first().is_some_and(|row| flag(row, 0)) {
+        if !first_flag(&is_ours, 0) {
             return Ok(false);
         }
         let sql = catalog_sql(self.source.server_version(), publication);

@@ -9,10 +9,11 @@ use super::inventory::{NAME, RELATIONS, ask, left_behind};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, Position, PositionError},
-    catalog::{self, flag, owned},
+    catalog,
     ddl::{self, DdlRecorder},
     history::switches,
     quote_ident, quote_literal,
+    row::{first_column, first_flag},
 };
 
 /// How often a server is asked for what it tells nobody, while the application waits.
@@ -93,13 +94,13 @@ impl Database {
     /// Returns the first column of an answer.
     async fn column(&mut self, sql: &str) -> Result<Vec<String>, PgError> {
         let rows = self.connection.query(sql).await?;
-        Ok(rows.iter().map(|row| owned(row, 0)).collect())
+        Ok(first_column(&rows))
     }
 
     async fn exists(&mut self, rows: &str) -> Result<bool, PgError> {
         let sql = format!("SELECT EXISTS ({rows})");
         let rows = self.connection.query(&sql).await?;
-        Ok(rows.first().is_some_and(|row| flag(row, 0)))
+        Ok(first_flag(&rows, 0))
     }
 
     /// Looks into a table of the applier, which a database need not have.

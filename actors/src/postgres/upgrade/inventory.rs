@@ -2,7 +2,7 @@
 
 use pgcapture_engine::upgrade::{Inventory, Topic};
 
-use crate::postgres::{Connection, PgError, catalog::text, quote_literal};
+use crate::postgres::{Connection, PgError, quote_literal, row::text};
 
 /// The relations of the application, as `c` in schema `n`: not PostgreSQL's, ours, or an extension's own.
 pub(super) const RELATIONS: &str = "pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \

@@ -2,7 +2,7 @@
 
 use pgcapture_engine::codes::upgrade as codes;
 
-use crate::postgres::{Config, Connection, PgError, Replication, catalog::text, quote_ident};
+use crate::postgres::{Config, Connection, PgError, Replication, quote_ident, row::text};
 
 /// A session at the console, for one pool.
 #[derive(Debug)]

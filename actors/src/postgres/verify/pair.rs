@@ -19,9 +19,9 @@ use super::{
 };
 use crate::postgres::{
     PgError,
-    catalog::{Row, flag, parsed},
     copy::CopyError,
     quote_literal,
+    row::{Row, first_flag, parsed},
 };
 
 const BEGIN: &str = "SAVEPOINT one_table";
@@ -191,7 +191,7 @@ impl Pair {
             return Err(Stop::Problem(format!("the replica has no column {name}")));
         }
         let (one, other) = self.ask(&source.lock_sql(), &replica.lock_sql()).await?;
-        let is_same = |rows: &[Row]| rows.first().is_some_and(|row| flag(row, 0));
+        let is_same = |rows: &[Row]| first_flag(rows, 0);
         match is_same(&one) && is_same(&other) {
             true => Ok([source, replica]),
             false => Err(Stop::Altered),

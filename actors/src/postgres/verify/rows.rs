@@ -6,9 +6,9 @@ use pgcapture_engine::verify::{Difference, RowHash, merge};
 
 use super::side::Side;
 use crate::postgres::{
-    catalog::{Row, owned, parsed},
     copy::CopyError,
     quote_literal,
+    row::{Row, owned, parsed},
 };
 
 /// Rows that are fetched, deleted or copied by one statement.

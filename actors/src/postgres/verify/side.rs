@@ -5,8 +5,8 @@ use pgcapture_engine::checkpoint::Checkpoint;
 use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position,
-    catalog::Row,
     copy::{CopyError, Snapshot},
+    row::Row,
 };
 
 /// What decides the text of a value, or how it is read, beside what every login sets.

@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use pgcapture_engine::{coverage::sql_name, dump::TableName, verify::RANGE_BITS};
 
 use crate::postgres::{
-    catalog::{Row, flag, is_key, owned, parsed, text},
+    catalog::is_key,
     quote_ident, quote_literal,
+    row::{Row, flag, owned, parsed, text},
 };
 
 /// First version with row filters and column lists.

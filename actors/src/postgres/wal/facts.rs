@@ -11,9 +11,8 @@ use pgcapture_engine::{
 
 use super::error::WalError;
 use crate::postgres::{
-    Connection, PgError,
-    catalog::{Row, bytea, flag, only, owned, parsed, text},
-    quote_literal,
+    Connection, PgError, quote_literal,
+    row::{Row, bytea, flag, only, owned, parsed, text},
 };
 
 /// All relations are read again after a change of the schema: with more, the slot is the cheaper way.

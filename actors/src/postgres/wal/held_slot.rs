@@ -4,10 +4,8 @@ use pgcapture_engine::{lsn::Lsn, wal::digest::Digest};
 
 use super::error::WalError;
 use crate::postgres::{
-    Config, Connection, PgError, Replication, SlotCopyError, advance_slot,
-    catalog::{self, bytea},
-    quote_ident, quote_literal,
-    slot_copy::take_lock,
+    Config, Connection, PgError, Replication, SlotCopyError, advance_slot, catalog, quote_ident,
+    quote_literal, row::bytea, slot_copy::take_lock,
 };
 
 /// A move frees only the WAL before the slot's former position. From this distance on a second one follows at once.

@@ -7,8 +7,8 @@ use pgcapture_engine::{lsn::Lsn, wal::Format};
 use super::error::WalError;
 use crate::postgres::{
     Config, Connection, PgError, Replication, ReplicationEvent,
-    catalog::{only, parsed, text},
     history::{Place, place},
+    row::{only, parsed, text},
 };
 
 /// So much of the end of a standby's log is compared with the primary's: dozens of records, with their times and checksums.
