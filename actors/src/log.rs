@@ -172,6 +172,15 @@ impl Tail {
     pub const fn is_of_go_program(&self) -> bool {
         self.last.is_some() && self.offset == 0
     }
+
+    /// Returns the end as a place where a log may begin.
+    #[must_use]
+    pub const fn origin(&self) -> Origin {
+        Origin {
+            previous: self.last,
+            resume_lsn: self.resume_lsn,
+        }
+    }
 }
 
 /// Whether the log takes writes.
@@ -317,17 +326,6 @@ fn ask(asked: &watch::Sender<Lsn>, at: Lsn) {
         *furthest = at.max(*furthest);
         is_further
     });
-}
-
-impl Tail {
-    /// Returns the end as a place where a log may begin.
-    #[must_use]
-    pub const fn origin(&self) -> Origin {
-        Origin {
-            previous: self.last,
-            resume_lsn: self.resume_lsn,
-        }
-    }
 }
 
 /// Refuses to start a log anew before its end.

@@ -21,7 +21,7 @@ mod tls;
 pub(in crate::postgres) mod transport;
 pub(in crate::postgres) mod wire;
 
-use std::{io, net::SocketAddr, slice, time::Duration};
+use std::{io, slice, time::Duration};
 
 use rand::seq::SliceRandom as _;
 use socket2::SockAddr;
@@ -382,12 +382,7 @@ fn may_differ_by_tls(error: &PgError, config: &Config) -> bool {
 
 fn named(address: &SockAddr, error: io::Error) -> io::Error {
     match address.as_socket() {
-        Some(SocketAddr::V4(address)) => {
-            io::Error::new(error.kind(), format!("{address}: {error}"))
-        }
-        Some(SocketAddr::V6(address)) => {
-            io::Error::new(error.kind(), format!("{address}: {error}"))
-        }
+        Some(address) => io::Error::new(error.kind(), format!("{address}: {error}")),
         None => error,
     }
 }
