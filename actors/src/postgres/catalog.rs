@@ -23,9 +23,8 @@ pub use self::{
     preflight::{PreflightRequest, preflight},
     server::{Role, ServerInfo, can_decode, role, server_info, try_replication},
     slots::{
-        NOTES_FROM, SlotHolder, SlotState, WalStatus, create_slot, drop_slot,
-        log_running_transactions, slot, slot_holder, slot_holders, slot_in_use_error, slots,
-        terminate_holder, terminate_walsender,
+        NOTES_FROM, SlotHolder, SlotState, create_slot, drop_slot, log_running_transactions, slot,
+        slot_holder, slot_holders, slot_in_use_error, slots, terminate_holder, terminate_walsender,
     },
     standbys::{Standbys, safe_on_standbys, standbys, wake_standbys},
     tables::{filtered_tables, keys_of_whole_rows, publication, published_tables, tables_mark},
@@ -36,41 +35,3 @@ pub(in crate::postgres) use self::{
     tables::is_key,
     types::{PARTS, is_bound_to_database, lacks_binary, transcoder},
 };
-use super::PgError;
-
-/// A row of a simple query.
-pub(super) type Row = Vec<Option<String>>;
-
-/// Returns the text of a column; an absent one is NULL.
-pub(super) fn text(row: &Row, column: usize) -> Option<&str> {
-    row.get(column)?.as_deref()
-}
-
-/// Returns a column that is never NULL.
-pub(super) fn owned(row: &Row, column: usize) -> String {
-    text(row, column).unwrap_or_default().to_owned()
-}
-
-/// Returns a column that parses, `None` for NULL.
-pub(super) fn parsed<T: std::str::FromStr>(row: &Row, column: usize) -> Option<T> {
-    text(row, column)?.parse().ok()
-}
-
-/// Returns a boolean column; NULL is false.
-pub(super) fn flag(row: &Row, column: usize) -> bool {
-    text(row, column) == Some("t")
-}
-
-/// Returns a column that was encoded as `base64`.
-pub(super) fn bytea(row: &Row, column: usize) -> Option<Vec<u8>> {
-    use base64::prelude::{BASE64_STANDARD, Engine as _};
-    BASE64_STANDARD
-        .decode(text(row, column)?.replace('\n', ""))
-        .ok()
-}
-
-/// Returns the only row.
-pub(super) fn only(rows: Vec<Row>) -> Result<Row, PgError> {
-    let row = rows.into_iter().next();
-    row.ok_or_else(|| PgError::Protocol("an answer without row".to_owned()))
-}

@@ -21,7 +21,7 @@ mod tls;
 pub(in crate::postgres) mod transport;
 pub(in crate::postgres) mod wire;
 
-use std::{io, net::SocketAddr, slice, time::Duration};
+use std::{io, slice, time::Duration};
 
 use rand::seq::SliceRandom as _;
 use socket2::SockAddr;
@@ -41,6 +41,7 @@ use self::{
 use super::{
     config::{Config, Host, SslMode, TargetSession},
     error::PgError,
+    row::{first_flag, first_text},
 };
 
 /// How often the server looks whether we are still there while a statement sends nothing. It costs
@@ -164,7 +165,7 @@ impl Connection {
             return Ok(is_standby);
         }
         let rows = self.query("SELECT pg_is_in_recovery()").await?;
-        Ok(rows.first().and_then(|row| row.first()?.as_deref()) == Some("t"))
+        Ok(first_flag(&rows, 0))
     }
 
     async fn is_read_only(&mut self) -> Result<bool, PgError> {
@@ -174,7 +175,7 @@ impl Connection {
             return Ok(standby || read_only);
         }
         let rows = self.query("SHOW transaction_read_only").await?;
-        Ok(rows.first().and_then(|row| row.first()?.as_deref()) == Some("on"))
+        Ok(first_text(&rows, 0) == Some("on"))
     }
 
     pub(in crate::postgres) fn into_parts(self) -> (Wire, Session) {
@@ -381,12 +382,7 @@ fn may_differ_by_tls(error: &PgError, config: &Config) -> bool {
 
 fn named(address: &SockAddr, error: io::Error) -> io::Error {
     match address.as_socket() {
-        Some(SocketAddr::V4(address)) => {
-            io::Error::new(error.kind(), format!("{address}: {error}"))
-        }
-        Some(SocketAddr::V6(address)) => {
-            io::Error::new(error.kind(), format!("{address}: {error}"))
-        }
+        Some(address) => io::Error::new(error.kind(), format!("{address}: {error}")),
         None => error,
     }
 }

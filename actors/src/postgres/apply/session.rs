@@ -12,7 +12,7 @@ use std::{convert::Infallible, mem, pin::pin};
 
 use fallible_iterator::FallibleIterator as _;
 use pgcapture_engine::{
-    apply::{ddl::Context, planner::Statements, table::Table},
+    apply::{conflict::Conflict, ddl::Context, planner::Statements, table::Table},
     codes::apply as codes,
     lsn::Lsn,
 };
@@ -25,9 +25,9 @@ use super::{
 };
 use crate::postgres::{
     Config, Connection, PgError, Replication, ServerError,
-    catalog::{flag, parsed, text},
     connection::wire::{Wire, parse, server_error},
     quote_ident, quote_literal,
+    row::{Row, first_flag, first_parsed, parsed, text},
 };
 
 /// Triggers and foreign keys have done their work on the source. A commit need not wait for the disk: the position
@@ -67,6 +67,13 @@ const EQUALITIES: &str = "SELECT set_config('search_path', concat_ws(', ', 'pg_c
 const ROWS_MADE: &str = "SELECT schemaname, relname, n_tup_ins + n_tup_upd + n_tup_del, relid \
      FROM pg_catalog.pg_stat_xact_user_tables WHERE n_tup_ins + n_tup_upd + n_tup_del > 0";
 
+/// Records of conflicts that stay; the oldest go first.
+const CONFLICTS_KEPT_MAX: u32 = 100_000;
+
+const CONFLICTS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.conflicts (\
+     id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, at timestamptz NOT NULL DEFAULT now(), \
+     source text, commit pg_lsn, seq bigint, action text, table_name text, key text, code text, message text)";
+
 /// The database that is applied to.
 #[derive(Debug)]
 pub struct Session {
@@ -76,7 +83,7 @@ pub struct Session {
     /// The first thing that did not go as expected since the session was settled.
     fault: Option<Fault>,
     /// The last row that came.
-    row: Vec<Option<String>>,
+    row: Row,
 }
 
 /// Why what was sent is not done.
@@ -232,11 +239,7 @@ impl Session {
     pub async fn wal(&mut self) -> Result<(Lsn, Lsn), PgError> {
         let sql = "SELECT pg_current_wal_insert_lsn(), pg_current_wal_flush_lsn()";
         let rows = self.wire.query(sql).await?;
-        let lsn = |at| {
-            rows.first()
-                .and_then(|row| parsed(row, at))
-                .unwrap_or_default()
-        };
+        let lsn = |at| first_parsed(&rows, at).unwrap_or_default();
         Ok((lsn(0), lsn(1)))
     }
 
@@ -385,11 +388,7 @@ impl Session {
     /// # Errors
     ///
     /// [`Fault::Refused`] when they are not of these types.
-    pub async fn texts(
-        &mut self,
-        types: &[u32],
-        values: &[u8],
-    ) -> Result<Vec<Option<String>>, Fault> {
+    pub async fn texts(&mut self, types: &[u32], values: &[u8]) -> Result<Row, Fault> {
         self.row.clear();
         self.outbox.ask_texts(types, values);
         self.settle().await?;
@@ -476,7 +475,7 @@ impl Session {
             quote_literal(table)
         );
         let rows = self.wire.query(&sql).await?;
-        Ok(rows.first().is_some_and(|row| flag(row, 0)))
+        Ok(first_flag(&rows, 0))
     }
 }
 
@@ -494,4 +493,42 @@ fn context_sql(context: &Context) -> String {
         quote_literal(&context.search_path),
         role.unwrap_or_default()
     )
+}
+
+/// The record of changes that did not fit: `pgcapture.conflicts`, written in the transaction that goes on without them.
+impl Session {
+    /// Makes the table where it is not. The session must be settled.
+    ///
+    /// # Errors
+    ///
+    /// What the server refuses.
+    pub async fn prepare_conflicts(&mut self) -> Result<(), PgError> {
+        self.wire.query(CONFLICTS).await.map(drop)
+    }
+
+    /// Puts the record of a conflict of the log `id`.
+    pub fn record(&mut self, id: &str, conflict: &Conflict) {
+        let Conflict {
+            at,
+            action,
+            table,
+            key,
+            ..
+        } = conflict;
+        let message = conflict.to_string();
+        let texts: [&str; 6] = [
+            id,
+            action,
+            table,
+            key,
+            conflict.explanation().code,
+            &message,
+        ];
+        self.run(&format!(
+            "WITH new AS (INSERT INTO pgcapture.conflicts (commit, seq, source, action, table_name, key, code, message) \
+             VALUES ('{}', {}, {}) RETURNING id) \
+             DELETE FROM pgcapture.conflicts WHERE id <= (SELECT id - {CONFLICTS_KEPT_MAX} FROM new)",
+            at.lsn, at.seq, texts.map(quote_literal).join(", ")
+        ));
+    }
 }

@@ -24,15 +24,15 @@
 use pgcapture_engine::{coverage::sql_name, lsn::Lsn};
 
 use super::{
-    RangeRequest, ReadError, Replica, check,
+    RangeRequest, ReadError, Replica,
     facts::{self, Facts},
     position::{Place, Snapshot, missing},
+    replica::connect,
     session::Session,
 };
 use crate::postgres::{
-    PgError,
-    catalog::{parsed, text},
-    quote_ident,
+    PgError, quote_ident,
+    row::{first_parsed, text},
 };
 
 /// Finds the oldest transaction that is writing, other than ours. Locks are shown to everybody;
@@ -99,10 +99,7 @@ async fn take(
         Err(ReadError::Missing { .. }) => return Err(missing(session, request).await),
         inside => inside?,
     };
-    let at: Lsn = created
-        .first()
-        .and_then(|row| parsed(row, 1))
-        .unwrap_or_default();
+    let at: Lsn = first_parsed(&created, 1).unwrap_or_default();
     if at < request.at_least {
         // The source cannot be behind its own stream, unless it is not the one it was.
         return Err(ReadError::Behind {
@@ -136,7 +133,7 @@ fn no_slot(table: &pgcapture_engine::dump::TableName, source: PgError) -> ReadEr
 /// Says which transaction holds the snapshot up, as far as it can be known.
 async fn blocker(replica: &Replica) -> String {
     let unknown = "it is not known which transaction is open".to_owned();
-    let Ok(mut connection) = check::connect(replica.options()).await else {
+    let Ok(mut connection) = connect(replica.options()).await else {
         return unknown;
     };
     let Ok(rows) = connection.query(BLOCKER).await else {
