@@ -3,7 +3,8 @@
 use std::error::Error;
 
 /// Returns an error with the whole chain of its causes.
-pub(crate) fn with_causes(error: &dyn Error) -> String {
+#[must_use]
+pub fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

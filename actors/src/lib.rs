@@ -8,7 +8,7 @@ pub mod supervise;
 
 pub mod clock;
 
-mod causes;
+pub mod causes;
 
 pub mod postgres;
 

@@ -8,6 +8,7 @@ mod probe;
 
 use std::{fs, net::IpAddr, path::Path, time::Duration};
 
+use pgcapture_actors::causes::with_causes;
 use pgcapture_engine::codes;
 use pgcapture_proto::{
     admin::v1::{
@@ -157,12 +158,7 @@ impl Place {
             None => self.endpoint.clone(),
         };
         let channel = endpoint.connect().await.map_err(|error| {
-            let mut text = format!("cannot reach {}: {error}", self.name);
-            let mut cause = std::error::Error::source(&error);
-            while let Some(inner) = cause {
-                text = format!("{text}: {inner}");
-                cause = inner.source();
-            }
+            let text = format!("cannot reach {}: {}", self.name, with_causes(&error));
             match tls::distrust(&error) {
                 Some(_) => Failure::new(5, &codes::config::UNTRUSTED, text),
                 None if tls::speaks_none(&error) => {

@@ -71,7 +71,7 @@ pub use self::{
     setup::SourcePlan,
 };
 pub(crate) use self::{
-    error::{chain, trouble, word},
+    error::{trouble, word},
     login::{connection, is_same_address, split_password},
     operations::FIRST_STATUS_MAX,
     secrets::Secrets,

@@ -12,6 +12,7 @@ use std::{
 use pgcapture_actors::{
     agent::Trouble,
     apply::{Applier, ApplyOptions, OnConflict},
+    causes::with_causes,
     postgres::{Config, apply::position::Position},
 };
 use pgcapture_agreed::logs::Logs;
@@ -21,7 +22,7 @@ use pgcapture_engine::{
     log_place::{LogPlace, PulsarTopic, object_name},
 };
 
-use crate::sources::{chain, trouble};
+use crate::sources::trouble;
 
 /// So much is read of the end of a server's log.
 const SERVER_LOG_BYTES_MAX: u64 = 256 << 20;
@@ -64,7 +65,7 @@ impl TopicApply {
         let opened = opened.map_err(|error| {
             trouble(
                 error.explanation().unwrap_or(&codes::pulsar::UNREACHABLE),
-                chain(&error),
+                with_causes(&error),
             )
         })?;
         let mut options = ApplyOptions::new(opened.log(), self.target, object_name(&self.topic));

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use pgcapture_actors::{
     apply::{ApplyStatus, OnConflict},
+    causes::with_causes,
     postgres::Config as Database,
 };
 use pgcapture_agreed::logs::Logs;
@@ -136,11 +137,5 @@ fn tell(global: &Global, status: &ApplyStatus) {
 
 /// Whoever supervises the Go program knows two exit codes.
 fn failed(explanation: &Explanation, error: &dyn std::error::Error) -> Failure {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(&format!(": {error}"));
-        cause = error.source();
-    }
-    Failure::new(1, explanation, text)
+    Failure::new(1, explanation, with_causes(error))
 }

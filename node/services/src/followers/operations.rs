@@ -1,6 +1,7 @@
 //! What an operator asks of followers.
 
 use pgcapture_actors::{
+    causes::with_causes,
     clock,
     postgres::{Config, Connection, PgError, Replication, catalog, copy::look},
 };
@@ -12,7 +13,7 @@ use pgcapture_engine::{
 use pgcapture_settings::check::{Check, Verdict};
 
 use super::{FollowerWish, Followers, wish::scope};
-use crate::sources::{SourceError, SourcePlan, chain};
+use crate::sources::{SourceError, SourcePlan};
 
 /// What adding a follower found, and the follower when it was added.
 #[derive(Clone, Debug)]
@@ -177,7 +178,7 @@ async fn check(
                 }
             }
         }
-        Err(error) => plan.fail(error.explanation(), chain(&error)),
+        Err(error) => plan.fail(error.explanation(), with_causes(&error)),
     }
     if plan.has_errors() {
         return plan;
@@ -191,7 +192,7 @@ async fn check(
             );
         }
         Ok(Some(Plugin::Pgoutput) | None) => {}
-        Err(error) => plan.fail(error.explanation(), chain(&error)),
+        Err(error) => plan.fail(error.explanation(), with_causes(&error)),
     }
     plan
 }

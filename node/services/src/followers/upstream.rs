@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use pgcapture_actors::{
     apply::Upstream,
+    causes::with_causes,
     consensus::Consensus,
     postgres::{Config, PgError, sequences::advance_sequences},
 };
@@ -14,7 +15,7 @@ use tokio::{
 };
 
 use super::status::{FollowerState, FollowerStatus};
-use crate::sources::{Sources, chain};
+use crate::sources::Sources;
 
 /// Pause between two looks at the source's sequences.
 const SEQUENCES_EVERY: Duration = Duration::from_secs(5);
@@ -79,7 +80,7 @@ impl FollowedSource {
                     code,
                     next = error.next(),
                     "the sequences of a replica stay behind: {}",
-                    chain(&error)
+                    with_causes(&error)
                 );
             }
             told = code;

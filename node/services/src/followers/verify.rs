@@ -1,6 +1,9 @@
 //! Compares a follower with its source, on the node that writes it.
 
-use pgcapture_actors::verify::{Followed, Verifier};
+use pgcapture_actors::{
+    causes::with_causes,
+    verify::{Followed, Verifier},
+};
 use pgcapture_engine::{
     cluster::Follower,
     codes::{Explanation, verify as codes},
@@ -10,7 +13,7 @@ use pgcapture_engine::{
 use tokio::sync::watch;
 
 use super::{FollowerState, Followers, wish::patterns};
-use crate::sources::{SourceError, chain};
+use crate::sources::SourceError;
 
 impl Followers {
     /// Compares a follower with its source at one position. Dropping the call ends the comparison.
@@ -70,7 +73,7 @@ impl Followers {
             progress,
         };
         let found = Box::pin(verifier.run()).await;
-        let found = found.map_err(|error| refused(error.explanation(), chain(&error)))?;
+        let found = found.map_err(|error| refused(error.explanation(), with_causes(&error)))?;
         let summary = found.summary();
         if found.is_equal() {
             tracing::info!(replica = name, summary, "verified a replica");

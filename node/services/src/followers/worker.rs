@@ -9,6 +9,7 @@ use metrics::{Counter, Gauge, counter, gauge};
 use pgcapture_actors::{
     agent::Trouble,
     apply::{Applier, ApplyOptions, ApplyState, ApplyStatus, Upstream as _},
+    causes::with_causes,
     clock,
     consensus::Consensus,
     copy::{CopyError, CopyOptions, STREAMS_MAX, copy},
@@ -35,7 +36,7 @@ use super::{
     upstream::FollowedSource,
     wish::{patterns, scope},
 };
-use crate::sources::{Secrets, SourceError, Sources, chain, trouble};
+use crate::sources::{Secrets, SourceError, Sources, trouble};
 
 /// First pause after something has failed.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
@@ -148,7 +149,7 @@ impl Worker {
             })
         };
         let copied = Box::pin(copy(&options, &self.copy, position)).await;
-        let position = copied.map_err(|error| trouble(error.explanation(), chain(&error)))?;
+        let position = copied.map_err(|error| trouble(error.explanation(), with_causes(&error)))?;
         self.keep_from(&subscription, position.checkpoint).await?;
         let state = self.consensus.state();
         let epoch = state.borrow().sources.get(&source.name).map(|it| it.epoch);

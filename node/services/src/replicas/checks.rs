@@ -1,10 +1,13 @@
 //! Looks whether a PostgreSQL can serve as a replica of a source; changes nothing.
 
-use pgcapture_actors::postgres::{
-    Config, Connection, PgError, Replication,
-    catalog::{ServerInfo, server_info},
-    dump::applied_position,
-    quote_literal,
+use pgcapture_actors::{
+    causes::with_causes,
+    postgres::{
+        Config, Connection, PgError, Replication,
+        catalog::{ServerInfo, server_info},
+        dump::applied_position,
+        quote_literal,
+    },
 };
 use pgcapture_engine::{
     cluster::{ReplicaKind, Source},
@@ -13,7 +16,7 @@ use pgcapture_engine::{
 use pgcapture_settings::check::{Check, Verdict};
 
 use super::ReplicaDefinition;
-use crate::sources::{SourcePlan, chain};
+use crate::sources::SourcePlan;
 
 /// Tables that the role may not read are named one by one up to this many; more are counted.
 const NAMED_MAX: usize = 10;
@@ -45,7 +48,7 @@ pub(super) async fn run_logical(config: &Config, source: &Source, ids: &[String]
     } else if let Some(mut connection) = connect(&mut plan, config).await {
         match applied_position(&mut connection, ids).await {
             Ok(at) => plan.passed(format!("a logical replica of source {name}, at {at}")),
-            Err(error) => plan.fail(error.explanation(), chain(&error)),
+            Err(error) => plan.fail(error.explanation(), with_causes(&error)),
         }
     }
     // It is known by its position, whichever server it is on.
@@ -69,7 +72,7 @@ async fn connect(plan: &mut SourcePlan, config: &Config) -> Option<Connection> {
     let connection = match Connection::connect(config, Replication::Off).await {
         Ok(connection) => connection,
         Err(error) => {
-            plan.fail(error.explanation(), chain(&error));
+            plan.fail(error.explanation(), with_causes(&error));
             return None;
         }
     };
@@ -98,7 +101,7 @@ async fn look(
     let (replica, on_source) = match looked.await {
         Ok(infos) => infos,
         Err(error) => {
-            let text = format!("cannot compare it with its source: {}", chain(&error));
+            let text = format!("cannot compare it with its source: {}", with_causes(&error));
             plan.fail(error.explanation(), text);
             return None;
         }
@@ -113,7 +116,7 @@ async fn look(
         return None;
     }
     if let Err(error) = judge_rights(plan, &mut connection, source).await {
-        plan.fail(error.explanation(), chain(&error));
+        plan.fail(error.explanation(), with_causes(&error));
     }
     Some(on_source.system_identifier)
 }

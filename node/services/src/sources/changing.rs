@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use pgcapture_actors::{
+    causes::with_causes,
     log::pulsar::TopicLook,
     postgres::{
         Config, Connection, Replication, Secret,
@@ -24,7 +25,6 @@ use pgcapture_settings::check::{Check, Verdict};
 use super::{
     Change, Secrets, SourceError, SourcePlan, Sources,
     capture::wait_until_read,
-    chain,
     login::{connection, is_same_address, with_user},
     same_server,
 };
@@ -356,7 +356,7 @@ impl Sources {
         match catalog::slot(&mut connection, slot).await? {
             Some(slot) => {
                 if let Err(problem) = slot.check(config.database()) {
-                    plan.fail(problem.explanation(), chain(&problem));
+                    plan.fail(problem.explanation(), with_causes(&problem));
                 }
             }
             None => tracing::debug!(source = name, "the slot is not there; its agent decides"),

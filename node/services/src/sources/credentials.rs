@@ -5,10 +5,13 @@
 
 use std::sync::Arc;
 
-use pgcapture_actors::postgres::{Config as Address, Connection, Host, Replication, Secret};
+use pgcapture_actors::{
+    causes::with_causes,
+    postgres::{Config as Address, Connection, Host, Replication, Secret},
+};
 use pgcapture_engine::cluster::{Origin, SecretRef, State};
 
-use super::{Definition, SourceError, Sources, chain, connection};
+use super::{Definition, SourceError, Sources, connection};
 
 /// What a source, a replica or a follower logs in with.
 struct Use {
@@ -140,7 +143,7 @@ async fn prove(server: &Address, password: &SecretRef) -> Result<(), SourceError
         text: format!(
             "the password at {password} belongs to other servers, and {host} has not shown by SCRAM that it \
              knows it: {}",
-            chain(&error)
+            with_causes(&error)
         ),
         next: format!(
             "look at {host}; if it is right, and checks passwords otherwise, give it a password of its own \

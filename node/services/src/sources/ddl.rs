@@ -2,15 +2,20 @@
 //!
 //! Whether they do is read from the database alone: nothing of it is agreed on.
 
-use pgcapture_actors::postgres::{
-    Connection, PgError, Replication,
-    catalog::pglogical::{mirror, release_ddl_sql, selection_of_slot},
-    ddl::{DdlCapture, DdlRecorder, INSTALL, REMOVE, change_ddl_capture, ddl_capture, publish_ddl},
-    quote_ident,
+use pgcapture_actors::{
+    causes::with_causes,
+    postgres::{
+        Connection, PgError, Replication,
+        catalog::pglogical::{mirror, release_ddl_sql, selection_of_slot},
+        ddl::{
+            DdlCapture, DdlRecorder, INSTALL, REMOVE, change_ddl_capture, ddl_capture, publish_ddl,
+        },
+        quote_ident,
+    },
 };
 use pgcapture_engine::{cluster::Source, codes};
 
-use super::{SourceError, Sources, chain, setup::first_line};
+use super::{SourceError, Sources, setup::first_line};
 
 impl Sources {
     /// Installs or removes what records DDL, and returns the statements; with `dry_run` only these.
@@ -98,7 +103,7 @@ fn refused(error: &PgError, name: &str, captured: bool) -> SourceError {
     };
     SourceError::Checks {
         explanation: &codes::source::DDL_MISSING,
-        text: format!("nothing was changed: {}", chain(error)),
+        text: format!("nothing was changed: {}", with_causes(error)),
         next: format!("have an administrator of the database run what this prints: {print}"),
     }
 }

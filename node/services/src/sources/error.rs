@@ -4,6 +4,7 @@ use std::{fmt::Display, str::FromStr};
 
 use pgcapture_actors::{
     agent::{HostError, Trouble},
+    causes::with_causes,
     consensus::ProposeError,
     log::LogError,
     postgres::PgError,
@@ -142,7 +143,7 @@ impl From<PgError> for SourceError {
     fn from(error: PgError) -> Self {
         Self::Postgres {
             explanation: error.explanation(),
-            text: chain(&error),
+            text: with_causes(&error),
         }
     }
 }
@@ -176,17 +177,6 @@ pub(crate) fn word<T: FromStr<Err: Display>>(text: &str) -> Result<Option<T>, So
     said.map_err(SourceError::invalid)
 }
 
-/// Joins the causes of an error; `Display` of an error does not repeat its source.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text = format!("{text}: {cause}");
-        source = cause.source();
-    }
-    text
-}
-
 /// What is wrong, as a status tells it.
 pub(crate) fn trouble(explanation: &Explanation, text: String) -> Trouble {
     Trouble {
@@ -197,7 +187,7 @@ pub(crate) fn trouble(explanation: &Explanation, text: String) -> Trouble {
 }
 
 pub(super) fn log_trouble(error: &LogError) -> Trouble {
-    trouble(log_explanation(error), chain(error))
+    trouble(log_explanation(error), with_causes(error))
 }
 
 /// Returns the code of a log that cannot be opened or removed.

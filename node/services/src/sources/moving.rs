@@ -13,6 +13,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use pgcapture_actors::{
     agent::AgentState,
+    causes::with_causes,
     log::{
         ChangeLog, LogError, Tail,
         transfer::{self, step},
@@ -27,7 +28,7 @@ use pgcapture_engine::{
 };
 use tokio::sync::OwnedMutexGuard;
 
-use super::{SourceError, Sources, chain};
+use super::{SourceError, Sources};
 
 /// The agent is stopped once no more than this (bytes) came during a round of copying.
 const REST_BYTES_MAX: u64 = 4 << 20;
@@ -56,7 +57,7 @@ fn not_moved(why: impl std::fmt::Display) -> SourceError {
 
 impl From<LogError> for SourceError {
     fn from(error: LogError) -> Self {
-        not_moved(chain(&error))
+        not_moved(with_causes(&error))
     }
 }
 

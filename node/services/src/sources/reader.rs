@@ -1,6 +1,9 @@
 //! Who decodes a source: what is said of it, and what the log reader would lack.
 
-use pgcapture_actors::postgres::{Config, Connection, Replication, wal::try_wal};
+use pgcapture_actors::{
+    causes::with_causes,
+    postgres::{Config, Connection, Replication, wal::try_wal},
+};
 use pgcapture_engine::{
     cluster::{Command, PROTOCOL_SEVENTH, Refusal},
     codes::source::WAL_UNAVAILABLE,
@@ -9,7 +12,7 @@ use pgcapture_engine::{
 };
 use pgcapture_settings::check::{Check, Verdict};
 
-use super::{Definition, SourceError, SourcePlan, Sources, chain};
+use super::{Definition, SourceError, SourcePlan, Sources};
 
 impl Sources {
     /// Refuses a wish that the nodes could not agree on, before anything is made.
@@ -56,7 +59,10 @@ impl Sources {
         plan.checks.push(match try_wal(config, &mut control).await {
             Ok(()) => Check::passed("the server sends its write-ahead log, for the faster reader"),
             Err(error) => {
-                let text = format!("the faster log reader cannot be used: {}", chain(&error));
+                let text = format!(
+                    "the faster log reader cannot be used: {}",
+                    with_causes(&error)
+                );
                 Check::found(verdict, &WAL_UNAVAILABLE, text)
             }
         });

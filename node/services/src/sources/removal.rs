@@ -5,11 +5,14 @@
 
 use std::time::Duration;
 
-use pgcapture_actors::postgres::{
-    Config, Connection, PgError, Replication,
-    catalog::{self, mark_slot_sql},
-    ddl::{DdlRecorder, ddl_capture},
-    quote_ident, quote_literal,
+use pgcapture_actors::{
+    causes::with_causes,
+    postgres::{
+        Config, Connection, PgError, Replication,
+        catalog::{self, mark_slot_sql},
+        ddl::{DdlRecorder, ddl_capture},
+        quote_ident, quote_literal,
+    },
 };
 use pgcapture_engine::{
     cluster::{Command, Source},
@@ -20,7 +23,7 @@ use pgcapture_engine::{
 use tokio::time::timeout;
 
 use super::{
-    SourceError, Sources, chain,
+    SourceError, Sources,
     setup::{self, Made},
 };
 
@@ -235,7 +238,7 @@ fn not_dropped(error: &SourceError, source: &Source) -> SourceError {
         explanation,
         text: format!(
             "{}; {left} may still be there, and the source is as it was",
-            chain(error)
+            with_causes(error)
         ),
         next,
     }

@@ -5,6 +5,7 @@
 //! it can be shown before it runs.
 
 use pgcapture_actors::{
+    causes::with_causes,
     log::pulsar::{PulsarError, TopicLook},
     postgres::{
         Config, Connection, PgError, Replication,
@@ -31,7 +32,7 @@ use pgcapture_engine::{
 use pgcapture_settings::check::{Check, Verdict};
 use tokio_util::sync::CancellationToken;
 
-use super::{DdlWish, Definition, SourceError, chain};
+use super::{DdlWish, Definition, SourceError};
 
 mod tables;
 
@@ -305,13 +306,13 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
         system_identifier: None,
     };
     for problem in preflight(&mut connection, &request).await? {
-        plan.fail(problem.explanation(), chain(&problem));
+        plan.fail(problem.explanation(), with_causes(&problem));
     }
     // Only whoever reads the slot would notice that a pooler stands in between.
     if !plan.has_errors()
         && let Err(problem) = try_replication(config).await
     {
-        plan.fail(problem.explanation(), chain(&problem));
+        plan.fail(problem.explanation(), with_causes(&problem));
     }
     plan.judge_standbys(&standbys(&mut connection).await?);
     let mut request = SourceRequest {

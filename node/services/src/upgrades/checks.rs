@@ -1,10 +1,13 @@
 //! Looks whether another database can take the place of a source; changes nothing.
 
-use pgcapture_actors::postgres::{
-    Config, Connection, Replication,
-    catalog::{self, PreflightRequest, preflight},
-    ddl::{DdlRecorder, ddl_capture},
-    upgrade::inventory,
+use pgcapture_actors::{
+    causes::with_causes,
+    postgres::{
+        Config, Connection, Replication,
+        catalog::{self, PreflightRequest, preflight},
+        ddl::{DdlRecorder, ddl_capture},
+        upgrade::inventory,
+    },
 };
 use pgcapture_engine::{
     cluster::{Origin, Source},
@@ -13,7 +16,7 @@ use pgcapture_engine::{
 };
 
 use super::Upgrades;
-use crate::sources::{SourceError, SourcePlan, chain};
+use crate::sources::{SourceError, SourcePlan};
 
 impl Upgrades {
     /// A database that `is_new` has got nothing from us yet.
@@ -45,7 +48,10 @@ impl Upgrades {
             system_identifier: None,
         };
         for problem in preflight(&mut to, &request).await? {
-            let text = format!("the other database cannot be captured: {}", chain(&problem));
+            let text = format!(
+                "the other database cannot be captured: {}",
+                with_causes(&problem)
+            );
             plan.fail(problem.explanation(), text);
         }
         let plugin = catalog::slot(&mut from, slot).await?;

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pgcapture_actors::{
+    causes::with_causes,
     consensus::{Consensus, ProposeError},
     gateway::{GatewayError, GatewayHandle, SubscriptionStatus},
 };
@@ -21,7 +22,7 @@ use tonic::{Code, Status};
 use super::answer::position;
 use crate::{
     rpc::{coded, micros},
-    sources::{SourceError, chain},
+    sources::SourceError,
 };
 
 /// Returns the consumers of a stream; of all when it is empty.
@@ -136,7 +137,7 @@ pub(super) async fn remove_all(
 ) -> Result<(), SourceError> {
     forget_cool_downs(consensus, |of, _| of == stream).await?;
     let store = |error: GatewayError| SourceError::Store {
-        text: format!("the consumers cannot be removed: {}", chain(&error)),
+        text: format!("the consumers cannot be removed: {}", with_causes(&error)),
     };
     for status in gateway.subscriptions().await.map_err(store)? {
         if status.id.stream == stream {
@@ -191,7 +192,7 @@ fn consumer(status: &SubscriptionStatus, state: &State) -> Consumer {
 }
 
 fn gateway_status(error: GatewayError) -> Status {
-    coded(error.explanation(), chain(&error))
+    coded(error.explanation(), with_causes(&error))
 }
 
 #[cfg(test)]

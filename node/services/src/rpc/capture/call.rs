@@ -1,10 +1,8 @@
 //! A Capture call as it stands in HTTP: its path, its headers, and how it is refused.
 
-use pgcapture_actors::gateway::CaptureError;
+use pgcapture_actors::{causes::with_causes, gateway::CaptureError};
 use pgcapture_proto::status::status;
 use tonic::{Code, Status, body::Body, metadata::MetadataValue};
-
-use crate::sources::chain;
 
 /// Name of the service in paths, health and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.DBLogGateway";
@@ -38,5 +36,5 @@ pub(super) fn refuse(request: &http::Request<Body>) -> Option<Status> {
 /// Returns the status that a client sees of an error.
 pub(super) fn capture_status(error: &CaptureError) -> Status {
     let explanation = error.explanation();
-    status(explanation.code, chain(error), explanation.next)
+    status(explanation.code, with_causes(error), explanation.next)
 }
