@@ -7,7 +7,8 @@
 #[cfg(feature = "tonic")]
 pub mod status;
 
-/// The data contract with consumers: package `pgcapture`.
+pub use self::generated::{admin, peer, pgcapture};
+
 #[allow(
     missing_docs,
     unreachable_pub,
@@ -19,46 +20,26 @@ pub mod status;
     clippy::allow_attributes_without_reason,
     reason = "generated code"
 )]
-pub mod pgcapture {
-    include!(concat!(env!("OUT_DIR"), "/pgcapture.rs"));
-}
-
-/// The administration contract: package `pgcapture.admin.v1`.
-pub mod admin {
-    /// Version 1.
-    #[allow(
-        missing_docs,
-        unreachable_pub,
-        clippy::all,
-        clippy::clone_on_ref_ptr,
-        clippy::clone_on_ref_ptr,
-        clippy::pedantic,
-        clippy::str_to_string,
-        clippy::wildcard_enum_match_arm,
-        clippy::allow_attributes_without_reason,
-        reason = "generated code"
-    )]
-    pub mod v1 {
-        include!(concat!(env!("OUT_DIR"), "/pgcapture.admin.v1.rs"));
+mod generated {
+    /// The data contract with consumers: package `pgcapture`.
+    pub mod pgcapture {
+        include!(concat!(env!("OUT_DIR"), "/pgcapture.rs"));
     }
-}
 
-/// The contract between the nodes of one cluster: package `pgcapture.peer.v1`.
-pub mod peer {
-    /// Version 1.
-    #[allow(
-        missing_docs,
-        unreachable_pub,
-        clippy::all,
-        clippy::clone_on_ref_ptr,
-        clippy::pedantic,
-        clippy::str_to_string,
-        clippy::wildcard_enum_match_arm,
-        clippy::allow_attributes_without_reason,
-        reason = "generated code"
-    )]
-    pub mod v1 {
-        include!(concat!(env!("OUT_DIR"), "/pgcapture.peer.v1.rs"));
+    /// The administration contract: package `pgcapture.admin.v1`.
+    pub mod admin {
+        /// Version 1.
+        pub mod v1 {
+            include!(concat!(env!("OUT_DIR"), "/pgcapture.admin.v1.rs"));
+        }
+    }
+
+    /// The contract between the nodes of one cluster: package `pgcapture.peer.v1`.
+    pub mod peer {
+        /// Version 1.
+        pub mod v1 {
+            include!(concat!(env!("OUT_DIR"), "/pgcapture.peer.v1.rs"));
+        }
     }
 }
 
