@@ -132,21 +132,12 @@ impl ServerSetup {
     ///
     /// When PostgreSQL is not installed or refuses; says what it said.
     pub async fn start(self) -> Result<Server> {
-        let mut server = Server {
-            process: None,
-            programs: Programs::find(self.programs.as_deref())?,
-            port: Port::reserve()?,
-            folder: Folder::within(self.within.as_deref())?,
-            setup: self,
-        };
-        server.programs.give(server.folder.path())?;
+        let mut server = self.place(Port::reserve()?)?;
         server.initdb().await?;
         server.launch().await?;
         Ok(server)
     }
-}
 
-impl ServerSetup {
     /// Starts a server on the folder `postgres` of an archive, at the port that it had: a stopped server of the
     /// same major has left it.
     ///
@@ -154,19 +145,25 @@ impl ServerSetup {
     ///
     /// When the port is taken, or the server does not start.
     pub async fn start_kept(self, archive: &Path, port: u16) -> Result<Server> {
-        let mut server = Server {
-            process: None,
-            programs: Programs::find(self.programs.as_deref())?,
-            port: Port::take(port)?,
-            folder: Folder::within(self.within.as_deref())?,
-            setup: self,
-        };
+        let mut server = self.place(Port::take(port)?)?;
         let folder = server.folder.path();
-        server.programs.give(folder)?;
         let tar = server.programs.command("/bin/tar", folder);
         unpack(tar, archive, &["postgres"]).await?;
         fs::rename(folder.join("postgres"), server.data()).context("name the data")?;
         server.launch().await?;
+        Ok(server)
+    }
+
+    /// A server with its programs and its folder, still without data.
+    fn place(self, port: Port) -> Result<Server> {
+        let server = Server {
+            process: None,
+            programs: Programs::find(self.programs.as_deref())?,
+            port,
+            folder: Folder::within(self.within.as_deref())?,
+            setup: self,
+        };
+        server.programs.give(server.folder.path())?;
         Ok(server)
     }
 }
