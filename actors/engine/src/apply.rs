@@ -8,8 +8,6 @@ pub mod change;
 
 pub mod table;
 
-mod policy;
-
 mod sql;
 
 mod plan;
@@ -25,7 +23,7 @@ pub mod conflict;
 pub mod recovery;
 
 pub use self::{
+    conflict::OnConflict,
     plan::{Misfit, Statement},
-    policy::OnConflict,
     sql::truncate,
 };

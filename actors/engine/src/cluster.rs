@@ -33,8 +33,6 @@ mod capture;
 
 mod hole;
 
-mod log_move;
-
 mod node;
 
 mod home;
@@ -448,6 +446,9 @@ impl State {
         })
     }
 }
+
+#[cfg(test)]
+pub(crate) mod fixtures;
 
 #[cfg(test)]
 mod tests;

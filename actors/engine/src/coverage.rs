@@ -16,6 +16,8 @@
 //! - Who asked for no table gets what the publication holds, and nothing is added to it.
 
 mod change;
+#[cfg(test)]
+pub(crate) mod fixtures;
 mod judge;
 
 use std::collections::BTreeSet;

@@ -101,6 +101,17 @@ pub struct TableName {
     pub table: String,
 }
 
+#[cfg(test)]
+impl TableName {
+    /// A table of the schema `public`.
+    pub(crate) fn public(table: &str) -> Self {
+        Self {
+            schema: "public".to_owned(),
+            table: table.to_owned(),
+        }
+    }
+}
+
 impl fmt::Display for TableName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.schema, self.table)

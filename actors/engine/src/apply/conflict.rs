@@ -5,13 +5,24 @@ use std::fmt;
 use super::{
     change::{Change, Field},
     plan::Misfit,
-    policy::OnConflict,
 };
 use crate::{
     checkpoint::Checkpoint,
     codes::{Explanation, apply as codes},
     relations::Operation,
 };
+
+/// What happens to a change that does not fit the database.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum OnConflict {
+    /// Nothing more is applied until somebody has looked.
+    #[default]
+    Halt,
+    /// The change is left out, and a record of it stays.
+    Skip,
+    /// The database gets what the source has, and a record stays.
+    Overwrite,
+}
 
 /// What was found instead of what the log expects.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -131,10 +131,9 @@ mod tests {
     use crate::{
         cluster::{
             AddedFourth, Command,
-            tests::{add_nodes, raise, source},
+            fixtures::{add_nodes, assign_to, declare_gap, raise, with_sources},
         },
         confirm::Origin,
-        lsn::PgTime,
     };
 
     const SHOP: &str = "shop";
@@ -154,25 +153,12 @@ mod tests {
 
     /// Two nodes, the source on the second.
     fn state(gaps: &[(u64, Option<u64>)], protocol: u32) -> State {
-        let mut state = State::default();
-        let add = Command::AddSource(Box::new(source(SHOP)));
-        state.apply(add).unwrap();
+        let mut state = with_sources(&[SHOP]);
         add_nodes(&mut state, &["n1", "n2"]);
-        let assign = Command::Assign {
-            name: SHOP.to_owned(),
-            node: "n2".to_owned(),
-            after: Epoch(0),
-        };
-        state.apply(assign).unwrap();
+        state.apply(assign_to(SHOP, "n2", 0)).unwrap();
         for (from, to) in gaps {
-            let gap = Gap {
-                from: Lsn(*from),
-                to: to.map(Lsn),
-                reason: "slot_dropped".to_owned(),
-                declared_at: PgTime(1),
-            };
-            let name = SHOP.to_owned();
-            state.apply(Command::DeclareGap { name, gap }).unwrap();
+            let gap = declare_gap(SHOP, "slot_dropped", *from, *to);
+            state.apply(gap).unwrap();
         }
         raise(&mut state, protocol);
         state

@@ -120,7 +120,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{Command, tests::add_nodes};
+    use crate::cluster::{Command, fixtures::add_nodes};
 
     fn id(consumer: &str) -> SubscriptionId {
         SubscriptionId {

@@ -259,7 +259,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::tests::add_nodes;
+    use crate::cluster::fixtures::add_nodes;
 
     const fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)

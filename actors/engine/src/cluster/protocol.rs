@@ -100,7 +100,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::{Added, Answer, Command, Proposal, Refusal, State, tests::add_nodes};
+    use crate::cluster::{Added, Answer, Command, Proposal, Refusal, State, fixtures::add_nodes};
 
     fn spoken(oldest: u32, newest: u32) -> Spoken {
         Spoken { oldest, newest }

@@ -1,7 +1,8 @@
 //! A source with everything that users decide about it: one record, from the wish to the answer.
 //!
 //! The state keeps it in parts, since each came with another version of the protocol: the source itself, what
-//! was said about its WAL, and where its log is.
+//! was said about its WAL, and where its log is. The log has another place from the moment at which its owner
+//! has copied it there.
 
 use std::ops::Deref;
 
@@ -11,9 +12,12 @@ use super::{
     protocol::{PROTOCOL_FIFTH, PROTOCOL_SIXTH},
     refusal::Refusal,
     source::Source,
-    state::{Answer, State, changed},
+    state::{Answer, LetGo, State, changed},
 };
-use crate::{log_place::LogPlace, wal_guard::WalWish};
+use crate::{checkpoint::Epoch, confirm::Origin, log_place::LogPlace, wal_guard::WalWish};
+
+/// The word of the gap that a consumer gets when the only disk is lost that had its changes from a topic.
+const LOG_MOVED: &str = "log_moved";
 
 /// A source and what was said of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,18 +118,74 @@ impl State {
         let said = self.set_wal_guard(&name, wal)?;
         Ok(changed(is_new || said == Answer::Done))
     }
+
+    /// Refuses a place that the log of a source cannot move to.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::Protocol`] while there are nodes that know no moves, and [`Refusal::LogTaken`].
+    pub fn check_move(&self, name: &str, to: &LogPlace) -> Result<(), Refusal> {
+        self.check_agreed(PROTOCOL_SIXTH)?;
+        self.check_log(name, to)
+    }
+
+    pub(super) fn move_log(
+        &mut self,
+        name: &str,
+        epoch: Epoch,
+        to: LogPlace,
+        end: Origin,
+    ) -> Result<Answer, Refusal> {
+        self.source_at(name, epoch)?;
+        self.check_move(name, &to)?;
+        if to == LogPlace::Embedded {
+            self.added_fifth.logs.remove(name);
+            self.keep_on_owner(name, epoch, end)?;
+        } else {
+            self.added_fifth.logs.insert(name.to_owned(), to);
+            // The topic is the truth from now on, not the slot.
+            self.attested.remove(name);
+        }
+        // Readers on other nodes look for the log again under a new epoch.
+        let next = Epoch(epoch.0 + 1);
+        self.source_mut(name)?.epoch = next;
+        self.epochs.insert(name.to_owned(), next);
+        Ok(Answer::Done)
+    }
+
+    /// The slot has not waited for consumers while the log was a topic. What they lack lies on the owner's disk alone,
+    /// where the next owner must look for it instead of taking it for lost.
+    fn keep_on_owner(&mut self, name: &str, epoch: Epoch, end: Origin) -> Result<(), Refusal> {
+        let owner = self.owner(name).and_then(|owner| self.nodes.get(owner));
+        let Some(owner) = owner.map(|owner| owner.id).filter(|_| self.nodes.len() > 1) else {
+            return Ok(());
+        };
+        if let Some(holes) = self.added_fourth.holes.get_mut(name) {
+            holes.retain(|hole| hole.node != owner);
+        }
+        self.attested.insert(name.to_owned(), end);
+        let let_go = LetGo {
+            to: end.resume_lsn,
+            reason: LOG_MOVED.to_owned(),
+        };
+        self.let_slot_go(name, epoch, let_go).map(drop)
+    }
+
+    /// Tells whether files that were written under `epoch` last are of no use, as the log is in a topic. Those of the
+    /// newest epoch may be a copy that is about to be agreed on.
+    #[must_use]
+    pub fn is_left_log(&self, name: &str, epoch: Epoch) -> bool {
+        let is_older = self.sources.get(name).is_some_and(|it| epoch < it.epoch);
+        is_older && self.log_place(name).topic().is_some()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        checkpoint::Epoch,
-        cluster::{
-            AddedFifth, Command, Proposal,
-            tests::{add_nodes, raise, source},
-        },
-        confirm::Origin,
+    use crate::cluster::{
+        AddedFifth, Command, Proposal,
+        fixtures::{raise, remove_source, source, two_nodes},
     };
 
     fn record(name: &str, log: &str) -> SourceRecord {
@@ -134,14 +194,6 @@ mod tests {
             wal: WalWish::default(),
             log: log.parse().unwrap(),
         }
-    }
-
-    /// Of two nodes that speak a version.
-    fn state(protocol: u32) -> State {
-        let mut state = State::default();
-        add_nodes(&mut state, &["n1", "n2"]);
-        raise(&mut state, protocol);
-        state
     }
 
     fn add(state: &mut State, name: &str, log: &str) -> Result<Answer, Refusal> {
@@ -158,7 +210,7 @@ mod tests {
             to: SHOP.parse().unwrap(),
             end: Origin::CAPTURED,
         };
-        let mut state = state(6);
+        let mut state = two_nodes(6);
         add(&mut state, "shop", "embedded").unwrap();
         state.assign("shop", "n1".to_owned(), Epoch(0)).unwrap();
         assert!(matches!(
@@ -176,7 +228,7 @@ mod tests {
 
     #[test]
     fn a_topic_is_named_once_every_node_knows_of_topics() {
-        let mut older = state(4);
+        let mut older = two_nodes(4);
         let refused = Refusal::Protocol {
             wanted: 5,
             agreed: 4,
@@ -186,7 +238,7 @@ mod tests {
         assert_eq!(older.check_readable(&proposal), Err(refused));
         assert_eq!(add(&mut older, "shop", "embedded"), Ok(Answer::Done));
         assert_eq!(older.added_fifth, AddedFifth::default(), "no trace");
-        let mut state = state(5);
+        let mut state = two_nodes(5);
         assert_eq!(add(&mut state, "shop", SHOP), Ok(Answer::Done));
         assert_eq!(add(&mut state, "audit", "embedded"), Ok(Answer::Done));
         assert_eq!(state.log_place("shop"), &SHOP.parse().unwrap());
@@ -197,7 +249,7 @@ mod tests {
 
     #[test]
     fn a_source_has_one_log_and_a_topic_one_source() {
-        let mut state = state(5);
+        let mut state = two_nodes(5);
         add(&mut state, "shop", SHOP).unwrap();
         assert_eq!(add(&mut state, "shop", SHOP), Ok(Answer::Unchanged));
         let exists = Err(Refusal::SourceExists {
@@ -217,15 +269,14 @@ mod tests {
         assert_eq!(state.log_place("shop"), &moved.parse().unwrap());
         let taken = add(&mut state, "audit", "pulsar+ssl://a,b/cdc/shop/changes").unwrap_err();
         assert!(taken.to_string().ends_with("source \"shop\""), "{taken}");
-        let name = "shop".to_owned();
-        state.apply(Command::RemoveSource { name }).unwrap();
+        state.apply(remove_source("shop")).unwrap();
         assert_eq!(state.added_fifth, AddedFifth::default());
         assert_eq!(add(&mut state, "audit", SHOP), Ok(Answer::Done));
     }
 
     #[test]
     fn another_log_is_another_way() {
-        let mut state = state(5);
+        let mut state = two_nodes(5);
         add(&mut state, "shop", "embedded").unwrap();
         let mut moved = state.clone();
         let log = SHOP.parse().unwrap();

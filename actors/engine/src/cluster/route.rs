@@ -103,23 +103,17 @@ mod tests {
     use super::*;
     use crate::cluster::{
         Command,
-        tests::{node, source},
+        fixtures::{add_source, assign_to, node, remove_source},
     };
 
     #[test]
     fn the_log_is_where_the_agent_is() {
         let mut state = State::default();
         assert_eq!(state.route("shop", "a"), Route::Unknown);
-        let add = Command::AddSource(Box::new(source("shop")));
-        state.apply(add).unwrap();
+        state.apply(add_source("shop")).unwrap();
         let (none, first) = (Epoch(0), Epoch(1));
         assert_eq!(state.route("shop", "a"), Route::Here { epoch: none });
-        let assign = |node: &str, after| Command::Assign {
-            name: "shop".to_owned(),
-            node: node.to_owned(),
-            after,
-        };
-        state.apply(assign("old-name", none)).unwrap();
+        state.apply(assign_to("shop", "old-name", 0)).unwrap();
         state.apply(Command::AddNode(node("a", 1))).unwrap();
         assert_eq!(
             state.route("shop", "a"),
@@ -128,7 +122,7 @@ mod tests {
         );
         state.apply(Command::AddNode(node("b", 2))).unwrap();
         assert_eq!(state.route("shop", "a"), Route::Nobody { epoch: first });
-        state.apply(assign("b", first)).unwrap();
+        state.apply(assign_to("shop", "b", 1)).unwrap();
         let second = Epoch(2);
         assert_eq!(state.route("shop", "b"), Route::Here { epoch: second });
         let there = Route::There {
@@ -143,12 +137,8 @@ mod tests {
     #[test]
     fn a_log_of_an_earlier_source_of_the_name_is_told() {
         let mut state = State::default();
-        let add = || Command::AddSource(Box::new(source("shop")));
-        let assign = |after| Command::Assign {
-            name: "shop".to_owned(),
-            node: "a".to_owned(),
-            after: Epoch(after),
-        };
+        let add = || add_source("shop");
+        let assign = |after| assign_to("shop", "a", after);
         let apply = |state: &mut State, commands: Vec<Command>| {
             for command in commands {
                 state.apply(command).unwrap();
@@ -164,8 +154,7 @@ mod tests {
         );
         apply(&mut state, vec![add(), assign(0), assign(1)]);
         assert_eq!(is_former(&state, [0, 1, 2, 3]), [false; 4]);
-        let name = "shop".to_owned();
-        apply(&mut state, vec![Command::RemoveSource { name }]);
+        apply(&mut state, vec![remove_source("shop")]);
         let gone = [true, true, true, false];
         assert_eq!(is_former(&state, [0, 1, 2, 3]), gone);
         apply(&mut state, vec![add(), assign(2)]);
@@ -195,25 +184,18 @@ mod tests {
                 .insert("shop".to_owned(), crate::checkpoint::Checkpoint::default());
             after
         };
-        let assign = |node: &str, after| Command::Assign {
-            name: "shop".to_owned(),
-            node: node.to_owned(),
-            after: Epoch(after),
-        };
         for command in [
             Command::AddNode(node("a", 1)),
             Command::AddNode(node("b", 2)),
-            Command::AddSource(Box::new(source("shop"))),
-            assign("a", 0),
+            add_source("shop"),
+            assign_to("shop", "a", 0),
             // The same owner under another epoch writes another log.
-            assign("a", 1),
-            assign("b", 2),
+            assign_to("shop", "a", 1),
+            assign_to("shop", "b", 2),
             Command::RemoveNode {
                 name: "b".to_owned(),
             },
-            Command::RemoveSource {
-                name: "shop".to_owned(),
-            },
+            remove_source("shop"),
         ] {
             let before = state.clone();
             state.apply(command.clone()).unwrap();

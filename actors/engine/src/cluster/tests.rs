@@ -1,66 +1,7 @@
 //! The agreed state changes only as commands say.
 
-use super::*;
-use crate::lsn::{Lsn, PgTime};
-
-pub(super) fn source(name: &str) -> Source {
-    Source {
-        name: name.to_owned(),
-        stream: name.to_owned(),
-        url: format!("postgres://pgcapture@db/{name}"),
-        password: Some(SecretRef::Env("PASSWORD".to_owned())),
-        slot: format!("{name}_pgcapture"),
-        publication: format!("pgcapture_{name}"),
-        tables: vec!["public.*".to_owned()],
-        exclude: Vec::new(),
-        paused: false,
-        epoch: Epoch(0),
-        created_at: PgTime(7),
-        on_gap: OnGap::Halt,
-        origin: Origin::Command,
-        owns_publication: true,
-    }
-}
-
-pub(super) fn follower(name: &str) -> Follower {
-    Follower {
-        name: name.to_owned(),
-        source: "shop".to_owned(),
-        url: "postgres://u@h/d".to_owned(),
-        password: None,
-        tables: Vec::new(),
-        on_conflict: ConflictRule::Halt,
-        created_at: PgTime(7),
-        is_paused: false,
-        is_copied: false,
-        attempt: 0,
-        is_whole: false,
-    }
-}
-
-pub(super) fn node(name: &str, id: u64) -> Node {
-    Node {
-        name: name.to_owned(),
-        id,
-        address: format!("{name}:7700"),
-        joined_at: PgTime(1),
-    }
-}
-
-/// Adds nodes to a state without any, numbered from 1 on.
-pub(super) fn add_nodes(state: &mut State, names: &[&str]) {
-    for (id, name) in (1..).zip(names) {
-        state.apply(Command::AddNode(node(name, id))).unwrap();
-    }
-}
-
-/// Has all nodes agree on a version of the protocol.
-pub(super) fn raise(state: &mut State, protocol: u32) {
-    for to in 2..=protocol {
-        let nodes = state.nodes.values().map(|node| node.id).collect();
-        state.apply(Command::RaiseProtocol { to, nodes }).unwrap();
-    }
-}
+use super::{fixtures::*, *};
+use crate::lsn::Lsn;
 
 fn add(state: &mut State, source: Source) -> Result<Answer, Refusal> {
     state.apply(Command::AddSource(Box::new(source)))
@@ -68,15 +9,7 @@ fn add(state: &mut State, source: Source) -> Result<Answer, Refusal> {
 
 fn assign(state: &mut State, name: &str) -> Result<Answer, Refusal> {
     let after = state.sources.get(name).map_or(Epoch(0), |it| it.epoch);
-    assign_after(state, name, after)
-}
-
-fn assign_after(state: &mut State, name: &str, after: Epoch) -> Result<Answer, Refusal> {
-    state.apply(Command::Assign {
-        name: name.to_owned(),
-        node: "n1".to_owned(),
-        after,
-    })
+    state.apply(assign_to(name, "n1", after.0))
 }
 
 #[test]
@@ -98,14 +31,10 @@ fn the_same_source_is_added_once() {
 
 #[test]
 fn epochs_grow_even_across_a_removal() {
-    let mut state = State::default();
-    add(&mut state, source("shop")).unwrap();
+    let mut state = with_sources(&["shop"]);
     assert_eq!(assign(&mut state, "shop"), Ok(Answer::Assigned(Epoch(1))));
     assert_eq!(assign(&mut state, "shop"), Ok(Answer::Assigned(Epoch(2))));
-    let removal = Command::RemoveSource {
-        name: "shop".to_owned(),
-    };
-    assert_eq!(state.apply(removal), Ok(Answer::Done));
+    assert_eq!(state.apply(remove_source("shop")), Ok(Answer::Done));
     add(&mut state, source("shop")).unwrap();
     assert_eq!(assign(&mut state, "shop"), Ok(Answer::Assigned(Epoch(3))));
 }
@@ -117,10 +46,7 @@ fn a_recovery_keeps_one_node_and_makes_every_epoch_older() {
         add(&mut state, source(name)).unwrap();
         assign(&mut state, name).unwrap();
     }
-    let removal = Command::RemoveSource {
-        name: "audit".to_owned(),
-    };
-    state.apply(removal).unwrap();
+    state.apply(remove_source("audit")).unwrap();
     add_nodes(&mut state, &["n1", "n2", "n3"]);
     state.recover(3);
     assert_eq!(state.nodes.keys().collect::<Vec<_>>(), ["n3"]);
@@ -135,8 +61,7 @@ fn a_recovery_keeps_one_node_and_makes_every_epoch_older() {
 
 #[test]
 fn streams_and_slots_have_one_reader() {
-    let mut state = State::default();
-    add(&mut state, source("shop")).unwrap();
+    let mut state = with_sources(&["shop"]);
     let same_stream = Source {
         stream: "shop".to_owned(),
         ..source("audit")
@@ -158,23 +83,16 @@ fn streams_and_slots_have_one_reader() {
 
 #[test]
 fn a_refused_command_changes_nothing() {
-    let mut state = State::default();
-    add(&mut state, source("shop")).unwrap();
+    let mut state = with_sources(&["shop"]);
     let before = state.clone();
     for command in [
-        Command::RemoveSource {
-            name: "nope".to_owned(),
-        },
+        remove_source("nope"),
         Command::SetPaused {
             name: "nope".to_owned(),
             paused: true,
         },
-        Command::Assign {
-            name: "nope".to_owned(),
-            node: "n1".to_owned(),
-            after: Epoch(0),
-        },
-        Command::AddSource(Box::new(source("../escape"))),
+        assign_to("nope", "n1", 0),
+        add_source("../escape"),
     ] {
         state.apply(command).unwrap_err();
     }
@@ -202,17 +120,8 @@ fn an_unknown_source_is_told_with_the_known_ones() {
 
 #[test]
 fn a_gap_is_declared_once_and_bounded() {
-    let mut state = State::default();
-    add(&mut state, source("shop")).unwrap();
-    let gap = |from: u64, to: Option<u64>| Command::DeclareGap {
-        name: "shop".to_owned(),
-        gap: Gap {
-            from: Lsn(from),
-            to: to.map(Lsn),
-            reason: "slot_lost".to_owned(),
-            declared_at: PgTime(1),
-        },
-    };
+    let mut state = with_sources(&["shop"]);
+    let gap = |from, to| declare_gap("shop", "slot_lost", from, to);
     assert_eq!(state.apply(gap(1, None)), Ok(Answer::Done));
     assert_eq!(state.apply(gap(1, None)), Ok(Answer::Unchanged));
     assert_eq!(state.apply(gap(1, Some(9))), Ok(Answer::Done));
@@ -230,14 +139,7 @@ fn gaps_are_bounded_over_all_sources() {
     let mut state = State::default();
     let count = GAPS_TOTAL_MAX / GAPS_MAX;
     let declare = |state: &mut State, name: &str, from| {
-        let gap = Gap {
-            from: Lsn(from),
-            to: None,
-            reason: "slot_lost".to_owned(),
-            declared_at: PgTime(1),
-        };
-        let name = name.to_owned();
-        state.apply(Command::DeclareGap { name, gap })
+        state.apply(declare_gap(name, "slot_lost", from, None))
     };
     for number in 0..count {
         let name = format!("s{number}");
@@ -287,12 +189,11 @@ fn names_are_file_names() {
 
 #[test]
 fn of_two_who_act_on_the_same_knowledge_one_succeeds() {
-    let mut state = State::default();
-    add(&mut state, source("shop")).unwrap();
-    let first = assign_after(&mut state, "shop", Epoch(0));
+    let mut state = with_sources(&["shop"]);
+    let first = state.apply(assign_to("shop", "n1", 0));
     assert_eq!(first, Ok(Answer::Assigned(Epoch(1))));
     assert_eq!(state.owner("shop"), Some("n1"));
-    let second = assign_after(&mut state, "shop", Epoch(0));
+    let second = state.apply(assign_to("shop", "n1", 0));
     let moved = Refusal::EpochMoved {
         name: "shop".to_owned(),
         epoch: Epoch(1),
@@ -302,8 +203,7 @@ fn of_two_who_act_on_the_same_knowledge_one_succeeds() {
 
 #[test]
 fn a_removed_node_owns_nothing() {
-    let mut state = State::default();
-    add(&mut state, source("shop")).unwrap();
+    let mut state = with_sources(&["shop"]);
     assert_eq!(
         state.apply(Command::AddNode(node("n1", 1))),
         Ok(Answer::Done)

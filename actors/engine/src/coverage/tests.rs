@@ -1,6 +1,6 @@
 //! The judgement over tables of every shape.
 
-use super::*;
+use super::{fixtures::*, *};
 
 fn pattern(text: &str) -> TablePattern {
     TablePattern::parse(text).unwrap()
@@ -10,29 +10,6 @@ fn wish(tables: &[&str], excludes: &[&str]) -> Wish {
     Wish {
         tables: tables.iter().copied().map(pattern).collect(),
         excludes: excludes.iter().copied().map(pattern).collect(),
-    }
-}
-
-fn name(table: &str) -> TableName {
-    TableName {
-        schema: "public".to_owned(),
-        table: table.to_owned(),
-    }
-}
-
-/// An ordinary table with a primary key.
-fn table(oid: u32, table: &str) -> Table {
-    Table {
-        oid,
-        name: name(table),
-        kind: TableKind::Ordinary,
-        is_logged: true,
-        parent: None,
-        identity: Identity {
-            primary: Key::Usable,
-            ..Identity::default()
-        },
-        foreign_owner: None,
     }
 }
 
@@ -63,20 +40,6 @@ fn full(table: Table) -> Table {
         ..Identity::default()
     };
     Table { identity, ..table }
-}
-
-/// As `source add` makes it.
-fn publication(members: &[u32]) -> Publication {
-    Publication {
-        name: "p".to_owned(),
-        inserts: true,
-        updates: true,
-        deletes: true,
-        truncates: true,
-        via_root: true,
-        members: members.iter().copied().collect(),
-        ..Publication::default()
-    }
 }
 
 fn addable(coverage: &Coverage) -> Vec<&str> {

@@ -18,7 +18,7 @@
 
 mod books;
 #[cfg(test)]
-pub(super) mod fixtures;
+pub(crate) mod fixtures;
 mod look;
 mod outcome;
 mod places;

@@ -1,7 +1,11 @@
 //! What migrations and administrators do to a source that is read.
 
 use super::*;
-use crate::coverage::{Identity, Key, TableKind, judge};
+use crate::coverage::{
+    Identity, Key, TableKind,
+    fixtures::{self, name},
+    judge,
+};
 
 /// Age of the publication: tables with a smaller OID were there before it.
 const PUBLICATION: u32 = 50;
@@ -16,13 +20,6 @@ struct World {
     watch: TableWatch,
 }
 
-fn name(table: &str) -> TableName {
-    TableName {
-        schema: "public".to_owned(),
-        table: table.to_owned(),
-    }
-}
-
 fn names(tables: &[&str]) -> Vec<TableName> {
     tables.iter().copied().map(name).collect()
 }
@@ -30,17 +27,11 @@ fn names(tables: &[&str]) -> Vec<TableName> {
 impl World {
     /// Of ours, with everything of `public`.
     fn new(tables: &[(u32, &str)]) -> Self {
+        let members: Vec<_> = tables.iter().map(|(oid, _)| *oid).collect();
         let mut world = Self {
             publication: Publication {
-                name: "p".to_owned(),
                 oid: PUBLICATION,
-                inserts: true,
-                updates: true,
-                deletes: true,
-                truncates: true,
-                via_root: true,
-                members: tables.iter().map(|(oid, _)| *oid).collect(),
-                ..Publication::default()
+                ..fixtures::publication(&members)
             },
             filtered: BTreeSet::new(),
             tables: Vec::new(),
@@ -64,18 +55,7 @@ impl World {
     }
 
     fn make(&mut self, oid: u32, table: &str) {
-        self.tables.push(Table {
-            oid,
-            name: name(table),
-            kind: TableKind::Ordinary,
-            is_logged: true,
-            parent: None,
-            identity: Identity {
-                primary: Key::Usable,
-                ..Identity::default()
-            },
-            foreign_owner: None,
-        });
+        self.tables.push(fixtures::table(oid, table));
     }
 
     fn table(&mut self, oid: u32) -> &mut Table {

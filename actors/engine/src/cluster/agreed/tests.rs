@@ -5,7 +5,7 @@ use crate::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{
         HomeClaim, HomeCommand,
-        tests::{node, source},
+        fixtures::{add_source, node, remove_source, source},
     },
     confirm::Origin,
     lsn::Lsn,
@@ -13,10 +13,7 @@ use crate::{
 };
 
 fn add_node(request: u128, name: &str, id: u64) -> Request {
-    Request {
-        id: RequestId(request),
-        proposal: Proposal::State(Command::AddNode(node(name, id))),
-    }
+    state(request, Command::AddNode(node(name, id)))
 }
 
 fn state(request: u128, command: Command) -> Request {
@@ -29,8 +26,7 @@ fn state(request: u128, command: Command) -> Request {
 /// With one source, `shop`.
 fn agreed() -> Agreed {
     let mut agreed = Agreed::default();
-    let add = Command::AddSource(Box::new(source("shop")));
-    agreed.apply(state(100, add)).0.unwrap();
+    agreed.apply(state(100, add_source("shop"))).0.unwrap();
     agreed
 }
 
@@ -262,13 +258,10 @@ fn a_node_without_others_needs_no_home() {
 #[test]
 fn a_source_takes_its_consumers_with_it_wherever_they_are() {
     let mut agreed = two_nodes();
-    let remove = |request| {
-        let name = "shop".to_owned();
-        state(request, Command::RemoveSource { name })
-    };
+
     let requests = vec![claim(3, "n1", None), save(4, 9)];
     assert_eq!(position_after(&mut agreed, requests), Some(9));
-    let (outcome, touched) = agreed.apply(remove(5));
+    let (outcome, touched) = agreed.apply(state(5, remove_source("shop")));
     assert_eq!(outcome, Ok(Answer::Done));
     assert_eq!(touched.removed, [subscription()]);
     assert_eq!(agreed.cursors, CursorTable::default());
@@ -276,8 +269,7 @@ fn a_source_takes_its_consumers_with_it_wherever_they_are() {
     // Its home has not heard of it yet.
     let (_, touched) = agreed.apply(save(6, 10));
     assert!(touched.saved.is_empty());
-    let add = Command::AddSource(Box::new(source("shop")));
-    agreed.apply(state(7, add)).0.unwrap();
+    agreed.apply(state(7, add_source("shop"))).0.unwrap();
     assert_eq!(agreed.cursors.floor("shop"), None);
 }
 
@@ -289,11 +281,11 @@ fn a_stream_begins_without_cursors_and_is_added_once() {
     if let Proposal::Cursors(command) = left.proposal {
         agreed.cursors.apply(command);
     }
-    let add = || Command::AddSource(Box::new(source("shop")));
-    let (_, touched) = agreed.apply(state(2, add()));
+
+    let (_, touched) = agreed.apply(state(2, add_source("shop")));
     assert_eq!(touched.removed, [subscription()]);
     agreed.apply(save(3, 4)).0.unwrap();
-    let (outcome, touched) = agreed.apply(state(4, add()));
+    let (outcome, touched) = agreed.apply(state(4, add_source("shop")));
     assert_eq!((outcome, touched.removed), (Ok(Answer::Unchanged), vec![]));
     assert!(agreed.cursors.get(&subscription()).is_some());
 }

@@ -4,10 +4,9 @@ use super::*;
 use crate::{
     cluster::{
         Added, AddedThird, Command,
-        tests::{raise, source},
+        fixtures::{declare_gap, raise, remove_source, source, with_sources},
     },
     history::Server,
-    lsn::PgTime,
     wal_guard::WalPolicy,
 };
 
@@ -15,16 +14,13 @@ const SHOP: &str = "shop";
 
 /// A source in a cluster that has agreed on a version of the protocol.
 fn state(protocol: u32) -> State {
-    let mut state = State::default();
-    let add = Command::AddSource(Box::new(source(SHOP)));
-    state.apply(add).unwrap();
+    let mut state = with_sources(&[SHOP]);
     raise(&mut state, protocol);
     state
 }
 
 fn remove(state: &mut State) {
-    let name = SHOP.to_owned();
-    state.apply(Command::RemoveSource { name }).unwrap();
+    state.apply(remove_source(SHOP)).unwrap();
 }
 
 fn change(change: SourceChange) -> Command {
@@ -52,15 +48,7 @@ fn let_go(epoch: u64, to: u64) -> Command {
 }
 
 fn declare(from: u64, to: Option<u64>) -> Command {
-    Command::DeclareGap {
-        name: SHOP.to_owned(),
-        gap: Gap {
-            from: Lsn(from),
-            to: to.map(Lsn),
-            reason: "publication_dropped".to_owned(),
-            declared_at: PgTime(1),
-        },
-    }
+    declare_gap(SHOP, "publication_dropped", from, to)
 }
 
 fn keep_history(epoch: u64, history: &History) -> Command {

@@ -87,15 +87,12 @@ mod tests {
     use crate::checkpoint::Epoch;
     use crate::cluster::{
         Agreed, Command, Cursor, CursorCommand, Proposal, Request, RequestId,
-        tests::{add_nodes, follower, raise, source},
+        fixtures::{add_source, follower, remove_source, source, two_nodes},
     };
 
     fn state(protocol: u32) -> State {
-        let mut state = State::default();
-        add_nodes(&mut state, &["n1", "n2"]);
-        raise(&mut state, protocol);
-        let add = Command::AddSource(Box::new(source("shop")));
-        state.apply(add).unwrap();
+        let mut state = two_nodes(protocol);
+        state.apply(add_source("shop")).unwrap();
         state
     }
 
@@ -124,8 +121,7 @@ mod tests {
             ..follower("r1")
         };
         assert!(state.apply(Command::AddFollower(Box::new(other))).is_err());
-        let name = "shop".to_owned();
-        state.apply(Command::RemoveSource { name }).unwrap();
+        state.apply(remove_source("shop")).unwrap();
         assert!(state.follower("r1").is_err(), "it goes with its source");
     }
 

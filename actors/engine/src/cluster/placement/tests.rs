@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::cluster::{
     Answer,
+    fixtures::{add_source, node},
     liveness::{NodeReport, SILENCE_MAX},
-    tests::{node, source},
 };
 
 const NOW: Duration = Duration::from_secs(100);
@@ -25,8 +25,7 @@ fn cluster(nodes: usize, sources: usize) -> (State, Liveness) {
         liveness.heard(&name, NodeReport::default(), NOW);
     }
     for number in 1..=sources {
-        let source = source(&format!("s{number}"));
-        state.apply(Command::AddSource(Box::new(source))).unwrap();
+        state.apply(add_source(&format!("s{number}"))).unwrap();
     }
     (state, liveness)
 }

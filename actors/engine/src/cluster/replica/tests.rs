@@ -3,10 +3,11 @@
 use super::*;
 use crate::{
     cluster::{
-        Answer, Command, DumpCommand, DumpOptions, DumpRule, NewDump, PROTOCOL_SECOND,
-        PlannedTable, Refusal, State, TableLayout, WantedPages, tests::source,
+        Answer, Command, DumpCommand, DumpOptions, DumpRule, NewDump, PROTOCOL_SECOND, Refusal,
+        State,
+        fixtures::{remove_source, with_sources},
     },
-    dump::{Heap, TableName},
+    dump::schedule::fixtures::plan,
 };
 
 fn replica(name: &str) -> Replica {
@@ -24,12 +25,7 @@ fn replica(name: &str) -> Replica {
 }
 
 fn shop() -> State {
-    let mut state = State::default();
-    for name in ["shop", "audit"] {
-        let add = Command::AddSource(Box::new(source(name)));
-        state.apply(add).unwrap();
-    }
-    state
+    with_sources(&["shop", "audit"])
 }
 
 fn add(state: &mut State, replica: Replica) -> Result<Answer, Refusal> {
@@ -74,9 +70,7 @@ fn a_rate_is_agreed_on_once_all_nodes_can_and_goes_with_its_replica() {
         Command::RemoveReplica {
             name: "r1".to_owned(),
         },
-        Command::RemoveSource {
-            name: "shop".to_owned(),
-        },
+        remove_source("shop"),
     ] {
         let mut state = state.clone();
         set(&mut state, Some(9)).unwrap();
@@ -147,10 +141,6 @@ fn a_source_takes_its_replicas_and_dumps_with_it() {
     };
     add(&mut state, of_audit).unwrap();
     for name in ["shop", "audit"] {
-        let table = TableName {
-            schema: "public".to_owned(),
-            table: "t".to_owned(),
-        };
         let dump = NewDump {
             uri: name.to_owned(),
             stream: name.to_owned(),
@@ -158,24 +148,13 @@ fn a_source_takes_its_replicas_and_dumps_with_it() {
             source: name.to_owned(),
             options: DumpOptions::default(),
             created_at: PgTime(1),
-            tables: vec![PlannedTable {
-                heap: Heap {
-                    name: table.clone(),
-                    label: table,
-                    oid: 1,
-                    filenode: 1,
-                },
-                wanted: WantedPages::Whole,
-                layout: TableLayout::default(),
-                needs_sweep: true,
-            }],
+            tables: vec![plan(1, 0)],
         };
         let (dump, rule) = (Box::new(dump), DumpRule::Idle);
         let create = DumpCommand::Create { dump, rule };
         state.apply(Command::Dump(create)).unwrap();
     }
-    let name = "shop".to_owned();
-    state.apply(Command::RemoveSource { name }).unwrap();
+    state.apply(remove_source("shop")).unwrap();
     assert_eq!(state.replicas.keys().collect::<Vec<_>>(), ["r2"]);
     let sources: Vec<_> = state.dumps.values().map(|dump| &dump.source).collect();
     assert_eq!(sources, ["audit"]);

@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     cluster::{
         Answer, Command, Refusal, State,
-        tests::{add_nodes, follower, raise, source},
+        fixtures::{add_source, follower, source, two_nodes},
     },
     confirm::{Known, LogStart, Origin, log_start},
 };
@@ -33,14 +33,10 @@ fn exchange() -> SwitchoverStep {
 }
 
 fn fenced() -> State {
-    let mut state = State::default();
-    add_nodes(&mut state, &["n1", "n2"]);
-    raise(&mut state, 6);
+    let mut state = two_nodes(6);
     let mut new = follower("new");
     new.is_copied = true;
-    state
-        .apply(Command::AddSource(Box::new(source("shop"))))
-        .unwrap();
+    state.apply(add_source("shop")).unwrap();
     state.apply(Command::AddFollower(Box::new(new))).unwrap();
     state.attested.insert("shop".to_owned(), Origin::CAPTURED);
     let start = UpgradeCommand::Start {

@@ -1,13 +1,12 @@
-//! A source with replicas, dumps and tables of any size, for the tests of dumps.
+//! Replicas, dumps and tables of any size, for the tests of dumps.
 
 use std::time::Duration;
 
 use crate::{
-    checkpoint::Epoch,
     cluster::{
         Answer, Command, DumpAction, DumpCommand, DumpOptions, DumpRule, DumpTable, FinishedRange,
-        NewDump, NewLayout, OnGap, Origin, PlannedTable, Replica, ReplicaKind, Source, State,
-        TableFailure, TableLayout, WantedPages,
+        NewDump, NewLayout, PlannedTable, Replica, ReplicaKind, State, TableFailure, TableLayout,
+        WantedPages,
     },
     dump::{DumpId, Heap, TableName},
     lsn::{Lsn, PgTime},
@@ -15,10 +14,7 @@ use crate::{
 
 /// A whole table of pages of 8 KiB each.
 pub(crate) fn plan(oid: u32, pages_end: u32) -> PlannedTable {
-    let name = TableName {
-        schema: "public".to_owned(),
-        table: format!("t{oid}"),
-    };
+    let name = TableName::public(&format!("t{oid}"));
     PlannedTable {
         heap: Heap {
             label: name.clone(),
@@ -53,37 +49,6 @@ pub(crate) fn new_layout(oid: u32, pages_end: u32) -> NewLayout {
 
 pub(crate) fn table(pages_end: u32) -> DumpTable {
     DumpTable::new(plan(1, pages_end))
-}
-
-/// Sources `shop` and `audit` with the named replicas, each for one range at once.
-pub(crate) fn cluster(replicas: &[(&str, &str)]) -> State {
-    let mut state = State::default();
-    for name in ["shop", "audit"] {
-        let source = Source {
-            name: name.to_owned(),
-            stream: name.to_owned(),
-            url: format!("postgres://pgcapture@db/{name}"),
-            password: None,
-            slot: format!("{name}_pgcapture"),
-            publication: format!("pgcapture_{name}"),
-            tables: vec!["public.*".to_owned()],
-            exclude: Vec::new(),
-            paused: false,
-            epoch: Epoch(0),
-            created_at: PgTime(7),
-            on_gap: OnGap::Halt,
-            origin: Origin::Command,
-            owns_publication: true,
-        };
-        apply(&mut state, Command::AddSource(Box::new(source)));
-    }
-    for (name, source) in replicas {
-        apply(
-            &mut state,
-            Command::AddReplica(Box::new(replica(name, source, 1))),
-        );
-    }
-    state
 }
 
 pub(crate) fn replica(name: &str, source: &str, ranges_max: u32) -> Replica {

@@ -2,7 +2,6 @@
 
 mod model;
 mod pace;
-mod pins;
 mod places;
 mod setbacks;
 mod status;
@@ -10,10 +9,11 @@ mod status;
 use super::{fixtures::*, outcome::FREE_TRIES_MAX, *};
 use crate::{
     cluster::{
-        Answer, Command, DumpAction, DumpCommand, DumpOptions, DumpState, PROTOCOL_SECOND, Refusal,
-        TableFailure, WantedPages,
+        Answer, Command, DumpAction, DumpCommand, DumpOptions, DumpState, PROTOCOL_SECOND,
+        PlannedTable, Refusal, TableFailure, WantedPages,
+        fixtures::{remove_source, with_sources},
     },
-    dump::PageRange,
+    dump::{DumpStatus, PageRange},
     lsn::PgTime,
 };
 
@@ -23,6 +23,35 @@ const READY: ReplicaHealth = ReplicaHealth::Ready {
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
+}
+
+/// Options for one small range at once, and a pause of so many seconds after each.
+fn cooling(count: u64) -> DumpOptions {
+    DumpOptions {
+        cool_down: seconds(count),
+        ..small(1)
+    }
+}
+
+/// What the controller proposes for an errand; a table that is planned anew has so many pages.
+fn proposal(errand: &Errand, pages_end: u32, at: PgTime) -> Command {
+    let (dump, table, generation) = errand.about();
+    Command::Dump(match errand.clone() {
+        Errand::Replan { .. } => DumpCommand::ReplanTable {
+            dump,
+            table,
+            generation,
+            plan: Box::new(new_layout(table + 1, pages_end)),
+            at,
+        },
+        Errand::Fail { failure, .. } => DumpCommand::FailTable {
+            dump,
+            table,
+            generation,
+            failure,
+            at,
+        },
+    })
 }
 
 /// An agreed state, the schedule that follows it, and the time.
@@ -45,7 +74,7 @@ impl World {
 
     /// Replicas `r1`, `r2` … of `shop`, each for so many ranges at once.
     fn new(ranges_max: &[u32]) -> Self {
-        let mut state = cluster(&[]);
+        let mut state = with_sources(&["shop", "audit"]);
         state.added.protocol = PROTOCOL_SECOND;
         for (number, ranges_max) in (1..).zip(ranges_max) {
             let replica = replica(&format!("r{number}"), "shop", *ranges_max);
@@ -70,12 +99,16 @@ impl World {
 
     fn create(&mut self, consumer: &str, options: DumpOptions, pages_end: u32) -> DumpId {
         let oid = u32::try_from(self.state.last_dump.0).unwrap() + 1;
-        let id = create(
-            &mut self.state,
-            consumer,
-            options,
-            vec![plan(oid, pages_end)],
-        );
+        self.create_with(consumer, options, vec![plan(oid, pages_end)])
+    }
+
+    fn create_with(
+        &mut self,
+        consumer: &str,
+        options: DumpOptions,
+        tables: Vec<PlannedTable>,
+    ) -> DumpId {
+        let id = create(&mut self.state, consumer, options, tables);
         self.agree();
         id
     }
@@ -95,9 +128,13 @@ impl World {
     }
 
     fn finish(&mut self, ticket: u64) {
+        self.finish_with(ticket, 10, 1_000);
+    }
+
+    fn finish_with(&mut self, ticket: u64, row_count: u64, bytes: u64) {
         let range = self
             .schedule
-            .finished(ticket, 10, 1_000, self.now)
+            .finished(ticket, row_count, bytes, self.now)
             .expect("a running ticket");
         record(&mut self.state, range);
         self.agree();
@@ -111,6 +148,24 @@ impl World {
     fn act(&mut self, id: DumpId, action: DumpAction) {
         act(&mut self.state, id, action);
         self.agree();
+    }
+
+    fn apply(&mut self, command: Command) -> Answer {
+        let answer = apply(&mut self.state, command);
+        self.agree();
+        answer
+    }
+
+    fn next_due(&self) -> Option<Duration> {
+        self.schedule.next_due(self.now)
+    }
+
+    fn next_errand(&mut self) -> Option<Errand> {
+        self.schedule.next_errand(self.now)
+    }
+
+    fn status(&self, id: DumpId) -> DumpStatus {
+        self.schedule.status(&self.state.dumps[&id], self.now)
     }
 
     fn state_of(&self, id: DumpId) -> DumpState {
@@ -305,8 +360,7 @@ fn ranges_given_by_hand_are_handed_out_as_they_are() {
     let given = [(40, 49), (0, 0), (3, 900), (0, 0)].map(|(first, last)| PageRange { first, last });
     let mut table = plan(1, 50);
     table.wanted = WantedPages::Ranges(given.to_vec());
-    let id = create(&mut world.state, "a", small(1), vec![table]);
-    world.agree();
+    let id = world.create_with("a", small(1), vec![table]);
     let extents = world.drain("a");
     let wanted = [given[0], given[1], given[2]].map(Extent::Pages);
     assert_eq!(
@@ -322,8 +376,7 @@ fn ranges_given_by_hand_are_handed_out_as_they_are() {
 fn tables_come_one_after_another_and_all_of_them() {
     let mut world = World::new(&[2]);
     let tables = (1..=1_000).map(|oid| plan(oid, 4)).collect();
-    let id = create(&mut world.state, "a", small(2), tables);
-    world.agree();
+    let id = world.create_with("a", small(2), tables);
     assert_eq!(world.drain("a").len(), 1_000);
     assert_eq!(world.state_of(id), DumpState::Finished);
 }

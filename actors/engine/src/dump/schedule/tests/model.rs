@@ -230,26 +230,8 @@ impl Watched {
         let Some(errand) = self.world.schedule.next_errand(now) else {
             return false;
         };
-        let (dump, table, generation) = errand.about();
-        let at = PgTime(5);
         if is_done {
-            let command = match errand.clone() {
-                Errand::Replan { .. } => DumpCommand::ReplanTable {
-                    dump,
-                    table,
-                    generation,
-                    plan: Box::new(new_layout(table + 1, 24)),
-                    at,
-                },
-                Errand::Fail { failure, .. } => DumpCommand::FailTable {
-                    dump,
-                    table,
-                    generation,
-                    failure,
-                    at,
-                },
-            };
-            apply(&mut self.world.state, Command::Dump(command));
+            apply(&mut self.world.state, proposal(&errand, 24, PgTime(5)));
             self.sync();
         }
         self.world.schedule.errand_done(&errand, is_done, now);

@@ -5,21 +5,14 @@ use super::*;
 #[test]
 fn a_cool_down_follows_each_range() {
     let mut world = World::new(&[4]);
-    let options = DumpOptions {
-        cool_down: seconds(3),
-        ..small(1)
-    };
-    world.create("a", options, 100);
+    world.create("a", cooling(3), 100);
     let first = world.pull("a").unwrap();
     world.now += seconds(10);
     assert!(!world.schedule.read(first.ticket), "the pause comes first");
     assert_eq!(world.pull("a"), None);
     world.finish(first.ticket);
     assert_eq!(world.pull("a"), None);
-    assert_eq!(
-        world.schedule.next_due(world.now),
-        Some(world.now + seconds(3))
-    );
+    assert_eq!(world.next_due(), Some(world.now + seconds(3)));
     world.now += seconds(3);
     assert!(world.pull("a").is_some());
 }
@@ -35,8 +28,7 @@ fn the_cool_down_of_a_subscription_holds_for_its_dumps_until_it_is_taken_away() 
             consumer: "a".to_owned(),
             cool_down,
         };
-        apply(&mut world.state, Command::Dump(command));
-        world.agree();
+        world.apply(Command::Dump(command));
     };
     set(&mut world, seconds(60));
     for consumer in ["a", "b"] {
@@ -70,10 +62,7 @@ fn ranges_that_are_done_fast_are_followed_by_larger_ones() {
         lengths.push((last - first + 1) / 4_096);
         world.now += Duration::from_millis(took);
         let bytes = u64::from(last - first + 1) * 8_192;
-        let finished = world.schedule.finished(range.ticket, 1, bytes, world.now);
-        record(&mut world.state, finished.unwrap());
-        world.agree();
-        world.schedule.recorded(range.ticket);
+        world.finish_with(range.ticket, 1, bytes);
     }
     assert_eq!(lengths, [1, 2, 4, 8, 8, 4]);
 }
@@ -91,15 +80,10 @@ fn a_rate_is_kept_on_average() {
         while let Some(assignment) = world.pull("a") {
             // Twice what the plan guesses.
             let bytes = 2 * (64 << 10);
-            let range = world
-                .schedule
-                .finished(assignment.ticket, 1, bytes, world.now);
-            record(&mut world.state, range.unwrap());
-            world.agree();
-            world.schedule.recorded(assignment.ticket);
+            world.finish_with(assignment.ticket, 1, bytes);
             delivered += bytes;
         }
-        world.now = world.schedule.next_due(world.now).unwrap();
+        world.now = world.next_due().unwrap();
     }
     let rate = delivered / 300;
     assert!((95_000..=105_000).contains(&rate), "{rate}");
@@ -157,15 +141,18 @@ fn dumps_of_different_consumers_take_turns_on_one_replica() {
     assert_eq!(served, [1, 2, 3, 1, 2, 3, 1, 2, 3]);
 }
 
+fn important() -> DumpOptions {
+    DumpOptions {
+        priority: 1,
+        ..small(1)
+    }
+}
+
 #[test]
 fn a_more_important_dump_gets_the_next_free_replica_and_who_left_reserves_none() {
     let mut world = World::new(&[1]);
-    let important = DumpOptions {
-        priority: 1,
-        ..small(1)
-    };
     world.create("a", small(1), 100);
-    let best = world.create("b", important, 100);
+    let best = world.create("b", important(), 100);
     let running = world.pull("a").unwrap();
     assert_eq!(world.pull("b"), None, "no replica is free");
     world.finish(running.ticket);
@@ -181,34 +168,27 @@ fn a_more_important_dump_gets_the_next_free_replica_and_who_left_reserves_none()
 #[test]
 fn a_reservation_ends_by_itself() {
     let mut world = World::new(&[1]);
-    let important = DumpOptions {
-        priority: 1,
-        ..small(1)
-    };
     world.create("a", small(1), 100);
-    world.create("b", important, 100);
+    world.create("b", important(), 100);
     let running = world.pull("a").unwrap();
     assert_eq!(world.pull("b"), None);
     world.finish(running.ticket);
     assert_eq!(world.pull("a"), None);
-    world.now = world.schedule.next_due(world.now).unwrap();
+    world.now = world.next_due().unwrap();
     assert!(world.pull("a").is_some(), "b went away");
 }
 
 #[test]
 fn with_nothing_to_wait_for_there_is_no_next_moment() {
     let mut world = World::new(&[1]);
-    assert_eq!(world.schedule.next_due(world.now), None);
+    assert_eq!(world.next_due(), None);
     let id = world.create("a", small(1), 0);
     let range = world.pull("a").unwrap();
-    assert_eq!(world.schedule.next_due(world.now), None);
+    assert_eq!(world.next_due(), None);
     world.give_up(range.ticket, Setback::Consumer("no".to_owned()));
-    assert_eq!(
-        world.schedule.next_due(world.now),
-        Some(world.now + seconds(2))
-    );
+    assert_eq!(world.next_due(), Some(world.now + seconds(2)));
     world.act(id, DumpAction::Pause);
-    assert_eq!(world.schedule.next_due(world.now), None);
+    assert_eq!(world.next_due(), None);
 }
 
 /// Two dumps, and what their ranges read second by second when each keeps to its pace.
@@ -239,12 +219,7 @@ fn all_dumps_together_stay_under_the_rate_of_their_replica() {
             if left > part {
                 rest.push((range, left - part));
             } else {
-                let finished = world
-                    .schedule
-                    .finished(range.ticket, 1, 2 * (64 << 10), world.now);
-                record(&mut world.state, finished.unwrap());
-                world.agree();
-                world.schedule.recorded(range.ticket);
+                world.finish_with(range.ticket, 1, 2 * (64 << 10));
             }
         }
         running = rest;
@@ -301,7 +276,7 @@ fn what_was_not_read_is_not_paid_for() {
         world.now += seconds(2);
         world.pull("a")
     });
-    assert!(range.is_some(), "{:?}", world.schedule.next_due(world.now));
+    assert!(range.is_some(), "{:?}", world.next_due());
     // Whoever does not count pays what was guessed.
     let finished = world
         .schedule

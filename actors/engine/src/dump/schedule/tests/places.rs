@@ -1,6 +1,11 @@
-//! Where ranges are read: every node that reaches the replica takes its part, and gives it back.
+//! Where ranges are read: every node that reaches the replica takes its part, and gives it back; a pinned table
+//! stays with its replica.
 
 use super::*;
+use crate::{
+    cluster::{Pin, Replica, ReplicaKind},
+    dump::KeyRange,
+};
 
 /// What a node says that reaches these replicas.
 fn reach(seats: u32, replicas: &[&str]) -> NodeReach {
@@ -243,7 +248,7 @@ fn people_are_told_who_reads_what() {
     world.pull("a").unwrap();
     world.schedule.read(first.ticket);
     world.now += seconds(2);
-    let status = world.schedule.status(&world.state.dumps[&id], world.now);
+    let status = world.status(id);
     let told = status.readings.iter().map(|reading| {
         assert_eq!(reading.since, seconds(2));
         (
@@ -257,4 +262,58 @@ fn people_are_told_who_reads_what() {
         ("n2", "pages 8-15".to_owned(), false),
     ];
     assert_eq!(told.collect::<Vec<_>>(), wanted);
+}
+
+/// A standby `r1`, and a table that is pinned to the logical replicas `a` and `b`, a share each.
+fn shared() -> (World, DumpId) {
+    let mut world = World::new(&[4]);
+    let mut tables = Vec::new();
+    for (name, keys) in ["a", "b"]
+        .into_iter()
+        .zip(KeyRange::cut(&["id".to_owned()], 1_000, 2))
+    {
+        let replica = Replica {
+            kind: ReplicaKind::Logical,
+            ..replica(name, "shop", 1)
+        };
+        apply(&mut world.state, Command::AddReplica(Box::new(replica)));
+        let pin = Pin {
+            replica: name.to_owned(),
+            ranges: None,
+            keys: Some(keys),
+        };
+        tables.push(PlannedTable {
+            wanted: WantedPages::Pinned(Box::new(pin)),
+            ..plan(1, 4)
+        });
+    }
+    let id = world.create_with("c", small(4), tables);
+    (world, id)
+}
+
+#[test]
+fn each_share_is_read_from_its_replica_and_swept_even_after_one_snapshot() {
+    let (mut world, _) = shared();
+    for extent in [
+        Extent::Pages(PageRange::ALL),
+        Extent::Sweep { since_xid: 700 },
+    ] {
+        let ranges = [world.pull("c").unwrap(), world.pull("c").unwrap()];
+        assert_eq!(world.pull("c"), None);
+        for range in ranges {
+            assert_eq!(range.replica, ["a", "b"][range.table as usize]);
+            assert_eq!(range.extent, extent);
+            world.finish(range.ticket);
+        }
+    }
+}
+
+#[test]
+fn a_share_leaves_its_replica_only_after_a_long_absence() {
+    let (mut world, dump) = shared();
+    world.schedule.set_health("b", ReplicaHealth::Unknown);
+    let moves = [10, 69, 70, 71].map(|now| world.schedule.move_stranded(seconds(now)));
+    assert_eq!(moves, [false, false, true, false]);
+    let errand = world.schedule.next_errand(seconds(71)).unwrap();
+    assert_eq!(errand.about(), (dump, 1, 0));
 }

@@ -21,9 +21,7 @@ fn pause_after(world: &mut World, setback: &Setback) -> u64 {
         .pull(("nobody", "a"), "", world.now)
         .is_none()
     {
-        let status = world
-            .schedule
-            .status(&world.state.dumps[&assignment.dump], world.now);
+        let status = world.status(assignment.dump);
         if status.retries[0].due_in.is_zero() {
             break;
         }
@@ -44,7 +42,7 @@ fn a_range_that_is_sent_back_pauses_longer_and_longer_for_ever() {
         assert_eq!(pause_after(&mut world, &requeued()), 512);
     }
     assert_eq!(world.state_of(id), DumpState::Active);
-    assert_eq!(world.schedule.next_errand(world.now), None);
+    assert_eq!(world.next_errand(), None);
     assert_eq!(world.drain("a").len(), 1);
     assert_eq!(world.state_of(id), DumpState::Finished);
 }
@@ -77,11 +75,7 @@ fn a_poisoned_range_holds_up_no_other() {
 fn who_goes_away_costs_nothing_until_it_is_always_the_same_range() {
     let setback = Setback::Disconnected;
     let mut world = World::new(&[1]);
-    let options = DumpOptions {
-        cool_down: seconds(1),
-        ..small(1)
-    };
-    world.create("a", options, 0);
+    world.create("a", cooling(1), 0);
     let pauses: Vec<_> = (0..6).map(|_| pause_after(&mut world, &setback)).collect();
     assert_eq!(pauses, [0, 0, 0, 3, 5, 9], "the cool-down is added");
 }
@@ -97,7 +91,7 @@ fn snapshots_that_come_too_late_pause_the_whole_dump_until_one_does_not() {
         seen.extend([first.extent, second.extent]);
         world.give_up(first.ticket, late());
         world.give_up(second.ticket, late());
-        let status = world.schedule.status(&world.state.dumps[&id], world.now);
+        let status = world.status(id);
         assert_eq!(status.waits_for, Some(WaitsFor::Retry(seconds(pause))));
         assert_eq!(status.retries[0].reason, "a transaction is open");
         world.now += seconds(pause) - Duration::from_millis(1);
@@ -109,28 +103,24 @@ fn snapshots_that_come_too_late_pause_the_whole_dump_until_one_does_not() {
     world.finish(next.ticket);
     let next = world.pull("a").unwrap();
     world.give_up(next.ticket, late());
-    assert_eq!(
-        world.schedule.next_due(world.now),
-        Some(world.now + seconds(2))
-    );
+    assert_eq!(world.next_due(), Some(world.now + seconds(2)));
 }
 
 #[test]
 fn a_range_that_cannot_be_read_in_many_tries_fails_its_table_only() {
     let mut world = World::new(&[1]);
     let tables = vec![plan(1, 0), plan(2, 0)];
-    let id = create(&mut world.state, "a", small(1), tables);
-    world.agree();
+    let id = world.create_with("a", small(1), tables);
     for _ in 1..RANGE_TRIES_MAX {
         assert_eq!(world.pull("a").unwrap().table, 0);
         let ticket = world.schedule.last_ticket();
         world.give_up(ticket, unread());
-        assert_eq!(world.schedule.next_errand(world.now), None);
+        assert_eq!(world.next_errand(), None);
         world.now += seconds(600);
     }
     let last = world.pull("a").unwrap();
     world.give_up(last.ticket, unread());
-    let errand = world.schedule.next_errand(world.now).unwrap();
+    let errand = world.next_errand().unwrap();
     let Errand::Fail { failure, .. } = &errand else {
         panic!("{errand:?}");
     };
@@ -140,9 +130,9 @@ fn a_range_that_cannot_be_read_in_many_tries_fails_its_table_only() {
         "{}",
         failure.text
     );
-    assert_eq!(world.schedule.next_errand(world.now), None, "once");
+    assert_eq!(world.next_errand(), None, "once");
 
-    fail(&mut world, errand);
+    fail(&mut world, &errand);
     assert_eq!(world.drain("a").len(), 1, "the other table");
     assert_eq!(world.state_of(id), DumpState::Failed);
     world.act(id, DumpAction::Retry);
@@ -150,39 +140,15 @@ fn a_range_that_cannot_be_read_in_many_tries_fails_its_table_only() {
     assert_eq!(world.state_of(id), DumpState::Finished);
 }
 
-fn fail(world: &mut World, errand: Errand) {
-    let Errand::Fail {
-        dump,
-        table,
-        generation,
-        failure,
-    } = errand.clone()
-    else {
-        panic!("{errand:?}");
-    };
-    let command = DumpCommand::FailTable {
-        dump,
-        table,
-        generation,
-        failure,
-        at: PgTime(4),
-    };
-    apply(&mut world.state, Command::Dump(command));
-    world.agree();
-    world.schedule.errand_done(&errand, true, world.now);
+fn fail(world: &mut World, errand: &Errand) {
+    assert!(matches!(errand, Errand::Fail { .. }), "{errand:?}");
+    world.apply(proposal(errand, 0, PgTime(4)));
+    world.schedule.errand_done(errand, true, world.now);
 }
 
 fn replan(world: &mut World, errand: &Errand, pages_end: u32) -> Answer {
-    let (dump, table, generation) = errand.about();
-    let command = DumpCommand::ReplanTable {
-        dump,
-        table,
-        generation,
-        plan: Box::new(new_layout(table + 1, pages_end)),
-        at: PgTime(4),
-    };
-    let answer = apply(&mut world.state, Command::Dump(command));
-    world.agree();
+    assert!(matches!(errand, Errand::Replan { .. }), "{errand:?}");
+    let answer = world.apply(proposal(errand, pages_end, PgTime(4)));
     world.schedule.errand_done(errand, true, world.now);
     answer
 }
@@ -193,12 +159,11 @@ fn a_retry_finds_the_ranges_that_still_ran_when_their_table_failed() {
         let mut world = World::new(&[3]);
         let mut tables = vec![plan(1, 24)];
         tables.extend(has_more_tables.then(|| plan(2, 0)));
-        let id = create(&mut world.state, "a", small(2), tables);
-        world.agree();
+        let id = world.create_with("a", small(2), tables);
         let (bad, good) = (world.pull("a").unwrap(), world.pull("a").unwrap());
         world.give_up(bad.ticket, Setback::Final(failure("PGC-E28")));
-        let errand = world.schedule.next_errand(world.now).unwrap();
-        fail(&mut world, errand);
+        let errand = world.next_errand().unwrap();
+        fail(&mut world, &errand);
         let wanted = if has_more_tables {
             DumpState::Active
         } else {
@@ -233,9 +198,9 @@ fn a_final_failure_fails_the_table_at_once() {
         None,
         "nothing while the failure is proposed"
     );
-    let errand = world.schedule.next_errand(world.now).unwrap();
-    assert_eq!(world.schedule.next_errand(world.now), None, "one for both");
-    fail(&mut world, errand);
+    let errand = world.next_errand().unwrap();
+    assert_eq!(world.next_errand(), None, "one for both");
+    fail(&mut world, &errand);
     assert_eq!(world.state_of(id), DumpState::Failed);
     assert_eq!(world.pull("a"), None);
 }
@@ -252,7 +217,7 @@ fn a_rewritten_table_is_planned_anew_and_old_ranges_do_not_count() {
     world.finish(first.ticket);
     world.give_up(second.ticket, Setback::Rewritten("VACUUM FULL".to_owned()));
     assert_eq!(world.pull("a"), None, "nothing while it is planned");
-    let errand = world.schedule.next_errand(world.now).unwrap();
+    let errand = world.next_errand().unwrap();
     assert_eq!(replan(&mut world, &errand, 8), Answer::Done);
     let again = world.pull("a").unwrap();
     assert_eq!((pages(&again), again.generation), ((0, u32::MAX), 1));
@@ -267,12 +232,11 @@ fn a_rewritten_table_with_pages_given_by_hand_fails_with_a_clear_word() {
     let mut world = World::new(&[1]);
     let mut table = plan(1, 100);
     table.wanted = WantedPages::Ranges(vec![PageRange { first: 0, last: 99 }]);
-    let id = create(&mut world.state, "a", small(1), vec![table]);
-    world.agree();
+    let id = world.create_with("a", small(1), vec![table]);
     let range = world.pull("a").unwrap();
     world.give_up(range.ticket, Setback::Rewritten("CLUSTER".to_owned()));
-    let errand = world.schedule.next_errand(world.now).unwrap();
-    fail(&mut world, errand);
+    let errand = world.next_errand().unwrap();
+    fail(&mut world, &errand);
     let failure = world.state.dumps[&id].tables[0].failure.clone().unwrap();
     assert_eq!(failure.code, "PGC-E17");
     assert_eq!(world.state_of(id), DumpState::Failed);
@@ -284,19 +248,16 @@ fn an_errand_that_fails_is_tried_again_later() {
     world.create("a", small(1), 100);
     let range = world.pull("a").unwrap();
     world.give_up(range.ticket, Setback::Rewritten("CLUSTER".to_owned()));
-    let errand = world.schedule.next_errand(world.now).unwrap();
+    let errand = world.next_errand().unwrap();
     for pause in [2, 4, 8] {
         world.schedule.errand_done(&errand, false, world.now);
-        assert_eq!(world.schedule.next_errand(world.now), None);
-        assert_eq!(
-            world.schedule.next_due(world.now),
-            Some(world.now + seconds(pause))
-        );
+        assert_eq!(world.next_errand(), None);
+        assert_eq!(world.next_due(), Some(world.now + seconds(pause)));
         world.now += seconds(pause);
-        assert_eq!(world.schedule.next_errand(world.now), Some(errand.clone()));
+        assert_eq!(world.next_errand(), Some(errand.clone()));
     }
     replan(&mut world, &errand, 100);
-    assert_eq!(world.schedule.next_errand(world.now), None);
+    assert_eq!(world.next_errand(), None);
 }
 
 #[test]
@@ -306,7 +267,7 @@ fn an_errand_about_a_dump_that_is_over_is_forgotten() {
     let range = world.pull("a").unwrap();
     world.give_up(range.ticket, Setback::Rewritten("CLUSTER".to_owned()));
     world.act(id, DumpAction::Cancel);
-    assert_eq!(world.schedule.next_errand(world.now), None);
+    assert_eq!(world.next_errand(), None);
 }
 
 #[test]
@@ -354,11 +315,9 @@ fn a_removed_source_or_dump_leaves_no_trace() {
     let mut world = World::new(&[1]);
     world.create("a", small(1), 100);
     let range = world.pull("a").unwrap();
-    let name = "shop".to_owned();
-    apply(&mut world.state, Command::RemoveSource { name });
-    world.agree();
+    world.apply(remove_source("shop"));
     world.give_up(range.ticket, unread());
     assert_eq!(world.pull("a"), None);
-    assert_eq!(world.schedule.next_due(world.now), None);
+    assert_eq!(world.next_due(), None);
     assert_eq!(world.schedule.replica_statuses().count(), 0);
 }
