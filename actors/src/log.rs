@@ -6,7 +6,8 @@
 //! was *accepted* may be lost by a crash; a batch that is *durable* may not. Readers see durable batches only.
 //!
 //! The backends are [`embedded`], [`pulsar`] and, for tests, [`memory`]; [`routed`], [`selected`] and [`gate`] wrap a log. Another
-//! kind also needs a variant of [`pgcapture_engine::log_place::LogPlace`], and a look at who calls its `topic`.
+//! kind also needs a variant of [`pgcapture_engine::log_place::LogPlace`], one in `node/agreed/src/logs/open.rs`, and a look at
+//! who calls the former's `topic`.
 
 pub mod embedded;
 pub mod memory;

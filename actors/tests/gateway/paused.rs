@@ -1,4 +1,4 @@
-//! Time stands still, and jumps to the next thing that is due whenever everybody waits.
+//! What the gateway's tests share. Their time stands still, and jumps to the next thing that is due whenever everybody waits.
 
 use pgcapture_actors::cursors::SubscriptionId;
 

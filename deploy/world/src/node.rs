@@ -1,4 +1,4 @@
-//! A node of the product, of any version: a process, its configuration, its folder.
+//! A node of the product, of any version: a process, its configuration, its folder, and what it says of itself.
 
 use std::{
     env,

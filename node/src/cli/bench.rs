@@ -6,7 +6,8 @@
 //! anywhere: everything printed was measured in this run.
 //!
 //! A measurement is made of a `database`, a node in this process (`node_side`) or `nodes` beside it, a
-//! `writer` and a `consumer`; it takes its times by `measure` and tells them in a `report`.
+//! `writer` and a `consumer`; it takes its times by `measure` and tells them in a `report`. A new one is
+//! a variant of `BenchCommand`.
 
 mod capture;
 mod child;

@@ -70,7 +70,7 @@ pub(crate) async fn finished(world: &World, id: &str, rows: i64) -> Result<Value
     Ok(ended)
 }
 
-/// Whether a message is an existing row, as wire.md has it.
+/// Whether a message is an existing row, as `pgcapture.proto` has it.
 pub(crate) fn is_dump_row(message: &CaptureMessage) -> bool {
     let checkpoint = message.checkpoint.as_ref().expect("every message has one");
     let change = message.change.as_ref().expect("a change");

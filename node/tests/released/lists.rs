@@ -1,4 +1,4 @@
-//! The surface of the released version as lists.
+//! Reads the lists of the released surface, and checks that what they name is kept.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What consumers say about messages, and what that does.
+//! Acknowledgements and requeues: what consumers say about messages, and what that does.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A session that changes are written through.
+//! A session that changes are written through; those that do not fit it records in `pgcapture.conflicts`.
 //!
 //! Statements go out without waiting for each other's answers; the answers are read meanwhile, so that neither side
 //! waits for the other to read, and are compared with what was expected when the session is settled.

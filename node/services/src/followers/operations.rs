@@ -1,4 +1,4 @@
-//! What an operator asks of followers.
+//! What an operator asks of followers, and whether a database can be one.
 
 use pgcapture_actors::{
     causes::with_causes,

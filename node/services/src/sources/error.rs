@@ -1,4 +1,4 @@
-//! Why an operation on a source fails, and what to do about it.
+//! Why an operation on a source fails, or the source is in trouble, and what to do about it.
 
 use std::{fmt::Display, str::FromStr};
 

@@ -1,4 +1,4 @@
-//! Looks whether a database can be captured, and makes or drops publication and slot.
+//! Looks whether a database can be captured (its DDL, plugin, standbys and topic too), and makes or drops publication and slot.
 //!
 //! The publication is made before the slot: a slot that has to decode WAL from before its
 //! publication existed fails for good up to PostgreSQL 17. Every statement is in the plan, so that

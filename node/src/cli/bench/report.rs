@@ -1,7 +1,7 @@
 //! What a measurement found, as a table for people and as one JSON object.
 //!
 //! A program finds one number a figure: spreads of rates stand in the table only. What does not apply is
-//! left out.
+//! left out. A figure that is noted in rounds needs a row in `FIGURES`.
 
 use std::{io, ops::Range};
 

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// The longest back-off of a range: 2 to this power in seconds (`wire.md`).
+/// The longest back-off of a range: 2 to this power in seconds.
 const BACK_OFF_EXPONENT_MAX: u32 = 9;
 
 /// A rate limit makes ranges of at most so much time: they are read at that rate ([`crate::dump::pace`]), and
