@@ -30,7 +30,8 @@ async fn take(consumer: &mut Consumer, count: usize) -> BTreeSet<(u64, u32)> {
     seen
 }
 
-/// Publishes until the second consumer gets something; the first acknowledges what it gets.
+/// Publishes until the second consumer gets something; the first acknowledges what it gets, and that is saved:
+/// another home would deliver it again.
 async fn second_gets(
     members: &mut Members,
     first: &mut Consumer,
@@ -42,6 +43,13 @@ async fn second_gets(
             message = first.next() => first.ack(&message).await,
             message = second.next() => return message,
         }
+        until("the cursor", async || {
+            let floor = members.node("a").cursors.of_shop().floor;
+            let is_saved = floor >= Checkpoint::new(Lsn(lsn), 1);
+            is_saved.then_some(()).ok_or(format!("{floor:?}"))
+        })
+        .await
+        .unwrap();
     }
     unreachable!("it takes its turn")
 }
