@@ -5,7 +5,7 @@ use std::time::Duration;
 use pgcapture_actors::supervise::{Task, TaskKind, spawn};
 use tokio_util::sync::CancellationToken;
 
-/// How often freed memory is given back. A busy node takes it again page by page, which at this pace costs nothing.
+/// How often freed memory is given back. Seldom, since a busy node takes it again page by page.
 const TRIM_EVERY: Duration = Duration::from_secs(10);
 
 /// Gives freed memory back to the system from time to time, until `stop`.
