@@ -140,10 +140,6 @@ impl SlotReader {
     }
 
     /// Publishes a batch and waits until the log has accepted it.
-    ///
-    /// While the log takes nothing the walsender stays attached, so that nothing has to be sent
-    /// twice; its status updates go on by themselves. But a server that shuts down waits for its
-    /// walsenders: so ask, and let go as soon as it does.
     pub(super) async fn publish(&mut self, batch: Batch) -> Result<(), AgentError> {
         self.progress.emitted(&batch, self.started.elapsed());
         self.meter.batch(&batch, self.decoder.counters());
@@ -167,13 +163,22 @@ impl SlotReader {
                 }
                 () = sleep(BLOCKED_PROBE_INTERVAL) => {
                     is_blocked = true;
-                    self.set_state(AgentState::Blocked);
-                    if is_shutting_down(&self.config).await {
-                        return Err(AgentError::ServerShutsDown);
-                    }
+                    self.stand_blocked().await?;
                 }
             }
         }
+    }
+
+    /// Shows that the log holds us up; every wait for it calls this by the clock.
+    ///
+    /// The walsender stays attached meanwhile, so that nothing has to be sent twice; its status updates go on by
+    /// themselves. But a server that shuts down waits for its walsenders: so ask, and let go as soon as it does.
+    async fn stand_blocked(&self) -> Result<(), AgentError> {
+        self.set_state(AgentState::Blocked);
+        if is_shutting_down(&self.config).await {
+            return Err(AgentError::ServerShutsDown);
+        }
+        Ok(())
     }
 
     /// Tells what rows have shown of changes that nobody records.
@@ -198,24 +203,25 @@ impl SlotReader {
     /// Waits until everything published is durable and returns the position that may be confirmed:
     /// all of it, or what the consumers let go where the slot is the truth.
     pub(super) async fn wait_until_durable(&mut self) -> Result<Lsn, AgentError> {
-        loop {
-            self.hear_tail();
-            if !self.progress.is_in_flight() {
-                let durable = self.tail.borrow().origin();
-                return Ok(match self.spec.durability {
-                    Durability::Log => self.progress.confirmable(),
-                    Durability::Slot => {
-                        let floor = *self.spec.floor.borrow();
-                        let proved = confirm::proved_by_cursors(durable, floor);
-                        proved.max(*self.confirmable.borrow())
-                    }
-                });
+        let resumed_state = self.status.borrow().state;
+        self.hear_tail();
+        while self.progress.is_in_flight() {
+            match timeout(BLOCKED_PROBE_INTERVAL, self.tail.changed()).await {
+                Ok(changed) => changed.map_err(|_| AgentError::ActorGone("log"))?,
+                Err(_) => self.stand_blocked().await?,
             }
-            self.tail
-                .changed()
-                .await
-                .map_err(|_| AgentError::ActorGone("log"))?;
+            self.hear_tail();
         }
+        self.set_state(resumed_state);
+        let durable = self.tail.borrow().origin();
+        Ok(match self.spec.durability {
+            Durability::Log => self.progress.confirmable(),
+            Durability::Slot => {
+                let floor = *self.spec.floor.borrow();
+                let proved = confirm::proved_by_cursors(durable, floor);
+                proved.max(*self.confirmable.borrow())
+            }
+        })
     }
 
     /// Lets a server go that shuts down and waits for a position that consumers hold back: it would

@@ -23,7 +23,7 @@ use super::world::{World, wait_for};
 use crate::support::{
     runtime::on_node_runtime,
     server::{Address as _, Sql as _, stops_at_once},
-    wait::soon,
+    wait::{soon, watch_for},
 };
 
 #[test]
@@ -183,6 +183,25 @@ fn a_blocked_log_does_not_delay_a_shutdown_of_the_server() {
         world.caught_up().await;
         assert_eq!(world.inserted_ids().await.len(), 300_000);
         agent.drain().await;
+    });
+}
+
+/// The log has room for all that was read: the reader waits only because it wants to leave its stream, as at a
+/// change of its way of reading.
+#[test]
+fn a_wait_for_the_last_batch_does_not_delay_a_shutdown_of_the_server() {
+    on_node_runtime(async {
+        let (mut world, memory) = World::in_memory().await;
+        let agent = world.start(World::spec());
+        wait_for(&agent, AgentState::Following).await;
+        memory.hold();
+        world.insert(1..=1).await;
+        watch_for(agent.status(), |status| status.row_count == 1).await;
+        let shutdown = async {
+            wait_for(&agent, AgentState::Blocked).await;
+            stops_at_once(&mut world.server).await;
+        };
+        tokio::join!(soon("the agent ends", agent.drain()), shutdown);
     });
 }
 
