@@ -64,7 +64,7 @@ pub(super) async fn free_from(
         }
         check_holders(name, slot, &holders)?;
         for holder in &holders {
-            if ended.contains(&holder.pid) {
+            if holder.is_ending || ended.contains(&holder.pid) {
                 continue;
             }
             let (pid, application) = (holder.pid, holder.application_name.as_str());
@@ -86,9 +86,10 @@ fn pause_after(passed: Duration) -> Duration {
     (passed / LOOK_PART).clamp(LOOK_FIRST, LOOK_LAST)
 }
 
-/// Nobody is ended while a single one of them must not be.
+/// Nobody is ended while a single one of them must not be. One that is ending has no name to be judged by:
+/// it is only waited for.
 fn check_holders(name: &AgentName, slot: &str, holders: &[SlotHolder]) -> Result<(), AgentError> {
-    for holder in holders {
+    for holder in holders.iter().filter(|holder| !holder.is_ending) {
         match name.judge(&holder.application_name) {
             Holder::Older => {}
             Holder::Newer(held) => {
@@ -134,7 +135,25 @@ pub(super) async fn mark(parts: &PipelineParts, look: &SourceLook, connection: &
 
 #[cfg(test)]
 mod tests {
+    use pgcapture_engine::{checkpoint::Epoch, fence::ClusterId};
+
     use super::*;
+
+    #[test]
+    fn a_holder_that_is_ending_is_no_stranger_and_one_without_a_name_is() {
+        let name = AgentName::new("n1", Epoch(2), ClusterId::default());
+        for (is_ending, expected) in [(true, Ok(())), (false, Err(codes::SLOT_IN_USE.code))] {
+            let holder = SlotHolder {
+                pid: 7,
+                application_name: String::new(),
+                client: None,
+                is_catching_up: false,
+                is_ending,
+            };
+            let checked = check_holders(&name, "s", &[holder]);
+            assert_eq!(checked.map_err(|error| error.code()), expected);
+        }
+    }
 
     #[test]
     fn a_slot_that_stays_taken_is_looked_at_less_and_less() {

@@ -216,6 +216,8 @@ pub struct SlotHolder {
     pub client: Option<String>,
     /// Catches up by COPY instead of following by walsender.
     pub is_catching_up: bool,
+    /// It ended while it was looked at: the server does not say any more who it was.
+    pub is_ending: bool,
 }
 
 /// Returns who reads the slot: a walsender, or a session that catches it up.
@@ -248,7 +250,7 @@ pub(super) fn holders_query(name: &str) -> String {
     // Slot names are of type name, whose text may be cut: the prefix is short enough. Of whom is found only
     // one line of pg_stat_activity is wanted: the view would make all of them.
     format!(
-        "SELECT h.pid, a.application_name, a.client_addr, h.copies FROM (\
+        "SELECT h.pid, a.application_name, a.client_addr, h.copies, a.pid IS NULL FROM (\
          SELECT active_pid AS pid, slot_name <> {name} AS copies FROM pg_replication_slots \
          WHERE active_pid IS NOT NULL AND (slot_name = {name} \
          OR temporary AND starts_with(slot_name::text, {prefix})) \
@@ -266,6 +268,7 @@ pub(super) fn holder(row: &Row) -> SlotHolder {
         application_name: owned(row, 1),
         client: text(row, 2).map(str::to_owned),
         is_catching_up: flag(row, 3),
+        is_ending: flag(row, 4),
     }
 }
 
