@@ -86,7 +86,7 @@ pub struct SlotModeSwitch {
     window: Option<Standing>,
     /// Bytes of WAL a second of a walsender that was behind, just before the mode changed.
     follow_rate: u64,
-    /// By how much the backlog is going to grow.
+    /// By how much the backlog is going to grow within [`FORESIGHT`] from the beginning of `window`.
     growth: u64,
     /// Windows in a row in which COPY has passed less WAL than that.
     slow_windows: u32,
@@ -231,7 +231,10 @@ impl SlotModeSwitch {
     pub fn may_catch_up(&self, backlog: u64, now: Duration) -> bool {
         // A smaller one would be followed again after the first chunk.
         let is_worth_it = backlog / 2 > self.options.follow_below;
-        let coming = backlog.saturating_add(if is_worth_it { self.growth } else { 0 });
+        // Nothing is measured while the reader stands or keeps up.
+        let is_recent = |from: Standing| now.saturating_sub(from.now) < FORESIGHT;
+        let counts = is_worth_it && self.window.is_some_and(is_recent);
+        let coming = backlog.saturating_add(if counts { self.growth } else { 0 });
         coming > self.options.catch_up_above && self.not_before.is_none_or(|start| now >= start)
     }
 }
@@ -293,6 +296,22 @@ mod tests {
             });
             assert_eq!(switch.decide(backlog, true, now), expected, "{seconds}");
         }
+    }
+
+    #[test]
+    fn a_growth_that_was_measured_long_ago_foretells_nothing() {
+        let mut switch = switch();
+        for (seconds, backlog) in [(0, 50), (2, 60)] {
+            switch.measure(Standing {
+                reached: Lsn(seconds),
+                backlog,
+                now: Duration::from_secs(seconds),
+            });
+        }
+        let late = Duration::from_secs(2) + FORESIGHT;
+        assert!(switch.may_catch_up(60, FORESIGHT));
+        assert_eq!(switch.decide(60, true, late), Follow);
+        assert_eq!(switch.decide(101, true, late), CatchUp);
     }
 
     #[test]
