@@ -89,9 +89,10 @@ impl SlotReader {
         info!(source, reason, "the slot decodes");
         counter!("pgcapture_reader_handovers_total", "source" => source, "reason" => why.as_str())
             .increment(1);
+        // In this order: whoever sees the count is not shown the reader that has just ended.
+        self.show_reader(false, &reason);
         self.status
             .send_modify(|status| status.reader.handover_count += 1);
-        self.show_reader(false, &reason);
         self.choice.handed_over(why, self.started.elapsed());
         self.decoder.restart_stream();
         self.mode.forget_rates();

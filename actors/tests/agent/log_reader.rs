@@ -44,10 +44,8 @@ fn the_slot_takes_over_in_the_middle_of_a_transaction_and_the_log_is_the_same() 
                     rows(round * 100_000 + 50_000, 9)
                 ))
                 .await;
-            watch_for(agent.status(), |it| {
-                it.reader.handover_count > round.into() && it.reader.name == "slot"
-            })
-            .await;
+            // The slot has the source for a moment only; the count stays.
+            watch_for(agent.status(), |it| it.reader.handover_count > round.into()).await;
         }
         watch_for(agent.status(), |it| it.reader.name == "log").await;
         world.sql(&rows(900_000, 20_000)).await;
