@@ -73,6 +73,8 @@ async fn changes_arrive_and_the_confirmed_position_reaches_the_slot() {
         // A position that only the idle server's keepalives tell.
         let now = source.flush_lsn().await;
         confirm_until(&mut stream, &mut source, now).await;
+        drop(stream);
+        source.wait_free().await;
     }
 }
 
