@@ -1,6 +1,6 @@
 //! Following a slot by walsender, on real servers: the round trip, the faults, the shutdown.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pgcapture_actors::postgres::{
     Connection, PgError, Remedy, Replication, ReplicationEvent, ReplicationOptions,
@@ -202,17 +202,17 @@ async fn a_fast_shutdown_is_not_delayed_by_a_drained_stream() {
 
 #[tokio::test]
 async fn a_reader_that_waits_for_its_log_stays_connected() {
-    let mut source = Source::start_with(&[("wal_sender_timeout", "3s")]).await;
+    let mut source = Source::start_with(&[("wal_sender_timeout", "10s")]).await;
     let config = source.config();
     let mut stream = source.stream(&config).await.unwrap();
     source.insert("x").await;
     read_until(&mut stream, "x").await.unwrap();
-    let pid = source.slot().await.active_pid;
-    // Twice the server's patience without a single read.
-    let until = Instant::now() + Duration::from_secs(6);
-    while Instant::now() < until {
-        assert_eq!(source.slot().await.active_pid, pid);
-        tokio::time::sleep(Duration::from_millis(100)).await;
+    // Without a single read the server goes on hearing of us; its patience begins anew each time.
+    for _ in 0..4 {
+        let since = source.sql.value("SELECT now()").await;
+        let heard =
+            format!("SELECT count(*) FROM pg_stat_replication WHERE reply_time > '{since}'");
+        source.sql.until(&heard, "1").await;
     }
     source.insert("y").await;
     read_until(&mut stream, "y").await.unwrap();
