@@ -5,6 +5,7 @@ use pgcapture_engine::{
     codes,
     wal_guard::{WalGuard, WalLevel, WalPolicy},
 };
+use pgcapture_world::until;
 use tokio::sync::watch;
 
 use super::world::{World, code_when, wait_for, wait_for_code};
@@ -53,19 +54,26 @@ fn without_the_lease_nothing_is_published_and_the_slot_is_free() {
 #[test]
 fn a_lease_lost_inside_a_transaction_leaves_no_half_of_it() {
     on_node_runtime(async {
-        let (world, _) = World::in_memory().await;
+        let (world, memory) = World::in_memory().await;
         let (keeper, spec) = with_lease();
         let agent = world.start(spec);
         wait_for(&agent, AgentState::Following).await;
+        memory.hold();
         world
             .sql("INSERT INTO t SELECT i, repeat('x', 100) FROM generate_series(1, 200000) i")
             .await;
-        // A part of it is in the log.
-        watch_for(world.log.tail(), |tail| {
-            tail.last.is_some_and(|it| it.seq > 1_000)
-        })
-        .await;
+        // Each look lets through what the log's queue holds, a third of the transaction at most.
+        let a_part = async || {
+            memory.release();
+            memory.hold();
+            match world.log.tail().borrow().last {
+                Some(last) if last.seq > 1_000 => Ok(()),
+                last => Err(format!("{last:?}")),
+            }
+        };
+        until("a part of it in the log", a_part).await.unwrap();
         keeper.send_replace(false);
+        memory.release();
         wait_for_code(&agent, codes::source::LEASE_LOST.code).await;
         let end = world.wal_end().await;
         let tail = *world.log.tail().borrow();
