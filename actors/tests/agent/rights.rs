@@ -30,7 +30,8 @@ async fn until_slot_is_free(world: &World) {
 #[test]
 fn without_the_lease_nothing_is_published_and_the_slot_is_free() {
     on_node_runtime(async {
-        let world = World::new().await;
+        // On a disk, what was accepted under the lease may become durable after it.
+        let (world, _) = World::in_memory().await;
         let (keeper, spec) = with_lease();
         let agent = world.start(spec);
         world.write("INSERT INTO t VALUES (1)").await;
@@ -135,7 +136,8 @@ fn the_guard_that_alerts_keeps_the_slot() {
 #[test]
 fn the_guard_that_protects_lets_the_slot_go_with_a_gap() {
     on_node_runtime(async {
-        let world = World::new().await;
+        // The guard does not wait long for a disk to take its gap.
+        let (world, _) = World::in_memory().await;
         // An open transaction keeps the WAL of the slot, whatever is confirmed.
         let mut open = world.server.connect("postgres").await;
         open.run("BEGIN; INSERT INTO t VALUES (0)").await;
