@@ -235,10 +235,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_server_that_cannot_be_looked_at_is_tried_once_for_all() {
-        let gone = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = gone.local_addr().unwrap().port();
-        drop(gone);
-        let config = config(&format!("postgres://me@127.0.0.1:{port}/a"));
+        // A socket that is not there fails without a wait, in which the clock would jump.
+        let empty = tempfile::tempdir().unwrap();
+        let config = config(&format!("postgres://me@/a?host={}", empty.path().display()));
         let looks = Looks::default().of(&config);
         let since = Instant::now();
         assert!(looks.look(&config, since).await.is_none());
