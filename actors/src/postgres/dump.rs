@@ -1,7 +1,7 @@
 //! Existing rows, read from a replica by ranges of heap pages. All SQL of dumps stands here.
 //!
-//! The modules stand in the order of use: `options` says what and where, `replica` looks whether a
-//! replica can be used and how it is, `plan` lists the tables, `range` reads one range in one
+//! The modules stand in the order of use: `options` says what and where, `replica` looks how a
+//! replica is doing, `plan` lists the tables, `range` reads one range in one
 //! snapshot whose position is known (`position` for a standby, `slot_snapshot` for the source,
 //! `logical_snapshot` for a replica to which the log is `applied`) and whose columns are those of the stream (`facts`).
 //!
@@ -9,7 +9,6 @@
 //!
 //! ```text
 //! Replica::new(ReplicaOptions) -> Replica                     cheap to clone; connects when needed
-//! Replica::check(&self) -> Result<ReplicaStatus, ReadError>   before it is added, and after errors
 //! Replica::health(&self) -> Result<ReplicaHealth, ReadError>  once a second or so
 //! Replica::plan(&self, names: &[String]) -> Result<TablePlan, ReadError>
 //! Replica::open(&self, RangeRequest) -> Result<RangeReader, ReadError>   waits, within its limits
@@ -47,7 +46,5 @@ pub use self::{
     range::RangeReader,
     replica::Replica,
     source_catalog::SourceCatalog,
-    status::{
-        DumpTable, PlanPosition, ReplicaHealth, ReplicaStatus, Sharing, TablePlan, TableProblem,
-    },
+    status::{DumpTable, PlanPosition, ReplicaHealth, Sharing, TablePlan, TableProblem},
 };

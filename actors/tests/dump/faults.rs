@@ -184,14 +184,13 @@ async fn a_promoted_standby_is_read_no_more() {
     let replica = world.replica(ReplicaKind::Standby).await;
     let request = whole(&table(&replica, "t").await);
     assert_eq!(read(&replica, request.clone()).await.unwrap().len(), 2);
-    let status = replica.check().await.unwrap();
-    assert_eq!((status.timeline, status.version / 10_000 >= 14), (1, true));
+    replica.health().await.unwrap();
     world.standby().promote().await.unwrap();
-    // By the session that was kept, by a new one, and by whoever asks how it is.
+    // By the session that was kept, by a new one, by a plan, and by whoever asks how it is.
     fails(&replica, &request, "PGC-E21", RangeRemedy::Retry).await;
     fails(&replica, &request, "PGC-E21", RangeRemedy::Retry).await;
     for error in [
-        replica.check().await.unwrap_err(),
+        replica.plan(&[]).await.unwrap_err(),
         replica.health().await.unwrap_err(),
     ] {
         assert_is(error, "PGC-E21", RangeRemedy::Retry);
@@ -205,25 +204,23 @@ async fn a_server_that_is_no_replica_of_the_source_is_refused() {
     let mut options = world.options(ReplicaKind::Standby).await;
     options.config = other.config("postgres");
     let replica = Replica::new(options.clone());
-    let error = replica.check().await.unwrap_err();
-    assert_is(error, "PGC-E22", RangeRemedy::Retry);
     let error = replica.plan(&[]).await.unwrap_err();
     assert_is(error, "PGC-E22", RangeRemedy::Retry);
     let subscribe = "CREATE SUBSCRIPTION s CONNECTION '' PUBLICATION p WITH (connect = false)";
     other.connect("postgres").await.run(subscribe).await;
-    let error = replica.check().await.unwrap_err();
+    let error = replica.plan(&[]).await.unwrap_err();
     assert!(error.is_about_replica());
     assert_is(error, "PGC-E35", RangeRemedy::Retry);
     // Each is taken for what it is only.
     options.config = world.source.config("postgres");
-    let error = Replica::new(options.clone()).check().await.unwrap_err();
+    let error = Replica::new(options.clone()).plan(&[]).await.unwrap_err();
     assert_is(error, "PGC-E21", RangeRemedy::Retry);
     options.config = world.standby().config("postgres");
     options.kind = ReplicaKind::Source;
-    let error = Replica::new(options.clone()).check().await.unwrap_err();
+    let error = Replica::new(options.clone()).plan(&[]).await.unwrap_err();
     assert_is(error, "PGC-S06", RangeRemedy::Retry);
     options.config = world.source.config("nowhere");
-    let error = Replica::new(options).check().await.unwrap_err();
+    let error = Replica::new(options).plan(&[]).await.unwrap_err();
     assert_is(error, "PGC-E20", RangeRemedy::Retry);
 }
 

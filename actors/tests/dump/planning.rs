@@ -106,13 +106,10 @@ async fn tables_are_measured_and_the_moment_is_told() {
         );
         assert!(plan.position.since_xid > 700);
         assert!(plan.position.at <= world.insert_lsn().await);
-        let status = replica.check().await.unwrap();
-        assert!(status.health.replayed >= plan.position.at);
-        assert_eq!(status.health.waiting_count, 0);
-        assert_eq!(
-            status.health.received.is_some(),
-            kind == ReplicaKind::Standby
-        );
+        let health = replica.health().await.unwrap();
+        assert!(health.replayed >= plan.position.at);
+        assert_eq!(health.waiting_count, 0);
+        assert_eq!(health.received.is_some(), kind == ReplicaKind::Standby);
     }
 }
 

@@ -1,4 +1,4 @@
-//! One replica: its options, its sessions, whether it can be used, and how it is doing.
+//! One replica: its options, its sessions, and how it is doing.
 
 use std::{
     sync::{
@@ -14,13 +14,13 @@ use pgcapture_engine::{
 };
 
 use super::{
-    ReadError, ReplicaHealth, ReplicaKind, ReplicaOptions, ReplicaStatus,
+    ReadError, ReplicaHealth, ReplicaKind, ReplicaOptions,
     applied::applied_position,
-    session::{IDENTITY, Pool, identity, unreachable},
+    session::{Pool, unreachable},
 };
 use crate::postgres::{
     Connection, PgError, Replication,
-    row::{Row, first_parsed, flag, parsed},
+    row::{Row, flag, parsed},
 };
 
 /// Asks how the server is; what the role may not see of others is NULL.
@@ -136,35 +136,13 @@ impl Replica {
         &self.shared.pool
     }
 
-    /// Checks that the replica can be reached and is what its options say.
-    ///
-    /// # Errors
-    ///
-    /// [`ReadError`], one of those that are about the replica.
-    pub async fn check(&self) -> Result<ReplicaStatus, ReadError> {
-        self.ask_control(async |connection, options| {
-            let version = connection.server_version();
-            let rows = asked(connection, options, IDENTITY).await?;
-            identity(rows.first(), version, options)?;
-            let timeline = "SELECT timeline_id FROM pg_control_checkpoint()";
-            let timeline = asked(connection, options, timeline).await?;
-            Ok(ReplicaStatus {
-                version,
-                system_identifier: options.system_identifier,
-                timeline: first_parsed(&timeline, 0).unwrap_or_default(),
-                health: health(connection, options).await?,
-            })
-        })
-        .await
-    }
-
     /// Asks how the replica is doing, over a connection of its own that is kept. A range that nobody takes
     /// rows of, and that replay waits for, is ended: the server itself does not (see
     /// [`pgcapture_engine::dump::ReplayStand`]).
     ///
     /// # Errors
     ///
-    /// As for [`Self::check`]; a standby that was promoted is found here too.
+    /// [`ReadError`], one of those that are about the replica; a standby that was promoted is found here too.
     pub async fn health(&self) -> Result<ReplicaHealth, ReadError> {
         self.ask_control(async |connection, options| {
             let health = health(connection, options).await?;

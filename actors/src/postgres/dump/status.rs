@@ -9,19 +9,6 @@ use pgcapture_engine::{
 
 use super::ReadError;
 
-/// A replica that can be used.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaStatus {
-    /// As `server_version_num`: 150018.
-    pub version: u32,
-    /// Identity of the cluster: that of the source.
-    pub system_identifier: u64,
-    /// Grows with each failover; a standby tells that of its last restart point.
-    pub timeline: u32,
-    /// How it is.
-    pub health: ReplicaHealth,
-}
-
 /// How a replica is doing: reasons to pause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaHealth {
