@@ -1,6 +1,7 @@
 //! What names lead to, and what stands against them.
 
 use pgcapture_actors::postgres::dump::ReplicaKind;
+use pgcapture_world::until;
 
 use super::world::{World, plan};
 use crate::support::server::{Address as _, Sql as _};
@@ -106,8 +107,15 @@ async fn tables_are_measured_and_the_moment_is_told() {
         );
         assert!(plan.position.since_xid > 700);
         assert!(plan.position.at <= world.insert_lsn().await);
-        let health = replica.health().await.unwrap();
-        assert!(health.replayed >= plan.position.at);
+        // The plan counts WAL that the source has not flushed yet, or the standby not replayed.
+        let reached = until("the position of the plan", async || {
+            let health = replica.health().await.unwrap();
+            if health.replayed < plan.position.at {
+                return Err(format!("{health:?}"));
+            }
+            Ok(health)
+        });
+        let health = reached.await.unwrap();
         assert_eq!(health.waiting_count, 0);
         assert_eq!(health.received.is_some(), kind == ReplicaKind::Standby);
     }
