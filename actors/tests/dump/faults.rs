@@ -312,14 +312,14 @@ async fn a_column_that_was_added_is_there_and_a_dropped_one_is_not() {
 #[tokio::test]
 async fn a_locked_table_is_waited_for_and_given_up_in_time() {
     let mut world = World::with_standby(SMALL).await;
+    world.run(&["CREATE TABLE noise (id int)"]).await;
     let mut holder = world.source.connect("postgres").await;
     for kind in [ReplicaKind::Source, ReplicaKind::Standby] {
         let replica = world.replica(kind).await;
         let request = whole(&table(&replica, "t").await);
         holder.run("BEGIN; LOCK TABLE t").await;
-        world
-            .run(&["CREATE TABLE IF NOT EXISTS noise (id int)"])
-            .await;
+        // The record of the lock reaches the standby with the next commit.
+        world.run(&["INSERT INTO noise VALUES (1)"]).await;
         world.catch_up().await;
         let impatient = world.impatient(kind).await;
         let error = read(&impatient, request.clone()).await.unwrap_err();
