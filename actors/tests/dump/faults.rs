@@ -64,7 +64,14 @@ async fn both_begun(replica: &Replica, request: &RangeRequest) -> [RangeReader; 
 async fn catch_up_watched(world: &World, replica: &Replica) {
     let watched = async {
         loop {
-            replica.health().await.unwrap();
+            if let Err(error) = replica.health().await {
+                // Replay cancels whatever query is in its way, this one too.
+                assert!(
+                    matches!(&error, ReadError::Unreachable { source, .. } if source.has_sqlstate("40001")),
+                    "{}",
+                    error.what()
+                );
+            }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
