@@ -10,7 +10,7 @@ use pgcapture_actors::{
 use pgcapture_engine::copy::{CopyProgress, CopyStep};
 use tokio::sync::watch;
 
-use super::world::{World, rows};
+use super::world::{World, rows, until_unlocked};
 use crate::support::server::{Address as _, Sql as _};
 
 const LEDGER: &str = "CREATE TABLE ledger (id bigserial PRIMARY KEY, xid bigint DEFAULT txid_current(), note text); \
@@ -69,6 +69,7 @@ async fn a_copy_that_is_cut_off_at_any_step_is_finished_by_the_next() {
     let theirs = "CREATE TABLE theirs (id int); INSERT INTO theirs VALUES (7)";
     replica.run(theirs).await;
     for last in [CopyStep::Schema, CopyStep::Rows, CopyStep::Indexes] {
+        until_unlocked(&world.server).await;
         let (progress, mut seen) = watch::channel(CopyProgress::default());
         let options = world.options("r");
         tokio::select! {

@@ -4,7 +4,7 @@ use pgcapture_actors::postgres::copy::look;
 use pgcapture_engine::codes::{apply, initial_copy as codes};
 use pgcapture_world::Server;
 
-use super::world::{World, rows, scope};
+use super::world::{World, rows, scope, until_unlocked};
 use crate::support::server::{Address as _, Sql as _};
 
 const SCHEMA: &str = "CREATE TABLE orders (id int PRIMARY KEY); CREATE TABLE lines (id int PRIMARY KEY); \
@@ -12,6 +12,7 @@ const SCHEMA: &str = "CREATE TABLE orders (id int PRIMARY KEY); CREATE TABLE lin
 
 /// Returns the codes of what would not work.
 async fn refusals(server: &Server, replica: &str) -> Vec<(&'static str, String)> {
+    until_unlocked(server).await;
     let found = look(&server.config("shop"), &server.config(replica), &scope()).await;
     let found = found.unwrap().into_iter();
     let failed = found.filter_map(|it| Some((it.explanation?.code, it.text)));

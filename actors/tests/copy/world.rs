@@ -43,9 +43,16 @@ impl World {
     }
 
     pub(crate) async fn copy(&self, replica: &str) -> Result<Position, CopyError> {
+        until_unlocked(&self.server).await;
         let (progress, _) = watch::channel(CopyProgress::default());
         copy(&self.options(replica), &progress, async |at| Ok(at)).await
     }
+}
+
+/// A copy or a look has the lock of its replica until the server has noticed that its session is closed.
+pub(crate) async fn until_unlocked(server: &Server) {
+    let locks = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'";
+    server.until(locks, "0").await.unwrap();
 }
 
 pub(crate) fn scope() -> Scope {
