@@ -23,7 +23,7 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     lsn::Lsn,
 };
-use pgcapture_world::Disk;
+use pgcapture_world::{Disk, until};
 use tempfile::TempDir;
 
 use super::files::small_segments;
@@ -236,7 +236,12 @@ async fn a_read_only_disk_is_told_with_the_path() {
     let mounted = Mounted::new("2m");
     let log = open(&mounted.log_directory()).unwrap();
     log.close().await;
-    mounted.disk.make_read_only().unwrap();
+    // A child that another test is starting has the files of the log open until its `exec`.
+    let remounted = until("no file to be open for writing", async || {
+        let remounted = mounted.disk.make_read_only();
+        remounted.map_err(|error| format!("{error:#}"))
+    });
+    remounted.await.unwrap();
     let error = open(&mounted.log_directory()).unwrap_err();
     let LogError::Io { path, source, .. } = &error else {
         panic!("{error}")
