@@ -7,11 +7,11 @@ use std::{
 };
 
 use pgcapture_actors::log::{
-    ChangeLog as _, LogError, LogHealth, Start,
+    ChangeLog as _, LogError, LogHealth, LogWriter, Start,
     pulsar::{Access, AccessSource, Login, PulsarLog, PulsarLogOptions},
 };
 use pgcapture_engine::checkpoint::Epoch;
-use pgcapture_world::Pulsar;
+use pgcapture_world::{Pulsar, until};
 
 use super::{
     broker::{name, options},
@@ -175,14 +175,28 @@ async fn whoever_may_come_in_does_and_the_others_are_told_why() {
     waits_for_a_token_that_is_renewed_late(&pulsar).await;
 }
 
+/// Opens a writer with a token that is good for some seconds. A slow broker may take them all: then with another one.
+async fn writer_whose_token_ends(
+    pulsar: &Pulsar,
+    log: &PulsarLog,
+    access: &Configured,
+) -> Box<dyn LogWriter> {
+    let opened = until("a writer", async || {
+        access.set_token(pulsar.token_for(Duration::from_secs(4)));
+        let opened = log.open_writer(Epoch(1)).await;
+        opened.map_err(|error| error.to_string())
+    });
+    opened.await.unwrap()
+}
+
 async fn waits_for_a_token_that_is_renewed_late(pulsar: &Pulsar) {
     let url = pulsar.topic(&name());
     let access = Configured::new(Access::default());
-    access.set_token(pulsar.token_for(Duration::from_secs(5)));
+    access.set_token(pulsar.token());
     let log = open_as(&url, &access).await.unwrap();
     write(&log, Epoch(1), 1..=10).await;
     let mut health = log.health();
-    let mut writer = log.open_writer(Epoch(1)).await.unwrap();
+    let mut writer = writer_whose_token_ends(pulsar, &log, &access).await;
     let blocked = health.wait_for(|health| matches!(health, LogHealth::Blocked { .. }));
     let reason = format!("{:?}", *blocked.await.unwrap());
     assert!(reason.contains("PGC-P02"), "{reason}");
@@ -197,11 +211,11 @@ async fn waits_for_a_token_that_is_renewed_late(pulsar: &Pulsar) {
 /// The broker asks again who this is when a login ends.
 async fn is_kept_by_a_token_that_was_renewed_in_time(pulsar: &Pulsar) {
     let access = Configured::new(Access::default());
-    access.set_token(pulsar.token_for(Duration::from_secs(5)));
-    let log = open_as(&pulsar.topic(&name()), &access).await.unwrap();
-    let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     access.set_token(pulsar.token());
-    // Longer than the first one is good.
+    let log = open_as(&pulsar.topic(&name()), &access).await.unwrap();
+    let mut writer = writer_whose_token_ends(pulsar, &log, &access).await;
+    access.set_token(pulsar.token());
+    // Longer than the one that it came in with is good.
     let end = tokio::time::Instant::now() + Duration::from_secs(8);
     let mut number = 0;
     while tokio::time::Instant::now() < end {
