@@ -64,8 +64,6 @@ async fn is_a_prefix(kind: ReplicaKind, reads: usize) {
     let request = whole(&table(&replica, "t").await);
     let stop = Arc::new(AtomicBool::new(false));
     let writers = write(&world, &stop);
-    let at_work = "SELECT count(*) FROM t WHERE n > 0";
-    world.sql.until(at_work, &WRITERS.to_string()).await;
     let mut seen = Vec::new();
     let mut at_least = Lsn::ZERO;
     while seen.len() < reads {
@@ -85,6 +83,8 @@ async fn is_a_prefix(kind: ReplicaKind, reads: usize) {
         seen.push((reader.at(), reader.place(), rows));
         at_least = world.insert_lsn().await;
     }
+    let at_work = "SELECT count(*) FROM t WHERE n > 0";
+    world.sql.until(at_work, &WRITERS.to_string()).await;
     stop.store(true, Ordering::Relaxed);
     for mut writer in writers {
         writer.join().await.unwrap();
