@@ -16,8 +16,8 @@ async fn what_cannot_be_dumped_says_why_and_what_next() -> Result<()> {
     let world = World::of(PROGRAM, schema).await?;
     let World { server, node, .. } = &world;
     let standby = super::dumps::replica(&world).await?;
-    // The node will find it by itself, and take it into the publication.
-    let late = "CREATE TABLE uncaptured (id bigint PRIMARY KEY)";
+    // With a key the node would take it into the publication at its next look.
+    let late = "CREATE TABLE uncaptured (id bigint)";
     server.sql(late).await?;
     standby.caught_up(server).await?;
     node.run(
