@@ -10,6 +10,8 @@ async fn a_planted_loss_and_a_planted_double_are_found() -> Result<()> {
     let world = World::start(PROGRAM).await?;
     let consumer = world.consumer().await?;
     let mut writer = world.writer().await?;
+    // The least that a transaction brings is two changes.
+    writer.commits(20).await?;
     writer.stop().await?;
     let good = consumer.compare(&writer, &world.server).await?;
     assert!(good.arrived > 50, "{good}");
@@ -23,8 +25,12 @@ async fn a_planted_loss_and_a_planted_double_are_found() -> Result<()> {
     // What is not published never comes, and the stream goes on.
     let publication = "SELECT pubname FROM pg_publication";
     let publication = world.server.value(publication).await?;
-    let alter = |what| format!("ALTER PUBLICATION {publication} {what} TABLE world_commits");
-    world.server.sql(&alter("DROP")).await?;
+    // Without an identity: the first look of the node would publish it again.
+    let unpublish = format!(
+        "ALTER PUBLICATION {publication} DROP TABLE world_commits; \
+         ALTER TABLE world_commits REPLICA IDENTITY NOTHING"
+    );
+    world.server.sql(&unpublish).await?;
     let mut writer = world.writer().await?;
     writer.stop().await?;
     let found = consumer.compare(&writer, &world.server).await.unwrap_err();
