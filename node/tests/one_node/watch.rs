@@ -86,7 +86,13 @@ async fn what_leaves_the_publication_is_shown_until_the_statement_mends_it() -> 
     let world = World::start(PROGRAM).await?;
     let server = &world.server;
     server.sql("CREATE TABLE c (id int PRIMARY KEY)").await?;
-    server.until(&published(&["c"]), "1").await?;
+    // Only of a table that it has seen captured does the node know that somebody took it out.
+    let has_c = |status: &SourceStatus| {
+        let mut captured = status.tables.iter().flat_map(|tables| &tables.captured);
+        captured.any(|table| table == "public.c")
+    };
+    let what = "c to be captured";
+    world.node.until_source(SOURCE, what, has_c).await?;
     for statement in [
         "CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY RANGE (id)",
         "CREATE TABLE keyless (id int)",
