@@ -167,12 +167,18 @@ async fn commits_that_have_nobody_else_to_wait_for_are_answered_at_once() -> Res
     reload(server).await?;
     until_warned(&world, true).await?;
     let session = server.session("postgres").await?;
-    let began = Instant::now();
-    for id in 0..10 {
-        session.sql(&format!("INSERT INTO t VALUES ({id})")).await?;
-    }
-    // A position is reported twice a second otherwise.
-    let took = began.elapsed();
-    assert!(took < Duration::from_secs(3), "ten commits took {took:?}");
-    Ok(())
+    let insert = "INSERT INTO t SELECT count(*) FROM t";
+    // A position is reported twice a second otherwise: then no ten in a row are as quick. Each waits for a sync
+    // of the log, so some may be slow all the same.
+    until("ten commits in a row within three seconds", async || {
+        let began = Instant::now();
+        for _ in 0..10 {
+            let written = session.sql(insert).await;
+            written.map_err(|error| format!("{error:#}"))?;
+        }
+        let took = began.elapsed();
+        let is_quick = took < Duration::from_secs(3);
+        is_quick.then_some(()).ok_or_else(|| format!("{took:?}"))
+    })
+    .await
 }
