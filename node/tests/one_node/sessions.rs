@@ -3,13 +3,11 @@
 //! Each has a uri of its own, so each makes a durable cursor; then ten workers of one service share
 //! a subscription.
 
-use std::time::Duration;
-
 use futures_util::future::{join_all, select_all, try_join_all};
 use pgcapture_proto::admin::v1::{ListConsumersRequest, admin_client::AdminClient};
 use pgcapture_world::{Capture, Node, Result, World, id, until};
 use rustix::process::{Resource, getrlimit, setrlimit};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::{PROGRAM, T};
 
@@ -35,9 +33,6 @@ const ROW_BYTES: usize = 8_000;
 /// What may stay once they are gone: what the log keeps in memory, code that has run, and pages that are partly used.
 /// At work they take 25 to 65 MiB.
 const LEFT_BYTES_MAX: u64 = 16 << 20;
-
-/// A client that hangs is not waited for: a stop took as long as it may take at all.
-const STOP_MAX: Duration = Duration::from_secs(6);
 
 /// Opens streams, all of them at once.
 async fn open_all(node: &Node, uris: Vec<String>) -> Result<Vec<Capture>> {
@@ -159,6 +154,7 @@ async fn a_consumer_that_hangs_holds_up_no_stop() -> Result<()> {
     world.node.until_joined("shop").await?;
     world.server.sql("INSERT INTO t VALUES (1)").await?;
     is_open.await?;
-    timeout(STOP_MAX, world.node.stop()).await??;
+    // A stop that waits for it runs into `drain_timeout`, and ends with a failure.
+    world.node.stop().await?;
     Ok(())
 }

@@ -1,7 +1,5 @@
 //! What the README promises to somebody with a database of his own.
 
-use std::time::{Duration, Instant};
-
 use pgcapture_proto::pgcapture::change::Operation;
 use pgcapture_world::{Capture, Result, World, id, until};
 use serde_json::{Value, json};
@@ -185,10 +183,9 @@ async fn sigterm_ends_a_busy_node_within_seconds() -> Result<()> {
     let insert = "INSERT INTO t SELECT i FROM generate_series(1, 200000) i";
     world.server.sql(insert).await?;
     consumer.next().await?;
-    let started = Instant::now();
+    // A stop that outlasts `drain_timeout` ends with a failure.
     let log = world.node.stop().await?;
-    let took = started.elapsed();
-    assert!(took < Duration::from_secs(10), "{took:?}: {log}");
+    assert!(!log.contains("did not drain in time"), "{log}");
     assert_eq!(consumer.end().await?.code(), Code::Unavailable);
     Ok(())
 }
