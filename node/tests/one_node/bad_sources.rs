@@ -119,7 +119,8 @@ async fn a_slot_in_use_by_somebody_else_is_left_to_them_and_taken_when_they_go()
     let read = "START_REPLICATION SLOT shop_pgcapture LOGICAL 0/0 \
                 (proto_version '1', publication_names 'pgcapture_shop')";
     let foreign = somebody(server, read).await?;
-    let holder = "SELECT string_agg(application_name, ' ') FROM pg_stat_replication";
+    let holder = "SELECT application_name FROM pg_replication_slots \
+                  JOIN pg_stat_replication ON pid = active_pid";
     server.until(holder, "somebody").await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
     node.run("source resume shop").await?;
@@ -143,6 +144,8 @@ async fn without_a_free_walsender_the_source_waits_for_one() -> Result<()> {
     let added = node.ask(ADD).await?;
     assert!((added.talk + &added.data).contains("PGC-S11"));
     drop(taken);
+    let theirs = "SELECT count(*) FROM pg_stat_replication WHERE application_name = 'somebody'";
+    server.until(theirs, "0").await?;
     if !node.ask("source show shop").await?.is_good() {
         node.run(ADD).await?;
     }
