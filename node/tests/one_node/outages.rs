@@ -39,18 +39,18 @@ async fn nothing_is_lost_or_doubled_whatever_happens_to_the_server() -> Result<(
     writer.more().await?;
     let end_walsender = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
     world.server.sql(end_walsender).await?;
-    mended(&world, &mut writer, 1).await?;
-    for (fault_count, stop) in [(2, Stop::Fast), (3, Stop::Immediate)] {
+    let mut rebuilds = mended(&world, &mut writer, 0).await?;
+    for stop in [Stop::Fast, Stop::Immediate] {
         world.server.restart(stop).await?;
-        mended(&world, &mut writer, fault_count).await?;
+        rebuilds = mended(&world, &mut writer, rebuilds).await?;
     }
     // The server goes through crash recovery then.
     let walsender = "SELECT pid FROM pg_stat_replication";
     let walsender = Pid::from_raw(world.server.value(walsender).await?.parse()?);
     kill_process(walsender.expect("a walsender"), Signal::KILL)?;
-    mended(&world, &mut writer, 4).await?;
+    rebuilds = mended(&world, &mut writer, rebuilds).await?;
     world.server.restart(Stop::Kill).await?;
-    mended(&world, &mut writer, 5).await?;
+    mended(&world, &mut writer, rebuilds).await?;
     let last = writer.stop().await?;
     let mut seen = consumer.take_until(last).await?;
     seen.sort_unstable();
@@ -67,14 +67,15 @@ async fn nothing_is_lost_or_doubled_whatever_happens_to_the_server() -> Result<(
     Ok(())
 }
 
-/// Waits until every fault so far has ended a pipeline, the source is read and rows are written.
-async fn mended(world: &World, writer: &mut Numbers, fault_count: u64) -> Result<()> {
+/// Waits until a fault has ended a pipeline, the source is read and rows are written. Takes and returns the
+/// count of rebuilds: one fault may cost several.
+async fn mended(world: &World, writer: &mut Numbers, before: u64) -> Result<u64> {
     let is_mended =
-        |status: &SourceStatus| status.rebuild_count >= fault_count && status.state == "following";
-    let what = format!("fault {fault_count} to be mended");
-    world.node.until_source(SOURCE, &what, is_mended).await?;
+        |status: &SourceStatus| status.rebuild_count > before && status.state == "following";
+    let what = format!("the source to be read after more than {before} rebuilds");
+    let status = world.node.until_source(SOURCE, &what, is_mended).await?;
     writer.more().await?;
-    Ok(())
+    Ok(status.rebuild_count)
 }
 
 /// Passes connections on and cuts one each time so many bytes have come from the server in all.
