@@ -4,8 +4,10 @@ use pgcapture_world::{Capture, Ended, Node, Result, World};
 use serde_json::json;
 use tokio::process::Command;
 
-use super::dumps::{RANGES, is_dump_row, ranges, replica, start_dump, world_with_rows};
-use crate::{PROGRAM, support::facts::has_metrics};
+use super::dumps::{
+    RANGES, is_dump_row, ranges, replica, start_dump, until_metrics, world_with_rows,
+};
+use crate::PROGRAM;
 
 /// Takes everything; the first row is sent back once.
 async fn take_all(consumer: &mut Capture) -> Result<()> {
@@ -45,7 +47,7 @@ async fn the_log_and_the_metrics_tell_the_life_of_a_dump() -> Result<()> {
     ] {
         assert_eq!(refused[name], wanted, "{refused}");
     }
-    let has = async |lines: &[&str]| has_metrics(node, lines).await;
+    let has = async |lines: &[&str]| until_metrics(node, lines).await;
     has(&[
         "pgcapture_dump_chunks_total{result=\"requeued\"} 1",
         "pgcapture_dumps{state=\"active\"} 1",

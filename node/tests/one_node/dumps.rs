@@ -1,10 +1,10 @@
 //! Existing rows on the real binary, read from a real standby.
 
 use pgcapture_proto::pgcapture::{CaptureMessage, change::Operation};
-use pgcapture_world::{Capture, Result, Server, World, id};
+use pgcapture_world::{Capture, Node, Result, Server, World, id, until};
 use serde_json::{Value, json};
 
-use crate::{PROGRAM, T, support::facts::has_metrics};
+use crate::{PROGRAM, T};
 
 /// Rows of `t` before anything is captured.
 const ROW_COUNT: i64 = 500;
@@ -68,6 +68,17 @@ pub(crate) async fn finished(world: &World, id: &str, rows: i64) -> Result<Value
     let ended = dump_when(world, id, |dump| dump["state"] == "finished").await?;
     assert_eq!(ended["rows"], rows, "{ended}");
     Ok(ended)
+}
+
+/// Waits until the page of metrics has all of these: the gauges of dumps follow what a command or the log says.
+pub(crate) async fn until_metrics(node: &Node, wanted: &[&str]) -> Result<()> {
+    until("the metrics of dumps", async || {
+        let page = node.page("/metrics").await;
+        let page = page.map_err(|error| format!("{error:#}"))?;
+        let lacking = wanted.iter().find(|words| !page.contains(**words));
+        lacking.map_or(Ok(()), |words| Err(format!("no {words}: {page}")))
+    })
+    .await
 }
 
 /// Whether a message is an existing row, as `pgcapture.proto` has it.
@@ -136,7 +147,7 @@ async fn rows_of_a_standby_arrive_between_changes() -> Result<()> {
         "pgcapture_replica_lag_seconds{replica=\"r1\"",
         "pgcapture_replica_busy_ratio{replica=\"r1\"",
     ];
-    has_metrics(node, &metrics).await
+    until_metrics(node, &metrics).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
