@@ -1,8 +1,14 @@
 //! Existing rows on the real binary, read from a real standby.
 
+use std::process::Stdio;
+
 use pgcapture_proto::pgcapture::{CaptureMessage, change::Operation};
-use pgcapture_world::{Capture, Node, Result, Server, World, id, until};
+use pgcapture_world::{Capture, Node, PATIENCE, Result, Server, World, id, until};
 use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    time::timeout,
+};
 
 use crate::{PROGRAM, T};
 
@@ -273,12 +279,26 @@ async fn a_killed_node_goes_on_where_ranges_were_finished() -> Result<()> {
 async fn a_followed_dump_is_shown_to_its_end() -> Result<()> {
     let (world, _standby) = world_with_rows().await?;
     let mut consumer = world.node.join("shop", &[]).await?;
-    let order = "dump start shop --table public.t -o ndjson # dump d-1  shop";
+    let order = "dump start shop --table public.t -o ndjson";
+    let mut order = world.node.command(order);
+    let mut child = order
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let mut talk = BufReader::new(child.stderr.take().expect("it is piped"));
+    // No row is taken before the heading: a dump that has ended at the first look gets none.
+    let mut said = String::new();
+    while !said.contains("dump d-1  shop") {
+        let count = timeout(PATIENCE, talk.read_line(&mut said)).await??;
+        assert!(count > 0, "no heading: {said}");
+    }
     let followed = tokio::select! {
-        followed = world.node.run(order) => followed?,
+        followed = timeout(PATIENCE, child.wait_with_output()) => followed??,
         ended = consumer.take_on() => return ended,
     };
-    let last = followed.data.lines().last().unwrap_or_default();
+    assert!(followed.status.success(), "{followed:?}");
+    let data = String::from_utf8(followed.stdout)?;
+    let last = data.lines().last().unwrap_or_default();
     let last: Value = serde_json::from_str(last)?;
     let told = (&last["state"], &last["rows"]);
     assert_eq!(told, (&json!("finished"), &json!(ROW_COUNT)));
