@@ -7,7 +7,7 @@ use serde_json::Value;
 use tonic::Code;
 
 use crate::support::{
-    clusters::{captured, take_in_order, three},
+    clusters::{captured, memory, take_in_order, three, three_within},
     facts::until_runs,
 };
 
@@ -55,7 +55,9 @@ async fn a_cluster_that_loses_the_node_with_the_source_loses_and_doubles_nothing
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_that_goes_to_another_node_is_added_as_soon_as_that_node_reads_it() -> Result<()> {
-    let cluster = three().await?;
+    // The command waits five seconds for the owner to read.
+    let memory = memory()?;
+    let cluster = three_within(&memory).await?;
     let mut owners = BTreeSet::new();
     for number in 1..=3 {
         let table = format!("CREATE TABLE t{number} (id bigint PRIMARY KEY)");

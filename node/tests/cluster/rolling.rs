@@ -5,7 +5,7 @@ use futures_util::future::try_join_all;
 use pgcapture_world::{Capture, Node, Numbers, Result, until};
 use serde_json::Value;
 
-use crate::support::clusters::{captured, take_in_order};
+use crate::support::clusters::{captured_within, memory, take_in_order};
 
 /// From the assignment to the first reading: some tenths of a second, but for a machine that is busy
 /// with other tests. That it was handed over, not taken from a dead node,
@@ -82,7 +82,9 @@ async fn all_read_to(readers: &mut [Reader], last: i64) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_restarted_one_by_one_lose_nothing_and_double_nothing() -> Result<()> {
-    let (mut cluster, ..) = captured("").await?;
+    // A node that stops waits three seconds for another one to be given its source.
+    let memory = memory()?;
+    let (mut cluster, ..) = captured_within(&memory).await?;
     let mut readers = Vec::new();
     for index in 0..3 {
         readers.push(Reader::open(cluster.node(index), index, 0).await?);

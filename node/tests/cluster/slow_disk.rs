@@ -4,7 +4,7 @@ use std::fs;
 
 use pgcapture_world::{Cluster, Node, Result, Server, Syncs};
 
-use crate::{PROGRAM, T};
+use crate::{PROGRAM, T, support::clusters::memory};
 
 /// A sync of a bad disk; longer than the time after which followers look for a new leader.
 const SLOW_MS: &str = "700";
@@ -19,7 +19,10 @@ const ELECTIONS_MAX: u64 = 2;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_disk_of_the_leader_causes_no_storm_of_elections() -> Result<()> {
     let syncs = [Syncs::new()?, Syncs::new()?, Syncs::new()?];
-    let nodes = syncs.iter().map(|syncs| syncs.of(Node::setup(PROGRAM)));
+    // Syncs take as long as is ordered here, and no longer.
+    let memory = memory()?;
+    let node = Node::setup(PROGRAM).within(memory.path());
+    let nodes = syncs.iter().map(|syncs| syncs.of(node.clone()));
     let cluster = Cluster::start(Server::setup(), nodes.collect()).await?;
     cluster.captures(T, "").await?;
     let (leading, before) = cluster.leader(0).await?;

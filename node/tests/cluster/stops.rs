@@ -5,7 +5,7 @@ use std::time::Duration;
 use pgcapture_world::Result;
 use tokio::time::timeout;
 
-use crate::support::clusters::{captured, lonely};
+use crate::support::clusters::{captured_within, lonely, memory};
 
 /// A stop takes some tenths of a second; waiting for what cannot come took nine. A busy machine is
 /// somewhere between.
@@ -21,7 +21,8 @@ async fn a_node_that_waits_for_peers_stops_at_once() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_node_stops_without_the_others() -> Result<()> {
-    let (mut cluster, owner, other) = captured("").await?;
+    let memory = memory()?;
+    let (mut cluster, owner, other) = captured_within(&memory).await?;
     let _consumer = cluster.node(owner).join("shop", &[]).await?;
     // Its home is given back in the agreed state, which nobody can change once the others are gone.
     cluster.node(other).run("consumer show shop").await?;
