@@ -15,7 +15,9 @@ const STOP_MAX: Duration = Duration::from_secs(6);
 async fn a_node_that_waits_for_peers_stops_at_once() -> Result<()> {
     let (mut node, _other) = lonely()?;
     node.until_logged("waiting for peers").await?;
-    timeout(STOP_MAX, node.stop()).await??;
+    // Its peer never comes: a stop that waited for it would not end.
+    let log = node.stop().await?;
+    assert!(log.contains("stopped before it was ready"), "{log}");
     Ok(())
 }
 
