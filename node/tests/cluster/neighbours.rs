@@ -1,9 +1,17 @@
 //! What nodes say of each other: a line when one dies and one when it is back.
 
 use pgcapture_engine::formats;
-use pgcapture_world::Result;
+use pgcapture_world::{Node, Result, until};
 
 use crate::support::{clusters::three, facts::speaks};
+
+const GONE: &str = "a node is gone";
+const BACK: &str = "a node is back";
+
+/// Whether a line tells of a life: any node that stands still for a moment is gone and back, also as it starts.
+fn is_of_life(line: &str) -> bool {
+    line.contains(GONE) || line.contains(BACK)
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_neighbour_costs_two_lines() -> Result<()> {
@@ -13,19 +21,31 @@ async fn a_dead_neighbour_costs_two_lines() -> Result<()> {
     let (leader, _) = cluster.leader(0).await?;
     let (dead, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let before = cluster.node(leader).log();
-    assert!(before.lines().count() < 20, "{before}");
+    let others = before.lines().filter(|line| !is_of_life(line));
+    assert!(others.count() < 20, "{before}");
+    let name = format!("\"node\":\"n{}\"", dead + 1);
+    // What the leader has said since, without the lives of the other two, once these words are among it.
+    let said = async |node: &Node, words: &str| {
+        until(words, async || {
+            let new = node.log().split_off(before.len());
+            let lines = new.lines();
+            let lines = lines.filter(|line| !is_of_life(line) || line.contains(&name));
+            let lines: Vec<String> = lines.map(str::to_owned).collect();
+            let is_said = lines.iter().any(|line| line.contains(words));
+            is_said.then_some(lines).ok_or(new)
+        })
+        .await
+    };
     cluster.nodes[dead].kill().await?;
-    let gone = format!("a node is gone … \"node\":\"n{}\"", dead + 1);
-    cluster.node(leader).until_logged(&gone).await?;
+    said(cluster.node(leader), GONE).await?;
     // Its neighbours go on, and ask for it ten times a second.
     for _ in 0..10 {
         cluster.leader(other).await?;
     }
-    let new = cluster.node(leader).log().split_off(before.len());
-    assert_eq!(new.lines().count(), 1, "{new}");
+    let new = said(cluster.node(leader), GONE).await?;
+    assert_eq!(new.len(), 1, "{new:#?}");
     cluster.nodes[dead].start_again().await?;
-    cluster.node(leader).until_logged("a node is back").await?;
-    let new = cluster.node(leader).log().split_off(before.len());
-    assert_eq!(new.lines().count(), 2, "{new}");
+    let new = said(cluster.node(leader), BACK).await?;
+    assert_eq!(new.len(), 2, "{new:#?}");
     Ok(())
 }
