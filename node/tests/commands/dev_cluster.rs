@@ -161,12 +161,13 @@ async fn a_stream_goes_on_on_another_node_while_its_owner_dies() -> Result<()> {
     let has_moved = |slots: &Value| slots[0]["owner"] != "n1" && slots[0]["state"] == "following";
     shell.until("slot ls $THIRD", has_moved).await?;
     goes_on(&tail).await?;
-    // Who names the first node, as commands do by default, asks the next one.
+    // Who names the first node, as commands do by default, asks the next one, if `dev` says in time who runs.
+    let is_listed = |slots: &Value| slots[0]["source"] == "orders";
+    shell.until("slot ls", is_listed).await?;
+    shell.until("cluster status", Value::is_object).await?;
     shell
         .run(
-            "slot ls -o json # orders
-             cluster status
-             dev start 1
+            "dev start 1
              cluster health --until healthy $THIRD",
         )
         .await?;

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, path::Path};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use pgcapture_world::{Ended, Result, Running, Server, Shell};
+use pgcapture_world::{Ended, Result, Running, Server, Shell, until};
 use rustix::process::Signal;
 
 use crate::{DEV, PROGRAM, entries, measure, serve, shell};
@@ -179,6 +179,14 @@ async fn every_line_of_the_pages_does_what_it_says() -> Result<()> {
             // It waits for its consumer, and goes on without whoever looks.
             ["pgcapture", "dump", "start", ..] => {
                 terminal.run(&format!("{line} --detach")).await?;
+            }
+            // With the first node dead they find another one only if `dev` says in time who runs.
+            ["pgcapture", "cluster", "status"] | ["pgcapture", "slot", "ls"] => {
+                until(line, async || {
+                    let ended = terminal.run(line).await;
+                    ended.map(drop).map_err(|error| format!("{error:#}"))
+                })
+                .await?;
             }
             _ => {
                 terminal.run(line).await?;
