@@ -277,7 +277,14 @@ async fn a_token_that_ends_costs_a_pause() -> Result<()> {
         .node
         .run("source pause shop\nsource resume shop")
         .await?;
-    world.node.until_state("shop", "following").await?;
+    // Where that takes long, the token has ended before the source follows.
+    world
+        .node
+        .until_source("shop", "an agent with the short token", |status| {
+            let trouble = status.trouble.as_ref();
+            status.state == "following" || trouble.is_some_and(|it| it.code == "PGC-P02")
+        })
+        .await?;
     world.server.sql("INSERT INTO t VALUES (1)").await?;
     let trouble = world.node.until_trouble("shop", "PGC-P02").await?;
     assert!(trouble.next.contains("[pulsar]"), "{trouble:?}");
