@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use pgcapture_world::{Cluster, Consumer, Load, Numbers, Port, Result, SOURCE, Writer, id, until};
+use anyhow::ensure;
+use pgcapture_world::{
+    Cluster, Consumer, Load, Node, Numbers, Port, Result, SOURCE, Writer, id, until,
+};
 use serde_json::Value;
 use tonic::Code;
 
@@ -69,6 +72,39 @@ async fn a_source_that_goes_to_another_node_is_added_as_soon_as_that_node_reads_
         owners.extend(added["owner"].as_str().map(str::to_owned));
     }
     assert_eq!(owners.len(), 3, "each node has one: {owners:?}");
+
+    // Whoever is asked passes these orders on to the leader.
+    let (leader, term) = cluster.leader(0).await?;
+    let (heir, asked) = ((leader + 1) % 3, cluster.node((leader + 2) % 3));
+    // A node that stands still for a moment loses its sources and is given none: then the moves are others.
+    until("two of three sources to leave n1", async || {
+        let spread = gather_and_spread(asked).await;
+        spread.map_err(|error| format!("{error:#}"))
+    })
+    .await?;
+    let name = format!("n{}", heir + 1);
+    let transfer = format!("cluster transfer {name} # {name} leads in term");
+    until_runs(asked, &transfer).await?;
+    let (_, next) = cluster.leader(heir).await?;
+    assert!(next > term, "term {next} after {term}");
+    let all_follow =
+        |slots: &Value| (0..3).all(|index: usize| slots[index]["state"] == "following");
+    asked.until("slot ls", all_follow).await?;
+    Ok(())
+}
+
+/// Gives all three sources to the first node, and has them spread again as a dry run has said.
+async fn gather_and_spread(node: &Node) -> Result<()> {
+    node.run("slot move s1 n1\nslot move s2 n1\nslot move s3 n1")
+        .await?;
+    let planned = node.rows("slot rebalance --dry-run").await?;
+    let leaving = planned.iter().filter(|it| it["from"] == "n1");
+    let heirs: BTreeSet<_> = leaving.filter_map(|it| it["to"].as_str()).collect();
+    let is_even = planned.len() == 2 && heirs.into_iter().eq(["n2", "n3"]);
+    ensure!(is_even, "planned: {planned:?}");
+    let moved = node.rows("slot rebalance").await?;
+    ensure!(moved == planned, "{moved:?}, planned: {planned:?}");
+    node.run("slot rebalance # spread evenly already").await?;
     Ok(())
 }
 
