@@ -39,6 +39,8 @@ pub(crate) struct Place {
     pub(crate) folder: TempDir,
     /// The versions of the protocol that the node speaks which is started here.
     pub(crate) spoken: Spoken,
+    /// How fast that node notices and decides.
+    pub(crate) pace: Pace,
     /// Nobody else gets it while the node is down.
     _port: Port,
 }
@@ -53,6 +55,7 @@ impl Place {
             address: port.address(),
             folder: tempfile::tempdir().unwrap(),
             spoken: Spoken::OURS,
+            pace: Pace::default(),
             _port: port,
         }
     }
@@ -61,6 +64,18 @@ impl Place {
     pub(crate) fn speaking(name: &str, oldest: u32, newest: u32) -> Self {
         Self {
             spoken: Spoken { oldest, newest },
+            ..Self::new(name)
+        }
+    }
+
+    /// A place of a node that takes no silence for a loss while a test waits: it keeps its lease when it leads,
+    /// and else neither stands for election nor lets another one.
+    pub(crate) fn steady(name: &str) -> Self {
+        Self {
+            pace: Pace {
+                election: 2 * PATIENCE,
+                ..Pace::default()
+            },
             ..Self::new(name)
         }
     }
@@ -87,7 +102,7 @@ impl Place {
             self.folder.path().to_owned(),
             self.listen,
             wish,
-            (self.spoken, is_held),
+            (self.spoken, self.pace, is_held),
         ));
         Starting { runtime, started }
     }
@@ -232,7 +247,7 @@ async fn run(
     folder: std::path::PathBuf,
     listen: SocketAddr,
     wish: Wish,
-    (spoken, mut is_held): (Spoken, watch::Receiver<bool>),
+    (spoken, pace, mut is_held): (Spoken, Pace, watch::Receiver<bool>),
 ) -> Started {
     let store = open(&folder).await?;
     let door = Door::of(&wish, &store)?.speaking(spoken);
@@ -247,7 +262,7 @@ async fn run(
     enter(&store, &wish, &peers, &door).await?;
     // Whoever held it may be gone: go on.
     drop(is_held.wait_for(|is_held| !is_held).await);
-    let raft = RaftConsensus::start_speaking(store, Pace::default(), peers, spoken).await?;
+    let raft = RaftConsensus::start_speaking(store, pace, peers, spoken).await?;
     door.open(raft.clone());
     raft.recover().await?;
     raft.introduce(&wish).await?;

@@ -14,7 +14,7 @@ use pgcapture_node::{
 use pgcapture_proto::peer::v1::{IdentifyRequest, raft_client::RaftClient};
 use tokio::{sync::watch, time::Instant};
 
-use super::harness::{Place, add_source, addresses, leader, three_nodes, voters};
+use super::harness::{Place, add_source, addresses, leader, start_all, three_nodes, voters};
 use crate::wait::{soon, watch_for};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -168,7 +168,9 @@ async fn leadership_is_handed_over_and_a_leader_can_be_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_gone_is_not_asked_to_lead() {
-    let (_places, mut nodes) = three_nodes().await;
+    // A leader that has begun to hand over takes no proposals until the next election, and here is none.
+    let places = ["n1", "n2", "n3"].map(Place::steady);
+    let mut nodes = start_all(&places).await;
     let leading = leader(&nodes).await;
     let gone = nodes.remove((leading + 1) % 3);
     let name = gone.name().to_owned();
@@ -179,9 +181,8 @@ async fn a_node_that_is_gone_is_not_asked_to_lead() {
     let mut agree = async || {
         paused = !paused;
         let name = "shop".to_owned();
-        let agreed = leading.propose(Command::SetPaused { name, paused });
-        let agreed = tokio::time::timeout(SILENCE_MAX, agreed).await;
-        agreed.expect("nothing holds it up").unwrap();
+        let agreed = leading.agree(Command::SetPaused { name, paused });
+        agreed.await.unwrap();
     };
     let began = Instant::now();
     while began.elapsed() < SILENCE_MAX {
@@ -197,6 +198,7 @@ async fn a_node_that_is_gone_is_not_asked_to_lead() {
         transferred = transferred => transferred.is_err(),
         () = agreeing => false,
     };
+    leading.agree(add_source("after")).await.unwrap();
     assert!(refused && leading.is_leader());
 }
 
