@@ -9,7 +9,7 @@ use pgcapture_engine::{
 };
 use pgcapture_node::{
     peers::Peers,
-    raft::{GroupStatus, Wish, compare_peers},
+    raft::{GroupStatus, Pace, Wish, compare_peers},
 };
 use pgcapture_proto::peer::v1::{IdentifyRequest, raft_client::RaftClient};
 use tokio::{sync::watch, time::Instant};
@@ -43,7 +43,8 @@ async fn a_node_that_was_alone_takes_others_in_with_all_it_had() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_joins_while_another_hangs_gets_its_vote() {
-    let places = ["n1", "n2", "n3"].map(Place::new);
+    // A leader begins no change once its lease is over, and the one that hangs does not renew it.
+    let mut places = [Place::steady("n1"), Place::new("n2"), Place::new("n3")];
     let peers = addresses(&places);
     let alone = places[0].start(&[]).ready().await;
     alone.kill().await;
@@ -61,6 +62,7 @@ async fn a_node_that_joins_while_another_hangs_gets_its_vote() {
     first.wait("its vote is under way", is_begun).await;
     // Whoever gave it is gone, and the other half of the change with him.
     first.kill().await;
+    places[0].pace = Pace::default();
     let first = places[0].start(&peers);
     drop(hanging);
     let (first, third) = (first.ready().await, third.ready().await);
