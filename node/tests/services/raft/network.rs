@@ -43,16 +43,12 @@ async fn another_cluster_and_another_protocol_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_nobody_reaches_does_not_raise_the_term() {
-    let mut places: Vec<Place> = ["n1", "n2", "n3"].map(Place::new).into();
+    // Only the third one is impatient: the first begins the cluster and leads it, and a new term is the third's.
+    let mut places = [Place::steady("n1"), Place::steady("n2"), Place::new("n3")];
     // What it is sent does not arrive while this is silent; what it sends by itself does.
     let link = Link::to(places[2].listen.port()).unwrap();
     places[2].address = format!("127.0.0.1:{}", link.port());
     let nodes = start_all(&places).await;
-    // The third must follow; it can then be deaf.
-    let leading = leader(&nodes).await;
-    if leading == 2 {
-        nodes[2].hand_over_to("n1").await;
-    }
     let leading = leader(&nodes[..2]).await;
     let term = nodes[leading].raft.status().term;
     link.silence().await.unwrap();
