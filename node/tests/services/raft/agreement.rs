@@ -85,18 +85,19 @@ async fn a_killed_leader_is_replaced_and_nothing_counts_twice_or_is_lost() {
     let mut epoch = 0;
     for _ in 0..3 {
         let leading = leader(&nodes).await;
+        // Its own term: should another one lead by the time it is killed, there is no further election.
+        let term = nodes[leading].raft.leadership().borrow().term;
         let asked = (leading + 1) % nodes.len();
         let proposals = assign_sixty_times(&nodes[asked], epoch);
         let mut proposals = proposals.await;
         let is_far = |state: &Arc<State>| epoch_in(state) > Some(Epoch(epoch + 5));
         watch_for(nodes[asked].raft.state(), is_far).await;
-        let mut leadership = nodes[asked].raft.leadership();
-        let old = leadership.borrow_and_update().clone();
+        let leadership = nodes[asked].raft.leadership();
         let killed = nodes.remove(leading);
         let name = killed.name().to_owned();
         killed.kill().await;
         let is_new = |now: &pgcapture_actors::consensus::Leadership| {
-            now.term > old.term && now.leader.is_some() && now.leader.as_deref() != Some(&name)
+            now.term > term && now.leader.is_some() && now.leader.as_deref() != Some(&name)
         };
         watch_for(leadership, is_new).await;
         epoch = soon("all proposals end", proposals.join()).await.unwrap();

@@ -38,7 +38,7 @@ async fn a_node_that_was_alone_takes_others_in_with_all_it_had() {
     );
     second.wait("both vote", |status| voters(status) == 2).await;
     assert_eq!(second.agree(add_source("two")).await.unwrap(), Answer::Done);
-    assert!(first.raft.state().borrow().sources.contains_key("two"));
+    first.knows("two").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
