@@ -67,15 +67,19 @@ fn add_shop() -> Command {
 
 async fn on_disk(disk: &Arc<Disk>) -> (TempDir, RaftConsensus) {
     let folder = tempfile::tempdir().unwrap();
-    let store = Store::open_failing(folder.path(), disk);
+    let raft = of_first_version(Store::open_failing(folder.path(), disk)).await;
+    (folder, raft)
+}
+
+/// A node that is alone and speaks the first version only: it agrees on no other by itself.
+pub(super) async fn of_first_version(store: Store) -> RaftConsensus {
     bootstrap(&store, "n1", "").unwrap();
-    // Nothing is agreed on by itself meanwhile.
     let spoken = Spoken::told(1, 1);
     let (pace, peers) = (Pace::default(), Peers::default());
     let raft = RaftConsensus::start_speaking(store, pace, peers, spoken).await;
     let raft = raft.unwrap();
     raft.recover().await.unwrap();
-    (folder, raft)
+    raft
 }
 
 /// Runs a node as a process does: at its end nothing of it is left, not even the lock on its folder.

@@ -167,24 +167,25 @@ async fn a_log_is_in_a_topic_once_every_node_knows_of_topics() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_tells_who_keeps_it_from_the_next_version() {
+    // The old one begins the cluster: a newer one that is alone for a second agrees on its own version.
     let mut places = vec![
-        Place::speaking("n1", 1, 2),
-        Place::speaking("n2", 1, 1),
+        Place::speaking("n1", 1, 1),
+        Place::speaking("n2", 1, 2),
         Place::speaking("n3", 1, 2),
     ];
     let peers = addresses(&places);
     let mut nodes = start_all(&places).await;
-    let_lead(&nodes[0]).await;
-    let is_told = |status: &GroupStatus| status.holding_back == ["n2"];
-    nodes[0].wait("the leader has asked", is_told).await;
+    let_lead(&nodes[1]).await;
+    let is_told = |status: &GroupStatus| status.holding_back == ["n1"];
+    nodes[1].wait("the leader has asked", is_told).await;
     // One that is away may come back as it was.
-    let old = nodes.remove(1);
+    let old = nodes.remove(0);
     old.kill().await;
-    places[1].spoken.newest = 2;
+    places[0].spoken.newest = 2;
     let_lead(&nodes[1]).await;
     nodes[1].wait("the next leader has asked", is_told).await;
     assert_eq!(protocol(&nodes[1]), 1);
-    let new = places[1].start(&peers).ready().await;
+    let new = places[0].start(&peers).ready().await;
     for node in nodes.iter().chain([&new]) {
         raised(node, 2).await;
     }

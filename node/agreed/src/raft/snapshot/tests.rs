@@ -6,9 +6,8 @@ use pgcapture_engine::cluster::{Command, Proposal, Request, RequestId};
 use super::*;
 use crate::{
     raft::{
-        RaftConsensus,
         golden::{hex, kept},
-        tests::add_node,
+        tests::{add_node, of_first_version},
     },
     store::Batch,
 };
@@ -17,7 +16,7 @@ use crate::{
 async fn store(folder: &Path, nodes: std::ops::Range<u64>) -> Store {
     let path = folder.to_owned();
     crate::raft::tests::life(async move {
-        let raft = RaftConsensus::alone(&path, "n1").await.unwrap();
+        let raft = of_first_version(Store::open(&path).unwrap()).await;
         for number in nodes {
             raft.propose(add_node(number)).await.unwrap();
         }
