@@ -14,7 +14,7 @@ use super::StoreError;
 /// Holds the lock until it is dropped.
 #[derive(Debug)]
 pub(super) struct DirectoryLock {
-    _file: File,
+    file: File,
 }
 
 impl DirectoryLock {
@@ -33,11 +33,20 @@ impl DirectoryLock {
             .open(&path)
             .map_err(|source| unwritable("create", source))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Self { _file: file }),
+            Ok(()) => Ok(Self { file }),
             Err(rustix::io::Errno::WOULDBLOCK) => Err(StoreError::InUse {
                 directory: directory.to_owned(),
             }),
             Err(errno) => Err(unwritable("lock", errno.into())),
+        }
+    }
+}
+
+impl Drop for DirectoryLock {
+    /// Closing is not enough: a child that another thread is starting shares the file until it runs its program.
+    fn drop(&mut self) {
+        if let Err(error) = flock(&self.file, FlockOperation::Unlock) {
+            tracing::warn!(%error, "the lock on the data directory ends only with its file");
         }
     }
 }
