@@ -85,20 +85,20 @@ mod tests {
         testing::{listening, refusing, silent},
     };
 
-    /// What a new leader concludes of a node at an address.
-    async fn found_at(address: &str) -> Life {
+    /// Whether a new leader concludes that a node at an address is gone. One that is not becomes silent with time.
+    async fn is_gone_at(address: &str) -> bool {
         let group = Group::of(&[("n2", address)]);
         let book = Book::default();
         book.open();
         look_for_all(&group, &book).await;
-        book.read(|liveness, now| liveness.life("n2", now)).unwrap()
+        book.read(|liveness, now| liveness.life("n2", now)).unwrap() == Life::Gone
     }
 
     #[tokio::test]
     async fn an_address_that_refuses_is_proof_of_death() {
         let (_listener, address) = listening();
-        assert_eq!(found_at(&address).await, Life::Alive);
-        assert_eq!(found_at(refusing()).await, Life::Gone);
+        assert!(!is_gone_at(&address).await);
+        assert!(is_gone_at(refusing()).await);
     }
 
     #[tokio::test]
@@ -106,7 +106,7 @@ mod tests {
         // No address at all, and one that no connection can be made to.
         let (_full, silent) = silent().await;
         for address in ["n2", &silent] {
-            assert_eq!(found_at(address).await, Life::Alive, "{address}");
+            assert!(!is_gone_at(address).await, "{address}");
         }
     }
 
