@@ -103,7 +103,8 @@ fn acknowledgements_survive_a_node_that_is_not_drained() {
         for _ in 0..4 {
             messages.push(consumer.next().await);
         }
-        for index in [0, 2] {
+        // The floor moves with the last one: once it is durable, so is the other.
+        for index in [2, 0] {
             consumer.ack(&messages[index]).await;
         }
         node.status_when("shop", |status| {

@@ -303,8 +303,9 @@ fn sessions_end_when_another_node_has_moved_their_cursor() {
         let (mut node, mut consumer) = consuming(&["t", "u"], &[]).await;
         let message = consumer.next().await;
         node.cursors.refuse_shop();
-        let moved = node.cursors.move_shop(Checkpoint::new(Lsn(1), 2));
+        // What is refused is saved again and again; the session lives until the cursor has moved.
         consumer.ack(&message).await;
+        let moved = node.cursors.move_shop(Checkpoint::new(Lsn(1), 2));
         let status = consumer.end().await;
         assert_status(&status, Code::Unavailable, "PGC-G18", "another node");
         assert_eq!(node.cursors.of_shop(), moved);
