@@ -11,6 +11,7 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::lsn::Lsn;
 use pgcapture_proto::status::CODE_KEY;
+use pgcapture_world::PATIENCE;
 
 use super::{
     dumps::{dumping, ended, finished, open_whole, opening, rows, send},
@@ -238,7 +239,7 @@ fn a_drain_finishes_what_is_answered_and_gives_the_rest_up() {
     on_node_runtime(async {
         let script = pgcapture_actors::dump::scripted::script();
         let limits = GatewayLimits {
-            drain_grace: Duration::from_secs(3),
+            drain_grace: 2 * PATIENCE,
             ..GatewayLimits::default()
         };
         let mut node = node_with_ranges(std::sync::Arc::clone(&script.ranges) as _, limits).await;

@@ -1,8 +1,9 @@
 //! Several consumers on one uri, slow ones beside fast ones, many at once.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use pgcapture_actors::gateway::GatewayLimits;
+use tokio::time::Instant;
 
 use super::harness::{consuming, earliest, node, node_with};
 use crate::{runtime::on_node_runtime, wait::soon};
@@ -93,11 +94,16 @@ fn in_order_a_requeue_brings_everything_behind_it_again() {
 #[test]
 fn unanswered_messages_come_again_after_the_time_out() {
     on_node_runtime(async {
-        // Long enough for the acknowledgement to arrive first on a busy machine.
         let parameters = [("AckTimeout", "2s".into())];
+        let began = Instant::now();
         let (node, mut consumer) = consuming(&["a", "b"], &parameters).await;
         assert_eq!(consumer.positions(2).await, [(1, 1), (1, 2)]);
         consumer.ack_at((1, 1)).await;
+        // An acknowledgement that is late itself finds both delivered again.
+        let acked = node.status_when("shop", |it| it.floor.seq >= 1).await;
+        let before = usize::try_from(acked.redelivered_count).unwrap();
+        assert!(before == 0 || began.elapsed() >= Duration::from_secs(2));
+        consumer.positions(before).await;
         assert_eq!(consumer.positions(2).await, [(1, 2), (1, 2)]);
         consumer.ack_at((1, 2)).await;
         node.status_when("shop", |status| status.unacked == 0).await;
