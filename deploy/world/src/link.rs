@@ -10,7 +10,11 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{port::Port, server::url, wait::PATIENCE};
+use crate::{
+    port::{Port, stop_listening},
+    server::url,
+    wait::PATIENCE,
+};
 
 /// Connections at a time; more wait in the system's queue.
 const CONNECTIONS_MAX: usize = 256;
@@ -154,7 +158,9 @@ async fn accept(
         let way = *wanted.borrow_and_update();
         if way.state == State::Refused {
             // The port stays reserved: the system refuses.
-            listener = None;
+            if let Some(Err(error)) = listener.take().map(stop_listening) {
+                eprintln!("a link cannot be closed: {error:#}");
+            }
         } else if listener.is_none() {
             match port.listen() {
                 Ok(open) => listener = Some(open),

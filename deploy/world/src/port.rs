@@ -5,7 +5,10 @@
 //! another one listen beside it, refuses connections while there is none, and gives the port to nobody
 //! else.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::{
+    net::{self, Ipv4Addr, Shutdown, SocketAddr},
+    os::fd::OwnedFd,
+};
 
 use anyhow::{Context as _, Result};
 use tokio::net::{TcpListener, TcpSocket};
@@ -62,6 +65,18 @@ impl Port {
     }
 }
 
+/// Ends a listener at once. A drop may not: a child that another thread is starting has a copy of every socket until it
+/// runs its program.
+pub(crate) fn stop_listening(listener: TcpListener) -> Result<()> {
+    let socket = OwnedFd::from(listener.into_std().context("take a listener's socket")?);
+    // Elsewhere only connections can be shut down.
+    if cfg!(target_os = "linux") {
+        let is_shut = net::TcpStream::from(socket).shutdown(Shutdown::Read);
+        is_shut.context("shut a listener down")?;
+    }
+    Ok(())
+}
+
 fn bound(port: u16) -> Result<TcpSocket> {
     let socket = TcpSocket::new_v4().context("make a socket")?;
     socket.set_reuseaddr(true).context("share an address")?;
@@ -88,7 +103,7 @@ mod tests {
             assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
             let listener = port.listen().unwrap();
             connect().await.unwrap();
-            drop(listener);
+            stop_listening(listener).unwrap();
         }
     }
 }
