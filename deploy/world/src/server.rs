@@ -402,6 +402,7 @@ impl Server {
 
     /// Starts it and waits until it takes sessions.
     async fn launch(&mut self) -> Result<()> {
+        let mut begun = self.log().len();
         let mut process = self.spawn()?;
         let started = until_within("PostgreSQL to take sessions", START_WITHIN, async || {
             let ended = process.status().map_err(|error| format!("{error:#}"))?;
@@ -410,10 +411,12 @@ impl Server {
                 is_ready(&file.unwrap_or_default(), process.id())?;
                 return Ok(Ok(()));
             };
-            let log = process::tail(&self.log_file());
-            if !log.lines().rev().take(4).any(|line| line.contains(HELD)) {
+            // The processes of the crashed one write into the same log as they end.
+            let log = self.log();
+            if !log.get(begun..).is_some_and(|said| said.contains(HELD)) {
                 return Ok(Err(anyhow!("it ended with {status}")));
             }
+            begun = log.len();
             process = self.spawn().map_err(|error| format!("{error:#}"))?;
             Err(HELD.to_owned())
         });
