@@ -110,7 +110,8 @@ async fn a_writer_knows_what_a_promotion_has_undone() -> Result<()> {
     writer.commits(30).await?;
     standby.caught_up(&server).await?;
     standby.hold().await?;
-    writer.commits(30).await?;
+    // Each lane may yet hear of one commit that the standby has.
+    writer.commits(30 + Load::default().lanes).await?;
     server.stop(Stop::Immediate).await?;
     standby.promote().await?;
     link.lead_to(standby.port()).await?;
