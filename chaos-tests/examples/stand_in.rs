@@ -106,10 +106,14 @@ fn read_log(dir: &Path) -> Result<Vec<Record>> {
         .filter_map(|line| serde_json::from_str(line).ok())
         .collect();
     let is_end = |record: &Record| record.text.starts_with("COMMIT");
-    if env::var("STAND_IN_BUG").as_deref() != Ok("torn") {
-        let end = records.iter().rposition(is_end).map_or(0, |at| at + 1);
-        records.truncate(end);
-    }
+    let is_of_ledger = |record: &Record| record.text.starts_with("table public.ledger:");
+    let end = if env::var("STAND_IN_BUG").as_deref() == Ok("torn") {
+        // As if every kill had struck inside a transaction of the ledger: by chance fewer than half do.
+        records.iter().rposition(is_of_ledger)
+    } else {
+        Some(records.iter().rposition(is_end).map_or(0, |at| at + 1))
+    };
+    records.truncate(end.unwrap_or(records.len()));
     let mut whole = String::new();
     for record in &records {
         whole += &serde_json::to_string(record)?;
@@ -169,7 +173,7 @@ async fn follow(node: &Node, url: &str) -> Result<()> {
             client.execute(&advance, &[]).await?;
             pause_for_a_kill().await;
         }
-        append(node, &lines).await?;
+        append(node, &lines)?;
         if node.bug != "early" {
             client.execute(&advance, &[]).await?;
         }
@@ -182,7 +186,7 @@ async fn pause_for_a_kill() {
 }
 
 /// Appends whole transactions that are not in the log yet.
-async fn append(node: &Node, lines: &[(i64, String)]) -> Result<()> {
+fn append(node: &Node, lines: &[(i64, String)]) -> Result<()> {
     let tail = node.log.borrow().last().map_or(0, |record| record.lsn);
     let mut file = OpenOptions::new()
         .create(true)
@@ -209,10 +213,7 @@ async fn append(node: &Node, lines: &[(i64, String)]) -> Result<()> {
             }
         }
     }
-    for (index, record) in records.iter().enumerate() {
-        if node.bug == "torn" && index == records.len() / 2 {
-            pause_for_a_kill().await;
-        }
+    for record in &records {
         let mut line = serde_json::to_vec(record)?;
         line.push(b'\n');
         file.write_all(&line)?;
