@@ -325,7 +325,9 @@ fn acknowledge(node: &Node, request: CaptureRequest) -> Option<(u64, u32)> {
             .append(true)
             .open(node.dir.join("acks"))
             .ok()?;
-        writeln!(file, "[{},{}]", at.0, at.1).ok()?;
+        // In one write: half a line that a kill has left would spoil the next one.
+        let line = format!("[{},{}]\n", at.0, at.1);
+        file.write_all(line.as_bytes()).ok()?;
         let mut acked = node.acked.lock().unwrap_or_else(PoisonError::into_inner);
         acked.insert(at);
     }
