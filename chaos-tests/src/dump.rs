@@ -157,6 +157,7 @@ impl Options {
         let (other, _) = bystander.stop().await?;
         // Nobody writes any more: the copy must be the table.
         let rows_compared = table::read(&sql, |row| copy.compare(&row)).await?;
+        Counters::settle(&site.server, sql).await?;
         copy.finish_comparison();
         let all = [&findings, &copy.findings, &other.copy.findings];
         Ok(Report {

@@ -60,6 +60,7 @@ impl Site {
         let sql = server.session("postgres").await?;
         sql.sql(CREATE).await?;
         table::fill(&sql, rows).await?;
+        Counters::settle(&server, sql).await?;
         eprintln!("{rows} rows are there");
         let standby = match followers {
             0 => server.standby().await?,
@@ -185,6 +186,15 @@ impl Counters {
             updated_hot: row.try_get(2)?,
             deleted: row.try_get(3)?,
         })
+    }
+
+    /// Ends a session that has read the table, and waits until it is gone: only then are its reads counted for sure, and
+    /// later they would be taken for a dump's.
+    pub(super) async fn settle(server: &Server, reader: Session) -> Result<()> {
+        let process = reader.value("SELECT pg_backend_pid()").await?;
+        drop(reader);
+        let is_there = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {process}");
+        server.until(&is_there, "0").await
     }
 
     /// A run without rows that move proves nothing; and a dump that reads a standby reads nothing of the source.
