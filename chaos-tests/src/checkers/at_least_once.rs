@@ -5,7 +5,7 @@
 //! - A row is delivered again in a later session only if it was not settled in the one before.
 //!   *Settled*: acknowledged, and the session went on to deliver for `SETTLED_US` more. Acks have no
 //!   answer in this protocol, so a shorter time proves nothing; counting only time in which the
-//!   session delivered excludes a node that was frozen.
+//!   session delivered excludes a node that was frozen, or whose disk stood still.
 
 use std::collections::{HashMap, HashSet};
 
@@ -16,10 +16,21 @@ use crate::history::event::{Entry, Event, Item, Place, Reader};
 /// makes its cursors durable ten times a second.
 const SETTLED_US: u64 = 1_000_000;
 
+/// What a silence between two deliveries counts for at most: the node may have saved nothing in it either.
+const SILENCE_US_MAX: u64 = 250_000;
+
+/// How long a session has delivered.
+#[derive(Clone, Copy, Debug)]
+struct Clock {
+    last_delivery_us: u64,
+    delivering_us: u64,
+}
+
 /// What is known of one row's deliveries.
 #[derive(Clone, Copy, Debug)]
 struct Delivery {
     session: u32,
+    /// By the clock of that session.
     acked_at: Option<u64>,
     is_sent_back: bool,
 }
@@ -57,7 +68,7 @@ fn never_delivered(evidence: &Evidence, findings: &mut Findings) {
 #[derive(Debug, Default)]
 struct Redeliveries {
     deliveries: HashMap<(u64, u32), Delivery>,
-    last_delivery_us: HashMap<u32, u64>,
+    clocks: HashMap<u32, Clock>,
     ended: HashSet<u32>,
 }
 
@@ -69,7 +80,8 @@ impl Redeliveries {
             }
         } else if let Event::Acked(place) = &entry.event {
             if let Some(delivery) = self.deliveries.get_mut(&place.checkpoint()) {
-                delivery.acked_at = Some(entry.at_us);
+                let clock = self.clocks.get(&delivery.session);
+                delivery.acked_at = clock.map(|clock| clock.delivering_us);
             }
         } else if let Event::Nacked(place) = &entry.event {
             if let Some(delivery) = self.deliveries.get_mut(&place.checkpoint()) {
@@ -86,7 +98,13 @@ impl Redeliveries {
     }
 
     fn delivered(&mut self, at_us: u64, place: &Place, findings: &mut Findings) {
-        self.last_delivery_us.insert(place.session, at_us);
+        let clock = self.clocks.entry(place.session).or_insert(Clock {
+            last_delivery_us: at_us,
+            delivering_us: 0,
+        });
+        let silence_us = at_us.saturating_sub(clock.last_delivery_us);
+        clock.delivering_us += silence_us.min(SILENCE_US_MAX);
+        clock.last_delivery_us = at_us;
         let now = Delivery {
             session: place.session,
             acked_at: None,
@@ -106,9 +124,9 @@ impl Redeliveries {
             });
             return;
         }
-        let last = self.last_delivery_us.get(&before.session);
-        let is_settled = (before.acked_at.zip(last.copied()))
-            .is_some_and(|(acked, last)| last.saturating_sub(acked) > SETTLED_US);
+        let clock = self.clocks.get(&before.session);
+        let is_settled = (before.acked_at.zip(clock))
+            .is_some_and(|(acked, clock)| clock.delivering_us.saturating_sub(acked) > SETTLED_US);
         if is_settled {
             findings.add("at_least_once/again_after_ack", || {
                 format!("{place:?}, acknowledged in session {}", before.session)

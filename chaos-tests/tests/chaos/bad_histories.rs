@@ -211,11 +211,26 @@ fn a_redelivery_needs_a_cause() {
 
 #[test]
 fn a_settled_ack_must_not_be_forgotten() {
-    let story = Story::good();
-    // Three seconds between two lines: what came again had been settled long before.
-    let entries = spaced(story.events(), 3_000_000);
+    let mut story = Story::good();
+    let is_second = |event: &Event| matches!(event, Event::Opened { session: 2, .. });
+    let opened = story.consumer.iter().position(is_second).unwrap();
+    let (place, item) = (at_consumer(2, 50, 1), marker(1));
+    story
+        .consumer
+        .insert(opened + 1, Event::Delivered { place, item });
+    // Five rows a second: six have followed the one that comes again.
+    let entries = spaced(story.events(), 100_000);
     let tally = Report::of(&Evidence::new(entries, story.journal));
     assert_eq!(tally.violations[0].kind, "at_least_once/again_after_ack");
+}
+
+#[test]
+fn a_silence_settles_no_ack() {
+    let story = Story::good();
+    // One row has followed what comes again, six seconds later.
+    let entries = spaced(story.events(), 3_000_000);
+    let tally = Report::of(&Evidence::new(entries, story.journal));
+    assert_eq!(tally.violations, []);
 }
 
 #[test]
