@@ -2,8 +2,9 @@
 
 use std::{future::Future, time::Duration};
 
+use futures_util::FutureExt as _;
 use pgcapture::{
-    Change, Client, Event, Events, Field, Row, Subscribe,
+    Change, Client, Debounced, Event, Events, Field, Row, Subscribe,
     testkit::{Gateway, TestRow, row},
 };
 use tokio::net::TcpSocket;
@@ -94,6 +95,15 @@ pub(crate) async fn next(events: &mut Events<Order>) -> Event<Order> {
         .await
         .expect("the mock gateway serves");
     event.expect("the stream goes on")
+}
+
+/// Has it take in what came with the opening of its stream while the clock stands: no interval ends between two of these
+/// changes, however slow the machine is.
+pub(crate) fn take_in_at_once(events: &mut Debounced<Order, i64>) {
+    tokio::time::pause();
+    let early = events.next().now_or_never();
+    tokio::time::resume();
+    assert!(early.is_none(), "before its time: {early:?}");
 }
 
 /// Takes and acknowledges so many events.

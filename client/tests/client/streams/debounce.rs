@@ -7,7 +7,7 @@ use pgcapture::{
     testkit::{Gateway, row},
 };
 
-use super::common::{Order, client, id_of, order_row, subscribed, within};
+use super::common::{Order, client, id_of, order_row, subscribed, take_in_at_once, within};
 
 const INTERVAL: Duration = Duration::from_millis(30);
 
@@ -26,6 +26,7 @@ async fn the_newest_of_a_key_stands_for_all_and_keeps_columns_it_left_out() {
         .insert(order_row(2, "eve", "x"))
         .commit();
     let mut events = debounced(&gateway).await;
+    take_in_at_once(&mut events);
     let event = within(events.try_next()).await.unwrap().unwrap();
     let Change::Update { new, .. } = event.change() else {
         panic!("{event:?}")
@@ -95,6 +96,7 @@ async fn what_is_not_answered_is_delivered_to_the_next_session() {
     events.stop().await.unwrap();
     assert_eq!(gateway.acked(), 0);
     let mut events = debounced(&gateway).await;
+    take_in_at_once(&mut events);
     let event = within(events.try_next()).await.unwrap().unwrap();
     event.ack().await.unwrap();
     events.stop().await.unwrap();
@@ -137,6 +139,7 @@ async fn a_delete_behind_a_move_comes_as_a_change_of_its_own() {
         .delete(key(2))
         .commit();
     let mut events = debounced(&gateway).await;
+    take_in_at_once(&mut events);
     let event = within(events.try_next()).await.unwrap().unwrap();
     assert_eq!(move_of(&event), (8, 2));
     event.nack("not now").await.unwrap();
@@ -160,6 +163,7 @@ async fn rows_that_come_to_one_key_tell_both_keys_that_they_left() {
         .update_from(key(7), key(2).set("customer", "eve"))
         .commit();
     let mut events = debounced(&gateway).await;
+    take_in_at_once(&mut events);
     let event = within(events.try_next()).await.unwrap().unwrap();
     assert_eq!(move_of(&event), (8, 2));
     event.ack().await.unwrap();

@@ -10,7 +10,9 @@ use pgcapture::{
     testkit::{Gateway, row},
 };
 
-use super::common::{Order, client, id_of, ids, in_batches, order_row, subscribed, within};
+use super::common::{
+    Order, client, id_of, ids, in_batches, order_row, subscribed, take_in_at_once, within,
+};
 
 /// Two changes, a range of three rows, two changes.
 async fn changes_around_a_range() -> Gateway {
@@ -184,6 +186,7 @@ async fn debounced_they_are_written_over_what_waits_and_under_what_follows() {
     let stream = client(&gateway).consumer("c").stream("orders");
     let events = subscribed(stream).await;
     let mut events = events.debounce(Duration::from_millis(30), |row| row.get::<i64>("id"));
+    take_in_at_once(&mut events);
     let first = within(events.try_next()).await.unwrap().unwrap();
     let Change::Update { new, .. } = first.change() else {
         panic!("{first:?}")
