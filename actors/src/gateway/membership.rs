@@ -68,7 +68,7 @@ impl Membership {
         options: &CaptureOptions,
         terms: Terms,
     ) -> Result<Self, CaptureError> {
-        let deadline = Instant::now() + OPEN_MAX;
+        let mut deadline = Instant::now() + OPEN_MAX;
         // Others may be waiting for the same log: one after the other would take as many times as long.
         let opening = async { Ok(subscription.opening.lock().await) };
         let _opening = in_time(deadline, opening).await?;
@@ -79,7 +79,7 @@ impl Membership {
         let known = subscription.with(|state| state.books.left_at().cloned());
         let cursor = match known {
             Some(cursor) => cursor,
-            None => load(subscription, hub, options, deadline).await?,
+            None => load(subscription, hub, options, &mut deadline).await?,
         };
         let log = subscription.log();
         let feed = in_time(deadline, Feed::open(Arc::clone(&log), &cursor)).await?;
@@ -310,26 +310,35 @@ async fn load(
     subscription: &SharedSubscription,
     hub: &Hub,
     options: &CaptureOptions,
-    deadline: Instant,
+    deadline: &mut Instant,
 ) -> Result<Cursor, CaptureError> {
-    if let Some(cursor) = hub.cursors.load(&subscription.id).await? {
+    if let Some(cursor) = off_the_clock(deadline, hub.cursors.load(&subscription.id)).await? {
         subscription.with(|state| state.books.move_to(cursor.clone(), true));
         return Ok(cursor);
     }
     let taken_over = hub.resolver.taken_over(&subscription.id);
-    let cursor = match in_time(deadline, taken_over).await? {
+    let cursor = match in_time(*deadline, taken_over).await? {
         Some(cursor) => cursor,
         None => {
             let log = subscription.log();
-            in_time(deadline, find_position(&log, options.start)).await?
+            in_time(*deadline, find_position(&log, options.start)).await?
         }
     };
     // A session that is ended while it opens is dropped at an await: it is counted and kept, or neither.
-    hub.count_new_subscription().await?;
+    off_the_clock(deadline, hub.count_new_subscription()).await?;
     subscription.with(|state| state.books.move_to(cursor.clone(), false));
-    hub.save_cursors().await?;
+    off_the_clock(deadline, hub.save_cursors()).await?;
     subscription.check_kept()?;
     Ok(cursor)
+}
+
+/// Waits for the store of cursors, which has limits of its own, and moves the log's deadline by that time: where
+/// thousands open at once, most of it passes here.
+async fn off_the_clock<T>(deadline: &mut Instant, asked: impl Future<Output = T>) -> T {
+    let began = Instant::now();
+    let answer = asked.await;
+    *deadline += began.elapsed();
+    answer
 }
 
 /// Waits for the log of a session that opens.

@@ -1,4 +1,4 @@
-//! One who comes as another leaves, many that are looked up, and a range that is told of too early.
+//! One who comes as another leaves, many that are looked up, a slow store, and a range that is told of too early.
 
 use async_trait::async_trait;
 use pgcapture_engine::lsn::Lsn;
@@ -26,6 +26,12 @@ struct Nothing {
 impl SourceResolver for Nothing {
     async fn resolve(&self, _: &str) -> Result<Resolved, ResolveError> {
         std::future::pending().await
+    }
+
+    /// Not at once, as a real log.
+    async fn taken_over(&self, _: &SubscriptionId) -> Result<Option<Cursor>, LogError> {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        Ok(None)
     }
 }
 
@@ -163,6 +169,14 @@ async fn many_books_are_looked_up_in_the_time_of_one() {
     let began = tokio::time::Instant::now();
     hub.renew(&ids).await;
     assert!(began.elapsed() < one * 2, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_store_is_not_taken_for_a_log_that_is_nowhere() {
+    let (hub, options) = (hub(OPEN_MAX * 2), CaptureOptions::default());
+    Membership::join(&subscription(&hub, "shop"), &hub, &options, TERMS)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
