@@ -16,6 +16,10 @@ const SESSIONS: usize = 10_000;
 /// Streams of one connection; HTTP/2 allows some hundreds.
 const STREAMS: usize = 200;
 
+/// Sessions that open at the same time. A debug build on a busy machine may take longer over all at once than its
+/// store waits for a write.
+const WAVE: usize = 2_000;
+
 /// Sessions that share one subscription.
 const SHARING: usize = 10;
 
@@ -34,16 +38,19 @@ const ROW_BYTES: usize = 8_000;
 /// At work they take 25 to 65 MiB.
 const LEFT_BYTES_MAX: u64 = 16 << 20;
 
-/// Opens streams, all of them at once.
+/// Opens streams and waits until the node holds them all.
 async fn open_all(node: &Node, uris: Vec<String>) -> Result<Vec<Capture>> {
     let mut opened = Vec::new();
-    // One connection after the other: a node ends a call whose first message a busy client sends too late.
-    for uris in uris.chunks(STREAMS) {
-        let channel = node.channel()?;
-        let opening = uris
-            .iter()
-            .map(|uri| Capture::open(channel.clone(), uri, &[]));
-        opened.extend(try_join_all(opening).await?);
+    for wave in uris.chunks(WAVE) {
+        // One connection after the other: a node ends a call whose first message a busy client sends too late.
+        for uris in wave.chunks(STREAMS) {
+            let channel = node.channel()?;
+            let opening = uris
+                .iter()
+                .map(|uri| Capture::open(channel.clone(), uri, &[]));
+            opened.extend(try_join_all(opening).await?);
+        }
+        until_held(node, opened.len()).await?;
     }
     Ok(opened)
 }
@@ -75,7 +82,6 @@ async fn ten_thousand_idle_sessions_are_held_and_served() -> Result<()> {
     let uris = (SHARING..SESSIONS).map(|number| format!("shop/idle-{number}"));
     let workers = (0..SHARING).map(|_| "shop/workers".to_owned());
     let mut consumers = open_all(node, workers.chain(uris).collect()).await?;
-    until_held(node, SESSIONS).await?;
     let took = began.elapsed();
     let held = node.rss()?;
     let each = held.saturating_sub(before) / SESSIONS as u64;
@@ -101,7 +107,6 @@ async fn what_consumers_took_while_they_worked_is_given_back() -> Result<()> {
     let World { server, node, .. } = &world;
     let uris = (0..WORKING).map(|number| format!("shop/w{number}"));
     let mut consumers = open_all(node, uris.collect()).await?;
-    until_held(node, WORKING).await?;
     let before = node.rss()?;
     for round in 0..3 {
         let (first, last) = (round * ROWS + 1, (round + 1) * ROWS);
