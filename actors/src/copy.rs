@@ -75,7 +75,7 @@ pub async fn copy(
     set_step(progress, CopyStep::Schema);
     let mut source = snapshot.join(&options.source).await?;
     let programs = Programs::find(source.server_version()).await?;
-    let plan = Plan::of(&mut source, &options.scope).await?;
+    let mut plan = Plan::of(&mut source, &options.scope).await?;
     if plan.tables.is_empty() && !plan.is_whole {
         let publication = &options.scope.publication;
         return Err(CopyError::Check {
@@ -84,6 +84,7 @@ pub async fn copy(
         });
     }
     target.check(&mut source, &plan).await?;
+    target.adapt(&mut source, &mut plan).await?;
     let archive = Archive::read(programs, &options.source, &snapshot, &plan).await?;
     let tables = archive.section("pre-data").await?;
     // Pieces of another size are other pieces.
@@ -107,7 +108,8 @@ pub async fn copy(
     let indexes = archive.section("post-data").await?;
     let sequences = plan.sequences_sql(&mut source).await?;
     let views = plan.views_sql(&mut source).await?;
-    let last = format!("{indexes}\n{sequences}\n{views}");
+    let public = plan.public_schema_sql(&mut source).await?;
+    let last = format!("{indexes}\n{public}\n{sequences}\n{views}");
     target.finish(&options.id, &last, &position).await?;
     tracing::info!(replica = options.id, "the copy of a source is finished");
     Ok(position)

@@ -18,6 +18,7 @@ mod error;
 pub mod history;
 mod replication;
 mod row;
+pub mod schema;
 mod secret;
 pub mod sequences;
 mod slot_copy;

@@ -37,6 +37,7 @@ mod apply {
 /// The initial copy of a replica.
 mod copy {
     mod boundary;
+    mod comparison;
     mod refusals;
     mod schema;
     mod world;

@@ -84,6 +84,8 @@ pub mod copy_row;
 
 pub mod copy;
 
+pub mod schema;
+
 pub mod upgrade;
 
 pub mod verify;

@@ -28,6 +28,6 @@ pub use self::{
     snapshot::Snapshot,
     tables::{CopyTable, Plan, Scope},
     target::Target,
-    whole::refresh_sql,
+    whole::{Unsupported, refresh_sql, unsupported},
 };
 pub(super) use self::{rows::pour, tables::ALL_PAGES};

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::dump::TableName;
+use crate::{coverage::quote_ident, dump::TableName};
 
 /// An object as `pg_depend` names it: its catalog and its OID.
 pub type ObjectId = (u32, u32);
@@ -14,10 +14,11 @@ pub type ObjectId = (u32, u32);
 const OF_RELATION: [&str; 3] = ["TABLE ATTACH ", "INDEX ATTACH ", "SEQUENCE OWNED BY "];
 
 /// Entries that belong to the schema `pgcapture` without lying in it.
-const OF_CAPTURE: [&str; 3] = [
+const OF_CAPTURE: [&str; 4] = [
     "EVENT TRIGGER - pgcapture_",
+    "EVENT TRIGGER - !pgcapture_",
     "EXTENSION - pgcapture ",
-    "COMMENT - EXTENSION pgcapture ",
+    "COMMENT - EXTENSION \"pgcapture\" ",
 ];
 
 /// The catalog of schemas, whose numbers never change. They are made apart: one that is there already will do.
@@ -51,10 +52,13 @@ pub fn choose(list: &str, needed: &Needed) -> String {
     lines.map(|line| format!("{line}\n")).collect()
 }
 
-/// Returns the lines of an archive's list but those that capture the source's own DDL.
+/// Returns the lines of an archive's list except pgcapture's own objects.
 #[must_use]
 pub fn choose_all(list: &str) -> String {
-    let is_ours = |what: &str| OF_CAPTURE.iter().any(|kind| what.starts_with(kind));
+    let is_ours = |what: &str| {
+        OF_CAPTURE.iter().any(|kind| what.starts_with(kind))
+            || what.starts_with("TRIGGER ") && what.contains(" pgcapture_fence ")
+    };
     let lines = list
         .lines()
         .filter(|line| entry(line).is_some_and(|(_, what)| !is_ours(what)));
@@ -84,9 +88,22 @@ pub fn statements(script: &str) -> &str {
     let Some(start) = script.find("\n--\n-- Name: ") else {
         return "";
     };
+    // The tablespace and access method of the first object are set before its heading.
+    let header = script.get(..start).unwrap_or_default();
+    let start = header.find("\nSET default_table").unwrap_or(start);
     let body = script.get(start..).unwrap_or_default();
     let end = body.rfind("\n--\n-- PostgreSQL database dump complete");
     end.and_then(|end| body.get(..end)).unwrap_or(body)
+}
+
+/// Returns a script that creates in the default tablespace what it would create in one of `missing`.
+#[must_use]
+pub fn without_tablespaces(script: &str, missing: &[String]) -> String {
+    let spellings = missing.iter().flat_map(|it| [it.clone(), quote_ident(it)]);
+    spellings.fold(script.to_owned(), |script, name| {
+        let set = format!("\nSET default_tablespace = {name};\n");
+        script.replace(&set, "\nSET default_tablespace = '';\n")
+    })
 }
 
 #[cfg(test)]
@@ -126,6 +143,19 @@ mod tests {
             .filter_map(|it| it.split(';').next())
             .collect();
         assert_eq!(numbers, ["849", "216", "3411", "3233"]);
+    }
+
+    #[test]
+    fn the_first_object_keeps_its_tablespace_unless_that_is_missing() {
+        let script =
+            "SET row_security = off;\n\nSET default_tablespace = \"fast\";\n\n--\n-- Name: t\n";
+        let left = statements(script);
+        assert_eq!(
+            left,
+            "\nSET default_tablespace = \"fast\";\n\n--\n-- Name: t\n"
+        );
+        assert_eq!(without_tablespaces(left, &["slow".to_owned()]), left);
+        assert!(!without_tablespaces(left, &["fast".to_owned()]).contains("fast"));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use pgcapture_engine::copy::{choose, choose_all, statements};
+use pgcapture_engine::copy::{choose, choose_all, statements, without_tablespaces};
 use tempfile::{NamedTempFile, TempPath};
 
 use super::{
@@ -12,7 +12,12 @@ use super::{
 use crate::postgres::{Config, dump::LOCK_MAX};
 
 /// What only the whole schema comes with: rights and owners name roles of another server.
-const LEFT_OUT: [&str; 3] = ["--no-owner", "--no-privileges", "--no-comments"];
+const LEFT_OUT: [&str; 4] = [
+    "--no-owner",
+    "--no-privileges",
+    "--no-comments",
+    "--no-tablespaces",
+];
 
 /// An archive, and what of it is needed. Its file goes when it is dropped.
 #[derive(Debug)]
@@ -21,6 +26,7 @@ pub struct Archive {
     file: TempPath,
     list: TempPath,
     is_whole: bool,
+    missing_tablespaces: Vec<String>,
 }
 
 impl Archive {
@@ -51,8 +57,12 @@ impl Archive {
         dump.args([
             "--no-publications",
             "--no-subscriptions",
-            "--no-security-labels",
+            // The replica's major version may have more reserved words.
+            "--quote-all-identifiers",
         ]);
+        if !plan.has_labels {
+            dump.arg("--no-security-labels");
+        }
         dump.arg(format!("--lock-wait-timeout={}", LOCK_MAX.as_millis()));
         dump.arg(format!("--snapshot={}", snapshot.name()));
         // It locks every table that it is not told to leave alone.
@@ -83,6 +93,7 @@ impl Archive {
             file,
             list,
             is_whole: plan.is_whole,
+            missing_tablespaces: plan.missing_tablespaces.clone(),
         })
     }
 
@@ -93,16 +104,15 @@ impl Archive {
     /// When `pg_restore` fails.
     pub async fn section(&self, name: &str) -> Result<String, CopyError> {
         let mut command = self.programs.command("pg_restore");
-        command
-            .arg(format!("--section={name}"))
-            .arg("--no-tablespaces");
+        command.arg(format!("--section={name}"));
         if !self.is_whole {
             command.args(LEFT_OUT);
         }
         command.arg("--use-list").arg(&self.list);
         command.arg("--file=-").arg(&self.file);
         let script = run("pg_restore", command).await?;
-        Ok(statements(&script).to_owned())
+        let script = without_tablespaces(statements(&script), &self.missing_tablespaces);
+        Ok(script)
     }
 }
 

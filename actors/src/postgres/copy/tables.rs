@@ -138,6 +138,10 @@ pub struct Plan {
     pub unreadable: Vec<String>,
     /// Everything that `pg_dump` finds is to be made, not only what is needed.
     pub is_whole: bool,
+    /// Tablespaces of the source in which the replica cannot create objects.
+    pub(super) missing_tablespaces: Vec<String>,
+    /// Security labels are copied: the replica has all their providers.
+    pub(super) has_labels: bool,
 }
 
 impl Plan {
@@ -245,7 +249,7 @@ fn heaps_sql(version: u32, publication: &str) -> String {
          JOIN pg_class h ON h.oid = heap.oid AND h.relkind = 'r' \
          JOIN pg_namespace hn ON hn.oid = h.relnamespace \
          CROSS JOIN LATERAL (\
-           SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum) AS columns, \
+           SELECT string_agg('\"' || replace(a.attname, '\"', '\"\"') || '\"', ', ' ORDER BY a.attnum) AS columns, \
              bool_or({}) AS is_text, array_agg(a.attnum ORDER BY a.attnum) AS numbers \
            FROM pg_attribute a WHERE a.attrelid = h.oid AND a.attnum > 0 AND NOT a.attisdropped \
              AND a.attgenerated = '' {names}) c \

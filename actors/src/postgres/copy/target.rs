@@ -145,6 +145,27 @@ impl Target {
         }
     }
 
+    /// Notes in a plan for the whole schema which tablespaces and security labels this server can take.
+    ///
+    /// # Errors
+    ///
+    /// A lost connection.
+    pub async fn adapt(
+        &mut self,
+        source: &mut Connection,
+        plan: &mut Plan,
+    ) -> Result<(), CopyError> {
+        if plan.is_whole {
+            let lacking = whole::unsupported(source, &mut self.connection).await;
+            let lacking = lacking.map_err(CopyError::on_target(
+                "look for tablespaces and label providers",
+            ))?;
+            plan.has_labels = lacking.label_providers.is_empty();
+            plan.missing_tablespaces = lacking.tablespaces;
+        }
+        Ok(())
+    }
+
     /// Makes the tables, and the mark that says so.
     ///
     /// # Errors

@@ -25,7 +25,7 @@ const ROLES: &str = "SELECT pg_get_userbyid(role), bool_or(owns) FROM (\
      WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \
      AND refclassid = 'pg_authid'::regclass \
      AND o.type NOT IN ('publication', 'subscription', 'large object', 'extension') \
-     AND coalesce(o.schema, o.name, '') !~ '^(pgcapture$|pg_temp)' AND o.identity !~ '^pgcapture_' \
+     AND coalesce(o.schema, o.name, '') !~ '^(pgcapture$|pg_temp)' AND o.identity !~ '^\"?!?pgcapture_' \
      UNION ALL SELECT owner, true FROM (SELECT tableoid, oid, relowner, relnamespace FROM pg_class \
        WHERE relkind IN ('r', 'p', 'v', 'm', 'S') \
        UNION ALL SELECT tableoid, oid, proowner, pronamespace FROM pg_proc \
@@ -43,6 +43,53 @@ const REFRESHES: &str = "WITH RECURSIVE reads (view, relation) AS (\
      SELECT format('REFRESH MATERIALIZED VIEW %s.%I;', v.relnamespace::regnamespace, v.relname) FROM reads \
      JOIN pg_class v ON v.oid = view JOIN pg_class c ON c.oid = relation \
      GROUP BY 1 HAVING bool_and(c.relispopulated) ORDER BY count(*), 1";
+
+const PUBLIC_SCHEMA: &str = include_str!("public_schema.sql");
+
+const TABLESPACES: &str = "SELECT spcname FROM pg_tablespace \
+     WHERE oid IN (SELECT reltablespace FROM pg_class WHERE relpersistence <> 't' AND NOT relisshared) ORDER BY 1";
+
+/// Features of a server that the source's schema uses and the replica lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unsupported {
+    /// Tablespaces that are missing, or in which the role may not create objects.
+    pub tablespaces: Vec<String>,
+    /// Providers of security labels that are not loaded.
+    pub label_providers: Vec<String>,
+}
+
+/// Finds what the replica's server cannot take. Changes nothing; `replica` must not be in a transaction.
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn unsupported(
+    source: &mut Connection,
+    replica: &mut Connection,
+) -> Result<Unsupported, PgError> {
+    let usable = "SELECT spcname FROM pg_tablespace WHERE has_tablespace_privilege(oid, 'CREATE') OR oid < 16384";
+    let usable = first_column(&replica.query(usable).await?);
+    let mut tablespaces = first_column(&source.query(TABLESPACES).await?);
+    tablespaces.retain(|name| !usable.contains(name));
+    let mut label_providers = Vec::new();
+    let providers = "SELECT DISTINCT provider FROM pg_seclabel ORDER BY 1";
+    for provider in first_column(&source.query(providers).await?) {
+        // No catalog lists providers. The server looks for the provider before the object, which cannot exist.
+        let probe = format!(
+            "SECURITY LABEL FOR {} ON ROLE pg_no_such_role IS NULL",
+            quote_literal(&provider)
+        );
+        match replica.query(&probe).await {
+            Err(error) if error.has_sqlstate("22023") => label_providers.push(provider),
+            Ok(_) | Err(PgError::Server(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Unsupported {
+        tablespaces,
+        label_providers,
+    })
+}
 
 /// Returns the statements that fill, in another database, the materialized views that have rows in this one.
 ///
@@ -88,6 +135,19 @@ impl Plan {
         let extensions = source.query(EXTENSIONS).await?;
         self.extensions = first_column(&extensions);
         Ok(())
+    }
+
+    /// Returns the statement that makes the replica's schema `public` equal to the source's.
+    pub(crate) async fn public_schema_sql(
+        &self,
+        source: &mut Connection,
+    ) -> Result<String, CopyError> {
+        if !self.is_whole {
+            return Ok(String::new());
+        }
+        let rows = source.query(PUBLIC_SCHEMA).await;
+        let rows = rows.map_err(CopyError::on_source("read the grants of schema public"))?;
+        Ok(first_column(&rows).concat())
     }
 
     /// Returns the statements that fill the replica's materialized views.

@@ -1,0 +1,149 @@
+//! Reads the schema of a database for [`pgcapture_engine::schema`], and confirms the differences between two.
+//!
+//! The whole schema is everything that `pg_dump` writes, except publications, subscriptions, large objects, the
+//! versions of extensions, and pgcapture's own objects.
+
+use pgcapture_engine::{
+    coverage::sql_name,
+    dump::TableName,
+    schema::{self, Difference, Entry, Key, Schema},
+};
+
+use super::{
+    Connection, PgError, quote_literal,
+    row::{first_column, owned, parsed, text},
+};
+
+const ENTRIES: &str = include_str!("schema/entries.sql");
+
+/// Makes both servers print names and constants alike. The lock timeout is below the usual `deadlock_timeout`, so that
+/// our query fails before a migration that deadlocks with it.
+const SETTINGS: &str = "SET LOCAL search_path = pg_catalog, pg_temp; SET LOCAL quote_all_identifiers = on; \
+     SET LOCAL standard_conforming_strings = on; SET LOCAL DateStyle = 'ISO, MDY'; \
+     SET LOCAL IntervalStyle = postgres; SET LOCAL TimeZone = 'UTC'; SET LOCAL extra_float_digits = 3; \
+     SET LOCAL bytea_output = hex; SET LOCAL lc_monetary = 'C'; SET LOCAL jit = off; SET LOCAL lock_timeout = '500ms'";
+
+/// Keeps event triggers from firing for a probe, where the role may.
+const QUIET: &str = "DO $$ BEGIN SET LOCAL pgcapture.replaying = on; SET LOCAL session_replication_role = replica; \
+     EXCEPTION WHEN insufficient_privilege THEN NULL; END $$";
+
+/// Prints the temporary object that a probe has created.
+const PROBED: &str = "SELECT CASE ev_type WHEN '1' THEN pg_get_viewdef(ev_class) ELSE pg_get_ruledef(r.oid) END \
+     FROM pg_rewrite r JOIN pg_class c ON c.oid = ev_class WHERE relnamespace = pg_my_temp_schema() \
+     UNION ALL SELECT pg_get_function_sqlbody(oid) FROM pg_proc WHERE pronamespace = pg_my_temp_schema()";
+
+/// The catalogs that [`read`] depends on, each with the column that tells the rows of temporary tables, if any.
+const CATALOGS: &str = "pg_class:oid pg_attribute:attrelid pg_attrdef:adrelid pg_constraint:conrelid \
+     pg_index:indrelid pg_sequence:seqrelid pg_trigger:tgrelid pg_rewrite:ev_class pg_policy pg_inherits \
+     pg_partitioned_table pg_foreign_table pg_enum pg_range pg_proc pg_aggregate pg_namespace pg_extension \
+     pg_collation pg_conversion pg_operator pg_opclass pg_opfamily pg_amop pg_amproc pg_am pg_cast pg_transform \
+     pg_language pg_ts_parser pg_ts_template pg_ts_dict pg_ts_config pg_ts_config_map pg_statistic_ext \
+     pg_foreign_data_wrapper pg_foreign_server pg_event_trigger pg_default_acl pg_description pg_seclabel pg_tablespace";
+
+/// The part of a schema to read.
+#[derive(Clone, Copy, Debug)]
+pub enum Scope<'a> {
+    /// Every object, with owners, grants and comments.
+    Whole,
+    /// These tables with their partitions and partitioned parents: columns, constraints and indexes only.
+    Tables(&'a [TableName]),
+}
+
+/// Reads a schema in one snapshot. Inside a transaction, it changes `search_path`, `quote_all_identifiers`,
+/// `lock_timeout` and the output formats until that transaction ends.
+///
+/// # Errors
+///
+/// A lost connection, or SQLSTATE 55P03 while another transaction holds an exclusive lock on a table.
+pub async fn read(connection: &mut Connection, scope: Scope<'_>) -> Result<Schema, PgError> {
+    let tables = match scope {
+        Scope::Whole => "NULL".to_owned(),
+        Scope::Tables(tables) => {
+            let names = tables.iter().map(|it| quote_literal(&sql_name(it)));
+            format!("ARRAY[{}]", names.collect::<Vec<_>>().join(", "))
+        }
+    };
+    let tablespaces = format!("{SETTINGS}; SELECT quote_ident(spcname) FROM pg_tablespace");
+    let tablespaces = first_column(&connection.query(&tablespaces).await?);
+    let mut schema = Schema::new(connection.server_version() / 10_000, &tablespaces);
+    let sql = format!("{SETTINGS};\n{}", ENTRIES.replacen("$tables", &tables, 1));
+    for row in connection.query(&sql).await? {
+        let key = Key {
+            kind: owned(&row, 0),
+            identity: owned(&row, 1),
+            part: owned(&row, 2),
+            aspect: owned(&row, 3),
+        };
+        let entry = Entry {
+            definition: owned(&row, 4),
+            probe: text(&row, 5).map(str::to_owned),
+            boundary: parsed(&row, 6),
+        };
+        schema.add(key, entry);
+    }
+    Ok(schema)
+}
+
+/// Returns how two schemas differ. Where the text of an expression differs, the replica parses and prints both
+/// versions in a transaction that is rolled back. `on_replica` must not be in a transaction.
+///
+/// # Errors
+///
+/// A lost connection, or SQLSTATE 55P03 as for [`read`].
+pub async fn compare(
+    source: &Schema,
+    replica: &Schema,
+    on_replica: &mut Connection,
+) -> Result<Vec<Difference>, PgError> {
+    let mut confirmed = Vec::new();
+    for difference in schema::differences(source, replica) {
+        if let Some((ours, theirs)) = difference.probes()
+            && let Some(ours) = reprint(on_replica, ours).await?
+            && Some(ours) == reprint(on_replica, theirs).await?
+        {
+            continue;
+        }
+        confirmed.push(difference);
+    }
+    Ok(confirmed)
+}
+
+/// Returns `None` when the server rejects the probe, for example because it names a missing column.
+async fn reprint(connection: &mut Connection, probe: &str) -> Result<Option<String>, PgError> {
+    let sql = format!("BEGIN READ WRITE; {SETTINGS}; {QUIET}; {probe}; {PROBED}");
+    let printed = connection.query(&sql).await;
+    connection.query("ROLLBACK").await?;
+    match printed {
+        Ok(rows) => Ok(Some(first_column(&rows).concat())),
+        Err(error @ PgError::Server(_)) if !error.has_sqlstate("55P03") => {
+            tracing::debug!(%error, "the replica cannot parse a definition");
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns a value that changes with every committed change of the schema, and with some other writes to the catalog.
+/// It is much cheaper than [`read`], takes no lock on a table, and means nothing in another database.
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn fingerprint(connection: &mut Connection) -> Result<String, PgError> {
+    let versions = "count(*) || ' ' || coalesce(sum(xmin::text::int8), 0)";
+    let catalogs = CATALOGS.split(' ').map(|it| match it.split_once(':') {
+        Some((catalog, relation)) => format!(
+            "SELECT {versions} FROM {catalog} \
+             WHERE {relation} NOT IN (SELECT oid FROM pg_class WHERE relpersistence = 't');"
+        ),
+        None => format!("SELECT {versions} FROM {it};"),
+    });
+    let sql = format!(
+        "{SETTINGS}; {} SELECT {versions} FROM pg_type \
+         WHERE typnamespace NOT IN (SELECT oid FROM pg_namespace WHERE nspname ~ '^pg_'); \
+         SELECT sum(hashtextextended(m::text, 0)) FROM pg_user_mappings m; \
+         SELECT sum(hashtextextended(rolname, oid::int8)) FROM pg_roles",
+        catalogs.collect::<String>()
+    );
+    Ok(first_column(&connection.query(&sql).await?).join(","))
+}

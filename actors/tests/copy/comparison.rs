@@ -1,0 +1,126 @@
+//! The schema comparison finds no difference after a copy, also to a newer major, and names every later one.
+
+use pgcapture_actors::{
+    copy::{CopyOptions, copy},
+    postgres::{
+        Connection,
+        schema::{Scope, compare, fingerprint, read},
+    },
+};
+use pgcapture_engine::{copy::CopyProgress, dump::TableName, schema::summary};
+use pgcapture_world::Server;
+use tokio::sync::watch;
+
+use super::world::World;
+use crate::support::server::{Address as _, Sql as _};
+
+/// A statement for the source, and the difference that it causes.
+#[rustfmt::skip]
+const CHANGES: [(&str, &str); 20] = [
+    ("CREATE UNIQUE INDEX one ON orders (mail)", "index one of table public.orders is missing"),
+    ("ALTER TABLE orders ALTER state SET DEFAULT 'paid'", "default of column state of table public.orders differs"),
+    ("ALTER TABLE orders ALTER mail SET NOT NULL", "column mail of table public.orders differs"),
+    ("ALTER TABLE orders DROP CONSTRAINT orders_amount_check, ADD CHECK (amount BETWEEN 1 AND 9 OR amount <> 5)",
+        "condition of constraint orders_amount_check of table public.orders differs"),
+    ("CREATE OR REPLACE VIEW shown AS SELECT id, 'x' AS kind FROM orders", "query of view public.shown differs"),
+    ("ALTER TABLE parts_1 DISABLE TRIGGER touch", "firing mode of trigger touch of table public.parts_1: [disabled]"),
+    ("ALTER TABLE parts OWNER TO reader", "owner of table public.parts: [reader] in the source, [postgres]"),
+    ("REVOKE DELETE ON orders FROM reader", "grants of table public.orders"),
+    ("GRANT EXECUTE ON FUNCTION pg_ls_waldir TO reader", "grants of function pg_ls_waldir()"),
+    ("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO reader", "default privileges of role postgres on tables"),
+    ("ALTER USER MAPPING FOR reader SERVER far OPTIONS (SET password 'secret-2')", "user mapping for reader server far"),
+    ("CREATE EVENT TRIGGER watch ON sql_drop EXECUTE FUNCTION watch()", "event trigger watch is missing"),
+    ("ALTER TYPE mood ADD VALUE 'glad'", "type public.mood differs"),
+    ("ALTER POLICY mine ON orders USING (true)", "USING of policy mine"),
+    ("ALTER FUNCTION touch SECURITY DEFINER", "function public.touch() differs"),
+    ("ALTER TABLE orders ALTER id SET INCREMENT 2", "sequence public.orders_id_seq differs"),
+    ("ALTER TABLE orders SET TABLESPACE pg_default", "tablespace of table public.orders"),
+    ("COMMENT ON COLUMN pair.a IS 'first'", "comment of column a of type public.pair"),
+    ("INSERT INTO pg_seclabel VALUES ('orders'::regclass, 'pg_class'::regclass, 0, 'anon', 'masked')",
+        "security label of anon of table public.orders"),
+    ("DROP STATISTICS together", "statistics public.together exists only in the replica"),
+];
+
+async fn differences(
+    source: &mut Connection,
+    replica: &mut Connection,
+    scope: Scope<'_>,
+) -> String {
+    let ours = read(source, scope).await.unwrap();
+    let theirs = read(replica, scope).await.unwrap();
+    summary(&compare(&ours, &theirs, replica).await.unwrap())
+}
+
+async fn prepare(server: &Server, tablespaces: &[&str]) {
+    let mut session = server.connect("postgres").await;
+    session
+        .run("CREATE ROLE reader; SET allow_in_place_tablespaces = on")
+        .await;
+    for name in tablespaces {
+        let create = format!("CREATE TABLESPACE {name} LOCATION ''");
+        session.run(&create).await;
+    }
+}
+
+#[tokio::test]
+async fn a_copy_has_the_same_schema_and_every_change_is_named() {
+    let (mut world, newer) = tokio::join!(World::start(""), Server::setup().newer().start());
+    let newer = newer.unwrap();
+    prepare(&world.server, &["fast", "slow"]).await;
+    prepare(&newer, &["fast"]).await;
+    world.shop.run(include_str!("comparison.sql")).await;
+    let mut options = CopyOptions {
+        target: newer.config("postgres"),
+        ..world.options("postgres")
+    };
+    options.scope.is_whole = true;
+    let (progress, _) = watch::channel(CopyProgress::default());
+    copy(&options, &progress, async |at| Ok(at)).await.unwrap();
+    let (source, replica) = (&mut world.shop, &mut newer.connect("postgres").await);
+    assert_eq!(differences(source, replica, Scope::Whole).await, "");
+    let (ours, theirs) = (
+        read(replica, Scope::Whole).await,
+        read(source, Scope::Whole).await,
+    );
+    let backwards = compare(&ours.unwrap(), &theirs.unwrap(), source).await;
+    assert_eq!(summary(&backwards.unwrap()), "");
+
+    let mut before = fingerprint(source).await.unwrap();
+    source.run("CREATE TEMP TABLE first ()").await;
+    let with_temporary = fingerprint(source).await.unwrap();
+    source
+        .run("CREATE TEMP TABLE second (id serial PRIMARY KEY)")
+        .await;
+    assert_eq!(fingerprint(source).await.unwrap(), with_temporary);
+    source.run("DISCARD TEMP").await;
+    for (change, _) in CHANGES {
+        source.run(change).await;
+        let after = fingerprint(source).await.unwrap();
+        assert_ne!(after, before, "{change}");
+        before = after;
+    }
+    let ours = read(source, Scope::Whole).await.unwrap();
+    let theirs = read(replica, Scope::Whole).await.unwrap();
+    let found = compare(&ours, &theirs, replica).await.unwrap();
+    let found: Vec<_> = found.iter().map(ToString::to_string).collect();
+    for (_, wanted) in CHANGES {
+        assert!(
+            found.iter().any(|it| it.contains(wanted)),
+            "{wanted}: {found:#?}"
+        );
+    }
+    assert!(!format!("{ours:?}").contains("secret-"));
+
+    let table = |name: &str| {
+        [TableName {
+            schema: "public".to_owned(),
+            table: name.to_owned(),
+        }]
+    };
+    assert_eq!(
+        differences(source, replica, Scope::Tables(&table("parts"))).await,
+        ""
+    );
+    let narrow = differences(source, replica, Scope::Tables(&table("orders"))).await;
+    assert_eq!(narrow.split("; ").count(), 4, "{narrow}");
+}
