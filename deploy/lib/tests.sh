@@ -17,28 +17,28 @@ install_test_tools() {
         fail 1 "$(command -v python3) cannot make environments" "install pip and venv for it, or put another one first"
     install_pglogical
     has_go || use_fetched_go
-    install_pulsar || say "there is no Apache Pulsar: the tests that need it are left out"
-    install_regression_sql || say "there is no source package of PostgreSQL: its regression SQL is left out"
+    install_pulsar || say "there is no Apache Pulsar: the tests that need it are skipped"
+    install_regression_sql || say "there is no source package of PostgreSQL: the tests with its regression SQL are skipped"
 }
 
-# Upgrades are tested from the system's major to this one, where it can be fetched.
-use_newer_major() {
-    [[ -z ${PGCAPTURE_PG_NEWER_BIN:-} ]] || return 0
+# Tests take the oldest and the newest major from these variables: to upgrade to, and for version-specific behaviour.
+use_other_majors() {
     if conda_program >/dev/null; then
-        PGCAPTURE_PG_NEWER_BIN=$(fetch_major 18)
-        export PGCAPTURE_PG_NEWER_BIN
+        PGCAPTURE_PG_OLDER_BIN=${PGCAPTURE_PG_OLDER_BIN:-$(fetch_major 14)}
+        PGCAPTURE_PG_NEWER_BIN=${PGCAPTURE_PG_NEWER_BIN:-$(fetch_major 18)}
+        export PGCAPTURE_PG_OLDER_BIN PGCAPTURE_PG_NEWER_BIN
     else
-        say "nothing here fetches PostgreSQL 18: upgrades are tested between two servers of one major"
+        say "no conda program here to fetch PostgreSQL 14 and 18: the tests that need them are skipped"
     fi
 }
 
-# For Debian's PostgreSQL; with any other, the tests of this plugin are left out and say so.
+# For Debian's PostgreSQL; with any other, the tests of this plugin are skipped.
 install_pglogical() {
     local bin major
     bin=$(dirname "$(readlink -f "$(postgres_bin)/postgres")")
     [[ $bin == /usr/lib/postgresql/*/bin && ! -e $bin/../lib/pglogical_output.so ]] || return 0
     major=$(basename "${bin%/bin}")
-    (apt_install "postgresql-$major-pglogical") || say "there is no pglogical: the tests that need it are left out"
+    (apt_install "postgresql-$major-pglogical") || say "there is no pglogical: the tests that need it are skipped"
 }
 
 # Since 1.21 it fetches the version that client/examples/go asks for.
@@ -130,18 +130,33 @@ end_to_end() {
         -p pgcapture-actors -p pgcapture-node -p pgcapture-chaos-tests -p pgcapture-world --test '*' -- "$@"
 }
 
-# print_counts: prints what all runs together counted, and which tests were left out for want of something;
-# returns 1 when no test ran.
+# each_major_tests DIRECTORY: the tests whose expectations depend on the major, with the programs in this directory.
+each_major_tests() {
+    PGCAPTURE_PG_BIN=$1 cargo test --workspace --locked --no-fail-fast --test '*' -- _on_each_major
+}
+
+# skipped_tests: prints a line for each test of each run that reported itself as skipped (deploy/world/src/skip.rs).
+skipped_tests() {
+    local log
+    for log in "$logs"/*.log; do
+        sed -n 's/.*\(skipped: [[:alnum:]_:]*: \)/\1/p' "$log" | sort -u -k2,2
+    done
+}
+
+# print_counts: prints the skipped tests and the totals of all runs; returns 1 when no test ran.
 print_counts() {
-    local passed failed ignored
-    sed -n 's/.*\(left out: \)/\1/p' "$logs"/*.log | sort -u
+    local passed failed ignored skipped
+    skipped_tests
+    skipped=$(skipped_tests | wc -l)
     read -r passed failed ignored < <(
         sed -nE 's/.*test result: .* ([0-9]+) passed; ([0-9]+) failed; ([0-9]+) ignored.*/\1 \2 \3/p' \
             "$logs"/*.log |
             awk '{ p += $1; f += $2; i += $3 } END { print p + 0, f + 0, i + 0 }'
     )
-    printf 'tests: %d passed, %d failed, %d ignored, in %d s\n' \
-        "$passed" "$failed" "$ignored" "$SECONDS"
+    # Rust's test harness has counted the skipped tests as passed.
+    passed=$((passed - skipped))
+    printf 'tests: %d passed, %d failed, %d skipped, %d ignored, in %d s\n' \
+        "$passed" "$failed" "$skipped" "$ignored" "$SECONDS"
     ((passed > 0))
 }
 
@@ -150,7 +165,7 @@ report() {
 }
 
 run_tests() {
-    local majors=() fast=false left_out=() major
+    local majors=() fast=false left_out=() major bin
     while (($# > 0)); do
         case $1 in
             --pg) IFS=, read -r -a majors <<<"${2:-}"; shift ;;
@@ -177,7 +192,7 @@ run_tests() {
         left_out=(--skip quickstart_)
     else
         install_test_tools
-        use_newer_major
+        use_other_majors
         step "Python" check_python
         step "licences, origins and fences" check_dependencies
         step "documentation" documentation
@@ -186,6 +201,10 @@ run_tests() {
     fi
     counted "tests: unit, property, contract, end to end, examples, documentation" \
         cargo test --workspace --locked --no-fail-fast -- "${left_out[@]}"
+    for bin in "${PGCAPTURE_PG_OLDER_BIN:-}" "${PGCAPTURE_PG_NEWER_BIN:-}"; do
+        [[ -n $bin ]] || continue
+        counted "version-specific tests on PostgreSQL $(postgres_major "$bin")" each_major_tests "$bin"
+    done
     for major in "${majors[@]}"; do
         counted "end-to-end tests on PostgreSQL $major" end_to_end "$major" "${left_out[@]}"
     done

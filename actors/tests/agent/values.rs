@@ -8,7 +8,7 @@ use pgcapture_actors::{
     postgres::Connection,
 };
 use pgcapture_proto::pgcapture::{Change, field::Value};
-use pgcapture_world::Stop;
+use pgcapture_world::{Server, Stop};
 
 use super::world::{World, wait_for};
 use crate::support::{
@@ -328,10 +328,10 @@ fn prepared_transactions_come_when_they_are_committed() {
 #[test]
 fn a_backlog_waits_for_the_standbys_that_postgresql_waits_for() {
     on_node_runtime(async {
-        let world = World::new().await;
-        if world.server.major() < 17 {
+        let Some(setup) = Server::setup().with_major(17..).unwrap() else {
             return;
-        }
+        };
+        let world = World::with_server(setup).await;
         for sql in [
             "SELECT pg_create_physical_replication_slot('standby', true)",
             "SELECT pg_create_logical_replication_slot('safe', 'pgoutput', failover => true)",

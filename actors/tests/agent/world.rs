@@ -20,7 +20,7 @@ use pgcapture_engine::{
     lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::{Change, Gap, field};
-use pgcapture_world::Server;
+use pgcapture_world::{Server, ServerSetup};
 use prost::Message;
 use tempfile::TempDir;
 
@@ -43,9 +43,18 @@ impl World {
 
     /// The same with the log on this disk.
     pub(crate) async fn on(disk: Arc<dyn Disk>) -> Self {
+        Self::of(Server::setup(), disk).await
+    }
+
+    /// The same with this server.
+    pub(crate) async fn with_server(setup: ServerSetup) -> Self {
+        Self::of(setup, Arc::new(RealDisk)).await
+    }
+
+    async fn of(setup: ServerSetup, disk: Arc<dyn Disk>) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let log = open(directory.path(), disk).expect("a new log opens");
-        let server = Server::start().await.expect("it starts");
+        let server = setup.start().await.expect("it starts");
         let world = Self {
             server,
             log,

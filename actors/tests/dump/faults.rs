@@ -9,7 +9,7 @@ use pgcapture_actors::{
 use pgcapture_world::{Server, Stop};
 
 use super::world::{World, in_steps, names, pages, plan, read, read_again, rest, table, whole};
-use crate::support::server::{Address as _, Sql as _, V15};
+use crate::support::server::{Address as _, Sql as _};
 
 /// 60 MiB: more than fits into the buffers between the server and us.
 const LARGE: &[&str] = &[
@@ -373,10 +373,10 @@ async fn rights_that_are_missing_have_a_name_each() {
 
 #[tokio::test]
 async fn a_row_that_cannot_be_read_fails_the_table_with_the_servers_words() {
-    let mut world = World::of(&[]).await;
-    if world.sql.server_version() < V15 {
+    let Some(setup) = Server::setup().with_major(15..).unwrap() else {
         return;
-    }
+    };
+    let mut world = World::with_server(setup, &[]).await;
     world
         .run(&[
             "CREATE TABLE t (id int)",

@@ -125,7 +125,7 @@ async fn a_sweep_whose_start_is_beyond_comparison_reads_everything() {
 }
 
 #[tokio::test]
-async fn only_the_pages_of_a_range_are_read() {
+async fn only_the_pages_of_a_range_are_read_on_each_major() {
     let mut world = World::of(TABLE).await;
     let replica = world.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;

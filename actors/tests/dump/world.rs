@@ -19,7 +19,7 @@ use pgcapture_engine::{
     transcode::Transcoder,
 };
 use pgcapture_proto::pgcapture::{Change, Field, Message, field::Value, message::Type};
-use pgcapture_world::{PATIENCE, Server, until_within};
+use pgcapture_world::{PATIENCE, Server, ServerSetup, until_within};
 use prost::Message as _;
 
 use crate::support::server::{Address as _, Sql as _};
@@ -37,7 +37,11 @@ impl World {
     }
 
     pub(crate) async fn with_settings(settings: &[(&str, &str)], statements: &[&str]) -> Self {
-        let source = Server::setup().settings(settings).start().await.unwrap();
+        Self::with_server(Server::setup().settings(settings), statements).await
+    }
+
+    pub(crate) async fn with_server(setup: ServerSetup, statements: &[&str]) -> Self {
+        let source = setup.start().await.unwrap();
         let mut world = Self {
             sql: source.connect("postgres").await,
             standby: None,

@@ -231,7 +231,7 @@ async fn a_stream_of_texts_has_the_binary_form_of_common_types() {
 
 /// Generated columns are of the stream, and of the dump, where the publication says so.
 #[tokio::test]
-async fn generated_columns_are_dumped_where_they_are_published() {
+async fn generated_columns_are_dumped_where_they_are_published_on_each_major() {
     let mut world = World::with_settings(&[("wal_keep_size", "256MB")], &[]).await;
     let can_publish = world.sql.server_version() >= V18;
     let publication = if can_publish {
@@ -245,7 +245,7 @@ async fn generated_columns_are_dumped_where_they_are_published() {
 }
 
 #[tokio::test]
-async fn column_lists_and_row_filters_are_those_of_the_publication() {
+async fn column_lists_and_row_filters_are_those_of_the_publication_on_each_major() {
     let mut world = World::of(&[
         "CREATE SCHEMA other",
         "CREATE TABLE other.t (secret text, id int PRIMARY KEY, \"Ab c\" text, more int)",

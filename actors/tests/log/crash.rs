@@ -52,10 +52,9 @@ fn number_of(last: Option<Checkpoint>) -> u64 {
 
 /// Not a test of its own: the writer that [`what_was_durable_survives_kill_nine`] kills.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs as the child process of another test"]
 async fn writer_that_is_killed() {
-    let Some(directory) = env::var_os(DIRECTORY) else {
-        return;
-    };
+    let directory = env::var_os(DIRECTORY).expect("the parent test names a directory");
     let log = open(directory.as_ref()).unwrap();
     let tail = *log.tail().borrow();
     let mut writer = log.open_writer(Epoch(tail.epoch.0 + 1)).await.unwrap();

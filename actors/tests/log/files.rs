@@ -33,6 +33,7 @@ pub(crate) fn segments(directory: &Path) -> Vec<PathBuf> {
 /// Starts the test `writer_that_is_killed` of a module; what it prints can be read.
 pub(crate) fn start_writer(module: &str, directory: &Path) -> Child {
     let mut writer = test_alone(module, "writer_that_is_killed");
+    writer.arg("--ignored");
     writer.env(DIRECTORY, directory).stderr(Stdio::null());
     writer.stdout(Stdio::piped()).spawn().unwrap()
 }

@@ -153,7 +153,7 @@ async fn a_plan_makes_the_publication_before_the_slot_and_leaves_bad_tables_out(
 /// Where a publication harms the application already, the server and we say the same, and what is advised
 /// mends it.
 #[tokio::test]
-async fn tables_whose_updates_fail_are_found_and_mended() {
+async fn tables_whose_updates_fail_are_found_and_mended_on_each_major() {
     let mut source = Source::start().await;
     let made = "made int GENERATED ALWAYS AS (id + 1) STORED";
     source

@@ -294,7 +294,7 @@ async fn a_role_with_replication_alone_can_catch_up() {
 }
 
 #[tokio::test]
-async fn an_error_inside_a_chunk_is_told_and_the_real_slot_stays() {
+async fn an_error_inside_a_chunk_is_told_and_the_real_slot_stays_on_each_major() {
     let mut source = Source::start().await;
     source.insert("x").await;
     let before = source.slot().await.confirmed_flush_lsn;

@@ -271,7 +271,7 @@ async fn the_wanted_one_of_several_servers_is_found() {
 }
 
 #[tokio::test]
-async fn what_a_role_has_set_changes_nothing() {
+async fn what_a_role_has_set_changes_nothing_on_each_major() {
     let server = Server::start().await.unwrap();
     let config = server.config("postgres");
     let mut sql = connect(&config).await;

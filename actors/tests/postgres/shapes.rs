@@ -166,7 +166,7 @@ fn names(coverage: &Coverage) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn the_application_works_on_tables_of_every_shape() {
+async fn the_application_works_on_tables_of_every_shape_on_each_major() {
     let mut source = Source::start().await;
     let version = source.sql.server_version();
     let mut shapes: Vec<&Shape> = SHAPES.iter().collect();

@@ -48,9 +48,15 @@
 //! | [`Network`] | nodes of a cluster whose ways to each other are cut and healed |
 //! | [`ServerSetup::start_kept`], [`NodeSetup::start_kept`] | what a released version has left on disks |
 //!
-//! `PGCAPTURE_PG_BIN` names the directory of PostgreSQL's programs, else those of the system serve; a test
-//! that needs a newer major asks [`Server::major`] and takes the branch that fits. With
-//! `PGCAPTURE_WORLD_KEEP=1` the folders stay, with all logs. `PGCAPTURE__AGENT__READER=log` reaches the nodes.
+//! `PGCAPTURE_PG_BIN` names the directory of PostgreSQL's programs; the default is the system's newest major.
+//!
+//! | a test that | does this |
+//! | --- | --- |
+//! | needs a certain major | starts its server with [`ServerSetup::with_major`] |
+//! | expects different results on different majors | has a name that ends in `_on_each_major`, which CI also runs on 14 and 18 |
+//! | cannot run for another reason | calls [`skip()`] before it returns |
+//!
+//! With `PGCAPTURE_WORLD_KEEP=1` the folders stay, with all logs. `PGCAPTURE__AGENT__READER=log` reaches the nodes.
 
 mod archive;
 mod capture;
@@ -71,6 +77,7 @@ mod pulsar;
 mod samples;
 mod server;
 mod shell;
+mod skip;
 mod sql;
 mod wait;
 mod world;
@@ -96,6 +103,7 @@ pub use self::{
     samples::{EDGE_VALUES, Regression},
     server::{DataCopy, NoPrograms, Server, ServerSetup, Stop},
     shell::{Ended, Running, Shell},
+    skip::skip,
     sql::{Rows, Session, leaves_open},
     wait::{PATIENCE, until, until_within},
     world::{SOURCE, World},

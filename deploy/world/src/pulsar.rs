@@ -132,7 +132,7 @@ impl PulsarSetup {
     ///
     /// When it does not start, or is not installed although `PGCAPTURE_PULSAR_REQUIRED` is 1.
     pub async fn start(self) -> Result<Option<Pulsar>> {
-        let Some(home) = distribution::find_or_tell()? else {
+        let Some(home) = distribution::find_or_skip()? else {
             return Ok(None);
         };
         self.start_from(home).await.map(Some)
@@ -261,7 +261,7 @@ impl Pulsar {
     ///
     /// When there is none although `PGCAPTURE_PULSAR_REQUIRED` is 1.
     pub fn is_installed() -> Result<bool> {
-        Ok(distribution::find_or_tell()?.is_some())
+        Ok(distribution::find_or_skip()?.is_some())
     }
 
     /// Describes a cluster: one broker without tokens and TLS.
@@ -305,7 +305,7 @@ impl Pulsar {
     pub async fn shared() -> Result<Option<&'static Self>> {
         // Nothing drops it: the folder's caretaker ends the processes.
         static SHARED: OnceCell<Result<Pulsar, String>> = OnceCell::const_new();
-        let Some(home) = distribution::find_or_tell()? else {
+        let Some(home) = distribution::find_or_skip()? else {
             return Ok(None);
         };
         let start = async || {

@@ -1,16 +1,11 @@
 //! SQL that exercises a server: the edge values of every type, and PostgreSQL's own regression tests.
 
-use std::{
-    env, fs,
-    io::{self, Write as _},
-    path::PathBuf,
-    process::Stdio,
-};
+use std::{env, fs, path::PathBuf, process::Stdio};
 
 use anyhow::Result;
 use tokio::process::Command;
 
-use crate::{folder::Folder, process, server::Server};
+use crate::{folder::Folder, process, server::Server, skip::skip};
 
 /// Makes a table `of TYPE` for every type, and the procedure `for_each`.
 pub const EDGE_VALUES: &str = include_str!("samples/types.sql");
@@ -32,8 +27,8 @@ impl Regression {
     /// Gives every table that is made the whole row as its identity.
     pub const HARNESS: &str = include_str!("samples/regression.sql");
 
-    /// Finds the files that `PGCAPTURE_REGRESS` names, `all` for the whole schedule, else the `usual` ones; says so and
-    /// returns `None` where there are none for this major.
+    /// Finds the files that `PGCAPTURE_REGRESS` names, `all` for the whole schedule, else the `usual` ones; reports the
+    /// test as skipped and returns `None` where there are none for this major.
     ///
     /// # Errors
     ///
@@ -43,11 +38,7 @@ impl Regression {
         let home =
             env::var_os("PGCAPTURE_REGRESS_HOME").map(|home| PathBuf::from(home).join(&major));
         let Some(home) = home.filter(|home| home.is_dir()) else {
-            // Past the harness, which keeps to itself what a passing test prints.
-            writeln!(
-                io::stderr(),
-                "left out: there is no regression SQL of PostgreSQL {major}"
-            )?;
+            skip(&format!("there is no regression SQL of PostgreSQL {major}"))?;
             return Ok(None);
         };
         let wanted = env::var("PGCAPTURE_REGRESS").unwrap_or_else(|_| usual.to_owned());

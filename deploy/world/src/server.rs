@@ -6,7 +6,10 @@ mod standby;
 mod template;
 
 use std::{
+    env,
+    fmt::Debug,
     fs,
+    ops::RangeBounds,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -21,6 +24,7 @@ use crate::{
     folder::Folder,
     port::Port,
     process::{self, Process},
+    skip::skip,
     sql::{Rows, Session},
     wait::{until, until_within},
 };
@@ -33,6 +37,10 @@ const STOP_WITHIN: Duration = Duration::from_secs(90);
 
 /// What a server says that is started while processes of a crashed one still hold its memory.
 const HELD: &str = "pre-existing shared memory block";
+
+/// Name the programs of the newest and the oldest major under test. `deploy/quickstart test` sets both.
+const NEWER_BIN: &str = "PGCAPTURE_PG_NEWER_BIN";
+const OLDER_BIN: &str = "PGCAPTURE_PG_OLDER_BIN";
 
 /// Superuser of every server.
 pub(crate) const USER: &str = "postgres";
@@ -113,10 +121,32 @@ impl ServerSetup {
     /// Takes the major that `PGCAPTURE_PG_NEWER_BIN` names, where it names one: what a test upgrades to.
     #[must_use]
     pub fn newer(self) -> Self {
-        match std::env::var_os("PGCAPTURE_PG_NEWER_BIN") {
+        match env::var_os(NEWER_BIN) {
             Some(bin) => self.programs(Path::new(&bin)),
             None => self,
         }
+    }
+
+    /// Selects a major in this range, such as `17..` or `..=14`: the default one if it fits, else the one that
+    /// `PGCAPTURE_PG_NEWER_BIN` or `PGCAPTURE_PG_OLDER_BIN` names. If none fits, reports the test as skipped and returns
+    /// `None`.
+    ///
+    /// # Errors
+    ///
+    /// When one of these directories has no PostgreSQL programs.
+    pub fn with_major(self, majors: impl RangeBounds<u32> + Debug) -> Result<Option<Self>> {
+        let named = [NEWER_BIN, OLDER_BIN].into_iter().filter_map(env::var_os);
+        let named = named.map(|bin| Some(PathBuf::from(bin)));
+        for bin in [self.programs.clone()].into_iter().chain(named) {
+            let programs = Programs::find(bin.as_deref())?;
+            if majors.contains(&programs.major()) {
+                return Ok(Some(self.programs(programs.folder())));
+            }
+        }
+        skip(&format!(
+            "needs a PostgreSQL major in {majors:?}; set {NEWER_BIN} or {OLDER_BIN}"
+        ))?;
+        Ok(None)
     }
 
     /// Puts its folder, and those of its standbys, into this one, where they stay.

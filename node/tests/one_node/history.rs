@@ -2,7 +2,7 @@
 //! it has now arrives, once, and what was undone is declared.
 
 use pgcapture_proto::admin::v1::SourceStatus;
-use pgcapture_world::{Message, Result, SOURCE, Stop, World, Writer};
+use pgcapture_world::{Message, Node, Result, SOURCE, Server, Stop, World, Writer};
 
 use crate::PROGRAM;
 
@@ -55,23 +55,21 @@ async fn a_restored_server_that_is_idle_is_noticed_too() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_lagged_and_was_promoted_gives_every_row() -> Result<()> {
-    let world = World::start(PROGRAM).await?;
-    if world.server.major() < FAILOVER_SLOTS_SINCE {
-        return Ok(());
-    }
-    fail_over(world, true).await
+    fail_over(true).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_kept_up_and_was_promoted_is_read_on_in_silence() -> Result<()> {
-    let world = World::start(PROGRAM).await?;
-    if world.server.major() < FAILOVER_SLOTS_SINCE {
-        return Ok(());
-    }
-    fail_over(world, false).await
+    fail_over(false).await
 }
 
-async fn fail_over(mut world: World, lags: bool) -> Result<()> {
+async fn fail_over(lags: bool) -> Result<()> {
+    let Some(setup) = Server::setup().with_major(FAILOVER_SLOTS_SINCE..)? else {
+        return Ok(());
+    };
+    let mut world = World::bare(setup, Node::setup(PROGRAM)).await?;
+    Writer::make_tables(&world.server).await?;
+    world.captures("", "").await?;
     let consumer = world.consumer().await?;
     let mut writer = world.writer().await?;
     let standby = world.server.standby().await?;

@@ -1,9 +1,7 @@
 //! Slots of `pglogical_output`: the same changes as with pgoutput, and what the plugin cannot do said beforehand.
 
-use std::io::{Write as _, stderr};
-
 use pgcapture_proto::pgcapture::CaptureMessage;
-use pgcapture_world::{Consumer, Node, Result, Server, Stop, World};
+use pgcapture_world::{Consumer, Node, Result, Server, Stop, World, skip};
 
 use crate::{PROGRAM, T};
 
@@ -16,11 +14,7 @@ pub(crate) const NODE: &str =
 pub(crate) async fn preload(server: &mut Server) -> Result<bool> {
     let installed = "SELECT count(*) FROM pg_available_extensions WHERE name = 'pglogical'";
     if server.value(installed).await? == "0" {
-        writeln!(
-            stderr(),
-            "left out: tests of pglogical_output: PostgreSQL {} has no pglogical",
-            server.major()
-        )?;
+        skip(&format!("PostgreSQL {} has no pglogical", server.major()))?;
         return Ok(false);
     }
     server

@@ -6,7 +6,7 @@ use std::{
     process::Command,
 };
 
-use pgcapture_world::{Node, Result, Server};
+use pgcapture_world::{Node, Result, Server, skip};
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -49,10 +49,10 @@ fn programs() -> Option<PathBuf> {
 }
 
 impl Kept {
-    /// Starts a set: `one` or `three`. `None` without PostgreSQL 15, which is told.
+    /// Starts a set: `one` or `three`. Skips the test and returns `None` without PostgreSQL 15.
     pub(crate) async fn start(set: &str, nodes: &[(&str, u16, u16)]) -> Result<Option<Self>> {
         let Some(programs) = programs() else {
-            eprintln!("left out: the stored data are of PostgreSQL 15, which is not installed");
+            skip("the stored data needs PostgreSQL 15, which is not installed")?;
             return Ok(None);
         };
         let ports = PORTS.lock().await;
@@ -66,6 +66,8 @@ impl Kept {
         let server = Server::setup().programs(&programs);
         let server = server.start_kept(&archive, SERVER).await?;
         let setup = Node::setup(PROGRAM).environment("COMPAT_PASSWORD", "hunter2");
+        // The stored changes get older every day, and the default retention would delete them after a week.
+        let setup = setup.environment("PGCAPTURE__LOG__RETENTION__TIME", "36500d");
         let nodes = setup.start_kept(&archive, nodes).await?;
         Ok(Some(Self {
             nodes,

@@ -240,7 +240,7 @@ async fn run(both: &mut Both, sessions: &[Session], seed: u64) -> Result<usize> 
 }
 
 #[tokio::test]
-async fn random_workloads_are_read_as_pgoutput_reads_them() -> Result<()> {
+async fn random_workloads_are_read_as_pgoutput_reads_them_on_each_major() -> Result<()> {
     let mut both = Both::start(SETUP).await?;
     let mut sessions = Vec::new();
     let habits: [&str; SESSIONS] = [

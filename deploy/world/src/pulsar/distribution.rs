@@ -2,18 +2,18 @@
 
 use std::{
     env, fs,
-    io::{self, Write as _},
     path::{Path, PathBuf},
     process::Command,
-    thread,
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
 
+use crate::skip::skip;
+
 /// Names the unpacked distribution.
 const HOME: &str = "PGCAPTURE_PULSAR_HOME";
 
-/// Where this is 1, nothing is left out: the quickstart has installed Pulsar.
+/// Where this is 1, no test is skipped: the quickstart has installed Pulsar.
 const REQUIRED: &str = "PGCAPTURE_PULSAR_REQUIRED";
 
 /// Folders of distributions begin with it; their version follows.
@@ -88,8 +88,8 @@ pub(crate) fn find() -> Option<PathBuf> {
         .map(|(_, path)| path)
 }
 
-/// The same for a test: says in the test's output, whoever captures it, that it is left out.
-pub(crate) fn find_or_tell() -> Result<Option<PathBuf>> {
+/// The same for a test: reports the test as skipped if there is none.
+pub(crate) fn find_or_skip() -> Result<Option<PathBuf>> {
     let found = find();
     if found.is_none() {
         let is_required = env::var_os(REQUIRED).is_some_and(|value| value == "1");
@@ -97,13 +97,7 @@ pub(crate) fn find_or_tell() -> Result<Option<PathBuf>> {
             !is_required,
             "there is no Apache Pulsar, and {REQUIRED} is 1; {NEXT}"
         );
-        let thread = thread::current();
-        let test = thread.name().unwrap_or("a test");
-        let line = format!("left out: {test}: there is no Apache Pulsar; {NEXT}\n");
-        // What `eprintln!` writes is shown for tests that fail only.
-        io::stderr()
-            .write_all(line.as_bytes())
-            .context("tell that a test is left out")?;
+        skip(&format!("there is no Apache Pulsar; {NEXT}"))?;
     }
     Ok(found)
 }

@@ -80,11 +80,11 @@ async fn a_standby_that_is_held_lags_follows_again_and_is_promoted() -> Result<(
 }
 
 #[tokio::test]
-async fn a_failover_slot_survives_a_promotion_where_there_are_some() -> Result<()> {
-    let server = Server::start().await?;
-    if server.major() < 17 {
+async fn a_failover_slot_survives_a_promotion() -> Result<()> {
+    let Some(setup) = Server::setup().with_major(17..)? else {
         return Ok(());
-    }
+    };
+    let server = setup.start().await?;
     let make = "SELECT pg_create_logical_replication_slot('s', 'pgoutput', failover => true)";
     server.sql(make).await?;
     let standby = server.standby().await?;
