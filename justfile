@@ -25,7 +25,7 @@ bench kind="capture" *options:
 profile *words:
     deploy/profile "$@"
 
-# The highest rate that each reader keeps up with for a minute, Debezium and the Go pgcapture too; PostgreSQL's files take 12 GB of memory.
+# The highest rate that each reader keeps up with for a minute, Debezium too; PostgreSQL's files take 12 GB of memory.
 sustained *options:
     cargo build --release -p pgcapture-node
     deploy/peers/build | TMPDIR=/dev/shm xargs -d '\n' target/release/pgcapture bench capture --mode sustained --data target {{options}}

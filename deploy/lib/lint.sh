@@ -10,7 +10,7 @@ check_scripts() {
     shellcheck -x deploy/quickstart deploy/peers/build deploy/profile .ci/run
     # Types are checked where the libraries are: the peers' by deploy/peers/build, the example's by its test.
     if command -v gofmt >/dev/null; then
-        unformatted=$(gofmt -l deploy/peers client/examples/go)
+        unformatted=$(gofmt -l client/examples/go)
         [[ -z $unformatted ]] || fail 1 "$unformatted is not formatted" "gofmt -w $unformatted"
     fi
 }
