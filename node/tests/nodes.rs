@@ -11,6 +11,7 @@
 /// every row once and in order.
 mod cluster {
     mod doors;
+    mod dump_roles;
     mod dumps;
     mod failover;
     mod holes;

@@ -8,6 +8,7 @@
 //! | status | meaning |
 //! | --- | --- |
 //! | `NOT_FOUND` | no such table, or no such source |
+//! | `PERMISSION_DENIED` | the source's stream is not in the caller's `streams` |
 //! | `UNAVAILABLE` | the replica cannot be reached, or has no position yet |
 //! | `FAILED_PRECONDITION` | the replica is behind `min_lsn`, or the table cannot be dumped |
 //! | `ABORTED` | no dumper is ready: the source has no replica |
@@ -39,7 +40,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Extensions, Request, Response, Status, metadata::MetadataMap};
 
 pub(crate) use self::configure::Configurer;
-use super::{IntoStatus as _, coded, dumps::refuse};
+use super::{
+    IntoStatus as _,
+    auth::{allowed_streams, not_allowed, roles::Streams},
+    coded,
+    dumps::refuse,
+};
 
 /// Name of the service in health and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.Agent";
@@ -94,6 +100,7 @@ impl AgentService {
     }
 
     async fn open(&self, request: Request<AgentDumpRequest>) -> Result<Reading, Status> {
+        let streams = allowed_streams(&request);
         let (metadata, extensions, request) = request.into_parts();
         let info = request.info.unwrap_or_default();
         let (first, last) = (info.page_begin, info.page_end);
@@ -108,7 +115,7 @@ impl AgentService {
         // They wait in line, as at an agent of the Go program: a refusal costs a gateway a pause of seconds.
         let permit = Arc::clone(&self.calls).acquire_owned().await;
         let permit = permit.map_err(|_| not_ready("the node stops".to_owned()))?;
-        let (target, heap) = self.find(&metadata, &extensions, &table).await?;
+        let (target, heap) = self.find(&metadata, &extensions, &streams, &table).await?;
         let order = RangeOrder {
             // A foreign gateway's dump has no number here.
             dump: DumpId::default(),
@@ -130,16 +137,18 @@ impl AgentService {
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
+        streams: &Streams,
         table: &TableName,
     ) -> Result<(ReadTarget, Heap), Status> {
         let state = Arc::clone(&self.consensus.state().borrow());
         let sources = wanted_sources(&state, metadata, extensions.get::<Authority>())?;
+        let sources = allowed_sources(sources, streams)?;
         let is_only = sources.len() == 1;
         let (mut found, mut missing) = (None, None);
-        for source in sources {
+        for &source in &sources {
             let target = self.target(&state, source).await?;
             match self.heap(&target, table).await {
-                Ok(_) if found.is_some() => return Err(ambiguous(&state, table)),
+                Ok(_) if found.is_some() => return Err(ambiguous(&sources, table)),
                 Ok(heap) => found = Some((target, heap)),
                 Err(error) if is_missing(&error) && !is_only => missing = Some(error),
                 Err(error) => return Err(error.into_status()),
@@ -231,15 +240,29 @@ fn wanted_sources<'a>(
     Ok(sources.filter(has_rows).collect())
 }
 
+/// Keeps the sources whose stream the caller may use. The others are not even asked whether they have a table.
+fn allowed_sources<'a>(
+    mut sources: Vec<&'a Source>,
+    streams: &Streams,
+) -> Result<Vec<&'a Source>, Status> {
+    let has_any = !sources.is_empty();
+    sources.retain(|source| streams.know(&source.stream));
+    if has_any && sources.is_empty() {
+        return Err(not_allowed("the stream of this source"));
+    }
+    Ok(sources)
+}
+
 fn is_missing(error: &DumpError) -> bool {
     error.explanation.code == codes::existing_rows::TABLE_MISSING.code
 }
 
-fn ambiguous(state: &State, table: &TableName) -> Status {
+fn ambiguous(sources: &[&Source], table: &TableName) -> Status {
+    let names: Vec<&str> = sources.iter().map(|it| it.name.as_str()).collect();
     let what = format!(
         "more than one source ({}) has a table {table}; let the gateway's AgentURL begin with the source's name, \
          as in NAME.agents.internal:10000, or send metadata {SOURCE_KEY}: NAME",
-        state.known_sources()
+        names.join(", ")
     );
     Status::new(Code::FailedPrecondition, what)
 }

@@ -273,18 +273,36 @@ fn refuse(reason: &'static str, explanation: &'static Explanation, what: String)
     status(explanation.code, what, explanation.next)
 }
 
-/// Refuses a request about a stream that its caller may not follow.
-pub(crate) fn check_stream<T>(request: &Request<T>, stream: &str) -> Result<(), Status> {
+/// Returns the streams that the caller of a request may use.
+pub(crate) fn allowed_streams<T>(request: &Request<T>) -> Streams {
     let admitted = request.extensions().get::<Admitted>();
-    match admitted.is_none_or(|it| it.streams.know(stream)) {
+    admitted.map_or(Streams::All, |it| it.streams.clone())
+}
+
+/// Refuses a request about a stream that its caller may not use.
+pub(crate) fn check_stream<T>(request: &Request<T>, stream: &str) -> Result<(), Status> {
+    match allowed_streams(request).know(stream) {
         true => Ok(()),
         false => Err(no_stream(stream)),
     }
 }
 
+/// Refuses the uri of a consumer that is not among the allowed streams.
+pub(crate) fn check_uri(streams: &Streams, uri: &str) -> Result<(), Status> {
+    match streams.allow(uri) {
+        true => Ok(()),
+        false => Err(no_stream(uri)),
+    }
+}
+
 /// The refusal of a stream, whether there is such a one or not.
 pub(crate) fn no_stream(uri: &str) -> Status {
-    let what = format!("the caller may not follow \"{uri}\"");
+    not_allowed(&format!("\"{uri}\""))
+}
+
+/// The refusal of something that belongs to a stream outside the caller's list.
+pub(crate) fn not_allowed(subject: &str) -> Status {
+    let what = format!("the caller's streams do not include {subject}");
     refuse("role", &codes::config::NO_ROLE, what)
 }
 

@@ -35,7 +35,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{IntoStatus as _, dumps::refuse, order};
+use super::{
+    IntoStatus as _,
+    auth::{allowed_streams, check_uri, roles::Streams},
+    dumps::refuse,
+    order,
+};
 
 /// Name of the service in health and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.DBLogController";
@@ -67,6 +72,11 @@ pub struct DumpControlService {
 impl DumpControlService {
     fn state(&self) -> Arc<State> {
         Arc::clone(&self.consensus.state().borrow())
+    }
+
+    /// Refuses a uri that the caller may not use. An alias counts as the uri that it stands for.
+    fn authorize(&self, streams: &Streams, uri: &str) -> Result<(), Status> {
+        check_uri(streams, self.uris.meant(uri))
     }
 
     /// The subscription of a uri whose stream exists.
@@ -123,6 +133,7 @@ impl DbLogController for DumpControlService {
         let (answers, stream) = mpsc::channel(1);
         let pull = Pull {
             service: self.clone(),
+            streams: allowed_streams(&request),
             requests: request.into_inner(),
             answers,
         };
@@ -136,6 +147,7 @@ impl DbLogController for DumpControlService {
         &self,
         request: Request<ScheduleRequest>,
     ) -> Result<Response<ScheduleResponse>, Status> {
+        self.authorize(&allowed_streams(&request), &request.get_ref().uri)?;
         let ScheduleRequest { uri, dumps: infos } = request.into_inner();
         let subscription = self.known(&uri).map_err(DumpError::into_status)?;
         let ranges = infos.into_iter().map(scheduled);
@@ -158,6 +170,7 @@ impl DbLogController for DumpControlService {
         &self,
         request: Request<StopScheduleRequest>,
     ) -> Result<Response<StopScheduleResponse>, Status> {
+        self.authorize(&allowed_streams(&request), &request.get_ref().uri)?;
         let uri = request.into_inner().uri;
         let Ok(subscription) = self.known(&uri) else {
             return Ok(Response::new(StopScheduleResponse {}));
@@ -175,6 +188,7 @@ impl DbLogController for DumpControlService {
         &self,
         request: Request<SetScheduleCoolDownRequest>,
     ) -> Result<Response<SetScheduleCoolDownResponse>, Status> {
+        self.authorize(&allowed_streams(&request), &request.get_ref().uri)?;
         let request = request.into_inner();
         let cool_down = Duration::try_from(request.duration.unwrap_or_default());
         let cool_down = cool_down.map_err(|_| {
@@ -195,6 +209,7 @@ impl DbLogController for DumpControlService {
 /// One foreign gateway that pulls.
 struct Pull {
     service: DumpControlService,
+    streams: Streams,
     requests: Streaming<DumpInfoRequest>,
     answers: mpsc::Sender<Result<DumpInfoResponse, Status>>,
 }
@@ -230,6 +245,8 @@ impl Pull {
     /// Goes on until an end.
     async fn serve(&mut self) -> Result<(), PullEnd> {
         let first = self.request().await?;
+        let authorized = self.service.authorize(&self.streams, &first.uri);
+        authorized.map_err(PullEnd::Told)?;
         let id = self.subscription(&first.uri).await?;
         tracing::info!(consumer = first.uri, "a foreign gateway pulls ranges");
         loop {

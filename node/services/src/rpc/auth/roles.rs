@@ -40,7 +40,7 @@ pub(super) type Hash = [u8; 32];
 pub(crate) enum Role {
     /// Follow the streams that are named beside it.
     Read,
-    /// Start and steer dumps, and read existing rows.
+    /// Start and steer dumps, and read existing rows: of the streams that are named, or of all if none is.
     Dump,
     /// All that commands do. Whoever adds sources and consumers has their rows as well.
     Operate,
@@ -67,7 +67,7 @@ impl Role {
     }
 }
 
-/// Which streams a caller may follow.
+/// Which streams a caller may follow or dump.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Streams {
     /// All.
@@ -136,10 +136,13 @@ impl Grant {
     }
 
     pub(super) fn streams(&self) -> Streams {
-        let is_free = self.covers(Role::Operate) || self.what.streams.iter().any(|it| it == "*");
+        let streams = &self.what.streams;
+        // The role `read` is refused without a list, so an empty one only opens dumps.
+        let is_free =
+            self.covers(Role::Operate) || streams.is_empty() || streams.iter().any(|it| it == "*");
         match is_free {
             true => Streams::All,
-            false => Streams::Named(self.what.streams.clone()),
+            false => Streams::Named(streams.clone()),
         }
     }
 

@@ -3,6 +3,8 @@
 //! When it does not answer, this node tells what is agreed on; nobody knows more then. What is asked for
 //! is agreed on as well, and idempotent, so that any node may take it; but a dump is created here, and not
 //! again elsewhere.
+//!
+//! The caller's `streams` are checked here: a forwarded request carries this node's credentials, not the caller's.
 
 use std::pin::Pin;
 
@@ -16,7 +18,10 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::{Forward, is_away};
-use crate::rpc::dumps::DumpsService;
+use crate::rpc::{
+    auth::{allowed_streams, check_uri, not_allowed, roles::Streams},
+    dumps::DumpsService,
+};
 
 /// The service. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -37,6 +42,34 @@ impl ForwardingDumps {
         let leader = self.forward.leader(request);
         self.forward.try_ask(leader, method, request).await
     }
+
+    /// Returns a dump, unless it belongs to a stream that the caller may not use.
+    async fn allowed_dump(
+        &self,
+        streams: &Streams,
+        request: Request<GetDumpRequest>,
+    ) -> Result<Response<Dump>, Status> {
+        let response = match self.ask_leader("Dumps/GetDump", &request).await {
+            Some(response) => response?,
+            None => self.local.get_dump(request).await?,
+        };
+        let dump: &Dump = response.get_ref();
+        if !streams.allow(&dump.uri) {
+            return Err(not_allowed(&format!("the stream of dump {}", dump.id)));
+        }
+        Ok(response)
+    }
+
+    /// Refuses a request about a dump of a stream that its caller may not use.
+    async fn authorize<T>(&self, request: &Request<T>, id: &str) -> Result<(), Status> {
+        let streams = allowed_streams(request);
+        if streams == Streams::All {
+            return Ok(());
+        }
+        let mut lookup = Request::new(GetDumpRequest { id: id.to_owned() });
+        *lookup.metadata_mut() = request.metadata().clone();
+        self.allowed_dump(&streams, lookup).await.map(drop)
+    }
 }
 
 #[tonic::async_trait]
@@ -47,6 +80,7 @@ impl Dumps for ForwardingDumps {
         &self,
         request: Request<StartDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
+        check_uri(&allowed_streams(&request), &request.get_ref().uri)?;
         self.local.start_dump(request).await
     }
 
@@ -54,17 +88,19 @@ impl Dumps for ForwardingDumps {
         &self,
         request: Request<ListDumpsRequest>,
     ) -> Result<Response<ListDumpsResponse>, Status> {
-        match self.ask_leader("Dumps/ListDumps", &request).await {
-            Some(answer) => answer,
-            None => self.local.list_dumps(request).await,
-        }
+        let streams = allowed_streams(&request);
+        let mut response = match self.ask_leader("Dumps/ListDumps", &request).await {
+            Some(response) => response?,
+            None => self.local.list_dumps(request).await?,
+        };
+        let list: &mut ListDumpsResponse = response.get_mut();
+        list.dumps.retain(|dump| streams.allow(&dump.uri));
+        Ok(response)
     }
 
     async fn get_dump(&self, request: Request<GetDumpRequest>) -> Result<Response<Dump>, Status> {
-        match self.ask_leader("Dumps/GetDump", &request).await {
-            Some(answer) => answer,
-            None => self.local.get_dump(request).await,
-        }
+        let streams = allowed_streams(&request);
+        self.allowed_dump(&streams, request).await
     }
 
     /// The stream ends with the node that leads; whoever watches asks again.
@@ -72,6 +108,7 @@ impl Dumps for ForwardingDumps {
         &self,
         request: Request<WatchDumpRequest>,
     ) -> Result<Response<Self::WatchDumpStream>, Status> {
+        self.authorize(&request, &request.get_ref().id).await?;
         let Some(leader) = self.forward.leader(&request) else {
             return self.local.watch_dump(request).await;
         };
@@ -92,6 +129,7 @@ impl Dumps for ForwardingDumps {
         &self,
         request: Request<PauseDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
+        self.authorize(&request, &request.get_ref().id).await?;
         match self.ask_leader("Dumps/PauseDump", &request).await {
             Some(answer) => answer,
             None => self.local.pause_dump(request).await,
@@ -102,6 +140,7 @@ impl Dumps for ForwardingDumps {
         &self,
         request: Request<ResumeDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
+        self.authorize(&request, &request.get_ref().id).await?;
         match self.ask_leader("Dumps/ResumeDump", &request).await {
             Some(answer) => answer,
             None => self.local.resume_dump(request).await,
@@ -112,6 +151,7 @@ impl Dumps for ForwardingDumps {
         &self,
         request: Request<CancelDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
+        self.authorize(&request, &request.get_ref().id).await?;
         match self.ask_leader("Dumps/CancelDump", &request).await {
             Some(answer) => answer,
             None => self.local.cancel_dump(request).await,
@@ -122,6 +162,7 @@ impl Dumps for ForwardingDumps {
         &self,
         request: Request<RetryDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
+        self.authorize(&request, &request.get_ref().id).await?;
         match self.ask_leader("Dumps/RetryDump", &request).await {
             Some(answer) => answer,
             None => self.local.retry_dump(request).await,
