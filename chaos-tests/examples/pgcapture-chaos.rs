@@ -9,7 +9,7 @@ use clap::Parser;
 use pgcapture_chaos_tests::{
     cluster, dump,
     experiment::Call,
-    one_node, postgres, pulsar, replica,
+    migration, one_node, postgres, pulsar, replica,
     report::judge_files,
     verdict::{Tally, Verdict},
 };
@@ -24,6 +24,8 @@ enum Command {
     Dump(Call<dump::Options>),
     /// Break node, source and replica in copy and apply, under load and DDL; compare the two databases.
     Replica(Call<replica::Options>),
+    /// Run random migrations during an upgrade; compare outcomes with a control database, and both sides by pg_dump.
+    Migration(Call<migration::Options>),
     /// Kill, restart and freeze two nodes of three in turn under load; compare the stream of the third.
     Cluster(Call<cluster::Options>),
     /// Restart, restore and fail over PostgreSQL in turn under load; compare what came with what survived.
@@ -47,6 +49,7 @@ async fn main() -> ExitCode {
         Command::Run(call) => say(&call.verdict().await),
         Command::Dump(call) => say(&call.verdict().await),
         Command::Replica(call) => say(&call.verdict().await),
+        Command::Migration(call) => say(&call.verdict().await),
         Command::Cluster(call) => say(&call.verdict().await),
         Command::Postgres(call) => say(&call.verdict().await),
         Command::Pulsar(call) => say(&call.verdict().await),

@@ -9,7 +9,8 @@
 //! run again.
 //!
 //! The others judge as they go: [`dump`] has tables too large for a history, [`postgres`] servers that undo commits,
-//! and [`replica`] a database in the place of a consumer.
+//! and [`replica`] a database in the place of a consumer. [`migration`] injects no faults: it runs random DDL during an
+//! upgrade.
 //!
 //! Nothing here links the product: it sees SQL, gRPC, HTTP and processes only.
 
@@ -20,6 +21,7 @@ pub mod crew;
 pub mod dump;
 pub mod experiment;
 pub mod history;
+pub mod migration;
 pub mod nemesis;
 pub mod one_node;
 pub mod postgres;

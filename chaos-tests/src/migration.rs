@@ -1,0 +1,222 @@
+//! Random migrations, role changes and concurrent transactions during an upgrade.
+//!
+//! Each round runs random statements on a captured database and on a control database without pgcapture, and checks
+//! that every statement has the same outcome on both. The round includes a cutover and a rollback. After each of them,
+//! `pg_dump` must show the same schema and rows in the old and the new database.
+//!
+//! Round `n` uses the run's seed plus `n`, so a round can be repeated alone. The first finding ends the run.
+
+mod clients;
+mod dump;
+mod generator;
+mod script;
+mod site;
+mod template;
+
+use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use self::{
+    clients::Outcome,
+    generator::Generator,
+    script::{Message, Milestone, Step},
+    site::Site,
+    template::Template,
+};
+use crate::{
+    experiment::{Experiment, Stage},
+    schedule::parse_minutes,
+    verdict::Tally,
+};
+
+/// The built-in statement templates.
+const TEMPLATES: &str = include_str!("migration/templates.sql");
+
+/// Before `source add`, and again before `upgrade start`, a round sends this fraction of `--steps`.
+const EARLY_DIVISOR: u32 = 4;
+
+/// What to run.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// How long, in minutes; at least one round.
+    #[arg(long, default_value = "10", value_parser = parse_minutes)]
+    minutes: Duration,
+    /// Random steps before the cutover, and again before the rollback.
+    #[arg(long, default_value_t = 120)]
+    steps: u32,
+    /// Programs of the PostgreSQL major to upgrade to; by default those of the source.
+    #[arg(long, env = "PGCAPTURE_PG_NEWER_BIN")]
+    pg_newer_bin: Option<PathBuf>,
+    /// Leave out these kinds of statements, separated by commas.
+    #[arg(long, value_delimiter = ',')]
+    without: Vec<String>,
+    /// Read the statement templates from this file instead of using the built-in ones.
+    #[arg(long)]
+    templates: Option<PathBuf>,
+    /// Replay the script of a finding instead of generating statements.
+    #[arg(long, conflicts_with_all = ["minutes", "steps", "without", "templates"])]
+    script: Option<PathBuf>,
+}
+
+/// What a run has done and found.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    rounds: u64,
+    switchovers: u64,
+    /// Messages that succeeded on both databases.
+    succeeded: u64,
+    /// Messages that failed on both databases with the same error.
+    failed: u64,
+    /// Messages that waited for another transaction on both databases.
+    blocked: u64,
+    /// Statements that succeeded, by kind.
+    kinds: BTreeMap<String, u64>,
+    /// Broken promises.
+    findings: Vec<String>,
+}
+
+impl Tally for Report {
+    fn has_findings(&self) -> bool {
+        !self.findings.is_empty()
+    }
+}
+
+impl Experiment for Options {
+    type Tally = Report;
+
+    async fn run(&self, stage: &Stage, report: &mut Report) -> Result<()> {
+        let templates = self.templates()?;
+        let script = self.script.as_deref().map(script::read).transpose()?;
+        let mut site = Box::pin(Site::start(stage, self.pg_newer_bin.as_deref())).await?;
+        let deadline = Instant::now() + self.minutes;
+        loop {
+            let seed = stage.seed.wrapping_add(report.rounds);
+            report.rounds += 1;
+            let mut round = Round {
+                site: &mut site,
+                report,
+                steps: Vec::new(),
+            };
+            let ended = match &script {
+                Some(steps) => Box::pin(round.replay(steps)).await,
+                None => {
+                    let generator = Generator::new(&templates, seed);
+                    Box::pin(round.generate(generator, self.steps)).await
+                }
+            };
+            if let Err(error) = ended {
+                return round.fail(stage, seed, error);
+            }
+            if script.is_some() || Instant::now() >= deadline {
+                return Ok(());
+            }
+            Box::pin(site.reset()).await?;
+        }
+    }
+}
+
+impl Options {
+    fn templates(&self) -> Result<Vec<Template>> {
+        let text = match &self.templates {
+            Some(file) => fs::read_to_string(file).context("read the templates")?,
+            None => TEMPLATES.to_owned(),
+        };
+        template::without(template::parse(&text)?, &self.without)
+    }
+}
+
+struct Round<'a> {
+    site: &'a mut Site,
+    report: &'a mut Report,
+    /// The steps so far.
+    steps: Vec<Step>,
+}
+
+impl Round<'_> {
+    async fn generate(&mut self, mut generator: Generator<'_>, steps: u32) -> Result<()> {
+        for (count, milestone) in [
+            (steps / EARLY_DIVISOR, Milestone::AddSource),
+            (steps / EARLY_DIVISOR, Milestone::StartUpgrade),
+            (steps, Milestone::Cutover),
+            (steps, Milestone::Rollback),
+        ] {
+            for _ in 0..count {
+                let (message, kinds) = generator.next(self.site.control(), milestone).await?;
+                if self.send_and_recover(&generator, message).await? {
+                    for kind in kinds {
+                        *self.report.kinds.entry(kind).or_default() += 1;
+                    }
+                }
+            }
+            for commit in generator.commit_all() {
+                self.send(commit).await?;
+            }
+            if milestone != Milestone::AddSource {
+                for message in generator::identify_rows(self.site.control()).await? {
+                    self.send(message).await?;
+                }
+            }
+            self.reach(milestone).await?;
+        }
+        Ok(())
+    }
+
+    async fn replay(&mut self, steps: &[Step]) -> Result<()> {
+        for step in steps {
+            match step {
+                Step::Send(message) => drop(self.send(message.clone()).await?),
+                Step::Reach(milestone) => self.reach(*milestone).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the message succeeded. A transaction in which it failed continues from its last savepoint.
+    async fn send_and_recover(
+        &mut self,
+        generator: &Generator<'_>,
+        message: Message,
+    ) -> Result<bool> {
+        let recovery = generator.recovery(message.session);
+        let succeeded = matches!(self.send(message).await?, Outcome::Succeeded(_));
+        if let Some(recovery) = recovery.filter(|_| !succeeded) {
+            self.send(recovery).await?;
+        }
+        Ok(succeeded)
+    }
+
+    async fn send(&mut self, message: Message) -> Result<Outcome> {
+        self.steps.push(Step::Send(message.clone()));
+        let outcome = self.site.send(&message).await?;
+        *match outcome {
+            Outcome::Succeeded(_) => &mut self.report.succeeded,
+            Outcome::Failed { .. } => &mut self.report.failed,
+            Outcome::Blocked | Outcome::Hung => &mut self.report.blocked,
+        } += 1;
+        Ok(outcome)
+    }
+
+    async fn reach(&mut self, milestone: Milestone) -> Result<()> {
+        self.steps.push(Step::Reach(milestone));
+        Box::pin(self.site.reach(milestone)).await?;
+        let is_switchover = matches!(milestone, Milestone::Cutover | Milestone::Rollback);
+        self.report.switchovers += u64::from(is_switchover);
+        Ok(())
+    }
+
+    /// Prints and saves the script. Records a finding; returns any other error, which is the harness's own.
+    fn fail(self, stage: &Stage, seed: u64, error: anyhow::Error) -> Result<()> {
+        let (script, file) = (script::print(&self.steps), stage.dir.join("script.sql"));
+        eprintln!("{script}-- The round with seed {seed} failed: {error:#}");
+        eprintln!("-- Replay it with: migration --script {}", file.display());
+        fs::write(&file, script).context("save the script")?;
+        self.site.save_logs(&stage.dir)?;
+        let finding: site::Finding = error.downcast()?;
+        self.report.findings.push(format!("seed {seed}: {finding}"));
+        Ok(())
+    }
+}

@@ -1,0 +1,172 @@
+//! The application's sessions in one database, and the outcome of a message.
+//!
+//! Only one session runs at a time, so a message that waits for another session's lock would wait forever. It is
+//! cancelled as soon as PostgreSQL reports the wait. This makes concurrent transactions repeatable without timeouts.
+
+use std::{fmt, pin::pin, time::Duration};
+
+use anyhow::{Context as _, Result};
+use pgcapture_world::{PATIENCE, Server, Session};
+use tokio::time::{Instant, timeout};
+use tokio_postgres::{SimpleQueryMessage, error::SqlState};
+
+use super::script::{Message, SESSIONS};
+
+/// The database of a round, on every server.
+pub(super) const DATABASE: &str = "shop";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+#[derive(Clone, Debug)]
+pub(super) enum Outcome {
+    /// The row count of each statement.
+    Succeeded(Vec<u64>),
+    Failed {
+        sqlstate: String,
+        message: String,
+    },
+    /// It waited for another session of the application.
+    Blocked,
+    /// It did not end for another reason.
+    Hung,
+}
+
+impl Outcome {
+    pub(super) fn matches(&self, other: &Self) -> bool {
+        // When several rows are invalid, the error depends on their physical order, which a copy changes.
+        let is_about_rows = |sqlstate: &str| matches!(sqlstate.get(..2), Some("22" | "23"));
+        match (self, other) {
+            (Self::Succeeded(one), Self::Succeeded(other)) => one == other,
+            (
+                Self::Failed { sqlstate: one, .. },
+                Self::Failed {
+                    sqlstate: other, ..
+                },
+            ) => one == other || (is_about_rows(one) && is_about_rows(other)),
+            (Self::Blocked, Self::Blocked) => true,
+            _ => false,
+        }
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Succeeded(counts) => write!(f, "succeeds with row counts {counts:?}"),
+            Self::Failed { sqlstate, message } => write!(f, "fails with {sqlstate} ({message})"),
+            Self::Blocked => f.write_str("waits for another transaction"),
+            Self::Hung => write!(f, "does not end within {PATIENCE:?}"),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Clients {
+    sessions: Vec<Session>,
+    pids: Vec<String>,
+    /// Connected to another database, so that a fence does not end it.
+    observer: Session,
+}
+
+impl Clients {
+    pub(super) async fn connect(server: &Server) -> Result<Self> {
+        let (mut sessions, mut pids) = (Vec::new(), Vec::new());
+        for _ in 0..SESSIONS {
+            let session = server.session(DATABASE).await?;
+            pids.push(session.value("SELECT pg_backend_pid()").await?);
+            sessions.push(session);
+        }
+        Ok(Self {
+            sessions,
+            pids,
+            observer: server.session("postgres").await?,
+        })
+    }
+
+    pub(super) fn session(&self, number: usize) -> Result<&Session> {
+        self.sessions.get(number).context("no such session")
+    }
+
+    pub(super) async fn send(&self, message: &Message) -> Result<Outcome> {
+        let pid = self.pids.get(message.session).context("no such session")?;
+        let is_blocked = format!(
+            "SELECT pg_blocking_pids({pid}) && ARRAY[{}]",
+            self.pids.join(", ")
+        );
+        let client = &self.session(message.session)?.client;
+        let mut response = pin!(client.simple_query(&message.sql));
+        let deadline = Instant::now() + PATIENCE;
+        let response = loop {
+            if let Ok(response) = timeout(POLL_INTERVAL, &mut response).await {
+                break response;
+            }
+            if self.observer.value(&is_blocked).await? == "t" {
+                let cancel = format!("SELECT pg_cancel_backend({pid})");
+                self.observer.sql(&cancel).await?;
+                // A second cancel could hit the next message.
+                match timeout(PATIENCE, &mut response).await {
+                    Ok(response) => break response,
+                    Err(_elapsed) => return Ok(Outcome::Hung),
+                }
+            }
+            if Instant::now() >= deadline {
+                return Ok(Outcome::Hung);
+            }
+        };
+        match response {
+            Ok(messages) => Ok(Outcome::Succeeded(row_counts(&messages))),
+            Err(error) => match error.as_db_error() {
+                Some(error) if *error.code() == SqlState::QUERY_CANCELED => Ok(Outcome::Blocked),
+                Some(error) => Ok(Outcome::Failed {
+                    sqlstate: error.code().code().to_owned(),
+                    message: error.message().to_owned(),
+                }),
+                None => Err(error).with_context(|| format!("send {}", message.sql)),
+            },
+        }
+    }
+
+    /// Drops temporary objects now. A closed session would drop them at some later time.
+    pub(super) async fn discard(&self) -> Result<()> {
+        for session in &self.sessions {
+            session.sql("DISCARD ALL").await?;
+        }
+        Ok(())
+    }
+}
+
+fn row_counts(messages: &[SimpleQueryMessage]) -> Vec<u64> {
+    let counts = messages.iter().filter_map(|message| {
+        let SimpleQueryMessage::CommandComplete(count) = message else {
+            return None;
+        };
+        Some(*count)
+    });
+    counts.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outcomes_match_only_when_an_application_could_not_tell_them_apart() {
+        let failed = |sqlstate: &str| Outcome::Failed {
+            sqlstate: sqlstate.to_owned(),
+            message: String::new(),
+        };
+        let distinct = [
+            Outcome::Succeeded(vec![1]),
+            Outcome::Succeeded(vec![2]),
+            failed("23505"),
+            failed("55000"),
+            Outcome::Blocked,
+        ];
+        for (at, one) in distinct.iter().enumerate() {
+            for (other_at, other) in distinct.iter().enumerate() {
+                assert_eq!(one.matches(other), at == other_at, "{one} / {other}");
+            }
+        }
+        assert!(failed("23505").matches(&failed("23514")));
+    }
+}

@@ -1,0 +1,144 @@
+//! Compares the schema and rows of two databases by `pg_dump`.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, ensure};
+use pgcapture_world::{Ended, Server};
+use tokio::process::Command;
+
+/// Differing lines that a finding quotes.
+const QUOTED_MAX: usize = 12;
+
+const ENTRY_START: &str = "\n--\n-- ";
+
+/// `ALL` on a table before PostgreSQL 17, which added `MAINTAIN`.
+const TABLE_PRIVILEGES: &str = "SELECT,INSERT,REFERENCES,DELETE,TRIGGER,TRUNCATE,UPDATE ON TABLE";
+
+/// A plain-text dump without pgcapture's own objects.
+#[derive(Debug)]
+pub(super) struct Dump(String);
+
+impl Dump {
+    /// Dumps a database with the `pg_dump` of `newest`.
+    pub(super) async fn take(newest: &Server, server: &Server, database: &str) -> Result<Self> {
+        let mut command = Command::new(newest.programs().join("pg_dump"));
+        command.args(["--inserts", "--no-publications", "-N", "pgcapture", "-d"]);
+        command.arg(server.url(database)).kill_on_drop(true);
+        let ended = Ended::of(command).await?;
+        ensure!(ended.is_good(), "pg_dump failed: {}", ended.talk);
+        Ok(Self::parse(&ended.data))
+    }
+
+    fn parse(text: &str) -> Self {
+        let is_ours = |entry: &str| {
+            entry
+                .lines()
+                .next()
+                .is_some_and(|it| it.contains("pgcapture"))
+        };
+        let entries: Vec<_> = text.split(ENTRY_START).filter(|it| !is_ours(it)).collect();
+        let text = entries.join(ENTRY_START);
+        let without_psql_commands = text.lines().filter(|line| !line.starts_with('\\'));
+        Self(without_psql_commands.collect::<Vec<_>>().join("\n"))
+    }
+
+    /// Restores the dump into an empty database.
+    pub(super) async fn restore(&self, server: &Server, database: &str) -> Result<()> {
+        let session = server.session(database).await?;
+        let restored = session.client.batch_execute(&self.0).await;
+        restored.context("restore a dump")
+    }
+
+    /// Restores the dump and dumps the result. Majors print the same view or expression differently, and a restore
+    /// can change the text of an expression.
+    pub(super) async fn round_trip(&self, newest: &Server) -> Result<Self> {
+        newest.sql("CREATE DATABASE scratch").await?;
+        self.restore(newest, "scratch").await?;
+        let dump = Self::take(newest, newest, "scratch").await?;
+        newest.sql("DROP DATABASE scratch WITH (FORCE)").await?;
+        Ok(dump)
+    }
+
+    /// Quotes lines that only the old (`-`) or only the new (`+`) database has. Empty when the dumps are equal.
+    pub(super) fn differences(old: &Self, new: &Self) -> Vec<String> {
+        let mut balance = BTreeMap::<String, i64>::new();
+        for (dump, sign) in [(old, -1), (new, 1)] {
+            for line in dump.lines() {
+                *balance.entry(line).or_default() += sign;
+            }
+        }
+        let differing = balance.into_iter().filter(|(_, count)| *count != 0);
+        let quoted = differing.map(|(line, count)| format!("{count:+} {line:.400}"));
+        quoted.take(QUOTED_MAX).collect()
+    }
+
+    /// Returns one line for each row and for each object.
+    fn lines(&self) -> Vec<String> {
+        let mut all = Vec::new();
+        for entry in self.0.split(ENTRY_START).skip(1) {
+            let is_sql = |line: &&str| {
+                !line.is_empty() && !line.starts_with("--") && !line.starts_with("SET default_")
+            };
+            let lines = entry.lines().skip(1).filter(is_sql);
+            if entry.starts_with("Data for") {
+                all.extend(lines.map(str::to_owned));
+            } else if entry.contains("Type: ACL") || entry.contains("Type: DEFAULT ACL") {
+                all.extend(lines.filter_map(without_maintain));
+            } else {
+                let lines: Vec<_> = lines.map(without_not_null_name).collect();
+                all.extend((!lines.is_empty()).then(|| lines.join(" ")));
+            }
+        }
+        all
+    }
+}
+
+fn without_maintain(line: &str) -> Option<String> {
+    let line = line.replace("ALL ON TABLE", TABLE_PRIVILEGES);
+    let line = line.replace("MAINTAIN,", "").replace(",MAINTAIN", "");
+    (!line.contains(" MAINTAIN ON ")).then_some(line)
+}
+
+/// PostgreSQL 18 names `NOT NULL` constraints, and keeps the name when the table or column is renamed.
+fn without_not_null_name(line: &str) -> String {
+    let line = line.trim();
+    let named = line.split_once(" CONSTRAINT ").and_then(|(column, rest)| {
+        let (name, rest) = rest.split_once(" NOT NULL")?;
+        let is_generated = name.contains("_not_null");
+        is_generated.then(|| format!("{column} NOT NULL{rest}"))
+    });
+    named.unwrap_or_else(|| line.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn dump(column: &str, rows: &[u32], trigger: &str) -> Dump {
+        let rows = rows.iter().map(|id| format!("INSERT ({id});\n"));
+        Dump::parse(&format!(
+            "SET x;\n--\n-- Name: t; Type: TABLE\n--\n\nCREATE TABLE t (\n    {column}\n);\n\
+             \n--\n-- Data for Name: t\n--\n\n{}\
+             \n--\n-- Name: t {trigger}; Type: TRIGGER\n--\n\nCREATE TRIGGER {trigger};\n",
+            rows.collect::<String>()
+        ))
+    }
+
+    #[test]
+    fn rows_and_objects_are_compared_but_row_order_and_our_own_objects_are_not() {
+        let old = dump("id int NOT NULL", &[1, 2], "pgcapture_fence");
+        let differences = |new| Dump::differences(&old, &new);
+        let named = "id int CONSTRAINT u_id_not_null NOT NULL";
+        assert!(differences(dump(named, &[2, 1], "pgcapture_other")).is_empty());
+        assert_eq!(
+            differences(dump("id int", &[1, 1], "audit")),
+            [
+                "+1 CREATE TABLE t ( id int );",
+                "-1 CREATE TABLE t ( id int NOT NULL );",
+                "+1 CREATE TRIGGER audit;",
+                "+1 INSERT (1);",
+                "-1 INSERT (2);"
+            ]
+        );
+    }
+}
