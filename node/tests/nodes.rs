@@ -56,6 +56,7 @@ mod one_node {
     mod refused_sync;
     mod replicas;
     mod rows;
+    mod search_path;
     mod sessions;
     mod sources;
     mod story;

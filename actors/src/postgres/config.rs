@@ -172,6 +172,13 @@ impl Config {
         self
     }
 
+    /// Uses PostgreSQL's default `search_path` instead of `pg_catalog, pg_temp`. Only for sessions that play an
+    /// application, as in `dev`, `bench` and tests: they run functions that other roles created in `public`.
+    #[must_use]
+    pub fn with_default_search_path(self) -> Self {
+        self.with_setting("search_path", "\"$user\", public")
+    }
+
     /// Passes over a standby, unless the address asks for one: for whoever reads or makes a slot. An address
     /// that leads to a standby for a moment is then no server without the slot.
     #[must_use]

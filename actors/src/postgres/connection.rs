@@ -291,17 +291,15 @@ impl Place<'_> {
             let session = login.run(&mut wire).await?;
             Ok::<_, PgError>(Connection { wire, session })
         };
-        match with(Settings::All).await {
-            Ok(mut connection) => {
-                let more = settings::after_login(connection.server_version());
-                if !more.is_empty() && replication != Replication::Physical {
-                    connection.query(more).await?;
-                }
-                Ok(connection)
-            }
-            Err(error) if settings::are_unknown(&error) => with(Settings::Few).await,
-            Err(error) => Err(error),
+        let mut connection = match with(Settings::All).await {
+            Err(error) if settings::are_unknown(&error) => with(Settings::Few).await?,
+            result => result?,
+        };
+        let more = settings::after_login(config, connection.server_version());
+        if !more.is_empty() && replication != Replication::Physical {
+            connection.query(&more).await?;
         }
+        Ok(connection)
     }
 
     async fn open(

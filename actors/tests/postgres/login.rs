@@ -287,7 +287,7 @@ async fn what_a_role_has_set_changes_nothing_on_each_major() {
             "serializable",
             "read committed",
         ),
-        ("search_path", "elsewhere", "\"$user\", public"),
+        ("search_path", "elsewhere", "pg_catalog, pg_temp"),
         ("datestyle", "'German'", "ISO, YMD"),
         ("intervalstyle", "iso_8601", "postgres"),
         ("extra_float_digits", "0", "3"),
@@ -317,7 +317,7 @@ async fn what_a_role_has_set_changes_nothing_on_each_major() {
             let rows = connection.run(&format!("SHOW {name}")).await;
             assert_eq!(rows, [[Some((*expected).to_owned())]], "{name}");
         }
-        let slow = "CREATE TABLE IF NOT EXISTS t (); SELECT pg_sleep(0.1)";
+        let slow = "CREATE TABLE IF NOT EXISTS public.t (); SELECT pg_sleep(0.1)";
         connection.run(slow).await;
     }
     catalog::try_replication(&config).await.unwrap();
@@ -346,6 +346,33 @@ async fn pass_on(listener: TcpListener, port: u16, unknown: &[&str]) {
         server.write_all(&message).await.unwrap();
         // One connection after the other is enough here.
         drop(copy_bidirectional(&mut client, &mut server).await);
+    }
+}
+
+#[tokio::test]
+async fn the_search_path_is_pinned_whatever_the_url_says_or_a_pooler_refuses() {
+    let server = Server::start().await.unwrap();
+    let prepare = "ALTER ROLE postgres SET search_path = public, pg_catalog; \
+                   CREATE FUNCTION public.upper(text) RETURNS text LANGUAGE sql AS $$SELECT 'replaced'$$";
+    server.sql(prepare).await.unwrap();
+    for unknown in [&[][..], &["search_path"]] {
+        for options in ["", "&options=-c%20search_path%3Dpublic,pg_catalog"] {
+            for protocol in [Replication::Off, Replication::Database] {
+                let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+                let port = listener.local_addr().unwrap().port();
+                let url = format!("postgres://postgres@127.0.0.1:{port}/postgres?sslmode=disable");
+                let config = Config::parse(&format!("{url}{options}")).unwrap();
+                let called = async {
+                    let mut connection = Connection::connect(&config, protocol).await.unwrap();
+                    connection.value("SELECT upper('a')").await
+                };
+                let called = tokio::select! {
+                    called = called => called,
+                    () = pass_on(listener, server.port(), unknown) => panic!("nobody listens"),
+                };
+                assert_eq!(called, "A", "{unknown:?} {options} {protocol:?}");
+            }
+        }
     }
 }
 

@@ -40,9 +40,12 @@ impl Address for Server {
     }
 }
 
-/// Opens a session for SQL.
+/// Opens a session for SQL, with the search path of an application.
 pub(crate) async fn connect(config: &Config) -> Connection {
-    Connection::connect(config, Replication::Off).await.unwrap()
+    let config = config.clone().with_default_search_path();
+    Connection::connect(&config, Replication::Off)
+        .await
+        .unwrap()
 }
 
 /// Returns why there is no such session.

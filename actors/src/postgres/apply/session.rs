@@ -416,7 +416,7 @@ impl Session {
         let context = context.map(context_sql).unwrap_or_default();
         self.wire
             .query(&format!(
-                "{resets}RESET search_path; RESET row_security; {context}"
+                "{resets}SET search_path = \"$user\", public; RESET row_security; {context}"
             ))
             .await?;
         self.wire.query(sql).await?;

@@ -187,13 +187,17 @@ pub async fn object_names(
     let casts = references.iter().map(|(type_oid, oid)| {
         let known = REFERENCES.iter().find(|(known, _)| known == type_oid);
         let name = known.map_or("oid", |(_, name)| name);
-        format!("{oid}::oid::{name}::text")
+        format!("{oid}::pg_catalog.oid::pg_catalog.{name}::pg_catalog.text")
     });
     let casts: Vec<String> = casts.collect();
     if casts.is_empty() {
         return Ok(Vec::new());
     }
-    let sql = format!("SELECT unnest(ARRAY[{}])", casts.join(", "));
+    // Names are printed as an application sees them. With that path, every name in the query must be qualified.
+    let sql = format!(
+        "SET LOCAL search_path = \"$user\", public; SELECT pg_catalog.unnest(ARRAY[{}])",
+        casts.join(", ")
+    );
     let rows = connection.query(&sql).await?;
     Ok(first_column(&rows))
 }

@@ -2,7 +2,8 @@
 //!
 //! Sent with the login, so that they hold from the first moment and cost no round trip; what only some
 //! majors know follows in a `SET`. Poolers and proxies refuse names that they do not know: then the login
-//! is tried again with the few that were always sent ([`Settings::Few`]).
+//! is tried again with the few that were always sent ([`Settings::Few`]). Others drop such names silently, so
+//! the search path is also set after every login.
 
 use crate::postgres::{
     config::{Config, TargetSession},
@@ -18,6 +19,10 @@ pub(super) enum Settings {
     Few,
 }
 
+/// Excludes every schema that other roles can write to. Otherwise a function or operator created there with
+/// better-fitting argument types would replace the built-in one in our queries, and run with our rights.
+const SEARCH_PATH: &str = "pg_catalog, pg_temp";
+
 /// Limits that would end our statements in the middle, and defaults that change what they mean. Whoever
 /// wants a limit sets it after the login.
 const STEADY: [(&str, &str); 8] = [
@@ -26,7 +31,7 @@ const STEADY: [(&str, &str); 8] = [
     ("idle_in_transaction_session_timeout", "0"),
     ("idle_session_timeout", "0"),
     ("default_transaction_isolation", "read committed"),
-    ("search_path", "\"$user\", public"),
+    ("search_path", SEARCH_PATH),
     ("row_security", "on"),
     ("standard_conforming_strings", "on"),
 ];
@@ -50,13 +55,23 @@ pub(super) fn at_login(config: &Config, settings: Settings) -> Vec<(&str, &str)>
     parameters
 }
 
-/// Returns what to set after the login on a server of this version; empty when nothing.
-pub(super) const fn after_login(server_version: u32) -> &'static str {
-    if server_version >= 170_000 {
-        "SET transaction_timeout = 0"
-    } else {
-        ""
+/// Returns the statements to run after the login on a server of this version; may be empty.
+pub(super) fn after_login(config: &Config, server_version: u32) -> String {
+    let mut statements = String::new();
+    if config.is_console {
+        return statements;
     }
+    if config
+        .settings
+        .iter()
+        .all(|(name, _)| name != "search_path")
+    {
+        statements.push_str(&format!("SET search_path = {SEARCH_PATH};"));
+    }
+    if server_version >= 170_000 {
+        statements.push_str("SET transaction_timeout = 0;");
+    }
+    statements
 }
 
 /// Tells whether the other side refuses the login for a setting that it does not know.

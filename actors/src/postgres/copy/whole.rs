@@ -159,7 +159,9 @@ impl Plan {
             .await
             .map_err(CopyError::on_source("list materialized views"))?;
         // Functions that they call may leave schemas unsaid.
-        Ok(format!("RESET search_path; RESET row_security; {sql}"))
+        Ok(format!(
+            "SET search_path = \"$user\", public; RESET row_security; {sql}; RESET search_path"
+        ))
     }
 }
 

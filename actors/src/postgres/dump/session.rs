@@ -324,10 +324,6 @@ fn settings(version: u32, options: &ReplicaOptions) -> String {
     if version >= 170_000 {
         settings.push_str("SET transaction_timeout = 0; ");
     }
-    if options.binary {
-        // In text form it decides how names of tables and types are printed: as in the stream.
-        settings.push_str("SET search_path = ''; ");
-    }
     settings.push_str(&super::facts::preparation(version, options));
     settings.push_str(IDENTITY);
     settings

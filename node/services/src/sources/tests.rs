@@ -285,7 +285,7 @@ async fn add_where(
 
 async fn connect(server: &Server) -> Connection {
     let config = pgcapture_actors::postgres::Config::parse(&server.url("postgres")).unwrap();
-    Connection::connect(&config, Replication::Off)
+    Connection::connect(&config.with_default_search_path(), Replication::Off)
         .await
         .unwrap()
 }

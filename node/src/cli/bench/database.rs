@@ -205,7 +205,8 @@ impl Database {
 
     /// Opens a session for SQL.
     pub(super) async fn connect(&self) -> Result<Connection, PgError> {
-        Connection::connect(&self.config, Replication::Off).await
+        let config = self.config.clone().with_default_search_path();
+        Connection::connect(&config, Replication::Off).await
     }
 
     /// Runs statements in a session, one after the other.

@@ -134,7 +134,8 @@ impl Shop {
 
     /// Connects for ordinary SQL.
     async fn connect(&self) -> Result<Connection, PgError> {
-        Connection::connect(&self.config, Replication::Off).await
+        let config = self.config.clone().with_default_search_path();
+        Connection::connect(&config, Replication::Off).await
     }
 }
 

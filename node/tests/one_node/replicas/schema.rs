@@ -9,7 +9,7 @@ use crate::T;
 const NOTHING: [&str; 0] = [];
 
 async fn connect(server: &Server) -> Result<Connection> {
-    let config = Config::parse(&server.url("postgres"))?;
+    let config = Config::parse(&server.url("postgres"))?.with_default_search_path();
     Ok(Connection::connect(&config, Replication::Off).await?)
 }
 

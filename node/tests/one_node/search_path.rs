@@ -1,0 +1,53 @@
+//! A role that may create objects in `public` never gets them run by a session of the node.
+
+use pgcapture_world::{Consumer, Node, Result, SOURCE, Server, World};
+
+use crate::PROGRAM;
+
+/// The application's objects. Built-in functions and operators get a copy in `public` that logs its caller.
+const SCHEMA: &str = "CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; SET ROLE app;
+    CREATE TABLE t (id bigint PRIMARY KEY, v text, link regclass);
+    INSERT INTO t VALUES (1, 'old', 't');
+    CREATE FUNCTION public.concat(bigint, text, numeric) RETURNS text LANGUAGE plpgsql AS
+      $$ BEGIN RAISE WARNING 'intercepted concat'; RETURN pg_catalog.concat($1, $2, $3); END $$;
+    CREATE FUNCTION public.format(text, text, text) RETURNS text LANGUAGE plpgsql AS
+      $$ BEGIN RAISE WARNING 'intercepted format'; RETURN pg_catalog.format($1, $2, $3); END $$;
+    CREATE FUNCTION public.unnest(text[]) RETURNS SETOF text LANGUAGE plpgsql AS
+      $$ BEGIN RAISE WARNING 'intercepted unnest'; RETURN QUERY SELECT pg_catalog.unnest($1); END $$;
+    CREATE FUNCTION public.same(oid, regproc) RETURNS bool LANGUAGE plpgsql AS
+      $$ BEGIN RAISE WARNING 'intercepted ='; RETURN $1 OPERATOR(pg_catalog.=) $2::oid; END $$;
+    CREATE OPERATOR public.= (FUNCTION = public.same, LEFTARG = oid, RIGHTARG = regproc);
+    RESET ROLE";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn capture_dumps_and_tail_call_no_function_of_the_application() -> Result<()> {
+    let world = World::bare(Server::setup(), Node::setup(PROGRAM)).await?;
+    world.captures(SCHEMA, "").await?;
+    let consumer = Consumer::of(SOURCE).open(&[&world.node]).await?;
+    let insert = "INSERT INTO t VALUES (2, 'new', 't')";
+    world.server.sql(insert).await?;
+    let commands = "replica add own --source shop --kind source --url $URL
+                    dump start shop --table public.t
+                    source show shop
+                    source set shop --tables public.t";
+    world.node.run(commands).await?;
+    let has_both = |got: &[_]| (got.len() >= 2).then_some(());
+    consumer.until("the change and the dump", has_both).await?;
+    world.caught_up().await?;
+    let rows = world.tail().await?;
+    let inserted = rows.iter().find(|row| row["op"] == "INSERT");
+    let link = inserted.map(|row| &row["new"]["link"]);
+    assert_eq!(link.and_then(|it| it.as_str()), Some("t"), "{rows:?}");
+    drop(consumer);
+    world
+        .node
+        .run("replica rm own --yes\nsource rm shop --yes")
+        .await?;
+
+    let log = world.server.log();
+    assert!(!log.contains("WARNING:  intercepted"), "{log}");
+    // The application's own sessions do call them.
+    world.server.sql("SELECT unnest('{a}'::text[])").await?;
+    assert!(world.server.log().contains("WARNING:  intercepted unnest"));
+    Ok(())
+}
