@@ -16,6 +16,10 @@ fix:
 test *options:
     deploy/quickstart test --fast {{options}}
 
+# Build the last release and test a rolling upgrade from it.
+rolling:
+    deploy/quickstart rolling
+
 # Measure, with the peer beside it: `just bench help` lists what.
 bench kind="capture" *options:
     cargo run --release -p pgcapture-node -- bench {{kind}} {{options}}

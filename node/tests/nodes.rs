@@ -69,17 +69,20 @@ mod one_node {
     mod watch;
 }
 
-/// Version 0.1 is released: what users stored with it opens whole, and programs written against it go on working.
+/// Data that released versions stored still opens, and programs written against them still work.
 ///
-/// `fixtures/released` has data directories of that version and its surface as lists. When a later version adds to
-/// what is stored or offered, new files come beside these; these never change.
+/// `fixtures/released` has a folder for each release: data directories that its binary wrote, and its surface as lists.
+/// A new release adds a folder and a line in `RELEASES`. Existing files never change.
 mod released {
     mod kept;
     mod lists;
     mod live;
+    mod releases;
+    mod rolling;
     mod stored;
     mod surface;
-    mod upgrade;
+    mod topic;
+    mod upgrades;
 }
 
 mod support {

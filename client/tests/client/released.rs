@@ -1,4 +1,4 @@
-//! Programs written against version 0.1 of this crate build as they are.
+//! Programs written against versions 0.1 and 0.2 of this crate build as they are.
 //!
 //! Everything public stands here as such programs use it: what does not compile any more would break them. It is
 //! not run. Lines are added for later versions, never changed.
@@ -11,6 +11,8 @@
 use std::{
     fmt::{Debug, Display},
     hash::Hash,
+    net::IpAddr,
+    ops::Bound,
     path::PathBuf,
     str::FromStr,
     time::{Duration, SystemTime},
@@ -25,6 +27,8 @@ use pgcapture::{
     RawEvent, RawEvents, RawMessage, RawRow, Result, Row, Start, StartDump, Subscribe, Unanswered,
     Value,
     decode::{self, DecodeErrorKind, DecodeFn, ValueError},
+    testkit::{self, Answer, Gateway, TestRow},
+    types::{Array, Date, Inet, Interval, Numeric, Range, Timestamp},
 };
 
 #[derive(Clone, Debug, Row)]
@@ -302,4 +306,91 @@ fn programs_of_version_0_1_build() {
     // None of these is run: that they compile is the test.
     is((connect, events, handlers, raw, dumps));
     is((decoding, errors));
+}
+
+/// Every type of 0.2 as a column.
+fn column_types(row: &RawRow) -> Result<(), DecodeError> {
+    value::<(Interval, Inet, Range<i32>)>();
+    plain::<(Array<i32>, Numeric)>();
+    is::<(Interval, Array<i32>)>(Default::default());
+    let Interval {
+        months,
+        days,
+        micros,
+    } = row.get("interval")?;
+    is::<(i32, i32, i64)>((months, days, micros));
+    let inet: Inet = row.get("inet")?;
+    let Inet { address, prefix } = inet;
+    is::<(IpAddr, u8, String)>((address, prefix, inet.to_string()));
+    match row.get::<Range<i32>>("range")? {
+        Range::Empty => {}
+        Range::Between(lower, upper) => is::<(Bound<i32>, Bound<i32>)>((lower, upper)),
+    }
+    let Array { dimensions, values } = row.get("array")?;
+    is::<(Vec<usize>, Vec<Option<i32>>)>((dimensions, values));
+    let numeric: Numeric = row.get("numeric")?;
+    is::<(&str, String)>((numeric.as_str(), numeric.to_string()));
+    is::<(Lsn, Timestamp<SystemTime>)>((row.get("lsn")?, row.get("at")?));
+    is::<(Date<chrono::NaiveDate>, jiff::Timestamp)>((row.get("day")?, row.get("at")?));
+    is::<(uuid::Uuid, rust_decimal::Decimal)>((row.get("uuid")?, row.get("numeric")?));
+    Ok(())
+}
+
+async fn additions_of_0_2(gap: &Gap, error: &ValueError) -> Result<()> {
+    let client = Client::builder("http://n1:7700")
+        .program("search")
+        .build()?;
+    let subscribe = subscription(&client).ddl().skip_undecodable();
+    let events: Events<Order> = subscribe.subscribe().await?;
+    is::<u64>(events.skipped());
+    let debounced: Debounced<Order, i64> =
+        events.debounce(Duration::from_secs(1), |row: &RawRow| row.get("id"));
+    is::<u64>(debounced.skipped());
+    is::<Option<u64>>(gap.undone_transactions);
+    if let ValueError::NullElement { fitting, .. } = error {
+        is::<String>(fitting.clone());
+    }
+    Ok(())
+}
+
+async fn test_gateway() {
+    let row = || -> TestRow {
+        let row = testkit::row("public.orders").set("id", 1_i64).null("note");
+        let row = row.typed("count", &postgres_types::Type::INT4, &1_i32);
+        row.binary("flag", 16, &[1]).text("name", 25, "a")
+    };
+    is::<Gateway>(Gateway::cluster(3).await);
+    let gateway = Gateway::start().await;
+    gateway
+        .insert(row())
+        .update(row())
+        .update_from(row(), row())
+        .delete(row())
+        .truncate(&["public.orders"])
+        .commit()
+        .commit_at(SystemTime::UNIX_EPOCH)
+        .dump([row()])
+        .existing([row()])
+        .gap("slot_dropped")
+        .disconnect()
+        .expire()
+        .forget_acks()
+        .reject(Code::Unavailable, "down")
+        .stop_node(0);
+    is::<(String, Vec<Option<String>>)>((gateway.endpoints(), gateway.authorizations()));
+    is::<(usize, usize)>((gateway.acked(), gateway.finished_ranges()));
+    is::<Vec<String>>(gateway.inits().into_iter().map(|it| it.uri).collect());
+    for answer in gateway.answers() {
+        is::<Answer>(answer.clone());
+        is::<(String, u64, u32)>((answer.uri, answer.lsn, answer.seq));
+        is::<(Bytes, String, bool)>((answer.data, answer.requeue_reason, answer.cumulative));
+    }
+    gateway.wait_for_acks(1).await;
+    gateway.wait_until(|it| it.acked() > 0).await;
+}
+
+#[test]
+fn programs_of_version_0_2_build() {
+    // None of these is run: that they compile is the test.
+    is((column_types, additions_of_0_2, test_gateway));
 }

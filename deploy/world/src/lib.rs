@@ -46,7 +46,7 @@
 //! | [`World`] | a server, a link and a node, connected |
 //! | [`Cluster`] | a server and three nodes |
 //! | [`Network`] | nodes of a cluster whose ways to each other are cut and healed |
-//! | [`ServerSetup::start_kept`], [`NodeSetup::start_kept`] | what a released version has left on disks |
+//! | [`ServerSetup::start_kept`], [`NodeSetup::start_kept`], [`PulsarSetup::start_kept`] | what a released version has left on disks |
 //!
 //! `PGCAPTURE_PG_BIN` names the directory of PostgreSQL's programs; the default is the system's newest major.
 //!

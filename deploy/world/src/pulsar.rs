@@ -14,6 +14,7 @@ mod topic;
 
 use std::{
     path::{Path, PathBuf},
+    process::Command,
     time::Duration,
 };
 
@@ -34,7 +35,7 @@ use self::{
     settings::{BrokerPorts, Common},
     token::{PASSWORD, SUPERUSER, Secret},
 };
-use crate::{folder::Folder, port::Port, process};
+use crate::{archive::unpack, folder::Folder, port::Port, process};
 
 /// Messages are at most this long when nobody says otherwise: Pulsar's own default.
 const MESSAGE_BYTES_MAX: u32 = 5 * 1024 * 1024;
@@ -138,16 +139,39 @@ impl PulsarSetup {
         self.start_from(home).await.map(Some)
     }
 
+    /// Starts a cluster on the folders `zookeeper`, `journal` and `ledgers` of an archive, at the ports that its broker
+    /// and its bookie had; `None` as for [`Self::start`].
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::start`], and when a port is taken.
+    pub async fn start_kept(
+        self,
+        archive: &Path,
+        broker: u16,
+        bookie: u16,
+    ) -> Result<Option<Pulsar>> {
+        let Some(home) = distribution::find_or_skip()? else {
+            return Ok(None);
+        };
+        let mut pulsar = self.describe(Distribution::open(&home, self.is_optimized)?)?;
+        named(&mut pulsar.brokers, 0)?.port = Port::take(broker)?;
+        pulsar.bookie_port = Port::take(bookie)?;
+        let mut tar = Command::new("tar");
+        tar.current_dir(pulsar.folder.path());
+        unpack(tar, archive, &["zookeeper", "journal", "ledgers"]).await?;
+        self.write_settings(&pulsar)?;
+        pulsar.start_zookeeper().await?;
+        pulsar.start_brokers_and_bookie().await?;
+        Ok(Some(pulsar))
+    }
+
     async fn start_from(self, home: PathBuf) -> Result<Pulsar> {
         let mut pulsar = self.describe(Distribution::open(&home, self.is_optimized)?)?;
         self.write_settings(&pulsar)?;
         pulsar.start_zookeeper().await?;
         pulsar.make_metadata().await?;
-        // A broker takes longer than the bookie that it needs.
-        for broker in &mut pulsar.brokers {
-            broker.part.spawn(&pulsar.distribution, &pulsar.folder)?;
-        }
-        pulsar.start_bookie().await?;
+        pulsar.start_brokers_and_bookie().await?;
         Ok(pulsar)
     }
 
@@ -587,6 +611,14 @@ impl Pulsar {
             Ok(())
         };
         self.zookeeper.ready(&self.folder, is_ok).await
+    }
+
+    async fn start_brokers_and_bookie(&mut self) -> Result<()> {
+        // A broker takes longer than the bookie that it needs.
+        for broker in &mut self.brokers {
+            broker.part.spawn(&self.distribution, &self.folder)?;
+        }
+        self.start_bookie().await
     }
 
     async fn make_metadata(&self) -> Result<()> {

@@ -6,10 +6,11 @@ use std::{
     process::Command,
 };
 
-use pgcapture_world::{Node, Result, Server, skip};
+use pgcapture_world::{Node, Result, Server, ServerSetup, skip};
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
+use super::releases::Release;
 use crate::PROGRAM;
 
 /// Where its clients know the server.
@@ -48,31 +49,48 @@ fn programs() -> Option<PathBuf> {
     named.into_iter().chain([usual]).find(is_it)
 }
 
+/// Describes a server that can open the stored data. Skips the test and returns `None` without PostgreSQL 15.
+pub(crate) fn server_setup() -> Result<Option<ServerSetup>> {
+    let Some(programs) = programs() else {
+        skip("the stored data needs PostgreSQL 15, which is not installed")?;
+        return Ok(None);
+    };
+    Ok(Some(Server::setup().programs(&programs)))
+}
+
+/// Starts today's program on the stored nodes of an archive.
+pub(crate) async fn start_nodes(archive: &Path, nodes: &[(&str, u16, u16)]) -> Result<Vec<Node>> {
+    let setup = Node::setup(PROGRAM).environment("COMPAT_PASSWORD", "hunter2");
+    // The stored changes get older every day, and the default retention would delete them after a week.
+    let setup = setup.environment("PGCAPTURE__LOG__RETENTION__TIME", "36500d");
+    setup.start_kept(archive, nodes).await
+}
+
+/// Reads what the release reported before it was stopped.
+pub(crate) fn expected(archive: &Path) -> Result<Value> {
+    let mut tar = Command::new("tar");
+    tar.arg("-xJOf").arg(archive).arg("expected.json");
+    Ok(serde_json::from_slice(&tar.output()?.stdout)?)
+}
+
 impl Kept {
-    /// Starts a set: `one` or `three`. Skips the test and returns `None` without PostgreSQL 15.
-    pub(crate) async fn start(set: &str, nodes: &[(&str, u16, u16)]) -> Result<Option<Self>> {
-        let Some(programs) = programs() else {
-            skip("the stored data needs PostgreSQL 15, which is not installed")?;
+    /// Starts a set of a release: `one` or `three`. `None` when the test is skipped.
+    pub(crate) async fn start(
+        release: Release,
+        set: &str,
+        nodes: &[(&str, u16, u16)],
+    ) -> Result<Option<Self>> {
+        let Some(server) = server_setup()? else {
             return Ok(None);
         };
         let ports = PORTS.lock().await;
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/released");
-        let archive = folder.join(set).with_extension("tar.xz");
-        let expected = Command::new("tar")
-            .arg("-xJOf")
-            .arg(&archive)
-            .arg("expected.json")
-            .output()?;
-        let server = Server::setup().programs(&programs);
+        let archive = release.file(&format!("{set}.tar.xz"));
         let server = server.start_kept(&archive, SERVER).await?;
-        let setup = Node::setup(PROGRAM).environment("COMPAT_PASSWORD", "hunter2");
-        // The stored changes get older every day, and the default retention would delete them after a week.
-        let setup = setup.environment("PGCAPTURE__LOG__RETENTION__TIME", "36500d");
-        let nodes = setup.start_kept(&archive, nodes).await?;
+        let nodes = start_nodes(&archive, nodes).await?;
         Ok(Some(Self {
             nodes,
             server,
-            expected: serde_json::from_slice(&expected.stdout)?,
+            expected: expected(&archive)?,
             _ports: ports,
         }))
     }

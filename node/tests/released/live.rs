@@ -7,13 +7,11 @@ use serde_json::Value;
 use super::{
     kept::{Kept, ONE},
     lists::{List, assert_kept, list},
+    releases::{RELEASES, V0_2},
 };
 
-const JSON: &str = include_str!("../../fixtures/released/json.txt");
-const METRICS: &str = include_str!("../../fixtures/released/metrics.txt");
-
 /// Every command that prints rows of its own.
-const COMMANDS: [&str; 18] = [
+const COMMANDS: [&str; 20] = [
     "source ls",
     "source show shop",
     "source add x --dry-run --url postgres://capture@127.0.0.1:24110/bank --password env:COMPAT_PASSWORD",
@@ -25,6 +23,8 @@ const COMMANDS: [&str; 18] = [
     "dump ls",
     "dump show d-2",
     "replica ls",
+    "replica show near",
+    "replica verify near",
     "cluster status",
     "cluster members",
     "cluster hash",
@@ -64,7 +64,7 @@ fn metrics(text: &str) -> List {
 }
 
 /// The keys of a value with their types; those of rows of tables are the users' own.
-fn keys(path: &str, value: &Value, now: &mut List) {
+pub(super) fn keys(path: &str, value: &Value, now: &mut List) {
     let kind = match value {
         Value::Object(map) => {
             for (key, it) in map {
@@ -92,12 +92,14 @@ fn keys(path: &str, value: &Value, now: &mut List) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_keep_their_keys_and_metrics_their_names() -> Result<()> {
-    let Some(kept) = Kept::start("one", &ONE).await? else {
+    let Some(kept) = Kept::start(V0_2, "one", &ONE).await? else {
         return Ok(());
     };
     kept.caught_up(&["shop", "bank", "lost"]).await?;
     let row = "INSERT INTO item (id) VALUES (90001)";
     kept.server.session("shop").await?.sql(row).await?;
+    let row = "INSERT INTO crate (content) VALUES ('new')";
+    kept.server.session("depot").await?.sql(row).await?;
     // One that is behind, with a dump that was half done.
     let consumers = ["shopping/dumped", "shopping"].map(|uri| async {
         let consumer = Consumer::of(uri).old().open(&[kept.node()]).await?;
@@ -109,6 +111,7 @@ async fn answers_keep_their_keys_and_metrics_their_names() -> Result<()> {
     kept.finished(kept.expected["half"].as_str().expect("an id"))
         .await?;
     let mut last = List::new();
+    let json = RELEASES.map(|release| release.surface("json.txt"));
     let is_whole = until("all keys", async || {
         for command in COMMANDS {
             let words: Vec<&str> = command.split(' ').collect();
@@ -119,8 +122,9 @@ async fn answers_keep_their_keys_and_metrics_their_names() -> Result<()> {
                 keys(&name, &row, &mut last);
             }
         }
-        let missing: Vec<String> = list(JSON)
-            .into_keys()
+        let missing: Vec<String> = json
+            .iter()
+            .flat_map(|released| list(released).into_keys())
             .filter(|key| !last.contains_key(key))
             .collect();
         missing
@@ -129,11 +133,30 @@ async fn answers_keep_their_keys_and_metrics_their_names() -> Result<()> {
             .ok_or_else(|| format!("{missing:?}"))
     });
     is_whole.await?;
-    assert_kept(JSON, &last);
+    for released in &json {
+        assert_kept(released, &last);
+    }
     for path in ["/healthz", "/readyz"] {
         let answer = kept.node().page(path).await?;
         assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
     }
-    assert_kept(METRICS, &metrics(&kept.node().page("/metrics").await?));
-    Ok(())
+    // Some gauges appear only after the node has polled its sources.
+    until("all metrics", async || {
+        let page = kept.node().page("/metrics").await;
+        let missing = missing_metrics(&metrics(&page.map_err(|error| format!("{error:#}"))?));
+        missing.is_empty().then_some(()).ok_or(missing.join(", "))
+    })
+    .await
+}
+
+/// Returns the released metrics that are gone, or have lost their kind or a label. New labels are allowed.
+fn missing_metrics(now: &List) -> Vec<String> {
+    let released = RELEASES.map(|release| list(&release.surface("metrics.txt")));
+    let is_kept = |name: &str, before: &str| {
+        let words = now.get(name).map(|it| it.split(' ').collect::<Vec<_>>());
+        words.is_some_and(|words| before.split(' ').all(|word| words.contains(&word)))
+    };
+    let released = released.into_iter().flatten();
+    let missing = released.filter(|(name, before)| !is_kept(name, before));
+    missing.map(|(name, how)| format!("{name} {how}")).collect()
 }

@@ -1,4 +1,4 @@
-//! What the released version stored: sources, logs, positions, dumps, whole and going on.
+//! What the released versions stored: sources, logs, positions, dumps, whole and going on.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use super::{
     kept::{Kept, ONE, THREE, holds},
-    upgrade::speaks_newest,
+    releases::{Release, V0_1, V0_2},
+    rolling::speaks_newest,
 };
 
 /// What is listed, and where it was noted.
@@ -197,6 +198,33 @@ impl Kept {
         Ok(())
     }
 
+    /// `near` was up to date. `far` was paused before rows and DDL that only the log has.
+    async fn keeps_its_logical_replicas(&self) -> Result<()> {
+        let rows = async |database: &str| {
+            let session = self.server.session(database).await?;
+            session.sql("SELECT c::text FROM crate c ORDER BY id").await
+        };
+        assert_ne!(rows("depot_far").await?, rows("depot").await?);
+        self.node().run("replica resume far").await?;
+        let change =
+            "ALTER TABLE crate ADD shelf text; UPDATE crate SET shelf = 'new' WHERE id < 10";
+        self.server.session("depot").await?.sql(change).await?;
+        let wanted = rows("depot").await?;
+        for name in ["near", "far"] {
+            until("the replica to have every row", async || {
+                let got = rows(&format!("depot_{name}")).await;
+                let got = got.map_err(|error| format!("{error:#}"))?;
+                let is_equal = got == wanted;
+                is_equal.then_some(()).ok_or(format!("{name} differs"))
+            })
+            .await?;
+            self.node().run(&format!("replica verify {name}")).await?;
+            let shown = self.node().json(&format!("replica show {name}")).await?;
+            assert_eq!(shown["follower"]["conflicts"], 0, "{shown}");
+        }
+        Ok(())
+    }
+
     async fn starts_on_what_it_wrote(&mut self) -> Result<()> {
         try_join_all(self.nodes.iter_mut().map(Node::stop)).await?;
         try_join_all(self.nodes.iter_mut().map(Node::start_again)).await?;
@@ -214,6 +242,9 @@ impl Kept {
         speaks_newest(self.node()).await?;
         self.keeps_what_was_set_up().await?;
         self.keeps_its_streams().await?;
+        if self.expected["streams"].get("depot").is_some() {
+            self.keeps_its_logical_replicas().await?;
+        }
         self.goes_on().await?;
         self.finishes_its_dumps().await?;
         self.node().run("source resume still").await?;
@@ -222,18 +253,29 @@ impl Kept {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn what_a_released_node_stored_opens_whole() -> Result<()> {
-    match Kept::start("one", &ONE).await? {
+async fn check(release: Release, set: &str, nodes: &[(&str, u16, u16)]) -> Result<()> {
+    match Kept::start(release, set, nodes).await? {
         Some(kept) => kept.check().await,
         None => Ok(()),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_released_cluster_stored_opens_whole() -> Result<()> {
-    match Kept::start("three", &THREE).await? {
-        Some(kept) => kept.check().await,
-        None => Ok(()),
-    }
+async fn a_node_of_0_1_opens_with_all_its_state() -> Result<()> {
+    check(V0_1, "one", &ONE).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_of_0_1_opens_with_all_its_state() -> Result<()> {
+    check(V0_1, "three", &THREE).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_of_0_2_opens_with_all_its_state() -> Result<()> {
+    check(V0_2, "one", &ONE).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_of_0_2_opens_with_all_its_state() -> Result<()> {
+    check(V0_2, "three", &THREE).await
 }

@@ -1,6 +1,6 @@
 //! What the program offers without running: commands, configuration, codes, gRPC.
 
-use std::process::Command;
+use std::{iter, process::Command};
 
 use clap::{Arg, Command as Noun, CommandFactory as _};
 use pgcapture_node::cli::Cli;
@@ -11,13 +11,11 @@ use prost_types::{
 };
 use serde_json::Value;
 
-use super::lists::{List, assert_kept, list};
+use super::{
+    lists::{List, assert_kept, list},
+    releases::RELEASES,
+};
 use crate::PROGRAM;
-
-const CLI: &str = include_str!("../../fixtures/released/cli.txt");
-const CODES: &str = include_str!("../../fixtures/released/codes.txt");
-const CONFIG: &str = include_str!("../../fixtures/released/config.txt");
-const GRPC: &str = include_str!("../../fixtures/released/grpc.txt");
 
 /// Finds a command by its words behind `pgcapture`, and what follows them.
 fn find<'a, 'b>(mut noun: &'a Noun, words: &'b [&'b str]) -> (&'a Noun, &'b [&'b str]) {
@@ -48,17 +46,32 @@ fn missing(arg: &Arg, how: &str) -> Vec<String> {
     let words: Vec<&str> = how.split_whitespace().collect();
     let values = arg.get_possible_values();
     let has_value = |word: &str| values.iter().any(|value| value.matches(word, false));
-    let has_default = |word: &str| arg.get_default_values().iter().any(|value| value == word);
+    let defaults = arg
+        .get_default_values()
+        .iter()
+        .map(|it| it.to_string_lossy());
+    let defaults = defaults.collect::<Vec<_>>().join(" ");
     let reads = |word: &str| {
         let variable = arg.get_env().and_then(|variable| variable.to_str());
         variable == Some(word.trim_end_matches('='))
     };
     let mut missing = Vec::new();
-    let mut words = words.into_iter();
+    let mut words = words.into_iter().peekable();
     while let Some(word) = words.next() {
         let is_there = match word {
             "value" => words.next().is_some_and(has_value),
-            "default" => words.next().is_some_and(has_default),
+            // The rest of the line: `possible values slot, log, auto`.
+            "possible" => {
+                let mut values = words.by_ref().skip(1);
+                values.all(|value| has_value(value.trim_end_matches(',')))
+            }
+            "default" => {
+                let is_part = |word: &&str| !["value", "possible"].contains(word);
+                // The list of 0.1 repeats the word before each of several values.
+                let parts = iter::from_fn(|| words.next_if(is_part));
+                let parts: Vec<&str> = parts.filter(|word| *word != "default").collect();
+                parts.join(" ").trim_matches('"') == defaults
+            }
             "env" => words.next().is_some_and(reads),
             word if word.starts_with('<') || word.starts_with('[') => {
                 arg.get_action().takes_values()
@@ -77,7 +90,8 @@ fn every_command_and_flag_is_there() {
     let mut root = Cli::command();
     root.build();
     let mut gone = Vec::new();
-    for (thing, how) in list(CLI) {
+    let lists = RELEASES.map(|release| list(&release.surface("cli.txt")));
+    for (thing, how) in lists.into_iter().flatten() {
         let words: Vec<&str> = thing.split(' ').skip(1).collect();
         let (noun, rest) = find(&root, &words);
         match rest {
@@ -105,7 +119,9 @@ fn every_code_is_explained() {
     let codes = codes.as_array().into_iter().flatten();
     let codes = codes.filter_map(|row| row["code"].as_str());
     let now: List = codes.map(|code| (code.to_owned(), String::new())).collect();
-    assert_kept(CODES, &now);
+    for release in RELEASES {
+        assert_kept(&release.surface("codes.txt"), &now);
+    }
 }
 
 /// The keys of a schema, with what they take.
@@ -138,7 +154,9 @@ fn every_key_of_the_configuration_is_read() {
     let schema = json(&["config", "schema"]);
     let mut now = List::new();
     keys(&schema, "", &schema, &mut now);
-    assert_kept(CONFIG, &now);
+    for release in RELEASES {
+        assert_kept(&release.surface("config.txt"), &now);
+    }
 }
 
 fn field(scope: &str, oneofs: &[&str], field: &FieldDescriptorProto) -> (String, String) {
@@ -212,5 +230,7 @@ fn every_call_and_field_of_grpc_is_there() {
             service(package, it, &mut now);
         }
     }
-    assert_kept(GRPC, &now);
+    for release in RELEASES {
+        assert_kept(&release.surface("grpc.txt"), &now);
+    }
 }

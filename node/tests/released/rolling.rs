@@ -1,9 +1,8 @@
-//! Three nodes of an older program are replaced one by one, while rows are written and read.
-//!
-//! `PGCAPTURE_OLD` names the older program; without it today's plays both parts.
+//! Three nodes are replaced by today's program one by one, while rows are written and read.
 
-use std::{env, path::PathBuf};
+use std::{env, path::Path};
 
+use anyhow::Context as _;
 use pgcapture_engine::formats;
 use pgcapture_world::{Consumer, Load, Node, Result, SOURCE, Server, Writer};
 use serde_json::Value;
@@ -20,9 +19,20 @@ pub(crate) async fn speaks_newest(node: &Node) -> Result<()> {
     Ok(())
 }
 
+/// No upgrade: both programs are today's.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_of_an_older_version_are_replaced_one_by_one() -> Result<()> {
-    let old = env::var_os("PGCAPTURE_OLD").map_or_else(|| PathBuf::from(PROGRAM), PathBuf::from);
+async fn nodes_of_the_same_version_are_restarted_one_by_one() -> Result<()> {
+    replace_nodes(Path::new(PROGRAM)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a released binary: deploy/quickstart rolling"]
+async fn nodes_of_a_release_are_upgraded_one_by_one() -> Result<()> {
+    let old = env::var_os("PGCAPTURE_OLD").context("PGCAPTURE_OLD names the released binary")?;
+    replace_nodes(Path::new(&old)).await
+}
+
+async fn replace_nodes(old: &Path) -> Result<()> {
     let server = Server::start().await?;
     Writer::make_tables(&server).await?;
     let mut nodes = Node::setup(old).start_cluster(3).await?;

@@ -1,0 +1,33 @@
+# shellcheck shell=bash
+#
+# The rolling upgrade from the last release: three nodes of its binary are replaced by today's, under load.
+
+# build_last_release: builds the last commit in node/fixtures/released/RELEASES, once, and prints the binary's path.
+build_last_release() {
+    local version commit place
+    read -r version commit < <(tail -n 1 node/fixtures/released/RELEASES)
+    place=$target/releases/$version
+    if [[ ! -x $place/pgcapture ]]; then
+        git cat-file -e "$commit^{commit}" ||
+            fail 1 "this checkout does not have commit $commit of release $version" \
+                "git fetch --unshallow, or set PGCAPTURE_OLD to that release's binary"
+        say "building pgcapture $version (some minutes)"
+        mkdir -p "$place/source"
+        git archive "$commit" | tar -x -C "$place/source"
+        cargo build --manifest-path "$place/source/Cargo.toml" --target-dir "$place/build" \
+            --profile unoptimised --locked -p pgcapture-node >&2
+        install -m 755 "$place/build/unoptimised/pgcapture" "$place/pgcapture"
+        rm -rf "$place/source" "$place/build"
+    fi
+    printf '%s\n' "$place/pgcapture"
+}
+
+rolling_upgrade() {
+    local old
+    install_missing
+    old=${PGCAPTURE_OLD:-$(build_last_release)}
+    # The script has left the folder from which it was called.
+    [[ $old == /* ]] || old=$OLDPWD/$old
+    say "upgrading from $("$old" --version)"
+    PGCAPTURE_OLD=$old cargo test --locked -p pgcapture-node --test nodes -- --ignored released::rolling
+}
