@@ -46,7 +46,7 @@ struct Fence {
     never: &'static str,
 }
 
-const FENCES: [Fence; 16] = [
+const FENCES: [Fence; 17] = [
     Fence {
         manifest: "proto/Cargo.toml",
         ours: &[],
@@ -108,6 +108,7 @@ const FENCES: [Fence; 16] = [
             "pgcapture-actors",
             "pgcapture-agreed",
             "pgcapture-commands",
+            "pgcapture-commit",
             "pgcapture-engine",
             "pgcapture-proto",
             "pgcapture-services",
@@ -118,6 +119,11 @@ const FENCES: [Fence; 16] = [
     },
     Fence {
         manifest: "actors/prost-build/Cargo.toml",
+        ours: &[],
+        never: "",
+    },
+    Fence {
+        manifest: "node/commit/Cargo.toml",
         ours: &[],
         never: "",
     },
@@ -160,12 +166,13 @@ const FENCES: [Fence; 16] = [
 ];
 
 /// Crates of the workspace, as manifests name them.
-const OURS: [&str; 14] = [
+const OURS: [&str; 15] = [
     "pgcapture",
     "pgcapture-actors",
     "pgcapture-agreed",
     "pgcapture-chaos-tests",
     "pgcapture-commands",
+    "pgcapture-commit",
     "pgcapture-derive",
     "pgcapture-engine",
     "pgcapture-heap",

@@ -20,8 +20,7 @@ package() {
     mkdir -p "$target/package/$name" "$place"
     cc -O2 -c deploy/lib/names.c -o "$target/package/names.o"
     # With the target named, build scripts and macros are built as always.
-    PGCAPTURE_COMMIT=$(git rev-parse HEAD 2>/dev/null || printf unknown) \
-        CARGO_ENCODED_RUSTFLAGS=$(printf '%s\x1f' -Ctarget-feature=+crt-static)-Clink-arg=$target/package/names.o \
+    CARGO_ENCODED_RUSTFLAGS=$(printf '%s\x1f' -Ctarget-feature=+crt-static)-Clink-arg=$target/package/names.o \
         cargo build --release --locked -p pgcapture-node --target "$triple" >&2
     program=$target/$triple/release/pgcapture
     if LC_ALL=C readelf -d "$program" | grep -q NEEDED; then

@@ -31,7 +31,7 @@ use pgcapture_settings::process;
 
 /// Change data capture for PostgreSQL: committed rows, in order, over gRPC.
 #[derive(Debug, Parser)]
-#[command(name = "pgcapture", version, propagate_version = true)]
+#[command(name = "pgcapture", version = pgcapture_settings::version::with_commit(), propagate_version = true)]
 #[command(
     after_help = "Start here:  pgcapture dev --load orders:500/s   then   pgcapture tail orders"
 )]

@@ -9,8 +9,11 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::Parser as _;
 use pgcapture_node::cli::{self, Cli};
+use pgcapture_settings::version;
 
 fn main() -> anyhow::Result<ExitCode> {
+    // A build without the repository can name its commit in this variable.
+    version::set_commit(option_env!("PGCAPTURE_COMMIT").unwrap_or(pgcapture_commit::commit!()));
     // Two TLS libraries could be linked in; say which one before anybody asks.
     let installed = rustls::crypto::ring::default_provider().install_default();
     debug_assert!(installed.is_ok(), "nothing has installed a provider before");

@@ -65,6 +65,7 @@ mod one_node {
     mod upgrades;
     mod values;
     mod verify;
+    mod version;
     mod wal_budget;
     mod watch;
 }

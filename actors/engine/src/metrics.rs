@@ -148,7 +148,7 @@ pub const PARTS: &[Part] = parts! {
     "The node and its cluster" {
         Gauge pgcapture_node_up() "1 while the node answers.";
         Gauge pgcapture_node_ready() "1 while the node takes sessions.";
-        Gauge pgcapture_build_info(version) "1, with the version.";
+        Gauge pgcapture_build_info(version commit) "1, with the version and the Git commit.";
         Gauge pgcapture_raft_applied_index()
             "Last entry of the common log that this node has applied: it grows with all that the cluster agrees on.";
         Gauge pgcapture_raft_state_bytes()

@@ -39,6 +39,7 @@ use pgcapture_actors::{
     supervise::{Task, TaskKind, spawn},
 };
 use pgcapture_engine::metrics::{Kind, PARTS};
+use pgcapture_settings::version;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
@@ -85,8 +86,8 @@ pub fn install_metrics() {
             .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS);
         // A library user may have a recorder of his own; then /metrics is his.
         let handle = builder.ok()?.install_recorder().ok()?;
-        let version = env!("CARGO_PKG_VERSION");
-        metrics::gauge!("pgcapture_build_info", "version" => version).set(1.0);
+        let labels = [("version", version::NUMBER), ("commit", version::commit())];
+        metrics::gauge!("pgcapture_build_info", &labels).set(1.0);
         describe();
         Some(handle)
     });

@@ -13,3 +13,5 @@ pub mod tls;
 pub mod telemetry;
 
 pub mod process;
+
+pub mod version;
