@@ -17,6 +17,7 @@ mod confirmer;
 
 mod slot_watch;
 
+mod ddl_upkeep;
 mod table_look;
 
 mod warnings;

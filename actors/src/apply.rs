@@ -14,9 +14,11 @@ mod writer;
 
 mod careful;
 
-mod schema;
-
 mod stale;
+
+mod replay;
+
+mod schema;
 
 mod attempt;
 

@@ -62,6 +62,7 @@ mod one_node {
     mod story;
     mod tables;
     mod tail;
+    mod unnoticed;
     mod upgrades;
     mod values;
     mod verify;

@@ -6,7 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - Changes of `pgcapture.sources`, our own bookkeeping, are never delivered.
+//! - Our own bookkeeping is never delivered: `pgcapture.sources`, `pgcapture.ddl_patterns`, and the notices for replicas
+//!   in `pgcapture.ddl_logs`.
 //! - DDL that the extension `pgcapture` has recorded comes like any change: consumers rely on it. What our own event
 //!   triggers record comes to whoever asks: they are made with a source, whose consumers know of no such table.
 //! - What is not delivered is the gateway's to acknowledge.
@@ -15,10 +16,11 @@ pub mod go_regex;
 
 use std::collections::HashMap;
 
-use pgcapture_proto::pgcapture::{Change, Truncate};
+use pgcapture_proto::pgcapture::Truncate;
 use prost::{Message as _, encoding::decode_varint};
 
 use crate::{
+    apply::{change::Change, ddl::tag_of, effects::NOTICE_TAG},
     batch::{Entry, EntryKind, MalformedBatch},
     capture_options::CaptureOptions,
     checkpoint::Checkpoint,
@@ -120,17 +122,18 @@ impl Filter {
         entry: &Entry<'_>,
         peek: &ChangePeek<'_>,
     ) -> Result<bool, MalformedBatch> {
+        let change = Change::parse(entry.inner()?)?;
+        let is_ours = change.new.iter().any(|field| field.name == OUR_COLUMN);
+        if is_ours && tag_of(&change) == NOTICE_TAG {
+            return Ok(false);
+        }
         if self.options.with_ddl {
             return Ok(true);
         }
         if !self.wants_table(peek) || !self.options.operations.contains(peek.operation) {
             return Ok(false);
         }
-        if self.names_ddl_logs {
-            return Ok(true);
-        }
-        let change = Change::decode(entry.inner()?).map_err(|_| MalformedBatch)?;
-        Ok(!change.new.iter().any(|field| field.name == OUR_COLUMN))
+        Ok(self.names_ddl_logs || !is_ours)
     }
 
     #[inline]
@@ -164,7 +167,7 @@ impl Filter {
     }
 
     fn decide(&self, schema: &[u8], table: &[u8]) -> bool {
-        if (schema, table) == (b"pgcapture", b"sources") {
+        if schema == b"pgcapture" && matches!(table, b"sources" | b"ddl_patterns") {
             return false;
         }
         let schema = String::from_utf8_lossy(schema);

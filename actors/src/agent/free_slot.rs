@@ -127,7 +127,9 @@ pub(super) async fn mark(parts: &PipelineParts, look: &SourceLook, connection: &
         slot: spec.slot.clone(),
         is_left: false,
     };
-    let sql = mark_slot_sql(&spec.publication, &mark);
+    // A transaction that has created a table holds the publication.
+    let comment = mark_slot_sql(&spec.publication, &mark);
+    let sql = format!("SET LOCAL lock_timeout = '1s'; {comment}");
     if let Err(error) = connection.query(&sql).await {
         warn!(source = spec.source, %error, "the slot cannot be marked as ours; another installation may take it");
     }

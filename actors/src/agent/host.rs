@@ -183,7 +183,7 @@ pub struct Wanted {
     pub wish: Wish,
     /// Whether we made the publication, and so may add tables to it.
     pub owns_publication: bool,
-    /// Whether replicas follow it, which need a new table from its first row on.
+    /// Whether replicas follow it.
     pub has_followers: bool,
     /// The stream on which existing rows can be asked for.
     pub stream: String,

@@ -23,6 +23,7 @@ use tokio::{
 use tracing::{debug, info};
 
 use super::{
+    ddl_upkeep,
     host::Wanted,
     looks::ServerLooks,
     parts::PipelineParts,
@@ -31,7 +32,7 @@ use super::{
 };
 use crate::postgres::{
     Config, Connection, PgError, Replication, catalog,
-    ddl::{ddl_capture, publish_new_tables},
+    ddl::{DdlRecorder, ddl_capture, report_stale_sql},
 };
 
 /// A comparison, with the tables that it adds, takes no longer: other agents wait for their turn.
@@ -49,8 +50,9 @@ const ANEW_AFTER: Duration = Duration::from_secs(600);
 /// Tables that are added at once: the server keeps a lock of each.
 const ADDED_MAX: usize = 100;
 
-/// A table whose lock is held by somebody else is added later: whoever wants it after us would wait too.
-const LOCK_MAX: &str = "2s";
+/// A table whose lock is held by somebody else is added later. The application's DDL queues behind us, and a wait
+/// as long as `deadlock_timeout` could make it the victim of a deadlock.
+const LOCK_MAX: &str = "100ms";
 
 /// Tables and statements that a warning names; `source show` has all.
 const NAMED_MAX: usize = 5;
@@ -109,15 +111,14 @@ impl TableLook {
     /// Tells whether everything is settled.
     async fn compare(&self, wanted: &Wanted) -> Result<bool, PgError> {
         let mut connection = Connection::connect(&self.config, Replication::Off).await?;
-        let at_once = (wanted.owns_publication && wanted.has_followers).then_some(&wanted.wish);
-        publish_new_tables(&mut connection, &self.parts.spec.publication, at_once).await?;
+        let is_kept = ddl_upkeep::run(&self.parts, &mut connection, wanted).await?;
         let Some((coverage, mut outcome)) = self.find(&mut connection, wanted).await? else {
             return Ok(true);
         };
         if outcome.add.is_empty() {
             let is_mirrored = self.mirror(&mut connection).await?;
             self.show(&mut connection, &coverage, &outcome).await?;
-            return Ok(is_mirrored);
+            return Ok(is_mirrored && is_kept);
         }
         let add = std::mem::take(&mut outcome.add);
         for tables in add.chunks(ADDED_MAX) {
@@ -129,7 +130,7 @@ impl TableLook {
             return Ok(true);
         };
         self.show(&mut connection, &coverage, &outcome).await?;
-        Ok(outcome.add.is_empty() && is_mirrored)
+        Ok(outcome.add.is_empty() && is_mirrored && is_kept)
     }
 
     /// Has a slot of pglogical send what is published, and shows what it does not; tells whether that is settled.
@@ -214,6 +215,12 @@ impl TableLook {
             Ok((publication, all)) => is_harmless(publication.as_ref(), all, wanted, tables),
             Err(_) => false,
         };
+        if is_harmless && ddl_capture(connection, name).await?.recorder != DdlRecorder::Triggers {
+            let reports = tables.iter().map(|table| report_stale_sql(table, name));
+            connection
+                .query(&Vec::from_iter(reports).join("; "))
+                .await?;
+        }
         connection
             .query(if is_harmless { "COMMIT" } else { "ROLLBACK" })
             .await?;

@@ -17,7 +17,7 @@ use pgcapture_engine::{
         OnConflict,
         change::Change,
         conflict::{Conflict, Found},
-        notice::Notice,
+        effects::stale_message,
     },
     backoff::Backoff,
     batch::{Batch, Entry, EntryKind, MalformedBatch},
@@ -27,7 +27,11 @@ use pgcapture_engine::{
 };
 use pgcapture_proto::pgcapture::{Commit, Gap, LogicalMessage};
 use prost::Message as _;
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until},
+};
+use tracing::warn;
 
 use super::{
     ApplyError, ApplyOptions, ApplyState, ApplyStatus,
@@ -36,7 +40,7 @@ use super::{
 };
 use crate::{
     log::{LogReader, Start},
-    postgres::apply::{Refill, Session, position::Position},
+    postgres::apply::{Refill, Session, hooks_of_source, position::Position},
 };
 
 /// Bytes of the log after which a transaction is committed as soon as one of the source ends: what is to be read again
@@ -44,6 +48,8 @@ use crate::{
 const BYTES_MAX: usize = 16 << 20;
 /// How often a server at rest is asked what it has on disk.
 const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(500);
+/// How often the replica is asked whether an operator wants a table copied again.
+const POLL_STALE_INTERVAL: Duration = Duration::from_secs(2);
 /// Commits of one server stand in the order of their times but for this much, in microseconds: its clock may be set.
 const CLOCK_STEP_MAX: i64 = 60_000_000;
 
@@ -82,14 +88,9 @@ pub(super) async fn run(
         seen: position.checkpoint,
         careful_until: None,
         refill: None,
+        poll_stale_at: Instant::now() + POLL_STALE_INTERVAL,
     };
-    if options.on_conflict != OnConflict::Halt {
-        life.writer.session.prepare_conflicts().await?;
-    }
-    if options.upstream.is_some() {
-        life.writer.session.prepare_stale().await?;
-        life.writer.has_stale = life.writer.session.has_stale().await?;
-    }
+    life.prepare().await?;
     if is_new {
         life.writer
             .commit(position.clone(), 0)
@@ -105,7 +106,7 @@ pub(super) async fn run(
     loop {
         let Err(ended) = life.follow(backoff).await;
         if matches!(ended, Ended::Error(_)) || life.writer.is_careful {
-            return Err(life.error(ended));
+            return Err(life.give_up(ended).await?);
         }
         life.careful_until = Some(life.seen);
         life.begin_again().await?;
@@ -130,9 +131,43 @@ struct Life<'a> {
     careful_until: Option<Checkpoint>,
     /// Stale tables are copied from this snapshot before the first transaction from its position on.
     refill: Option<(Lsn, Refill)>,
+    poll_stale_at: Instant,
 }
 
 impl Life<'_> {
+    /// Creates the applier's tables, and reads what they hold.
+    async fn prepare(&mut self) -> Result<(), ApplyError> {
+        let Writer {
+            options, session, ..
+        } = &mut self.writer;
+        let skips = session.skips(&options.id, self.seen).await?;
+        if options.on_conflict != OnConflict::Halt || !skips.is_empty() {
+            session.prepare_conflicts().await?;
+        }
+        if let Some(upstream) = &options.upstream {
+            session.prepare_stale().await?;
+            if session.has_unknown_hooks().await? {
+                let of_source = hooks_of_source(&mut upstream.connect().await?).await?;
+                session.classify_hooks(&of_source).await?;
+            }
+            self.writer.has_stale = session.has_stale().await?;
+        }
+        self.writer.skips = skips;
+        Ok(self.writer.session.load_hooks().await?)
+    }
+
+    /// Returns the error that ends this life. A conflict is noted in the database, so that an operator can skip it.
+    async fn give_up(&mut self, ended: Ended) -> Result<ApplyError, ApplyError> {
+        if let Ended::Error(ApplyError::Conflict(conflict)) = &ended
+            && self.writer.options.upstream.is_some()
+        {
+            self.writer.roll_back().await?;
+            let id = &self.writer.options.id;
+            self.writer.session.note_halt(id, conflict).await?;
+        }
+        Ok(self.error(ended))
+    }
+
     /// Reads the log from the position on.
     async fn follow(&mut self, backoff: &mut Backoff) -> Result<Infallible, Ended> {
         let start = Start::After(self.writer.position.checkpoint);
@@ -145,6 +180,10 @@ impl Life<'_> {
                     // Of a transaction that has begun the rest is on its way, and those before it wait for it.
                     if self.inside.is_none() {
                         self.commit().await?;
+                        if self.poll_stale_at <= Instant::now() {
+                            self.poll_stale_at = Instant::now() + POLL_STALE_INTERVAL;
+                            self.writer.poll_stale().await?;
+                        }
                         if self.refill.is_none() {
                             self.refill = self.writer.snapshot().await?;
                         }
@@ -153,7 +192,10 @@ impl Life<'_> {
                         backoff.reset();
                         self.writer.is_well();
                     }
-                    self.wait(&mut *reader).await?
+                    let Some(batch) = self.wait(&mut *reader).await? else {
+                        continue;
+                    };
+                    batch
                 }
             };
             for entry in &batch {
@@ -162,15 +204,17 @@ impl Life<'_> {
         }
     }
 
-    /// Waits for the log, and meanwhile looks after the server.
-    async fn wait(&mut self, reader: &mut dyn LogReader) -> Result<Batch, Ended> {
+    /// Waits for the log, and meanwhile looks after the server. Returns `None` when it is time to poll for stale tables.
+    async fn wait(&mut self, reader: &mut dyn LogReader) -> Result<Option<Batch>, Ended> {
+        let polls = self.inside.is_none() && self.writer.options.upstream.is_some();
         loop {
             let looks = self.inside.is_none() && !self.writer.is_durable();
             tokio::select! {
-                batch = reader.next() => return Ok(batch?),
-                Err(error) = self.writer.session.ended() => return Err(error.into()),
-                () = sleep(LOOK_AT_DISK_EVERY), if looks => {}
-            }
+                           batch = reader.next() => return Ok(Some(batch?)),
+            () = sleep_until(self.poll_stale_at), if polls => return Ok(None),
+                           Err(error) = self.writer.session.ended() => return Err(error.into()),
+                           () = sleep(LOOK_AT_DISK_EVERY), if looks => {}
+                       }
             self.writer.look_at_disk().await?;
         }
     }
@@ -231,14 +275,13 @@ impl Life<'_> {
     }
 
     async fn hear(&mut self, at: Checkpoint, message: &LogicalMessage) -> Result<(), Ended> {
-        let writer = &mut self.writer;
-        match Notice::read(&message.prefix, &message.content) {
+        if message.prefix == "pgcapture.ddl_lost" {
+            // The event triggers also write a row, at which the applier halts, unless their table is broken.
+            warn!(log = self.writer.options.id, %at, "a logical message says that DDL was not recorded: verify the replica");
+        }
+        match stale_message(&message.prefix, &message.content) {
+            Some(stale) => self.writer.take_stale_message(at, &stale).await,
             None => Ok(()),
-            Some(Notice::DdlLost(what)) => schema::lost(writer, at, &what).await,
-            Some(Notice::Stale { table, publication }) => {
-                writer.mark_stale(at, &table, &publication).await
-            }
-            Some(Notice::Made { table, sql }) => self.schema.table_made(writer, &table, &sql).await,
         }
     }
 
@@ -247,13 +290,15 @@ impl Life<'_> {
             // All else there belongs to the source itself.
             let is_ddl = change.table == "ddl_logs" && change.operation == Operation::Insert;
             return match is_ddl {
-                true => self.schema.run(&mut self.writer, at, change).await,
+                true => Box::pin(self.schema.run(&mut self.writer, at, change)).await,
                 false => Ok(()),
             };
         }
         if !self.schema.takes(&mut self.writer, change).await? {
             return Ok(());
         }
+        self.writer.open();
+        self.writer.session.mute(change.schema, change.table);
         match self.writer.is_careful {
             true => self.writer.apply_one(at, change).await,
             false => self.writer.add(change).await,

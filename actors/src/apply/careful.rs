@@ -42,7 +42,7 @@ impl Writer<'_> {
         if self.is_stale(change).await? {
             return Ok(());
         }
-        let answer = answer(self.options.on_conflict, change, &found);
+        let answer = answer(self.policy(at), change, &found);
         let conflict = self.conflict(at, change, found).await?;
         let halt = |conflict| Err(ApplyError::Conflict(Box::new(conflict)).into());
         let insert = Change {

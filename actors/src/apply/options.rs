@@ -6,7 +6,7 @@ use pgcapture_engine::{apply::OnConflict, lsn::Lsn};
 
 use crate::{
     log::ChangeLog,
-    postgres::{Config, PgError, apply::position::Position},
+    postgres::{Config, Connection, PgError, Replication, apply::position::Position},
 };
 
 /// The source of a log, for the rows that the log does not have.
@@ -23,6 +23,13 @@ pub trait Upstream: Debug + Send + Sync {
 
     /// Returns what an LSN of its server is called in the log.
     fn position(&self, at: Lsn) -> Lsn;
+}
+
+impl dyn Upstream {
+    /// Opens a session on the source.
+    pub(super) async fn connect(&self) -> Result<Connection, PgError> {
+        Box::pin(Connection::connect(&self.config()?, Replication::Off)).await
+    }
 }
 
 /// What an applier is told.
@@ -60,5 +67,10 @@ impl ApplyOptions {
             has_owners: true,
             upstream: None,
         }
+    }
+
+    /// Tells whether the database was copied from the source with its whole schema.
+    pub(super) const fn is_whole(&self) -> bool {
+        self.has_owners && self.upstream.is_some()
     }
 }

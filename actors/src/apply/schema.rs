@@ -1,13 +1,14 @@
-//! Changes of the schema, and the rows that they make on their own.
+//! The rows of `pgcapture.ddl_logs` in one source transaction, and the rows that their statements make on their own.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use pgcapture_engine::{
     apply::{
-        Misfit, OnConflict,
+        Misfit,
         change::Change,
-        conflict::{Conflict, Found},
+        conflict::Found,
         ddl::{Context, DdlReader, Replay, tag_of},
+        effects::{Effects, MadeTable, NOTICE_TAG},
         truncate,
     },
     batch::MalformedBatch,
@@ -18,26 +19,26 @@ use pgcapture_proto::pgcapture::{Relation, Truncate};
 use prost::Message as _;
 
 use super::{
-    ApplyError,
     careful::{KEEP, MARK, shown},
+    replay::Statement,
     writer::{Ended, Writer, about_data},
 };
-use crate::postgres::{
-    PgError,
-    apply::{Fault, RowsMade},
-    quote_ident,
-};
+use crate::postgres::{apply::Fault, quote_ident};
 
-/// SQLSTATEs that say nothing against a statement: connection, deadlock, resources, an operator, the disk, a lock.
-const PASSING: [&str; 6] = ["08", "40", "53", "57", "580", "55P03"];
-
-/// What the statements of one source transaction have done to rows here. The log has these rows as well.
+/// What the statements of one source transaction have done so far.
 #[derive(Debug, Default)]
 pub(super) struct Schema {
     reader: DdlReader,
+    /// Tables that a replayed statement has filled. The log has these rows as well.
     made: HashMap<(String, String), Made>,
-    /// A `CREATE TABLE AS` that failed here, and why. The source goes on to say which table it has made.
-    unmade: Option<(Context, String)>,
+    /// `CREATE TABLE AS` statements whose table the source has not described yet. Their rows come before that.
+    open_queries: u32,
+    /// Tables whose rows have come while the replica did not have them yet.
+    passed_over: BTreeSet<TableName>,
+    /// What the source has dropped, each as the parts of its name.
+    dropped: Vec<Vec<String>>,
+    /// Statements that drop by name what the next statement has dropped.
+    drops: Option<String>,
     /// The transaction has changed the schema.
     pub(super) has_changed: bool,
 }
@@ -55,10 +56,7 @@ enum Made {
 impl Schema {
     /// Begins another source transaction.
     pub(super) fn reset(&mut self) {
-        self.reader.reset();
-        self.made.clear();
-        self.unmade = None;
-        self.has_changed = false;
+        *self = Self::default();
     }
 
     /// Tells whether a change is still to be written.
@@ -67,15 +65,18 @@ impl Schema {
         writer: &mut Writer<'_>,
         change: &Change<'_>,
     ) -> Result<bool, Ended> {
-        if self.unmade.is_some() {
+        if self.open_queries > 0 {
             if writer.planner.table(change.schema, change.table).is_none() {
                 writer.learn(change.schema, change.table).await?;
             }
-            return Ok(writer
-                .planner
-                .table(change.schema, change.table)
-                .flatten()
-                .is_some());
+            let table = writer.planner.table(change.schema, change.table);
+            if table.flatten().is_none() {
+                self.passed_over.insert(TableName {
+                    schema: change.schema.to_owned(),
+                    table: change.table.to_owned(),
+                });
+                return Ok(false);
+            }
         }
         if self.made.is_empty() {
             return Ok(true);
@@ -105,111 +106,135 @@ impl Schema {
         change: &Change<'_>,
     ) -> Result<(), Ended> {
         let tag = tag_of(change);
-        let (sql, context) = match self.reader.read(change) {
-            Replay::Nothing => return Ok(()),
-            Replay::Unknown => return lost(writer, at, &tag).await,
-            Replay::Message(sql) => (sql, None),
-            Replay::Statement { sql, context } if writer.options.has_owners => (sql, Some(context)),
-            Replay::Statement { sql, context } => (sql, Some(context.without_role())),
-        };
-        self.end(writer, at).await?;
-        self.has_changed = true;
-        let is_exact = context.is_some();
-        let has_query = matches!(tag.as_str(), "CREATE TABLE AS" | "SELECT INTO");
-        if is_exact {
-            self.made.clear();
-        }
-        let made = match replay(writer, &sql, context.as_ref(), has_query || !is_exact).await? {
-            Ok(made) => made,
-            Err(why) => {
-                let what = format!("{tag}: {why}");
-                let Some(context) =
-                    context.filter(|_| has_query && writer.options.upstream.is_some())
-                else {
-                    return refuse_ddl(writer, at, what).await;
-                };
-                self.unmade = Some((context, what));
-                return Ok(());
+        match (self.reader.read(change), Effects::of(change)) {
+            (Replay::Nothing, _) => Ok(()),
+            (Replay::Unknown, _) if writer.circumstances(&tag).is_optional() => Ok(()),
+            (Replay::Unknown, _) | (Replay::Statement { .. }, Err(_)) => {
+                let what = format!("{tag}: the source could not record the statement");
+                writer.refuse_ddl(at, Found::Ddl { what }).await
             }
-        };
-        for made in made {
-            let is_replaced = is_exact && writer.session.is_new(&made.schema, &made.table).await?;
-            let what = match is_replaced {
-                true => Made::Replaced,
-                false => Made::Already(made.count),
-            };
-            self.made.insert((made.schema, made.table), what);
+            (Replay::Message(sql), _) => {
+                self.has_changed = true;
+                for made in writer.replay_message(at, &tag, &sql).await? {
+                    let name = (made.schema, made.table);
+                    self.made.insert(name, Made::Already(made.count));
+                }
+                Ok(())
+            }
+            (Replay::Statement { context, .. }, Ok(Some(effects))) if tag == NOTICE_TAG => {
+                self.take_notice(writer, at, &context, effects).await
+            }
+            (Replay::Statement { sql, context }, Ok(effects)) => {
+                let effects = effects.as_ref();
+                self.note_drops(effects);
+                let (dropped, drops) = (self.dropped.clone(), self.drops.take());
+                let statement = Statement {
+                    at,
+                    tag: &tag,
+                    sql: &sql,
+                    context: &context,
+                    effects,
+                    dropped: &dropped,
+                    drops: drops.as_deref(),
+                };
+                self.run_statement(writer, &statement).await
+            }
         }
-        Ok(())
     }
 
-    /// Hears which table `CREATE TABLE AS` has made. Where the query failed here, makes it by `sql`, to be copied.
-    pub(super) async fn table_made(
+    fn note_drops(&mut self, effects: Option<&Effects>) {
+        if let Some(effects) = effects {
+            self.dropped.extend_from_slice(&effects.dropped);
+            self.drops = effects.drops.clone().or(self.drops.take());
+        }
+    }
+
+    async fn run_statement(
         &mut self,
         writer: &mut Writer<'_>,
-        table: &TableName,
-        sql: &str,
+        statement: &Statement<'_>,
     ) -> Result<(), Ended> {
+        self.has_changed = true;
         self.made.clear();
-        let Some((context, _)) = &self.unmade else {
+        let has_query = matches!(statement.tag, "CREATE TABLE AS" | "SELECT INTO");
+        if has_query && statement.effects.is_some() && writer.options.upstream.is_some() {
+            // The query would return other rows here. The source goes on to describe the table.
+            self.open_queries += 1;
             return Ok(());
-        };
-        if replay(writer, sql, Some(context), false).await?.is_ok() {
-            self.unmade = None;
-            writer.session.mark_stale(table).await?;
-            writer.has_stale = true;
+        }
+        for made in Box::pin(writer.replay(statement)).await? {
+            if has_query && writer.session.is_new(&made.schema, &made.table).await? {
+                self.made.insert((made.schema, made.table), Made::Replaced);
+            } else if !statement.tag.ends_with(" EXTENSION") {
+                // A function that the statement has called wrote these rows, on the source as well.
+                let (schema, table) = (made.schema, made.table);
+                writer.mark_stale(&TableName { schema, table }).await?;
+            }
         }
         Ok(())
     }
 
-    /// Gives up on a table that could be made in neither way.
+    async fn take_notice(
+        &mut self,
+        writer: &mut Writer<'_>,
+        at: Checkpoint,
+        context: &Context,
+        effects: Effects,
+    ) -> Result<(), Ended> {
+        self.note_drops(Some(&effects));
+        if let Some(stale) = &effects.stale {
+            writer.take_stale_notice(at, stale).await?;
+        }
+        if !effects.former_owners.is_empty() && writer.options.has_owners {
+            self.has_changed = true;
+            writer.reassign(at, &effects).await?;
+        }
+        let Some(MadeTable {
+            name,
+            sql,
+            has_rows,
+        }) = &effects.made
+        else {
+            return Ok(());
+        };
+        self.made.clear();
+        if writer.options.upstream.is_none() {
+            return Ok(());
+        }
+        self.open_queries = self.open_queries.saturating_sub(1);
+        let statement = Statement {
+            at,
+            tag: "CREATE TABLE",
+            sql,
+            context,
+            effects: Some(&effects),
+            dropped: &[],
+            drops: None,
+        };
+        self.run_statement(writer, &statement).await?;
+        if self.passed_over.remove(name) {
+            writer.mark_stale(name).await?;
+        } else if *has_rows {
+            // It is not captured. The source says when that changes.
+            writer.session.mark_stale(name, false).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the transaction: rows may have been passed over only for tables that have been described since.
     pub(super) async fn end(
         &mut self,
         writer: &mut Writer<'_>,
         at: Checkpoint,
     ) -> Result<(), Ended> {
-        match self.unmade.take() {
-            Some((_, what)) => refuse_ddl(writer, at, what).await,
-            None => Ok(()),
+        while let Some(table) = self.passed_over.pop_first() {
+            let found = Found::Misfit(Misfit::TableMissing);
+            writer
+                .refuse(at, "INSERT", table.to_string(), found)
+                .await?;
         }
+        Ok(())
     }
-}
-
-/// Runs a statement; says why when the server refuses it, and leaves nothing of it.
-async fn replay(
-    writer: &mut Writer<'_>,
-    sql: &str,
-    context: Option<&Context>,
-    writes_rows: bool,
-) -> Result<Result<Vec<RowsMade>, String>, Ended> {
-    writer.open();
-    // What was gathered before comes before the mark.
-    writer.settle().await?;
-    writer.session.run(MARK);
-    writer.settle().await?;
-    match writer.session.run_ddl(sql, context, writes_rows).await {
-        Ok(made) => {
-            writer.session.run(KEEP);
-            writer.settle().await?;
-            writer.forget_tables();
-            Ok(Ok(made))
-        }
-        Err(PgError::Server(error)) if !PASSING.iter().any(|it| error.sqlstate.starts_with(it)) => {
-            writer.take_back();
-            Ok(Err(shown(&error)))
-        }
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// A statement whose text nobody knows.
-pub(super) async fn lost(writer: &mut Writer<'_>, at: Checkpoint, tag: &str) -> Result<(), Ended> {
-    let what = format!("{tag}: the source could not record the text of the statement");
-    refuse_ddl(writer, at, what).await
-}
-
-async fn refuse_ddl(writer: &mut Writer<'_>, at: Checkpoint, what: String) -> Result<(), Ended> {
-    refuse(writer, at, "DDL", String::new(), Found::Ddl { what }).await
 }
 
 /// Empties tables as the source has.
@@ -227,17 +252,15 @@ pub(super) async fn empty(
         }
         writer.settle().await?;
         match writer.session.describe(schema, table).await? {
-            Some(known) => tables.push(known),
+            Some(known) => {
+                writer.session.mute(schema, table);
+                tables.push(known);
+            }
             None => {
                 let name = format!("{schema}.{table}");
-                refuse(
-                    writer,
-                    at,
-                    "TRUNCATE",
-                    name,
-                    Found::Misfit(Misfit::TableMissing),
-                )
-                .await?;
+                writer
+                    .refuse(at, "TRUNCATE", name, Found::Misfit(Misfit::TableMissing))
+                    .await?;
             }
         }
     }
@@ -252,8 +275,11 @@ pub(super) async fn empty(
     writer.session.run(MARK);
     // The source has emptied every table that refers to these, and names only those that it publishes. Only of a
     // whole copy is it known that such tables are the source's.
-    let is_whole = writer.options.has_owners && writer.options.upstream.is_some();
-    let cascade = if is_whole { " CASCADE" } else { "" };
+    let cascade = if writer.options.is_whole() {
+        " CASCADE"
+    } else {
+        ""
+    };
     writer
         .session
         .run(&(truncate(&tables, message.restart_identity) + cascade));
@@ -265,41 +291,11 @@ pub(super) async fn empty(
         Err(Fault::Refused(error)) => {
             let what = shown(&*about_data(error)?);
             writer.take_back();
-            refuse(
-                writer,
-                at,
-                "TRUNCATE",
-                names.join(", "),
-                Found::Refused { what },
-            )
-            .await
+            writer
+                .refuse(at, "TRUNCATE", names.join(", "), Found::Refused { what })
+                .await
         }
         Err(Fault::Lost(error)) => Err(error.into()),
         Err(Fault::Rows { .. }) => Ok(()),
-    }
-}
-
-/// Goes on without what does not fit, if it may.
-pub(super) async fn refuse(
-    writer: &mut Writer<'_>,
-    at: Checkpoint,
-    action: &'static str,
-    table: String,
-    found: Found,
-) -> Result<(), Ended> {
-    let conflict = Conflict {
-        at,
-        action,
-        table,
-        key: String::new(),
-        found,
-    };
-    match writer.options.on_conflict {
-        OnConflict::Skip => writer.record(conflict).await,
-        // What was committed with it is to be committed before.
-        OnConflict::Halt | OnConflict::Overwrite if !writer.is_careful => Err(Ended::Misfit),
-        OnConflict::Halt | OnConflict::Overwrite => {
-            Err(ApplyError::Conflict(Box::new(conflict)).into())
-        }
     }
 }

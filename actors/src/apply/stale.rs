@@ -5,49 +5,85 @@
 //! up it takes a snapshot of the source, applies what commits before that, and replaces the table's rows.
 
 use pgcapture_engine::{
-    apply::{Misfit, conflict::Found},
+    apply::{Misfit, conflict::Found, effects::StaleTable},
     checkpoint::Checkpoint,
     dump::TableName,
     lsn::Lsn,
 };
 use tracing::warn;
 
-use super::{
-    schema::refuse,
-    writer::{Ended, Writer},
-};
-use crate::postgres::apply::Refill;
+use super::writer::{Ended, Writer};
+use crate::postgres::{apply::Refill, ddl::notices_since};
 
 impl Writer<'_> {
-    /// Hears that a table is stale: for those who read `publication`, or for all when that is empty.
-    pub(super) async fn mark_stale(
-        &mut self,
-        at: Checkpoint,
-        table: &TableName,
-        publication: &str,
-    ) -> Result<(), Ended> {
-        let Some(upstream) = &self.options.upstream else {
+    /// Has a table copied again, if the replica has it.
+    pub(super) async fn mark_stale(&mut self, table: &TableName) -> Result<(), Ended> {
+        if self.options.upstream.is_none() {
             warn!(log = self.options.id, %table, "a table may have rows on the source that the log lacks: copy it again");
-            return Ok(());
-        };
-        let has_joined = publication == upstream.publication();
-        if !has_joined && !publication.is_empty() {
             return Ok(());
         }
         self.open();
         self.settle().await?;
-        if has_joined
-            && self
-                .session
-                .describe(&table.schema, &table.table)
-                .await?
-                .is_none()
-        {
-            let found = Found::Misfit(Misfit::TableMissing);
-            return refuse(self, at, "COPY", table.to_string(), found).await;
-        }
         self.has_stale = true;
-        Ok(self.session.mark_stale(table).await?)
+        Ok(self.session.mark_stale(table, true).await?)
+    }
+
+    fn concerns(&self, stale: &StaleTable) -> bool {
+        let mut upstream = self.options.upstream.iter();
+        stale.publication.is_empty() || upstream.all(|it| it.publication() == stale.publication)
+    }
+
+    /// Takes a notice of the source's event triggers. A table that joins the publication must exist on the replica.
+    pub(super) async fn take_stale_notice(
+        &mut self,
+        at: Checkpoint,
+        stale: &StaleTable,
+    ) -> Result<(), Ended> {
+        if !self.concerns(stale) {
+            return Ok(());
+        }
+        let name = &stale.name;
+        if !stale.publication.is_empty() && self.options.upstream.is_some() {
+            self.settle().await?;
+            let table = self.session.describe(&name.schema, &name.table).await?;
+            if table.is_none() {
+                let found = Found::Misfit(Misfit::TableMissing);
+                return self.refuse(at, "COPY", name.to_string(), found).await;
+            }
+        }
+        self.mark_stale(name).await
+    }
+
+    /// Takes a logical message, which any role may have sent. It counts only where there are no notices: before the
+    /// event triggers were updated, and for a source that has none.
+    pub(super) async fn take_stale_message(
+        &mut self,
+        at: Checkpoint,
+        stale: &StaleTable,
+    ) -> Result<(), Ended> {
+        if let Some(upstream) = &self.options.upstream
+            && self.notices_since.is_none()
+        {
+            let mut source = upstream.connect().await?;
+            let since = notices_since(&mut source, upstream.publication()).await?;
+            self.notices_since = since.map(|since| upstream.position(since));
+        }
+        if self.notices_since.is_some_and(|since| since <= at.lsn) || !self.concerns(stale) {
+            return Ok(());
+        }
+        self.mark_stale(&stale.name).await
+    }
+
+    /// Looks whether an operator has asked for a table to be copied again. No transaction may be open.
+    pub(super) async fn poll_stale(&mut self) -> Result<(), Ended> {
+        if self.options.upstream.is_some() && !self.has_stale {
+            self.has_stale = self.session.has_stale().await?;
+            let has_stale = self.has_stale;
+            self.status.send_if_modified(|status| {
+                std::mem::replace(&mut status.has_stale_tables, has_stale) != has_stale
+            });
+        }
+        Ok(())
     }
 
     /// Takes a snapshot if a table waits for one, and returns it with its position in the log.

@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use pgcapture_engine::{
     apply::{
+        OnConflict,
         change::Change,
-        conflict::Conflict,
+        conflict::{Conflict, Found},
         planner::{Added, Planner},
     },
     checkpoint::Checkpoint,
@@ -61,6 +62,12 @@ pub(super) struct Writer<'a> {
     conflicts: (u64, Vec<Conflict>),
     /// Some table may wait to be copied again.
     pub(super) has_stale: bool,
+    /// Entries of the log whose conflict an operator has accepted.
+    pub(super) skips: Vec<Checkpoint>,
+    /// The role that replays DDL in place of its authors owns the followed tables.
+    pub(super) has_handed_over: bool,
+    /// From this position on the source's event triggers write notices, and logical messages count for nothing.
+    pub(super) notices_since: Option<Lsn>,
     /// Number of the first statement that the session has.
     first_statement: u32,
     /// What the server may still lose: the end of its WAL when that was committed.
@@ -86,6 +93,9 @@ impl<'a> Writer<'a> {
             change_count: 0,
             conflicts: Default::default(),
             has_stale: false,
+            skips: Vec::new(),
+            has_handed_over: false,
+            notices_since: None,
             first_statement: 0,
             unsafe_until: None,
             looked_at_disk: Instant::now(),
@@ -227,7 +237,42 @@ impl<'a> Writer<'a> {
         self.conflicts = Default::default();
         self.is_open = false;
         self.change_count = 0;
-        self.session.roll_back().await
+        self.has_handed_over = false;
+        self.session.roll_back().await?;
+        self.session.load_hooks().await
+    }
+
+    /// Returns what happens to a conflict at an entry of the log.
+    pub(super) fn policy(&self, at: Checkpoint) -> OnConflict {
+        match self.skips.contains(&at) {
+            true => OnConflict::Skip,
+            false => self.options.on_conflict,
+        }
+    }
+
+    /// Goes on without something other than a row that does not fit, if the policy allows it.
+    pub(super) async fn refuse(
+        &mut self,
+        at: Checkpoint,
+        action: &'static str,
+        table: String,
+        found: Found,
+    ) -> Result<(), Ended> {
+        let conflict = Conflict {
+            at,
+            action,
+            table,
+            key: String::new(),
+            found,
+        };
+        match self.policy(at) {
+            OnConflict::Skip => self.record(conflict).await,
+            // The transactions before this one are to be committed first.
+            OnConflict::Halt | OnConflict::Overwrite if !self.is_careful => Err(Ended::Misfit),
+            OnConflict::Halt | OnConflict::Overwrite => {
+                Err(ApplyError::Conflict(Box::new(conflict)).into())
+            }
+        }
     }
 
     /// Keeps a record of a conflict that does not end the applier.

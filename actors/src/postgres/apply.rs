@@ -11,9 +11,20 @@ mod tables;
 
 mod session;
 
+mod owners;
+
+pub(super) mod hooks;
+
+mod replay;
+
 mod stale;
 
+pub mod repair;
+
+pub(crate) use self::hooks::hooks_of_source;
 pub use self::{
-    session::{Fault, RowsMade, Session},
+    owners::STAND_IN,
+    replay::{Replayed, RowsMade},
+    session::{Fault, Session},
     stale::Refill,
 };

@@ -1,15 +1,43 @@
 //! Capture of DDL in plain SQL: event triggers write every statement to `pgcapture.ddl_logs`, whose rows are
 //! changes like all others.
 //!
-//! `ddl/install.sql` is all of it and runs in the database, whoever reads the slot. Here it is installed,
+//! The files in `ddl/` are all of it and run in the database, whoever reads the slot. Here it is installed, updated,
 //! removed and looked for. A database that has the extension `pgcapture` records its DDL by that, and is left alone.
 
-use pgcapture_engine::coverage::Wish;
+use std::sync::LazyLock;
 
-use super::{Connection, PgError, quote_ident, quote_literal, row::first_flag};
+use pgcapture_engine::{apply::effects::STALE_PREFIX, coverage::Wish, dump::TableName, lsn::Lsn};
+use serde_json::{Value, json};
+
+use super::{
+    Connection, PgError, quote_ident, quote_literal,
+    row::{first_flag, first_parsed},
+};
+
+/// The query for the fingerprint of objects, which source and replica both run.
+pub(super) const FACTS: &str = include_str!("ddl/facts.sql");
+
+/// The query for objects and their owners, which source and replica both run.
+pub(super) const OWNED: &str = include_str!("ddl/owned.sql");
 
 /// What installs it, in one transaction; over an older one as well.
-pub const INSTALL: &str = include_str!("ddl/install.sql");
+pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
+    let parts = [
+        include_str!("ddl/install.sql"),
+        include_str!("ddl/record.sql"),
+        include_str!("ddl/owners.sql"),
+        include_str!("ddl/tables.sql"),
+        include_str!("ddl/access.sql"),
+        include_str!("ddl/triggers.sql"),
+    ];
+    parts
+        .join("\n")
+        .replace("/* facts.sql */", FACTS.trim_end())
+        .replace("/* owned.sql */", OWNED.trim_end())
+});
+
+/// The version of the event triggers, as a comment in `record_ddl` names it. Those of version 1 have no such comment.
+const VERSION: u32 = 2;
 
 /// What removes it, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");
@@ -59,6 +87,8 @@ pub struct DdlCapture {
     pub is_shared: bool,
     /// Whether it came with a source.
     pub is_of_sources: bool,
+    /// Whether the event triggers are those of an earlier release.
+    pub is_outdated: bool,
 }
 
 impl DdlCapture {
@@ -70,6 +100,12 @@ impl DdlCapture {
         } else {
             DdlRecorder::Nobody
         }
+    }
+
+    /// Tells whether the stream has the rows of event triggers that are up to date.
+    #[must_use]
+    pub fn is_current(self) -> bool {
+        self.captured_by() == DdlRecorder::Triggers && !self.is_outdated
     }
 
     /// Tells whether it goes with the source: it came with one, and no other has it.
@@ -101,7 +137,9 @@ pub async fn ddl_capture(
          (SELECT count(*) = 3 FROM pg_event_trigger JOIN pg_proc f ON f.oid = evtfoid \
          JOIN pg_namespace n ON n.oid = pronamespace WHERE nspname = 'pgcapture' \
          AND proname = 'record_ddl' AND evtenabled IN ('O', 'A')), {}, {}, \
-         obj_description({TABLE}, 'pg_class') = {}",
+         obj_description({TABLE}, 'pg_class') = {}, \
+         (SELECT coalesce(substring(prosrc FROM 'DDL capture, version ([0-9]+)')::int, 1) < {VERSION} FROM pg_proc \
+         JOIN pg_namespace n ON n.oid = pronamespace WHERE nspname = 'pgcapture' AND proname = 'record_ddl' LIMIT 1)",
         published("="),
         published("<>"),
         quote_literal(OF_SOURCES),
@@ -117,6 +155,7 @@ pub async fn ddl_capture(
         is_published: is(2),
         is_shared: is(3),
         is_of_sources: is(4),
+        is_outdated: !is(0) && is(1) && is(5),
     })
 }
 
@@ -143,7 +182,7 @@ pub async fn refusal_of_ddl_capture(
 ) -> Result<Option<String>, PgError> {
     let begin = format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_MAX}'");
     connection.query(&begin).await?;
-    let tried = connection.query(INSTALL).await;
+    let tried = connection.query(&INSTALL).await;
     connection.query("ROLLBACK").await?;
     match tried {
         Ok(_) => Ok(None),
@@ -156,7 +195,8 @@ pub async fn refusal_of_ddl_capture(
 #[must_use]
 pub fn install_with_source() -> String {
     format!(
-        "{INSTALL}\nCOMMENT ON TABLE pgcapture.ddl_logs IS {}",
+        "{}\nCOMMENT ON TABLE pgcapture.ddl_logs IS {}",
+        *INSTALL,
         quote_literal(OF_SOURCES)
     )
 }
@@ -170,41 +210,79 @@ pub fn publish_ddl(publication: &str) -> String {
     )
 }
 
-/// Tells the event triggers which new tables to add to a publication in the transaction that makes them; none
-/// without a wish. Does nothing where there are no triggers, or they are an administrator's.
+/// Replaces the event triggers of an earlier release. The application's DDL queues behind this, so it gives up soon.
+///
+/// # Errors
+///
+/// When the role may not, the application changes the schema just now, or the connection is lost.
+pub async fn update_ddl_capture(connection: &mut Connection) -> Result<(), PgError> {
+    let sql = format!("SET LOCAL lock_timeout = '100ms'; {}", *INSTALL);
+    connection.query(&sql).await.map(drop)
+}
+
+/// Returns the statement that tells the event triggers which new tables to add to a publication in the transaction
+/// that creates them; none without a wish. The triggers must be [current](DdlCapture::is_current).
+#[must_use]
+pub fn set_patterns_sql(publication: &str, wish: Option<&Wish>) -> String {
+    let lists = wish
+        .iter()
+        .flat_map(|wish| [(false, &wish.tables), (true, &wish.excludes)]);
+    let patterns = lists.flat_map(|(is_excluded, patterns)| {
+        let likes = patterns.iter().flat_map(|it| it.likes());
+        likes.map(move |(schema, table)| json!([is_excluded, schema, table]))
+    });
+    format!(
+        "SELECT pgcapture.set_patterns({}::text, {}::jsonb)",
+        quote_literal(publication),
+        quote_literal(&Value::from_iter(patterns).to_string())
+    )
+}
+
+/// Has the event triggers catch up with what fires none of them: `REASSIGN OWNED`, new readers of the database and,
+/// for replicas, the `TRUNCATE` of a partition. Does nothing without current triggers, or on a standby.
+///
+/// # Errors
+///
+/// A lost connection, or a lock that the application holds.
+pub async fn maintain_ddl_capture(
+    connection: &mut Connection,
+    publication: &str,
+    has_replicas: bool,
+) -> Result<(), PgError> {
+    if ddl_capture(connection, publication).await?.is_current() {
+        let sql = format!(
+            "SELECT pgcapture.maintain({}::text, {has_replicas}) WHERE NOT pg_is_in_recovery()",
+            quote_literal(publication)
+        );
+        connection.query(&sql).await?;
+    }
+    Ok(())
+}
+
+/// Returns the server's position from which the event triggers write notices for replicas; `None` when they do not.
 ///
 /// # Errors
 ///
 /// A lost connection.
-pub async fn publish_new_tables(
+pub async fn notices_since(
     connection: &mut Connection,
     publication: &str,
-    wish: Option<&Wish>,
-) -> Result<(), PgError> {
-    let may = "SELECT 1 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'pgcapture' \
-               AND relname = 'ddl_patterns' AND pg_has_role(relowner, 'USAGE') AND NOT pg_is_in_recovery()";
-    if connection.query(may).await?.is_empty() {
-        return Ok(());
+) -> Result<Option<Lsn>, PgError> {
+    if !ddl_capture(connection, publication).await?.is_current() {
+        return Ok(None);
     }
-    let mut wanted = "SELECT true, '', '' WHERE false".to_owned();
-    let lists = wish
-        .iter()
-        .flat_map(|wish| [(false, &wish.tables), (true, &wish.excludes)]);
-    for (is_excluded, patterns) in lists {
-        for (schema, table) in patterns.iter().flat_map(|it| it.likes()) {
-            let (schema, table) = (quote_literal(&schema), quote_literal(&table));
-            wanted.push_str(&format!(" UNION SELECT {is_excluded}, {schema}, {table}"));
-        }
-    }
-    let ours = format!(
-        "SELECT oid FROM pg_publication WHERE pubname = {}",
-        quote_literal(publication)
-    );
-    // Writes nothing when nothing differs.
-    let sql = format!(
-        "DELETE FROM pgcapture.ddl_patterns WHERE publication IN ({ours}) \
-         AND (is_excluded, schema_like, table_like) NOT IN ({wanted}); \
-         INSERT INTO pgcapture.ddl_patterns SELECT * FROM ({ours}) p, ({wanted}) w ON CONFLICT DO NOTHING"
-    );
-    connection.query(&sql).await.map(drop)
+    let sql = "SELECT obj_description('pgcapture.write_notice'::regproc, 'pg_proc')";
+    Ok(first_parsed(&connection.query(sql).await?, 0))
+}
+
+/// Returns the statement that says in the stream that it lacks the earlier rows of a table. Event triggers say so
+/// themselves.
+#[must_use]
+pub fn report_stale_sql(table: &TableName, publication: &str) -> String {
+    let parts = [table.schema.as_str(), &table.table, publication];
+    let parts = parts.map(|part| format!("convert_to({}, 'UTF8')", quote_literal(part)));
+    format!(
+        "SELECT pg_logical_emit_message(true, '{STALE_PREFIX}', {})",
+        parts.join(" || decode('00', 'hex') || ")
+    )
 }

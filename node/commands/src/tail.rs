@@ -19,7 +19,7 @@ use std::{
 };
 
 use clap::Args;
-use pgcapture_engine::codes;
+use pgcapture_engine::{apply::effects::stale_message, codes};
 use pgcapture_proto::pgcapture::{CaptureInit, CaptureMessage, CaptureRequest, capture_request};
 use pgcapture_proto::status::CODE_KEY;
 use prost_types::{ListValue, Struct, Value, value::Kind};
@@ -31,7 +31,10 @@ use self::{
     printer::Printer,
     template::Template,
 };
-use crate::{Failure, Format, Global, connect, interrupt, show::output};
+use crate::{
+    Failure, Format, Global, connect, interrupt,
+    show::{output, plain::plain},
+};
 
 /// Changes in one message: fewer wake-ups, still no delay a person could see.
 const BATCH_SIZE: f64 = 256.0;
@@ -158,12 +161,25 @@ impl Seen {
             }
             self.last = place.or(self.last);
             self.failures = 0;
+            if let Some(warning) = missing_rows(&message) {
+                output::talk(&warning);
+            }
             if self.left > 0 && self.lines.write(&mut out, &message) {
                 self.left -= 1;
             }
         }
         Ok(self.printer.print(out).await?)
     }
+}
+
+/// Returns the warning for a message which says that the stream lacks rows of a table.
+fn missing_rows(message: &CaptureMessage) -> Option<String> {
+    let logical = message.logical.as_ref()?;
+    let table = stale_message(&logical.prefix, &logical.content)?.name;
+    Some(format!(
+        "warning: the stream lacks rows or values that {} has at this point; `pgcapture dump start` delivers them\n",
+        plain(&table.to_string())
+    ))
 }
 
 /// Shows changes from one node until there are enough, or it can bring no more.
@@ -252,6 +268,7 @@ fn parameters(args: &TailArgs, last: Option<(u64, u32)>) -> Struct {
         ("CommitTime".to_owned(), yes()),
         ("Truncate".to_owned(), yes()),
         ("Gaps".to_owned(), yes()),
+        ("LogicalMessages".to_owned(), yes()),
         ("BatchSize".to_owned(), value(Kind::NumberValue(BATCH_SIZE))),
         ("Start".to_owned(), text(&from)),
     ]);

@@ -16,7 +16,8 @@ use crate::{
 const STATEMENTS: &str = include_str!("ddl/statements.sql");
 
 /// What is there for a consumer, of those that were recorded since.
-const RECORDED: &str = "SELECT query, search_path, role FROM pgcapture.ddl_logs ORDER BY id";
+const RECORDED: &str =
+    "SELECT query, search_path, role FROM pgcapture.ddl_logs WHERE tags <> '{NOTICE}' ORDER BY id";
 
 /// Returns each message with the statements that are recorded of it.
 fn messages() -> impl Iterator<Item = (&'static str, Vec<&'static str>)> {
@@ -205,6 +206,6 @@ async fn an_administrator_installs_what_the_source_may_not() -> Result<()> {
     // It is his, and stays.
     node.run("source rm shop --yes").await?;
     let there = "SELECT count(*) FROM pg_event_trigger";
-    assert_eq!(server.value(there).await?, "8");
+    assert_eq!(server.value(there).await?, "9");
     Ok(())
 }

@@ -154,7 +154,8 @@ async fn the_replication_set_follows_the_source_and_what_it_lacks_is_said() -> R
     node.run("source set other --exclude public.later\nsource ddl remove other")
         .await?;
     assert_eq!(server.value(members).await?, "t");
-    node.until_logged("does not take them: public.whole").await?;
+    node.until_logged("does not take them: public.whole")
+        .await?;
 
     // The catalog no longer has what a change was made with.
     node.run("source pause other").await?;

@@ -1,8 +1,10 @@
 //! A replica that follows, as its page says: every row and every change, whatever becomes of the node.
 
 mod bad_input;
+mod migrations;
 mod pair;
 mod regression;
+mod rights;
 mod schema;
 
 use pgcapture_world::{Result, Server, World};

@@ -51,6 +51,8 @@ async fn reload(server: &Server) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn tables_that_a_migration_puts_in_place_are_captured_by_themselves() -> Result<()> {
     let world = World::start(PROGRAM).await?;
+    // Event triggers would publish them before the node does.
+    world.node.run("source ddl remove shop").await?;
     let (server, consumer) = (&world.server, world.consumer().await?);
     let both = published(&["orders", "users"]);
     for table in ["orders", "users"] {

@@ -77,6 +77,16 @@ impl<'a> Change<'a> {
         }
         Ok(change)
     }
+
+    /// Returns a text column of the new row; `None` when it is NULL or absent.
+    #[must_use]
+    pub fn text(&self, name: &str) -> Option<&'a str> {
+        let field = self.new.iter().find(|field| field.name == name)?;
+        match field.value {
+            Value::Null => None,
+            Value::Binary(bytes) | Value::Text(bytes) => std::str::from_utf8(bytes).ok(),
+        }
+    }
 }
 
 impl<'a> Field<'a> {

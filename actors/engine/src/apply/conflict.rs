@@ -48,6 +48,16 @@ pub enum Found {
         /// Which kind of statement, and what was wrong.
         what: String,
     },
+    /// A replayed statement left its objects different from the source's.
+    OtherOutcome {
+        /// The kind of statement, and the facts that the replica lacks.
+        what: String,
+    },
+    /// A replayed statement would drop objects that the source has kept.
+    WouldDrop {
+        /// The kind of statement, and the objects.
+        what: String,
+    },
 }
 
 /// A change that does not fit. Names table and key and no other value.
@@ -125,7 +135,9 @@ pub fn answer(policy: OnConflict, change: &Change<'_>, found: &Found) -> Answer 
             | Found::Rows(_)
             | Found::Refused { .. }
             | Found::Misfit(_)
-            | Found::Ddl { .. },
+            | Found::Ddl { .. }
+            | Found::OtherOutcome { .. }
+            | Found::WouldDrop { .. },
         ) => Answer::Halt,
     }
 }
@@ -140,6 +152,8 @@ impl Conflict {
             Found::Refused { .. } => &codes::VALUES_REFUSED,
             Found::Misfit(_) => &codes::TABLE_DIFFERS,
             Found::Ddl { .. } => &codes::DDL_FAILED,
+            Found::OtherOutcome { .. } => &codes::DDL_OUTCOME_DIFFERS,
+            Found::WouldDrop { .. } => &codes::DDL_WOULD_DROP,
         }
     }
 }
@@ -161,9 +175,11 @@ impl fmt::Display for Conflict {
         match found {
             Found::NoRow => f.write_str("the row is not there"),
             Found::Rows(count) => write!(f, "{count} rows have this key"),
-            Found::Taken { what } | Found::Refused { what } | Found::Ddl { what } => {
-                f.write_str(what)
-            }
+            Found::Taken { what }
+            | Found::Refused { what }
+            | Found::Ddl { what }
+            | Found::OtherOutcome { what }
+            | Found::WouldDrop { what } => f.write_str(what),
             Found::Misfit(Misfit::TableMissing) => f.write_str("there is no such table"),
             Found::Misfit(Misfit::ColumnMissing(name)) => {
                 write!(f, "the table has no column \"{name}\"")

@@ -61,10 +61,10 @@ impl DdlReader {
 
     /// Says what a new row means.
     pub fn read(&mut self, change: &Change<'_>) -> Replay {
-        let Some(query) = text(change, "query") else {
+        let Some(query) = change.text("query") else {
             return Replay::Unknown;
         };
-        if let Some(search_path) = text(change, "search_path") {
+        if let Some(search_path) = change.text("search_path") {
             let is_known = change
                 .new
                 .iter()
@@ -75,8 +75,8 @@ impl DdlReader {
                     sql: in_transaction(query),
                     context: Context {
                         search_path: search_path.to_owned(),
-                        role: text(change, "role").map(str::to_owned),
-                        settings: text(change, "settings").map(str::to_owned),
+                        role: change.text("role").map(str::to_owned),
+                        settings: change.text("settings").map(str::to_owned),
                     },
                 },
             };
@@ -118,12 +118,57 @@ pub fn tag_of(change: &Change<'_>) -> String {
     words.join(", ")
 }
 
-fn text<'a>(change: &Change<'a>, name: &str) -> Option<&'a str> {
-    let field = change.new.iter().find(|field| field.name == name)?;
-    match field.value {
-        Value::Null => None,
-        Value::Binary(bytes) | Value::Text(bytes) => std::str::from_utf8(bytes).ok(),
+/// Rewrites a statement for a replica without the source's owners: the role that runs it keeps what it would give away.
+#[must_use]
+pub fn without_owners(statement: &str) -> String {
+    let words = words(statement, usize::MAX);
+    let is_schema =
+        matches!(words.as_slice(), [verb, kind, ..] if verb == "CREATE" && kind == "SCHEMA");
+    // In `RENAME owner TO x` it is the name of a column.
+    let may_give =
+        words.first().is_some_and(|it| it == "ALTER") && !words.iter().any(|it| it == "RENAME");
+    replace_tokens(statement, |[earlier, before], token| {
+        let is = |word: &str, name: &str| word.eq_ignore_ascii_case(name);
+        let is_owner = may_give && is(earlier, "owner") && is(before, "to");
+        if is_schema && is(token, "authorization") && (is(before, "schema") || is(before, "exists"))
+        {
+            // The role's name follows, which is the schema's.
+            return Some(String::new());
+        }
+        let is_named = !is(earlier, "schema") && !is(earlier, "exists");
+        let is_authorized = is_schema && is(before, "authorization") && is_named;
+        (is_owner || is_authorized).then(|| "CURRENT_USER".to_owned())
+    })
+}
+
+/// Puts the role that was logged in on the source where a statement gives something to `SESSION_USER`.
+#[must_use]
+pub fn with_login(statement: &str, login: &str) -> String {
+    replace_tokens(statement, |[_, before], token| {
+        let names_role = ["to", "authorization"]
+            .iter()
+            .any(|it| before.eq_ignore_ascii_case(it));
+        (names_role && token.eq_ignore_ascii_case("session_user")).then(|| quote_ident(login))
+    })
+}
+
+/// Replaces words and quoted names. `replacement` also gets the two tokens before, without spaces and comments.
+fn replace_tokens(
+    statement: &str,
+    replacement: impl Fn([&str; 2], &str) -> Option<String>,
+) -> String {
+    let mut result = String::with_capacity(statement.len());
+    let mut before = ["", ""];
+    for token in Tokens(statement) {
+        let is_name = matches!(token.kind, Kind::Word | Kind::Quoted);
+        let replaced = is_name.then(|| replacement(before, token.text)).flatten();
+        result.push_str(replaced.as_deref().unwrap_or(token.text));
+        if token.kind != Kind::Space {
+            let [_, last] = before;
+            before = [last, token.text];
+        }
     }
+    result
 }
 
 /// Takes a message apart and leaves out the ends of transactions, and refreshes of materialized views, which would hold
@@ -392,6 +437,36 @@ mod tests {
             assert_eq!(parts.count(), 1, "{whole}");
         }
         assert_eq!(split("SELECT $1; b;c").len(), 3);
+    }
+
+    #[test]
+    fn owners_are_left_out_and_the_login_is_named() {
+        for (statement, rewritten) in [
+            (
+                "ALTER TABLE t ADD c int, owner /* x */ to \"A b\"",
+                "ALTER TABLE t ADD c int, owner /* x */ to CURRENT_USER",
+            ),
+            (
+                "CREATE SCHEMA s AUTHORIZATION a",
+                "CREATE SCHEMA s AUTHORIZATION CURRENT_USER",
+            ),
+            ("CREATE SCHEMA AUTHORIZATION a", "CREATE SCHEMA  a"),
+        ] {
+            assert_eq!(without_owners(statement), rewritten);
+        }
+        for kept in [
+            "ALTER TABLE t RENAME owner TO keeper",
+            "GRANT SELECT ON owner TO reader",
+            "COMMENT ON TABLE t IS 'OWNER TO a'",
+        ] {
+            assert_eq!(without_owners(kept), kept);
+        }
+        assert_eq!(
+            with_login("GRANT ALL ON t TO session_user", "app"),
+            "GRANT ALL ON t TO \"app\""
+        );
+        let default = "ALTER TABLE t ALTER who SET DEFAULT session_user";
+        assert_eq!(with_login(default, "app"), default);
     }
 
     #[test]

@@ -102,7 +102,9 @@ impl Plan {
             && self.new.len() == change.new.len()
             && change.new.iter().zip(&self.new).all(is_same)
             && match &self.found_by {
-                FoundBy::Marked(names) => marked(&change.old).eq(names.iter().map(String::as_str)),
+                FoundBy::Marked(names) => {
+                    marked(table, &change.old).eq(names.iter().map(String::as_str))
+                }
                 known @ (FoundBy::New | FoundBy::TableKey | FoundBy::Row) => {
                     found_by(table, change) == *known
                 }
@@ -257,8 +259,11 @@ impl Parameter {
     }
 }
 
-fn marked<'a>(fields: &[Field<'a>]) -> impl Iterator<Item = &'a str> {
-    let marked = fields.iter().filter(|field| field.is_key);
+/// Under `REPLICA IDENTITY FULL` the marks are the primary key at the time of decoding, which may not have existed yet at
+/// the time of the change. The table's own key is the one that the source had then.
+fn marked<'a>(table: &Table, fields: &[Field<'a>]) -> impl Iterator<Item = &'a str> {
+    let is_trusted = !table.has_full_identity;
+    let marked = fields.iter().filter(move |it| it.is_key && is_trusted);
     marked.map(|field| field.name)
 }
 
@@ -273,13 +278,13 @@ fn found_by(table: &Table, change: &Change<'_>) -> FoundBy {
         Operation::Insert => return FoundBy::New,
         // A row of NULLs leaves no old one either, but it has no key.
         Operation::Update if old.is_empty() => {
-            if marked(new).next().is_some() || has_all(new, &table.key) {
+            if marked(table, new).next().is_some() || has_all(new, &table.key) {
                 return FoundBy::New;
             }
         }
         Operation::Update | Operation::Delete => {}
     }
-    let names: Vec<_> = marked(old).map(str::to_owned).collect();
+    let names: Vec<_> = marked(table, old).map(str::to_owned).collect();
     match names.is_empty() {
         false => FoundBy::Marked(names),
         true if has_all(old, &table.key) => FoundBy::TableKey,
@@ -309,7 +314,7 @@ fn replaces(table: &Table, change: &Change<'_>) -> bool {
 fn written(table: &Table, change: &Change<'_>, replaces: bool) -> Result<Vec<Parameter>, Misfit> {
     let is_update = change.operation == Operation::Update;
     let mut written = Vec::with_capacity(change.new.len());
-    let has_marks = marked(&change.new).next().is_some();
+    let has_marks = marked(table, &change.new).next().is_some();
     let is_key = |field: &Field<'_>| match has_marks {
         true => field.is_key,
         false => table.key.iter().any(|name| name == field.name),
@@ -362,7 +367,7 @@ fn found(table: &Table, change: &Change<'_>, found_by: &FoundBy) -> Result<Vec<P
             columns.map(|column| old(&column.name)).collect()
         }
         FoundBy::New => {
-            let has_marks = marked(&change.new).next().is_some();
+            let has_marks = marked(table, &change.new).next().is_some();
             if !has_marks && !has_all(&change.new, &table.key) {
                 return Ok(Vec::new());
             }

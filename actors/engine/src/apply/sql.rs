@@ -3,7 +3,7 @@
 //! Rows of other tables that inherit from one come under their own names, so `ONLY` is said wherever a table holds
 //! its rows itself.
 
-use super::table::{Column, Table};
+use super::table::{Column, Equality, Table};
 use crate::coverage::quote_ident;
 
 /// By which columns rows are found.
@@ -64,14 +64,28 @@ pub fn truncate(tables: &[&Table], restarts_identity: bool) -> String {
     format!("TRUNCATE {}{restart}", list(tables, ", ", |it| rows_of(it)))
 }
 
+/// Compares a column of the table `t` with a value. The casts make an operator outside `pg_catalog` an exact match, so
+/// that no operator which an ordinary role has created beside it is chosen instead.
+fn is_equal(column: &Column, value: &str) -> String {
+    let name = quote_ident(&column.name);
+    match &column.equality {
+        None => format!("t.{name} = {value}"),
+        Some(Equality {
+            operator,
+            type_name,
+        }) => {
+            format!("t.{name}::{type_name} {operator} {value}::{type_name}")
+        }
+    }
+}
+
 impl Find<'_> {
     /// The condition on the table `t`, and what stands before the statement and in its FROM.
     fn one(&self, table: &Table) -> (String, &'static str, String) {
         let numbered = || self.columns.iter().zip(self.first..);
         if !self.is_whole_row {
-            let equal = |((column, _), at): (&(&Column, bool), usize)| {
-                format!("t.{} = ${at}", quote_ident(&column.name))
-            };
+            let equal =
+                |((column, _), at): (&(&Column, bool), usize)| is_equal(column, &format!("${at}"));
             return (String::new(), "", list(numbered(), " AND ", equal));
         }
         let names = list(&self.columns, ", ", |(column, _)| {
@@ -102,7 +116,7 @@ impl Find<'_> {
     fn many(&self) -> String {
         let numbered = self.columns.iter().zip(self.first..);
         list(numbered, " AND ", |((column, _), at)| {
-            format!("t.{} = v.p{at}", quote_ident(&column.name))
+            is_equal(column, &format!("v.p{at}"))
         })
     }
 

@@ -27,6 +27,8 @@ pub struct Table {
     pub is_strict: bool,
     /// Triggers fire for what an applier does.
     pub has_triggers: bool,
+    /// It has `REPLICA IDENTITY FULL`, as the source has then.
+    pub has_full_identity: bool,
 }
 
 /// A column of such a table.
@@ -48,6 +50,17 @@ pub struct Column {
     pub is_generated: bool,
     /// `GENERATED ALWAYS AS IDENTITY`: an UPDATE may not set it.
     pub is_always_identity: bool,
+    /// How values are compared when the operator is not in `pg_catalog`, as for `citext`.
+    pub equality: Option<Equality>,
+}
+
+/// The equality operator of a type's default B-tree operator class.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Equality {
+    /// The operator in SQL, such as `OPERATOR(public.=)`.
+    pub operator: String,
+    /// The type of its operands in SQL.
+    pub type_name: String,
 }
 
 impl Table {

@@ -15,6 +15,8 @@ pub const ALL: &[&Explanation] = &[
     &TABLE_DIFFERS,
     &DDL_FAILED,
     &FOREIGN_POSITION,
+    &DDL_OUTCOME_DIFFERS,
+    &DDL_WOULD_DROP,
 ];
 
 /// Somebody else applies to the database.
@@ -117,4 +119,26 @@ pub const FOREIGN_POSITION: Explanation = Explanation {
            well before the log's last transaction. It was written for another server. Going on from it would pass over \
            changes.",
     next: "apply the log that the database was filled from, or copy this source into an empty database",
+};
+
+/// A replayed statement had another outcome than on the source.
+pub const DDL_OUTCOME_DIFFERS: Explanation = Explanation {
+    code: "PGC-A12",
+    title: "a schema change has another outcome on the replica",
+    text: "After each replayed statement the objects that it touched are compared with a fingerprint from the source. \
+           The message lists what the replica would lack. Common causes are a generated name that is taken on the \
+           replica, and a literal such as 'now' in a constraint or view. Nothing of the transaction is applied.",
+    next: "remove the cause on the replica and start again; or accept the difference with `pgcapture replica skip` and \
+           correct the object by hand",
+};
+
+/// A replayed statement would drop more than on the source.
+pub const DDL_WOULD_DROP: Explanation = Explanation {
+    code: "PGC-A13",
+    title: "a schema change would drop objects that the source has kept",
+    text: "A replayed statement may drop only what it dropped on the source. Here it would drop more: objects that only \
+           the replica has depend on the dropped one, or objects have another owner on the replica. Nothing of the \
+           transaction is applied.",
+    next: "drop the objects that the message names, or change their owner, and start again; or leave the statement out \
+           with `pgcapture replica skip`",
 };

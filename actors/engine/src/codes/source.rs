@@ -62,6 +62,7 @@ pub const ALL: &[&Explanation] = &[
     &SYNCHRONOUS,
     &PARTITIONS_RENAMED,
     &DDL_MISSING,
+    &DDL_OUTDATED,
 ];
 
 /// Codes of troubles that pass by themselves.
@@ -653,6 +654,16 @@ pub const PARTITIONS_RENAMED: Explanation = Explanation {
            name of the partitioned table, without it that of their partition: consumers that look for the \
            other name get none of them.",
     next: "Run the statement that the warning shows, or change the consumers.",
+};
+
+/// The event triggers are those of an earlier release.
+pub const DDL_OUTDATED: Explanation = Explanation {
+    code: "PGC-S90",
+    title: "the event triggers are those of an earlier release",
+    text: "The node updates the event triggers itself, but its role may not do so in this database. Until they are \
+           updated, pg_dump fails for roles that are not superusers, the first rows of new tables are not captured, and \
+           replicas cannot check the statements that they replay.",
+    next: "Have an administrator of the database run what this prints: pgcapture source ddl install NAME --print.",
 };
 
 /// Statements that change the schema do not come.

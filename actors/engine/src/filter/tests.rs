@@ -91,6 +91,34 @@ fn ddl(columns: &[&str]) -> Vec<u8> {
 }
 
 #[test]
+fn notices_for_replicas_come_to_no_consumer() {
+    let head = [1_u32, 0, 25, 1, 1, 6].map(u32::to_be_bytes).concat();
+    let tags = Field {
+        name: "tags".to_owned(),
+        value: Some(pgcapture_proto::pgcapture::field::Value::Binary(
+            [head.as_slice(), b"NOTICE"].concat().into(),
+        )),
+        ..Field::default()
+    };
+    let path = Field {
+        name: "search_path".to_owned(),
+        ..Field::default()
+    };
+    let notice = encode(message::Type::Change(Change {
+        schema: "pgcapture".to_owned(),
+        table: "ddl_logs".to_owned(),
+        new: vec![tags, path],
+        ..Change::default()
+    }));
+    let mut filter = Filter::new(CaptureOptions {
+        with_ddl: true,
+        ..CaptureOptions::default()
+    });
+    assert!(!wants(&mut filter, &notice));
+    assert!(wants(&mut filter, &ddl(&["tags", "search_path"])));
+}
+
+#[test]
 fn ddl_that_we_record_comes_to_whoever_asks() {
     let of_extension = ddl(&["id", "query", "tags", "activity"]);
     let ours = ddl(&["id", "query", "tags", "activity", "search_path"]);

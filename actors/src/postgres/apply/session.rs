@@ -12,7 +12,7 @@ use std::{convert::Infallible, mem, pin::pin};
 
 use fallible_iterator::FallibleIterator as _;
 use pgcapture_engine::{
-    apply::{conflict::Conflict, ddl::Context, planner::Statements, table::Table},
+    apply::{conflict::Conflict, muting::Muting, planner::Statements, table::Table},
     codes::apply as codes,
     lsn::Lsn,
 };
@@ -26,8 +26,8 @@ use super::{
 use crate::postgres::{
     Config, Connection, PgError, Replication, ServerError,
     connection::wire::{Wire, parse, server_error},
-    quote_ident, quote_literal,
-    row::{Row, first_flag, first_parsed, parsed, text},
+    quote_literal,
+    row::{Row, first_flag, first_parsed, first_text},
 };
 
 /// Triggers and foreign keys have done their work on the source. A commit need not wait for the disk: the position
@@ -35,7 +35,7 @@ use crate::postgres::{
 const ROLE: &str = "SET session_replication_role = replica; SET synchronous_commit = off; \
      SET row_security = off; SET check_function_bodies = off; SET default_transaction_read_only = off; \
      SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off; \
-     SET xmloption = content";
+     SET xmloption = content; SET search_path = pg_catalog, pg_temp; SET pgcapture.replaying = on";
 
 /// Rows are found by their keys, however small a table was when a statement was planned.
 const PLANS: [(&str, &str); 6] = [
@@ -47,25 +47,10 @@ const PLANS: [(&str, &str); 6] = [
     ("max_parallel_workers_per_gather", "0"),
 ];
 
-/// The settings that are recorded with a statement.
-const RECORDED: [&str; 6] = [
-    "TimeZone",
-    "DateStyle",
-    "IntervalStyle",
-    "xmloption",
-    "standard_conforming_strings",
-    "default_table_access_method",
-];
-
-/// Schemas with an equality of their own, as of `citext`: keys are compared by it.
-const EQUALITIES: &str = "SELECT set_config('search_path', concat_ws(', ', 'pg_catalog', \
-     string_agg(DISTINCT quote_ident(n.nspname), ', ')), false) FROM pg_catalog.pg_operator o \
-     JOIN pg_catalog.pg_namespace n ON n.oid = o.oprnamespace \
-     WHERE o.oprname = '=' AND n.nspname <> 'pg_catalog' AND n.nspname NOT LIKE 'pg\\_temp%'";
-
-/// What statements that change the schema have done to rows.
-const ROWS_MADE: &str = "SELECT schemaname, relname, n_tup_ins + n_tup_upd + n_tup_del, relid \
-     FROM pg_catalog.pg_stat_xact_user_tables WHERE n_tup_ins + n_tup_upd + n_tup_del > 0";
+/// The settings that the session has changed since its login, as a statement that changes them again.
+const CHANGED_SETTINGS: &str = "SELECT 'SELECT ' || concat(string_agg(\
+     format('pg_catalog.set_config(%L, %L, false)', name, setting), ', ')), \
+     current_setting('is_superuser')::boolean FROM pg_catalog.pg_settings WHERE source = 'session'";
 
 /// Records of conflicts that stay; the oldest go first.
 const CONFLICTS_KEPT_MAX: u32 = 100_000;
@@ -84,6 +69,10 @@ pub struct Session {
     fault: Option<Fault>,
     /// The last row that came.
     row: Row,
+    is_superuser: bool,
+    /// Restores what was set between login and [`Self::set_up`].
+    settings_sql: String,
+    pub(super) muting: Muting,
 }
 
 /// Why what was sent is not done.
@@ -103,19 +92,6 @@ pub enum Fault {
         /// How many there were.
         found: u64,
     },
-}
-
-/// Rows that a statement has made or changed in a table beside changing the schema.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RowsMade {
-    /// Schema of the table.
-    pub schema: String,
-    /// Its name.
-    pub table: String,
-    /// How many.
-    pub count: u64,
-    /// The table, whatever it is called.
-    oid: u32,
 }
 
 impl Session {
@@ -143,6 +119,7 @@ impl Session {
             result => result?,
         }
         position::prepare(&mut connection).await?;
+        let found = connection.query(CHANGED_SETTINGS).await?;
         let backend_pid = connection.backend_pid();
         let (wire, _) = connection.into_parts();
         let mut session = Self {
@@ -151,6 +128,9 @@ impl Session {
             backend_pid,
             fault: None,
             row: Vec::new(),
+            is_superuser: first_flag(&found, 1),
+            settings_sql: first_text(&found, 0).unwrap_or_default().to_owned(),
+            muting: Muting::default(),
         };
         match session.set_up().await {
             Err(error) if error.has_sqlstate("42501") => {
@@ -166,10 +146,29 @@ impl Session {
         Ok(session)
     }
 
-    async fn set_up(&mut self) -> Result<(), PgError> {
+    pub(super) async fn set_up(&mut self) -> Result<(), PgError> {
         let plans = PLANS.map(|(name, value)| format!("SET {name} = {value}"));
-        let sql = format!("{ROLE}; {}; {EQUALITIES}", plans.join("; "));
+        let sql = format!("{}; {ROLE}; {}", self.settings_sql, plans.join("; "));
         self.wire.query(&sql).await.map(drop)
+    }
+
+    /// Returns the statements after which queries are planned as in any session, until [`Self::set_up`].
+    pub(super) fn usual_plans_sql() -> String {
+        PLANS.map(|(name, _)| format!("RESET {name}; ")).concat() + "RESET row_security"
+    }
+
+    /// Runs statements at once. The session must be settled.
+    pub(super) async fn run_all(&mut self, statements: &[String]) -> Result<(), PgError> {
+        if !statements.is_empty() {
+            self.wire.query(&statements.join("; ")).await?;
+        }
+        Ok(())
+    }
+
+    /// Tells whether the session's role is a superuser.
+    #[must_use]
+    pub const fn is_superuser(&self) -> bool {
+        self.is_superuser
     }
 
     /// Marks what is written as replicated, so that whoever reads this database can leave it out. Without the right
@@ -226,6 +225,9 @@ impl Session {
 
     /// Puts a position and the end of the transaction.
     pub fn commit(&mut self, id: &str, position: &Position) {
+        for statement in self.muting.restore() {
+            self.run(&statement);
+        }
         let sql = format!("{}; COMMIT", position::write_sql(id, position));
         self.outbox
             .query(&sql, &[Expected::Rows(1), Expected::Commit]);
@@ -395,62 +397,6 @@ impl Session {
         Ok(mem::take(&mut self.row))
     }
 
-    /// Runs what changes the schema, as it ran on the source, and returns what it has done to rows if it `writes_rows`.
-    /// The session must be settled; afterwards it has no prepared statement any more.
-    ///
-    /// # Errors
-    ///
-    /// [`PgError::Server`] when it fails.
-    pub async fn run_ddl(
-        &mut self,
-        sql: &str,
-        context: Option<&Context>,
-        writes_rows: bool,
-    ) -> Result<Vec<RowsMade>, PgError> {
-        let before = if writes_rows {
-            self.rows_made().await?
-        } else {
-            Vec::new()
-        };
-        let resets = PLANS.map(|(name, _)| format!("RESET {name}; ")).concat();
-        let context = context.map(context_sql).unwrap_or_default();
-        self.wire
-            .query(&format!(
-                "{resets}SET search_path = \"$user\", public; RESET row_security; {context}"
-            ))
-            .await?;
-        self.wire.query(sql).await?;
-        let resets = RECORDED.map(|name| format!("RESET {name}; ")).concat();
-        self.wire
-            .query(&format!("RESET ROLE; {resets}SET search_path = pg_catalog"))
-            .await?;
-        self.forget_prepared().await?;
-        self.set_up().await?;
-        if !writes_rows {
-            return Ok(Vec::new());
-        }
-        let made = self.rows_made().await?.into_iter().filter_map(|mut made| {
-            let is_same = |it: &&RowsMade| it.oid == made.oid;
-            let known = before.iter().find(is_same).map_or(0, |before| before.count);
-            made.count = made.count.saturating_sub(known);
-            (made.count > 0).then_some(made)
-        });
-        Ok(made.collect())
-    }
-
-    async fn rows_made(&mut self) -> Result<Vec<RowsMade>, PgError> {
-        let rows = self.wire.query(ROWS_MADE).await?;
-        let made = rows.iter().map(|row| RowsMade {
-            oid: parsed(row, 3).unwrap_or_default(),
-            schema: text(row, 0).unwrap_or_default().to_owned(),
-            table: text(row, 1).unwrap_or_default().to_owned(),
-            count: text(row, 2)
-                .and_then(|count| count.parse().ok())
-                .unwrap_or(0),
-        });
-        Ok(made.collect())
-    }
-
     /// Lets go of the statements that the session has prepared. It must be settled.
     ///
     /// # Errors
@@ -460,39 +406,6 @@ impl Session {
         self.outbox.forget_prepared();
         self.wire.query("DEALLOCATE ALL").await.map(drop)
     }
-
-    /// Tells whether a table was made in the open transaction. The session must be settled.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
-    pub async fn is_new(&mut self, schema: &str, table: &str) -> Result<bool, PgError> {
-        let sql = format!(
-            "SELECT EXISTS (SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-             JOIN pg_catalog.pg_type t ON t.oid = c.reltype WHERE n.nspname = {} AND c.relname = {} \
-             AND age(t.xmin) <= age(pg_current_xact_id()::xid))",
-            quote_literal(schema),
-            quote_literal(table)
-        );
-        let rows = self.wire.query(&sql).await?;
-        Ok(first_flag(&rows, 0))
-    }
-}
-
-/// Returns the statements that put in force what was when a statement ran.
-fn context_sql(context: &Context) -> String {
-    let role = context
-        .role
-        .as_deref()
-        .map(|role| format!("SET ROLE {}", quote_ident(role)));
-    format!(
-        "SELECT set_config(key, value, false) FROM jsonb_each_text({}) WHERE key = ANY ('{{{}}}'); \
-         SELECT set_config('search_path', {}, false); {}",
-        quote_literal(context.settings.as_deref().unwrap_or("{}")),
-        RECORDED.join(","),
-        quote_literal(&context.search_path),
-        role.unwrap_or_default()
-    )
 }
 
 /// The record of changes that did not fit: `pgcapture.conflicts`, written in the transaction that goes on without them.

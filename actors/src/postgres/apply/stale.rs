@@ -10,7 +10,7 @@ use crate::postgres::{
     Config, Connection, PgError,
     copy::{ALL_PAGES, CopyError, Plan, Snapshot, pour},
     quote_literal,
-    row::{owned, parsed},
+    row::{first_column, flag, owned, parsed},
 };
 
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.stale_tables (relid oid PRIMARY KEY, is_due boolean NOT NULL)";
@@ -67,6 +67,48 @@ fn heaps_sql(table: &TableName) -> String {
     )
 }
 
+/// Returns a statement that lists a table as stale, and returns a row for each of its heaps. A table that is due stays
+/// due.
+pub(super) fn mark_sql(table: &TableName, is_due: bool) -> String {
+    format!(
+        "INSERT INTO pgcapture.stale_tables AS s SELECT oid, {is_due} FROM ({}) heaps \
+         ON CONFLICT (relid) DO UPDATE SET is_due = s.is_due OR excluded.is_due RETURNING relid",
+        heaps_sql(table)
+    )
+}
+
+/// Returns a query for the statements that drop the `NOT VALID` constraints which the old rows of a table may violate
+/// (second column true), and for those that restore them. An inherited constraint is dropped where it is defined.
+fn lax_constraints_sql(relid: u32) -> String {
+    format!(
+        "WITH RECURSIVE above (relid, depth) AS (SELECT {relid}::oid, 0 \
+          UNION SELECT inhparent, depth + 1 FROM above JOIN pg_inherits ON inhrelid = relid), \
+         names AS (SELECT conname FROM pg_constraint WHERE conrelid = {relid} AND contype IN ('c', 'n') \
+          AND NOT convalidated), \
+         lax AS (SELECT k.oid, conname, 'TABLE ' || conrelid::regclass AS target, max(depth) AS depth \
+           FROM pg_constraint k JOIN above ON conrelid = relid \
+           WHERE conislocal AND conname IN (TABLE names) GROUP BY 1, 2, 3 \
+          UNION ALL SELECT oid, conname, 'DOMAIN ' || contypid::regtype, 0 FROM pg_constraint \
+           WHERE contypid <> 0 AND NOT convalidated \
+           AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = {relid} AND atttypid >= 16384)), \
+         below (relid) AS (SELECT relid FROM above \
+          UNION SELECT inhrelid FROM below JOIN pg_inherits ON inhparent = relid), \
+         kin AS (SELECT oid, conname, conrelid::regclass AS relation, convalidated FROM pg_constraint \
+          WHERE conrelid IN (TABLE below) AND conname IN (TABLE names)) \
+         SELECT statement, step = 1 FROM (\
+          SELECT 1, -depth, format('ALTER %s DROP CONSTRAINT %I', target, conname) FROM lax \
+          UNION ALL SELECT 2, depth, format('ALTER %s ADD CONSTRAINT %I %s', target, conname, \
+           pg_get_constraintdef(oid)) FROM lax \
+          UNION ALL SELECT 3, 0, format('ALTER TABLE %s VALIDATE CONSTRAINT %I', relation, conname) FROM kin \
+           WHERE convalidated \
+          UNION ALL SELECT 4, 0, format('COMMENT ON CONSTRAINT %I ON %s IS %L', conname, target, description) \
+           FROM (SELECT oid, conname, relation::text FROM kin \
+            UNION ALL SELECT oid, conname, target FROM lax WHERE target ^@ 'DOMAIN ') k (oid, conname, target) \
+           JOIN pg_description ON classoid = 'pg_constraint'::regclass AND objoid = k.oid\
+         ) steps (step, depth, statement) ORDER BY step, depth"
+    )
+}
+
 /// For all of these the session must be settled.
 impl Session {
     /// Makes the list where it is not.
@@ -79,14 +121,30 @@ impl Session {
         Ok(!self.wire.query(DUE).await?.is_empty())
     }
 
-    /// Has a table wait, if there is one of that name.
-    pub(crate) async fn mark_stale(&mut self, table: &TableName) -> Result<(), PgError> {
-        let sql = format!(
-            "INSERT INTO pgcapture.stale_tables SELECT oid, true FROM ({}) heaps \
-             ON CONFLICT (relid) DO UPDATE SET is_due = true",
-            heaps_sql(table)
-        );
-        self.wire.query(&sql).await.map(drop)
+    /// Lists a table as stale, if there is one of that name. One that is not due is not copied: the source does not
+    /// publish it.
+    pub(crate) async fn mark_stale(
+        &mut self,
+        table: &TableName,
+        is_due: bool,
+    ) -> Result<(), PgError> {
+        self.wire.query(&mark_sql(table, is_due)).await.map(drop)
+    }
+
+    /// Deletes the rows of all stale tables. No hook may be disabled.
+    pub(crate) async fn empty_stale_tables(&mut self) -> Result<(), PgError> {
+        let stale = "SELECT nspname, relname FROM pgcapture.stale_tables JOIN pg_class c ON c.oid = relid \
+                     JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'r'";
+        let mut muting = self.muting.clone();
+        let mut statements = Vec::new();
+        for row in self.wire.query(stale).await? {
+            let (schema, table) = (owned(&row, 0), owned(&row, 1));
+            statements.extend(muting.before_write(&schema, &table));
+            let name = sql_name(&TableName { schema, table });
+            statements.push(format!("DELETE FROM ONLY {name}"));
+        }
+        statements.extend(muting.restore());
+        self.run_all(&statements).await
     }
 
     /// Tells whether a table, or a partition of it, is stale.
@@ -116,12 +174,23 @@ impl Session {
                 continue;
             };
             tracing::info!(table = %name, "copying a table to a replica again");
+            self.wire.query("BEGIN").await.map_err(writing())?;
+            let lax = self.wire.query(&lax_constraints_sql(relid)).await;
+            let (drops, restores): (Vec<_>, Vec<_>) = lax
+                .map_err(writing())?
+                .into_iter()
+                .partition(|row| flag(row, 1));
+            self.run_own_ddl(first_column(&drops))
+                .await
+                .map_err(writing())?;
+            let mut muting = self.muting.clone();
+            let mut statements = muting.before_write(&name.schema, &name.table);
             // Not TRUNCATE: readers keep their rows, and other tables may refer to this one.
-            let sql = format!(
-                "BEGIN; DELETE FROM ONLY {}; DELETE FROM pgcapture.stale_tables WHERE relid = {relid}",
+            statements.push(format!(
+                "DELETE FROM ONLY {}; DELETE FROM pgcapture.stale_tables WHERE relid = {relid}",
                 sql_name(&name)
-            );
-            self.wire.query(&sql).await.map_err(writing())?;
+            ));
+            self.run_all(&statements).await.map_err(writing())?;
             pour(
                 &mut from.source,
                 &mut self.wire,
@@ -130,6 +199,10 @@ impl Session {
                 ALL_PAGES,
             )
             .await?;
+            self.run_all(&muting.restore()).await.map_err(writing())?;
+            self.run_own_ddl(first_column(&restores))
+                .await
+                .map_err(writing())?;
             self.wire.query("COMMIT").await.map_err(writing())?;
         }
         Ok(())

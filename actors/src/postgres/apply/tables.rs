@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use pgcapture_engine::apply::table::{Column, FIRST_USER_OID, Form, MadeOf, Table};
+use pgcapture_engine::apply::table::{Column, Equality, FIRST_USER_OID, Form, MadeOf, Table};
 
 use crate::postgres::{
     PgError,
@@ -21,7 +21,7 @@ const COLUMNS: &str = "SELECT a.attname, a.atttypid, t.typarray, format_type(a.a
       AND (i.indisunique OR i.indisexclusion)) > (k.indkey IS NOT NULL)::int, \
      EXISTS (SELECT FROM pg_catalog.pg_trigger g WHERE g.tgrelid = c.oid AND NOT g.tgisinternal \
       AND g.tgenabled IN ('R', 'A')), \
-     t.typreceive = 0 \
+     t.typreceive = 0, q.operator, q.type_name, c.relreplident = 'f' \
      FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
      LEFT JOIN LATERAL (SELECT i.indkey, i.indnkeyatts FROM pg_catalog.pg_index i \
       WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indimmediate \
@@ -31,6 +31,15 @@ const COLUMNS: &str = "SELECT a.attname, a.atttypid, t.typarray, format_type(a.a
       ORDER BY i.indisprimary DESC, i.indisreplident DESC, i.indexrelid LIMIT 1) k ON true \
      LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped \
      LEFT JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
+     LEFT JOIN LATERAL (WITH RECURSIVE base (oid) AS (SELECT a.atttypid UNION ALL SELECT typbasetype \
+       FROM base JOIN pg_catalog.pg_type USING (oid) WHERE typbasetype <> 0) \
+      SELECT format('OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname), format_type(opcintype, NULL) \
+      FROM base JOIN pg_catalog.pg_opclass ON opcintype = base.oid AND opcdefault \
+      JOIN pg_catalog.pg_am m ON m.oid = opcmethod AND amname = 'btree' \
+      JOIN pg_catalog.pg_amop ON amopfamily = opcfamily AND amopstrategy = 3 \
+       AND amoplefttype = opcintype AND amoprighttype = opcintype \
+      JOIN pg_catalog.pg_operator o ON o.oid = amopopr \
+      WHERE a.atttypid >= 16384 AND oprnamespace <> 'pg_catalog'::regnamespace LIMIT 1) q (operator, type_name) ON true \
      WHERE c.relkind IN ('r', 'p')";
 
 /// Returns what a table is; `None` when there is none of that name.
@@ -64,6 +73,7 @@ pub(super) async fn describe(
         is_partitioned: flag(first, 7),
         is_strict: flag(first, 8),
         has_triggers: flag(first, 9),
+        has_full_identity: flag(first, 13),
         columns: columns()
             .map(|row| {
                 let type_oid = parsed(row, 1).unwrap_or_default();
@@ -76,6 +86,10 @@ pub(super) async fn describe(
                     is_text_only: flag(row, 10),
                     is_generated: flag(row, 4),
                     is_always_identity: flag(row, 5),
+                    equality: text(row, 11).map(|operator| Equality {
+                        operator: operator.to_owned(),
+                        type_name: owned(row, 12),
+                    }),
                 }
             })
             .collect(),

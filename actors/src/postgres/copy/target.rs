@@ -15,7 +15,10 @@ use pgcapture_engine::{
 use super::{CopyError, CopyTable, Plan, Snapshot, whole};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
-    apply::position::{self, Position, PositionError},
+    apply::{
+        hooks::remember_new_hooks_sql,
+        position::{self, Position, PositionError},
+    },
     quote_literal,
     row::{Row, first_flag, flag, owned},
 };
@@ -82,7 +85,7 @@ impl Target {
         let prepared = async {
             // Event triggers of the replica are not to take the copy for its own DDL.
             connection
-                .query("SET session_replication_role = replica")
+                .query("SET session_replication_role = replica; SET pgcapture.replaying = on")
                 .await?;
             position::prepare(&mut connection).await?;
             connection.query(MARKS).await
@@ -222,7 +225,8 @@ impl Target {
         position: &Position,
     ) -> Result<(), CopyError> {
         let sql = format!(
-            "{SETTINGS}BEGIN;\n{sql}\n; {}; {NO_MARKS}; COMMIT",
+            "{SETTINGS}BEGIN;\n{sql}\n; {}; {}; {NO_MARKS}; COMMIT",
+            remember_new_hooks_sql(),
             position::write_sql(id, position)
         );
         self.run(&sql).await.map_err(refused("make the indexes"))

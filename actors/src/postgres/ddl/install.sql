@@ -29,16 +29,27 @@ BEGIN
 END
 $do$;
 
-DROP EVENT TRIGGER IF EXISTS pgcapture_start_caller;
-DROP EVENT TRIGGER IF EXISTS pgcapture_start_record;
-DROP EVENT TRIGGER IF EXISTS pgcapture_drop_caller;
-DROP EVENT TRIGGER IF EXISTS pgcapture_drop_record;
-DROP EVENT TRIGGER IF EXISTS pgcapture_end_caller;
-DROP EVENT TRIGGER IF EXISTS pgcapture_end_record;
-DROP EVENT TRIGGER IF EXISTS pgcapture_end_tables;
-DROP EVENT TRIGGER IF EXISTS pgcapture_rewrite_tables;
-
-CREATE SCHEMA IF NOT EXISTS pgcapture;
+DO $do$
+DECLARE
+    found_name text;
+BEGIN
+    FOR found_name IN SELECT evtname FROM pg_event_trigger JOIN pg_proc f ON f.oid = evtfoid
+        WHERE pronamespace = to_regnamespace('pgcapture')
+        AND proname IN ('note_caller', 'before_ddl', 'record_ddl', 'watch_tables')
+    LOOP
+        EXECUTE format('DROP EVENT TRIGGER %I', found_name);
+    END LOOP;
+    IF to_regnamespace('pgcapture') IS NULL THEN
+        CREATE SCHEMA pgcapture;
+        -- Default privileges may allow other roles to create functions beside ours.
+        FOR found_name IN SELECT DISTINCT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
+            FROM pg_namespace, aclexplode(nspacl) WHERE nspname = 'pgcapture' AND grantee <> nspowner
+        LOOP
+            EXECUTE 'REVOKE ALL ON SCHEMA pgcapture FROM ' || found_name;
+        END LOOP;
+    END IF;
+END
+$do$;
 
 CREATE TABLE IF NOT EXISTS pgcapture.ddl_logs (
     id serial PRIMARY KEY,
@@ -48,20 +59,22 @@ CREATE TABLE IF NOT EXISTS pgcapture.ddl_logs (
     search_path text,
     role text,
     statement int,
-    settings text
+    settings text,
+    effects text
 );
 -- One that an extension has left behind lacks the last columns.
 ALTER TABLE pgcapture.ddl_logs ADD COLUMN IF NOT EXISTS search_path text,
-    ADD COLUMN IF NOT EXISTS role text, ADD COLUMN IF NOT EXISTS statement int, ADD COLUMN IF NOT EXISTS settings text;
+    ADD COLUMN IF NOT EXISTS role text, ADD COLUMN IF NOT EXISTS statement int, ADD COLUMN IF NOT EXISTS settings text,
+    ADD COLUMN IF NOT EXISTS effects text;
 COMMENT ON COLUMN pgcapture.ddl_logs.statement IS
     'Counts the statements of a transaction from 1; a number that is missing was not recorded. '
-    'NULL: the statement could not be cut out of its message, which stands in query as a comment.';
+    'NULL: the text of the statement is not known.';
 
 -- Where the last DDL statement of a message with several ends. What a transaction sets goes with a ROLLBACK in
 -- the middle of the message; the value that a session has of a sequence stays.
 CREATE SEQUENCE IF NOT EXISTS pgcapture.ddl_place;
 
--- Which new tables a publication gets at once, as patterns of LIKE. Written for sources that have replicas.
+-- Which new tables a publication gets at once, as patterns of LIKE.
 CREATE TABLE IF NOT EXISTS pgcapture.ddl_patterns (
     publication oid,
     is_excluded boolean,
@@ -69,6 +82,16 @@ CREATE TABLE IF NOT EXISTS pgcapture.ddl_patterns (
     table_like text,
     PRIMARY KEY (publication, is_excluded, schema_like, table_like)
 );
+
+-- State that the functions keep between statements; each function explains its kind. The table is unlogged so that no
+-- publication sends its rows. Losing them in a crash affects no statement of the application.
+CREATE UNLOGGED TABLE IF NOT EXISTS pgcapture.ddl_state (
+    kind text NOT NULL,
+    relation regclass,
+    name text,
+    value text
+);
+CREATE INDEX IF NOT EXISTS ddl_state_kind ON pgcapture.ddl_state (kind, relation);
 
 -- What SQL is mostly made of, as parts of a regular expression. A word counts with the character after it, so that
 -- there is one way only to read a text. Strings that follow a word at once may have escapes, and are none of it.
@@ -278,6 +301,7 @@ RETURNS event_trigger LANGUAGE plpgsql AS $function$
 BEGIN
     PERFORM pg_catalog.set_config('pgcapture.caller_path', pg_catalog.current_setting('search_path'), true),
         pg_catalog.set_config('pgcapture.caller_schema', pg_catalog.current_schema()::pg_catalog.text, true),
+        pg_catalog.set_config('pgcapture.caller_schemas', pg_catalog.current_schemas(true)::pg_catalog.text, true),
         pg_catalog.set_config('pgcapture.caller_role', current_user::pg_catalog.text, true);
 END
 $function$;
@@ -387,28 +411,46 @@ BEGIN
 END
 $function$;
 
--- Takes the temporary tables out of the names of a GRANT or REVOKE; NULL when there are no others.
+-- Finds a relation by a name as the author of the running statement wrote it. NULL when there is none.
+CREATE OR REPLACE FUNCTION pgcapture.find_relation(name text, schemas text[])
+RETURNS oid LANGUAGE plpgsql STABLE AS $function$
+DECLARE
+    parts text[];
+BEGIN
+    parts := parse_ident(name);
+    IF cardinality(parts) > 1 THEN
+        schemas := ARRAY[parts[cardinality(parts) - 1]];
+    END IF;
+    RETURN (SELECT c.oid FROM unnest(schemas) WITH ORDINALITY path(schema, place)
+        JOIN pg_namespace n ON nspname = schema::name OR schema = 'pg_temp' AND n.oid = pg_my_temp_schema()
+        JOIN pg_class c ON relnamespace = n.oid AND relname = parts[cardinality(parts)]::name
+        ORDER BY place LIMIT 1);
+EXCEPTION WHEN invalid_parameter_value THEN
+    RETURN NULL;
+END
+$function$;
+
+-- Takes the temporary objects out of the names of a GRANT or REVOKE; NULL when there are no others.
 CREATE OR REPLACE FUNCTION pgcapture.without_temporary(statement text)
 RETURNS text LANGUAGE plpgsql AS $function$
 DECLARE
-    named constant text := substring(
-        statement FROM '(?i)^.*?[[:<:]]on[[:space:]]+(?:table[[:space:]]+)?(.*?)[[:space:]]+(?:to|from)[[:>:]]');
-    names constant text[] := regexp_split_to_array(named, ',');
-    tables regclass[];
+    parts constant text[] := regexp_match(statement, '(?i)^.*?[[:<:]]on[[:space:]]+(.*?)[[:space:]]+(?:to|from)[[:>:]]');
+    kind constant text := lower(substring(
+        parts[1] FROM '(?i)^(table|sequence|function|procedure|routine|type|domain)[[:space:]]'));
+    named constant text := ltrim(substr(parts[1], coalesce(length(kind), 0) + 1), E' \t\n\r');
     kept text;
     has_temporary boolean;
 BEGIN
-    -- Under the caller's path no operator may stand: it could be one of his, and run with our rights.
-    PERFORM set_config('search_path', current_setting('pgcapture.caller_path'), true);
-    tables := ARRAY(SELECT pg_catalog.to_regclass(name) FROM pg_catalog.unnest(names) name);
-    PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
-    SELECT string_agg(btrim(name), ', ' ORDER BY place) FILTER (WHERE relpersistence IS DISTINCT FROM 't'),
-        bool_or(relpersistence = 't')
+    -- Temporary functions are never found through the search_path.
+    SELECT string_agg(name, ', ' ORDER BY place) FILTER (WHERE NOT is_temporary), bool_or(is_temporary)
     INTO kept, has_temporary
-    FROM unnest(names, tables) WITH ORDINALITY a(name, id, place) LEFT JOIN pg_class c ON c.oid = id;
+    FROM regexp_matches(named, '(?:"[^"]*"|[(][^)]*[)]|[^,"(])+', 'g') WITH ORDINALITY listed(item, place),
+        btrim(item[1], E' \t\n\r') name,
+        LATERAL (SELECT name ~* '^"?pg_temp' OR coalesce(kind, 'table') IN ('table', 'sequence') AND EXISTS (
+            SELECT FROM pg_class WHERE relpersistence = 't'
+            AND oid = pgcapture.find_relation(name, current_setting('pgcapture.caller_schemas')::text[]))
+        ) a(is_temporary);
     RETURN CASE WHEN has_temporary THEN replace(statement, named, kept) ELSE statement END;
-EXCEPTION WHEN OTHERS THEN
-    RETURN statement; -- No list of tables.
 END
 $function$;
 
@@ -423,275 +465,3 @@ RETURNS boolean LANGUAGE sql STABLE AS $function$
         FROM '(?i)(?:^[[:space:]]*create|[[:<:]]into)[[:space:]]+(.*)$')) a(target),
         substring(target FROM '(?i)^(?:(?:unlogged|table|if|not|exists)[[:space:]]+)*(.*)$') name
 $function$;
-
--- Writes the row of the running statement.
---
--- CREATE TABLE AS and SELECT INTO are written before they run: their rows follow in the stream. Everything else is
--- written when it has run, because only then PostgreSQL tells what it touched. What is no statement about the
--- schema of the application is left out: temporary objects, members of extensions, and what belongs to this
--- server (publications, subscriptions, user mappings with their passwords, our own schema).
-CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
-LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $function$
-DECLARE
-    is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
-    stack text;
-    found record;
-    total int;
-    in_script boolean := false;
-    is_temporary boolean := false;
-    is_apart boolean := false;
-    kept text;
-    started text;
-    row_id int;
-    lock_key constant bigint := 5722911423106376460; -- Of this database; no other meaning.
-    is_locked boolean := false;
-    -- Settings may hold anything: whoever likes can set them.
-    number int := coalesce(substring(current_setting('pgcapture.recorded', true) FROM '^[0-9]{1,9}$')::int, 0) + 1;
-BEGIN
-    IF TG_TAG IN ('REFRESH MATERIALIZED VIEW', 'REINDEX')
-        OR TG_TAG LIKE '%PUBLICATION' OR TG_TAG LIKE '%SUBSCRIPTION' OR TG_TAG LIKE '%USER MAPPING'
-        OR TG_TAG IN ('CREATE TABLE AS', 'SELECT INTO') AND TG_EVENT <> 'ddl_command_start'
-        OR TG_EVENT = 'sql_drop' AND NOT is_drop
-    THEN
-        RETURN;
-    END IF;
-    GET DIAGNOSTICS stack = PG_CONTEXT;
-    IF TG_EVENT = 'sql_drop' THEN
-        SELECT bool_and(in_temp), CASE WHEN bool_or(in_temp)
-                THEN string_agg(object_identity, ', ') FILTER (WHERE NOT in_temp) END,
-            bool_and(address_names[1] = 'pgcapture')
-        INTO is_temporary, kept, is_apart
-        -- Older minor versions do not say it of triggers and policies.
-        FROM pg_event_trigger_dropped_objects(), LATERAL (SELECT address_names[1] = 'pg_temp') a(in_temp)
-        WHERE original;
-    ELSIF TG_EVENT = 'ddl_command_end' AND NOT is_drop THEN
-        SELECT count(*), bool_or(in_extension),
-            bool_and(schema_name = 'pg_temp' OR object_identity LIKE '% on pg_temp.%'),
-            bool_and(object_type IN ('publication', 'subscription')
-                OR schema_name = 'pgcapture' OR object_type = 'schema' AND object_identity = 'pgcapture')
-        INTO total, in_script, is_temporary, is_apart FROM pg_event_trigger_ddl_commands();
-    END IF;
-    IF in_script THEN
-        RETURN;
-    END IF;
-    found := pgcapture.running_statement(stack, TG_TAG, TG_EVENT <> 'sql_drop');
-    IF found.is_member OR is_temporary OR is_apart OR is_drop AND TG_EVENT = 'ddl_command_end'
-        -- Nothing has changed, or REFRESH MATERIALIZED VIEW CONCURRENTLY works with tables of its own.
-        OR total = 0 AND found.words ~* '[[:<:]](if[[:space:]]+(not[[:space:]]+)?exists|pg_temp_[0-9]+)[[:>:]]'
-        OR TG_EVENT = 'ddl_command_start' AND pgcapture.makes_temporary(found.words)
-    THEN
-        RETURN;
-    END IF;
-    IF kept IS NOT NULL THEN
-        found.statement := TG_TAG
-            || CASE WHEN found.words ~* '[[:<:]]if[[:space:]]+exists[[:>:]]' THEN ' IF EXISTS ' ELSE ' ' END
-            || kept || CASE WHEN found.words ~* '[[:<:]]cascade[[:space:]]*$' THEN ' CASCADE' ELSE '' END;
-    ELSIF TG_TAG IN ('GRANT', 'REVOKE') AND pg_my_temp_schema() <> 0 THEN
-        found.statement := pgcapture.without_temporary(found.statement);
-        IF found.statement IS NULL THEN
-            RETURN;
-        END IF;
-    END IF;
-    PERFORM set_config('pgcapture.recorded', number::text, true);
-    -- It takes a copy of every session's state to ask for this: once a session is enough.
-    started := nullif(current_setting('pgcapture.backend_start', true), '');
-    IF started IS NULL THEN
-        SELECT to_jsonb(backend_start) #>> '{}' INTO started FROM pg_stat_get_activity(pg_backend_pid());
-        PERFORM set_config('pgcapture.backend_start', started, false);
-    END IF;
-    -- nextval() would change what the application gets from lastval(); setval() does not. Nobody holds the lock for
-    -- longer than this takes.
-    FOR attempt IN 1..1000 LOOP
-        is_locked := pg_try_advisory_lock(lock_key);
-        EXIT WHEN is_locked;
-        PERFORM pg_sleep(0.001);
-    END LOOP;
-    SELECT setval('pgcapture.ddl_logs_id_seq', last_value + is_called::int) INTO row_id FROM pgcapture.ddl_logs_id_seq;
-    IF is_locked THEN
-        is_locked := NOT pg_advisory_unlock(lock_key);
-    END IF;
-    INSERT INTO pgcapture.ddl_logs (id, query, tags, activity, search_path, role, statement, settings) VALUES (
-        row_id,
-        coalesce(found.statement, '-- ' || regexp_replace(current_query(), E'[\r\n]+', E'\n-- ', 'g')),
-        ARRAY[TG_TAG],
-        jsonb_build_object('datname', current_database(), 'usename', session_user,
-            'application_name', current_setting('application_name'), 'client_addr', inet_client_addr(),
-            'backend_start', started, 'xact_start', transaction_timestamp()),
-        current_setting('pgcapture.caller_path'),
-        current_setting('pgcapture.caller_role'),
-        CASE WHEN found.statement IS NOT NULL THEN number END,
-        jsonb_build_object('TimeZone', current_setting('TimeZone'), 'DateStyle', current_setting('DateStyle'),
-            'IntervalStyle', current_setting('IntervalStyle'), 'xmloption', current_setting('xmloption'),
-            'standard_conforming_strings', current_setting('standard_conforming_strings'),
-            'default_table_access_method', current_setting('default_table_access_method')));
-EXCEPTION WHEN query_canceled THEN
-    IF is_locked THEN
-        PERFORM pg_advisory_unlock(lock_key);
-    END IF;
-    RAISE;
-WHEN OTHERS THEN
-    IF is_locked THEN
-        PERFORM pg_advisory_unlock(lock_key);
-    END IF;
-    -- The application's statement goes before the record of it. The loss is told to the client, to the server's
-    -- log and, in the same transaction, to the stream, where the next row's number shows it too.
-    PERFORM set_config('pgcapture.recorded', number::text, true);
-    RAISE WARNING 'pgcapture could not record this %: %', TG_TAG, SQLERRM
-        USING HINT = 'The statement itself is done. Run "pgcapture source ddl install" again, '
-            || 'and this statement on replicas by hand.';
-    PERFORM pg_logical_emit_message(true, 'pgcapture.ddl_lost', TG_TAG || ': ' || SQLERRM);
-END
-$function$;
-
--- Tells replicas something about a table, in a logical message: schema, name and `more` between zero bytes.
-CREATE OR REPLACE FUNCTION pgcapture.tell_of_table(kind text, id oid, more text)
-RETURNS void LANGUAGE plpgsql AS $function$
-BEGIN
-    PERFORM pg_logical_emit_message(true, 'pgcapture.' || kind, convert_to(nspname, 'UTF8') || decode('00', 'hex')
-        || convert_to(relname, 'UTF8') || decode('00', 'hex') || convert_to(more, 'UTF8'))
-    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-    WHERE c.oid = id AND relkind IN ('r', 'p') AND relpersistence <> 't' AND nspname <> 'pgcapture';
-    -- A message has the LSN of its end, which is that of the next change: out of a subtransaction it may be decoded
-    -- after that change. This one takes the risk.
-    IF FOUND THEN
-        PERFORM pg_logical_emit_message(true, 'pgcapture.spacer', '');
-    END IF;
-END
-$function$;
-
--- Tells whether this transaction has made a table. No statement touches the rows of system columns.
-CREATE OR REPLACE FUNCTION pgcapture.is_new_table(id oid)
-RETURNS boolean LANGUAGE plpgsql AS $function$
-BEGIN
-    RETURN EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attnum = -1 AND age(xmin) <= 0);
-END
-$function$;
-
--- Adds a new table to the publications that want it, before its first row. Only where UPDATE and DELETE are sure to
--- work afterwards; everything else is left to the node that reads the source.
-CREATE OR REPLACE FUNCTION pgcapture.publish_new_table(id oid)
-RETURNS void LANGUAGE plpgsql AS $function$
-DECLARE
-    wanting name;
-BEGIN
-    FOR wanting IN SELECT pubname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, pg_publication p
-        WHERE c.oid = id AND relpersistence = 'p' AND NOT relispartition AND NOT relhassubclass
-        AND nspname <> 'pgcapture' AND NOT puballtables
-        AND (SELECT NOT bool_or(is_excluded) FROM pgcapture.ddl_patterns
-            WHERE publication = p.oid AND nspname LIKE schema_like AND relname LIKE table_like)
-        AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = id AND prpubid = p.oid)
-        AND CASE relreplident
-            WHEN 'd' THEN EXISTS (SELECT FROM pg_index WHERE indrelid = id AND indisprimary AND indimmediate
-                AND NOT EXISTS (SELECT FROM pg_attribute
-                    WHERE attrelid = id AND attgenerated <> '' AND attnum = ANY (indkey::int2[])))
-            WHEN 'f' THEN relkind = 'r'
-                AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attgenerated <> '')
-            END
-    LOOP
-        EXECUTE format('ALTER PUBLICATION %I ADD TABLE ONLY %s', wanting, id::regclass);
-    END LOOP;
-END
-$function$;
-
--- Tells of the tables at and below one that ALTER TABLE has left with values of which the stream knows nothing.
-CREATE OR REPLACE FUNCTION pgcapture.tell_of_altered_table(id oid)
-RETURNS void LANGUAGE plpgsql AS $function$
-BEGIN
-    -- A new column whose default is another one elsewhere, such as now().
-    IF EXISTS (SELECT FROM pg_attrdef WHERE adrelid = id AND age(xmin) <= 0) THEN
-        PERFORM pgcapture.tell_of_table('table_stale', attrelid, '') FROM (
-            WITH RECURSIVE below (relid) AS (
-                SELECT id UNION SELECT inhrelid FROM pg_inherits JOIN below ON inhparent = relid)
-            SELECT DISTINCT attrelid FROM below JOIN pg_attribute a ON attrelid = relid
-            JOIN pg_attrdef d ON adrelid = attrelid AND adnum = attnum
-            WHERE atthasmissing AND age(d.xmin) <= 0 AND pg_relation_size(relid) > 0
-            AND (adbin::text ~ 'SQLVALUEFUNCTION|COERCEVIAIO' OR EXISTS (
-                SELECT FROM regexp_matches(adbin::text, 'funcid ([0-9]+)', 'g') called
-                JOIN pg_proc f ON f.oid = called[1]::oid WHERE provolatile <> 'i'))) stale;
-    END IF;
-    -- A partition that brings its rows into a publication.
-    PERFORM pgcapture.tell_of_table('table_stale', leaf.relid, pubname)
-    FROM pg_inherits i, pg_partition_tree(inhrelid) leaf, pg_partition_ancestors(inhparent) above
-    JOIN pg_publication_rel r ON prrelid = above.relid JOIN pg_publication p ON p.oid = prpubid
-    WHERE inhparent = id AND age(i.xmin) <= 0 AND pg_relation_size(leaf.relid) > 0
-    AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = inhrelid AND prpubid = p.oid);
-END
-$function$;
-
--- Sees to it that replicas get every row: a new table is published at once, and a table with rows that neither the
--- stream nor a repeated statement brings is named as stale, for replicas to copy it again.
-CREATE OR REPLACE FUNCTION pgcapture.watch_tables() RETURNS event_trigger
-LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $function$
-DECLARE
-    id oid;
-BEGIN
-    IF TG_EVENT = 'table_rewrite' THEN
-        id := pg_event_trigger_table_rewrite_oid();
-        -- 1: it becomes logged or unlogged; 2: a default is computed for every row.
-        IF pg_event_trigger_table_rewrite_reason() & 3 <> 0 AND pg_relation_size(id) > 0 THEN
-            PERFORM pgcapture.tell_of_table('table_stale', id, '');
-        END IF;
-        RETURN;
-    ELSIF TG_TAG = 'ALTER PUBLICATION' THEN
-        -- Into a table that is not new somebody may be writing just now.
-        PERFORM pgcapture.tell_of_table('table_stale', prrelid, pubname) FROM pg_event_trigger_ddl_commands()
-        JOIN pg_publication_rel r ON classid = r.tableoid AND objid = r.oid
-        JOIN pg_publication p ON p.oid = prpubid JOIN pg_class c ON c.oid = prrelid
-        WHERE relhassubclass OR pg_relation_size(prrelid) > 0 OR NOT pgcapture.is_new_table(prrelid);
-        RETURN;
-    END IF;
-    FOR id IN SELECT DISTINCT objid FROM pg_event_trigger_ddl_commands()
-        WHERE object_type = 'table' AND schema_name <> 'pg_temp' AND NOT in_extension
-    LOOP
-        IF TG_TAG IN ('CREATE TABLE AS', 'SELECT INTO') THEN
-            -- Its query may have parameters, or read what only this session has.
-            PERFORM pgcapture.tell_of_table('table_made', id, format('CREATE %s TABLE %s (%s)',
-                CASE relpersistence WHEN 'u' THEN 'UNLOGGED' END, id::regclass,
-                (SELECT string_agg(concat_ws(' ', quote_ident(attname), format_type(atttypid, atttypmod),
-                    'COLLATE ' || nullif(attcollation, 0)::regcollation), ', ' ORDER BY attnum)
-                FROM pg_attribute WHERE attrelid = id AND attnum > 0)))
-            FROM pg_class WHERE oid = id;
-        ELSIF TG_TAG = 'ALTER TABLE' THEN
-            PERFORM pgcapture.tell_of_altered_table(id);
-        END IF;
-        IF EXISTS (SELECT FROM pgcapture.ddl_patterns) AND pgcapture.is_new_table(id) THEN
-            BEGIN
-                PERFORM pgcapture.publish_new_table(id);
-            EXCEPTION WHEN insufficient_privilege THEN
-                NULL; -- The node shows the statement for the table's owner.
-            END;
-        END IF;
-    END LOOP;
-EXCEPTION WHEN OTHERS THEN
-    RAISE WARNING 'pgcapture could not tell replicas about the rows of this %: %', TG_TAG, SQLERRM
-        USING HINT = 'The statement itself is done. Run "pgcapture source ddl install" again, and verify replicas.';
-    PERFORM pg_logical_emit_message(true, 'pgcapture.ddl_lost', TG_TAG || ': ' || SQLERRM);
-END
-$function$;
-
--- The context that tells of a nested statement is translated. Only superusers may say into what; on services where
--- others make event triggers messages are English.
-DO $do$
-BEGIN
-    ALTER FUNCTION pgcapture.record_ddl() SET lc_messages = 'C';
-EXCEPTION WHEN insufficient_privilege THEN
-    NULL;
-END
-$do$;
-
--- Nobody calls these but the triggers, which ask for no right.
-REVOKE ALL ON ALL FUNCTIONS IN SCHEMA pgcapture FROM PUBLIC;
-
--- Of one event the triggers fire in the order of their names.
-CREATE EVENT TRIGGER pgcapture_start_caller ON ddl_command_start
-    WHEN TAG IN ('CREATE TABLE AS', 'SELECT INTO') EXECUTE FUNCTION pgcapture.note_caller();
-CREATE EVENT TRIGGER pgcapture_start_record ON ddl_command_start
-    WHEN TAG IN ('CREATE TABLE AS', 'SELECT INTO') EXECUTE FUNCTION pgcapture.record_ddl();
-CREATE EVENT TRIGGER pgcapture_drop_caller ON sql_drop EXECUTE FUNCTION pgcapture.note_caller();
-CREATE EVENT TRIGGER pgcapture_drop_record ON sql_drop EXECUTE FUNCTION pgcapture.record_ddl();
-CREATE EVENT TRIGGER pgcapture_end_caller ON ddl_command_end EXECUTE FUNCTION pgcapture.note_caller();
-CREATE EVENT TRIGGER pgcapture_end_record ON ddl_command_end EXECUTE FUNCTION pgcapture.record_ddl();
-CREATE EVENT TRIGGER pgcapture_end_tables ON ddl_command_end
-    WHEN TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE', 'ALTER PUBLICATION')
-    EXECUTE FUNCTION pgcapture.watch_tables();
-CREATE EVENT TRIGGER pgcapture_rewrite_tables ON table_rewrite EXECUTE FUNCTION pgcapture.watch_tables();

@@ -1,26 +1,42 @@
 -- Takes away what install.sql has made, in one transaction. The schema stays when something else is in it.
 
-DROP EVENT TRIGGER IF EXISTS pgcapture_start_caller;
-DROP EVENT TRIGGER IF EXISTS pgcapture_start_record;
-DROP EVENT TRIGGER IF EXISTS pgcapture_drop_caller;
-DROP EVENT TRIGGER IF EXISTS pgcapture_drop_record;
-DROP EVENT TRIGGER IF EXISTS pgcapture_end_caller;
-DROP EVENT TRIGGER IF EXISTS pgcapture_end_record;
-DROP EVENT TRIGGER IF EXISTS pgcapture_end_tables;
-DROP EVENT TRIGGER IF EXISTS pgcapture_rewrite_tables;
-
-DROP TABLE IF EXISTS pgcapture.ddl_logs, pgcapture.ddl_patterns;
-DROP SEQUENCE IF EXISTS pgcapture.ddl_place;
 DO $do$
 DECLARE
+    ours oid[];
     made text;
 BEGIN
-    FOR made IN SELECT p.oid::regprocedure FROM pg_catalog.pg_proc p
-        JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace WHERE n.nspname = 'pgcapture' AND p.proname IN (
-            'plain_parts', 'first_statement', 'has_tag', 'runs_script', 'next_statement', 'statement_of_function',
-            'running_statement', 'without_temporary', 'makes_temporary', 'note_caller', 'record_ddl',
-            'tell_of_table', 'is_new_table', 'publish_new_table', 'tell_of_altered_table', 'watch_tables')
-    LOOP
+    PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+    -- With those of earlier releases.
+    ours := ARRAY(SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace
+        WHERE nspname = 'pgcapture' AND proname IN (
+            'accepts_updates', 'after_table', 'before_ddl', 'callers_publication', 'check_owners',
+            'check_partitions', 'dropped_objects', 'find_relation', 'first_statement', 'forget_table',
+            'guard_rows', 'has_tag', 'is_new_table', 'is_own_statement', 'is_recent', 'is_replaying',
+            'is_temporary', 'keep_writable', 'maintain', 'makes_nothing', 'makes_temporary', 'next_statement',
+            'note_caller', 'only_casts', 'plain_parts', 'publish_new_table', 'publish_table', 'record_ddl',
+            'recorded_count', 'remember_owners', 'report_failure', 'report_made', 'report_stale',
+            'republish_table', 'run_own', 'running_statement', 'runs_script', 'set_patterns',
+            'statement_of_function', 'tell_of_altered_table', 'tell_of_table', 'touched_objects',
+            'unpublish_table', 'update_readers', 'watch_tables', 'without_temporary', 'without_temporary_like', 'write_notice',
+            'write_row'));
+    FOR made IN SELECT evtname FROM pg_event_trigger WHERE evtfoid = ANY (ours) LOOP
+        EXECUTE format('DROP EVENT TRIGGER %I', made);
+    END LOOP;
+    -- Tables without a key get their replica identity back, unless a publication still needs it.
+    IF to_regclass('pgcapture.ddl_state') IS NOT NULL THEN
+        FOR made IN SELECT format('ALTER TABLE ONLY %s REPLICA IDENTITY %s', relation,
+                CASE value WHEN 'd' THEN 'DEFAULT' ELSE 'NOTHING' END)
+            FROM pgcapture.ddl_state JOIN pg_class c ON c.oid = relation
+            WHERE kind = 'identity' AND relreplident = 'f' AND NOT EXISTS (
+                SELECT FROM pg_publication_rel
+                WHERE prrelid = relation OR prrelid IN (SELECT relid FROM pg_partition_ancestors(relation)))
+        LOOP
+            EXECUTE made;
+        END LOOP;
+    END IF;
+    DROP TABLE IF EXISTS pgcapture.ddl_logs, pgcapture.ddl_patterns, pgcapture.ddl_state;
+    DROP SEQUENCE IF EXISTS pgcapture.ddl_place;
+    FOR made IN SELECT unnest(ours)::regprocedure LOOP
         EXECUTE 'DROP FUNCTION ' || made;
     END LOOP;
     BEGIN

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use pgcapture_actors::postgres::{
     Connection, PgError,
-    catalog::{self, mark_slot_sql, published_tables},
+    catalog::{self, mark_slot_sql, pglogical::selection_of_slot, published_tables},
+    ddl::{ddl_capture, set_patterns_sql},
     quote_ident,
 };
 use pgcapture_engine::{
@@ -75,6 +76,13 @@ impl Sources {
                     changes.add.clear();
                 }
                 plan.sql.extend(changes.statements(name));
+                // The agent does this too, but until then a new table would be published by the old patterns.
+                if is_ours
+                    && ddl_capture(connection, name).await?.is_current()
+                    && selection_of_slot(connection, &after.slot).await?.is_none()
+                {
+                    plan.sql.push(set_patterns_sql(name, Some(&wish)));
+                }
             }
         }
         plan.judge_tables(&coverage, found.as_ref(), user);

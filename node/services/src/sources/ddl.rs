@@ -63,7 +63,7 @@ impl Sources {
 fn installing(now: DdlCapture, publication: &str) -> Vec<String> {
     let mut sql = Vec::new();
     if now.recorder != DdlRecorder::Extension {
-        sql.push(INSTALL.to_owned());
+        sql.push(INSTALL.clone());
     }
     if !now.is_published {
         sql.push(publish_ddl(publication));

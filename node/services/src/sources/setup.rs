@@ -16,14 +16,14 @@ use pgcapture_actors::{
         },
         ddl::{
             DdlCapture, DdlRecorder, REMOVE, change_ddl_capture, ddl_capture, install_with_source,
-            publish_ddl, refusal_of_ddl_capture,
+            publish_ddl, refusal_of_ddl_capture, set_patterns_sql,
         },
         quote_ident,
     },
 };
 use pgcapture_engine::{
     codes::{self, Explanation, gateway, source},
-    coverage::OWN_SCHEMA,
+    coverage::{OWN_SCHEMA, Wish},
     fence::APPLICATION_PREFIX,
     log_place::PulsarTopic,
     plugin::Plugin,
@@ -348,6 +348,16 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
     plan.plan_ddl(&mut connection, definition, &found).await?;
     if plugin == Plugin::Pglogical && !plan.has_errors() {
         plan.plan_pglogical(definition, config).await?;
+    } else if plan.makes_publication {
+        let now = ddl_capture(&mut connection, &definition.publication).await?;
+        let has_triggers = now.recorder == DdlRecorder::Triggers && !now.is_outdated;
+        if has_triggers || plan.makes_ddl_capture {
+            // The agent does this too, but a table may be created before it starts.
+            let wish = Wish::new(&found.tables, &definition.exclude);
+            let at = plan.sql.len() - usize::from(plan.makes_slot);
+            plan.sql
+                .insert(at, set_patterns_sql(&definition.publication, Some(&wish)));
+        }
     }
     Ok(plan)
 }

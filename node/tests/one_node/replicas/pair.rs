@@ -39,11 +39,10 @@ impl Pair {
         Ok(Self { world, replica })
     }
 
-    /// Adds the replica, and waits until the source's event triggers know of it.
+    /// Adds the replica.
     pub(super) async fn follow(&self, options: &str) -> Result<()> {
         self.world.node.run(&format!("{ADD} {options}")).await?;
-        let knows = "SELECT count(*) > 0 FROM pgcapture.ddl_patterns";
-        self.world.server.until(knows, "t").await
+        Ok(())
     }
 
     /// Waits until the replica is in a state, with trouble that has these words.
@@ -52,6 +51,23 @@ impl Pair {
             it["state"] == state && it["trouble"].to_string().contains(words)
         });
         shown.await.map(drop)
+    }
+
+    /// Waits until the replica has everything that is committed now, and copies no table. Needs a table `done`.
+    pub(super) async fn until_applied(&self) -> Result<()> {
+        let mark = "INSERT INTO done SELECT count(*) FROM done RETURNING id";
+        let mark = self.world.server.value(mark).await?;
+        let has_it = format!(
+            "SELECT count(*) FROM done WHERE id = {mark} \
+             AND NOT EXISTS (SELECT FROM pgcapture.stale_tables WHERE is_due)"
+        );
+        until("the replica to catch up", async || {
+            match self.replica.value(&has_it).await {
+                Ok(count) if count == "1" => Ok(()),
+                other => Err(format!("{other:?}\n{}", self.world.node.last_words())),
+            }
+        })
+        .await
     }
 
     /// Returns the tables whose rows differ, as each side has them.
@@ -108,7 +124,7 @@ impl Pair {
                 .data
                 .split("\n-- Name: ")
                 .skip(1)
-                .filter(|it| !it.starts_with("pgcapture_"));
+                .filter(|it| !it.trim_start_matches('!').starts_with("pgcapture_"));
             Ok(entries
                 .map(|entry| {
                     let lines = entry.lines().filter(|it| {

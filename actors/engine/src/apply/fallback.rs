@@ -1,0 +1,153 @@
+//! What the applier tries next when a replica refuses a replayed statement.
+
+/// SQLSTATEs that say nothing against a statement: connection, deadlock, resources, an operator, the disk, a lock.
+const TRANSIENT: [&str; 6] = ["08", "40", "53", "57", "580", "55P03"];
+/// SQLSTATEs of errors that rows cause: bad values, violated constraints, exceptions of functions.
+const CAUSED_BY_ROWS: [&str; 3] = ["22", "23", "P0"];
+/// SQLSTATEs of a relation, function, schema or other object that does not exist.
+const UNDEFINED: [&str; 4] = ["42P01", "42883", "3F000", "42704"];
+const FOREIGN_KEY_VIOLATION: &str = "23503";
+const INSUFFICIENT_PRIVILEGE: &str = "42501";
+
+/// Another way to get the outcome that a statement had on the source. Each is tried once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fallback {
+    /// Empty the tables that are stale anyway: the statement has checked rows that the source does not have.
+    EmptyStaleTables,
+    /// Empty the statement's tables and copy them again: a foreign key refers to rows that the replica lacks.
+    EmptyTouchedTables,
+    /// Give the followed tables to the unprivileged role that replays statements.
+    HandOver,
+    /// Run it as the replica's superuser, because its author was a superuser too.
+    AsSuperuser,
+    /// Drop the objects that the source dropped, as far as the replica has them.
+    DropByName,
+    /// Leave it out: the replica does not follow privileges and comments.
+    LeaveOut,
+}
+
+/// What decides about the fallbacks of a statement.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Circumstances<'a> {
+    /// Its command tag.
+    pub tag: &'a str,
+    /// Whether tables can be copied from the source.
+    pub can_copy: bool,
+    /// Whether the replica has the source's owners.
+    pub has_owners: bool,
+    /// Whether an unprivileged role replays it in its author's place.
+    pub has_stand_in: bool,
+    /// Whether its author was a superuser.
+    pub is_of_superuser: bool,
+    /// Whether the source has named what it dropped.
+    pub names_drops: bool,
+}
+
+/// Tells whether an error passes, so that the same statement is worth another attempt later.
+#[must_use]
+pub fn is_transient(sqlstate: &str) -> bool {
+    TRANSIENT.iter().any(|it| sqlstate.starts_with(it))
+}
+
+impl Circumstances<'_> {
+    /// Returns the next fallback after an error; `None` when the statement is a conflict.
+    #[must_use]
+    pub fn fallback(&self, sqlstate: &str, tried: &[Fallback]) -> Option<Fallback> {
+        let is_of_rows = self.can_copy && CAUSED_BY_ROWS.iter().any(|it| sqlstate.starts_with(it));
+        let is_denied = sqlstate == INSUFFICIENT_PRIVILEGE;
+        let is_denied_to_stand_in = is_denied && self.has_stand_in;
+        let lacks_object = is_denied || UNDEFINED.contains(&sqlstate);
+        let is_drop = self.names_drops && self.tag.starts_with("DROP ");
+        let fallbacks = [
+            (Fallback::EmptyStaleTables, is_of_rows),
+            (
+                Fallback::EmptyTouchedTables,
+                is_of_rows && sqlstate == FOREIGN_KEY_VIOLATION,
+            ),
+            (Fallback::HandOver, is_denied_to_stand_in),
+            (
+                Fallback::AsSuperuser,
+                is_denied_to_stand_in && self.is_of_superuser,
+            ),
+            (Fallback::DropByName, lacks_object && is_drop),
+            (Fallback::LeaveOut, self.is_optional()),
+        ];
+        let mut possible = fallbacks.into_iter().filter(|(_, applies)| *applies);
+        possible
+            .find(|(fallback, _)| !tried.contains(fallback))
+            .map(|(fallback, _)| fallback)
+    }
+
+    /// Tells whether the replica is equal to its source without the statement.
+    #[must_use]
+    pub fn is_optional(&self) -> bool {
+        !self.has_owners
+            && matches!(
+                self.tag,
+                "GRANT" | "REVOKE" | "ALTER DEFAULT PRIVILEGES" | "COMMENT" | "SECURITY LABEL"
+            )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Fallback::*, *};
+
+    fn all(circumstances: Circumstances<'_>, sqlstate: &str) -> Vec<Fallback> {
+        let mut tried = Vec::new();
+        while let Some(next) = circumstances.fallback(sqlstate, &tried) {
+            tried.push(next);
+        }
+        tried
+    }
+
+    #[test]
+    fn rows_are_given_up_only_where_they_can_be_copied_again() {
+        let alter = Circumstances {
+            tag: "ALTER TABLE",
+            has_owners: true,
+            ..Circumstances::default()
+        };
+        assert_eq!(all(alter, "23503"), []);
+        let alter = Circumstances {
+            can_copy: true,
+            ..alter
+        };
+        assert_eq!(all(alter, "23503"), [EmptyStaleTables, EmptyTouchedTables]);
+        assert_eq!(all(alter, "23505"), [EmptyStaleTables]);
+        assert_eq!(all(alter, "42P01"), []);
+    }
+
+    #[test]
+    fn only_a_statement_of_a_superuser_runs_as_one() {
+        let create = Circumstances {
+            tag: "CREATE EXTENSION",
+            has_stand_in: true,
+            ..Circumstances::default()
+        };
+        assert_eq!(all(create, "42501"), [HandOver]);
+        let create = Circumstances {
+            is_of_superuser: true,
+            ..create
+        };
+        assert_eq!(all(create, "42501"), [HandOver, AsSuperuser]);
+    }
+
+    #[test]
+    fn what_a_replica_lacks_need_not_be_dropped_or_granted() {
+        let drop = Circumstances {
+            tag: "DROP VIEW",
+            names_drops: true,
+            ..Circumstances::default()
+        };
+        assert_eq!(all(drop, "42P01"), [DropByName]);
+        assert_eq!(all(drop, "2BP01"), []);
+        let grant = |has_owners| Circumstances {
+            tag: "GRANT",
+            has_owners,
+            ..Circumstances::default()
+        };
+        assert_eq!(all(grant(false), "42704"), [LeaveOut]);
+        assert_eq!(all(grant(true), "42704"), []);
+    }
+}

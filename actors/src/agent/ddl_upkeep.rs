@@ -1,0 +1,76 @@
+//! Keeps the event triggers of a source up to date, and tells them which new tables to publish.
+
+use pgcapture_engine::codes::source::{DDL_OUTDATED, NAME};
+use tracing::{debug, info};
+
+use super::{host::Wanted, parts::PipelineParts, status::Trouble, warnings};
+use crate::postgres::{
+    Connection, PgError,
+    catalog::pglogical::selection_of_slot,
+    ddl::{ddl_capture, maintain_ddl_capture, set_patterns_sql, update_ddl_capture},
+};
+
+/// SQLSTATEs after which another attempt may succeed: a lock, a deadlock, and another agent's update at the same time.
+const TRANSIENT: [&str; 3] = ["55P03", "40P01", "XX000"];
+
+/// Returns false when something is left for the next call.
+pub(super) async fn run(
+    parts: &PipelineParts,
+    connection: &mut Connection,
+    wanted: &Wanted,
+) -> Result<bool, PgError> {
+    let done = match update(parts, connection).await {
+        Ok(true) => instruct(parts, connection, wanted).await,
+        Ok(false) => Ok(()),
+        Err(error) => Err(error),
+    };
+    match done {
+        Ok(()) => Ok(true),
+        // The comparison of the tables goes on without it.
+        Err(PgError::Server(error)) => {
+            debug!(source = parts.spec.source, %error, "the event triggers are looked after later");
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns whether the source has current event triggers afterwards.
+async fn update(parts: &PipelineParts, connection: &mut Connection) -> Result<bool, PgError> {
+    let source = parts.spec.source.as_str();
+    let found = ddl_capture(connection, &parts.spec.publication).await?;
+    let mut warning = None;
+    if found.is_outdated {
+        match update_ddl_capture(connection).await {
+            Ok(()) => info!(source, "updated the event triggers that record DDL"),
+            Err(PgError::Server(error)) if !TRANSIENT.contains(&error.sqlstate.as_str()) => {
+                warning = Some(Trouble {
+                    code: DDL_OUTDATED.code,
+                    text: format!("{}: {}", DDL_OUTDATED.title, error.message),
+                    next: DDL_OUTDATED.next.replace(NAME, source),
+                });
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    warnings::show(parts, &[DDL_OUTDATED.code], Vec::from_iter(warning));
+    let now = ddl_capture(connection, &parts.spec.publication).await?;
+    Ok(now.is_current())
+}
+
+async fn instruct(
+    parts: &PipelineParts,
+    connection: &mut Connection,
+    wanted: &Wanted,
+) -> Result<(), PgError> {
+    let publication = &parts.spec.publication;
+    // pglogical sends a table only once the node has put it into the replication set.
+    let is_pglogical = selection_of_slot(connection, &parts.spec.slot)
+        .await?
+        .is_some();
+    let wish = (wanted.owns_publication && !is_pglogical).then_some(&wanted.wish);
+    let patterns = set_patterns_sql(publication, wish);
+    let sql = format!("{patterns} WHERE NOT pg_is_in_recovery()");
+    connection.query(&sql).await?;
+    maintain_ddl_capture(connection, publication, wanted.has_followers).await
+}

@@ -1,0 +1,144 @@
+//! Finds the source's triggers, rules and event triggers that would fire in the applier's session.
+//!
+//! Those that the replica's administrator has made are meant to fire. `pgcapture.hooks` tells the two kinds apart; it
+//! exists only on a replica that has any. [`pgcapture_engine::apply::muting`] decides when they are disabled.
+
+use pgcapture_engine::{
+    apply::muting::{Hook, Muting},
+    dump::TableName,
+};
+
+use super::{Session, owners::array_sql};
+use crate::postgres::{
+    Connection, PgError,
+    row::{first_column, first_flag, owned, text},
+};
+
+/// The hooks that fire with `session_replication_role = replica`. `root` is the trigger on a partitioned table from
+/// which a partition has its own, and otherwise the hook itself.
+const FIRING: &str = "SELECT tableoid AS classid, oid AS objid, xmin AS written, tgrelid AS relid, 'TRIGGER' AS kind, \
+      tgname AS name, tgenabled AS state, (WITH RECURSIVE up (id, parent, depth) AS (SELECT g.oid, g.tgparentid, 0 \
+       UNION ALL SELECT oid, tgparentid, depth + 1 FROM up JOIN pg_trigger ON oid = parent WHERE tgenabled IN ('A', 'R')) \
+       SELECT id FROM up ORDER BY depth DESC LIMIT 1) AS root \
+      FROM pg_trigger g WHERE tgenabled IN ('A', 'R') AND (NOT tgisinternal OR tgparentid <> 0) \
+     UNION ALL SELECT tableoid, oid, xmin, ev_class, 'RULE', rulename, ev_enabled, oid FROM pg_rewrite \
+      WHERE ev_enabled IN ('A', 'R') \
+     UNION ALL SELECT e.tableoid, e.oid, e.xmin, NULL, 'EVENT TRIGGER', evtname, evtenabled, e.oid \
+      FROM pg_event_trigger e JOIN pg_proc f ON f.oid = evtfoid JOIN pg_namespace n ON n.oid = pronamespace \
+      WHERE evtenabled IN ('A', 'R') AND nspname <> 'pgcapture'";
+
+const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.hooks \
+     (classid oid, objid oid, is_of_source boolean NOT NULL, PRIMARY KEY (classid, objid))";
+
+const IDENTITY: &str = "kind || ' ' || (pg_identify_object(classid, objid, 0)).identity";
+
+/// Returns a statement which notes that the hooks that the open transaction has made or enabled are the source's.
+pub(in crate::postgres) fn remember_new_hooks_sql() -> String {
+    let new = format!(
+        "FROM ({FIRING}) h WHERE root = objid AND age(written) <= 0 AND age(written) > -10000000"
+    );
+    format!(
+        "DO $hooks$ BEGIN IF EXISTS (SELECT {new}) THEN {TABLE}; \
+         INSERT INTO pgcapture.hooks SELECT classid, objid, true {new} \
+         ON CONFLICT (classid, objid) DO UPDATE SET is_of_source = true; END IF; END $hooks$"
+    )
+}
+
+/// Names the hooks that a source has now.
+pub(crate) async fn hooks_of_source(source: &mut Connection) -> Result<Vec<String>, PgError> {
+    let sql = format!("SELECT {IDENTITY} FROM ({FIRING}) h");
+    Ok(first_column(&source.query(&sql).await?))
+}
+
+/// The session must be settled for those that return a future.
+impl Session {
+    /// Tells whether there are hooks of which it is not known whose they are: the replica is older than
+    /// `pgcapture.hooks`, was the source before a switchover, or has got a hook of its own.
+    pub(crate) async fn has_unknown_hooks(&mut self) -> Result<bool, PgError> {
+        let mut sql = format!("SELECT 1 FROM ({FIRING}) h WHERE root = objid");
+        if self.has_table("pgcapture.hooks").await? {
+            sql.push_str(
+                " AND (classid, objid) NOT IN (SELECT classid, objid FROM pgcapture.hooks)",
+            );
+        }
+        Ok(!self.wire.query(&sql).await?.is_empty())
+    }
+
+    /// Takes the unknown hooks for the source's if it has hooks of the same names, and for the replica's otherwise.
+    pub(crate) async fn classify_hooks(&mut self, of_source: &[String]) -> Result<(), PgError> {
+        let sql = format!(
+            "{TABLE}; INSERT INTO pgcapture.hooks SELECT classid, objid, {IDENTITY} = ANY ({}) FROM ({FIRING}) h \
+             WHERE root = objid ON CONFLICT DO NOTHING",
+            array_sql(of_source)
+        );
+        self.wire.query(&sql).await.map(drop)
+    }
+
+    /// Notes the hooks that a replayed statement has made, and reads all of them again.
+    pub(crate) async fn remember_new_hooks(&mut self) -> Result<(), PgError> {
+        self.wire.query(&remember_new_hooks_sql()).await?;
+        self.load_hooks().await
+    }
+
+    /// Reads the source's hooks. None may be disabled.
+    pub(crate) async fn load_hooks(&mut self) -> Result<(), PgError> {
+        if !self.has_table("pgcapture.hooks").await? {
+            self.muting = Muting::default();
+            return Ok(());
+        }
+        // A replayed statement may drop an event trigger while it is disabled.
+        let sql = format!(
+            "SELECT CASE WHEN relid IS NULL THEN format('ALTER EVENT TRIGGER %I DISABLE', name) \
+              ELSE format('ALTER TABLE ONLY %s DISABLE %s %I', relid::regclass, kind, name) END, \
+             CASE WHEN relid IS NULL THEN format('DO %L', format('BEGIN IF EXISTS (SELECT FROM pg_event_trigger \
+              WHERE oid = %s) THEN ALTER EVENT TRIGGER %I ENABLE %s; END IF; END', h.objid, name, mode)) \
+              ELSE format('ALTER TABLE ONLY %s ENABLE %s %s %I', relid::regclass, mode, kind, name) END, \
+             (SELECT jsonb_agg(jsonb_build_object('schema', nspname, 'table', relname)) FROM pg_class c \
+              JOIN pg_namespace n ON n.oid = relnamespace \
+              WHERE c.oid = ANY (h.relid || ARRAY(SELECT a.relid::oid FROM pg_partition_ancestors(h.relid) a))) \
+             FROM ({FIRING}) h JOIN pgcapture.hooks k ON k.classid = h.classid AND k.objid = root, \
+             LATERAL (SELECT CASE state WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END) m (mode) WHERE is_of_source"
+        );
+        let rows = self.wire.query(&sql).await?;
+        let hooks = rows.iter().map(|row| {
+            let tables: Vec<TableName> = serde_json::from_str(text(row, 2).unwrap_or("[]"))
+                .map_err(|error| PgError::Protocol(format!("the tables of a trigger: {error}")))?;
+            Ok(Hook {
+                tables,
+                disable: owned(row, 0),
+                enable: owned(row, 1),
+            })
+        });
+        self.muting = Muting::new(hooks.collect::<Result<_, PgError>>()?);
+        Ok(())
+    }
+
+    /// Puts the statements that keep the source's hooks on a table from firing until [`Self::unmute`] or the commit.
+    pub(crate) fn mute(&mut self, schema: &str, table: &str) {
+        for statement in self.muting.before_write(schema, table) {
+            self.run(&statement);
+        }
+    }
+
+    /// Puts the statements that enable all hooks again.
+    pub(crate) fn unmute(&mut self) {
+        for statement in self.muting.restore() {
+            self.run(&statement);
+        }
+    }
+
+    /// Runs DDL of our own without the source's event triggers.
+    pub(super) async fn run_own_ddl(&mut self, statements: Vec<String>) -> Result<(), PgError> {
+        if statements.is_empty() {
+            return Ok(());
+        }
+        let mut muting = self.muting.clone();
+        let all = [muting.before_ddl(), statements, muting.restore()];
+        self.run_all(&all.concat()).await
+    }
+
+    pub(super) async fn has_table(&mut self, name: &str) -> Result<bool, PgError> {
+        let sql = format!("SELECT to_regclass('{name}') IS NOT NULL");
+        Ok(first_flag(&self.wire.query(&sql).await?, 0))
+    }
+}

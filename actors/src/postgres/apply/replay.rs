@@ -1,0 +1,219 @@
+//! Runs the source's DDL on a replica, and reports what it did there.
+//!
+//! A statement runs inside a `SECURITY DEFINER` function that belongs to its author. Unlike after `SET ROLE`, code in
+//! such a function cannot change its role. Whatever that code leaves in the session is removed before the applier goes
+//! on with its own rights.
+
+use pgcapture_engine::apply::{
+    ddl::Context,
+    effects::{Dropped, Object},
+};
+use serde_json::json;
+
+use super::Session;
+use crate::postgres::{
+    PgError,
+    ddl::FACTS,
+    quote_ident, quote_literal,
+    row::{first_flag, owned, parsed},
+};
+
+/// The function that runs a statement. Only settings that the event triggers record are taken over. Deferred triggers
+/// are fired inside, or they would run with the applier's rights at commit.
+const WRAPPER: &str = "CREATE FUNCTION pg_temp.pgcapture_replay(statement text, settings jsonb, path text) \
+     RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $wrapper$ BEGIN \
+     PERFORM set_config(key, value, true) FROM jsonb_each_text(settings) WHERE key IN ('TimeZone', 'DateStyle', \
+      'IntervalStyle', 'xmloption', 'standard_conforming_strings', 'default_table_access_method', 'array_nulls', \
+      'bytea_output', 'extra_float_digits', 'transform_null_equals', 'xmlbinary'); \
+     PERFORM set_config('search_path', path, true); \
+     EXECUTE statement; SET CONSTRAINTS ALL IMMEDIATE; RETURN true; END $wrapper$";
+
+/// Lists what the wrapper has dropped, as a part of the query that calls it. That query's snapshot still shows the
+/// objects with their names, while the functions see that they are gone. A dropped object is locked until commit.
+const DROPPED: &str = "WITH locked AS MATERIALIZED (\
+      SELECT coalesce(classid, 'pg_class'::regclass) AS classid, coalesce(objid, relation) AS objid FROM pg_locks \
+      WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock' AND locktype IN ('relation', 'object') \
+      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())), \
+     gone AS MATERIALIZED (SELECT * FROM locked WHERE (pg_identify_object(classid, objid, 0)).identity IS NULL), \
+     named (kind, classid, objid, namespace, names) AS (\
+      SELECT 'relation', classid, objid, relnamespace, ARRAY[relname] FROM gone \
+       JOIN pg_class c ON c.tableoid = classid AND c.oid = objid WHERE relkind IN ('r', 'p', 'm', 'f', 'v', 'S') \
+      UNION ALL SELECT 'column', classid, objid, relnamespace, ARRAY[relname, attname] \
+       FROM (TABLE locked EXCEPT TABLE gone) kept JOIN pg_class c ON c.tableoid = classid AND c.oid = objid \
+       JOIN pg_attribute ON attrelid = objid WHERE relkind IN ('r', 'p') AND NOT relispartition AND attnum > 0 \
+       AND NOT attisdropped AND has_column_privilege(objid, attnum, 'SELECT') IS NULL \
+      UNION ALL SELECT 'routine', classid, objid, pronamespace, ARRAY[proname] FROM gone \
+       JOIN pg_proc p ON p.tableoid = classid AND p.oid = objid \
+      UNION ALL SELECT 'type', classid, objid, typnamespace, ARRAY[typname] FROM gone \
+       JOIN pg_type t ON t.tableoid = classid AND t.oid = objid \
+      UNION ALL SELECT 'schema', classid, objid, objid, '{}' FROM gone WHERE classid = 'pg_namespace'::regclass \
+      UNION ALL SELECT 'extension', classid, objid, NULL, ARRAY[extname] FROM gone \
+       JOIN pg_extension e ON e.tableoid = classid AND e.oid = objid) \
+     SELECT jsonb_build_object('kind', kind, 'names', array_remove(nspname || names, NULL)) \
+     FROM named o LEFT JOIN pg_namespace n ON n.oid = namespace WHERE coalesce(nspname, '') !~ '^pg_' \
+     AND (kind = 'column' OR NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = o.classid AND d.objid = o.objid \
+      AND objsubid = 0 AND deptype IN ('a', 'e', 'i') AND (refobjsubid > 0 OR (refclassid, refobjid) IN (TABLE gone))))";
+
+/// Counts the rows that this session has written to each table.
+const ROWS_WRITTEN: &str = "SELECT nspname, relname, written, c.oid FROM pg_class c \
+     JOIN pg_namespace n ON n.oid = relnamespace, LATERAL (SELECT pg_stat_get_xact_tuples_inserted(c.oid) \
+      + pg_stat_get_xact_tuples_updated(c.oid) + pg_stat_get_xact_tuples_deleted(c.oid)) a (written) \
+     WHERE c.oid >= 16384 AND relkind = 'r' AND relpersistence <> 't' AND nspname <> 'pgcapture' AND written > 0";
+
+/// The settings under which the source prints its facts.
+const FACT_SETTINGS: &str = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO, MDY'; \
+     SET LOCAL IntervalStyle = 'postgres'; SET LOCAL extra_float_digits = 3; SET LOCAL bytea_output = 'hex'; \
+     SET LOCAL quote_all_identifiers = off";
+
+/// Rows that a statement has written to a table beside changing the schema.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowsMade {
+    /// Schema of the table.
+    pub schema: String,
+    /// Its name.
+    pub table: String,
+    /// How many.
+    pub count: u64,
+    oid: u32,
+}
+
+/// What a statement has done on the replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Replayed {
+    /// The objects that it dropped, without those that are part of another one.
+    pub dropped: Vec<Dropped>,
+    /// The tables that it wrote to.
+    pub rows: Vec<RowsMade>,
+}
+
+/// For all of these the session must be settled and inside a transaction.
+impl Session {
+    /// Runs DDL as the role of `context`, or as the session's role when that names none. Without a context it runs a
+    /// message of the Go program's extension, which records no author. Afterwards the session has no prepared
+    /// statements.
+    ///
+    /// # Errors
+    ///
+    /// [`PgError::Server`] when it fails. The caller rolls back to a savepoint and calls [`Self::forget_prepared`].
+    pub async fn run_ddl(
+        &mut self,
+        sql: &str,
+        context: Option<&Context>,
+    ) -> Result<Replayed, PgError> {
+        let before = self.rows_written().await?;
+        let mut muting = self.muting.clone();
+        self.run_all(&muting.before_ddl()).await?;
+        self.wire.query(&Self::usual_plans_sql()).await?;
+        let dropped = match context {
+            Some(context) => self.run_wrapped(sql, context).await?,
+            None => {
+                // The extension records no path, so this is PostgreSQL's default.
+                self.wire
+                    .query("SET search_path = \"$user\", public")
+                    .await?;
+                self.wire.query(sql).await?;
+                self.wire.query("RESET ROLE").await?;
+                Vec::new()
+            }
+        };
+        // In a message of its own: the next one is parsed under the settings that this one restores.
+        self.wire.query("RESET ALL").await?;
+        self.set_up().await?;
+        if context.is_some() {
+            self.wire.query("CLOSE ALL; DISCARD TEMP").await?;
+        }
+        self.forget_prepared().await?;
+        self.run_all(&muting.restore()).await?;
+        let rows = self
+            .rows_written()
+            .await?
+            .into_iter()
+            .filter_map(|mut now| {
+                let known = before.iter().find(|it| it.oid == now.oid);
+                now.count = now.count.saturating_sub(known.map_or(0, |it| it.count));
+                (now.count > 0).then_some(now)
+            });
+        Ok(Replayed {
+            dropped,
+            rows: rows.collect(),
+        })
+    }
+
+    async fn run_wrapped(&mut self, sql: &str, context: &Context) -> Result<Vec<Dropped>, PgError> {
+        self.wire.query(WRAPPER).await?;
+        if let Some(role) = &context.role {
+            let role = quote_ident(role);
+            let give = format!("ALTER FUNCTION pg_temp.pgcapture_replay OWNER TO {role}");
+            self.wire.query(&give).await?;
+        }
+        // PL/pgSQL refuses SELECT INTO as the last statement of an EXECUTE.
+        let statement = quote_literal(&format!("{sql}\n; SELECT"));
+        let settings = quote_literal(context.settings.as_deref().unwrap_or("{}"));
+        let path = quote_literal(&context.search_path);
+        let call = format!(
+            "SELECT unnest(CASE WHEN pg_temp.pgcapture_replay({statement}, {settings}, {path}) \
+             THEN ARRAY({DROPPED}) END)"
+        );
+        let rows = self.wire.query(&call).await?;
+        let dropped = rows.iter().map(|row| serde_json::from_str(&owned(row, 0)));
+        dropped
+            .collect::<Result<_, _>>()
+            .map_err(|error| PgError::Protocol(format!("a list of dropped objects: {error}")))
+    }
+
+    async fn rows_written(&mut self) -> Result<Vec<RowsMade>, PgError> {
+        let rows = self.wire.query(ROWS_WRITTEN).await?;
+        let made = rows.iter().map(|row| RowsMade {
+            schema: owned(row, 0),
+            table: owned(row, 1),
+            count: parsed(row, 2).unwrap_or(0),
+            oid: parsed(row, 3).unwrap_or_default(),
+        });
+        Ok(made.collect())
+    }
+
+    /// Returns the facts of each object, in the same order; none for an object that does not exist.
+    ///
+    /// # Errors
+    ///
+    /// A lost connection.
+    pub async fn facts(&mut self, objects: &[Object]) -> Result<Vec<Vec<String>>, PgError> {
+        let names = objects.iter().enumerate();
+        let names = names
+            .map(|(n, it)| json!({"n": n, "kind": it.kind, "schema": it.schema, "name": it.name}));
+        let names = quote_literal(&serde_json::Value::from_iter(names).to_string());
+        let sql = format!(
+            "SAVEPOINT facts; {FACT_SETTINGS}; WITH subject AS (SELECT n, kind, id \
+             FROM jsonb_to_recordset({names}) o (n int, kind text, schema name, name name) \
+             JOIN pg_namespace s ON nspname = schema, LATERAL (\
+              SELECT oid FROM pg_class WHERE kind = 'relation' AND relname = name AND relnamespace = s.oid \
+              UNION ALL SELECT oid FROM pg_type WHERE kind = 'type' AND typname = name AND typnamespace = s.oid \
+              UNION ALL SELECT oid FROM pg_proc WHERE kind = 'routine' AND proname = name AND pronamespace = s.oid\
+             ) found (id)) SELECT n, fact FROM (\n{FACTS}\n) facts; ROLLBACK TO facts; RELEASE facts"
+        );
+        let mut facts = vec![Vec::new(); objects.len()];
+        for row in self.wire.query(&sql).await? {
+            if let Some(of_object) = parsed::<usize>(&row, 0).and_then(|n| facts.get_mut(n)) {
+                of_object.push(owned(&row, 1));
+            }
+        }
+        Ok(facts)
+    }
+
+    /// Tells whether a table was made in the open transaction.
+    ///
+    /// # Errors
+    ///
+    /// A lost connection.
+    pub async fn is_new(&mut self, schema: &str, table: &str) -> Result<bool, PgError> {
+        let sql = format!(
+            "SELECT EXISTS (SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+             JOIN pg_catalog.pg_type t ON t.oid = c.reltype WHERE n.nspname = {} AND c.relname = {} \
+             AND age(t.xmin) <= age(pg_current_xact_id()::xid))",
+            quote_literal(schema),
+            quote_literal(table)
+        );
+        let rows = self.wire.query(&sql).await?;
+        Ok(first_flag(&rows, 0))
+    }
+}

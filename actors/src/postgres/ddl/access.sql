@@ -1,0 +1,180 @@
+-- Who may read, write and call the objects of schema pgcapture, and the functions that the node calls.
+
+-- Refuses rows from other roles. Privileges are not enough: members of pg_write_all_data may write every table.
+CREATE OR REPLACE FUNCTION pgcapture.guard_rows()
+RETURNS trigger LANGUAGE plpgsql AS $function$
+BEGIN
+    IF NOT pg_has_role(current_user, (SELECT relowner FROM pg_class WHERE oid = TG_RELID), 'USAGE') THEN
+        RAISE insufficient_privilege USING MESSAGE = format('only pgcapture writes %s', TG_RELID::regclass);
+    END IF;
+    RETURN NULL;
+END
+$function$;
+
+-- Lets the roles that can dump the database read our tables, which pg_dump locks like all others: the owner of the
+-- database, and each role that may read all other tables. Other roles may not, because statements can hold secrets.
+-- State of kind `reader` lists the grants that this function has made, and that it takes back.
+CREATE OR REPLACE FUNCTION pgcapture.update_readers()
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    readers name[];
+    reader name;
+    ours regclass;
+BEGIN
+    WITH others AS MATERIALIZED (
+        SELECT oid, relowner, relacl FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'p') AND relpersistence <> 't'
+        AND relnamespace <> 'pgcapture'::regnamespace
+        AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = pg_class.tableoid AND objid = oid AND deptype = 'e'))
+    SELECT array_agg(rolname) INTO readers FROM pg_roles r WHERE rolname = 'pg_database_owner' OR NOT rolsuper
+        AND r.oid IN (SELECT relowner FROM others UNION SELECT grantee FROM others, aclexplode(relacl))
+        AND NOT EXISTS (SELECT FROM others WHERE NOT has_table_privilege(r.oid, others.oid, 'SELECT'));
+    FOR reader, ours IN SELECT wanted, oid FROM unnest(readers) wanted, pg_class
+        WHERE relnamespace = 'pgcapture'::regnamespace AND relkind IN ('r', 'S') AND pg_has_role(relowner, 'USAGE')
+        AND NOT has_table_privilege(wanted, oid, 'SELECT')
+    LOOP
+        IF pgcapture.run_own(format('GRANT SELECT ON %s TO %I', ours, reader), NULL::oid) THEN
+            INSERT INTO pgcapture.ddl_state (kind, relation, name) VALUES ('reader', ours, reader);
+        END IF;
+    END LOOP;
+    FOR reader, ours IN DELETE FROM pgcapture.ddl_state WHERE kind = 'reader' AND name <> ALL (readers)
+        RETURNING name, relation
+    LOOP
+        PERFORM pgcapture.run_own(format('REVOKE SELECT ON %s FROM %I', ours, reader), NULL::oid)
+        FROM pg_roles, pg_class c WHERE rolname = reader AND c.oid = ours;
+    END LOOP;
+END
+$function$;
+
+-- Reports the partitions that have a new file: PostgreSQL does not publish the TRUNCATE of a single partition. State of
+-- kind `file` holds the file that each had. VACUUM FULL and a TRUNCATE of the whole table look the same.
+CREATE OR REPLACE FUNCTION pgcapture.check_partitions(publication oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    leaf record;
+BEGIN
+    FOR leaf IN WITH RECURSIVE tree (relid) AS (
+            SELECT prrelid FROM pg_publication_rel WHERE prpubid = publication
+            UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = relid)
+        SELECT relid, relfilenode::text AS file, value AS former FROM tree JOIN pg_class c ON c.oid = relid
+        LEFT JOIN pgcapture.ddl_state ON kind = 'file' AND relation = relid
+        WHERE relkind = 'r' AND relispartition AND value IS DISTINCT FROM relfilenode::text
+    LOOP
+        IF leaf.former IS NOT NULL THEN
+            PERFORM pgcapture.report_stale(leaf.relid, ''::text);
+            PERFORM pgcapture.forget_table('file', leaf.relid);
+        END IF;
+        INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('file', leaf.relid, leaf.file);
+    END LOOP;
+END
+$function$;
+
+-- Returns a publication that sends our rows and that the caller owns; NULL for any other.
+CREATE OR REPLACE FUNCTION pgcapture.callers_publication(publication_name text)
+RETURNS oid LANGUAGE sql STABLE AS $function$
+    SELECT oid FROM pg_publication p WHERE pubname = publication_name AND pg_has_role(session_user, pubowner, 'USAGE')
+    AND (puballtables OR EXISTS (
+        SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = 'pgcapture.ddl_logs'::regclass))
+$function$;
+
+-- For the node: says which new tables a publication gets, as an array of [is_excluded, schema_like, table_like].
+-- Writes nothing when nothing differs.
+CREATE OR REPLACE FUNCTION pgcapture.set_patterns(publication_name text, patterns jsonb)
+RETURNS void LANGUAGE plpgsql SECURITY DEFINER AS $function$
+DECLARE
+    id constant oid := pgcapture.callers_publication(publication_name);
+BEGIN
+    IF id IS NOT NULL THEN
+        DELETE FROM pgcapture.ddl_patterns WHERE publication NOT IN (SELECT oid FROM pg_publication)
+            OR publication = id AND NOT jsonb_build_array(is_excluded, schema_like, table_like)
+                IN (SELECT jsonb_array_elements(patterns));
+        INSERT INTO pgcapture.ddl_patterns SELECT id, (p ->> 0)::boolean, p ->> 1, p ->> 2
+        FROM jsonb_array_elements(patterns) p ON CONFLICT DO NOTHING;
+    END IF;
+END
+$function$;
+
+-- For the node: catches up with changes that fire no event trigger.
+CREATE OR REPLACE FUNCTION pgcapture.maintain(publication_name text, has_replicas boolean)
+RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET lock_timeout = '1s' AS $function$
+DECLARE
+    id constant oid := pgcapture.callers_publication(publication_name);
+    kept record;
+BEGIN
+    IF id IS NULL THEN
+        RETURN;
+    END IF;
+    PERFORM pgcapture.check_owners();
+    PERFORM pgcapture.remember_owners(true);
+    PERFORM pgcapture.update_readers();
+    IF has_replicas THEN
+        PERFORM pgcapture.check_partitions(id);
+    END IF;
+    FOR kept IN SELECT DISTINCT kind, relation::oid, c.oid IS NULL AS is_dropped FROM pgcapture.ddl_state
+        LEFT JOIN pg_class c ON c.oid = relation WHERE relation IS NOT NULL ORDER BY 2
+    LOOP
+        IF kept.is_dropped THEN
+            PERFORM pgcapture.forget_table(kept.kind, kept.relation);
+        ELSIF kept.kind = 'identity' THEN
+            PERFORM pgcapture.keep_writable(kept.relation);
+        ELSIF kept.kind = 'unpublished' THEN
+            PERFORM pgcapture.republish_table(kept.relation);
+        END IF;
+    END LOOP;
+END
+$function$;
+
+DO $do$
+DECLARE
+    object text;
+    grantee_name text;
+BEGIN
+    -- note_caller() must see the caller's search_path, and is_recent() is inlined. Both qualify every name.
+    FOR object IN SELECT oid::regprocedure FROM pg_proc WHERE pronamespace = 'pgcapture'::regnamespace
+        AND proname NOT IN ('note_caller', 'is_recent') AND pg_has_role(proowner, 'USAGE')
+    LOOP
+        EXECUTE format('ALTER FUNCTION %s SET search_path = pg_catalog, pg_temp', object);
+    END LOOP;
+    -- The context of a nested statement is translated. Only superusers may choose the language; on services where
+    -- other roles make event triggers, messages are in English.
+    BEGIN
+        ALTER FUNCTION pgcapture.before_ddl() SET lc_messages = 'C';
+        ALTER FUNCTION pgcapture.record_ddl() SET lc_messages = 'C';
+        ALTER FUNCTION pgcapture.watch_tables() SET lc_messages = 'C';
+    EXCEPTION WHEN insufficient_privilege THEN
+        NULL;
+    END;
+    -- Default privileges may have given other roles the right to put triggers on our tables.
+    FOR object, grantee_name IN SELECT DISTINCT
+            CASE relkind WHEN 'S' THEN 'USAGE, UPDATE ON SEQUENCE '
+                ELSE 'INSERT, UPDATE, REFERENCES, TRIGGER ON ' END || oid::regclass,
+            CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
+        FROM pg_class, aclexplode(relacl)
+        WHERE relnamespace = 'pgcapture'::regnamespace AND relname ~ '^ddl_' AND grantee <> relowner
+    LOOP
+        EXECUTE format('REVOKE %s FROM %s CASCADE', object, grantee_name);
+    END LOOP;
+    -- Replicas heed logical messages about stale tables only before this position.
+    IF obj_description('pgcapture.write_notice'::regproc, 'pg_proc') IS NULL THEN
+        EXECUTE format('COMMENT ON FUNCTION pgcapture.write_notice IS %L', pg_current_wal_insert_lsn());
+    END IF;
+END
+$do$;
+
+REVOKE ALL ON ALL FUNCTIONS IN SCHEMA pgcapture FROM public;
+GRANT USAGE ON SCHEMA pgcapture TO public;
+GRANT EXECUTE ON FUNCTION pgcapture.set_patterns(text, jsonb) TO public;
+GRANT EXECUTE ON FUNCTION pgcapture.maintain(text, boolean) TO public;
+
+CREATE OR REPLACE TRIGGER guard_rows BEFORE INSERT OR UPDATE ON pgcapture.ddl_logs
+FOR EACH STATEMENT EXECUTE FUNCTION pgcapture.guard_rows();
+CREATE OR REPLACE TRIGGER guard_rows BEFORE INSERT OR UPDATE OR DELETE ON pgcapture.ddl_patterns
+FOR EACH STATEMENT EXECUTE FUNCTION pgcapture.guard_rows();
+CREATE OR REPLACE TRIGGER guard_rows BEFORE INSERT OR UPDATE OR DELETE ON pgcapture.ddl_state
+FOR EACH STATEMENT EXECUTE FUNCTION pgcapture.guard_rows();
+
+DO $do$
+BEGIN
+    PERFORM pgcapture.update_readers();
+    PERFORM pgcapture.remember_owners(true);
+END
+$do$;

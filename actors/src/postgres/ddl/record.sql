@@ -1,0 +1,377 @@
+-- Writes the rows of pgcapture.ddl_logs: statements, and notices for replicas.
+--
+-- Replicas trust these rows and no logical message, because every role may send a logical message.
+
+-- Tells whether the current transaction, or one that began after it, wrote a catalog row. The lower bound keeps out
+-- frozen rows whose transaction ID has wrapped around.
+CREATE OR REPLACE FUNCTION pgcapture.is_recent(written xid)
+RETURNS boolean LANGUAGE sql STABLE AS $function$
+    SELECT pg_catalog.age(written) OPERATOR(pg_catalog.<=) 0
+        AND pg_catalog.age(written) OPERATOR(pg_catalog.>) -10000000
+$function$;
+
+-- Returns the number of the last statement that this transaction has recorded. Every role can set the setting.
+CREATE OR REPLACE FUNCTION pgcapture.recorded_count()
+RETURNS int LANGUAGE sql AS $function$
+    SELECT coalesce(substring(current_setting('pgcapture.recorded', true) FROM '^[0-9]{1,9}$')::int, 0)
+$function$;
+
+-- Tells whether the session is an applier or another session of pgcapture whose DDL is not to be recorded. Nodes of
+-- release 0.2 are known by their application name. Either way the session needs a privilege.
+CREATE OR REPLACE FUNCTION pgcapture.is_replaying()
+RETURNS boolean LANGUAGE plpgsql AS $function$
+BEGIN
+    IF current_setting('pgcapture.replaying', true) = 'on' AND pg_has_role(session_user, current_user, 'USAGE') THEN
+        RETURN true;
+    END IF;
+    RETURN current_setting('session_replication_role') = 'replica' AND (
+        current_setting('pgcapture.replaying', true) IS NOT DISTINCT FROM 'on'
+        OR current_setting('application_name') ~ '^pgcapture[ /]');
+END
+$function$;
+
+-- Tells whether run_own() has sent the running statement. `stack` is the PG_CONTEXT of an event trigger.
+CREATE OR REPLACE FUNCTION pgcapture.is_own_statement(stack text)
+RETURNS boolean LANGUAGE plpgsql AS $function$
+BEGIN
+    RETURN current_setting('pgcapture.caller_role') = current_user
+        AND current_setting('pgcapture.own_author', true) <> ''
+        AND position('pgcapture.run_own(' IN stack) > 0;
+END
+$function$;
+
+-- Runs a statement of ours inside the application's transaction, and returns whether it worked. It never fails and
+-- waits at most 50 ms for a lock. The statement is recorded as one of `author`; NULL leaves it unrecorded.
+CREATE OR REPLACE FUNCTION pgcapture.run_own(statement text, author oid)
+RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '50ms' AS $function$
+DECLARE
+    replication_role constant text := current_setting('session_replication_role');
+    hides boolean := replication_role <> 'replica' AND EXISTS (
+        SELECT FROM pg_event_trigger JOIN pg_proc f ON f.oid = evtfoid
+        WHERE evtenabled = 'O' AND pronamespace <> 'pgcapture'::regnamespace);
+BEGIN
+    PERFORM set_config('pgcapture.own_author', coalesce(author, 0)::text, true);
+    -- The application's event triggers are not to see, or refuse, our statements.
+    IF hides THEN
+        BEGIN
+            PERFORM set_config('session_replication_role', 'replica', true);
+        EXCEPTION WHEN insufficient_privilege THEN
+            hides := false;
+        END;
+    END IF;
+    EXECUTE statement;
+    IF hides THEN
+        PERFORM set_config('session_replication_role', replication_role, true);
+    END IF;
+    PERFORM set_config('pgcapture.own_author', '', true);
+    RETURN true;
+EXCEPTION WHEN lock_not_available OR deadlock_detected OR insufficient_privilege THEN
+    RETURN false;
+WHEN OTHERS THEN
+    RAISE WARNING 'pgcapture could not run %: %', statement, SQLERRM;
+    RETURN false;
+END
+$function$;
+
+-- Writes one row. A row without `author` has no search_path of its own either.
+CREATE OR REPLACE FUNCTION pgcapture.write_row(statement text, tag text, number int, author text, effects jsonb)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    lock_key constant bigint := 5722911423106376460; -- Arbitrary.
+    is_locked boolean := false;
+    started text := nullif(current_setting('pgcapture.backend_start', true), '');
+    row_id int;
+BEGIN
+    -- This copies the state of every session, so it is asked once per session.
+    IF started IS NULL THEN
+        SELECT to_jsonb(backend_start) #>> '{}' INTO started FROM pg_stat_get_activity(pg_backend_pid());
+        PERFORM set_config('pgcapture.backend_start', started, false);
+    END IF;
+    -- nextval() would change what the application gets from lastval(); setval() does not.
+    FOR attempt IN 1..1000 LOOP
+        is_locked := pg_try_advisory_lock(lock_key);
+        EXIT WHEN is_locked;
+        PERFORM pg_sleep(0.001);
+    END LOOP;
+    SELECT setval('pgcapture.ddl_logs_id_seq', last_value + is_called::int) INTO row_id FROM pgcapture.ddl_logs_id_seq;
+    IF is_locked THEN
+        is_locked := NOT pg_advisory_unlock(lock_key);
+    END IF;
+    INSERT INTO pgcapture.ddl_logs (id, query, tags, activity, search_path, role, statement, settings, effects) VALUES (
+        row_id,
+        statement,
+        ARRAY[tag],
+        jsonb_build_object('datname', current_database(), 'usename', session_user,
+            'application_name', current_setting('application_name'), 'client_addr', inet_client_addr(),
+            'backend_start', started, 'xact_start', transaction_timestamp()),
+        CASE WHEN author IS NULL THEN 'pg_catalog' ELSE current_setting('pgcapture.caller_path') END,
+        author,
+        number,
+        (SELECT jsonb_object_agg(name, current_setting(name)) FROM unnest(ARRAY['TimeZone', 'DateStyle',
+            'IntervalStyle', 'xmloption', 'standard_conforming_strings', 'default_table_access_method', 'array_nulls',
+            'bytea_output', 'extra_float_digits', 'transform_null_equals', 'xmlbinary']) name),
+        jsonb_strip_nulls(coalesce(effects, '{}') || jsonb_build_object('version', 2, 'login', session_user,
+            'superuser', (SELECT rolsuper FROM pg_roles WHERE rolname = author))));
+EXCEPTION WHEN query_canceled OR OTHERS THEN
+    IF is_locked THEN
+        PERFORM pg_advisory_unlock(lock_key);
+    END IF;
+    RAISE;
+END
+$function$;
+
+-- Writes a row that is no statement. Programs that know no notices run its text, which is a comment.
+CREATE OR REPLACE FUNCTION pgcapture.write_notice(notice jsonb, author text)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    PERFORM pgcapture.write_row('-- notice for replicas', 'NOTICE', pgcapture.recorded_count(), author, notice);
+END
+$function$;
+
+-- Reports that an event trigger has failed. The application's statement goes on: the client and the server's log get
+-- a warning, and replicas halt at a row without a statement number.
+CREATE OR REPLACE FUNCTION pgcapture.report_failure(tag text, reason text)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    PERFORM set_config('pgcapture.recorded', (pgcapture.recorded_count() + 1)::text, true);
+    RAISE WARNING 'pgcapture could not record this %: %', tag, reason
+        USING HINT = 'The statement itself is done. Run "pgcapture source ddl install" again, '
+            || 'and run this statement on replicas by hand.';
+    PERFORM pg_logical_emit_message(true, 'pgcapture.ddl_lost', tag || ': ' || reason);
+    BEGIN
+        PERFORM pgcapture.write_row('-- not recorded', tag, NULL::int, NULL::text, NULL::jsonb);
+    EXCEPTION WHEN OTHERS THEN
+        RAISE WARNING 'pgcapture cannot write pgcapture.ddl_logs, so replicas do not learn of this %: %', tag, SQLERRM;
+    END;
+END
+$function$;
+
+-- Tells whether an object is temporary, or disappears with a temporary one.
+CREATE OR REPLACE FUNCTION pgcapture.is_temporary(class oid, id oid)
+RETURNS boolean LANGUAGE plpgsql STABLE AS $function$
+BEGIN
+    RETURN EXISTS (
+        WITH RECURSIVE needed (classid, objid) AS (
+            SELECT class, id
+            UNION SELECT refclassid, refobjid FROM needed JOIN pg_depend USING (classid, objid) WHERE objsubid = 0)
+        SELECT FROM needed WHERE classid = 'pg_namespace'::regclass AND objid = pg_my_temp_schema());
+END
+$function$;
+
+-- In sql_drop: lists what the statement has dropped, and the statements that drop the same objects by name.
+CREATE OR REPLACE FUNCTION pgcapture.dropped_objects()
+RETURNS jsonb LANGUAGE plpgsql AS $function$
+BEGIN
+    RETURN (
+        SELECT jsonb_build_object(
+            'dropped', jsonb_agg(CASE WHEN object_type IN ('type', 'composite type')
+                THEN jsonb_build_array(schema_name, object_name) ELSE to_jsonb(address_names) END)
+                FILTER (WHERE objsubid > 0 OR classid = ANY (
+                    '{pg_class, pg_proc, pg_type, pg_namespace, pg_extension}'::regclass[])),
+            'drops', string_agg(format('DROP %s IF EXISTS %s CASCADE', keyword, object_identity), '; ')
+                FILTER (WHERE original AND keyword IS NOT NULL))
+        FROM pg_event_trigger_dropped_objects(), LATERAL (SELECT CASE
+            WHEN object_type = 'statistics object' THEN 'statistics'
+            WHEN object_type IN ('function', 'procedure', 'aggregate') THEN 'routine'
+            WHEN object_type IN ('table', 'view', 'materialized view', 'foreign table', 'sequence', 'index', 'type',
+                'schema', 'extension', 'trigger', 'policy', 'rule', 'collation') THEN object_type
+            END) a(keyword)
+        WHERE NOT is_temporary AND address_names[1] IS DISTINCT FROM 'pg_temp' AND object_type <> 'toast table'
+        HAVING count(*) > 0);
+END
+$function$;
+
+-- In ddl_command_end: lists the relations, types and routines that the statement has touched, with their facts.
+-- `words` is the statement without its comments.
+CREATE OR REPLACE FUNCTION pgcapture.touched_objects(tag text, words text)
+RETURNS jsonb LANGUAGE plpgsql SET TimeZone = 'UTC' SET DateStyle = 'ISO, MDY' SET IntervalStyle = 'postgres'
+SET extra_float_digits = 3 SET bytea_output = 'hex' SET standard_conforming_strings = on
+SET quote_all_identifiers = off AS $function$
+#variable_conflict use_column
+DECLARE
+    may_add_column constant boolean := tag IN ('ALTER TABLE', 'ALTER TYPE')
+        AND words ~* '[[:<:]]add[[:>:]](?![[:space:]]*(constraint|primary|unique|foreign|check|generated)[[:>:]])';
+    has_clock constant boolean := words ~* '[[:<:]](now|today|tomorrow|yesterday)[[:>:]](?![[:space:]]*[(])';
+BEGIN
+    RETURN (
+        WITH RECURSIVE touched (kind, id) AS (
+            SELECT CASE classid WHEN 'pg_type'::regclass THEN 'type' WHEN 'pg_proc'::regclass THEN 'routine'
+                ELSE 'relation' END,
+                CASE classid
+                WHEN 'pg_class'::regclass THEN coalesce((SELECT indrelid FROM pg_index WHERE indexrelid = objid), objid)
+                WHEN 'pg_trigger'::regclass THEN (SELECT tgrelid FROM pg_trigger WHERE oid = objid)
+                WHEN 'pg_policy'::regclass THEN (SELECT polrelid FROM pg_policy WHERE oid = objid)
+                WHEN 'pg_constraint'::regclass THEN (SELECT conrelid FROM pg_constraint WHERE oid = objid)
+                WHEN 'pg_type'::regclass THEN objid
+                WHEN 'pg_proc'::regclass THEN objid
+                END
+            FROM pg_event_trigger_ddl_commands()
+            UNION SELECT kind, inhrelid FROM touched JOIN pg_inherits i ON inhparent = id
+            WHERE tag = 'ALTER TABLE' AND (pgcapture.is_recent(i.xmin) OR EXISTS (
+                SELECT FROM pg_attribute a WHERE attrelid = inhrelid AND pgcapture.is_recent(a.xmin)))
+        ), subject AS (
+            SELECT row_number() OVER () AS n, kind, id, nspname, name, is_heap FROM touched, LATERAL (
+                SELECT relnamespace, relname, relkind = 'r' FROM pg_class WHERE kind = 'relation' AND oid = id
+                UNION ALL SELECT typnamespace, typname, false FROM pg_type WHERE kind = 'type' AND oid = id
+                UNION ALL SELECT pronamespace, proname, false FROM pg_proc WHERE kind = 'routine' AND oid = id
+            ) named(namespace, name, is_heap), LATERAL (SELECT nspname FROM pg_namespace WHERE oid = namespace) a
+            WHERE nspname !~ '^pg_' AND nspname <> 'pgcapture'
+        ), facts AS (
+            SELECT n, jsonb_agg(jsonb_build_object('class', class, 'text', fact)) AS facts FROM (
+/* facts.sql */
+            ) found JOIN subject USING (n)
+            WHERE pgcapture.is_recent(written)
+            AND CASE WHEN class <> 'value' THEN true WHEN may_add_column AND is_heap THEN pg_relation_size(id) > 0 END
+            GROUP BY n
+        )
+        SELECT jsonb_build_object(
+            'objects', jsonb_agg(jsonb_build_object('kind', kind, 'schema', nspname, 'name', name, 'facts', facts)),
+            -- The replica would read 'now' at another time.
+            'corrections', CASE WHEN has_clock THEN (
+                SELECT string_agg(format('ALTER TABLE ONLY %s ALTER COLUMN %I SET DEFAULT %s',
+                    adrelid::regclass, attname, pg_get_expr(adbin, adrelid)), '; ')
+                FROM subject JOIN pg_attrdef d ON kind = 'relation' AND adrelid = id
+                JOIN pg_attribute ON attrelid = adrelid AND attnum = adnum
+                WHERE pgcapture.is_recent(d.xmin) AND attgenerated = ''
+                AND pg_get_expr(adbin, adrelid) ~ '''[0-9]{2,}[-:][0-9]{2}[-:][0-9]{2}') END)
+        FROM subject LEFT JOIN facts USING (n));
+END
+$function$;
+
+-- Tells whether CREATE TABLE IF NOT EXISTS … AS will find its name taken. It then does nothing and needs no privilege.
+CREATE OR REPLACE FUNCTION pgcapture.makes_nothing(words text)
+RETURNS boolean LANGUAGE sql STABLE AS $function$
+    SELECT pgcapture.find_relation(
+        substring(words FROM '(?i)^[[:space:]]*create[[:space:]]+(?:unlogged[[:space:]]+)?table[[:space:]]+if'
+            || '[[:space:]]+not[[:space:]]+exists[[:space:]]*'
+            || '((?:(?:"[^"]*")+|[^[:space:]".(]+)(?:[[:space:]]*[.][[:space:]]*(?:(?:"[^"]*")+|[^[:space:]".(]+))*)'),
+        ARRAY[current_setting('pgcapture.caller_schema')]) IS NOT NULL
+$function$;
+
+-- Replaces each LIKE that names a temporary table with that table's columns. If it has brought constraints or indexes
+-- too, the fingerprint shows that a replica lacks them.
+CREATE OR REPLACE FUNCTION pgcapture.without_temporary_like(statement text)
+RETURNS text LANGUAGE plpgsql AS $function$
+DECLARE
+    clause text[];
+    columns text;
+BEGIN
+    FOR clause IN SELECT regexp_matches(statement, '([(,][[:space:]]*)(like[[:space:]]+((?:"[^"]*"|[^[:space:]",)])+)'
+        || '((?:[[:space:]]+(?:in|ex)cluding[[:space:]]+[a-z]+)*))([[:space:]]*[,)])', 'gi')
+    LOOP
+        SELECT string_agg(concat_ws(' ', quote_ident(attname), format_type(atttypid, atttypmod),
+            'COLLATE ' || nullif(attcollation, 0)::regcollation, CASE WHEN attnotnull THEN 'NOT NULL' END,
+            CASE WHEN clause[4] ~* 'including[[:space:]]+(all|defaults)' AND attgenerated = ''
+                THEN 'DEFAULT (' || pg_get_expr(adbin, adrelid) || ')' END), ', ' ORDER BY attnum)
+        INTO columns FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
+        LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
+        WHERE c.oid = pgcapture.find_relation(clause[3], current_setting('pgcapture.caller_schemas')::text[])
+        AND relpersistence = 't' AND attnum > 0 AND NOT attisdropped;
+        IF columns IS NOT NULL THEN
+            statement := replace(statement, clause[1] || clause[2] || clause[5], clause[1] || columns || clause[5]);
+        END IF;
+    END LOOP;
+    RETURN statement;
+END
+$function$;
+
+-- Writes the row of the running statement.
+--
+-- CREATE TABLE AS and SELECT INTO are written before they run, because their rows follow in the stream. Other statements
+-- are written afterwards, when PostgreSQL reports what they touched. Left out are temporary objects, members of
+-- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
+CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
+LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
+-- pgcapture DDL capture, version 2
+DECLARE
+    is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
+    author text := current_setting('pgcapture.caller_role');
+    stack text;
+    found record;
+    total int;
+    in_script boolean := false;
+    is_temporary boolean := false;
+    is_apart boolean := false;
+    kept text;
+    effects jsonb;
+    number int;
+BEGIN
+    IF TG_TAG IN ('REFRESH MATERIALIZED VIEW', 'REINDEX')
+        OR TG_TAG LIKE '%PUBLICATION' OR TG_TAG LIKE '%SUBSCRIPTION' OR TG_TAG LIKE '%USER MAPPING'
+        OR TG_TAG IN ('CREATE TABLE AS', 'SELECT INTO') AND TG_EVENT <> 'ddl_command_start'
+        OR pgcapture.is_replaying()
+    THEN
+        RETURN;
+    END IF;
+    GET DIAGNOSTICS stack = PG_CONTEXT;
+    IF pgcapture.is_own_statement(stack) THEN
+        SELECT rolname INTO author FROM pg_roles WHERE oid::text = current_setting('pgcapture.own_author');
+        IF author IS NULL THEN
+            RETURN;
+        END IF;
+    END IF;
+    IF TG_EVENT = 'sql_drop' THEN
+        effects := pgcapture.dropped_objects();
+        IF NOT is_drop THEN
+            -- The row of the statement follows at its end.
+            IF effects ->> 'dropped' IS NOT NULL THEN
+                PERFORM pgcapture.write_notice(effects, NULL::text);
+            END IF;
+            RETURN;
+        END IF;
+        SELECT bool_and(in_temp), CASE WHEN bool_or(in_temp)
+                THEN string_agg(object_identity, ', ') FILTER (WHERE NOT in_temp) END,
+            bool_and(address_names[1] = 'pgcapture')
+        INTO is_temporary, kept, is_apart
+        -- Older minor versions do not set is_temporary for triggers and policies.
+        FROM pg_event_trigger_dropped_objects(), LATERAL (SELECT address_names[1] = 'pg_temp') a(in_temp)
+        WHERE original;
+    ELSIF TG_EVENT = 'ddl_command_end' AND NOT is_drop THEN
+        SELECT count(*), bool_or(in_extension),
+            bool_and(CASE WHEN pg_my_temp_schema() = 0 OR objid IS NULL THEN false
+                ELSE pgcapture.is_temporary(classid, objid) END),
+            bool_and(object_type IN ('publication', 'subscription')
+                OR schema_name = 'pgcapture' OR object_type = 'schema' AND object_identity = 'pgcapture')
+        INTO total, in_script, is_temporary, is_apart FROM pg_event_trigger_ddl_commands();
+    END IF;
+    IF in_script THEN
+        RETURN;
+    END IF;
+    found := pgcapture.running_statement(stack, TG_TAG, TG_EVENT <> 'sql_drop');
+    -- For watch_tables(), which fires next.
+    PERFORM set_config('pgcapture.words', CASE TG_TAG WHEN 'ALTER TABLE' THEN left(found.words, 10000) ELSE '' END, true);
+    IF found.is_member OR is_temporary OR is_apart OR is_drop AND TG_EVENT = 'ddl_command_end'
+        -- Nothing has changed, or REFRESH MATERIALIZED VIEW CONCURRENTLY works with tables of its own.
+        OR total = 0 AND found.words ~* '[[:<:]](if[[:space:]]+(not[[:space:]]+)?exists|pg_temp_[0-9]+)[[:>:]]'
+        OR TG_EVENT = 'ddl_command_start'
+            AND (pgcapture.makes_temporary(found.words) OR pgcapture.makes_nothing(found.words))
+        OR TG_TAG IN ('GRANT', 'REVOKE') AND found.words ~* ('[[:space:]](on[[:space:]]+([a-z]+[[:space:]]+)?pgcapture[.]'
+            || '|schema[[:space:]]+pgcapture[[:space:]]+(to|from)[[:space:]])')
+    THEN
+        RETURN;
+    END IF;
+    IF kept IS NOT NULL THEN
+        found.statement := TG_TAG
+            || CASE WHEN found.words ~* '[[:<:]]if[[:space:]]+exists[[:>:]]' THEN ' IF EXISTS ' ELSE ' ' END
+            || kept || CASE WHEN found.words ~* '[[:<:]]cascade[[:space:]]*$' THEN ' CASCADE' ELSE '' END;
+    ELSIF TG_TAG IN ('GRANT', 'REVOKE') AND pg_my_temp_schema() <> 0 AND found.statement IS NOT NULL THEN
+        found.statement := pgcapture.without_temporary(found.statement);
+        IF found.statement IS NULL THEN
+            RETURN;
+        END IF;
+    ELSIF TG_TAG = 'CREATE TABLE' AND pg_my_temp_schema() <> 0 THEN
+        found.statement := pgcapture.without_temporary_like(found.statement);
+    END IF;
+    IF TG_EVENT = 'ddl_command_end' AND total > 0 AND TG_TAG NOT IN ('GRANT', 'REVOKE', 'COMMENT') THEN
+        effects := pgcapture.touched_objects(TG_TAG, found.statement);
+        PERFORM pgcapture.remember_owners(false);
+    END IF;
+    number := pgcapture.recorded_count() + 1;
+    PERFORM set_config('pgcapture.recorded', number::text, true);
+    -- The rest of the client's message is not written: it may hold passwords and rows.
+    PERFORM pgcapture.write_row(coalesce(found.statement, '-- not recorded'), TG_TAG,
+        CASE WHEN found.statement IS NOT NULL THEN number END, author, effects);
+EXCEPTION WHEN OTHERS THEN
+    PERFORM pgcapture.report_failure(TG_TAG, SQLERRM);
+END
+$function$;

@@ -1,0 +1,340 @@
+-- Keeps our publications in step with the application's DDL, without making a statement fail or wait.
+--
+-- A publication is ours when pgcapture.ddl_patterns has rows for it.
+
+-- Sends a logical message about a table: schema, name and `more`, separated by zero bytes. Consumers read these, and so
+-- do the appliers of release 0.2.
+CREATE OR REPLACE FUNCTION pgcapture.tell_of_table(kind text, id oid, more text)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    PERFORM pg_logical_emit_message(true, 'pgcapture.' || kind, convert_to(nspname, 'UTF8') || decode('00', 'hex')
+        || convert_to(relname, 'UTF8') || decode('00', 'hex') || convert_to(more, 'UTF8'))
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = id;
+    -- A message has the LSN of its end, which is that of the next change. Out of a subtransaction it may be decoded
+    -- after that change. The empty message takes this risk instead.
+    PERFORM pg_logical_emit_message(true, 'pgcapture.spacer', '');
+END
+$function$;
+
+-- Reports that a table has rows which the stream lacks: for one publication, or for all when `publication` is empty.
+CREATE OR REPLACE FUNCTION pgcapture.report_stale(id oid, publication text)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    stale constant jsonb := (
+        SELECT jsonb_build_object('schema', nspname, 'table', relname, 'publication', publication)
+        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+        WHERE c.oid = id AND relkind IN ('r', 'p') AND relpersistence <> 't' AND nspname <> 'pgcapture');
+BEGIN
+    IF stale IS NOT NULL THEN
+        PERFORM pgcapture.tell_of_table('table_stale', id, publication);
+        PERFORM pgcapture.write_notice(jsonb_build_object('stale', stale), NULL::text);
+    END IF;
+END
+$function$;
+
+-- Describes the table that CREATE TABLE AS has made. Replicas create it from this and never run the query.
+CREATE OR REPLACE FUNCTION pgcapture.report_made(id oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    made constant jsonb := (
+        SELECT jsonb_build_object('schema', nspname, 'table', relname, 'has_rows', pg_relation_size(id) > 0,
+            'sql', concat_ws(' ', 'CREATE', CASE relpersistence WHEN 'u' THEN 'UNLOGGED' END, 'TABLE', id::regclass,
+                format('(%s)', (
+                    SELECT string_agg(concat_ws(' ', quote_ident(attname), format_type(atttypid, atttypmod),
+                        'COLLATE ' || nullif(attcollation, 0)::regcollation), ', ' ORDER BY attnum)
+                    FROM pg_attribute WHERE attrelid = id AND attnum > 0)),
+                (SELECT 'USING ' || quote_ident(amname) FROM pg_am WHERE oid = relam),
+                (SELECT 'WITH (' || string_agg(format('%I = %L', option_name, option_value), ', ') || ')'
+                    FROM pg_options_to_table(reloptions))))
+        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = id);
+BEGIN
+    PERFORM pgcapture.tell_of_table('table_made', id, made ->> 'sql');
+    PERFORM pgcapture.write_notice(jsonb_build_object('made', made), current_setting('pgcapture.caller_role'));
+END
+$function$;
+
+-- Tells whether this transaction has made a table. No statement touches the rows of system columns.
+CREATE OR REPLACE FUNCTION pgcapture.is_new_table(id oid)
+RETURNS boolean LANGUAGE plpgsql AS $function$
+BEGIN
+    RETURN EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attnum = -1 AND pgcapture.is_recent(xmin));
+END
+$function$;
+
+-- Tells whether PostgreSQL accepts UPDATE and DELETE on a table that has this replica identity and is in a publication.
+-- From 18 on the generated columns of the identity must be published.
+CREATE OR REPLACE FUNCTION pgcapture.accepts_updates(id oid, setting text, publication oid)
+RETURNS boolean LANGUAGE plpgsql STABLE AS $function$
+DECLARE
+    key_columns int2[];
+BEGIN
+    IF setting <> 'f' THEN
+        SELECT (indkey::int2[])[0:indnkeyatts - 1] INTO key_columns FROM pg_index
+        WHERE indrelid = id AND indisvalid AND indimmediate
+        AND CASE setting WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END;
+        IF NOT FOUND THEN
+            RETURN false;
+        END IF;
+    END IF;
+    RETURN current_setting('server_version_num')::int < 180000 OR NOT EXISTS (
+        SELECT FROM pg_attribute WHERE attrelid = id AND NOT attisdropped AND attgenerated <> ''
+        AND (setting = 'f' OR attnum = ANY (key_columns))
+        AND NOT (attgenerated = 's' AND (
+            SELECT to_jsonb(p) ->> 'pubgencols' = 's' FROM pg_publication p WHERE oid = publication)));
+END
+$function$;
+
+-- Adds a table to the publications that want it. When another transaction holds a publication, the node adds the table
+-- later and reports its earlier rows as missing. The node also decides about tables that have partitions already and
+-- about keys with generated columns.
+CREATE OR REPLACE FUNCTION pgcapture.publish_table(id oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    wanting name;
+BEGIN
+    FOR wanting IN SELECT pubname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, pg_publication p
+        WHERE c.oid = id AND relkind IN ('r', 'p') AND relpersistence = 'p' AND NOT relispartition
+        AND NOT (relkind = 'p' AND (relhassubclass OR relreplident <> 'd'))
+        AND nspname <> 'pgcapture' AND NOT puballtables AND pg_has_role(pubowner, relowner, 'USAGE')
+        AND (SELECT NOT bool_or(is_excluded) FROM pgcapture.ddl_patterns
+            WHERE publication = p.oid AND nspname LIKE schema_like AND relname LIKE table_like)
+        AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = id AND prpubid = p.oid)
+        AND pgcapture.accepts_updates(id, relreplident::text, p.oid)
+        AND NOT EXISTS (SELECT FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY (indkey::int2[])
+            WHERE indrelid = id AND attgenerated <> ''
+            AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END)
+    LOOP
+        PERFORM pgcapture.run_own(format('ALTER PUBLICATION %I ADD TABLE ONLY %s', wanting, id::regclass), NULL::oid);
+    END LOOP;
+END
+$function$;
+
+-- Takes a table out of our publications. State of kind `unpublished` has it added again as soon as that is harmless.
+CREATE OR REPLACE FUNCTION pgcapture.unpublish_table(id oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    holding name;
+BEGIN
+    FOR holding IN SELECT pubname FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid
+        WHERE prrelid = id AND prpubid IN (SELECT publication FROM pgcapture.ddl_patterns)
+    LOOP
+        IF pgcapture.run_own(format('ALTER PUBLICATION %I DROP TABLE ONLY %s', holding, id::regclass), NULL::oid) THEN
+            INSERT INTO pgcapture.ddl_state (kind, relation) VALUES ('unpublished', id);
+        END IF;
+    END LOOP;
+END
+$function$;
+
+-- Forgets the state of one kind about a table, without waiting for another transaction.
+CREATE OR REPLACE FUNCTION pgcapture.forget_table(of_kind text, id oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    DELETE FROM pgcapture.ddl_state WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM pgcapture.ddl_state WHERE kind = of_kind AND relation = id FOR UPDATE SKIP LOCKED));
+END
+$function$;
+
+-- Keeps UPDATE and DELETE working on a published table that has lost its key: the table has REPLICA IDENTITY FULL until
+-- it has a key again. State of kind `identity` holds the setting that it had. Call it for parents before partitions.
+CREATE OR REPLACE FUNCTION pgcapture.keep_writable(id oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    found_table record;
+    holding oid[];
+    former text;
+    follows_parent boolean;
+BEGIN
+    SELECT relreplident::text AS setting, relowner, relkind, relispartition INTO found_table FROM pg_class
+    WHERE oid = id AND relkind IN ('r', 'p') AND relpersistence = 'p';
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+    holding := ARRAY(SELECT prpubid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid
+        WHERE prrelid = ANY (id || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(id))) AND (pubupdate OR pubdelete)
+        AND prpubid IN (SELECT publication FROM pgcapture.ddl_patterns));
+    -- The old rows of a partition are sent as if it had the identity of its root.
+    follows_parent := found_table.relispartition AND EXISTS (
+        SELECT FROM pg_partition_ancestors(id) JOIN pgcapture.ddl_state ON kind = 'identity' AND relation = relid
+        WHERE relid <> id);
+    IF found_table.setting = 'f' THEN
+        SELECT value INTO former FROM pgcapture.ddl_state WHERE kind = 'identity' AND relation = id;
+    END IF;
+    IF former IN ('d', 'n') AND NOT follows_parent
+        AND true = ALL (SELECT pgcapture.accepts_updates(id, former, p) FROM unnest(holding) p)
+    THEN
+        IF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY %s', id::regclass,
+            CASE former WHEN 'd' THEN 'DEFAULT' ELSE 'NOTHING' END), found_table.relowner)
+        THEN
+            PERFORM pgcapture.forget_table('identity', id);
+        END IF;
+    ELSIF (NOT follows_parent OR found_table.setting = 'f')
+        AND true = ALL (SELECT pgcapture.accepts_updates(id, found_table.setting, p) FROM unnest(holding) p)
+    THEN
+        RETURN;
+    ELSIF false = ANY (SELECT pgcapture.accepts_updates(id, 'f'::text, p) FROM unnest(holding) p) THEN
+        PERFORM pgcapture.unpublish_table(id);
+    ELSIF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', id::regclass), found_table.relowner) THEN
+        PERFORM pgcapture.forget_table('identity', id);
+        INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', id, found_table.setting);
+        RAISE NOTICE 'pgcapture has given % REPLICA IDENTITY FULL, because it is captured and has no key', id::regclass;
+    END IF;
+END
+$function$;
+
+-- Publishes a table again that unpublish_table() has taken out, if it can be published now.
+CREATE OR REPLACE FUNCTION pgcapture.republish_table(id oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    IF EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'unpublished' AND relation = id) THEN
+        PERFORM pgcapture.publish_table(id);
+        IF EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = id
+            AND prpubid IN (SELECT publication FROM pgcapture.ddl_patterns))
+        THEN
+            PERFORM pgcapture.forget_table('unpublished', id);
+        END IF;
+    END IF;
+END
+$function$;
+
+-- Tells whether the rewrite of a table gives the same values on a replica: the statement only changes the types of
+-- columns, with casts at most.
+CREATE OR REPLACE FUNCTION pgcapture.only_casts(words text)
+RETURNS boolean LANGUAGE sql IMMUTABLE AS $function$
+    SELECT coalesce(regexp_replace(words,
+        '[[:<:]]using[[:space:]]+(?!current_|local|session_|system_|user[[:>:]])("[^"]*"|[a-z_][a-z0-9_]*)[[:space:]]*'
+            || '(::[[:space:]]*[a-z0-9_."]+( precision| varying)?([(][0-9, ]+[)])?)*[[:space:]]*(,|$)',
+        '', 'gi') !~* '[[:<:]](using|add)[[:>:]]', false)
+$function$;
+
+-- Runs before every statement.
+CREATE OR REPLACE FUNCTION pgcapture.before_ddl() RETURNS event_trigger
+LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
+DECLARE
+    stack text;
+    id oid;
+BEGIN
+    GET DIAGNOSTICS stack = PG_CONTEXT;
+    -- DROP INDEX CONCURRENTLY must be the first to write in its transaction.
+    IF pgcapture.is_replaying() OR pgcapture.is_own_statement(stack)
+        OR TG_TAG = 'DROP INDEX' AND current_query() ~* 'concurrently'
+    THEN
+        RETURN;
+    END IF;
+    PERFORM pgcapture.check_owners();
+    -- PostgreSQL refuses SET UNLOGGED on a published table.
+    IF TG_TAG = 'ALTER TABLE' AND position('unlogged' IN lower(concat(stack, current_query()))) > 0 THEN
+        id := pgcapture.find_relation(substring((pgcapture.running_statement(stack, TG_TAG, false)).words
+            FROM '(?i)^[[:space:]]*alter[[:space:]]+table[[:space:]]*(?:if[[:space:]]+exists[[:space:]]+)?'
+                || '(?:only[[:space:]]+)?((?:"[^"]*"|[^[:space:]"*])+).*[[:<:]]set[[:space:]]+unlogged[[:>:]]'),
+            current_setting('pgcapture.caller_schemas')::text[]);
+        PERFORM pgcapture.unpublish_table(id) FROM pg_class
+        WHERE oid = id AND pg_has_role(current_setting('pgcapture.caller_role')::name, relowner, 'USAGE');
+    END IF;
+EXCEPTION WHEN OTHERS THEN
+    RAISE WARNING 'pgcapture could not prepare for this %: %', TG_TAG, SQLERRM
+        USING HINT = 'Run "pgcapture source ddl install" again, and verify replicas.';
+END
+$function$;
+
+-- After CREATE TABLE and ALTER TABLE: looks after one table that the statement has touched. `words` is an ALTER TABLE
+-- without its comments.
+CREATE OR REPLACE FUNCTION pgcapture.after_table(id oid, tag text, words text)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    sets_identity constant boolean := words ~* '[[:<:]]replica[[:space:]]+identity[[:>:]]';
+    detached constant text := substring(
+        words FROM '(?i)[[:<:]]detach[[:space:]]+partition[[:space:]]*((?:"[^"]*"|[^[:space:]"])+)');
+    below oid;
+BEGIN
+    IF tag IN ('CREATE TABLE AS', 'SELECT INTO') THEN
+        PERFORM pgcapture.report_made(id);
+    ELSIF tag = 'ALTER TABLE' THEN
+        -- An attached partition brings its rows into a publication.
+        PERFORM pgcapture.report_stale(leaf.relid::oid, pubname::text)
+        FROM (SELECT inhrelid FROM pg_inherits WHERE inhparent = id AND pgcapture.is_recent(xmin) OFFSET 0) attached,
+            pg_partition_tree(inhrelid) leaf, pg_partition_ancestors(id) above
+        JOIN pg_publication_rel r ON prrelid = above.relid JOIN pg_publication p ON p.oid = prpubid
+        WHERE leaf.isleaf AND (pg_relation_size(leaf.relid) > 0 OR NOT pgcapture.is_new_table(leaf.relid::oid))
+        AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = inhrelid AND prpubid = p.oid);
+    END IF;
+    IF NOT EXISTS (SELECT FROM pgcapture.ddl_patterns) THEN
+        RETURN;
+    ELSIF sets_identity THEN
+        PERFORM pgcapture.forget_table('identity', id);
+    END IF;
+    -- Unlike pg_partition_tree(), this locks no partition. Those with a plain key need no look.
+    FOR below IN WITH RECURSIVE tree (relid, depth) AS (
+            SELECT id, 0 UNION SELECT inhrelid, depth + 1 FROM tree JOIN pg_inherits ON inhparent = relid)
+        SELECT relid FROM tree JOIN pg_class c ON c.oid = relid
+        WHERE (tag = 'ALTER TABLE' OR relispartition) AND (depth = 0 OR relreplident <> 'd'
+            OR pgcapture.is_recent(c.xmin)
+            OR NOT EXISTS (SELECT FROM pg_index WHERE indrelid = relid AND indisprimary AND indimmediate))
+        ORDER BY depth
+    LOOP
+        PERFORM pgcapture.keep_writable(below);
+    END LOOP;
+    -- An older table that had a key before, and is not published, has been left out on purpose.
+    IF detached IS NULL AND (pgcapture.is_new_table(id) OR words ~* '[[:<:]]primary[[:space:]]+key[[:>:]]'
+        OR sets_identity AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = id AND indisprimary AND indimmediate))
+    THEN
+        PERFORM pgcapture.publish_table(id);
+    ELSIF detached IS NOT NULL THEN
+        PERFORM pgcapture.publish_table(c.oid) FROM pg_class c WHERE pgcapture.is_recent(c.xmin)
+        AND c.oid = pgcapture.find_relation(detached, current_setting('pgcapture.caller_schemas')::text[]);
+    END IF;
+    PERFORM pgcapture.republish_table(id);
+END
+$function$;
+
+-- Runs after every statement, and before a table is rewritten.
+CREATE OR REPLACE FUNCTION pgcapture.watch_tables() RETURNS event_trigger
+LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
+DECLARE
+    words constant text := coalesce(current_setting('pgcapture.words', true), '');
+    stack text;
+    id oid;
+BEGIN
+    GET DIAGNOSTICS stack = PG_CONTEXT;
+    IF pgcapture.is_replaying() THEN
+        RETURN;
+    ELSIF TG_EVENT = 'table_rewrite' THEN
+        id := pg_event_trigger_table_rewrite_oid();
+        -- 1: it becomes logged or unlogged; 2: a default is computed for every row; 4: a column gets another type.
+        IF pg_relation_size(id) > 0 AND (pg_event_trigger_table_rewrite_reason() & 3 <> 0
+            OR pg_event_trigger_table_rewrite_reason() & 4 <> 0
+            AND NOT pgcapture.only_casts((pgcapture.running_statement(stack, TG_TAG, false)).words))
+        THEN
+            PERFORM pgcapture.report_stale(id, ''::text);
+        END IF;
+        -- The new file of a partition is no sign of TRUNCATE.
+        IF (SELECT relispartition FROM pg_class WHERE oid = id) THEN
+            PERFORM pgcapture.forget_table('file', id);
+        END IF;
+    ELSIF TG_TAG = 'ALTER PUBLICATION' THEN
+        -- Another transaction may be writing to a table that is not new.
+        PERFORM pgcapture.report_stale(prrelid, pubname::text) FROM pg_event_trigger_ddl_commands()
+        JOIN pg_publication_rel r ON classid = r.tableoid AND objid = r.oid
+        JOIN pg_publication p ON p.oid = prpubid JOIN pg_class c ON c.oid = prrelid
+        WHERE relhassubclass OR pg_relation_size(prrelid) > 0 OR NOT pgcapture.is_new_table(prrelid);
+    ELSIF pgcapture.is_own_statement(stack) THEN
+        RETURN;
+    ELSIF TG_TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE') THEN
+        FOR id IN SELECT DISTINCT objid FROM pg_event_trigger_ddl_commands()
+            WHERE object_type = 'table' AND schema_name NOT IN ('pg_temp', 'pgcapture') AND NOT in_extension
+        LOOP
+            PERFORM pgcapture.after_table(id, TG_TAG, words);
+        END LOOP;
+    ELSIF TG_TAG IN ('DROP INDEX', 'DROP TYPE', 'DROP DOMAIN', 'DROP COLLATION', 'DROP FUNCTION', 'DROP EXTENSION',
+        'DROP SCHEMA', 'DROP OWNED', 'ALTER TYPE')
+    THEN
+        -- These may drop a key without naming its table, which they have locked.
+        FOR id IN SELECT DISTINCT relation FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
+            AND mode IN ('AccessExclusiveLock', 'ShareUpdateExclusiveLock') ORDER BY 1
+        LOOP
+            PERFORM pgcapture.keep_writable(id);
+        END LOOP;
+    END IF;
+EXCEPTION WHEN OTHERS THEN
+    PERFORM pgcapture.report_failure(TG_TAG, SQLERRM);
+END
+$function$;

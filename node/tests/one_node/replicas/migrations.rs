@@ -1,0 +1,73 @@
+//! A replica is equal to its source after a migration, or halts and says why.
+
+use pgcapture_world::Result;
+
+use super::pair::Pair;
+
+const MIGRATIONS: &str = include_str!("migrations.sql");
+
+/// Has a trigger that fires on replicas, and an event trigger whose name sorts before ours.
+const SCHEMA: &str = "CREATE ROLE leaver; CREATE ROLE heir; CREATE TABLE done (id int PRIMARY KEY); \
+     CREATE TABLE audited (id int PRIMARY KEY); CREATE TABLE audit (id serial PRIMARY KEY); \
+     CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql \
+      AS 'BEGIN INSERT INTO public.audit DEFAULT VALUES; RETURN NULL; END'; \
+     CREATE TRIGGER audit AFTER INSERT ON audited FOR EACH ROW EXECUTE FUNCTION audit(); \
+     ALTER TABLE audited ENABLE ALWAYS TRIGGER audit; \
+     CREATE FUNCTION guard() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN \
+      IF EXISTS (SELECT FROM pg_event_trigger_ddl_commands() WHERE object_identity = 'public.guarded') THEN \
+       ALTER TABLE public.guarded ADD note text; INSERT INTO public.guarded VALUES (1, 'seeded'); END IF; END $$; \
+     CREATE EVENT TRIGGER \"00_guard\" ON ddl_command_end WHEN TAG IN ('CREATE TABLE') EXECUTE FUNCTION guard(); \
+     ALTER EVENT TRIGGER \"00_guard\" ENABLE ALWAYS";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn migrations_leave_rows_and_schema_equal_on_each_major() -> Result<()> {
+    let pair = Pair::of(SCHEMA, "").await?;
+    pair.replica
+        .sql("CREATE ROLE leaver; CREATE ROLE heir")
+        .await?;
+    pair.follow("--whole-schema").await?;
+    for migration in MIGRATIONS.split("\n-- ====\n").skip(1) {
+        let session = pair.world.server.session("postgres").await?;
+        session.sql(migration).await?;
+        pair.until_applied().await?;
+        assert_eq!(pair.other_rows().await?, [""; 0], "{migration}");
+    }
+    assert_eq!(pair.other_schema().await?, [""; 0]);
+
+    // PostgreSQL publishes no TRUNCATE of a single partition.
+    let source = &pair.world.server;
+    let is_watched = "SELECT count(*) FROM pgcapture.ddl_state \
+                      WHERE kind = 'file' AND value = pg_relation_filenode('parted_1')::text";
+    source.until(is_watched, "1").await?;
+    source.sql("TRUNCATE parted_1").await?;
+    pair.until_equal().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_with_another_outcome_halts_the_replica_before_it() -> Result<()> {
+    let schema =
+        "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v int)";
+    let pair = Pair::of(schema, "").await?;
+    let (source, replica, node) = (&pair.world.server, &pair.replica, &pair.world.node);
+    pair.follow("--whole-schema").await?;
+
+    replica.sql("CREATE VIEW own AS SELECT v FROM t").await?;
+    source.sql("ALTER TABLE t DROP v CASCADE").await?;
+    pair.until("halted", "PGC-A13").await?;
+    pair.until("halted", "relation public.own").await?;
+    assert_eq!(replica.value("SELECT count(v) FROM own").await?, "0");
+    replica.sql("DROP VIEW own").await?;
+    node.run("replica resume r1").await?;
+    pair.until_applied().await?;
+
+    // The generated name is taken on the replica.
+    replica.sql("CREATE SEQUENCE t_id_idx").await?;
+    source.sql("CREATE INDEX ON t (id)").await?;
+    pair.until("halted", "PGC-A12").await?;
+    pair.until("halted", "public.t: index t_id_idx").await?;
+    replica.sql("DROP SEQUENCE t_id_idx").await?;
+    node.run("replica resume r1").await?;
+    pair.until_applied().await?;
+    assert_eq!(pair.other_schema().await?, [""; 0]);
+    Ok(())
+}

@@ -1,0 +1,95 @@
+-- Migrations between lines of "-- ====". Their text does something else on a replica, unless the applier takes care.
+-- ====
+-- Values that depend on the time.
+CREATE DOMAIN moment AS timestamptz DEFAULT now();
+CREATE TABLE clock (id int PRIMARY KEY, n int);
+CREATE TABLE clock_rewritten (id int PRIMARY KEY, n int);
+CREATE TABLE clock_using (id int PRIMARY KEY, n int);
+CREATE TABLE clock_literal (id int PRIMARY KEY);
+INSERT INTO clock VALUES (1, 1);
+INSERT INTO clock_rewritten VALUES (1, 1);
+INSERT INTO clock_using VALUES (1, 1);
+INSERT INTO clock_literal VALUES (1);
+ALTER TABLE clock ADD by_domain moment;
+ALTER TABLE clock_rewritten ALTER n TYPE bigint, ADD at timestamptz DEFAULT now();
+ALTER TABLE clock_using ALTER n TYPE float8 USING random();
+ALTER TABLE clock_literal ADD at timestamptz DEFAULT 'now';
+-- ====
+-- Constraints on rows that wait to be copied again.
+CREATE TABLE users (id int PRIMARY KEY, price int);
+CREATE TABLE orders (id int PRIMARY KEY, user_id int);
+INSERT INTO users VALUES (1, -1), (2, 5);
+INSERT INTO orders VALUES (1, 1);
+ALTER TABLE users ADD CONSTRAINT priced CHECK (price > 0) NOT VALID;
+COMMENT ON CONSTRAINT priced ON users IS 'not for old rows';
+ALTER TABLE users ADD uid uuid NOT NULL UNIQUE DEFAULT gen_random_uuid();
+ALTER TABLE orders ADD user_uid uuid;
+UPDATE orders SET user_uid = uid FROM users WHERE users.id = user_id;
+ALTER TABLE orders ADD FOREIGN KEY (user_uid) REFERENCES users (uid);
+-- ====
+-- Triggers and rules that fire on a replica too.
+CREATE TABLE journal (id serial PRIMARY KEY, what text);
+CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY LIST (id);
+CREATE TABLE parted_1 PARTITION OF parted DEFAULT;
+CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+AS 'BEGIN INSERT INTO public.journal (what) VALUES (TG_OP); RETURN NULL; END';
+CREATE TRIGGER note AFTER INSERT OR DELETE ON parted FOR EACH ROW EXECUTE FUNCTION note();
+ALTER TABLE parted ENABLE ALWAYS TRIGGER note;
+CREATE RULE note AS ON UPDATE TO orders DO ALSO INSERT INTO public.journal (what) VALUES ('rule');
+ALTER TABLE orders ENABLE ALWAYS RULE note;
+INSERT INTO parted VALUES (1), (2);
+UPDATE orders SET user_id = 2;
+INSERT INTO audited VALUES (1);
+ALTER TABLE parted ADD r float8 DEFAULT random();
+-- ====
+-- A default whose function writes rows.
+CREATE FUNCTION counted() RETURNS int LANGUAGE sql
+AS 'INSERT INTO public.journal (what) VALUES (''default'') RETURNING 1';
+ALTER TABLE clock ADD counted int DEFAULT counted();
+-- ====
+-- A key that is replaced, with changes of rows in between.
+CREATE TABLE rekeyed (id int PRIMARY KEY, kind int);
+INSERT INTO rekeyed VALUES (1, NULL), (2, 7), (3, 7);
+ALTER TABLE rekeyed DROP COLUMN id;
+UPDATE rekeyed SET kind = 0 WHERE kind IS NULL;
+DELETE FROM rekeyed WHERE ctid = (SELECT min(ctid) FROM rekeyed WHERE kind = 7);
+ALTER TABLE rekeyed ADD PRIMARY KEY (kind);
+-- ====
+-- The application's event trigger alters and fills this table.
+CREATE TABLE guarded (id int PRIMARY KEY);
+-- ====
+-- Queries that the replica does not run.
+CREATE TEMP TABLE staged AS SELECT 1 AS id;
+CREATE TABLE loaded WITH (fillfactor = 70) AS SELECT id, random() AS r FROM staged;
+ALTER TABLE loaded ADD PRIMARY KEY (id);
+CREATE TEMP TABLE users (a int NOT NULL, b int DEFAULT 4);
+CREATE TABLE alike (LIKE users INCLUDING DEFAULTS, PRIMARY KEY (a));
+CREATE STATISTICS of_temporary ON a, b FROM users;
+DROP STATISTICS of_temporary;
+GRANT SELECT ON TABLE users TO PUBLIC;
+ALTER TABLE users ADD c int;
+DROP TABLE users, staged;
+-- ====
+-- DDL of a script that loads rows past foreign keys.
+SET session_replication_role = replica;
+ALTER TABLE users ADD UNIQUE (price);
+-- ====
+-- A role is removed. No event trigger fires for REASSIGN OWNED.
+CREATE SCHEMA leavers AUTHORIZATION leaver;
+ALTER TABLE users OWNER TO leaver;
+ALTER FUNCTION counted OWNER TO leaver;
+GRANT SELECT ON orders TO leaver;
+GRANT CREATE ON SCHEMA public TO heir;
+REASSIGN OWNED BY leaver TO heir;
+SET ROLE heir;
+ALTER TABLE users RENAME TO customers;
+RESET ROLE;
+DROP OWNED BY leaver;
+-- ====
+-- Rows change while their table is not captured.
+ALTER TABLE parted DETACH PARTITION parted_1;
+INSERT INTO parted_1 VALUES (3);
+ALTER TABLE parted ATTACH PARTITION parted_1 DEFAULT;
+ALTER TABLE rekeyed SET UNLOGGED;
+UPDATE rekeyed SET kind = kind + 100;
+ALTER TABLE rekeyed SET LOGGED;

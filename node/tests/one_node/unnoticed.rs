@@ -1,0 +1,148 @@
+//! A statement that works without pgcapture works with it, and waits for nothing that it would not wait for otherwise.
+
+use pgcapture_world::{Ended, Result, Server, World};
+use tokio::process::Command;
+
+use crate::support::worlds::{captured_with, with_tables};
+
+/// What `source add` of release 8040bd3d installed.
+const RELEASED_TRIGGERS: &str = include_str!("../../fixtures/released/event-triggers-8040bd3d.sql");
+
+async fn run(server: &Server, program: &str, arguments: &[&str]) -> Result<Ended> {
+    let mut command = Command::new(server.programs().join(program));
+    command.args(arguments);
+    Ended::of(command).await
+}
+
+async fn dump_as(server: &Server, role: &str) -> Result<Ended> {
+    let url = server.url("postgres");
+    run(server, "pg_dump", &["--role", role, "-d", &url]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn triggers_of_a_release_are_updated_and_backups_work_on_each_major() -> Result<()> {
+    let roles = "CREATE ROLE owner; CREATE ROLE app; CREATE ROLE guest; ALTER DATABASE postgres OWNER TO owner; \
+         CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO app; GRANT app TO owner";
+    let World { server, node, .. } = &with_tables(roles).await?;
+    server.sql(RELEASED_TRIGGERS).await?;
+    server.sql("ALTER TABLE t ADD before int").await?;
+    assert!(!dump_as(server, "owner").await?.is_good());
+
+    node.run("source add shop --url $URL").await?;
+    server
+        .until("SELECT count(*) FROM pgcapture.ddl_patterns", "1")
+        .await?;
+    server.sql("ALTER TABLE t ADD after int").await?;
+    let recorded = "SELECT string_agg(query, '; ' ORDER BY id) FROM pgcapture.ddl_logs";
+    assert_eq!(
+        server.value(recorded).await?,
+        "ALTER TABLE t ADD before int; ALTER TABLE t ADD after int"
+    );
+    assert!(
+        server
+            .sql(&format!("SET ROLE guest; {recorded}"))
+            .await
+            .is_err()
+    );
+    let of_app = dump_as(server, "app").await?;
+    assert!(of_app.is_good(), "{}", of_app.talk);
+    let backup = dump_as(server, "owner").await?;
+    assert!(backup.is_good(), "{}", backup.talk);
+
+    let folder = tempfile::tempdir()?;
+    let file = folder.path().join("backup.sql");
+    std::fs::write(&file, backup.data)?;
+    server.sql("CREATE DATABASE restored").await?;
+    let (url, file) = (server.url("restored"), file.to_string_lossy());
+    let restore = ["-X", "-v", "ON_ERROR_STOP=1", "-d", &url, "-f", &file];
+    let restored = run(server, "psql", &restore).await?;
+    assert!(restored.is_good(), "{}", restored.talk);
+    let session = server.session("restored").await?;
+    session.sql("ALTER TABLE t ADD restored int").await?;
+    assert!(session.value(recorded).await?.ends_with("restored int"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_stays_writable_without_its_key_on_each_major() -> Result<()> {
+    let tables = "CREATE TYPE kind AS ENUM ('a'); CREATE TABLE t (id int PRIMARY KEY, v int); \
+         CREATE TABLE typed (id kind PRIMARY KEY, v int); \
+         CREATE TABLE chosen (id int NOT NULL, v int); CREATE UNIQUE INDEX chosen_id ON chosen (id); \
+         ALTER TABLE chosen REPLICA IDENTITY USING INDEX chosen_id; \
+         CREATE TABLE computed (id int PRIMARY KEY, v int, w int GENERATED ALWAYS AS (v + 1) STORED); \
+         CREATE TABLE parted (id int PRIMARY KEY, v int) PARTITION BY LIST (id); \
+         CREATE TABLE parted_1 PARTITION OF parted FOR VALUES IN (1)";
+    let world = captured_with(tables, "").await?;
+    let server = &world.server;
+    for statements in [
+        "ALTER TABLE t DROP CONSTRAINT t_pkey; UPDATE t SET v = 1",
+        "ALTER TABLE t ADD PRIMARY KEY (id); ALTER TABLE t SET UNLOGGED; ALTER TABLE t SET LOGGED",
+        "DROP TYPE kind CASCADE; DELETE FROM typed",
+        "DROP INDEX chosen_id; DELETE FROM chosen",
+        "ALTER TABLE computed DROP id; UPDATE computed SET v = 1; ALTER TABLE computed ADD PRIMARY KEY (v)",
+        "ALTER TABLE parted DROP CONSTRAINT parted_pkey; CREATE TABLE parted_2 PARTITION OF parted DEFAULT; \
+         UPDATE parted SET v = 1; ALTER TABLE parted ADD PRIMARY KEY (id)",
+    ] {
+        server.sql(statements).await?;
+    }
+    let published =
+        "SELECT string_agg(tablename, ' ' ORDER BY tablename) FROM pg_publication_tables";
+    assert_eq!(
+        server.value(published).await?,
+        "chosen computed ddl_logs parted t typed"
+    );
+    let full =
+        "SELECT string_agg(relname, ' ' ORDER BY relname) FROM pg_class WHERE relreplident = 'f'";
+    assert_eq!(server.value(full).await?, "chosen typed");
+    world.node.run("source rm shop --yes").await?;
+    assert_eq!(server.value(full).await?, "");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_tables_come_from_their_first_row_and_wait_for_no_other() -> Result<()> {
+    let world = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "").await?;
+    let (server, consumer) = (&world.server, world.consumer().await?);
+    let seeded = |table: &str| {
+        format!("CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES (1)")
+    };
+    let open = server.session("postgres").await?;
+    open.sql(&format!("BEGIN; {}", seeded("first"))).await?;
+    // Waiting for the open transaction would last until the time limit.
+    let second = format!("SET statement_timeout = '20s'; {}", seeded("second"));
+    server.sql(&second).await?;
+    open.sql("COMMIT").await?;
+    let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 'second'";
+    server.until(published, "1").await?;
+    consumer.caught_up(server).await?;
+    assert_eq!(consumer.rows("first").len(), 1);
+    let tail = "tail shop --from earliest --exit-at-end";
+    let warnings = world.node.run(tail).await?.talk;
+    assert!(!warnings.contains("public.first"), "{warnings}");
+    assert!(
+        consumer.rows("second").len() == 1
+            || warnings.contains("lacks rows or values that public.second"),
+        "{warnings}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_event_triggers_the_stream_says_that_earlier_rows_are_missing() -> Result<()> {
+    let world = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "--ddl off").await?;
+    let server = &world.server;
+    server
+        .sql("CREATE TABLE plans (id int PRIMARY KEY); INSERT INTO plans VALUES (1)")
+        .await?;
+    let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 'plans'";
+    server.until(published, "1").await?;
+    server.sql("INSERT INTO plans VALUES (2)").await?;
+    let tail = world.node.run("tail shop --from earliest -n 1").await?;
+    assert!(tail.data.contains("id=2"), "{}", tail.data);
+    assert!(
+        tail.talk.contains("lacks rows or values that public.plans"),
+        "{}",
+        tail.talk
+    );
+    Ok(())
+}
