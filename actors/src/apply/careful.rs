@@ -89,7 +89,9 @@ impl Writer<'_> {
             schema: change.schema.to_owned(),
             table: change.table.to_owned(),
         };
-        Ok(self.session.is_stale(&table).await?)
+        let is_stale = self.session.confirm_stale(&table).await?;
+        self.has_stale |= is_stale;
+        Ok(is_stale)
     }
 
     /// Writes one change; says what was found when it does not fit, and leaves nothing of it.

@@ -127,7 +127,7 @@ impl Writer<'_> {
                 Fallback::LeaveOut => return Ok(Vec::new()),
             }
         };
-        self.has_stale |= !attempt.gives_up.is_empty();
+        self.has_stale |= attempt.empties_stale;
         self.check(statement, replayed).await
     }
 
@@ -274,7 +274,7 @@ impl Writer<'_> {
         Ok(rows)
     }
 
-    /// Gives the stand-in the tables that the source captures now, and those of a statement.
+    /// Gives the stand-in the tables that the source has now, and those of a statement.
     async fn hand_over(&mut self, statement: &Statement<'_>) -> Result<(), Ended> {
         let mut relations = statement.relations();
         if let Some(upstream) = &self.options.upstream {

@@ -207,7 +207,16 @@ fn in_transaction(statement: &str) -> String {
         let is_word = token.kind == Kind::Word;
         let is_asked = is_word && token.text.eq_ignore_ascii_case("concurrently");
         let after_index = before.eq_ignore_ascii_case("index");
-        if is_asked && (after_index || first == ["ALTER"] && is_detach()) {
+        // The interrupted detach that this one completes was not recorded.
+        let is_finalize = is_word
+            && token.text.eq_ignore_ascii_case("finalize")
+            && !before.eq_ignore_ascii_case("partition")
+            && statement
+                .trim_end()
+                .to_ascii_lowercase()
+                .ends_with("finalize");
+        if is_asked && after_index || (is_asked || is_finalize) && first == ["ALTER"] && is_detach()
+        {
             continue;
         }
         if token.kind != Kind::Space {
@@ -414,6 +423,10 @@ mod tests {
             ),
             (
                 "ALTER TABLE a DETACH PARTITION b CONCURRENTLY",
+                Some("ALTER TABLE a DETACH PARTITION b "),
+            ),
+            (
+                "ALTER TABLE a DETACH PARTITION b FINALIZE",
                 Some("ALTER TABLE a DETACH PARTITION b "),
             ),
         ] {

@@ -28,7 +28,7 @@ pub struct Effects {
     pub superuser: bool,
     /// The objects that the statement touched.
     pub objects: Vec<Object>,
-    /// Statements that put the source's values in place of `'now'` and similar literals.
+    /// Statements to run after it, such as those that put the source's value in place of `'now'`.
     pub corrections: Option<String>,
     /// The objects that were dropped, each as the parts of its name.
     pub dropped: Vec<Vec<String>>,

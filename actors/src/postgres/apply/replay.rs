@@ -46,7 +46,8 @@ const DROPPED: &str = "WITH locked AS MATERIALIZED (\
        JOIN pg_proc p ON p.tableoid = classid AND p.oid = objid \
       UNION ALL SELECT 'type', classid, objid, typnamespace, ARRAY[typname] FROM gone \
        JOIN pg_type t ON t.tableoid = classid AND t.oid = objid \
-      UNION ALL SELECT 'schema', classid, objid, objid, '{}' FROM gone WHERE classid = 'pg_namespace'::regclass \
+      UNION ALL SELECT 'schema', classid, objid, objid, '{}' FROM gone \
+       JOIN pg_namespace s ON s.tableoid = classid AND s.oid = objid \
       UNION ALL SELECT 'extension', classid, objid, NULL, ARRAY[extname] FROM gone \
        JOIN pg_extension e ON e.tableoid = classid AND e.oid = objid) \
      SELECT jsonb_build_object('kind', kind, 'names', array_remove(nspname || names, NULL)) \

@@ -131,12 +131,12 @@ impl Session {
         self.wire.query(&mark_sql(table, is_due)).await.map(drop)
     }
 
-    /// Deletes the rows of all stale tables. No hook may be disabled.
+    /// Deletes the rows of all stale tables, which become due. No hook may be disabled.
     pub(crate) async fn empty_stale_tables(&mut self) -> Result<(), PgError> {
         let stale = "SELECT nspname, relname FROM pgcapture.stale_tables JOIN pg_class c ON c.oid = relid \
                      JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'r'";
         let mut muting = self.muting.clone();
-        let mut statements = Vec::new();
+        let mut statements = vec!["UPDATE pgcapture.stale_tables SET is_due = true".to_owned()];
         for row in self.wire.query(stale).await? {
             let (schema, table) = (owned(&row, 0), owned(&row, 1));
             statements.extend(muting.before_write(&schema, &table));
@@ -147,11 +147,12 @@ impl Session {
         self.run_all(&statements).await
     }
 
-    /// Tells whether a table, or a partition of it, is stale.
-    pub(crate) async fn is_stale(&mut self, table: &TableName) -> Result<bool, PgError> {
+    /// Tells whether a table, or a partition of it, is stale. It is due afterwards: its changes show that it is published.
+    pub(crate) async fn confirm_stale(&mut self, table: &TableName) -> Result<bool, PgError> {
+        let listed = format!("relid IN ({})", heaps_sql(table));
         let sql = format!(
-            "SELECT 1 FROM pgcapture.stale_tables WHERE relid IN ({}) LIMIT 1",
-            heaps_sql(table)
+            "UPDATE pgcapture.stale_tables SET is_due = true WHERE NOT is_due AND {listed}; \
+             SELECT 1 FROM pgcapture.stale_tables WHERE {listed} LIMIT 1"
         );
         Ok(!self.wire.query(&sql).await?.is_empty())
     }

@@ -1,6 +1,7 @@
 -- Notices REASSIGN OWNED, which fires no event trigger.
 --
--- After it a role owns nothing. State of kind `owner` lists the roles that own something, each with the oldest
+-- After it a role owns nothing but default privileges and user mappings.
+-- State of kind `owner` lists the roles that own something, each with the oldest
 -- transaction that was running when it was listed. The list is checked before every statement and by the node.
 --
 -- Serializable transactions leave the list alone: reading it could make them fail.
@@ -15,11 +16,13 @@ BEGIN
     IF current_setting('transaction_isolation') = 'serializable' THEN
         RETURN;
     ELSIF of_all THEN
-        owners := ARRAY(SELECT DISTINCT refobjid FROM pg_shdepend WHERE dbid = here AND deptype = 'o');
+        owners := ARRAY(SELECT DISTINCT refobjid FROM pg_shdepend WHERE dbid = here AND deptype = 'o'
+            AND classid NOT IN ('pg_default_acl'::regclass, 'pg_user_mapping'::regclass));
     ELSE
         owners := ARRAY(SELECT refobjid FROM pg_event_trigger_ddl_commands() c, LATERAL (
             SELECT refobjid FROM pg_shdepend d
-            WHERE dbid = here AND d.classid = c.classid AND d.objid = c.objid AND deptype = 'o' OFFSET 0) a);
+            WHERE dbid = here AND d.classid = c.classid AND d.objid = c.objid AND deptype = 'o' OFFSET 0) a
+            WHERE classid NOT IN ('pg_default_acl'::regclass, 'pg_user_mapping'::regclass));
     END IF;
     INSERT INTO pgcapture.ddl_state (kind, name, value)
     SELECT 'owner', rolname, pg_snapshot_xmin(pg_current_snapshot()) FROM pg_roles
@@ -42,6 +45,7 @@ BEGIN
     SELECT array_agg(DISTINCT name), min(value::numeric) INTO former, oldest FROM pgcapture.ddl_state
     WHERE kind = 'owner' AND NOT EXISTS (
         SELECT FROM pg_shdepend WHERE refclassid = 'pg_authid'::regclass AND dbid = here AND deptype = 'o'
+        AND classid NOT IN ('pg_default_acl'::regclass, 'pg_user_mapping'::regclass)
         AND refobjid = (SELECT oid FROM pg_roles WHERE rolname = name) OFFSET 0);
     IF former IS NULL THEN
         RETURN;

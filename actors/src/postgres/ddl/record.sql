@@ -238,6 +238,25 @@ BEGIN
 END
 $function$;
 
+-- Returns the partition that an ALTER TABLE detaches; NULL for another statement.
+CREATE OR REPLACE FUNCTION pgcapture.detached_partition(words text)
+RETURNS oid LANGUAGE sql STABLE AS $function$
+    SELECT pgcapture.find_relation(
+        substring(words FROM '(?i)[[:<:]]detach[[:space:]]+partition[[:space:]]*((?:"[^"]*"|[^[:space:]"])+)'),
+        current_setting('pgcapture.caller_schemas')::text[])
+$function$;
+
+-- DETACH PARTITION … CONCURRENTLY turns the bounds into a check. Replicas detach in a transaction, which does not.
+-- Returns the statement that adds the newest check of the partition where it is missing.
+CREATE OR REPLACE FUNCTION pgcapture.detach_correction(words text)
+RETURNS jsonb LANGUAGE sql STABLE SET DateStyle = 'ISO, MDY' AS $function$
+    SELECT jsonb_build_object('corrections', format('DO %L', format(
+        'BEGIN ALTER TABLE %s ADD CONSTRAINT %I %s; EXCEPTION WHEN duplicate_object THEN NULL; END',
+        conrelid::regclass, conname, pg_get_constraintdef(oid))))
+    FROM pg_constraint WHERE conrelid = pgcapture.detached_partition(words) AND contype = 'c'
+    ORDER BY oid DESC LIMIT 1
+$function$;
+
 -- Tells whether CREATE TABLE IF NOT EXISTS … AS will find its name taken. It then does nothing and needs no privilege.
 CREATE OR REPLACE FUNCTION pgcapture.makes_nothing(words text)
 RETURNS boolean LANGUAGE sql STABLE AS $function$
@@ -260,7 +279,10 @@ BEGIN
         || '((?:[[:space:]]+(?:in|ex)cluding[[:space:]]+[a-z]+)*))([[:space:]]*[,)])', 'gi')
     LOOP
         SELECT string_agg(concat_ws(' ', quote_ident(attname), format_type(atttypid, atttypmod),
-            'COLLATE ' || nullif(attcollation, 0)::regcollation, CASE WHEN attnotnull THEN 'NOT NULL' END,
+            'COLLATE ' || nullif(attcollation, 0)::regcollation,
+            (SELECT 'CONSTRAINT ' || quote_ident(conname) FROM pg_constraint
+                WHERE conrelid = attrelid AND contype = 'n' AND conkey = ARRAY[attnum]),
+            CASE WHEN attnotnull THEN 'NOT NULL' END,
             CASE WHEN clause[4] ~* 'including[[:space:]]+(all|defaults)' AND attgenerated = ''
                 THEN 'DEFAULT (' || pg_get_expr(adbin, adrelid) || ')' END), ', ' ORDER BY attnum)
         INTO columns FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
@@ -285,7 +307,7 @@ LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_gene
 -- pgcapture DDL capture, version 2
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
-    author text := current_setting('pgcapture.caller_role');
+    author text := current_setting('pgcapture.caller_role', true);
     stack text;
     found record;
     total int;
@@ -364,6 +386,9 @@ BEGIN
     END IF;
     IF TG_EVENT = 'ddl_command_end' AND total > 0 AND TG_TAG NOT IN ('GRANT', 'REVOKE', 'COMMENT') THEN
         effects := pgcapture.touched_objects(TG_TAG, found.statement);
+        IF TG_TAG = 'ALTER TABLE' AND found.words ~* '(concurrently|finalize)[[:space:]]*$' THEN
+            effects := effects || coalesce(pgcapture.detach_correction(found.words), '{}');
+        END IF;
         PERFORM pgcapture.remember_owners(false);
     END IF;
     number := pgcapture.recorded_count() + 1;

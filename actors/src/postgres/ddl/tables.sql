@@ -242,8 +242,7 @@ CREATE OR REPLACE FUNCTION pgcapture.after_table(id oid, tag text, words text)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     sets_identity constant boolean := words ~* '[[:<:]]replica[[:space:]]+identity[[:>:]]';
-    detached constant text := substring(
-        words FROM '(?i)[[:<:]]detach[[:space:]]+partition[[:space:]]*((?:"[^"]*"|[^[:space:]"])+)');
+    detached constant oid := CASE WHEN words ~* 'detach' THEN pgcapture.detached_partition(words) END;
     below oid;
 BEGIN
     IF tag IN ('CREATE TABLE AS', 'SELECT INTO') THEN
@@ -279,8 +278,7 @@ BEGIN
     THEN
         PERFORM pgcapture.publish_table(id);
     ELSIF detached IS NOT NULL THEN
-        PERFORM pgcapture.publish_table(c.oid) FROM pg_class c WHERE pgcapture.is_recent(c.xmin)
-        AND c.oid = pgcapture.find_relation(detached, current_setting('pgcapture.caller_schemas')::text[]);
+        PERFORM pgcapture.publish_table(detached) FROM pg_class WHERE oid = detached AND pgcapture.is_recent(xmin);
     END IF;
     PERFORM pgcapture.republish_table(id);
 END

@@ -79,12 +79,15 @@ CREATE SCHEMA leavers AUTHORIZATION leaver;
 ALTER TABLE users OWNER TO leaver;
 ALTER FUNCTION counted OWNER TO leaver;
 GRANT SELECT ON orders TO leaver;
+ALTER DEFAULT PRIVILEGES FOR ROLE leaver GRANT SELECT ON TABLES TO heir;
 GRANT CREATE ON SCHEMA public TO heir;
 REASSIGN OWNED BY leaver TO heir;
 SET ROLE heir;
 ALTER TABLE users RENAME TO customers;
 RESET ROLE;
 DROP OWNED BY leaver;
+DROP SCHEMA leavers;
+ALTER TABLE clock DROP n;
 -- ====
 -- Rows change while their table is not captured.
 ALTER TABLE parted DETACH PARTITION parted_1;
@@ -93,3 +96,9 @@ ALTER TABLE parted ATTACH PARTITION parted_1 DEFAULT;
 ALTER TABLE rekeyed SET UNLOGGED;
 UPDATE rekeyed SET kind = kind + 100;
 ALTER TABLE rekeyed SET LOGGED;
+-- ====
+CREATE TABLE ranged (id int PRIMARY KEY) PARTITION BY RANGE (id);
+CREATE TABLE ranged_1 PARTITION OF ranged FOR VALUES FROM (0) TO (10);
+-- ====
+-- Adds a check, which the same statement without CONCURRENTLY does not.
+ALTER TABLE ranged DETACH PARTITION ranged_1 CONCURRENTLY;
