@@ -67,8 +67,8 @@ pub use self::{
     home::{Home, HomeClaim, HomeCommand},
     node::RECOVERY_EPOCHS,
     protocol::{
-        PROTOCOL_FIFTH, PROTOCOL_FIRST, PROTOCOL_FOURTH, PROTOCOL_SECOND, PROTOCOL_SEVENTH,
-        PROTOCOL_SIXTH, PROTOCOL_THIRD, Spoken, next_protocol,
+        PROTOCOL_CONFLICT_RULE, PROTOCOL_FIFTH, PROTOCOL_FIRST, PROTOCOL_FOURTH, PROTOCOL_SECOND,
+        PROTOCOL_SEVENTH, PROTOCOL_SIXTH, PROTOCOL_THIRD, Spoken, next_protocol,
     },
     record::SourceRecord,
     refusal::{NODES_MAX, Refusal, SOURCES_MAX},
@@ -332,6 +332,10 @@ impl Command {
             Self::AddRecord(_) => PROTOCOL_FIFTH,
             Self::AddReplica(replica) if replica.is_logical() => PROTOCOL_SIXTH,
             Self::Dump(command) if command.is_about_pins() => PROTOCOL_SIXTH,
+            Self::ActOnFollower {
+                action: FollowerAction::SetConflictRule(_),
+                ..
+            } => PROTOCOL_CONFLICT_RULE,
             Self::Upgrade { .. }
             | Self::MoveLog { .. }
             | Self::AddFollower(_)

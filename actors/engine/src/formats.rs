@@ -18,9 +18,9 @@
 pub const SEGMENT: u32 = 1;
 
 /// The newest form of the node's store.
-pub const STORE: u32 = 11;
+pub const STORE: u32 = 12;
 
-/// The form of a store whose cluster speaks a version of the protocol; each has added rows of its own. A file
+/// The form of a store whose cluster speaks a version of the protocol; each has added rows or commands. A file
 /// keeps the older form until its cluster agrees on more, so that the older program can go on with it.
 #[must_use]
 pub const fn store_of(protocol: u32) -> u32 {
@@ -31,6 +31,7 @@ pub const fn store_of(protocol: u32) -> u32 {
         4 => 8,
         5 => 9,
         6 => 10,
+        7 => 11,
         _ => STORE,
     }
 }
@@ -62,7 +63,7 @@ pub const fn snapshot_of(store: u32) -> u8 {
 const STORE_WITH_MESSAGES: u32 = 8;
 
 /// The newest version of the protocol between nodes.
-pub const PROTOCOL: u32 = 7;
+pub const PROTOCOL: u32 = 8;
 
 /// Connections for signs of life: their first byte.
 pub const VITAL: u8 = 1;

@@ -27,7 +27,10 @@ pub use self::{
         slot_holder, slot_holders, slot_in_use_error, slots, terminate_holder, terminate_walsender,
     },
     standbys::{Standbys, safe_on_standbys, standbys, wake_standbys},
-    tables::{filtered_tables, keys_of_whole_rows, publication, published_tables, tables_mark},
+    tables::{
+        filtered_tables, keys_of_whole_rows, publication, published_names, published_tables,
+        tables_mark,
+    },
     types::{TypeLayout, columns_without_binary, object_names, users_types},
     waits::{OpenTransaction, WrittenMark, long_transactions, slot_waits_for},
 };

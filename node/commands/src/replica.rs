@@ -2,6 +2,7 @@
 
 mod add;
 pub(crate) mod follow;
+mod repair;
 mod verify;
 
 use clap::{Args, Subcommand};
@@ -31,6 +32,12 @@ pub enum ReplicaCommand {
     Pause(NameArgs),
     /// Let one that follows go on, also when it had halted.
     Resume(NameArgs),
+    /// Skip the one statement or change at which a replica has halted, and resume it.
+    Skip(NameArgs),
+    /// Copy tables of a replica again from the source; this also resumes a replica that has halted.
+    Recopy(repair::RecopyArgs),
+    /// Change what a replica does with conflicts.
+    Set(repair::SetArgs),
     /// Compare one that follows with its source at one position, while writes go on; exit code 3 when they differ.
     Verify(verify::VerifyArgs),
     /// Read no more rows from it, write no more changes to it; its rows stay. Needs --yes.
@@ -94,6 +101,9 @@ pub async fn run(global: &Global, command: ReplicaCommand) -> Result<(), Failure
                 &ReplicaView::from(resumed.into_inner()),
             )?)
         }
+        ReplicaCommand::Skip(NameArgs { name }) => repair::skip(global, name).await,
+        ReplicaCommand::Recopy(args) => repair::recopy(global, args).await,
+        ReplicaCommand::Set(args) => repair::set(global, args).await,
         ReplicaCommand::Verify(args) => verify::run(global, args).await,
         ReplicaCommand::Rm(args) => remove(global, args).await,
     }

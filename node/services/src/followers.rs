@@ -7,6 +7,7 @@
 mod catalog;
 mod hosted;
 mod operations;
+mod repair;
 mod status;
 mod upstream;
 mod verify;
@@ -84,8 +85,9 @@ impl Followers {
     #[must_use]
     pub fn status(&self, follower: &Follower) -> FollowerStatus {
         let running = self.running();
-        let status = running.get(&follower.name).map(Running::status);
-        match status {
+        // A worker that is about to be replaced would report the state from before a resume.
+        let current = running.get(&follower.name).filter(|it| it.fits(follower));
+        match current.map(Running::status) {
             Some(status) => status,
             None if follower.is_paused => FollowerStatus::of(FollowerState::Paused),
             None => FollowerStatus::default(),

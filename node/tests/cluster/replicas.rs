@@ -16,6 +16,12 @@ async fn the_next_owner_goes_on_where_the_replica_is() -> Result<()> {
     writer.more().await?;
     let verify = "replica verify r1 # 0: all equal";
     cluster.node(other).run(verify).await?;
+    replica.sql("DELETE FROM t WHERE id = 1").await?;
+    // Only the owner knows that the replica is following.
+    let forwarded = "replica skip r1 # 7: it is following
+                     replica set r1 --on-conflict overwrite # overwrite
+                     replica recopy r1 t # public.t";
+    cluster.node(other).run(forwarded).await?;
     cluster.nodes[owner].kill().await?;
     writer.more().await?;
     let last = writer.stop().await?;

@@ -4,6 +4,7 @@ mod bad_input;
 mod migrations;
 mod pair;
 mod regression;
+mod repair;
 mod rights;
 mod schema;
 

@@ -138,4 +138,6 @@ pub enum FollowerAction {
         /// The epoch of the node that has made it.
         epoch: Epoch,
     },
+    /// Changes its conflict rule. Refused during a switchover, because it restarts the applier.
+    SetConflictRule(ConflictRule),
 }

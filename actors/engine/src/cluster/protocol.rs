@@ -36,6 +36,9 @@ pub const PROTOCOL_SIXTH: u32 = 6;
 /// From this version on a source may have a reader of its own choice.
 pub const PROTOCOL_SEVENTH: u32 = 7;
 
+/// From this version on the conflict rule of a replica can be changed.
+pub const PROTOCOL_CONFLICT_RULE: u32 = 8;
+
 /// The versions that a node speaks: neighbouring ones, so that a cluster can be upgraded node by node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spoken {

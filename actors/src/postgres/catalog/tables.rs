@@ -154,6 +154,27 @@ pub async fn published_tables(
     Ok((read(&rows), tables.collect()))
 }
 
+/// Returns the user tables of a publication, by the names that consumers see.
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn published_names(
+    connection: &mut Connection,
+    publication: &str,
+) -> Result<Vec<TableName>, PgError> {
+    let sql = format!(
+        "SELECT schemaname, tablename FROM pg_catalog.pg_publication_tables \
+         WHERE pubname = {} AND schemaname <> 'pgcapture'",
+        quote_literal(publication)
+    );
+    let name = |row: &Row| TableName {
+        schema: owned(row, 0),
+        table: owned(row, 1),
+    };
+    Ok(connection.query(&sql).await?.iter().map(name).collect())
+}
+
 fn table(row: &Row, minds_generated: bool) -> Table {
     let kind = match text(row, 4) {
         Some("f") => TableKind::Foreign,

@@ -42,23 +42,25 @@ const MARKS: &str = "form-1-raft.txt";
 const ROWS: &str = "store-5-rows.txt";
 
 /// What came with each later version of the protocol, and how it ended.
-const REQUESTS_SINCE: [&str; 6] = [
+const REQUESTS_SINCE: [&str; 7] = [
     "protocol-2-requests.txt",
     "protocol-3-requests.txt",
     "protocol-4-requests.txt",
     "protocol-5-requests.txt",
     "protocol-6-requests.txt",
     "protocol-7-requests.txt",
+    "protocol-8-requests.txt",
 ];
 
 /// Every row of the store after these as well.
-const ROWS_SINCE: [&str; 6] = [
+const ROWS_SINCE: [&str; 7] = [
     "store-6-rows.txt",
     "store-7-rows.txt",
     "store-8-rows.txt",
     "store-9-rows.txt",
     "store-10-rows.txt",
     "store-11-rows.txt",
+    "store-12-rows.txt",
 ];
 
 /// Reads a file of kept examples.
@@ -122,7 +124,7 @@ fn requests() -> Vec<(String, Request)> {
 }
 
 /// Those of each later version, one after the other.
-fn requests_since() -> [Vec<(String, Request)>; 6] {
+fn requests_since() -> [Vec<(String, Request)>; 7] {
     let mut next = requests().len() as u128 + 1;
     [
         samples::proposals_of_2(),
@@ -131,6 +133,7 @@ fn requests_since() -> [Vec<(String, Request)>; 6] {
         samples::proposals_of_5(),
         [samples::proposals_of_6(), samples::upgrade()].concat(),
         samples::proposals_of_7(),
+        samples::proposals_of_8(),
     ]
     .map(|proposals| {
         let requests = named(proposals, next);

@@ -96,7 +96,7 @@ impl Kind {
 
 /// What happens to a change that does not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum OnConflict {
+pub(super) enum OnConflict {
     /// Nothing more is written until `replica resume`.
     Halt,
     /// The change is left out.
@@ -106,7 +106,7 @@ enum OnConflict {
 }
 
 impl OnConflict {
-    const fn as_str(self) -> &'static str {
+    pub(super) const fn as_str(self) -> &'static str {
         match self {
             Self::Halt => "halt",
             Self::Skip => "skip",

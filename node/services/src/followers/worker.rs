@@ -22,7 +22,7 @@ use pgcapture_engine::{
     backoff::Backoff,
     checkpoint::Checkpoint,
     cluster::{Command, Follower, FollowerAction},
-    codes::{self, initial_copy::LOG_TOO_YOUNG},
+    codes::{self, Explanation, apply, initial_copy::LOG_TOO_YOUNG},
     copy::{CopyProgress, PIECE_BYTES},
     lsn::{Lsn, PgTime},
 };
@@ -46,6 +46,15 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 const LOG_MAX: Duration = Duration::from_secs(30);
 /// How often it is looked how far the replica is. Each time costs the nodes a write when it has moved.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// Halts that a new copy of the table resolves.
+const ROW_CONFLICTS: [&Explanation; 2] = [&apply::ROW_MISSING, &apply::ROW_EXISTS];
+/// Halts that a new copy would run into as well.
+const SCHEMA_CONFLICTS: [&Explanation; 3] = [
+    &apply::VALUES_REFUSED,
+    &apply::TABLE_DIFFERS,
+    &apply::DDL_FAILED,
+];
 
 /// What serves one follower.
 pub(super) struct Worker {
@@ -317,19 +326,28 @@ impl Look {
             trouble: status
                 .trouble
                 .clone()
-                .map(|trouble| self.told(trouble, status.state)),
+                .map(|trouble| self.with_commands(trouble, status.state)),
         }
     }
 
-    /// Says how what has halted is begun again.
-    fn told(&self, trouble: Trouble, state: ApplyState) -> Trouble {
+    /// Adds the commands that get a halted replica going again.
+    fn with_commands(&self, trouble: Trouble, state: ApplyState) -> Trouble {
         if state != ApplyState::Halted {
             return trouble;
         }
-        let next = format!(
-            "{}. To start again: pgcapture replica resume {}",
-            trouble.next, self.replica
-        );
+        let (name, advice) = (&self.replica, &trouble.next);
+        let mut next = format!("{advice}. To start again: pgcapture replica resume {name}");
+        let is_row_conflict = ROW_CONFLICTS.iter().any(|it| it.code == trouble.code);
+        let is_schema_conflict = SCHEMA_CONFLICTS.iter().any(|it| it.code == trouble.code);
+        if is_row_conflict || is_schema_conflict {
+            next += &format!(". To leave this one out: pgcapture replica skip {name}");
+        }
+        if is_row_conflict {
+            next += &format!(
+                ". To copy the table again: pgcapture replica recopy {name} TABLE. \
+                 To stop halting at conflicts: pgcapture replica set {name} --on-conflict overwrite"
+            );
+        }
         Trouble { next, ..trouble }
     }
 }

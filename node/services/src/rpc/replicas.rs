@@ -10,15 +10,16 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::StreamExt as _;
 use pgcapture_actors::dump::DumpControllerHandle;
 use pgcapture_engine::{
-    cluster::{self, Follower, FollowerAction},
+    cluster::{self, ConflictRule, Follower, FollowerAction},
     codes,
     dump::{ReplicaHealth, ReplicaStatus},
 };
 use pgcapture_proto::admin::v1::{
-    AddReplicaRequest, AddReplicaResponse, CopyProgress, FollowerProgress, GetReplicaRequest,
-    ListReplicasRequest, ListReplicasResponse, PauseReplicaRequest, RemoveReplicaRequest,
-    RemoveReplicaResponse, Replica, ReplicaDefinition as WireDefinition, ResumeReplicaRequest,
-    Trouble, VerifyReplicaRequest, replicas_client::ReplicasClient,
+    AddReplicaRequest, AddReplicaResponse, ChangeReplicaRequest, CopyProgress, FollowerProgress,
+    GetReplicaRequest, ListReplicasRequest, ListReplicasResponse, PauseReplicaRequest,
+    RecopyTablesRequest, RecopyTablesResponse, RemoveReplicaRequest, RemoveReplicaResponse,
+    Replica, ReplicaDefinition as WireDefinition, ResumeReplicaRequest, SkipChangeRequest,
+    SkipChangeResponse, Trouble, VerifyReplicaRequest, replicas_client::ReplicasClient,
     replicas_server::Replicas as ReplicasRpc,
 };
 use pgcapture_settings::{config::ReplicaSection, units::Span};
@@ -411,6 +412,60 @@ impl ReplicasRpc for ReplicasService {
     ) -> Result<Response<Replica>, Status> {
         let name = request.into_inner().name;
         self.act_on_follower(name, FollowerAction::Resume).await
+    }
+
+    async fn skip_change(
+        &self,
+        request: Request<SkipChangeRequest>,
+    ) -> Result<Response<SkipChangeResponse>, Status> {
+        if let Some(owner) = self.server(&request, &request.get_ref().name) {
+            return self
+                .forward
+                .ask(&owner, "Replicas/SkipChange", &request)
+                .await;
+        }
+        let name = request.into_inner().name;
+        self.check_follows(&name)?;
+        let followers = Arc::clone(&self.followers);
+        let skipped = order(&self.orders, async move {
+            Box::pin(followers.skip(&name)).await
+        })
+        .await?;
+        Ok(Response::new(SkipChangeResponse { skipped }))
+    }
+
+    async fn recopy_tables(
+        &self,
+        request: Request<RecopyTablesRequest>,
+    ) -> Result<Response<RecopyTablesResponse>, Status> {
+        if let Some(owner) = self.server(&request, &request.get_ref().name) {
+            return self
+                .forward
+                .ask(&owner, "Replicas/RecopyTables", &request)
+                .await;
+        }
+        let RecopyTablesRequest { name, tables } = request.into_inner();
+        self.check_follows(&name)?;
+        let followers = Arc::clone(&self.followers);
+        let requested = async move { Box::pin(followers.recopy(&name, &tables)).await };
+        let tables = order(&self.orders, requested).await?;
+        let tables = tables.iter().map(ToString::to_string).collect();
+        Ok(Response::new(RecopyTablesResponse { tables }))
+    }
+
+    async fn change_replica(
+        &self,
+        request: Request<ChangeReplicaRequest>,
+    ) -> Result<Response<Replica>, Status> {
+        let ChangeReplicaRequest { name, on_conflict } = request.into_inner();
+        let rule = on_conflict
+            .parse::<ConflictRule>()
+            .map_err(SourceError::invalid)?;
+        self.check_follows(&name)?;
+        let followers = Arc::clone(&self.followers);
+        let changed = async move { followers.set_conflict_rule(&name, rule).await };
+        let changed = order(&self.orders, changed).await?;
+        Ok(Response::new(self.fill_follower(&changed)))
     }
 }
 

@@ -3,7 +3,7 @@
 use super::{FOLLOWERS_MAX, Follower, FollowerAction};
 use crate::cluster::{
     ReplicaRefusal,
-    protocol::PROTOCOL_SIXTH,
+    protocol::{PROTOCOL_CONFLICT_RULE, PROTOCOL_SIXTH},
     refusal::Refusal,
     source::check_name,
     state::{Answer, State, changed},
@@ -65,6 +65,10 @@ impl State {
         if let FollowerAction::Copied { epoch } = action {
             self.source_at(&source, *epoch)?;
         }
+        if let FollowerAction::SetConflictRule(_) = action {
+            self.check_agreed(PROTOCOL_CONFLICT_RULE)?;
+            self.check_not_switching(&source)?;
+        }
         let Some(follower) = self.added_sixth.followers.get_mut(name) else {
             return Ok(Answer::Unchanged);
         };
@@ -76,6 +80,7 @@ impl State {
                 follower.attempt = follower.attempt.wrapping_add(1);
             }
             FollowerAction::Copied { .. } => follower.is_copied = true,
+            FollowerAction::SetConflictRule(rule) => follower.on_conflict = *rule,
         }
         Ok(changed(before != *follower))
     }
@@ -86,7 +91,7 @@ mod tests {
     use super::*;
     use crate::checkpoint::Epoch;
     use crate::cluster::{
-        Agreed, Command, Cursor, CursorCommand, Proposal, Request, RequestId,
+        Agreed, Command, ConflictRule, Cursor, CursorCommand, Proposal, Request, RequestId,
         fixtures::{add_source, follower, remove_source, source, two_nodes},
     };
 
@@ -146,6 +151,23 @@ mod tests {
             .unwrap();
         assert!(state.follower("r1").unwrap().is_copied);
         assert!(state.apply(act("r2", FollowerAction::Pause)).is_err());
+    }
+
+    #[test]
+    fn the_conflict_rule_changes_once_every_node_can_read_the_command() {
+        let set = || act("r1", FollowerAction::SetConflictRule(ConflictRule::Skip));
+        let mut older = state(PROTOCOL_CONFLICT_RULE - 1);
+        older.apply(add("r1")).unwrap();
+        assert!(older.check_readable(&Proposal::State(set())).is_err());
+        assert!(older.apply(set()).is_err());
+        let mut state = state(PROTOCOL_CONFLICT_RULE);
+        state.apply(add("r1")).unwrap();
+        assert_eq!(state.apply(set()), Ok(Answer::Done));
+        assert_eq!(state.apply(set()), Ok(Answer::Unchanged));
+        assert_eq!(
+            state.follower("r1").unwrap().on_conflict,
+            ConflictRule::Skip
+        );
     }
 
     #[test]

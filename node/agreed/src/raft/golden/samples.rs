@@ -594,6 +594,18 @@ pub(super) fn proposals_of_7() -> Vec<Proposal> {
     ])
 }
 
+/// Returns the requests that came with version 8 of the protocol, accepted after [`proposals_of_7`].
+pub(super) fn proposals_of_8() -> Vec<Proposal> {
+    let nodes = [1, 2].into();
+    state(vec![
+        Command::RaiseProtocol { to: 8, nodes },
+        Command::ActOnFollower {
+            name: "f1".to_owned(),
+            action: FollowerAction::SetConflictRule(ConflictRule::Skip),
+        },
+    ])
+}
+
 /// Returns what version 6 of the protocol has added for dumps from logical replicas.
 pub(super) fn pinned_dumps() -> Vec<Proposal> {
     let replica = Replica {

@@ -47,7 +47,8 @@ const TABLE: &[(&str, &[(&str, Need)])] = &[
     ]),
     ("pgcapture.admin.v1.Replicas", &[
         ("AddReplica", OPERATE), ("ListReplicas", OPERATE), ("GetReplica", OPERATE), ("RemoveReplica", OPERATE),
-        ("PauseReplica", OPERATE), ("ResumeReplica", OPERATE), ("VerifyReplica", OPERATE),
+        ("PauseReplica", OPERATE), ("ResumeReplica", OPERATE), ("VerifyReplica", OPERATE), ("SkipChange", OPERATE),
+        ("RecopyTables", OPERATE), ("ChangeReplica", OPERATE),
     ]),
     ("pgcapture.admin.v1.Upgrades", &[
         ("StartUpgrade", OPERATE), ("GetUpgrade", OPERATE), ("BeginSwitchover", OPERATE),

@@ -1,0 +1,78 @@
+//! `pgcapture replica skip`, `recopy` and `set`: get a replica past a failure without a new first copy.
+
+use clap::Args;
+use pgcapture_proto::admin::v1::{ChangeReplicaRequest, RecopyTablesRequest, SkipChangeRequest};
+use serde_json::json;
+
+use super::add::OnConflict;
+use crate::{
+    Failure, Global, connect,
+    show::{output, replica::ReplicaView},
+};
+
+/// Arguments of `replica recopy`.
+#[derive(Args, Debug)]
+pub struct RecopyArgs {
+    /// The replica.
+    name: String,
+    /// Tables, or patterns of tables such as 'sales.*'.
+    #[arg(required = true, value_name = "TABLE")]
+    tables: Vec<String>,
+}
+
+/// Arguments of `replica set`.
+#[derive(Args, Debug)]
+pub struct SetArgs {
+    /// The replica.
+    name: String,
+    /// What to do with a change that conflicts with a row of the replica.
+    #[arg(long, value_enum)]
+    on_conflict: OnConflict,
+}
+
+pub(super) async fn skip(global: &Global, name: String) -> Result<(), Failure> {
+    let mut client = connect::replicas(global).await?;
+    let request = SkipChangeRequest { name: name.clone() };
+    let skipped = client.skip_change(request).await?.into_inner().skipped;
+    if !global.output.is_for_people() {
+        let result = json!({"replica": name, "skipped": skipped});
+        return Ok(output::value(global, &result)?);
+    }
+    output::data(&format!("skipped: {skipped}\n"))?;
+    let advice = format!(
+        "{name} may now differ from its source; check it: pgcapture replica verify {name}\n"
+    );
+    output::tell(global, &advice);
+    Ok(())
+}
+
+pub(super) async fn recopy(global: &Global, args: RecopyArgs) -> Result<(), Failure> {
+    let RecopyArgs { name, tables } = args;
+    let mut client = connect::replicas(global).await?;
+    let request = RecopyTablesRequest {
+        name: name.clone(),
+        tables,
+    };
+    let tables = client.recopy_tables(request).await?.into_inner().tables;
+    if !global.output.is_for_people() {
+        let result = json!({"replica": name, "tables": tables});
+        return Ok(output::value(global, &result)?);
+    }
+    output::data(&format!(
+        "to be copied again:\n{}",
+        output::bullets(&tables)
+    ))?;
+    let advice = format!("watch the copy: pgcapture replica show {name} --watch\n");
+    output::tell(global, &advice);
+    Ok(())
+}
+
+pub(super) async fn set(global: &Global, args: SetArgs) -> Result<(), Failure> {
+    let mut client = connect::replicas(global).await?;
+    let request = ChangeReplicaRequest {
+        name: args.name,
+        on_conflict: args.on_conflict.as_str().to_owned(),
+    };
+    let changed = client.change_replica(request).await?.into_inner();
+    Ok(output::one(global, &ReplicaView::from(changed))?)
+}

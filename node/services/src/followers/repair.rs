@@ -1,0 +1,155 @@
+//! Gets a replica past a failure: skips a change, copies tables again, or changes the conflict rule.
+//!
+//! A skip or a new copy is requested in the replica's database, where the applier finds it after any restart.
+
+use std::collections::BTreeSet;
+
+use pgcapture_actors::postgres::{Connection, Replication, apply::repair, catalog};
+use pgcapture_engine::{
+    cluster::{ConflictRule, Follower, FollowerAction, PROTOCOL_CONFLICT_RULE},
+    codes,
+    dump::TableName,
+    table_pattern::TablePattern,
+};
+
+use super::{FollowerState, Followers, wish::patterns};
+use crate::sources::SourceError;
+
+impl Followers {
+    /// Skips the statement or change at which a replica has halted, resumes the replica, and describes what it skipped.
+    ///
+    /// # Errors
+    ///
+    /// When the replica has not halted at a statement or change, or its database cannot be reached.
+    pub async fn skip(&self, name: &str) -> Result<String, SourceError> {
+        let follower = self.repairable(name)?;
+        let status = self.status(&follower);
+        if status.state != FollowerState::Halted {
+            let state = status.state.as_str();
+            let text = format!("replica {name} has nothing to skip: it is {state}, not halted");
+            return Err(conflict(name, text));
+        }
+        let target = self.connection_of(&follower)?;
+        let Some(skipped) = repair::request_skip(&target, &follower.log_id()).await? else {
+            let text = format!(
+                "replica {name} has not halted at a statement or change that can be skipped"
+            );
+            return Err(conflict(name, text));
+        };
+        // The description can hold row values, so it is not logged.
+        tracing::info!(replica = name, "skipping one change on a replica");
+        self.act(name, FollowerAction::Resume).await?;
+        Ok(skipped)
+    }
+
+    /// Has the tables that match `wanted` copied again, and returns their names. Resumes a replica that has halted.
+    ///
+    /// # Errors
+    ///
+    /// When a pattern matches no table of the replica, or a database cannot be reached.
+    pub async fn recopy(
+        &self,
+        name: &str,
+        wanted: &[String],
+    ) -> Result<Vec<TableName>, SourceError> {
+        let follower = self.repairable(name)?;
+        let tables = self.matching_tables(&follower, wanted).await?;
+        let (target, id) = (self.connection_of(&follower)?, follower.log_id());
+        let mut absent = Vec::new();
+        for table in &tables {
+            if repair::request_recopy(&target, &id, &table.schema, &table.table).await? {
+                tracing::info!(replica = name, %table, "requested a new copy of a table");
+            } else {
+                absent.push(table.to_string());
+            }
+        }
+        // A running applier is restarted too, so that the replica's state shows the copy at once.
+        if absent.len() < tables.len() && !self.state().follower(name)?.is_paused {
+            self.act(name, FollowerAction::Resume).await?;
+        }
+        if absent.is_empty() {
+            return Ok(tables);
+        }
+        Err(SourceError::Checks {
+            explanation: &codes::verify::NO_TABLE,
+            text: format!("replica {name} has no table {}", absent.join(", ")),
+            next: "create the table on the replica, then run the command again for it".to_owned(),
+        })
+    }
+
+    /// Changes what a replica does with a change that conflicts. A replica that has halted tries again with the new rule.
+    ///
+    /// # Errors
+    ///
+    /// During a switchover, and while the cluster has nodes of an older version.
+    pub async fn set_conflict_rule(
+        &self,
+        name: &str,
+        rule: ConflictRule,
+    ) -> Result<Follower, SourceError> {
+        self.sources.wait_for_protocol(PROTOCOL_CONFLICT_RULE).await;
+        self.act(name, FollowerAction::SetConflictRule(rule)).await
+    }
+
+    fn repairable(&self, name: &str) -> Result<Follower, SourceError> {
+        let state = self.state();
+        let follower = state.follower(name)?;
+        state.check_not_switching(&follower.source)?;
+        if !follower.is_copied {
+            let text = format!("the first copy of replica {name} has not finished");
+            return Err(conflict(name, text));
+        }
+        Ok(follower.clone())
+    }
+
+    async fn matching_tables(
+        &self,
+        follower: &Follower,
+        wanted: &[String],
+    ) -> Result<Vec<TableName>, SourceError> {
+        let wanted = wanted.iter().map(|text| TablePattern::parse(text));
+        let wanted: Vec<_> = wanted
+            .collect::<Result<_, _>>()
+            .map_err(SourceError::invalid)?;
+        if wanted.is_empty() {
+            return Err(SourceError::invalid(
+                "name at least one table to copy again",
+            ));
+        }
+        let source = self.sources.get(&follower.source)?;
+        let config = self.sources.connection_of(&source)?;
+        let mut connection = Connection::connect(&config, Replication::Off).await?;
+        let mut followed = catalog::published_names(&mut connection, &source.publication).await?;
+        let held = patterns(follower);
+        let matches =
+            |it: &TablePattern, table: &TableName| it.matches(&table.schema, &table.table);
+        followed.retain(|table| held.is_empty() || held.iter().any(|it| matches(it, table)));
+        let mut tables = BTreeSet::new();
+        for pattern in &wanted {
+            let mut matching = followed
+                .iter()
+                .filter(|table| matches(pattern, table))
+                .peekable();
+            if matching.peek().is_none() {
+                return Err(SourceError::Checks {
+                    explanation: &codes::verify::NO_TABLE,
+                    text: format!("replica {} follows no table {pattern}", follower.name),
+                    next: format!(
+                        "list the captured tables: pgcapture source show {}",
+                        source.name
+                    ),
+                });
+            }
+            tables.extend(matching.cloned());
+        }
+        Ok(tables.into_iter().collect())
+    }
+}
+
+fn conflict(name: &str, text: String) -> SourceError {
+    SourceError::Checks {
+        explanation: &codes::node::CONFLICT,
+        text,
+        next: format!("check its state: pgcapture replica show {name}"),
+    }
+}

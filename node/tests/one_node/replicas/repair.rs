@@ -1,0 +1,117 @@
+//! `replica skip`, `replica recopy` and `replica set` get a halted replica going again, also during an upgrade.
+
+use pgcapture_world::{Node, Result};
+
+use super::pair::Pair;
+
+const TABLES: &str = "CREATE TABLE a (id int PRIMARY KEY, v text); CREATE TABLE \"b's\" (LIKE a INCLUDING ALL); \
+     INSERT INTO a VALUES (1, 'one'), (2, 'two'); INSERT INTO \"b's\" TABLE a";
+
+const A: &str = "SELECT string_agg(a::text, '' ORDER BY id) FROM a";
+
+async fn until_halted(node: &Node, replica: &str, words: &str) -> Result<String> {
+    let show = format!("replica show {replica}");
+    let shown = node.until(&show, |it| {
+        it["state"] == "halted" && it["trouble"].to_string().contains(words)
+    });
+    Ok(shown.await?["trouble"]["next"].to_string())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn skip_leaves_out_one_statement_or_change_and_nothing_else() -> Result<()> {
+    let pair = Pair::of(TABLES, "").await?;
+    pair.follow("").await?;
+    let (source, node) = (&pair.world.server, &pair.world.node);
+    let refused = "replica skip r1 # 7: nothing to skip … following
+                   replica skip r2 # 4: r1";
+    node.run(refused).await?;
+
+    let damage = "CREATE INDEX taken ON a (v); DELETE FROM a WHERE id = 1";
+    pair.replica.sql(damage).await?;
+    let transaction = "INSERT INTO a VALUES (3, 'three'); CREATE INDEX taken ON a (id); \
+         UPDATE a SET v = 'lost' WHERE id = 1; INSERT INTO a VALUES (4, 'four')";
+    source.sql(transaction).await?;
+    let advice = until_halted(node, "r1", "PGC-A10").await?;
+    assert!(advice.contains("replica skip r1"), "{advice}");
+    node.run("replica skip r1 # skipped … taken").await?;
+
+    let advice = until_halted(node, "r1", "PGC-A06").await?;
+    assert!(advice.contains("replica recopy r1 TABLE"), "{advice}");
+    assert_eq!(pair.replica.value(A).await?, "(2,two)");
+    let skipped = node.json("replica skip r1").await?;
+    assert!(skipped["skipped"].is_string(), "{skipped}");
+    pair.replica.until(A, "(2,two)(3,three)(4,four)").await?;
+    let recorded = "SELECT string_agg(code, ' ' ORDER BY id) FROM pgcapture.conflicts";
+    assert_eq!(pair.replica.value(recorded).await?, "PGC-A10 PGC-A06");
+
+    source.sql("DELETE FROM a WHERE id = 1").await?;
+    until_halted(node, "r1", "PGC-A06").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recopy_replaces_the_rows_of_a_running_a_halted_and_a_paused_replica() -> Result<()> {
+    let pair = Pair::of(TABLES, "").await?;
+    pair.follow("").await?;
+    let (source, node) = (&pair.world.server, &pair.world.node);
+    let damage = "DELETE FROM a WHERE id = 1; UPDATE \"b's\" SET v = 'wrong'";
+    pair.replica.sql(damage).await?;
+    let running = "replica recopy r1 a typo # 4: PGC-V04 … typo
+                   replica recopy r1 'pgcapture.*' # 4: PGC-V04
+                   replica recopy r1 '\"' # 2: not a table pattern
+                   replica recopy r1 \"b's\" # b's
+                   replica show r1 --until healthy
+                   replica verify r1 --tables \"b's\" # all equal";
+    node.run(running).await?;
+    assert_eq!(pair.replica.value(A).await?, "(2,two)");
+
+    source.sql("UPDATE a SET v = 'new'").await?;
+    until_halted(node, "r1", "PGC-A06").await?;
+    node.run("replica recopy r1 public.a").await?;
+    pair.until_equal().await?;
+
+    node.run("replica pause r1").await?;
+    pair.replica.sql(damage).await?;
+    let marked = node.json("replica recopy r1 'public.*'").await?;
+    assert_eq!(marked["tables"].as_array().map(Vec::len), Some(2));
+    node.run("replica show r1 # paused\nreplica resume r1")
+        .await?;
+    pair.until_equal().await?;
+
+    pair.replica.sql("DROP TABLE a").await?;
+    let absent = "replica recopy r1 a # 4: has no table public.a";
+    node.run(absent).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_replica_of_an_upgrade_is_repaired_before_and_after_the_cutover() -> Result<()> {
+    let mut pair = Pair::of(TABLES, "").await?;
+    let (old, new) = (&pair.world.server, &pair.replica);
+    let node = &mut pair.world.node;
+    node.run("upgrade start shop --to $REPLICA").await?;
+    let behind_fence = |sql: &str| {
+        format!("BEGIN READ WRITE; SET LOCAL session_replication_role = replica; {sql}; COMMIT")
+    };
+    new.sql(&behind_fence("DELETE FROM a")).await?;
+    old.sql("UPDATE a SET v = 'new'").await?;
+    until_halted(node, "shop-upgrade", "PGC-A06").await?;
+    let set = "replica set shop-upgrade --on-conflict overwrite";
+    node.run(set).await?;
+    new.until(A, "(1,new)(2,new)").await?;
+    node.crash().await?;
+    let cutover = "replica show shop-upgrade --until healthy # overwrite
+                   replica set shop-upgrade --on-conflict halt # halt
+                   replica show shop-upgrade --until healthy
+                   upgrade cutover shop --max-downtime 60s";
+    node.run(cutover).await?;
+
+    old.sql(&behind_fence("DELETE FROM a")).await?;
+    new.sql("UPDATE a SET v = 'newer' WHERE id = 1").await?;
+    until_halted(node, "shop-upgrade", "PGC-A06").await?;
+    let repair = "replica skip shop-upgrade
+                  replica recopy shop-upgrade a
+                  replica show shop-upgrade --until healthy
+                  upgrade rollback shop --max-downtime 60s";
+    node.run(repair).await?;
+    assert_eq!(old.value(A).await?, "(1,newer)(2,new)");
+    Ok(())
+}
