@@ -8,15 +8,19 @@
 //! A repair takes new snapshots and keeps the gate closed until it has committed, so that the changes that follow
 //! find the rows they were made on. Then the repaired tables are compared once more.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pgcapture_engine::{
     backoff::Backoff,
     checkpoint::Checkpoint,
     codes::{Explanation, initial_copy::SNAPSHOT_WAITS, verify as codes},
+    coverage::Wish,
+    dump::TableName,
     lsn::Lsn,
     table_pattern::TablePattern,
-    verify::{Verification, VerifyOptions, VerifyProgress},
+    verify::{
+        SchemaDifference, SchemaReport, TableReport, Verification, VerifyOptions, VerifyProgress,
+    },
 };
 use tokio::{
     sync::watch,
@@ -34,6 +38,9 @@ use crate::{
 
 /// Snapshots in which a table is tried that is altered or truncated each time.
 const PASSES_MAX: u32 = 4;
+
+/// Pause after a lock or a concurrent change has kept the schema from being read.
+const SCHEMA_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// First pause between two looks at the replica's position.
 const LOOK_FIRST: Duration = Duration::from_millis(2);
@@ -57,6 +64,10 @@ pub struct Verifier<'a> {
     pub target: Config,
     /// What the source captures.
     pub publication: String,
+    /// The tables that the source should capture.
+    pub wish: Wish,
+    /// The replica has the source's whole schema.
+    pub is_whole: bool,
     /// The tables that the replica holds; all when there is none.
     pub held: Vec<TablePattern>,
     /// Name of the log in the replica: `pgcapture.sources.id`.
@@ -81,27 +92,31 @@ impl Verifier<'_> {
     /// When a side is lost, or the two cannot be brought to one position. Differences, and what is wrong with single
     /// tables, stand in the answer.
     pub async fn run(self) -> Result<Verification, CopyError> {
-        let mut outcomes = self.compare(None).await?;
+        let mut pair = self.meet().await?;
+        self.keeper.open();
+        let (tables, uncaptured) = self.choose(&mut pair).await?;
+        let (mut outcomes, pair) = self.compare(pair, tables).await?;
+        let schema = self.compare_schemas(pair).await?;
         if self.options.repair {
             let wrong = outcomes.iter_mut().filter(|it| !it.ranges.is_empty());
             let wrong: Vec<_> = wrong.collect();
             self.repair(wrong).await?;
         }
         let reports = outcomes.into_iter().map(|outcome| outcome.report);
-        Ok(Verification::new(reports.collect()))
+        Ok(Verification::new(
+            reports.chain(uncaptured).collect(),
+            schema,
+        ))
     }
 
-    /// Compares these tables, or all that are wanted.
-    async fn compare(&self, mut only: Option<Vec<Table>>) -> Result<Vec<Outcome>, CopyError> {
+    /// Compares tables, starting in the snapshots of `pair`. Also returns the snapshots of the last pass.
+    async fn compare(
+        &self,
+        mut pair: Pair,
+        mut tables: Vec<Table>,
+    ) -> Result<(Vec<Outcome>, Pair), CopyError> {
         let mut outcomes = Vec::new();
         for pass in 1..=PASSES_MAX {
-            let mut pair = self.meet().await?;
-            self.keeper.open();
-            let mut tables = pair.tables(&self.publication).await?;
-            match &only {
-                Some(only) => tables.retain(|table| only.iter().any(|it| it.is(table))),
-                None => self.choose(&mut tables)?,
-            }
             let bytes = tables.iter().map(|table| table.bytes).sum();
             let (mut altered, mut bytes_done) = (Vec::new(), 0);
             for table in tables {
@@ -120,27 +135,96 @@ impl Verifier<'_> {
             if altered.is_empty() {
                 break;
             }
-            only = Some(altered);
+            drop(pair);
+            (pair, tables) = self.meet_again(&altered).await?;
         }
-        Ok(outcomes)
+        Ok((outcomes, pair))
     }
 
-    /// Keeps the tables that are wanted. A name that leads to nothing must not pass for "all equal".
-    fn choose(&self, tables: &mut Vec<Table>) -> Result<(), CopyError> {
-        let matches =
-            |it: &TablePattern, table: &Table| it.matches(&table.name.schema, &table.name.table);
-        for patterns in [&self.held, &self.options.tables] {
-            tables.retain(|table| {
-                patterns.is_empty() || patterns.iter().any(|it| matches(it, table))
-            });
-        }
+    /// Takes new snapshots, and finds tables in them.
+    async fn meet_again(&self, wanted: &[Table]) -> Result<(Pair, Vec<Table>), CopyError> {
+        let mut pair = self.meet().await?;
+        self.keeper.open();
+        let mut tables = pair.tables(&self.publication).await?;
+        tables.retain(|table| wanted.iter().any(|it| it.is(table)));
+        Ok((pair, tables))
+    }
+
+    /// Returns the tables to compare, and reports of those that are not captured. A name that leads to nothing must not
+    /// pass for "all equal".
+    async fn choose(&self, pair: &mut Pair) -> Result<(Vec<Table>, Vec<TableReport>), CopyError> {
+        let mut uncaptured = match self.options.names_uncaptured {
+            true => pair.uncaptured(&self.publication, &self.wish).await?,
+            false => Vec::new(),
+        };
+        uncaptured.retain(|report| self.is_wanted(&report.name));
+        let mut tables = pair.tables(&self.publication).await?;
+        // That list can include a table that was published after the snapshot.
+        let is_captured = |name: &TableName| uncaptured.iter().all(|it| it.name != *name);
+        tables.retain(|table| self.is_wanted(&table.name) && is_captured(&table.name));
+        let names = tables.iter().map(|table| &table.name);
+        let names: Vec<_> = names.chain(uncaptured.iter().map(|it| &it.name)).collect();
         let mut wanted = self.options.tables.iter();
-        let what = match wanted.find(|it| !tables.iter().any(|table| matches(it, table))) {
+        let what = match wanted.find(|it| !names.iter().any(|name| matches(it, name))) {
             Some(pattern) => format!("the replica follows no table {pattern}"),
-            None if tables.is_empty() => "the replica follows no table".to_owned(),
-            None => return Ok(()),
+            None if names.is_empty() => "the replica follows no table".to_owned(),
+            None => return Ok((tables, uncaptured)),
         };
         Err(refused(&codes::NO_TABLE, what))
+    }
+
+    fn is_wanted(&self, name: &TableName) -> bool {
+        [&self.held, &self.options.tables]
+            .iter()
+            .all(|patterns| patterns.is_empty() || patterns.iter().any(|it| matches(it, name)))
+    }
+
+    /// PostgreSQL prints definitions from the current catalog, not from the snapshot, so concurrent DDL can look like a
+    /// difference. A difference therefore counts only when it is found again in newer snapshots.
+    async fn compare_schemas(&self, mut pair: Pair) -> Result<Option<SchemaReport>, CopyError> {
+        if !self.options.compares_schema {
+            return Ok(None);
+        }
+        let mut earlier: Option<BTreeSet<SchemaDifference>> = None;
+        let mut problem = None;
+        for pass in 1..=PASSES_MAX {
+            self.tell("comparing the schemas".to_owned());
+            match self.schema_differences(pair).await? {
+                Ok(found) => match &earlier {
+                    Some(earlier) => return Ok(Some(SchemaReport::new(&found & earlier))),
+                    None if found.iter().all(|it| it.is_allowed) => {
+                        return Ok(Some(SchemaReport::new(found)));
+                    }
+                    None => earlier = Some(found),
+                },
+                Err(why) => {
+                    problem = Some(why);
+                    sleep(SCHEMA_RETRY_INTERVAL).await;
+                }
+            }
+            if pass == PASSES_MAX {
+                break;
+            }
+            pair = self.meet().await?;
+            self.keeper.open();
+        }
+        Ok(Some(SchemaReport {
+            problem,
+            ..SchemaReport::default()
+        }))
+    }
+
+    async fn schema_differences(
+        &self,
+        mut pair: Pair,
+    ) -> Result<Result<BTreeSet<SchemaDifference>, String>, CopyError> {
+        if self.is_whole && self.options.tables.is_empty() {
+            return pair.compare_schemas(None).await;
+        }
+        let tables = pair.tables(&self.publication).await?.into_iter();
+        let names = tables.map(|table| table.name);
+        let names: Vec<_> = names.filter(|name| self.is_wanted(name)).collect();
+        pair.compare_schemas(Some(&names)).await
     }
 
     async fn repair(&self, mut wrong: Vec<&mut Outcome>) -> Result<(), CopyError> {
@@ -158,7 +242,9 @@ impl Verifier<'_> {
             }
         }
         pair.commit().await?;
-        for again in self.compare(Some(tables)).await? {
+        let (pair, tables) = self.meet_again(&tables).await?;
+        let (outcomes, _) = self.compare(pair, tables).await?;
+        for again in outcomes {
             if let Some(outcome) = wrong.iter_mut().find(|it| it.table.is(&again.table)) {
                 outcome.report.confirm(&again.report);
             }
@@ -232,6 +318,10 @@ impl Verifier<'_> {
     fn tell(&self, doing: String) {
         self.progress.send_modify(|progress| progress.doing = doing);
     }
+}
+
+fn matches(pattern: &TablePattern, name: &TableName) -> bool {
+    pattern.matches(&name.schema, &name.table)
 }
 
 const fn refused(explanation: &'static Explanation, what: String) -> CopyError {

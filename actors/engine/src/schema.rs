@@ -9,6 +9,8 @@ use std::{
     fmt,
 };
 
+use crate::{coverage::sql_name, dump::TableName};
+
 /// Differences that [`summary`] names; it counts the others.
 const NAMED_MAX: usize = 20;
 
@@ -177,6 +179,12 @@ pub fn differences(source: &Schema, replica: &Schema) -> Vec<Difference> {
         })
     });
     differing.collect()
+}
+
+/// Returns the [`Key::identity`] of a table.
+#[must_use]
+pub fn table_identity(table: &TableName) -> String {
+    unquoted(&sql_name(table))
 }
 
 /// Names differences in one line.

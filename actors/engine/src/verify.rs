@@ -6,6 +6,8 @@
 //! merged in the order of their hashes.
 
 mod report;
+mod structure;
+mod verification;
 
 use std::{
     cmp::Ordering,
@@ -13,7 +15,11 @@ use std::{
     time::Duration,
 };
 
-pub use self::report::{Difference, KEYS_SHOWN_MAX, TableReport, Verdict, Verification};
+pub use self::{
+    report::{Difference, KEYS_SHOWN_MAX, TableReport, Verdict},
+    structure::{SchemaDifference, SchemaReport},
+    verification::Verification,
+};
 use crate::table_pattern::TablePattern;
 
 /// The upper bits of a key's hash that name its range: 4,096 checksums fit any `work_mem`, and one wrong row among
@@ -23,7 +29,7 @@ pub const RANGE_BITS: u32 = 12;
 /// Processes of a server that scan one table, at most.
 pub const PARALLEL_MAX: u32 = 64;
 
-/// What to compare, and how.
+/// What to compare, and how. By default only the rows of captured tables are compared.
 #[derive(Clone, Debug)]
 pub struct VerifyOptions {
     /// Only these tables; all of the replica when there is none.
@@ -34,6 +40,10 @@ pub struct VerifyOptions {
     pub parallel: u32,
     /// Time for the replica to reach the source's position.
     pub wait_max: Duration,
+    /// Also report the tables that the source should capture and does not.
+    pub names_uncaptured: bool,
+    /// Also compare the schemas.
+    pub compares_schema: bool,
 }
 
 impl Default for VerifyOptions {
@@ -43,6 +53,8 @@ impl Default for VerifyOptions {
             repair: false,
             parallel: 1,
             wait_max: Duration::from_secs(600),
+            names_uncaptured: false,
+            compares_schema: false,
         }
     }
 }

@@ -157,3 +157,56 @@ async fn another_encoding_and_a_table_that_is_emptied_meanwhile_are_no_differenc
         .await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn uncaptured_tables_and_schema_differences_are_named() -> Result<()> {
+    let (mut world, replica) = tokio::try_join!(strangers(), Server::setup().newer().start())?;
+    let schema = "CREATE TABLE a (id int PRIMARY KEY, v text DEFAULT 'x' CHECK (v IN ('x', 'y'))); \
+         CREATE INDEX by_v ON a (v); CREATE VIEW shown AS SELECT id FROM a; \
+         CREATE TABLE keyless (v text); CREATE UNLOGGED TABLE cache (id int PRIMARY KEY); \
+         CREATE SCHEMA other; CREATE TABLE other.unasked (v text)";
+    world.captures(schema, "--tables public.*").await?;
+    replica.sql("CREATE DATABASE part").await?;
+    world.node.set("REPLICA", &replica.url("postgres"));
+    world.node.set("PART", &replica.url("part"));
+    let node = &world.node;
+    let uncaptured = format!(
+        "{ADD} --whole-schema
+         replica add r2 --source shop --follow --url $PART --tables a
+         replica verify r1 # 3: PGC-V01 … 2 uncaptured (public.cache, public.keyless) … --exclude
+         replica verify r2 # 1 table(s) … all equal
+         replica verify r1 --tables keyless # 3: 1 uncaptured"
+    );
+    let shown = node.run(&uncaptured).await?.data;
+    assert!(shown.contains("REPLICA IDENTITY FULL"), "{shown}");
+
+    let part = replica.session("part").await?;
+    let own = "ALTER TABLE a ADD own int; CREATE INDEX own ON a (own); CREATE TABLE mine ()";
+    tokio::try_join!(replica.sql(own), part.sql(own))?;
+    let allowed = "source set shop --exclude keyless,cache
+                   replica verify r1 # all equal … allowed  index own … table public.mine
+                   replica verify r2 # all equal … allowed  column own";
+    node.run(allowed).await?;
+
+    let damage = "DROP INDEX by_v; ALTER TABLE a ALTER v DROP DEFAULT";
+    tokio::try_join!(replica.sql(damage), part.sql(damage))?;
+    replica.sql("DROP VIEW shown").await?;
+    let different = "replica verify r1 --rows-only # all equal
+                     replica verify r2 --repair # 3: PGC-V01 … 2 schema difference(s)
+                     replica verify r1 -o json # 3: 3 schema difference(s)";
+    let report = node.run(different).await?.json()?;
+    assert_eq!(report["equal"], false);
+    let differences = report["schema"]["differences"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    let counted = differences.filter(|it| it["allowed"] == false);
+    let texts: Vec<_> = counted.filter_map(|it| it["text"].as_str()).collect();
+    let expected = [
+        "index by_v of table public.a is missing in the replica",
+        "view public.shown is missing in the replica",
+        "default of column v of table public.a is missing in the replica",
+    ];
+    assert_eq!(texts, expected);
+    Ok(())
+}

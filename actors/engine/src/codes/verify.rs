@@ -9,11 +9,11 @@ pub const ALL: &[&Explanation] = &[&DIFFERENT, &NOT_THERE, &UNDER_WAY, &NO_TABLE
 pub const DIFFERENT: Explanation = Explanation {
     code: "PGC-V01",
     title: "the replica differs from its source",
-    text: "At one position of the log the two have different rows, or a table could not be compared. Lag is never \
-           the reason: somebody wrote to the replica, a conflict was skipped, or the source changed rows without a \
-           change in its log.",
-    next: "give the replica the rows of the source: `pgcapture replica verify NAME --repair`; tables and columns \
-           that it lacks are yours to make first",
+    text: "At one position of the log the two have different rows or schemas, a table could not be compared, or the source \
+           does not capture a table that it should. Lag is never the reason: somebody wrote to the replica, a conflict was \
+           skipped, or the source changed without a change in its log.",
+    next: "give the replica the rows of the source: `pgcapture replica verify NAME --repair`; first correct its schema, \
+           and capture or exclude the tables that are not captured",
 };
 
 /// The replica does not get to the position.

@@ -1,17 +1,15 @@
-//! What a comparison has found.
+//! The result of comparing one table.
 
-use crate::{dump::TableName, lsn::Lsn};
+use crate::{
+    coverage::{Missing, Why},
+    dump::TableName,
+    lsn::Lsn,
+};
 
 /// Rows of a table that are named by their key; all are counted, and all are repaired.
 pub const KEYS_SHOWN_MAX: usize = 20;
 
-/// The same of all tables together: a report is one message.
-const KEYS_OF_ALL_MAX: usize = 1_000;
-
-/// Tables that a summary names.
-const NAMED_MAX: usize = 5;
-
-/// How a row of the replica is wrong.
+/// How a row or an object of the replica differs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Difference {
     /// Only the source has it.
@@ -45,6 +43,8 @@ pub enum Verdict {
     Repaired,
     /// It could not be compared.
     Unknown,
+    /// The source should capture it and does not, so the replica does not follow it.
+    Uncaptured,
 }
 
 impl Verdict {
@@ -56,6 +56,7 @@ impl Verdict {
             Self::Different => "different",
             Self::Repaired => "repaired",
             Self::Unknown => "unknown",
+            Self::Uncaptured => "uncaptured",
         }
     }
 }
@@ -103,6 +104,18 @@ impl TableReport {
         }
     }
 
+    /// Reports a table that is not captured. Returns `None` for a table that holds no rows in this database.
+    #[must_use]
+    pub fn uncaptured(missing: Missing, at: Lsn) -> Option<Self> {
+        let Missing { table, why, help } = missing;
+        let help = help.map_or_else(String::new, |sql| format!("; on the source, run: {sql}"));
+        (!matches!(why, Why::Foreign | Why::NoPartition)).then(|| Self {
+            verdict: Verdict::Uncaptured,
+            problem: Some(format!("not captured: {why}{help}")),
+            ..Self::new(table, at)
+        })
+    }
+
     /// Counts a row that is wrong.
     pub fn note(&mut self, difference: Difference, key: impl FnOnce() -> String) {
         *match difference {
@@ -127,65 +140,7 @@ impl TableReport {
         }
     }
 
-    const fn is_equal(&self) -> bool {
+    pub(super) const fn is_equal(&self) -> bool {
         matches!(self.verdict, Verdict::Equal | Verdict::Repaired)
-    }
-}
-
-/// All tables.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verification {
-    /// The position of the comparison. A table that was altered meanwhile has a later one.
-    pub at: Lsn,
-    /// By name.
-    pub tables: Vec<TableReport>,
-}
-
-impl Verification {
-    /// Puts reports together.
-    #[must_use]
-    pub fn new(mut tables: Vec<TableReport>) -> Self {
-        tables.sort_by(|one, other| one.name.cmp(&other.name));
-        let mut room = KEYS_OF_ALL_MAX;
-        for table in &mut tables {
-            table.keys.sort();
-            table.keys.truncate(room);
-            room -= table.keys.len();
-        }
-        let at = tables.iter().map(|table| table.at).min();
-        let at = at.unwrap_or_default();
-        Self { at, tables }
-    }
-
-    /// Tells whether every table is known to be equal now.
-    #[must_use]
-    pub fn is_equal(&self) -> bool {
-        self.tables.iter().all(TableReport::is_equal)
-    }
-
-    /// Counts the rows of the source.
-    #[must_use]
-    pub fn row_count(&self) -> u64 {
-        self.tables.iter().map(|table| table.source_rows).sum()
-    }
-
-    /// Says it in one line, without any value of a row.
-    #[must_use]
-    pub fn summary(&self) -> String {
-        let (count, rows, at) = (self.tables.len(), self.row_count(), self.at);
-        let parts = [Verdict::Different, Verdict::Unknown, Verdict::Repaired].map(|verdict| {
-            let tables = self.tables.iter().filter(|table| table.verdict == verdict);
-            let mut names: Vec<_> = tables.map(|table| table.name.to_string()).collect();
-            let count = names.len();
-            names.truncate(NAMED_MAX);
-            names.extend((count > NAMED_MAX).then(|| "…".to_owned()));
-            (count > 0).then(|| format!("{count} {} ({})", verdict.as_str(), names.join(", ")))
-        });
-        let parts: Vec<_> = parts.into_iter().flatten().collect();
-        let outcome = match parts.is_empty() {
-            true => "all equal".to_owned(),
-            false => parts.join(", "),
-        };
-        format!("{count} table(s) with {rows} row(s) at {at}: {outcome}")
     }
 }

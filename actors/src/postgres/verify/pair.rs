@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 
 use bytes::BytesMut;
 use pgcapture_engine::{
-    coverage::sql_name,
+    coverage::{OWN_SCHEMA, Wish, judge, sql_name},
+    dump::TableName,
     lsn::Lsn,
-    verify::{Checksums, Difference, TableReport, Verdict},
+    verify::{Checksums, Difference, SchemaDifference, TableReport, Verdict},
 };
 use postgres_protocol::message::frontend;
 
@@ -18,10 +19,11 @@ use super::{
     table::{HASH_PROBE, Hash, Relation, Table, list},
 };
 use crate::postgres::{
-    PgError,
+    PgError, catalog,
     copy::CopyError,
     quote_literal,
     row::{Row, first_flag, parsed},
+    schema::{self, Scope},
 };
 
 const BEGIN: &str = "SAVEPOINT one_table";
@@ -108,6 +110,58 @@ impl Pair {
         let sql = Table::all_sql(self.source.connection.server_version(), publication);
         let rows = self.source.ask("list the captured tables", &sql).await?;
         Ok(Table::all(&rows))
+    }
+
+    /// Reports the tables that `wish` asks for and the publication does not hold.
+    pub(crate) async fn uncaptured(
+        &mut self,
+        publication: &str,
+        wish: &Wish,
+    ) -> Result<Vec<TableReport>, CopyError> {
+        let failed = self.source.failed("list the tables");
+        let listed = catalog::published_tables(&mut self.source.connection, publication).await;
+        let (publication, tables) = listed.map_err(failed)?;
+        let missing = judge(publication.as_ref(), wish, &tables)
+            .missing
+            .into_iter();
+        let of_users = missing.filter(|it| it.table.schema != OWN_SCHEMA);
+        Ok(of_users
+            .filter_map(|it| TableReport::uncaptured(it, self.at))
+            .collect())
+    }
+
+    /// Compares the definitions of some tables, or the whole schemas for `None`. The inner error is one that a
+    /// concurrent change of the schema can cause.
+    pub(crate) async fn compare_schemas(
+        mut self,
+        tables: Option<&[TableName]>,
+    ) -> Result<Result<BTreeSet<SchemaDifference>, String>, CopyError> {
+        match self.schema_differences(tables).await {
+            Ok(found) => Ok(Ok(found)),
+            Err(stop) => stop.problem().map(Err),
+        }
+    }
+
+    async fn schema_differences(
+        &mut self,
+        tables: Option<&[TableName]>,
+    ) -> Result<BTreeSet<SchemaDifference>, Stop> {
+        let (scope, doing) = (
+            tables.map_or(Scope::Whole, Scope::Tables),
+            "read the schema",
+        );
+        let (source, replica) = tokio::join!(
+            schema::read(&mut self.source.connection, scope),
+            schema::read(&mut self.replica.connection, scope)
+        );
+        let source = source.map_err(self.source.failed(doing))?;
+        let replica = replica.map_err(self.replica.failed(doing))?;
+        // Releases the locks that reading has taken.
+        self.source.commit().await?;
+        self.replica.commit().await?;
+        let found = schema::compare(&source, &replica, &mut self.replica.connection).await;
+        let found = found.map_err(self.replica.failed(doing))?;
+        Ok(SchemaDifference::classify(&found, tables))
     }
 
     /// Asks both at once, and reads both answers whatever they are.

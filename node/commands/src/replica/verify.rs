@@ -24,6 +24,9 @@ pub struct VerifyArgs {
     /// Give the replica the source's rows where they differ, and delete rows that only the replica has.
     #[arg(long)]
     repair: bool,
+    /// Do not compare the schemas.
+    #[arg(long)]
+    rows_only: bool,
     /// Processes of each server that may scan a table.
     #[arg(long, value_name = "N", default_value_t = 1,
         value_parser = clap::value_parser!(u32).range(1..=i64::from(PARALLEL_MAX)))]
@@ -46,12 +49,7 @@ pub(super) async fn run(global: &Global, args: VerifyArgs) -> Result<(), Failure
     let summary = plain(&view.summary);
     // Before the error of a reader that has left, whose exit code is 0.
     if !view.equal {
-        let next = match view.has_problem() {
-            true => "mend what is said of the tables, then run",
-            false => "give it the rows of the source",
-        };
-        let next = format!("{next}: pgcapture replica verify {} --repair", args.name);
-        return Err(Failure::new(3, &codes::verify::DIFFERENT, summary).next(next));
+        return Err(Failure::new(3, &codes::verify::DIFFERENT, summary).next(view.advice()));
     }
     if global.output.is_for_people() && !global.quiet {
         output::talk(&format!("{summary}\n"));
@@ -68,6 +66,7 @@ async fn ask(
         name: args.name.clone(),
         tables: args.tables.clone(),
         repair: args.repair,
+        rows_only: args.rows_only,
         parallel: args.parallel,
         wait_micros: u64::try_from(args.wait.0.as_micros().max(1)).unwrap_or(u64::MAX),
     };

@@ -3,7 +3,7 @@
 use std::io;
 
 use pgcapture_engine::lsn::Lsn;
-use pgcapture_proto::admin::v1::{DifferingRow, VerifiedTable, VerifyReport};
+use pgcapture_proto::admin::v1::{DifferingRow, VerifiedSchema, VerifiedTable, VerifyReport};
 use serde::Serialize;
 
 use crate::{
@@ -22,6 +22,22 @@ pub(crate) struct VerificationView {
     lsn: String,
     pub(crate) summary: String,
     tables: Vec<TableView>,
+    schema: Option<SchemaView>,
+}
+
+#[derive(Debug, Serialize)]
+struct SchemaView {
+    equal: bool,
+    count: u64,
+    differences: Vec<SchemaDifferenceView>,
+    problem: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct SchemaDifferenceView {
+    kind: String,
+    text: String,
+    allowed: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -52,12 +68,35 @@ impl VerificationView {
             lsn: Lsn(report.lsn).to_string(),
             summary: report.summary,
             tables: report.tables.into_iter().map(TableView::from).collect(),
+            schema: report.schema.map(SchemaView::from),
         }
     }
 
-    /// Tells whether a table could not be compared or repaired.
-    pub(crate) fn has_problem(&self) -> bool {
-        self.tables.iter().any(|table| table.problem.is_some())
+    /// Returns what to do about a replica that is not equal.
+    pub(crate) fn advice(&self) -> String {
+        let verify = format!("pgcapture replica verify {}", self.replica);
+        let any = |verdict: &str| self.tables.iter().any(|table| table.verdict == verdict);
+        let mut fixes = Vec::new();
+        if any("uncaptured") {
+            fixes.push("capture the uncaptured tables, or exclude them with `pgcapture source set --exclude`");
+        }
+        if self.schema.as_ref().is_some_and(|schema| schema.count > 0) {
+            fixes.push("make the replica's schema like the source's");
+        }
+        let mut compared = self.tables.iter().filter(|it| it.verdict != "uncaptured");
+        if compared.any(|table| table.problem.is_some()) {
+            fixes.push("fix the problems reported for the tables");
+        }
+        let repair = if any("different") || any("unknown") {
+            " --repair"
+        } else {
+            ""
+        };
+        match (fixes.is_empty(), repair.is_empty()) {
+            (true, true) => format!("run again when no migration is running: {verify}"),
+            (true, false) => format!("give it the rows of the source: {verify}{repair}"),
+            (false, _) => format!("{}; then run: {verify}{repair}", fixes.join("; ")),
+        }
     }
 
     pub(crate) fn print(&self, global: &Global) -> io::Result<()> {
@@ -71,7 +110,51 @@ impl VerificationView {
                 output::data(&format!("\n{}\n{lines}", plain(&table.table)))?;
             }
         }
+        let details = self.schema.as_ref().map(SchemaView::details);
+        let lines = output::bullets(&details.unwrap_or_default());
+        if !lines.is_empty() {
+            output::data(&format!("\nschema\n{lines}"))?;
+        }
         Ok(())
+    }
+}
+
+impl SchemaView {
+    fn details(&self) -> Vec<String> {
+        let listed = self.differences.iter().map(|it| {
+            let label = if it.allowed {
+                "allowed"
+            } else {
+                it.kind.as_str()
+            };
+            format!("{label:7}  {}", it.text)
+        });
+        let more = self.count.saturating_sub(self.differences.len() as u64);
+        let more = (more > 0).then(|| format!("and {more} more"));
+        let problem = self
+            .problem
+            .as_ref()
+            .map(|text| format!("! not compared: {text}"));
+        listed.chain(more).chain(problem).collect()
+    }
+}
+
+impl From<VerifiedSchema> for SchemaView {
+    fn from(schema: VerifiedSchema) -> Self {
+        let differences = schema
+            .differences
+            .into_iter()
+            .map(|it| SchemaDifferenceView {
+                kind: it.kind,
+                text: it.text,
+                allowed: it.allowed,
+            });
+        Self {
+            equal: schema.equal,
+            count: schema.count,
+            differences: differences.collect(),
+            problem: Some(schema.problem).filter(|problem| !problem.is_empty()),
+        }
     }
 }
 
@@ -125,7 +208,7 @@ impl View for TableView {
             self.changed,
         ];
         let counts = counts.map(|count| match self.verdict.as_str() {
-            "unknown" => "-".to_owned(),
+            "unknown" | "uncaptured" => "-".to_owned(),
             _ => count.to_string(),
         });
         let words = [&self.table, &self.verdict, &self.lsn].map(String::clone);

@@ -7,6 +7,7 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     cluster::Follower,
     codes::{Explanation, verify as codes},
+    coverage::Wish,
     lsn::Lsn,
     verify::{Verification, VerifyOptions, VerifyProgress},
 };
@@ -64,6 +65,8 @@ impl Followers {
             source: self.sources.connection_of(&source)?,
             target: self.connection_of(&follower)?,
             publication: source.publication.clone(),
+            wish: Wish::new(&source.tables, &source.exclude),
+            is_whole: follower.is_whole,
             held: patterns(&follower),
             id: follower.log_id(),
             log: self.routes.log(&follower.source),

@@ -10,10 +10,13 @@ use pgcapture_actors::supervise::{TaskKind, spawn};
 use pgcapture_engine::{
     codes,
     table_pattern::TablePattern,
-    verify::{PARALLEL_MAX, TableReport, Verification, VerifyOptions, VerifyProgress},
+    verify::{
+        PARALLEL_MAX, SchemaReport, TableReport, Verification, VerifyOptions, VerifyProgress,
+    },
 };
 use pgcapture_proto::admin::v1::{
-    DifferingRow, VerifiedTable, VerifyReplicaRequest, VerifyReplicaResponse, VerifyReport,
+    DifferingRow, SchemaDifference, VerifiedSchema, VerifiedTable, VerifyReplicaRequest,
+    VerifyReplicaResponse, VerifyReport,
 };
 use tokio::{sync::watch, time::timeout};
 use tonic::Status;
@@ -76,6 +79,8 @@ fn options(request: &VerifyReplicaRequest) -> Result<VerifyOptions, String> {
         tables: tables.map_err(|error| error.to_string())?,
         repair: request.repair,
         parallel: parallel.max(1),
+        names_uncaptured: true,
+        compares_schema: !request.rows_only,
         wait_max: match request.wait_micros {
             0 => VerifyOptions::default().wait_max,
             micros => Duration::from_micros(micros),
@@ -90,8 +95,24 @@ fn report(found: Verification) -> VerifyReplicaResponse {
             lsn: found.at.0,
             summary: found.summary(),
             tables: found.tables.into_iter().map(table).collect(),
+            schema: found.schema.map(schema),
         }),
         ..VerifyReplicaResponse::default()
+    }
+}
+
+fn schema(report: SchemaReport) -> VerifiedSchema {
+    let equal = report.is_equal();
+    let differences = report.differences.into_iter().map(|it| SchemaDifference {
+        kind: it.kind.as_str().to_owned(),
+        text: it.text,
+        allowed: it.is_allowed,
+    });
+    VerifiedSchema {
+        equal,
+        count: report.count,
+        differences: differences.collect(),
+        problem: report.problem.unwrap_or_default(),
     }
 }
 

@@ -1,0 +1,85 @@
+//! The result of a whole comparison, and its summary.
+
+use super::{
+    report::{TableReport, Verdict},
+    structure::SchemaReport,
+};
+use crate::lsn::Lsn;
+
+/// Rows of all tables together that are named by their key: a report is one message.
+const KEYS_OF_ALL_MAX: usize = 1_000;
+
+/// Tables that a summary names.
+const NAMED_MAX: usize = 5;
+
+/// All tables.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verification {
+    /// The position of the comparison. A table that was altered meanwhile has a later one.
+    pub at: Lsn,
+    /// By name.
+    pub tables: Vec<TableReport>,
+    /// `None` when no schema comparison was requested.
+    pub schema: Option<SchemaReport>,
+}
+
+impl Verification {
+    /// Puts reports together.
+    #[must_use]
+    pub fn new(mut tables: Vec<TableReport>, schema: Option<SchemaReport>) -> Self {
+        tables.sort_by(|one, other| one.name.cmp(&other.name));
+        let mut room = KEYS_OF_ALL_MAX;
+        for table in &mut tables {
+            table.keys.sort();
+            table.keys.truncate(room);
+            room -= table.keys.len();
+        }
+        let at = tables.iter().map(|table| table.at).min();
+        let at = at.unwrap_or_default();
+        Self { at, tables, schema }
+    }
+
+    /// Tells whether every table, and the schema if it was compared, is known to be equal now.
+    #[must_use]
+    pub fn is_equal(&self) -> bool {
+        self.tables.iter().all(TableReport::is_equal)
+            && self.schema.as_ref().is_none_or(SchemaReport::is_equal)
+    }
+
+    /// Counts the rows of the source.
+    #[must_use]
+    pub fn row_count(&self) -> u64 {
+        self.tables.iter().map(|table| table.source_rows).sum()
+    }
+
+    /// Says it in one line, without any value of a row.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let (count, rows, at) = (self.tables.len(), self.row_count(), self.at);
+        let verdicts = [
+            Verdict::Different,
+            Verdict::Unknown,
+            Verdict::Uncaptured,
+            Verdict::Repaired,
+        ];
+        let parts = verdicts.map(|verdict| {
+            let tables = self.tables.iter().filter(|table| table.verdict == verdict);
+            let mut names: Vec<_> = tables.map(|table| table.name.to_string()).collect();
+            let count = names.len();
+            names.truncate(NAMED_MAX);
+            names.extend((count > NAMED_MAX).then(|| "…".to_owned()));
+            (count > 0).then(|| format!("{count} {} ({})", verdict.as_str(), names.join(", ")))
+        });
+        let schema = self.schema.as_ref().filter(|schema| !schema.is_equal());
+        let schema = schema.map(|schema| match schema.problem {
+            Some(_) => "schema not compared".to_owned(),
+            None => format!("{} schema difference(s)", schema.count),
+        });
+        let parts: Vec<_> = parts.into_iter().chain([schema]).flatten().collect();
+        let outcome = match parts.is_empty() {
+            true => "all equal".to_owned(),
+            false => parts.join(", "),
+        };
+        format!("{count} table(s) with {rows} row(s) at {at}: {outcome}")
+    }
+}
