@@ -20,6 +20,8 @@ mod slot_watch;
 mod ddl_upkeep;
 mod table_look;
 
+mod partition_watch;
+
 mod warnings;
 
 mod lost;
@@ -52,14 +54,17 @@ use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
-pub(crate) use self::free_slot::free_slot;
-use self::parts::{GapDecision, PipelineParts};
 pub use self::{
     error::AgentError,
     host::{AgentHost, Behind, HostError, Wanted},
     looks::{Looks, ServerLooks},
     spec::{AgentLimits, AgentSpec, Durability, Lease},
     status::{AgentState, AgentStatus, ReaderStatus, TableLeftOut, TableList, Trouble},
+};
+pub(crate) use self::{free_slot::free_slot, status::raise_warning};
+use self::{
+    partition_watch::PartitionWatch,
+    parts::{GapDecision, PipelineParts},
 };
 use crate::{
     log::ChangeLog,
@@ -154,6 +159,7 @@ pub fn start(spec: AgentSpec, host: Arc<dyn AgentHost>, log: Arc<dyn ChangeLog>)
         decision: Arc::clone(&decision),
         suspected: AtomicU64::new(0),
         tables: Mutex::default(),
+        partitions: PartitionWatch::default(),
     };
     let task = spawn(TaskKind::Agent, &source, run(Arc::new(parts)));
     AgentHandle {

@@ -14,6 +14,10 @@ mod wal;
 
 mod backlog;
 
+mod workarounds;
+
+pub(crate) mod old_rows;
+
 pub(crate) mod pglogical;
 
 pub(crate) mod slot_reader;
@@ -121,8 +125,10 @@ impl SlotReader {
                 SlotMode::Follow => self.follow().await,
                 SlotMode::CatchUp => self.catch_up().await,
             };
+            self.old_rows.close();
             let ended = match ended {
                 Ok(ended) => ended,
+                Err(AgentError::StaleCache(at)) => Box::pin(self.replace_session(at)).await?,
                 Err(error) => self.ask_otherwise(error).await?,
             };
             if ended == Ended::Drained {

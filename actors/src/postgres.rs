@@ -16,6 +16,7 @@ pub mod ddl;
 pub mod dump;
 mod error;
 pub mod history;
+pub(crate) mod old_rows;
 mod replication;
 mod row;
 pub mod schema;
@@ -41,6 +42,6 @@ pub use self::{
     secret::Secret,
     slot_copy::{
         ChunkReader, NextChunk, Rows, SlotCopies, SlotCopy, SlotCopyError, SlotCopyOptions,
-        SlotRow, advance_slot,
+        SlotRow, advance_slot, keep_slot_active,
     },
 };

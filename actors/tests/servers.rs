@@ -15,6 +15,7 @@ mod agent {
     mod failing_disk;
     mod log_reader;
     mod lost_changes;
+    mod partitions;
     mod publication;
     mod rights;
     mod slot_truth;

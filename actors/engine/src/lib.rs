@@ -45,6 +45,12 @@ pub mod asked_form;
 
 pub mod two_phase;
 
+pub mod cache_guard;
+
+pub mod partition_watch;
+
+pub mod old_row;
+
 pub mod progress;
 
 pub mod confirm;

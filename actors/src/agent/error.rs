@@ -49,6 +49,9 @@ pub enum AgentError {
     /// A transaction was committed that was prepared before: a copy of the slot sends it whole.
     #[error("the prepared transaction that ends at {0} is to be read from a copy of the slot")]
     Prepared(Lsn),
+    /// The session with pgoutput must be replaced by one that starts at this position of the server.
+    #[error("pgoutput's cache is stale from {0} on")]
+    StaleCache(Lsn),
     /// Changes cannot be had any more; the hole is declared in the log.
     #[error("{detail}; the log ends at {from}")]
     Gap {
@@ -119,6 +122,7 @@ impl AgentError {
             Self::LeaseLost(_) => &source::LEASE_LOST,
             Self::NewType(_)
             | Self::Prepared(_)
+            | Self::StaleCache(_)
             | Self::DrainedWhileBlocked
             | Self::ActorGone(_)
             | Self::TaskEnded(..) => &source::PIPELINE_REBUILT,
@@ -180,6 +184,7 @@ impl AgentError {
             Self::Decode { .. }
             | Self::NewType(_)
             | Self::Prepared(_)
+            | Self::StaleCache(_)
             | Self::LeaseLost(_)
             | Self::DrainedWhileBlocked
             | Self::ActorGone(_)

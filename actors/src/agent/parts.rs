@@ -10,7 +10,7 @@ use pgcapture_engine::{fence::AgentName, table_watch::TableWatch};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{AgentHost, AgentSpec, status::AgentStatus};
+use super::{AgentHost, AgentSpec, partition_watch::PartitionWatch, status::AgentStatus};
 use crate::log::ChangeLog;
 
 /// See the module.
@@ -29,6 +29,7 @@ pub(super) struct PipelineParts {
     pub(super) suspected: AtomicU64,
     /// What is known of the source's tables.
     pub(super) tables: Mutex<TableWatch>,
+    pub(super) partitions: PartitionWatch,
 }
 
 /// An operator's word that one gap may be passed.

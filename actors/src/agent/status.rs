@@ -7,6 +7,8 @@ use pgcapture_engine::{
     lsn::{Lsn, PgTime},
     wal_guard::WalOutlook,
 };
+use tokio::sync::watch;
+use tracing::warn;
 
 use crate::{causes::with_causes, postgres::ddl::DdlRecorder};
 
@@ -116,6 +118,33 @@ impl Trouble {
             next: explanation.next.to_owned(),
         }
     }
+}
+
+/// Warnings of one code that [`raise_warning`] keeps; the node's log has all.
+const RAISED_MAX: usize = 5;
+
+/// Logs a warning about something that has happened, and shows it until the agent ends.
+pub(crate) fn raise_warning(
+    source: &str,
+    status: &watch::Sender<AgentStatus>,
+    explanation: &Explanation,
+    text: String,
+) {
+    let (code, next) = (explanation.code, explanation.next.to_owned());
+    let warning = Trouble { code, text, next };
+    if status.borrow().warnings.contains(&warning) {
+        return;
+    }
+    warn!(source, code, next = warning.next, "{}", warning.text);
+    status.send_modify(|status| {
+        let warnings = &mut status.warnings;
+        if warnings.iter().filter(|it| it.code == code).count() >= RAISED_MAX
+            && let Some(oldest) = warnings.iter().position(|it| it.code == code)
+        {
+            warnings.remove(oldest);
+        }
+        warnings.push(warning);
+    });
 }
 
 /// Which tables of a source come, and which do not though they match, both by name.

@@ -278,7 +278,11 @@ impl TableLook {
         ];
         let warnings = warnings.into_iter().flatten().collect();
         warnings::show(&self.parts, &CODES, warnings);
-        Ok(())
+        let (parts, has_ddl) = (&self.parts, ddl.captured_by() != DdlRecorder::Nobody);
+        parts
+            .partitions
+            .poll(connection, &parts.spec, &parts.status, has_ddl)
+            .await
     }
 }
 

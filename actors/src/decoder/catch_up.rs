@@ -7,12 +7,16 @@
 //! the backlog is then only slower. A copy does not wait for the standbys that the user has PostgreSQL
 //! wait for: we read only what they have.
 
+use std::time::Duration;
+
 use metrics::counter;
 use pgcapture_engine::{
     codes::source as codes,
     lsn::Lsn,
     slot_mode::{SlotMode, is_about_catching_up},
 };
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::{
@@ -20,7 +24,7 @@ use crate::{
     decoder::slot_reader::{Ended, SlotReader},
     postgres::{
         Connection, NextChunk, PgError, Replication, SlotCopies, SlotCopy, SlotCopyError,
-        SlotCopyOptions, advance_slot, catalog,
+        SlotCopyOptions, advance_slot, catalog, keep_slot_active,
     },
 };
 
@@ -36,9 +40,42 @@ const NOTE_EVERY: u64 = 16 << 20;
 /// hundreds of thousands of subtransactions.
 const RECORD_BYTES_MAX: u64 = 1 << 20;
 
+/// The real slot has no walsender during a catch-up, and a chunk can take any time.
+const KEEP_ACTIVE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Returns where a chunk must end so that nothing behind `safe` is read.
 const fn before_records_that_cross(safe: Lsn) -> Lsn {
     Lsn(safe.0.saturating_sub(RECORD_BYTES_MAX))
+}
+
+/// Awaits `work`. Meanwhile it advances the real slot if that is due, and keeps the slot active.
+async fn tending_slot<T>(
+    control: &mut Connection,
+    slot: &str,
+    advance_to: Option<Lsn>,
+    work: impl Future<Output = Result<T, AgentError>>,
+) -> Result<T, AgentError> {
+    // A query is never dropped halfway after a success: the session is used again.
+    let is_done = CancellationToken::new();
+    let tend = async {
+        if let Some(to) = advance_to {
+            advance_slot(control, slot, to).await?;
+        }
+        loop {
+            keep_slot_active(control, slot).await?;
+            if timeout(KEEP_ACTIVE_INTERVAL, is_done.cancelled())
+                .await
+                .is_ok()
+            {
+                return Ok::<_, AgentError>(());
+            }
+        }
+    };
+    let work = async {
+        let _is_done = is_done.clone().drop_guard();
+        work.await
+    };
+    Ok(tokio::try_join!(work, tend)?.0)
 }
 
 impl SlotReader {
@@ -72,8 +109,11 @@ impl SlotReader {
         let ended = self.copy_chunks(&mut copies, &mut control).await;
         self.status
             .send_modify(|status| status.source_temp_bytes_max = 0);
-        let is_refused = matches!(&ended, Err(AgentError::Postgres(PgError::Server(_))));
-        if is_refused || matches!(ended, Ok(Ended::Drained)) {
+        let may_begin_again = matches!(
+            &ended,
+            Err(AgentError::Postgres(PgError::Server(_)) | AgentError::StaleCache(_))
+        );
+        if may_begin_again || matches!(ended, Ok(Ended::Drained)) {
             // Whoever drains may drop the slot next, or start another agent; and we may begin again.
             let moving = [control.backend_pid()];
             if let Err(error) = copies.end(&self.config, &moving).await {
@@ -117,6 +157,7 @@ impl SlotReader {
         control: &mut Connection,
     ) -> Result<Ended, AgentError> {
         let (mut advanced, mut noted) = (copies.position(), copies.position());
+        copies.skip_to(self.guard.restart_point()).await?;
         loop {
             let server_end = catalog::server_info(control).await?.flush_lsn;
             self.report(self.history.position_of_end(server_end));
@@ -149,18 +190,15 @@ impl SlotReader {
             let due = confirmable.bytes_since(advanced) >= ADVANCE_EVERY;
             advanced = if due { confirmable } else { advanced };
             let (slot, drain) = (self.spec.slot.clone(), self.drain.clone());
-            let advance = async {
-                if due {
-                    advance_slot(control, &slot, confirmable).await?;
-                }
-                Ok::<_, AgentError>(())
-            };
-            let read = async { tokio::try_join!(self.copy_chunk(copies, read_end), advance) };
+            self.guard
+                .begin_session(control.server_version(), copies.position());
+            let chunk = Box::pin(self.copy_chunk(copies, read_end));
+            let read = tending_slot(control, &slot, due.then_some(confirmable), chunk);
             // A drained chunk is dropped, and so is a move of the slot: either may take long.
             tokio::select! {
                 biased;
                 () = drain.cancelled() => return Ok(Ended::Drained),
-                read = read => drop(read?),
+                read = read => read?,
             }
             copies.turn()?;
         }
@@ -182,7 +220,7 @@ impl SlotReader {
                 self.request_next(next, read_end).await?;
             }
             for row in rows {
-                self.take(row.payload).await?;
+                self.take_from_slot(row.lsn, row.payload).await?;
                 if self.decoder.is_full() {
                     self.publish_decoded().await?;
                 }
@@ -212,8 +250,10 @@ impl SlotReader {
 
     /// Makes everything durable and moves the real slot there, so that following starts at once.
     async fn settle(&mut self, control: &mut Connection) -> Result<(), AgentError> {
-        let durable = self.wait_until_durable().await?;
-        advance_slot(control, &self.spec.slot, self.history.lsn(durable)).await?;
+        let slot = self.spec.slot.clone();
+        let durable =
+            tending_slot(control, &slot, None, Box::pin(self.wait_until_durable())).await?;
+        advance_slot(control, &slot, self.history.lsn(durable)).await?;
         Ok(())
     }
 }

@@ -111,9 +111,13 @@ impl SlotReader {
                     self.leave_a_server_that_ends().await?;
                 }
             }
-            is_leaving = is_leaving || self.is_other_way_due(&mut probe).await;
+            is_leaving =
+                is_leaving || self.is_session_stale() || self.is_other_way_due(&mut probe).await;
             // Without another mode the next stream begins at once.
             if (is_leaving && !self.decoder.is_in_transaction()) || self.is_move_due(began) {
+                if self.is_session_stale() {
+                    self.first_start = Some(self.standing().reached);
+                }
                 self.decide_mode();
                 self.let_go(stream).await?;
                 return Ok(Ended::SwitchMode);
@@ -174,6 +178,8 @@ impl SlotReader {
             if !self.form.is_converted {
                 connection.read_as_stored().await?;
             }
+            self.guard
+                .begin_session(connection.server_version(), options.start);
             match connection.start_replication(&options).await {
                 Err(error)
                     if error.code() == codes::SLOT_IN_USE.code && attempts < START_ATTEMPTS_MAX =>
@@ -217,12 +223,12 @@ impl SlotReader {
             }
             match event {
                 ReplicationEvent::Data {
+                    wal_start,
                     server_end: end,
                     payload,
-                    ..
                 } => {
                     server_end = server_end.max(end);
-                    self.take(payload).await?;
+                    self.take_from_slot(wal_start, payload).await?;
                     if self.decoder.is_full() {
                         self.publish_decoded().await?;
                     }

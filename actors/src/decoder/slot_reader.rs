@@ -11,6 +11,7 @@ use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 use pgcapture_engine::{
     asked_form::AskedForm,
     batch::Batch,
+    cache_guard::CacheGuard,
     codes::source::READER_DIFFERS,
     confirm,
     decoder::{DecodeError, Decoder as PgoutputDecoder},
@@ -35,7 +36,7 @@ use tracing::{info, warn};
 
 use crate::{
     agent::{AgentHost, AgentSpec, AgentState, AgentStatus, Durability, error::AgentError},
-    decoder::{asked::Asked, meter::DecodeMeter, pglogical::Pglogical},
+    decoder::{asked::Asked, meter::DecodeMeter, old_rows::OldRows, pglogical::Pglogical},
     log::Tail,
     postgres::{Config, Connection, PgError, Replication, catalog, ddl::DdlRecorder},
     publisher::PublisherHandle,
@@ -77,6 +78,10 @@ pub(crate) struct SlotReader {
     pub(crate) decoder: PgoutputDecoder,
     /// Keys that the server's descriptions leave out.
     pub(crate) keys: Keys,
+    pub(crate) guard: CacheGuard,
+    pub(crate) old_rows: OldRows,
+    /// A walsender that started before this position of the server must be replaced once it has passed it.
+    pub(crate) stale_before: watch::Receiver<Lsn>,
     pub(crate) progress: Progress,
     pub(crate) mode: SlotModeSwitch,
     pub(crate) choice: ReaderChoice,

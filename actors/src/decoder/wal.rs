@@ -71,7 +71,7 @@ impl SlotReader {
             }
             Stop::Chosen(why) => (why, self.why_slot().to_owned()),
             Stop::Differs(from, to) => (Handover::Unavailable, self.tell_difference(from, to)),
-            Stop::Wal(WalError::Doubt(doubt)) => (
+            Stop::Wal(doubt @ (WalError::Doubt(_) | WalError::NotVisible(_))) => (
                 Handover::Doubt(self.history.position_of_end(furthest)),
                 doubt.to_string(),
             ),

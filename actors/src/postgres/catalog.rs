@@ -6,6 +6,7 @@
 
 mod look;
 mod owner;
+mod partitions;
 pub mod pglogical;
 mod plan;
 mod preflight;
@@ -19,6 +20,7 @@ mod waits;
 pub use self::{
     look::{SourceLook, Watched, look, watched},
     owner::{DatabaseIdentity, database_identity, mark_slot_sql, slot_past},
+    partitions::{cached_entries, has_had_rows, has_rows_around},
     plan::{EVERYTHING, SourcePlan, SourceRequest, TablePlan, plan_source, plan_tables},
     preflight::{PreflightRequest, preflight},
     server::{Role, ServerInfo, can_decode, role, server_info, try_replication},

@@ -346,6 +346,28 @@ pub async fn advance_slot(
         .ok_or_else(|| PgError::check(&source::SLOT_MISSING, format!("slot {slot} does not exist")))
 }
 
+/// First version with `idle_replication_slot_timeout`.
+const IDLE_TIMEOUT_SINCE: u32 = 180_000;
+
+/// Keeps a slot that has no walsender from being invalidated by `idle_replication_slot_timeout`. Call it every few
+/// seconds: once a quarter of the timeout has passed, it advances the slot to where it is, which restarts the timer.
+///
+/// # Errors
+///
+/// [`PgError::Server`], for one when the slot is in use.
+pub async fn keep_slot_active(connection: &mut Connection, slot: &str) -> Result<(), PgError> {
+    if connection.server_version() < IDLE_TIMEOUT_SINCE {
+        return Ok(());
+    }
+    let sql = format!(
+        "SELECT pg_replication_slot_advance(slot_name, confirmed_flush_lsn) FROM pg_replication_slots \
+         WHERE slot_name = {} \
+         AND now() - inactive_since > nullif(current_setting('idle_replication_slot_timeout')::interval, '0') / 4",
+        quote_literal(slot)
+    );
+    connection.query(&sql).await.map(drop)
+}
+
 /// How the names of all temporary copies of a slot begin: whoever takes the slot over finds them.
 pub(super) fn copy_prefix(slot: &str) -> String {
     format!("pgcapture_tmp_{:08x}_", name_hash(slot))

@@ -186,7 +186,8 @@ impl WalStream {
                 Step::Read => drop(self.pieces.pop_front()),
                 // Only the primary is certain to have kept it.
                 Step::Rewind => Box::pin(self.read_from_primary()).await?,
-                Step::Learn(xid) => Box::pin(self.learn(control, xid)).await?,
+                Step::Learn(xid) => Box::pin(self.learn(control, xid, true)).await?,
+                Step::LearnIfCommitted(xid) => Box::pin(self.learn(control, xid, false)).await?,
             }
         }
         Ok(None)
@@ -202,13 +203,20 @@ impl WalStream {
         Ok(())
     }
 
-    async fn learn(&mut self, control: &mut Connection, xid: u32) -> Result<(), WalError> {
+    async fn learn(
+        &mut self,
+        control: &mut Connection,
+        xid: u32,
+        is_committed: bool,
+    ) -> Result<(), WalError> {
         let began = Instant::now();
         while !facts::snapshot(control).await?.sees(xid) {
+            if !is_committed && facts::cannot_have_committed(control, xid).await? {
+                self.reader.dismiss(xid);
+                return Ok(());
+            }
             if began.elapsed() > VISIBLE_MAX {
-                return Err(WalError::unfit(format!(
-                    "transaction {xid} may have changed the schema, and is not visible yet"
-                )));
+                return Err(WalError::NotVisible(xid));
             }
             sleep(VISIBLE_LOOK.max(began.elapsed() / 4)).await;
         }

@@ -2,10 +2,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pgcapture_actors::{agent::AgentSpec, log::memory::MemoryLog};
+use pgcapture_actors::{
+    agent::{AgentSpec, AgentState},
+    log::memory::MemoryLog,
+};
 use pgcapture_engine::reader_choice::ReaderWish;
 
-use super::world::World;
+use pgcapture_world::{Server, until};
+
+use super::world::{World, wait_for};
 use crate::support::{runtime::on_node_runtime, wait::watch_for};
 
 fn spec(reader: ReaderWish) -> AgentSpec {
@@ -111,9 +116,12 @@ fn a_sample_that_differs_ends_the_log_reader_with_a_warning() {
         let watch = async {
             let status = watch_for(agent.status(), |it| it.reader.verified_bytes > 0).await;
             assert_eq!((status.reader.name, status.warnings), ("log", vec![]));
-            // No DDL does this to a built-in type, so the log reader does not look for it.
+            // The WAL reader knows built-in send functions by name. The new schema makes it reload them.
             world
-                .sql("UPDATE pg_type SET typsend = 0 WHERE typname = 'text'")
+                .sql(
+                    "ALTER FUNCTION byteasend RENAME TO other; ALTER FUNCTION int8send RENAME TO byteasend; \
+                     CREATE SCHEMA reload",
+                )
                 .await;
             watch_for(agent.status(), |it| it.reader.name == "slot").await
         };
@@ -121,6 +129,58 @@ fn a_sample_that_differs_ends_the_log_reader_with_a_warning() {
             () = write => unreachable!(),
             status = watch => assert_eq!(status.warnings[0].code, "PGC-S36"),
         }
+        world.caught_up().await;
+        agent.drain().await;
+    });
+}
+
+/// Waits until the slot's idle timer restarts although the slot does not move.
+async fn idle_timer_restarts(world: &World) {
+    let sql = "SELECT confirmed_flush_lsn, inactive_since FROM pg_replication_slots WHERE slot_name = 's'";
+    let (mut last, mut restarts) = (vec![None, None], 0);
+    let look = async || {
+        let now = world.sql(sql).await.swap_remove(0);
+        if now[0] != last[0] {
+            restarts = 0;
+        }
+        if now[1].is_some() {
+            restarts += u32::from(now[1] != last[1]);
+            last = now;
+        }
+        (restarts > 3)
+            .then_some(())
+            .ok_or_else(|| format!("{restarts} restarts"))
+    };
+    until("the idle timer restarts", look).await.unwrap();
+}
+
+#[test]
+fn a_slot_without_a_walsender_does_not_count_as_idle() {
+    on_node_runtime(async {
+        let Some(setup) = Server::setup().with_major(18..).unwrap() else {
+            return;
+        };
+        // Only a checkpoint invalidates a slot, so a slow machine cannot fail this.
+        let setup = setup.settings(&[
+            ("idle_replication_slot_timeout", "1s"),
+            ("checkpoint_timeout", "1h"),
+        ]);
+        let mut world = World::with_server(setup).await;
+        let memory = MemoryLog::new(Default::default());
+        world.log = Arc::<MemoryLog>::clone(&memory);
+        let agent = world.start(spec(ReaderWish::Log));
+        watch_for(agent.status(), |it| it.reader.name == "log").await;
+        idle_timer_restarts(&world).await;
+        agent.drain().await;
+
+        world.sql(&rows(0, 20_000)).await;
+        let mut by_copy = spec(ReaderWish::Slot);
+        (by_copy.limits.catch_up_above, by_copy.limits.follow_below) = (1 << 20, 64 << 10);
+        memory.block("a test");
+        let agent = world.start(by_copy);
+        wait_for(&agent, AgentState::Blocked).await;
+        idle_timer_restarts(&world).await;
+        memory.release();
         world.caught_up().await;
         agent.drain().await;
     });

@@ -173,6 +173,96 @@ async fn no_reader_begins_behind_a_change_of_the_schema_that_is_not_visible_yet(
 }
 
 #[tokio::test]
+async fn a_reloaded_catalog_includes_every_commit_that_was_read() -> Result<()> {
+    let mut both = Both::start(TABLES).await?;
+    both.sql("ALTER SYSTEM SET synchronous_standby_names = 'away'")
+        .await?;
+    both.sql("ALTER SYSTEM SET synchronous_commit = local")
+        .await?;
+    both.restart(Stop::Fast).await?;
+    both.read().await?;
+    both.sql("CREATE TABLE pay (id int PRIMARY KEY, payer text)")
+        .await?;
+    let session = both.server.session("postgres").await?;
+    session.sql("SET synchronous_commit = on").await?;
+    let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    let meanwhile = async {
+        both.server
+            .until(&format!("SELECT count(*) {waiting}"), "1")
+            .await?;
+        // The reader has not loaded `pay`, so the rename alone does not stop it. The unknown file causes a reload.
+        both.read().await?;
+        both.sql("CREATE TABLE late AS SELECT 1").await?;
+        let refused = both.read().await.unwrap_err();
+        assert!(refused.to_string().contains("not visible yet"), "{refused}");
+        both.sql(&format!("SELECT pg_cancel_backend(pid) {waiting}"))
+            .await
+    };
+    tokio::try_join!(
+        session.sql("ALTER TABLE pay RENAME payer TO payee"),
+        meanwhile
+    )
+    .map(drop)
+}
+
+#[tokio::test]
+async fn transactions_that_cannot_have_changed_the_schema_do_not_stop_the_reader() -> Result<()> {
+    let mut both = Both::start(TABLES).await?;
+    both.sql("CREATE DATABASE elsewhere").await?;
+    both.sql("ALTER SYSTEM SET synchronous_standby_names = 'away'")
+        .await?;
+    both.sql("ALTER SYSTEM SET synchronous_commit = local")
+        .await?;
+    both.restart(Stop::Fast).await?;
+    let idle = both.server.session("postgres").await?;
+    idle.sql("BEGIN; SELECT pg_current_xact_id()").await?;
+    let elsewhere = both.server.session("elsewhere").await?;
+    elsewhere.sql("SET synchronous_commit = on").await?;
+    let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    let meanwhile = async {
+        both.server
+            .until(&format!("SELECT count(*) {waiting}"), "1")
+            .await?;
+        both.settle().await?;
+        both.sql(ROWS).await?;
+        let found = both.compare().await?;
+        assert_eq!((found.messages, found.doubts), (3, vec![]));
+        both.sql(&format!("SELECT pg_cancel_backend(pid) {waiting}"))
+            .await
+    };
+    tokio::try_join!(elsewhere.sql("CREATE TABLE t ()"), meanwhile).map(drop)
+}
+
+#[tokio::test]
+async fn other_access_methods_and_changed_send_functions_are_left_to_the_slot() -> Result<()> {
+    let mut both = Both::start(&format!(
+        "{TABLES}; CREATE ACCESS METHOD own TYPE TABLE HANDLER heap_tableam_handler; \
+         CREATE TABLE odd (id int) USING own; ALTER TABLE odd REPLICA IDENTITY FULL; \
+         ALTER PUBLICATION p ADD TABLE odd"
+    ))
+    .await?;
+    for sql in [
+        "INSERT INTO odd VALUES (1)",
+        "INSERT INTO app.t (v) VALUES ('binary')",
+        "ALTER TYPE text SET (SEND = NONE)",
+        "INSERT INTO app.t (v) VALUES ('text')",
+    ] {
+        both.sql(sql).await?;
+        both.read().await?;
+    }
+    let doubts = both.compare().await?.doubts;
+    let expected = [
+        "public.odd uses a table access method other than heap",
+        "only the server can send a value of app.t, column v",
+    ];
+    assert_eq!(
+        doubts.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        expected
+    );
+    Ok(())
+}
+
+#[tokio::test]
 async fn what_a_crash_has_cut_off_never_comes() -> Result<()> {
     let mut both = Both::start(TABLES).await?;
     both.sql(&format!("BEGIN; {ROWS}; PREPARE TRANSACTION 'kept'"))

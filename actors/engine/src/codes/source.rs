@@ -39,6 +39,8 @@ pub const ALL: &[&Explanation] = &[
     &CATCH_UP_UNAVAILABLE,
     &WAL_UNAVAILABLE,
     &READER_DIFFERS,
+    &STALE_CACHE,
+    &OLD_ROW_DEFAULTS,
     &NO_BINARIES,
     &LOCAL_SERVER,
     &PUBLICATION_DROPPED,
@@ -431,6 +433,31 @@ pub const READER_DIFFERS: Explanation = Explanation {
            anew; changes that the log reader has sent may be wrong.",
     next: "Run `pgcapture source set NAME --reader slot`, have consumers get the existing rows again, and report \
            it with the positions and the server's version.",
+};
+
+/// pgoutput has used a stale cache entry.
+pub const STALE_CACHE: Explanation = Explanation {
+    code: "PGC-S37",
+    title: "rows may be missing or misnamed after a change to a partitioned table or a schema",
+    text: "PostgreSQL's pgoutput does not notice when a partitioned table is renamed or moved. Versions before 18 \
+           also miss renamed schemas, and 14 misses attached and detached partitions. pgcapture reconnects to correct this. \
+           Without DDL capture it can do so only some seconds later. Rows that the altering transaction itself \
+           wrote after the change cannot be corrected if it also wrote to the table before the change.",
+    next: "Send the table's rows again: `pgcapture dump start NAME --table SCHEMA.TABLE`; check replicas with \
+           `pgcapture verify`. Enable DDL capture, and commit after such a statement. `pgcapture source pause NAME` \
+           and `pgcapture source resume NAME` clear this warning.",
+};
+
+/// Old rows of partitions could not be completed.
+pub const OLD_ROW_DEFAULTS: Explanation = Explanation {
+    code: "PGC-S38",
+    title: "old rows of a partitioned table may have NULL instead of a default",
+    text: "With REPLICA IDENTITY FULL, PostgreSQL 14 sends NULL for a column that was added with a default after \
+           the row was written. pgcapture restores the value with the plugin test_decoding on a temporary copy of \
+           the slot. That failed, and is retried every minute. New rows are not affected.",
+    next: "Install PostgreSQL's contrib modules and keep two of max_replication_slots free. Or run VACUUM FULL on \
+           the table, which stores the default in every row. `pgcapture source pause NAME` and \
+           `pgcapture source resume NAME` clear this warning.",
 };
 
 /// No PostgreSQL programs were found.

@@ -1,11 +1,11 @@
 //! What to do with the rows of each file: the facts, prepared so that a row costs one look.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BufMut as _;
 
 use super::{
-    event::End,
+    event::{End, oid_hash},
     facts::{Attribute, Class, Facts, FileNode, Scope, Snapshot},
     send::{Column, Senders},
     validity::Validity,
@@ -19,6 +19,8 @@ pub(super) struct Catalog {
     /// Places in `files`.
     by_node: BTreeMap<FileNode, usize>,
     by_oid: BTreeMap<u32, usize>,
+    /// The [`oid_hash`] of every type in use: a change to a type invalidates no relation.
+    types: BTreeSet<u32>,
     /// The one that was asked for last: rows of one table come in runs.
     last: Option<(FileNode, usize)>,
 }
@@ -56,6 +58,8 @@ pub(super) struct Table {
     pub(super) operations: Vec<u8>,
     /// The letter before an old tuple.
     pub(super) old_letter: u8,
+    /// Whether this is a partition that is published as its root and has rows older than a column with a default.
+    pub(super) has_partition_defaults: bool,
     /// As they are stored.
     pub(super) columns: Vec<Column>,
     /// Those of them that are sent, in that order.
@@ -71,6 +75,7 @@ impl Catalog {
             files: classes().map(|it| file(facts, it, &mut senders)).collect(),
             by_node: classes().map(|it| it.file).zip(0..).collect(),
             by_oid: classes().map(|it| it.oid).zip(0..).collect(),
+            types: facts.types.keys().copied().map(oid_hash).collect(),
             last: None,
         }
     }
@@ -92,16 +97,20 @@ impl Catalog {
         self.by_node(file).map_or(Scope::Anything, |it| it.scope)
     }
 
-    /// Tells whether a commit may have changed something that this does not show. A new table does not count: its first
-    /// row names a file that is not known. So temporary tables cost nothing.
+    /// Tells whether a commit may have changed a relation or type that this describes. A new table does not count: its
+    /// first row names a file that is not known. So temporary tables do not cause a reload.
     pub(super) fn is_outdated_by(&self, commit: &End<'_>, scope: Scope) -> bool {
         let is_known = |oid| oid == 0 || self.by_oid.contains_key(&oid);
-        let matters = match scope {
+        match scope {
             Scope::Nothing => false,
-            Scope::Relations => commit.invalidated().any(is_known),
+            Scope::Relations => {
+                commit.invalidated().any(is_known)
+                    || commit
+                        .invalidated_keys()
+                        .any(|key| self.types.contains(&key))
+            }
             Scope::Anything => true,
-        };
-        matters && !self.snapshot.sees(commit.xid)
+        }
     }
 
     /// Has every table described again before its next row.
@@ -136,7 +145,9 @@ fn publishable(
 ) -> (Rows, Option<Vec<u32>>) {
     let publication = &facts.publication;
     let mut writers = publication.writers.clone();
-    let mut unknown = None;
+    let mut unknown = class
+        .has_other_method
+        .then_some("uses a table access method other than heap");
     for level in facts.lineage(class) {
         writers.extend(&level.writers);
         unknown = unknown.or(level
@@ -195,6 +206,7 @@ fn table(
         is_described: false,
         operations: publication.operations.clone().into_bytes(),
         old_letter: if target.identity == 'f' { b'O' } else { b'K' },
+        has_partition_defaults: class.oid != target.oid && columns.iter().any(Column::has_missing),
         sent: described.iter().map(place).collect::<Option<_>>()?,
         columns,
     })

@@ -13,6 +13,18 @@ pub enum Doubt {
         /// Where.
         at: Lsn,
     },
+    /// A record that the server may decode into rows, for example one of an extension's resource manager.
+    #[error(
+        "the WAL record at {at} has an unknown type (resource manager {manager}, info {info:#04x})"
+    )]
+    UnknownRecord {
+        /// ID of its resource manager; extensions have 128 and above.
+        manager: u8,
+        /// Its `xl_info`.
+        info: u8,
+        /// Where it begins.
+        at: Lsn,
+    },
     /// Rows of a file that the catalog does not have any more.
     #[error("a table was dropped, truncated or rewritten after rows were written to it")]
     TableGone,

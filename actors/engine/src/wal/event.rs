@@ -9,6 +9,7 @@ use super::{
 use crate::lsn::{Lsn, PgTime};
 
 /// Resource managers.
+const RM_XLOG: u8 = 0;
 const RM_XACT: u8 = 1;
 const RM_STANDBY: u8 = 8;
 const RM_HEAP2: u8 = 9;
@@ -41,6 +42,11 @@ const UPDATE_HAS_OLD: u8 = 1 << 2 | 1 << 3;
 const UPDATE_HAS_NEW: u8 = 1 << 4;
 const DELETE_HAS_OLD: u8 = 1 << 1 | 1 << 2;
 const DELETE_IS_SUPER: u8 = 1 << 3;
+
+/// The bits of these flags that have no meaning in the supported versions.
+const INSERT_UNKNOWN: u8 = 0xC0;
+const UPDATE_UNKNOWN: u8 = 0x80;
+const DELETE_UNKNOWN: u8 = 0xE0;
 
 /// Which parts the end of a transaction has (`xact.h`).
 pub(super) const HAS_INFO: u8 = 0x80;
@@ -75,10 +81,30 @@ pub(super) const fn is_commit(manager: u8, info: u8) -> bool {
     matches!((manager, info & OPERATION), COMMIT | COMMIT_PREPARED)
 }
 
+/// Tells whether a record is known to be irrelevant to logical decoding. Any other record may carry rows: a resource
+/// manager can bring its own decoder (`rm_decode`).
+const fn is_irrelevant(manager: u8, info: u8) -> bool {
+    matches!(
+        (manager, info >> 4),
+        // Checkpoints, page images and the like.
+        (RM_XLOG, 0x0..=0xB | 0xD | 0xE)
+            // PREPARE and the assignment of subtransactions.
+            | (RM_XACT, 0x1 | 0x5 | 0x9 | 0xD)
+            // Locks, and invalidations without a transaction.
+            | (RM_STANDBY, 0x0 | 0x2)
+            // All eight operations of both are assigned. The remaining ones prune, freeze, lock or update in place.
+            | (RM_HEAP2 | RM_HEAP, _)
+            // The built-in managers without a decoder (`rmgrlist.h`).
+            | (2..=7 | 11..=20, _)
+    )
+}
+
 /// What a record says of one database.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event<'a> {
     Nothing,
+    /// Only the server knows what the record means, and to which database it belongs.
+    Unknown,
     Change(Change<'a>),
     Inserts(Inserts<'a>),
     /// A logical message outside any transaction.
@@ -186,7 +212,7 @@ impl End<'_> {
         std::iter::once(self.xid).chain(words(self.subtransactions))
     }
 
-    /// Tells whether it has changed a catalog.
+    /// Tells whether it has changed a catalog of the database that is read.
     pub(super) const fn has_invalidations(&self) -> bool {
         !self.invalidations.is_empty()
     }
@@ -197,6 +223,21 @@ impl End<'_> {
         all.filter(|message| message.first() == Some(&OF_RELATION))
             .filter_map(|message| words(message).nth(2))
     }
+
+    /// Returns the hashed keys of the catalog rows that it has written; see [`oid_hash`].
+    pub(super) fn invalidated_keys(&self) -> impl Iterator<Item = u32> {
+        let all = self.invalidations.chunks_exact(INVALIDATION_BYTES);
+        // The first byte is the ID of a catalog cache unless it is negative.
+        all.filter(|message| message.first().is_some_and(|id| id.cast_signed() >= 0))
+            .filter_map(|message| words(message).nth(2))
+    }
+}
+
+/// Returns the hash by which a catalog cache names the row with this OID (`murmurhash32`).
+pub(super) const fn oid_hash(oid: u32) -> u32 {
+    let hash = (oid ^ (oid >> 16)).wrapping_mul(0x85EB_CA6B);
+    let hash = (hash ^ (hash >> 13)).wrapping_mul(0xC2B2_AE35);
+    hash ^ (hash >> 16)
 }
 
 /// The parts of a record that are read.
@@ -214,14 +255,20 @@ impl<'a> Event<'a> {
     #[inline]
     pub(super) fn of(record: &Record<'a>, format: Format, database: u32) -> Option<Self> {
         let main = || Some(Fields(Parts::of(record.body, format)?.main));
-        let (of, event) = match (record.manager, record.info & OPERATION) {
+        let ended = || end(record, main()?, format, database);
+        // The other managers use the highest bit as a flag.
+        let operation = match record.manager {
+            RM_STANDBY | RM_MESSAGE => record.info & 0xF0,
+            _ => record.info & OPERATION,
+        };
+        let (of, event) = match (record.manager, operation) {
             kind @ (INSERT | MULTI_INSERT | UPDATE | HOT_UPDATE | DELETE | CONFIRM) => {
                 let parts = Parts::of(record.body, format)?;
                 (parts.database, row(kind, record.end, parts)?)
             }
             // Of another database nothing was kept: their ends find nothing to do.
-            COMMIT | COMMIT_PREPARED => (database, Self::Commit(end(record, main()?, format)?)),
-            ABORT | ABORT_PREPARED => (database, Self::Abort(end(record, main()?, format)?)),
+            COMMIT | COMMIT_PREPARED => (database, Self::Commit(ended()?)),
+            ABORT | ABORT_PREPARED => (database, Self::Abort(ended()?)),
             RUNNING => (database, running(main()?)?),
             INVALIDATIONS => (database, Self::CommandEnd),
             TRUNCATE => truncate(record.end, main()?)?,
@@ -232,7 +279,8 @@ impl<'a> Event<'a> {
                 let (of, file) = locator(main.skip(12)?)?;
                 (of, Self::Catalog { top_xid, file })
             }
-            _ => return Some(Self::Nothing),
+            _ if is_irrelevant(record.manager, record.info) => return Some(Self::Nothing),
+            _ => return Some(Self::Unknown),
         };
         Some(if of == database { event } else { Self::Nothing })
     }
@@ -299,21 +347,25 @@ fn row(operation: (u8, u8), lsn: Lsn, parts: Parts<'_>) -> Option<Event<'_>> {
     let (mut main, file, new) = (Fields(parts.main), parts.file, parts.block);
     let (kind, old): (_, &[u8]) = match operation {
         INSERT => match main.skip(2)?.u8()? {
+            flags if flags & INSERT_UNKNOWN != 0 => return Some(Event::Unknown),
             flags if flags & INSERT_HAS_NEW == 0 => return Some(Event::Nothing),
             flags if flags & INSERT_IS_SPECULATIVE != 0 => (Kind::Speculative, &[]),
             _ => (Kind::Insert, &[]),
         },
         MULTI_INSERT => match main.u8()? {
+            flags if flags & INSERT_UNKNOWN != 0 => return Some(Event::Unknown),
             flags if flags & INSERT_HAS_NEW == 0 => return Some(Event::Nothing),
             flags if flags & INSERT_IS_LAST == 0 => (Kind::InsertOfMany, &[]),
             _ => (Kind::Insert, &[]),
         },
         UPDATE | HOT_UPDATE => match main.skip(7)?.u8()? {
+            flags if flags & UPDATE_UNKNOWN != 0 => return Some(Event::Unknown),
             flags if flags & UPDATE_HAS_NEW == 0 => return Some(Event::Nothing),
             flags if flags & UPDATE_HAS_OLD == 0 => (Kind::Update, &[]),
             _ => (Kind::Update, main.skip(6)?.0),
         },
         DELETE => match main.skip(7)?.u8()? {
+            flags if flags & DELETE_UNKNOWN != 0 => return Some(Event::Unknown),
             flags if flags & DELETE_IS_SUPER != 0 => (Kind::Withdraw, &[]),
             flags if flags & DELETE_HAS_OLD == 0 => return Some(Event::Nothing),
             _ => (Kind::Delete, main.0),
@@ -334,15 +386,22 @@ fn row(operation: (u8, u8), lsn: Lsn, parts: Parts<'_>) -> Option<Event<'_>> {
     (inserts.count() == usize::from(main.skip(1)?.u16()?)).then_some(Event::Inserts(inserts))
 }
 
-fn end<'a>(record: &Record<'_>, mut main: Fields<'a>, format: Format) -> Option<End<'a>> {
+fn end<'a>(
+    record: &Record<'_>,
+    mut main: Fields<'a>,
+    format: Format,
+    database: u32,
+) -> Option<End<'a>> {
     let (mut time, mut xid) = (main.u64()?, record.xid);
     let has = if record.info & HAS_INFO == 0 {
         0
     } else {
         main.u32()?
     };
+    let mut is_ours = true;
     if has & HAS_DATABASE != 0 {
-        main.skip(8)?;
+        is_ours = main.u32()? == database;
+        main.skip(4)?;
     }
     let mut list = |part: u32, item_bytes| match has & part {
         0 => Some([].as_slice()),
@@ -365,7 +424,7 @@ fn end<'a>(record: &Record<'_>, mut main: Fields<'a>, format: Format) -> Option<
         xid,
         time: PgTime(time.cast_signed()),
         subtransactions,
-        invalidations,
+        invalidations: if is_ours { invalidations } else { &[] },
     })
 }
 
@@ -399,4 +458,46 @@ fn message(lsn: Lsn, mut main: Fields<'_>) -> Option<(u32, Event<'_>)> {
         true => (database, Event::Change(change)),
         false => (database, Event::Message(change)),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_unknown(manager: u8, info: u8, body: &[u8]) -> bool {
+        let record = Record {
+            lsn: Lsn(8),
+            end: Lsn(64),
+            xid: 7,
+            info,
+            manager,
+            body,
+        };
+        let format = Format::of(180_000).unwrap();
+        matches!(Event::of(&record, format, 0), Some(Event::Unknown))
+    }
+
+    #[test]
+    fn only_the_built_in_resource_managers_are_known() {
+        for manager in 0..=u8::MAX {
+            assert_eq!(is_unknown(manager, 0, &[]), manager > 21, "{manager}");
+        }
+    }
+
+    #[test]
+    fn unassigned_record_types_and_flags_are_unknown() {
+        for (manager, info) in [
+            (RM_XLOG, 0xF0),
+            (RM_XACT, 0x70),
+            (RM_STANDBY, 0x30),
+            (RM_STANDBY, 0x90),
+            (RM_MESSAGE, 0x10),
+            (RM_MESSAGE, 0x80),
+        ] {
+            assert!(is_unknown(manager, info, &[]), "{manager} {info:#x}");
+        }
+        let insert = |flags| [DATA_SHORT, 3, 1, 0, flags];
+        assert!(!is_unknown(RM_HEAP, 0, &insert(INSERT_HAS_NEW)));
+        assert!(is_unknown(RM_HEAP, 0, &insert(0x40)));
+    }
 }

@@ -104,6 +104,8 @@ pub struct Class {
     pub name: String,
     /// Where its rows are.
     pub file: FileNode,
+    /// Whether its rows are stored by a table access method other than `heap`.
+    pub has_other_method: bool,
     /// The table that it is a partition of.
     pub parent: Option<u32>,
     /// `relreplident`.
@@ -165,7 +167,7 @@ pub struct Type {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
     Nothing,
-    /// Something for the relations that its commit invalidates.
+    /// Something for the relations and types that its commit invalidates.
     Relations,
     Anything,
 }

@@ -41,6 +41,8 @@ pub(super) enum Written {
 pub(super) struct Output {
     /// What was written last.
     pub(super) message: Vec<u8>,
+    /// Old rows written for partitions with defaults, where pgoutput of PostgreSQL 14 may send NULL instead.
+    pub(super) partition_default_count: u64,
     /// Waits for the first change that makes a message.
     begin: Option<Begin>,
     toast: Toast,
@@ -137,6 +139,9 @@ impl Output {
                         },
                         None => malformed(change),
                     })?;
+                if table.has_partition_defaults && !change.old.is_empty() {
+                    self.partition_default_count += 1;
+                }
                 Written::Message
             }
             Rows::Published(_) | Rows::Unpublished => Written::Nothing,

@@ -3,6 +3,8 @@
 //! # Invariants
 //!
 //! - Its messages are pgoutput's for the same log, in their order, up to a [`Doubt`].
+//! - After loading a catalog, it sends nothing until that catalog includes every schema change whose commit it has read.
+//!   A commit is in the WAL before other sessions see it.
 //! - Memory is bounded however long a transaction is.
 
 use std::{collections::BTreeSet, mem};
@@ -11,7 +13,7 @@ use super::{
     catalog::Catalog,
     doubt::Doubt,
     event::{End, Event},
-    facts::{Facts, Scope},
+    facts::{Facts, Scope, precedes},
     fields::words,
     format::{Format, WalLayout},
     output::{Output, Written},
@@ -23,6 +25,12 @@ use crate::{
     lsn::Lsn,
     pgoutput::{Begin, Commit},
 };
+
+/// Commits of changes to unknown relations that are remembered. One more causes a reload of the catalog.
+const DEFERRED_MAX: usize = 4_096;
+
+/// Transactions after which the catalog is reloaded even if nothing in it has changed.
+const SNAPSHOT_AGE_MAX: u32 = 1 << 29;
 
 /// What a log reader is to read.
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +60,9 @@ pub enum Step {
     Rewind,
     /// Gives [`WalReader::learn`] facts whose snapshot sees this transaction.
     Learn(u32),
+    /// As for `Learn`; or calls [`WalReader::dismiss`] if this transaction belongs to another database or has not written
+    /// its commit record yet.
+    LearnIfCommitted(u32),
 }
 
 /// See the module.
@@ -68,6 +79,11 @@ struct Decoding {
     catalog: Catalog,
     /// Transactions that it must see before anything more is sent.
     outdated_by: Vec<u32>,
+    /// Committed transactions that changed only relations it does not have. The next catalog must see them.
+    deferred: Vec<u32>,
+    /// Transactions that it does not see, and that may have committed before the first record.
+    undecided: Vec<u32>,
+    reload_count: u64,
     ended: Ended,
     open: ReorderBuffer,
     sending: Option<Sending>,
@@ -105,6 +121,9 @@ impl WalReader {
                 options,
                 catalog: Catalog::new(facts),
                 outdated_by: Vec::new(),
+                deferred: Vec::new(),
+                undecided: Vec::new(),
+                reload_count: 0,
                 ended: Ended::default(),
                 open: ReorderBuffer::new(options.buffer_bytes_max),
                 sending: None,
@@ -147,10 +166,25 @@ impl WalReader {
 
     /// Takes newer facts.
     pub fn learn(&mut self, facts: &Facts) {
-        self.decoding.catalog = Catalog::new(facts);
-        self.decoding
-            .outdated_by
-            .retain(|xid| !facts.snapshot.sees(*xid));
+        let decoding = &mut self.decoding;
+        decoding.catalog = Catalog::new(facts);
+        decoding.reload_count += 1;
+        decoding.outdated_by.append(&mut decoding.deferred);
+        for xids in [&mut decoding.outdated_by, &mut decoding.undecided] {
+            xids.retain(|xid| !facts.snapshot.sees(*xid));
+        }
+    }
+
+    /// Stops waiting for the transaction of a [`Step::LearnIfCommitted`].
+    pub fn dismiss(&mut self, xid: u32) {
+        self.decoding.undecided.retain(|it| *it != xid);
+    }
+
+    /// Returns a counter that grows where pgoutput itself may be wrong, so that a comparison with it proves nothing:
+    /// across a schema change, and at the old row of a partition with a default.
+    #[must_use]
+    pub const fn incomparable_count(&self) -> u64 {
+        self.decoding.reload_count + self.decoding.output.partition_default_count
     }
 
     /// Has every table described again before its next row, as on a new connection.
@@ -196,6 +230,9 @@ impl Decoding {
     fn send(&mut self) -> Result<Option<Step>, Doubt> {
         if let Some(&xid) = self.outdated_by.first() {
             return Ok(Some(Step::Learn(xid)));
+        }
+        if let Some(&xid) = self.undecided.first() {
+            return Ok(Some(Step::LearnIfCommitted(xid)));
         }
         let Some(sending) = &mut self.sending else {
             return Ok(None);
@@ -254,13 +291,25 @@ impl Decoding {
                 // A slot restarts at such a note. One that is still not visible may have committed a change of the
                 // schema before it, and wait for a synchronous standby.
                 let unseen = |xid: &u32| is_first && !self.catalog.snapshot.sees(*xid);
-                self.outdated_by.extend(words(xids).filter(unseen));
+                self.undecided.extend(words(xids).filter(unseen));
+                // Transaction IDs wrap around: an old snapshot would seem to see new transactions.
+                if precedes(
+                    self.catalog.snapshot.xmax.wrapping_add(SNAPSHOT_AGE_MAX),
+                    oldest,
+                ) {
+                    self.outdated_by.push(oldest.wrapping_sub(1));
+                }
                 self.open.abort_before(oldest);
                 self.ended.all_before(oldest, at);
             }
             Event::Message(message) if at >= self.options.start => {
                 self.output.logical(&message, false);
                 return Ok(Some(Step::Message));
+            }
+            // Also before the start: the record may belong to a transaction that commits later.
+            Event::Unknown => {
+                let (manager, info) = (record.manager, record.info);
+                return Err(Doubt::UnknownRecord { manager, info, at });
             }
             Event::Message(_) | Event::Nothing => {}
         }
@@ -279,8 +328,7 @@ impl Decoding {
         if scope > Scope::Nothing {
             end.xids()
                 .for_each(|xid| self.ended.commit(xid, record.lsn));
-            self.outdated_by
-                .extend(self.catalog.is_outdated_by(end, scope).then_some(end.xid));
+            self.note_schema_change(end, scope);
         }
         let Some(transaction) = transaction.filter(|_| is_wanted) else {
             return Ok(None);
@@ -308,6 +356,17 @@ impl Decoding {
             return Err(Doubt::Order);
         }
         Ok(is_evicted.then_some(Step::Rewind))
+    }
+
+    fn note_schema_change(&mut self, end: &End<'_>, scope: Scope) {
+        if self.catalog.snapshot.sees(end.xid) {
+            return;
+        }
+        if self.catalog.is_outdated_by(end, scope) || self.deferred.len() >= DEFERRED_MAX {
+            self.outdated_by.push(end.xid);
+        } else {
+            self.deferred.push(end.xid);
+        }
     }
 }
 

@@ -138,6 +138,10 @@ impl<'a> Senders<'a> {
 }
 
 impl Column {
+    pub(super) const fn has_missing(&self) -> bool {
+        self.missing.is_some()
+    }
+
     #[inline]
     pub(super) const fn is_null(&self, datum: Datum<'_>) -> bool {
         matches!(
@@ -172,6 +176,8 @@ impl Column {
     #[inline]
     pub(super) fn put(&self, datum: Datum<'_>, out: &mut Vec<u8>) -> Option<()> {
         match (datum, &self.missing) {
+            // The server made these bytes from its latest catalog, which may be newer than the facts.
+            (Datum::Missing, Some(_)) if self.sender.reads_catalog() => None,
             (Datum::Missing, Some(value)) => Scalar::Bytes.put(value, out),
             _ => self.sender.put(datum, out),
         }
@@ -179,6 +185,17 @@ impl Column {
 }
 
 impl Sender {
+    /// Tells whether DDL can change the binary form of a stored value.
+    fn reads_catalog(&self) -> bool {
+        match self {
+            Self::Scalar(_) => false,
+            Self::Array(element) | Self::Range(element) | Self::Multirange(element) => {
+                element.sender.reads_catalog()
+            }
+            Self::Enum(_) | Self::Composite(_) | Self::Unknown => true,
+        }
+    }
+
     #[inline]
     fn put(&self, datum: Datum<'_>, out: &mut Vec<u8>) -> Option<()> {
         match (datum, self) {

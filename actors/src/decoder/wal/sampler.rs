@@ -27,6 +27,8 @@ pub(super) struct Sample {
 pub(super) struct Sampler {
     every: Option<Duration>,
     began: Option<Instant>,
+    /// [`WalReader::incomparable_count`] at the last transaction boundary.
+    incomparable_count: u64,
     open: Option<(Sample, mpsc::OwnedPermit<Sample>)>,
     samples: mpsc::Sender<Sample>,
 }
@@ -38,6 +40,7 @@ impl Sampler {
             Self {
                 every,
                 began: None,
+                incomparable_count: 0,
                 open: None,
                 samples,
             },
@@ -56,6 +59,10 @@ impl Sampler {
 
     /// Ends or begins a sample between two transactions; returns how far the slot may be moved.
     pub(super) fn at_boundary(&mut self, at: Lsn, reader: &mut WalReader) -> Lsn {
+        let count = reader.incomparable_count();
+        if std::mem::replace(&mut self.incomparable_count, count) != count {
+            self.open = None;
+        }
         let is_older = |age| self.began.is_none_or(|began| began.elapsed() >= age);
         let is_whole =
             |from| at > from && (is_older(SAMPLE_FOR) || at.bytes_since(from) >= SAMPLE_WAL_BYTES);

@@ -61,6 +61,24 @@ impl SlotCopies {
         connection.end_sessions(&pids).await
     }
 
+    /// Leaves out the transactions that commit before `to`. Call it before the first chunk.
+    ///
+    /// # Errors
+    ///
+    /// What the server reports.
+    pub async fn skip_to(&mut self, to: Lsn) -> Result<(), PgError> {
+        let copy = &mut self.current;
+        if to > copy.position {
+            let sql = format!(
+                "SELECT pg_replication_slot_advance({}, '{to}')",
+                quote_literal(&copy.name)
+            );
+            copy.reader.wire.query(&sql).await?;
+            copy.position = copy.ask_position().await?;
+        }
+        Ok(())
+    }
+
     /// Returns where the copy that is read stands.
     #[must_use]
     pub const fn position(&self) -> Lsn {

@@ -13,6 +13,9 @@ pub enum WalError {
     /// Something about the server, the database or the slot.
     #[error("{0}")]
     Unfit(String),
+    /// The catalog cannot be read yet.
+    #[error("transaction {0} may have changed the schema, and is not visible yet")]
+    NotVisible(u32),
     /// The slot does not keep what is still to be read.
     #[error("somebody else has moved the slot to {0}")]
     Moved(Lsn),

@@ -21,6 +21,9 @@ const CLASSES_MAX: usize = 50_000;
 /// First version with schemas, column lists and row filters in publications.
 const FILTERS_SINCE: u32 = 150_000;
 
+/// OID of the table access method `heap`.
+const HEAP_METHOD: u32 = 2;
+
 const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = pg_catalog; \
                      SET LOCAL jit = off; SET LOCAL statement_timeout = '30s'";
 
@@ -84,6 +87,23 @@ pub(super) async fn snapshot(control: &mut Connection) -> Result<Snapshot, PgErr
         running: xids.collect(),
         horizon,
     })
+}
+
+/// Tells for certain that a running transaction has not committed a change to this database yet: it belongs to another
+/// database, or its session is in a state that no committing session has. A transaction that waits for a synchronous
+/// standby also counts as running, although its commit record is written.
+pub(super) async fn cannot_have_committed(
+    control: &mut Connection,
+    xid: u32,
+) -> Result<bool, PgError> {
+    // Every role can see the database and the transaction ID of a session. The state needs pg_read_all_stats.
+    let sql = format!(
+        "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE backend_xid = '{xid}'::xid \
+         AND (datname <> current_database() OR state = 'idle in transaction' \
+         OR wait_event_type IN ('Lock', 'Client') OR wait_event = 'PgSleep')) \
+         OR EXISTS (SELECT FROM pg_prepared_xacts WHERE transaction = '{xid}'::xid AND database <> current_database())"
+    );
+    Ok(flag(&only(control.query(&sql).await?)?, 0))
 }
 
 /// After an error the transaction is still open.
@@ -167,7 +187,8 @@ async fn read_classes(
         "SELECT c.oid, {writers}, relkind, n.oid, nspname, relname, \
          coalesce(nullif(relfilenode, 0), pg_relation_filenode(c.oid)), \
          coalesce(nullif(reltablespace, 0), (SELECT dattablespace FROM pg_database WHERE datname = current_database())), \
-         inhparent, relreplident, array_to_string(indkey[0:indnkeyatts - 1], ' '), inhdetachpending OR NOT indisvalid \
+         inhparent, relreplident, array_to_string(indkey[0:indnkeyatts - 1], ' '), inhdetachpending OR NOT indisvalid, \
+         relkind = 'r' AND relam <> {HEAP_METHOD} \
          FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
          LEFT JOIN pg_inherits h ON relispartition AND inhrelid = c.oid \
          LEFT JOIN pg_index i ON indrelid = c.oid AND indimmediate \
@@ -195,6 +216,7 @@ async fn read_classes(
         identity: parsed(row, 9).unwrap_or_default(),
         key: numbers(row, 10),
         is_unsettled: flag(row, 11),
+        has_other_method: flag(row, 12),
     };
     Ok(rows.iter().map(class).map(|it| (it.oid, it)).collect())
 }
@@ -233,8 +255,7 @@ async fn read_attributes(
     Ok(true)
 }
 
-/// Tells whether any were lacking. The base type of an extension may be given another send function without a trace that
-/// is looked for, so it has none here.
+/// Tells whether any were lacking. The base type of an extension has no send function here: only the server can send it.
 async fn read_types(
     control: &mut Connection,
     slot: &Slot,

@@ -4,8 +4,8 @@ use pgcapture_engine::{lsn::Lsn, wal::digest::Digest};
 
 use super::error::WalError;
 use crate::postgres::{
-    Config, Connection, PgError, Replication, SlotCopyError, advance_slot, catalog, quote_ident,
-    quote_literal, row::bytea, slot_copy::take_lock,
+    Config, Connection, PgError, Replication, SlotCopyError, advance_slot, catalog,
+    keep_slot_active, quote_ident, quote_literal, row::bytea, slot_copy::take_lock,
 };
 
 /// A move frees only the WAL before the slot's former position. From this distance on a second one follows at once.
@@ -53,12 +53,14 @@ impl HeldSlot {
     }
 
     /// Checks that it is still ours, and that its readers need not wait for standbys: a physical walsender does not.
+    /// Also keeps the server from invalidating it as idle.
     ///
     /// # Errors
     ///
     /// [`WalError`].
     pub async fn check(&mut self) -> Result<(), WalError> {
         self.step(self.position).await?;
+        keep_slot_active(&mut self.connection, &self.slot).await?;
         match catalog::safe_on_standbys(&mut self.connection, &self.slot).await? {
             Some(_) => Err(WalError::unfit(
                 "the slot waits for synchronized_standby_slots",

@@ -1,0 +1,89 @@
+//! Classifies a captured DDL statement by its keywords. A false match costs one reconnect, so doubt counts as a match.
+
+/// The text of one statement, in lower case.
+pub(super) struct Statement {
+    text: String,
+    has_comment: bool,
+    /// DDL capture could not tell which `ALTER` statement ran, and recorded a comment instead.
+    is_unknown: bool,
+}
+
+fn is_word_character(character: char) -> bool {
+    character.is_alphanumeric() || character == '_'
+}
+
+impl Statement {
+    /// `row` is the whole row of `pgcapture.ddl_logs`, which has the command tag.
+    pub(super) fn new(query: &[u8], row: &[u8]) -> Self {
+        let text = String::from_utf8_lossy(query).to_ascii_lowercase();
+        let has_tag = |tag: &[u8]| row.windows(tag.len()).any(|it| it == tag);
+        Self {
+            has_comment: text.contains("--") || text.contains("/*"),
+            is_unknown: text.lines().all(|line| line.starts_with("--"))
+                && !text.starts_with("-- notice")
+                && (has_tag(b"ALTER TABLE") || has_tag(b"ALTER SCHEMA")),
+            text,
+        }
+    }
+
+    pub(super) fn renames_schema(&self) -> bool {
+        self.has("alter", "schema") && self.has("rename", "to")
+    }
+
+    pub(super) fn moves_table(&self) -> bool {
+        self.has("alter", "table") && self.has("set", "schema")
+    }
+
+    /// Tells whether it changes a table's qualified name.
+    pub(super) fn renames_table(&self) -> bool {
+        self.moves_table() || (self.has("alter", "table") && self.has("rename", "to"))
+    }
+
+    pub(super) fn changes_partitions(&self) -> bool {
+        self.has("alter", "table")
+            && (self.has("attach", "partition") || self.has("detach", "partition"))
+    }
+
+    /// Tells whether it may change the description of this partitioned table without touching its partitions.
+    pub(super) fn may_redescribe(&self, root: &str) -> bool {
+        // Attaching the last partition's index makes the root's key valid.
+        let may_validate_key = self.has("alter", "index") && self.has("attach", "partition");
+        let is_alter = self.has("alter", "table") || self.has("alter", "index");
+        let changes_root = self.has("rename", "to")
+            || self.has("replica", "identity")
+            || self.has("primary", "key");
+        let is_plain = root.is_ascii() && root.chars().all(is_word_character);
+        let may_be_named = self.is_unknown || !is_plain || self.names(root);
+        may_validate_key || (is_alter && changes_root && may_be_named)
+    }
+
+    /// Tells whether the name occurs in it as a whole word.
+    pub(super) fn names(&self, name: &str) -> bool {
+        let name = name.to_ascii_lowercase().replace('"', "\"\"");
+        self.text.match_indices(&name).any(|(at, _)| {
+            let (before, after) = (self.text.get(..at), self.text.get(at + name.len()..));
+            !before.is_some_and(|it| it.ends_with(is_word_character))
+                && !after.is_some_and(|it| it.starts_with(is_word_character))
+        })
+    }
+
+    /// Tells whether two keywords may follow each other.
+    fn has(&self, first: &str, second: &str) -> bool {
+        let words = || {
+            self.text
+                .split(|it| !is_word_character(it))
+                .filter(|it| !it.is_empty())
+        };
+        if self.is_unknown {
+            true
+        } else if self.has_comment {
+            words()
+                .skip_while(|word| *word != first)
+                .any(|word| word == second)
+        } else {
+            words()
+                .zip(words().skip(1))
+                .any(|pair| pair == (first, second))
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Polls for DDL that leaves pgoutput's cache stale, has the slot reader reconnect, and warns about the rows in between.
+//!
+//! With DDL capture the slot reader has reconnected at the exact position already ([`pgcapture_engine::cache_guard`]).
+//! Then only rows that the attaching transaction itself wrote can be missing.
+
+use std::time::Duration;
+
+use pgcapture_engine::{
+    codes::source::STALE_CACHE,
+    lsn::Lsn,
+    partition_watch::{Change, Entries, Entry, compare},
+    reader_choice::ReaderWish,
+};
+use tokio::{
+    sync::{Mutex, watch},
+    time::Instant,
+};
+use tracing::debug;
+
+use super::{
+    spec::AgentSpec,
+    status::{AgentState, AgentStatus, raise_warning},
+};
+use crate::postgres::{Connection, PgError, catalog};
+
+/// Partitions that could not be examined within this time count as affected.
+const PROBES_MAX: Duration = Duration::from_secs(3);
+
+/// Objects that one warning names.
+const NAMED_MAX: usize = 20;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct PartitionWatch {
+    last: Mutex<Option<Poll>>,
+    /// A pgoutput session that started before this position of the server must be replaced once it has passed it.
+    pub(super) stale_before: watch::Sender<Lsn>,
+}
+
+#[derive(Debug)]
+struct Poll {
+    entries: Entries,
+    /// The number of handovers so far, if the WAL reader was keeping up.
+    wal_reader: Option<u64>,
+}
+
+impl PartitionWatch {
+    /// Compares the catalog with the last call's. Cancellation-safe: the next call then finds the same changes.
+    pub(super) async fn poll(
+        &self,
+        connection: &mut Connection,
+        spec: &AgentSpec,
+        status: &watch::Sender<AgentStatus>,
+        has_ddl: bool,
+    ) -> Result<(), PgError> {
+        let mut last = self.last.lock().await;
+        let (entries, end) =
+            catalog::cached_entries(connection, &spec.slot, &spec.publication).await?;
+        let mut changes = compare(last.as_ref().map(|it| &it.entries), &entries);
+        if changes.needs_restart {
+            self.stale_before.send_replace(end);
+        }
+        let wal_reader = wal_reader(&status.borrow());
+        if wal_reader.is_some() && last.as_ref().is_some_and(|it| it.wal_reader == wal_reader) {
+            changes.objects.clear();
+        }
+        let (deadline, mut affected) = (Instant::now() + PROBES_MAX, Vec::new());
+        for (change, oid, entry) in &changes.objects {
+            let is_possible =
+                !has_ddl || (*change == Change::Attached && entry.attached_by_creator.is_some());
+            let needs_probe = *change != Change::Altered && Instant::now() < deadline;
+            if is_possible
+                && (!needs_probe || is_affected(connection, *oid, entry, has_ddl).await?)
+            {
+                affected.push(describe(*change, entry));
+            }
+        }
+        if !affected.is_empty() {
+            let more = affected.len().saturating_sub(NAMED_MAX);
+            affected.truncate(NAMED_MAX);
+            affected.extend((more > 0).then(|| format!("{more} more changes")));
+            let text = format!(
+                "rows written shortly before {end} may be missing or misnamed: {}",
+                affected.join("; ")
+            );
+            raise_warning(&spec.source, status, &STALE_CACHE, text);
+        }
+        *last = Some(Poll {
+            entries,
+            wal_reader,
+        });
+        Ok(())
+    }
+}
+
+fn wal_reader(status: &AgentStatus) -> Option<u64> {
+    let keeps_up =
+        status.reader.name == ReaderWish::Log.as_str() && status.state == AgentState::Following;
+    keeps_up.then_some(status.reader.handover_count)
+}
+
+/// A partition that cannot be examined counts as affected.
+async fn is_affected(
+    connection: &mut Connection,
+    oid: u32,
+    entry: &Entry,
+    has_ddl: bool,
+) -> Result<bool, PgError> {
+    let mut found = catalog::has_had_rows(connection, oid).await;
+    if let Some(attach) = entry
+        .attached_by_creator
+        .filter(|_| has_ddl && !matches!(found, Ok(false)))
+    {
+        found = catalog::has_rows_around(connection, &entry.name, attach).await;
+    }
+    if let Err(error @ PgError::Server(_)) = &found {
+        debug!(partition = entry.name, %error, "the partition could not be examined");
+        return Ok(true);
+    }
+    found
+}
+
+fn describe(change: Change, entry: &Entry) -> String {
+    let verb = match change {
+        Change::Altered => "renamed or altered",
+        Change::Attached => "attached",
+        Change::Detached => "detached",
+    };
+    format!("{} was {verb}", entry.name)
+}

@@ -1,0 +1,137 @@
+//! Applies the workarounds for pgoutput's faults to the messages of a slot: [`pgcapture_engine::cache_guard`] and
+//! [`pgcapture_engine::old_row`].
+
+use std::time::Duration;
+
+use pgcapture_engine::{
+    cache_guard::Action, codes::source as codes, lsn::Lsn, pgoutput::Message, slot_mode::SlotMode,
+    synchronous::SyncPart,
+};
+use tokio::time::{Instant, sleep};
+use tracing::info;
+
+use crate::{
+    agent::{error::AgentError, raise_warning},
+    decoder::{
+        old_rows::{Completion, Source},
+        slot_reader::{Ended, SlotReader},
+    },
+    postgres::{Connection, Replication, catalog},
+};
+
+/// The wait for a closed walsender to release the slot, and the pause between two checks. After it, the walsender is
+/// terminated.
+const RELEASE_MAX: Duration = Duration::from_secs(2);
+const RELEASE_POLL: Duration = Duration::from_millis(5);
+
+impl SlotReader {
+    /// Decodes one message of the slot; `lsn` is the position that came with it.
+    #[inline]
+    pub(super) async fn take_from_slot(
+        &mut self,
+        lsn: Lsn,
+        message: &[u8],
+    ) -> Result<(), AgentError> {
+        if self.pglogical.is_none() {
+            if self.old_rows.is_open()
+                && message.first() == Some(&b'C')
+                && let Some((_, xid)) = self.guard.transaction()
+            {
+                Box::pin(self.old_rows.skip_transaction(xid)).await?;
+            }
+            match self.guard.observe(lsn, message) {
+                Action::Decode => {}
+                Action::Restart(at) => {
+                    Box::pin(self.take(message)).await?;
+                    return Err(AgentError::StaleCache(at));
+                }
+                Action::CompleteOldRow(relation) => {
+                    return Box::pin(self.take_old_row(relation, lsn, message)).await;
+                }
+            }
+        }
+        self.take(message).await
+    }
+
+    async fn take_old_row(
+        &mut self,
+        relation: u32,
+        lsn: Lsn,
+        message: &[u8],
+    ) -> Result<(), AgentError> {
+        // The change log has an earlier transaction already, and the slot may have moved past it.
+        let is_new =
+            |(commit, _): (Lsn, u32)| self.history.position(commit) >= self.decoder.resume_lsn();
+        if !self.guard.transaction().is_some_and(is_new) {
+            return self.take(message).await;
+        }
+        let is_awaited = *self.sync.borrow() == SyncPart::Answer;
+        let source = Source {
+            config: &self.config,
+            slot: &self.spec.slot,
+            form: self.form,
+            is_awaited,
+            guard: &self.guard,
+        };
+        let completion = self.old_rows.complete(&source, relation, lsn, message);
+        let completion = self.drain.run_until_cancelled(completion).await;
+        match completion.ok_or(AgentError::DrainedWhileBlocked)?? {
+            Completion::Unchanged => {}
+            Completion::Completed(message) => return self.take(&message).await,
+            Completion::Unknown(reason) => {
+                let table = match self.guard.description(relation).map(Message::parse) {
+                    Some(Ok(Message::Relation(it))) => format!("{}.{}", it.schema, it.table),
+                    Some(_) | None => format!("relation {relation}"),
+                };
+                let text = format!(
+                    "old rows of {table} and other partitioned tables may have NULL instead of a column's default: {reason}"
+                );
+                raise_warning(
+                    &self.spec.source,
+                    &self.status,
+                    &codes::OLD_ROW_DEFAULTS,
+                    text,
+                );
+            }
+        }
+        self.take(message).await
+    }
+
+    /// Has the next session start at a position of the server. The stale session's connection is closed already.
+    pub(super) async fn replace_session(&mut self, at: Lsn) -> Result<Ended, AgentError> {
+        info!(source = self.spec.source, %at, "reconnecting because DDL has left pgoutput's cache stale");
+        for table in self.guard.take_misnamed() {
+            let text = format!(
+                "the transaction that ends at {at} wrote to {table}, renamed it and wrote to it again; \
+                 its later rows have the old name"
+            );
+            raise_warning(&self.spec.source, &self.status, &codes::STALE_CACHE, text);
+        }
+        self.publish_decoded().await?;
+        self.first_start = Some(match self.decoder.is_in_transaction() {
+            true => self.history.position(at),
+            false => self.history.position_of_end(at),
+        });
+        if self.mode.mode() == SlotMode::CatchUp {
+            // More such statements may follow, and each would discard a whole chunk.
+            self.mode.catch_up_failed(self.started.elapsed());
+        }
+        let mut control = Connection::connect(&self.config, Replication::Off).await?;
+        let deadline = Instant::now() + RELEASE_MAX;
+        while catalog::slot_holder(&mut control, &self.spec.slot)
+            .await?
+            .is_some()
+            && Instant::now() < deadline
+        {
+            sleep(RELEASE_POLL).await;
+        }
+        Ok(Ended::SwitchMode)
+    }
+
+    /// Tells whether the walsender has passed DDL that was found by polling the catalog.
+    pub(super) fn is_session_stale(&self) -> bool {
+        let stale_before = *self.stale_before.borrow();
+        self.history.lsn(self.started_at) < stale_before
+            && self.history.lsn(self.standing().reached) >= stale_before
+    }
+}

@@ -1,0 +1,296 @@
+//! pgoutput's faults with partitioned tables and renamed schemas do not reach the change log, or cause a warning.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use pgcapture_actors::{
+    agent::{AgentHandle, AgentHost, AgentSpec, HostError, Trouble, Wanted},
+    log::memory::MemoryLog,
+    postgres::{Config, ddl::INSTALL},
+};
+use pgcapture_engine::{cluster::Gap, coverage::Wish, reader_choice::ReaderWish};
+use pgcapture_proto::pgcapture::{Field, field::Value};
+use pgcapture_world::{Server, ServerSetup};
+
+use super::world::World;
+use crate::support::{runtime::on_node_runtime, server::Address as _, wait::watch_for};
+
+const TABLES: &str = "CREATE SCHEMA app; CREATE TABLE app.plain (id int PRIMARY KEY); \
+    CREATE TABLE events (id int PRIMARY KEY) PARTITION BY RANGE (id); \
+    CREATE TABLE first PARTITION OF events FOR VALUES FROM (0) TO (10); \
+    ALTER PUBLICATION p ADD TABLE events, app.plain; ALTER PUBLICATION p SET (publish_via_partition_root)";
+
+/// Each line is a transaction. Rows with an ID of 100 and more are written while their table is not published.
+const MIGRATION: &str = "\
+    INSERT INTO events VALUES (1); INSERT INTO app.plain VALUES (1)
+    CREATE TABLE second (id int PRIMARY KEY); INSERT INTO second VALUES (100); \
+        ALTER TABLE events ATTACH PARTITION second FOR VALUES FROM (10) TO (1000)
+    INSERT INTO events VALUES (10), (2)
+    ALTER TABLE events RENAME TO renamed; INSERT INTO renamed VALUES (3)
+    ALTER TABLE renamed SET SCHEMA app
+    INSERT INTO app.renamed VALUES (4), (11)
+    ALTER TABLE app.renamed DETACH PARTITION second
+    INSERT INTO second VALUES (101); INSERT INTO app.plain VALUES (2)
+    ALTER TABLE app.renamed ATTACH PARTITION second FOR VALUES FROM (10) TO (1000); INSERT INTO second VALUES (12)
+    ALTER SCHEMA app RENAME TO shop
+    INSERT INTO shop.plain VALUES (3); INSERT INTO shop.renamed VALUES (5)";
+
+const MIGRATED_ROWS: &str = "public.events:1 app.plain:1 public.events:10 public.events:2 public.renamed:3 \
+    app.renamed:4 app.renamed:11 app.plain:2 app.renamed:12 shop.plain:3 shop.renamed:5";
+
+/// Has the agent watch the source's tables.
+#[derive(Debug)]
+struct WatchingHost(Config);
+
+#[async_trait]
+impl AgentHost for WatchingHost {
+    async fn connection(&self) -> Result<Config, HostError> {
+        Ok(self.0.clone())
+    }
+
+    fn wanted(&self) -> Option<Wanted> {
+        Some(Wanted {
+            wish: Wish::default(),
+            owns_publication: false,
+            has_followers: false,
+            stream: "test".to_owned(),
+        })
+    }
+
+    async fn record_gap(&self, gap: Gap) -> Result<(), HostError> {
+        panic!("{gap:?}")
+    }
+}
+
+fn version_14() -> Option<ServerSetup> {
+    Server::setup().with_major(..=14).unwrap()
+}
+
+fn spec(slot: &str, reader: ReaderWish) -> AgentSpec {
+    let mut spec = World::spec();
+    (spec.slot, spec.limits.reader) = (slot.to_owned(), reader);
+    spec
+}
+
+/// Returns a world whose slot `s` is newer than these tables.
+async fn world(setup: ServerSetup, tables: &str, captures_ddl: bool) -> World {
+    let world = World::with_server(setup).await;
+    world.sql(tables).await;
+    if captures_ddl {
+        world.sql(&INSTALL).await;
+        world
+            .sql("ALTER PUBLICATION p ADD TABLE pgcapture.ddl_logs")
+            .await;
+    }
+    world.sql("SELECT pg_drop_replication_slot('s')").await;
+    world
+        .sql("SELECT pg_create_logical_replication_slot('s', 'pgoutput')")
+        .await;
+    world
+}
+
+async fn copy_slot(world: &World, name: &str) {
+    world
+        .sql(&format!(
+            "SELECT pg_copy_logical_replication_slot('s', '{name}')"
+        ))
+        .await;
+}
+
+/// Starts an agent and waits until it has compared the tables once.
+async fn start_watching(world: &World) -> AgentHandle {
+    let host = Arc::new(WatchingHost(world.server.config("postgres")));
+    let agent = world.start_at(spec("s", ReaderWish::Slot), host);
+    watch_for(agent.status(), |it| it.tables.is_some()).await;
+    agent
+}
+
+async fn warning(agent: &AgentHandle, code: &str) -> String {
+    let is_it = |warning: &Trouble| warning.code == code;
+    let status = watch_for(agent.status(), |it| it.warnings.iter().any(is_it)).await;
+    status.warnings.into_iter().find(is_it).unwrap().text
+}
+
+fn number(field: &Field) -> Option<i32> {
+    let Value::Binary(bytes) = field.value.as_ref()? else {
+        panic!("{field:?}")
+    };
+    Some(i32::from_be_bytes(bytes.as_ref().try_into().unwrap()))
+}
+
+async fn inserted(world: &World) -> String {
+    let changes = world.changes().await;
+    let rows = changes.iter().filter(|it| it.schema != "pgcapture");
+    let rows = rows.map(|it| format!("{}.{}:{}", it.schema, it.table, number(&it.new[0]).unwrap()));
+    rows.collect::<Vec<_>>().join(" ")
+}
+
+/// Reads the same WAL again with each of these, and compares every entry and checkpoint with the world's log.
+async fn is_the_same_with(world: &mut World, specs: impl IntoIterator<Item = AgentSpec>) {
+    let (expected, end) = (world.entries().await, world.wal_end().await);
+    for spec in specs {
+        let slot = spec.slot.clone();
+        world.log = MemoryLog::new(Default::default()) as Arc<_>;
+        let agent = world.start(spec);
+        world.reached(end).await;
+        assert!(world.entries().await == expected, "{slot}");
+        agent.drain().await;
+    }
+}
+
+async fn migrates(setup: ServerSetup) {
+    let mut world = world(setup, TABLES, true).await;
+    for name in ["backlog", "by_copy", "wal"] {
+        copy_slot(&world, name).await;
+    }
+    let agent = world.start(spec("s", ReaderWish::Slot));
+    for transaction in MIGRATION.lines() {
+        world.sql(transaction).await;
+    }
+    world.caught_up().await;
+    assert_eq!(inserted(&world).await, MIGRATED_ROWS);
+    let status = agent.status().borrow().clone();
+    assert_eq!((status.warnings, status.rebuild_count), (vec![], 0));
+    agent.drain().await;
+    let mut by_copy = spec("by_copy", ReaderWish::Slot);
+    (by_copy.limits.catch_up_above, by_copy.limits.follow_below) = (4 << 10, 1 << 10);
+    let others = [
+        spec("backlog", ReaderWish::Slot),
+        by_copy,
+        spec("wal", ReaderWish::Log),
+    ];
+    is_the_same_with(&mut world, others).await;
+}
+
+#[test]
+fn rows_follow_renames_and_partition_changes_however_they_are_read() {
+    on_node_runtime(migrates(Server::setup()));
+}
+
+#[test]
+fn rows_follow_renames_and_partition_changes_on_14() {
+    on_node_runtime(async {
+        if let Some(setup) = version_14() {
+            migrates(setup).await;
+        }
+    });
+}
+
+#[test]
+fn rows_follow_renames_and_partition_changes_on_18() {
+    on_node_runtime(async {
+        if let Some(setup) = Server::setup().with_major(18..).unwrap() {
+            migrates(setup).await;
+        }
+    });
+}
+
+#[test]
+fn without_ddl_capture_a_rename_is_corrected_late_with_a_warning() {
+    on_node_runtime(async {
+        let world = world(Server::setup(), TABLES, false).await;
+        let agent = start_watching(&world).await;
+        world.sql("INSERT INTO events VALUES (1)").await;
+        world.sql("ALTER TABLE events RENAME TO renamed").await;
+        let text = warning(&agent, "PGC-S37").await;
+        assert!(
+            text.ends_with("public.renamed was renamed or altered"),
+            "{text}"
+        );
+        world.caught_up().await;
+        world.write("INSERT INTO renamed VALUES (2)").await;
+        assert_eq!(inserted(&world).await, "public.events:1 public.renamed:2");
+        agent.drain().await;
+    });
+}
+
+#[test]
+fn a_partition_whose_rows_14_may_have_left_out_is_named_and_then_captured() {
+    on_node_runtime(async {
+        for captures_ddl in [false, true] {
+            let Some(setup) = version_14() else {
+                return;
+            };
+            let world = world(setup, TABLES, captures_ddl).await;
+            let agent = start_watching(&world).await;
+            world
+                .sql(
+                    "CREATE TABLE born PARTITION OF events FOR VALUES FROM (10) TO (20); INSERT INTO born VALUES (10); \
+                     CREATE TABLE empty (LIKE events); ALTER TABLE events ATTACH PARTITION empty FOR VALUES FROM (20) TO (30); \
+                     CREATE TABLE loaded (LIKE events); INSERT INTO loaded VALUES (30); \
+                     ALTER TABLE events ATTACH PARTITION loaded FOR VALUES FROM (30) TO (40); INSERT INTO events VALUES (31)",
+                )
+                .await;
+            let text = warning(&agent, "PGC-S37").await;
+            assert!(
+                text.ends_with("misnamed: public.loaded was attached"),
+                "{text}"
+            );
+            world.caught_up().await;
+            world.write("INSERT INTO events VALUES (32)").await;
+            assert_eq!(inserted(&world).await, "public.events:10 public.events:32");
+            agent.drain().await;
+        }
+    });
+}
+
+const WITH_DEFAULT: &str = "CREATE TABLE events (id int PRIMARY KEY, v text) PARTITION BY RANGE (id); \
+    CREATE TABLE first PARTITION OF events FOR VALUES FROM (0) TO (9000); \
+    CREATE TABLE \"second's\" (v text, id int PRIMARY KEY); INSERT INTO \"second's\" VALUES (NULL, 9000); \
+    INSERT INTO events SELECT generate_series(1, 2500), ''' d[integer]:1'; \
+    ALTER TABLE events ADD d int DEFAULT 7; ALTER TABLE \"second's\" ADD d int DEFAULT 8; \
+    ALTER TABLE events ATTACH PARTITION \"second's\" DEFAULT; ALTER TABLE events REPLICA IDENTITY FULL; \
+    ALTER TABLE first REPLICA IDENTITY FULL; ALTER TABLE \"second's\" REPLICA IDENTITY FULL; \
+    ALTER PUBLICATION p ADD TABLE events; ALTER PUBLICATION p SET (publish_via_partition_root)";
+
+#[test]
+fn old_rows_of_partitions_have_their_defaults_on_14_and_keep_their_nulls() {
+    on_node_runtime(async {
+        let Some(setup) = version_14() else {
+            return;
+        };
+        let mut world = world(setup, WITH_DEFAULT, false).await;
+        copy_slot(&world, "wal").await;
+        let agent = world.start(spec("s", ReaderWish::Slot));
+        world.sql("UPDATE events SET d = NULL WHERE id = 1").await;
+        world.write("DELETE FROM events").await;
+        let changes = world.changes().await;
+        let old = changes.iter().map(|it| {
+            (
+                number(&it.old[0]).unwrap(),
+                it.old.iter().find(|it| it.name == "d").and_then(number),
+            )
+        });
+        let deleted = (2..=2500).map(|id| (id, Some(7)));
+        let expected = [(1, Some(7))]
+            .into_iter()
+            .chain(deleted)
+            .chain([(1, None), (9000, Some(8))]);
+        assert_eq!(old.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+        let copies = "SELECT count(*) FROM pg_replication_slots WHERE temporary";
+        world.server.until(copies, "0").await.unwrap();
+        agent.drain().await;
+        is_the_same_with(&mut world, [spec("wal", ReaderWish::Log)]).await;
+    });
+}
+
+#[test]
+fn old_rows_that_cannot_be_completed_come_with_a_warning() {
+    on_node_runtime(async {
+        let Some(setup) = version_14() else {
+            return;
+        };
+        let world = world(
+            setup.setting("max_replication_slots", "1"),
+            WITH_DEFAULT,
+            false,
+        )
+        .await;
+        let agent = world.start(spec("s", ReaderWish::Slot));
+        world.write("DELETE FROM events WHERE id = 1").await;
+        let text = warning(&agent, "PGC-S38").await;
+        assert!(text.contains("public.events"), "{text}");
+        assert_eq!(world.changes().await.len(), 1);
+        agent.drain().await;
+    });
+}
