@@ -109,7 +109,7 @@ pub async fn copy(
     let sequences = plan.sequences_sql(&mut source).await?;
     let views = plan.views_sql(&mut source).await?;
     let public = plan.public_schema_sql(&mut source).await?;
-    let last = format!("{indexes}\n{public}\n{sequences}\n{views}");
+    let last = format!("{public}\n{indexes}\n{sequences}\n{views}");
     target.finish(&options.id, &last, &position).await?;
     tracing::info!(replica = options.id, "the copy of a source is finished");
     Ok(position)

@@ -41,6 +41,24 @@ pub enum Topic {
     Settings,
     /// Sequences.
     Sequences,
+    /// Roles of the server with their memberships and settings; with a hash of their values.
+    Roles,
+    /// Roles with a hash of their stored password, where that can be read.
+    Passwords,
+    /// Settings of the server that change the results of queries.
+    ServerSettings,
+    /// User mappings whose options the role may not read.
+    HiddenMappings,
+    /// Publications but the source's, and subscriptions.
+    OtherReplication,
+    /// The setting that makes the database read only, if it has it.
+    ReadOnly,
+    /// Rights that a switchover needs and the role lacks.
+    MissingRights,
+    /// Published tables whose replica identity has a generated column.
+    GeneratedIdentities,
+    /// The server's `major` version.
+    Version,
 }
 
 /// What a database has: names by topic, each with a value.
@@ -51,6 +69,17 @@ impl Inventory {
     /// Adds a thing.
     pub fn add(&mut self, topic: Topic, name: &str, value: &str) {
         self.0.insert((topic, name.to_owned()), value.to_owned());
+    }
+
+    /// Removes a thing.
+    pub fn remove(&mut self, topic: Topic, name: &str) {
+        self.0.remove(&(topic, name.to_owned()));
+    }
+
+    /// Tells whether UPDATE needs the generated columns of a replica identity to be published.
+    fn checks_generated(&self) -> bool {
+        let major = self.get(Topic::Version, "major");
+        major.and_then(|it| it.parse::<u32>().ok()) >= Some(18)
     }
 
     fn of(&self, topic: Topic) -> impl Iterator<Item = (&str, &str)> {
@@ -99,6 +128,15 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         });
         changing.collect()
     };
+    let passwords = source.of(Topic::Passwords).filter_map(|(role, hash)| {
+        let differs = other.get(Topic::Passwords, role)? != hash;
+        differs.then(|| role.to_owned())
+    });
+    let generated = match other.checks_generated() && !source.checks_generated() {
+        true => source.names(Topic::GeneratedIdentities),
+        false => Vec::new(),
+    };
+    let rights = (&codes::NO_RIGHT, true);
     let left = (&codes::LEFT_BEHIND, !is_partial);
     let (fence, missing) = ((&codes::CANNOT_FENCE, true), (&codes::MISSING, true));
     let (differs, stays) = ((&codes::DIFFERS, false), (&codes::NOT_FOLLOWED, false));
@@ -107,15 +145,24 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (left, "tables that are not captured", source.names(Topic::Uncaptured)),
         (left, "tables that are captured in part", source.names(Topic::Filtered)),
         (left, "large objects of the roles", source.names(Topic::LargeObjects)),
+        (left, "options of user mappings that the source's role may not read", source.names(Topic::HiddenMappings)),
+        (rights, "in the source the role lacks", source.names(Topic::MissingRights)),
+        (rights, "in the other database the role lacks", other.names(Topic::MissingRights)),
+        (fence, "the source is read only already", source.names(Topic::ReadOnly)),
         (fence, "in the source", source.names(Topic::Unfenceable)),
         (fence, "in the other database", other.names(Topic::Unfenceable)),
         (missing, "the other server lacks", lacking(Topic::Used, Topic::Offered)),
         (differs, "extensions change", changing(Topic::Extensions, Topic::OfferedExtensions)),
         (differs, "the locale changes", changing(Topic::Locale, Topic::Locale)),
-        (differs, "the other database has not the same", lacking(Topic::Settings, Topic::Settings)),
+        (differs, "missing or different in the other database (see --copy-settings)", lacking(Topic::Settings, Topic::Settings)),
+        (differs, "missing or different on the other server (see --copy-roles)", lacking(Topic::Roles, Topic::Roles)),
+        (differs, "roles whose stored password is not the same", passwords.collect()),
+        (differs, "server settings change", changing(Topic::ServerSettings, Topic::ServerSettings)),
+        (differs, "the stream will carry stored generated columns, because PostgreSQL 18 needs them to update", generated),
         (differs, "objects have other numbers than these columns hold", source.names(Topic::ObjectNumbers)),
         (stays, "rows of unlogged tables stay", source.names(Topic::Unlogged)),
         (stays, "other logical slots stay", source.names(Topic::OtherSlots)),
+        (stays, "other publications and subscriptions stay", lacking(Topic::OtherReplication, Topic::OtherReplication)),
     ];
     let broken = rules.into_iter().filter(|(_, _, names)| !names.is_empty());
     let obstacles = broken.map(|((explanation, is_error), what, names)| Obstacle {
@@ -126,7 +173,9 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
     obstacles.collect()
 }
 
-fn listed(names: &[String]) -> String {
+/// Names the first few things, and counts the others.
+#[must_use]
+pub fn listed(names: &[String]) -> String {
     match names.split_at_checked(NAMES_MAX) {
         Some((first, more @ [_, ..])) => format!("{} and {} more", first.join(", "), more.len()),
         Some(_) | None => names.join(", "),
@@ -151,6 +200,21 @@ mod tests {
         let text = "tables that are not captured: a, b, c, d, e, f, g, h, i, j and 2 more";
         assert_eq!(told(&source, &other, false), [(true, text.to_owned())]);
         assert_eq!(told(&source, &other, true), [(false, text.to_owned())]);
+    }
+
+    #[test]
+    fn generated_identities_matter_only_on_the_way_to_18() {
+        let server = |major| {
+            let mut inventory = Inventory::default();
+            inventory.add(Topic::Version, "major", major);
+            inventory.add(Topic::GeneratedIdentities, "posts", "");
+            inventory
+        };
+        let count = |from, to| told(&server(from), &server(to), false).len();
+        assert_eq!(
+            [count("15", "18"), count("15", "17"), count("18", "19")],
+            [1, 0, 0]
+        );
     }
 
     #[test]

@@ -11,6 +11,7 @@ mod error;
 mod look;
 mod places;
 mod programs;
+mod refresh;
 mod resume;
 mod rows;
 mod snapshot;
@@ -23,11 +24,12 @@ pub use self::{
     error::CopyError,
     look::{Finding, look},
     programs::Programs,
+    refresh::{MaterializedView, Refreshes},
     resume::Unfinished,
     rows::Stream,
     snapshot::Snapshot,
     tables::{CopyTable, Plan, Scope},
     target::Target,
-    whole::{Unsupported, refresh_sql, unsupported},
+    whole::{Unsupported, unsupported},
 };
 pub(super) use self::{rows::pour, tables::ALL_PAGES};

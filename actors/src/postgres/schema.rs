@@ -23,6 +23,11 @@ const SETTINGS: &str = "SET LOCAL search_path = pg_catalog, pg_temp; SET LOCAL q
      SET LOCAL IntervalStyle = postgres; SET LOCAL TimeZone = 'UTC'; SET LOCAL extra_float_digits = 3; \
      SET LOCAL bytea_output = hex; SET LOCAL lc_monetary = 'C'; SET LOCAL jit = off; SET LOCAL lock_timeout = '500ms'";
 
+/// The tablespaces that an object can name. Objects in the database's default tablespace name none.
+const TABLESPACES: &str = "SELECT quote_ident(spcname) FROM pg_tablespace \
+     WHERE (oid < 16384 OR has_tablespace_privilege(oid, 'CREATE')) \
+     AND oid NOT IN (SELECT dattablespace FROM pg_database WHERE datname = current_database())";
+
 /// Keeps event triggers from firing for a probe, where the role may.
 const QUIET: &str = "DO $$ BEGIN SET LOCAL pgcapture.replaying = on; SET LOCAL session_replication_role = replica; \
      EXCEPTION WHEN insufficient_privilege THEN NULL; END $$";
@@ -63,7 +68,7 @@ pub async fn read(connection: &mut Connection, scope: Scope<'_>) -> Result<Schem
             format!("ARRAY[{}]", names.collect::<Vec<_>>().join(", "))
         }
     };
-    let tablespaces = format!("{SETTINGS}; SELECT quote_ident(spcname) FROM pg_tablespace");
+    let tablespaces = format!("{SETTINGS}; {TABLESPACES}");
     let tablespaces = first_column(&connection.query(&tablespaces).await?);
     let mut schema = Schema::new(connection.server_version() / 10_000, &tablespaces);
     let sql = format!("{SETTINGS};\n{}", ENTRIES.replacen("$tables", &tables, 1));

@@ -20,14 +20,17 @@ const SEQUENCES: &str = "SELECT format('\"%s\".\"%s\"', replace(nspname, '\"', '
      WHERE relkind = 'S' AND relpersistence <> 't' AND nspname <> 'pgcapture' ORDER BY 1";
 
 /// Gives every sequence of `from` to its namesake in `to`, so that both hand out the same number next; returns how
-/// many there are. Exact when nobody draws numbers meanwhile.
+/// many there are. Exact when nobody draws numbers meanwhile. A sequence that `to` lacks is left to the schema comparison.
 ///
 /// # Errors
 ///
-/// When one cannot be read, or is missing in `to`.
+/// When one cannot be read or set.
 pub async fn copy_sequences(from: &mut Connection, to: &mut Connection) -> Result<usize, PgError> {
-    let rows = from.query(SEQUENCES).await?;
-    let names = first_column(&rows);
+    let there: BTreeSet<_> = first_column(&to.query(SEQUENCES).await?)
+        .into_iter()
+        .collect();
+    let mut names = first_column(&from.query(SEQUENCES).await?);
+    names.retain(|name| there.contains(name));
     for sql in set_sql(from, &names).await? {
         to.query(&sql).await?;
     }

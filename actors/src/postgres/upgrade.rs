@@ -1,11 +1,19 @@
-//! What an upgrade does in a database: look at it, fence it, make it a source, open it.
+//! The SQL of an upgrade: inspect a database, fence it, make it a source, and remove what pgcapture has put there.
 
+mod cleanup;
 mod database;
+mod fence;
+mod globals;
 mod inventory;
+mod keyless;
 mod pgbouncer;
+mod publication;
+mod rights;
 
 pub use self::{
-    database::{Capture, Database},
-    inventory::inventory,
+    database::{Database, FailedRefresh},
+    globals::{Globals, GlobalsScript},
+    keyless::FormerIdentity,
     pgbouncer::PgBouncer,
+    publication::Capture,
 };

@@ -52,6 +52,15 @@ pub struct PlanArgs {
     /// Let data stay behind that the source does not capture.
     #[arg(long)]
     partial: bool,
+    /// Create the roles that the new server lacks, with their memberships, settings and passwords.
+    #[arg(long)]
+    copy_roles: bool,
+    /// Copy the settings, owner and grants of the database.
+    #[arg(long)]
+    copy_settings: bool,
+    /// Give tables without a key REPLICA IDENTITY FULL, and capture them, until `upgrade finish`.
+    #[arg(long)]
+    replica_identity_full: bool,
 }
 
 /// Arguments of `upgrade start`.
@@ -102,6 +111,9 @@ async fn plan(global: &Global, args: PlanArgs, dry_run: bool) -> Result<UpgradeV
         url: address::complete(&args.to)?,
         password: args.password.unwrap_or_default(),
         partial: args.partial,
+        copy_roles: args.copy_roles,
+        copy_settings: args.copy_settings,
+        replica_identity_full: args.replica_identity_full,
         dry_run,
     };
     let mut client = connect::upgrades(global).await?;

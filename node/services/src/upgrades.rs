@@ -1,15 +1,19 @@
 //! Upgrades of PostgreSQL: a source moves to another database, and may move back.
 //!
-//! `operations` is what an operator asks for and `checks` what would not work. A switchover is `attempt`, which may
+//! `start`, `operations` and `finish` are the operator's commands. `checks` finds what would not work, and `schemas`
+//! compares the two schemas. A switchover is `attempt`, which may
 //! fail or be cut off anywhere, and then `opening`, which whoever runs the source brings to its end; `hosted` runs
 //! both as the agreed state wants.
 
 mod attempt;
 mod checks;
+mod finish;
 mod hosted;
 mod journal;
 mod opening;
 mod operations;
+mod schemas;
+mod start;
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +22,10 @@ use std::{
 
 use pgcapture_actors::{
     consensus::Consensus,
-    postgres::{self, upgrade::PgBouncer},
+    postgres::{
+        self,
+        upgrade::{Database, PgBouncer},
+    },
 };
 use pgcapture_engine::{
     cluster::{
@@ -26,11 +33,15 @@ use pgcapture_engine::{
         UpgradeCommand,
     },
     codes::Explanation,
+    schema::Difference,
 };
 use pgcapture_settings::config::Config;
 
 use self::journal::Journal;
-pub use self::journal::{Progress, SwitchoverOptions};
+pub use self::{
+    checks::StartOptions,
+    journal::{Progress, SwitchoverOptions},
+};
 use crate::{
     followers::Followers,
     sources::{Secrets, SourceError, Sources},
@@ -169,6 +180,19 @@ struct Run {
     /// As it was when this node took it up.
     switchover: Switchover,
     journal: Arc<Journal>,
+}
+
+/// The sessions of a switchover.
+struct Sides {
+    pair: Pair,
+    /// The source.
+    from: Database,
+    /// The replica.
+    to: Database,
+    /// The fingerprints of both catalogs when their schemas were last compared.
+    compared: Option<(String, String)>,
+    /// The differences that were last found while the source's catalog was changing.
+    differed: Vec<Difference>,
 }
 
 impl Run {

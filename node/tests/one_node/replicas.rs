@@ -46,6 +46,9 @@ async fn a_replica_has_every_row_and_gets_every_change() -> Result<()> {
 
     world.node.run("replica rm r1 --yes").await?;
     assert_eq!(replica.value(ALL).await?, expected, "its rows stay");
+    let ours =
+        "SELECT to_regnamespace('pgcapture') IS NOT NULL OR EXISTS (TABLE pg_replication_origin)";
+    assert_eq!(replica.value(ours).await?, "f");
     let consumers = world.node.rows("consumer ls").await?;
     assert!(
         consumers.iter().all(|it| it["uri"] != "shop/replica:r1"),

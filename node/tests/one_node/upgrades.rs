@@ -1,5 +1,7 @@
 //! An upgrade as its page says: there and back under load, and whatever stands in its way or cuts it off.
 
+mod complete;
+
 use pgcapture_world::{Load, Node, Outcome, PgBouncer, Result, Server, Session, World, Writer};
 use rustix::process::Signal;
 

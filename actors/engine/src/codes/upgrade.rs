@@ -16,6 +16,9 @@ pub const ALL: &[&Explanation] = &[
     &LEFT_OVER,
     &NOT_FOLLOWED,
     &SAME_SERVER,
+    &NO_RIGHT,
+    &SCHEMA_DIFFERS,
+    &NOT_COPIED,
 ];
 
 /// None was started.
@@ -40,9 +43,10 @@ pub const LEFT_BEHIND: Explanation = Explanation {
     code: "PGC-U03",
     title: "data would stay behind",
     text: "The other database gets what the source captures. Tables outside its publication, rows and columns that \
-           the publication filters, and large objects are not in the stream.",
-    next: "capture the tables (pgcapture source set SOURCE --tables '*.*'; source show says what one lacks for \
-           that); or move the rest yourself, and say so: upgrade start --partial",
+           the publication filters, and large objects are not in the stream. Security labels need their provider \
+           on the other server, and the options of user mappings a role that may read them.",
+    next: "capture the tables (pgcapture source set SOURCE --tables '*.*'; --replica-identity-full for tables \
+           without a key); or move the rest yourself, and say so: upgrade start --partial",
 };
 
 /// The other server lacks something.
@@ -105,19 +109,19 @@ pub const POOLER: Explanation = Explanation {
 /// Something could not be tidied up.
 pub const LEFT_OVER: Explanation = Explanation {
     code: "PGC-U10",
-    title: "something of the upgrade is left in a database",
-    text: "The source takes writes. A slot that is left keeps WAL; triggers that are left cost each statement some \
-           microseconds.",
-    next: "upgrade finish tries again. By hand, in the source: DROP FUNCTION pgcapture.refuse_writes CASCADE; in the \
-           other database: SELECT pg_drop_replication_slot('SLOT');",
+    title: "objects of an upgrade or a replica are left in a database",
+    text: "A slot that is left keeps WAL. Triggers that are left cost each statement some microseconds. The other \
+           objects are in schema pgcapture and do no harm.",
+    next: "upgrade finish and source rm try again. By hand: DROP FUNCTION pgcapture.refuse_writes CASCADE; and in \
+           the database that is not the source: SELECT pg_drop_replication_slot('SLOT');",
 };
 
 /// Something does not come along.
 pub const NOT_FOLLOWED: Explanation = Explanation {
     code: "PGC-U11",
     title: "something does not follow the source",
-    text: "Rows of unlogged tables, changes of the schema that nobody records, other replication slots and physical \
-           standbys belong to one server.",
+    text: "Rows of unlogged tables, changes of the schema that nobody records, other replication slots, publications, \
+           subscriptions, tablespaces and physical standbys belong to one server.",
     next: "make it again on the other side after the switchover; record DDL (pgcapture source ddl install SOURCE) \
            or leave the schema alone until the upgrade is finished",
 };
@@ -128,4 +132,33 @@ pub const SAME_SERVER: Explanation = Explanation {
     title: "the new database is on the server of the source",
     text: "During a switchover both databases have the source's slot, and a server has each name of a slot once.",
     next: "name a database of another server in --to",
+};
+
+/// A step of a cutover or rollback would be refused.
+pub const NO_RIGHT: Explanation = Explanation {
+    code: "PGC-U13",
+    title: "the role may not take every step of a switchover",
+    text: "In both databases a switchover creates triggers and a publication, sets sequences, refreshes materialized \
+           views and creates objects in schema pgcapture. It moves DDL capture too, which needs event triggers.",
+    next: "use a superuser on both servers, or grant what is named. If an administrator installed DDL capture, remove \
+           it for the time of the upgrade (pgcapture source ddl remove SOURCE --print) and leave the schema alone",
+};
+
+/// The schema comparison of a switchover.
+pub const SCHEMA_DIFFERS: Explanation = Explanation {
+    code: "PGC-U14",
+    title: "the schemas of the two databases differ",
+    text: "Some changes are not recorded as DDL, such as user mappings, event triggers and REINDEX, and the replica \
+           can be changed by hand. The application would not find the same objects after the switchover.",
+    next: "make the same change in the replica, after SET default_transaction_read_only = off, and run the command \
+           again; or accept the differences with --accept-schema-differences",
+};
+
+/// `--copy-roles` or `--copy-settings` fails.
+pub const NOT_COPIED: Explanation = Explanation {
+    code: "PGC-U15",
+    title: "a role or a setting cannot be copied",
+    text: "Roles and settings are copied in one transaction, so nothing was changed. Only a superuser may create \
+           superusers and set some settings. The settings and grants of a database need the roles that they name.",
+    next: "create what is named on the other server yourself, add --copy-roles, or use a superuser there",
 };

@@ -2,7 +2,7 @@
 
 use pgcapture_engine::{codes::initial_copy as codes, coverage::sql_name, dump::TableName};
 
-use super::{CopyError, Plan, Scope};
+use super::{CopyError, Plan, Refreshes, Scope};
 use crate::postgres::{
     Connection, PgError, quote_literal,
     row::{Row, first_column, flag, owned},
@@ -34,15 +34,6 @@ const ROLES: &str = "SELECT pg_get_userbyid(role), bool_or(owns) FROM (\
      WHERE owner = 10 AND id >= 16384 AND schema::regnamespace::text !~ '^(pgcapture$|pg_)' \
      AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'e')\
      ) named (role, owns) GROUP BY 1 ORDER BY 1";
-
-/// Materialized views with rows, each after those that it reads, also through plain views.
-const REFRESHES: &str = "WITH RECURSIVE reads (view, relation) AS (\
-     SELECT oid, oid FROM pg_class WHERE relkind = 'm' AND relispopulated \
-     UNION SELECT view, refobjid FROM reads JOIN pg_rewrite r ON ev_class = relation AND ev_type = '1' \
-     JOIN pg_depend ON classid = r.tableoid AND objid = r.oid AND refclassid = 'pg_class'::regclass) \
-     SELECT format('REFRESH MATERIALIZED VIEW %s.%I;', v.relnamespace::regnamespace, v.relname) FROM reads \
-     JOIN pg_class v ON v.oid = view JOIN pg_class c ON c.oid = relation \
-     GROUP BY 1 HAVING bool_and(c.relispopulated) ORDER BY count(*), 1";
 
 const PUBLIC_SCHEMA: &str = include_str!("public_schema.sql");
 
@@ -89,16 +80,6 @@ pub async fn unsupported(
         tablespaces,
         label_providers,
     })
-}
-
-/// Returns the statements that fill, in another database, the materialized views that have rows in this one.
-///
-/// # Errors
-///
-/// A lost connection.
-pub async fn refresh_sql(source: &mut Connection) -> Result<String, PgError> {
-    let rows = source.query(REFRESHES).await?;
-    Ok(first_column(&rows).concat())
 }
 
 impl Plan {
@@ -155,13 +136,11 @@ impl Plan {
         if !self.is_whole {
             return Ok(String::new());
         }
-        let sql = refresh_sql(source)
-            .await
-            .map_err(CopyError::on_source("list materialized views"))?;
-        // Functions that they call may leave schemas unsaid.
-        Ok(format!(
-            "SET search_path = \"$user\", public; RESET row_security; {sql}; RESET search_path"
-        ))
+        let views = Refreshes::read(source).await;
+        let views = views.map_err(CopyError::on_source("list materialized views"))?;
+        let readable = views.views.iter().filter(|view| view.reads_populated);
+        let statements: String = readable.map(|view| views.statement(view)).collect();
+        Ok(format!("RESET row_security; {statements}"))
     }
 }
 

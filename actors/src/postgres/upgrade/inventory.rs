@@ -2,17 +2,12 @@
 
 use pgcapture_engine::upgrade::{Inventory, Topic};
 
-use crate::postgres::{Connection, PgError, quote_literal, row::text};
-
-/// The relations of the application, as `c` in schema `n`: not PostgreSQL's, ours, or an extension's own.
-pub(super) const RELATIONS: &str = "pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-     AND n.nspname !~ '^(pg_.*|information_schema|pgcapture)$' \
-     AND NOT EXISTS (SELECT FROM pg_depend d JOIN pg_extension e ON e.oid = d.refobjid \
-         WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e' \
-         AND c.oid <> ALL (coalesce(e.extconfig, '{}')))";
-
-/// The name of one of them.
-pub(super) const NAME: &str = "format('%I.%I', n.nspname, c.relname)";
+use super::{
+    database::{Database, NAME, RELATIONS},
+    fence::FENCED,
+    rights::missing_rights,
+};
+use crate::postgres::{PgError, quote_literal, row::text};
 
 const UNFENCEABLE: &str = "SELECT format('role %I does not own the database', current_user) FROM pg_database \
      WHERE datname = current_database() AND NOT pg_has_role(datdba, 'USAGE') \
@@ -33,23 +28,51 @@ const LOCALE: &str = "SELECT v.* FROM pg_database d, to_jsonb(d) j, LATERAL (VAL
      ('provider', coalesce(j->>'datlocprovider', 'c')), ('version', j->>'datcollversion')) v (name, value) \
      WHERE datname = current_database() AND value IS NOT NULL";
 
-/// Values are hashed: applications keep keys in settings.
-const SETTINGS: &str = "SELECT concat('setting ', split_part(setting, '=', 1), ' of role ' || rolname), \
-     sha256(convert_to(setting, 'UTF8'))::text \
-     FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase LEFT JOIN pg_roles r ON r.oid = setrole, \
-     unnest(setconfig) setting WHERE datname = current_database() \
-     UNION SELECT 'owner and grants', concat(datdba::regrole, datacl) FROM pg_database \
+/// Settings of the server that change the results of queries. Values of the database or our role hide the server's.
+const SERVER_SETTINGS: &str = "SELECT name, reset_val FROM pg_settings WHERE name IN ('TimeZone', 'DateStyle', \
+     'IntervalStyle', 'bytea_output', 'default_text_search_config', 'lc_monetary', 'lc_numeric', 'lc_time', \
+     'max_prepared_transactions') AND source IN ('default', 'configuration file', 'command line', 'environment variable') \
+     UNION SELECT 'default tablespace', spcname FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace \
      WHERE datname = current_database()";
+
+/// `pg_dump` leaves out the options that its role may not see. The condition is that of the view.
+const HIDDEN_MAPPINGS: &str = "SELECT format('for %I server %I', usename, m.srvname) FROM pg_user_mappings m \
+     JOIN pg_foreign_server s ON s.oid = srvid WHERE current_setting('is_superuser') = 'off' AND NOT CASE umuser \
+     WHEN 0 THEN pg_has_role(srvowner, 'USAGE') \
+     ELSE usename = current_user AND (pg_has_role(srvowner, 'USAGE') OR has_server_privilege(s.oid, 'USAGE')) END";
+
+/// Returns a query for the OIDs of the tables whose rows a publication sends, partitions included.
+fn published(publication: &str) -> String {
+    format!(
+        "WITH published AS MATERIALIZED (SELECT relid FROM pg_publication p, \
+         pg_get_publication_tables(p.pubname::text) WHERE p.pubname = {}) \
+         SELECT relid FROM published UNION SELECT t.relid::oid FROM published p, pg_partition_tree(p.relid) t",
+        quote_literal(publication)
+    )
+}
+
+fn uncaptured(publication: &str) -> String {
+    format!(
+        "SELECT {NAME} FROM {RELATIONS} WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid NOT IN ({})",
+        published(publication)
+    )
+}
+
+/// Returns a query for the published tables whose replica identity has a generated column.
+pub(super) fn generated_identities(publication: &str) -> String {
+    format!(
+        "SELECT DISTINCT c.oid::regclass FROM pg_class c JOIN pg_attribute ON attrelid = c.oid \
+         WHERE relkind = 'r' AND attgenerated <> '' AND NOT attisdropped AND c.oid IN ({}) \
+         AND (relreplident = 'f' OR EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND attnum = ANY (indkey) \
+             AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END))",
+        published(publication)
+    )
+}
 
 /// Returns the questions for data that is not in the stream.
 pub(super) fn left_behind(version: u32, publication: &str) -> [(Topic, String); 3] {
+    let uncaptured = uncaptured(publication);
     let publication = quote_literal(publication);
-    let uncaptured = format!(
-        "WITH published AS MATERIALIZED (SELECT relid FROM pg_publication p, \
-         pg_get_publication_tables(p.pubname::text) WHERE p.pubname = {publication}) \
-         SELECT {NAME} FROM {RELATIONS} WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid NOT IN \
-         (SELECT relid FROM published UNION SELECT t.relid::oid FROM published p, pg_partition_tree(p.relid) t)"
-    );
     let has_filter = match version {
         ..150_000 => "false",
         _ => "prqual IS NOT NULL OR prattrs IS NOT NULL",
@@ -68,31 +91,8 @@ pub(super) fn left_behind(version: u32, publication: &str) -> [(Topic, String); 
     ]
 }
 
-/// Asks questions whose rows are a name, and a value where there is one.
-pub(super) async fn ask(
-    connection: &mut Connection,
-    questions: impl IntoIterator<Item = (Topic, String)>,
-) -> Result<Inventory, PgError> {
-    let mut inventory = Inventory::default();
-    for (topic, sql) in questions {
-        for row in connection.query(&sql).await? {
-            let column = |at| text(&row, at).unwrap_or_default();
-            inventory.add(topic, column(0), column(1));
-        }
-    }
-    Ok(inventory)
-}
-
-/// Looks at a database that is, or would be, captured through this slot and publication.
-///
-/// # Errors
-///
-/// A lost connection.
-pub async fn inventory(
-    connection: &mut Connection,
-    slot: &str,
-    publication: &str,
-) -> Result<Inventory, PgError> {
+/// Returns the questions about a database that is, or would be, captured through this slot and publication.
+fn questions(slot: &str, publication: &str) -> Vec<(Topic, String)> {
     let relations = |condition| format!("SELECT {NAME} FROM {RELATIONS} WHERE {condition}");
     let columns = format!("{RELATIONS} JOIN pg_attribute ON attrelid = c.oid AND attnum > 0");
     let used = format!(
@@ -111,7 +111,15 @@ pub async fn inventory(
          WHERE relkind = 'r' AND typnamespace = 'pg_catalog'::regnamespace AND typname ~ '^_?reg'"
     );
     let extensions = "SELECT extname, extversion FROM pg_extension";
-    let mut questions = vec![
+    let replication = format!(
+        "SELECT format('publication %I', pubname) FROM pg_publication WHERE pubname <> {} \
+         UNION SELECT format('subscription %I', subname) FROM pg_subscription \
+         JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database()",
+        quote_literal(publication)
+    );
+    let read_only = format!("SELECT 'default_transaction_read_only' WHERE EXISTS ({FENCED})");
+    let major = "SELECT 'major', current_setting('server_version_num')::int / 10000";
+    vec![
         (
             Topic::Unlogged,
             relations("relkind = 'r' AND relpersistence = 'u'"),
@@ -125,20 +133,50 @@ pub async fn inventory(
         (Topic::Extensions, extensions.to_owned()),
         (Topic::OfferedExtensions, OFFERED_EXTENSIONS.to_owned()),
         (Topic::Locale, LOCALE.to_owned()),
-        (Topic::Settings, SETTINGS.to_owned()),
-    ];
-    questions.extend(left_behind(connection.server_version(), publication));
-    connection
-        .query("SET search_path = ''; SET jit = off")
-        .await?;
-    let mut inventory = ask(connection, questions).await?;
-    let apply = "SELECT set_config('session_replication_role', 'replica', true)";
-    match connection.query(apply).await {
-        Err(error) if error.has_sqlstate("42501") => {
+        (Topic::ServerSettings, SERVER_SETTINGS.to_owned()),
+        (Topic::HiddenMappings, HIDDEN_MAPPINGS.to_owned()),
+        (Topic::OtherReplication, replication),
+        (Topic::ReadOnly, read_only),
+        (Topic::Version, major.to_owned()),
+        (Topic::MissingRights, missing_rights(publication)),
+        (
+            Topic::GeneratedIdentities,
+            generated_identities(publication),
+        ),
+    ]
+}
+
+impl Database {
+    /// Asks questions whose rows are a name, and a value where there is one.
+    pub(super) async fn ask(
+        &mut self,
+        questions: impl IntoIterator<Item = (Topic, String)>,
+    ) -> Result<Inventory, PgError> {
+        let mut inventory = Inventory::default();
+        for (topic, sql) in questions {
+            for row in self.connection.query(&sql).await? {
+                let column = |at| text(&row, at).unwrap_or_default();
+                inventory.add(topic, column(0), column(1));
+            }
+        }
+        Ok(inventory)
+    }
+
+    /// Returns the tables whose rows a publication does not send.
+    pub async fn uncaptured_tables(&mut self, publication: &str) -> Result<Vec<String>, PgError> {
+        self.column(&uncaptured(publication)).await
+    }
+
+    /// Inspects a database that is, or would be, captured through this slot and publication.
+    pub async fn inventory(&mut self, slot: &str, publication: &str) -> Result<Inventory, PgError> {
+        let mut questions = questions(slot, publication);
+        questions.extend(left_behind(self.connection.server_version(), publication));
+        let mut inventory = self.ask(questions).await?;
+        self.add_globals(&mut inventory).await?;
+        if !self.is_replica_role {
             let what = "the role may not set session_replication_role";
             inventory.add(Topic::Unfenceable, what, "");
         }
-        answer => drop(answer?),
+        Ok(inventory)
     }
-    Ok(inventory)
 }

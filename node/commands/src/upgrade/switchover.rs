@@ -31,6 +31,9 @@ pub struct SwitchoverArgs {
     /// Do not compare the rows of both databases first.
     #[arg(long)]
     no_verify: bool,
+    /// Go on when the schemas of the two databases differ, and list the differences as a warning.
+    #[arg(long)]
+    accept_schema_differences: bool,
     /// Have a PgBouncer hold the queries meanwhile: postgres://ADMIN@HOST:6432/POOL. Its file must name the other
     /// database already; it is read during the pause.
     #[arg(long, value_name = "URL")]
@@ -55,6 +58,7 @@ pub(super) async fn run(
         kind: kind.as_str().to_owned(),
         max_downtime_micros: u64::try_from(args.max_downtime.0.as_micros()).unwrap_or(u64::MAX),
         skip_verify: args.no_verify,
+        accept_schema_differences: args.accept_schema_differences,
         pgbouncer_url: pgbouncer.transpose()?.unwrap_or_default(),
         pgbouncer_password: args.pgbouncer_password.unwrap_or_default(),
     };

@@ -43,6 +43,7 @@ impl Context {
             events: self.events.clone(),
             homes: self.homes.clone(),
             sources: Arc::clone(&self.sources),
+            upgrades: Arc::clone(&self.upgrades),
             logs: Arc::clone(&self.logs),
             gateway: self.gateway.clone(),
             orders: self.orders.clone(),

@@ -1,19 +1,27 @@
 //! What an operator asks of followers, and whether a database can be one.
 
+use std::time::Duration;
+
 use pgcapture_actors::{
     causes::with_causes,
     clock,
-    postgres::{Config, Connection, PgError, Replication, catalog, copy::look},
+    postgres::{Config, Connection, PgError, Replication, catalog, copy::look, upgrade::Database},
 };
 use pgcapture_engine::{
-    cluster::{Command, Follower, FollowerAction, PROTOCOL_SIXTH, Refusal, ReplicaRefusal, Source},
+    cluster::{
+        Command, Follower, FollowerAction, PROTOCOL_SIXTH, Refusal, Remark, ReplicaRefusal, Source,
+    },
     codes,
     plugin::Plugin,
 };
 use pgcapture_settings::check::{Check, Verdict};
+use tokio::time::timeout;
 
 use super::{FollowerWish, Followers, wish::scope};
 use crate::sources::{SourceError, SourcePlan};
+
+/// Time to remove our objects from the database of a follower, which may be gone.
+const CLEAN_MAX: Duration = Duration::from_secs(8);
 
 /// What adding a follower found, and the follower when it was added.
 #[derive(Clone, Debug)]
@@ -142,23 +150,39 @@ impl Followers {
             format!("write no more changes of source {source} to replica {name}"),
             "let the log go that was kept for it".to_owned(),
             format!("leave its tables and rows as they are, at {url}"),
+            "drop its replication origin and pgcapture's own tables there".to_owned(),
         ]
     }
 
-    /// Forgets a follower and its password; its database stays as it is.
+    /// Forgets a follower and its password, and removes our objects from its database. Returns a warning when they stay.
     ///
     /// # Errors
     ///
     /// When there is none, or the state or the files refuse.
-    pub async fn remove(&self, follower: &Follower) -> Result<(), SourceError> {
+    pub async fn remove(&self, follower: &Follower) -> Result<Option<Remark>, SourceError> {
         let name = follower.name.clone();
+        let config = self.connection_of(follower);
         self.consensus
             .propose(Command::RemoveFollower { name })
             .await?;
         let password = follower.password.as_ref();
         self.secrets.forget_replica(&follower.name, password)?;
         tracing::info!(replica = follower.name, "removed a replica that follows");
-        Ok(())
+        let clean = Box::pin(async {
+            let mut database = Database::connect(&config?).await?;
+            database.remove_replica(&follower.log_id()).await?;
+            Ok::<_, SourceError>(database.has_unfinished_copy().await?)
+        });
+        let why = match timeout(CLEAN_MAX, clean).await {
+            Ok(Ok(false)) => return Ok(None),
+            Ok(Ok(true)) => {
+                "it lists the tables of an unfinished copy, which the next copy replaces".to_owned()
+            }
+            Ok(Err(error)) => with_causes(&error),
+            Err(_elapsed) => format!("no answer within {} s", CLEAN_MAX.as_secs()),
+        };
+        let text = format!("schema pgcapture stays in {}: {why}", follower.url);
+        Ok(Some(Remark::new(&codes::upgrade::LEFT_OVER, &text)))
     }
 }
 

@@ -55,6 +55,7 @@ use super::{
 use crate::{
     events::Events,
     sources::{FIRST_STATUS_MAX, SourceError, Sources},
+    upgrades::Upgrades,
 };
 
 /// Name of the service in health and reflection.
@@ -93,6 +94,8 @@ pub struct AdminService {
     pub homes: Homes,
     /// Its sources.
     pub sources: Arc<Sources>,
+    /// The upgrades and replicas that end with a source.
+    pub upgrades: Arc<Upgrades>,
     /// Its logs.
     pub logs: Arc<Logs>,
     /// Its consumers.
@@ -334,18 +337,22 @@ impl Admin for AdminService {
             return asked.await;
         }
         let request = request.into_inner();
-        let actions = self
+        let mut actions = self
             .sources
             .removal_plan(&request.name, request.keep_slot)?;
+        actions.extend(self.upgrades.release_plan(&request.name));
         if !request.dry_run {
             let (sources, gateway) = (Arc::clone(&self.sources), self.gateway.clone());
             let consensus = Arc::clone(&self.forward.consensus);
-            order(&self.orders, async move {
+            let upgrades = Arc::clone(&self.upgrades);
+            let left = order(&self.orders, async move {
                 let source = sources.detach(&request.name, request.keep_slot).await?;
+                let left = Box::pin(upgrades.release(&source, request.keep_slot)).await?;
                 consumers::remove_all(&gateway, consensus.as_ref(), &source.stream).await?;
-                sources.forget(&source).await
+                sources.forget(&source).await.map(|()| left)
             })
             .await?;
+            actions.extend(left);
         }
         Ok(Response::new(RemoveSourceResponse { actions }))
     }

@@ -217,11 +217,12 @@ impl ReplicasService {
         follower: Follower,
         dry_run: bool,
     ) -> Result<Response<RemoveReplicaResponse>, Status> {
-        let actions = Followers::removal_plan(&follower);
+        let mut actions = Followers::removal_plan(&follower);
         if !dry_run {
             let followers = Arc::clone(&self.followers);
             let removed = async move { followers.remove(&follower).await };
-            order(&self.orders, removed).await?;
+            let left = order(&self.orders, removed).await?;
+            actions.extend(left.map(|it| format!("{} {}", it.code, it.text)));
         }
         Ok(Response::new(RemoveReplicaResponse { actions }))
     }

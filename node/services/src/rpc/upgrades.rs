@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use pgcapture_actors::postgres::upgrade::Globals;
 use pgcapture_engine::cluster::{self, Remark, SwitchoverKind};
 use pgcapture_proto::admin::v1::{
     BeginSwitchoverRequest, FinishUpgradeRequest, FinishUpgradeResponse, StartUpgradeRequest,
@@ -13,7 +14,7 @@ use tonic::{Request, Response, Status};
 use super::{admin::answer, forward::Forward, order, replicas::ReplicasService};
 use crate::{
     sources::SourceError,
-    upgrades::{Pair, SwitchoverOptions, Upgrades},
+    upgrades::{Pair, StartOptions, SwitchoverOptions, Upgrades},
 };
 
 /// Its name, for health checks.
@@ -47,7 +48,15 @@ impl upgrades_server::Upgrades for UpgradesService {
         let (name, dry_run) = (asked.source.clone(), asked.dry_run);
         let start = Box::pin(async move {
             let to = (asked.url.as_str(), asked.password.as_str());
-            Box::pin(upgrades.start(&asked.source, to, asked.partial, dry_run)).await
+            let options = StartOptions {
+                is_partial: asked.partial,
+                globals: Globals {
+                    roles: asked.copy_roles,
+                    settings: asked.copy_settings,
+                },
+                sets_identities: asked.replica_identity_full,
+            };
+            Box::pin(upgrades.start(&asked.source, to, options, dry_run)).await
         });
         let plan = order(&self.replicas.orders, start).await?;
         let is_started = !dry_run && !plan.has_errors();
@@ -95,6 +104,7 @@ impl upgrades_server::Upgrades for UpgradesService {
                 micros => Duration::from_micros(micros),
             },
             verifies: !asked.skip_verify,
+            accepts_differences: asked.accept_schema_differences,
         };
         let begin = Box::pin(async move {
             let pooler = (

@@ -6,37 +6,37 @@ use pgcapture_actors::{
     clock,
     postgres::{
         apply::position::Position,
-        copy::refresh_sql,
+        copy::Refreshes,
         sequences::copy_sequences,
         upgrade::{Capture, Database, PgBouncer},
     },
 };
 use pgcapture_engine::{
     checkpoint::Checkpoint,
-    cluster::{Exchange, SwitchoverKind, SwitchoverStep},
+    cluster::{Exchange, Remark, SwitchoverKind, SwitchoverStep},
     codes::{self, upgrade::GIVEN_UP, upgrade::NOT_NOW, upgrade::TOO_SLOW},
     lsn::Lsn,
     verify::VerifyOptions,
 };
-use pgcapture_settings::units::human_duration;
-use tokio::time::{Instant, timeout};
+use pgcapture_settings::{check::Verdict, units::human_duration};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::{Pair, Run, failure, journal::SwitchoverOptions};
+use super::{Pair, Run, Sides, StartOptions, failure, journal::SwitchoverOptions};
 use crate::{followers::FollowerState, sources::SourceError};
 
 /// Time for the replica to come close to the source, while that takes writes.
 const CATCH_UP_MAX: Duration = Duration::from_secs(120);
 
+/// Attempts to compare the schemas while a migration changes or locks them, and the pause after each.
+const COMPARISONS_MAX: u32 = 5;
+const COMPARISON_DELAY: Duration = Duration::from_millis(500);
+
 /// It is close when a commit reaches it within this part of the longest downtime.
 const CLOSE_PART: u32 = 10;
 
-/// The sessions of a switchover.
-struct Sides {
-    pair: Pair,
-    /// The source.
-    from: Database,
-    /// The replica.
-    to: Database,
+fn migrating() -> SourceError {
+    let text = "the schemas cannot be compared while a migration changes or locks them";
+    failure(&GIVEN_UP, text)
 }
 
 impl Run {
@@ -46,21 +46,27 @@ impl Run {
         let pair = self.upgrades.pair(&self.name)?;
         let checked = journal.step("check both databases", Box::pin(self.check(pair)));
         let (mut sides, capture) = checked.await?;
+        let schemas = Box::pin(self.compare_live_schemas(&mut sides, options));
+        journal.step("compare their schemas", schemas).await?;
         if options.verifies {
             let verify = Box::pin(self.verify(&sides.pair));
             journal.step("compare their rows", verify).await?;
         }
-        let prepare = Box::pin(self.prepare(&mut sides, &capture, limit));
+        let prepare = Box::pin(self.prepare(&mut sides, &capture, options));
         let mut exchange = journal.step("prepare them", prepare).await?;
         let console = match &self.switchover.pooler {
             Some(pooler) => Some(self.upgrades.console(&self.name, pooler).await?),
             None => None,
         };
-        let catch_up = self.catch_up(&mut sides, limit);
+        let catch_up = Box::pin(async {
+            // Preparing has changed both catalogs. After this the fence usually needs only their fingerprints.
+            self.compare_live_schemas(&mut sides, options).await?;
+            self.catch_up(&mut sides, limit).await
+        });
         journal.step("catch up", catch_up).await?;
 
         self.advance(SwitchoverStep::Fence(clock::now())).await?;
-        let fenced = Box::pin(self.fence(&mut sides, &capture, console));
+        let fenced = Box::pin(self.fence(&mut sides, &capture, options, console));
         let Ok(fenced) = timeout(limit, fenced).await else {
             let (step, limit) = (journal.current(), human_duration(limit));
             let text = format!("after {limit} the switchover was still at: {step}");
@@ -94,16 +100,52 @@ impl Run {
             return Err(failure(&NOT_NOW, text));
         }
         let capture = from.capture(&pair.source.publication).await?;
-        let plan = self
-            .upgrades
-            .check(&pair.source, (&other, false), pair.upgrade.is_partial);
-        match plan.await?.checks.into_iter().find(|it| it.is_error()) {
-            Some(check) => Err(failure(
-                codes::find(&check.code).unwrap_or(&NOT_NOW),
-                check.text,
-            )),
-            None => Ok((Sides { pair, from, to }, capture)),
+        let options = StartOptions {
+            is_partial: pair.upgrade.is_partial,
+            ..StartOptions::default()
+        };
+        let plan = self.upgrades.check(&pair.source, (&other, false), options);
+        for check in plan.await?.checks {
+            let explanation = codes::find(&check.code).unwrap_or(&NOT_NOW);
+            if check.is_error() {
+                return Err(failure(explanation, check.text));
+            }
+            if check.verdict == Verdict::Warning {
+                self.journal.warn(Remark::new(explanation, &check.text));
+            }
         }
+        let sides = Sides {
+            pair,
+            from,
+            to,
+            compared: None,
+            differed: Vec::new(),
+        };
+        Ok((sides, capture))
+    }
+
+    /// Compares the schemas while the source takes writes. A migration that runs meanwhile causes another attempt.
+    async fn compare_live_schemas(
+        &self,
+        sides: &mut Sides,
+        options: SwitchoverOptions,
+    ) -> Result<(), SourceError> {
+        for _ in 0..COMPARISONS_MAX {
+            let before = sides.source_fingerprint().await?;
+            timeout(CATCH_UP_MAX, self.drain(sides))
+                .await
+                .unwrap_or_else(|_| {
+                    Err(failure(
+                        &TOO_SLOW,
+                        "the replica does not catch up with the source",
+                    ))
+                })?;
+            if self.compare_schemas(sides, Some(before), options).await? {
+                return Ok(());
+            }
+            sleep(COMPARISON_DELAY).await;
+        }
+        Err(migrating())
     }
 
     async fn verify(&self, pair: &Pair) -> Result<(), SourceError> {
@@ -121,18 +163,27 @@ impl Run {
         &self,
         sides: &mut Sides,
         capture: &Capture,
-        downtime_max: Duration,
+        options: SwitchoverOptions,
     ) -> Result<Exchange, SourceError> {
         // The replica must have every table that is published.
-        self.catch_up(sides, downtime_max).await?;
-        let Sides { pair, from, to } = sides;
+        self.catch_up(sides, options.downtime_max).await?;
+        let Sides { pair, from, to, .. } = sides;
         let Pair {
             source, replica, ..
         } = &*pair;
         to.drop_slot(&source.slot).await?;
         let publication = to.publish(&source.publication, capture).await?;
-        let refresh = refresh_sql(from.connection()).await?;
-        to.connection().query(&refresh).await?;
+        let views = Refreshes::read(from.connection()).await?;
+        for failed in to.refresh(&views).await? {
+            let explanation = &codes::upgrade::SCHEMA_DIFFERS;
+            if !failed.has_rows && !options.accepts_differences {
+                return Err(failure(explanation, failed.text));
+            }
+            self.journal
+                .warn(Remark::new(&codes::upgrade::NOT_FOLLOWED, &failed.text));
+        }
+        to.remember_identities(&from.former_identities().await?)
+            .await?;
         to.analyze().await?;
         to.guard().await?;
         to.fence().await?;
@@ -187,6 +238,7 @@ impl Run {
         &self,
         sides: &mut Sides,
         capture: &Capture,
+        options: SwitchoverOptions,
         mut console: Option<PgBouncer>,
     ) -> Result<(Checkpoint, Lsn), SourceError> {
         let journal = &self.journal;
@@ -195,7 +247,14 @@ impl Run {
         }
         journal.step("fence the source", sides.from.fence()).await?;
         let drained = journal.step("drain it", self.drain(sides)).await?;
-        let Sides { pair, from, to } = sides;
+        let schemas = Box::pin(async {
+            match self.compare_schemas(sides, None, options).await? {
+                true => Ok(()),
+                false => Err(migrating()),
+            }
+        });
+        journal.step("check the schemas again", schemas).await?;
+        let Sides { pair, from, to, .. } = sides;
         if from.capture(&pair.source.publication).await? != *capture {
             let text = "tables were made, dropped or published during the switchover";
             return Err(failure(&GIVEN_UP, text));

@@ -3,20 +3,153 @@
 use pgcapture_actors::{
     causes::with_causes,
     postgres::{
-        Config, Connection, Replication,
+        Config, PgError,
         catalog::{self, PreflightRequest, preflight},
+        copy::unsupported,
         ddl::{DdlRecorder, ddl_capture},
-        upgrade::inventory,
+        upgrade::{Database, Globals},
     },
 };
 use pgcapture_engine::{
     cluster::{Origin, Source},
     codes::{initial_copy::NOT_EMPTY, source::SLOT_OTHER_PLUGIN, upgrade as codes},
-    upgrade::{Topic, obstacles},
+    coverage::Wish,
+    upgrade::{Inventory, Topic, listed, obstacles},
 };
 
 use super::Upgrades;
 use crate::sources::{SourceError, SourcePlan};
+
+/// The options of `upgrade plan` and `upgrade start`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StartOptions {
+    /// Data that the source does not capture may stay behind.
+    pub is_partial: bool,
+    /// Roles and settings to copy.
+    pub globals: Globals,
+    /// Tables without a key get `REPLICA IDENTITY FULL` until the upgrade is finished.
+    pub sets_identities: bool,
+}
+
+/// Returns the tables that `--replica-identity-full` changes.
+pub(super) async fn keyless_tables(
+    from: &mut Database,
+    source: &Source,
+) -> Result<Vec<String>, PgError> {
+    let wish = Wish::new(&source.tables, &source.exclude);
+    from.keyless_tables(&source.publication, &wish).await
+}
+
+/// Checks that the other database is on another server and can be captured. Returns false if it is not on another.
+async fn check_capture(
+    plan: &mut SourcePlan,
+    source: &Source,
+    (from, to): (&mut Database, &mut Database),
+    database: &str,
+) -> Result<bool, PgError> {
+    let (from, to, slot) = (from.connection(), to.connection(), &source.slot);
+    let server = catalog::server_info(from).await?.system_identifier;
+    // A restored copy has the identifier too, but nobody reads a slot of that name there.
+    if server == catalog::server_info(to).await?.system_identifier
+        && catalog::slot_holder(to, slot).await?.is_some()
+    {
+        plan.fail(&codes::SAME_SERVER, "both addresses lead to one server");
+        return Ok(false);
+    }
+    let request = PreflightRequest {
+        slot: slot.clone(),
+        publication: source.publication.clone(),
+        database: database.to_owned(),
+        must_exist: false,
+        system_identifier: None,
+    };
+    for problem in preflight(to, &request).await? {
+        let text = format!(
+            "the other database cannot be captured: {}",
+            with_causes(&problem)
+        );
+        plan.fail(problem.explanation(), text);
+    }
+    let plugin = catalog::slot(from, slot).await?.and_then(|it| it.plugin);
+    if plugin.as_deref() != Some("pgoutput") {
+        let text = format!("an upgrade needs slot \"{slot}\" of the source, with pgoutput");
+        plan.fail(&SLOT_OTHER_PLUGIN, text);
+    }
+    Ok(true)
+}
+
+/// Returns the inventory that the other database will have once roles and settings are copied. They are copied in a
+/// transaction that is rolled back, which also shows whether the role may.
+async fn future_inventory(
+    plan: &mut SourcePlan,
+    source: &Source,
+    (from, to): (&mut Database, &mut Database),
+    globals: Globals,
+) -> Result<Inventory, PgError> {
+    let (slot, publication) = (&source.slot, &source.publication);
+    let script = to.globals_script(from, globals).await?;
+    let names = script.names();
+    if names.is_empty() {
+        return to.inventory(slot, publication).await;
+    }
+    let future = match to.begin_globals(&script).await {
+        Ok(()) => Some(to.inventory(slot, publication).await?),
+        Err(error @ PgError::Check { .. }) => {
+            plan.fail(error.explanation(), error.to_string());
+            None
+        }
+        Err(error) => return Err(error),
+    };
+    to.end_transaction(false).await?;
+    let Some(future) = future else {
+        return to.inventory(slot, publication).await;
+    };
+    plan.note(format!("start copies: {}", listed(&names)));
+    if script.lacks_passwords {
+        let text = "the source's role may not read passwords: the new roles get none";
+        plan.warn(&codes::NOT_FOLLOWED, text);
+    }
+    Ok(future)
+}
+
+/// Checks that the other server has what the source's schema and publication need.
+async fn check_features(
+    plan: &mut SourcePlan,
+    source: &Source,
+    (from, to): (&mut Database, &mut Database),
+    is_partial: bool,
+) -> Result<(), PgError> {
+    for need in to.unmet_needs(from, &source.publication).await? {
+        plan.fail(
+            &codes::NO_RIGHT,
+            format!("the other database cannot {need}"),
+        );
+    }
+    let lacking = unsupported(from.connection(), to.connection()).await?;
+    if !lacking.tablespaces.is_empty() {
+        let names = listed(&lacking.tablespaces);
+        let text = format!(
+            "the other server lacks tablespaces, whose objects go to the default one: {names}"
+        );
+        plan.warn(&codes::NOT_FOLLOWED, text);
+    }
+    if !lacking.label_providers.is_empty() {
+        let names = listed(&lacking.label_providers);
+        let text = format!("security labels, because the other server has not loaded: {names}");
+        match is_partial {
+            true => plan.warn(&codes::LEFT_BEHIND, text),
+            false => plan.fail(&codes::LEFT_BEHIND, text),
+        }
+    }
+    let ddl = ddl_capture(from.connection(), &source.publication).await?;
+    if ddl.captured_by() == DdlRecorder::Nobody {
+        plan.warn(
+            &codes::NOT_FOLLOWED,
+            "changes of the schema are not recorded",
+        );
+    }
+    Ok(())
+}
 
 impl Upgrades {
     /// A database that `is_new` has got nothing from us yet.
@@ -24,44 +157,24 @@ impl Upgrades {
         &self,
         source: &Source,
         (other, is_new): (&Config, bool),
-        is_partial: bool,
+        options: StartOptions,
     ) -> Result<SourcePlan, SourceError> {
-        let (slot, publication) = (&source.slot, &source.publication);
-        let config = self.sources.connection_of(source)?;
-        let mut from = Connection::connect(&config, Replication::Off).await?;
-        let mut to = Connection::connect(other, Replication::Off).await?;
+        let from = &mut Database::connect(&self.sources.connection_of(source)?).await?;
+        let to = &mut Database::connect(other).await?;
         let mut plan = SourcePlan::default();
-        let server = catalog::server_info(&mut from).await?.system_identifier;
-        // A restored copy has the identifier too, but nobody reads a slot of that name there.
-        if server == catalog::server_info(&mut to).await?.system_identifier
-            && catalog::slot_holder(&mut to, slot).await?.is_some()
-        {
-            let text = "both addresses lead to one server";
-            plan.fail(&codes::SAME_SERVER, text);
+        if !check_capture(&mut plan, source, (from, to), other.database()).await? {
             return Ok(plan);
         }
-        let request = PreflightRequest {
-            slot: slot.clone(),
-            publication: publication.clone(),
-            database: other.database().to_owned(),
-            must_exist: false,
-            system_identifier: None,
-        };
-        for problem in preflight(&mut to, &request).await? {
-            let text = format!(
-                "the other database cannot be captured: {}",
-                with_causes(&problem)
-            );
-            plan.fail(problem.explanation(), text);
+        let mut ours = from.inventory(&source.slot, &source.publication).await?;
+        let theirs = future_inventory(&mut plan, source, (from, to), options.globals);
+        let theirs = Box::pin(theirs).await?;
+        if options.sets_identities {
+            let keyless = keyless_tables(from, source).await?;
+            self.note_keyless(&mut plan, source, &keyless);
+            for table in &keyless {
+                ours.remove(Topic::Uncaptured, table);
+            }
         }
-        let plugin = catalog::slot(&mut from, slot).await?;
-        let plugin = plugin.and_then(|slot| slot.plugin);
-        if plugin.as_deref() != Some("pgoutput") {
-            let text = format!("an upgrade needs slot \"{slot}\" of the source, with pgoutput");
-            plan.fail(&SLOT_OTHER_PLUGIN, text);
-        }
-        let ours = inventory(&mut from, slot, publication).await?;
-        let theirs = inventory(&mut to, slot, publication).await?;
         // A wrong address must not make somebody else's database read only.
         let tables = theirs.count(Topic::Uncaptured) + theirs.count(Topic::Unlogged);
         if is_new && tables > 0 {
@@ -70,23 +183,40 @@ impl Upgrades {
                 format!("the new database is not empty: it has {tables} table(s)"),
             );
         }
-        for obstacle in obstacles(&ours, &theirs, is_partial) {
+        for obstacle in obstacles(&ours, &theirs, options.is_partial) {
             match obstacle.is_error {
                 true => plan.fail(obstacle.explanation, obstacle.text),
                 false => plan.warn(obstacle.explanation, obstacle.text),
             }
         }
-        if ddl_capture(&mut from, publication).await?.captured_by() == DdlRecorder::Nobody {
-            let text = "changes of the schema are not recorded";
-            plan.warn(&codes::NOT_FOLLOWED, text);
-        }
+        check_features(&mut plan, source, (from, to), options.is_partial).await?;
         self.check_own(&mut plan, source);
-        let [old, new] = [&from, &to].map(|it| it.server_version() / 10_000);
+        let [old, new] = [from, to].map(|it| it.connection().server_version() / 10_000);
         let sequences = ours.count(Topic::Sequences);
         plan.note(format!(
             "from PostgreSQL {old} to {new}; {sequences} sequence(s) are set at the switchover"
         ));
         Ok(plan)
+    }
+
+    fn note_keyless(&self, plan: &mut SourcePlan, source: &Source, tables: &[String]) {
+        if tables.is_empty() {
+            return;
+        }
+        plan.note(format!(
+            "these tables get REPLICA IDENTITY FULL, and consumers get their changes, until finish: {}",
+            listed(tables)
+        ));
+        let followers = self.followers.list(&source.name).into_iter();
+        let narrow = followers.filter(|it| !it.is_whole && it.tables.is_empty());
+        let narrow: Vec<_> = narrow.map(|it| it.name).collect();
+        if !narrow.is_empty() {
+            let text = format!(
+                "create these tables first in the replicas that lack them: {}",
+                listed(&narrow)
+            );
+            plan.warn(&codes::NOT_FOLLOWED, text);
+        }
     }
 
     /// What the nodes themselves know by the address of the source.

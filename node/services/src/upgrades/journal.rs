@@ -15,6 +15,8 @@ pub struct SwitchoverOptions {
     pub downtime_max: Duration,
     /// The rows of both databases are compared first.
     pub verifies: bool,
+    /// Differences between the schemas are warnings.
+    pub accepts_differences: bool,
 }
 
 /// How far a switchover is.
@@ -32,6 +34,7 @@ pub(super) struct Journal {
     pub(super) began_at: PgTime,
     options: Mutex<Option<SwitchoverOptions>>,
     progress: Mutex<Progress>,
+    warnings: Mutex<Vec<Remark>>,
 }
 
 impl Journal {
@@ -40,6 +43,7 @@ impl Journal {
             began_at,
             options: Mutex::new(options),
             progress: Mutex::default(),
+            warnings: Mutex::default(),
         }
     }
 
@@ -50,6 +54,18 @@ impl Journal {
 
     pub(super) fn progress(&self) -> Progress {
         locked(&self.progress).clone()
+    }
+
+    /// Notes a warning for the end of the switchover, unless it is noted already.
+    pub(super) fn warn(&self, warning: Remark) {
+        let mut warnings = locked(&self.warnings);
+        if !warnings.contains(&warning) {
+            warnings.push(warning);
+        }
+    }
+
+    pub(super) fn warnings(&self) -> Vec<Remark> {
+        locked(&self.warnings).clone()
     }
 
     /// Returns the name of the newest step.

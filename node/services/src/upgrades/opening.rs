@@ -36,7 +36,7 @@ impl Run {
         let Some(decided) = pair.upgrade.under_way() else {
             return;
         };
-        let mut warnings = Vec::new();
+        let mut warnings = self.journal.warnings();
         if decided.fenced_at.is_some() {
             let unfence = || Box::pin(self.unfence(was_cut_off));
             self.insist(|| self.journal.step("let writers in", unfence()))

@@ -1,0 +1,78 @@
+//! How to fill, in another database, the materialized views that have rows in this one.
+
+use crate::postgres::{
+    Connection, PgError, quote_ident, quote_literal,
+    row::{first_text, flag, owned},
+};
+
+/// Populated materialized views and those that they read, also through plain views. Each comes after those it reads.
+const VIEWS: &str = "WITH RECURSIVE reads (view, relation) AS (\
+     SELECT oid, oid FROM pg_class WHERE relkind = 'm' \
+     UNION SELECT view, refobjid FROM reads JOIN pg_rewrite r ON ev_class = relation AND ev_type = '1' \
+     JOIN pg_depend ON classid = r.tableoid AND objid = r.oid AND refclassid = 'pg_class'::regclass) \
+     SELECT nspname, v.relname, v.relispopulated, bool_and(c.relispopulated) FROM reads \
+     JOIN pg_class v ON v.oid = view JOIN pg_namespace n ON n.oid = v.relnamespace JOIN pg_class c ON c.oid = relation \
+     WHERE view IN (SELECT relation FROM reads JOIN pg_class p ON p.oid = view WHERE p.relispopulated) \
+     GROUP BY 1, 2, 3 ORDER BY count(*), 1, 2";
+
+const SEARCH_PATH: &str = "SELECT substr(setting, length('search_path=') + 1) FROM pg_db_role_setting \
+     JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting \
+     WHERE datname = current_database() AND setrole = 0 AND starts_with(setting, 'search_path=')";
+
+/// A materialized view of the source.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MaterializedView {
+    /// Its quoted name.
+    pub name: String,
+    /// False for a view that is listed only because a populated one reads it.
+    pub is_populated: bool,
+    /// It is populated, and so is every view that it reads.
+    pub reads_populated: bool,
+}
+
+/// The views to refresh.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refreshes {
+    /// In the order in which to refresh them.
+    pub views: Vec<MaterializedView>,
+    search_path: String,
+}
+
+impl Refreshes {
+    /// Lists the views of a source.
+    ///
+    /// # Errors
+    ///
+    /// A lost connection.
+    pub async fn read(source: &mut Connection) -> Result<Self, PgError> {
+        let rows = source.query(VIEWS).await?;
+        let views = rows.iter().map(|row| MaterializedView {
+            name: format!(
+                "{}.{}",
+                quote_ident(&owned(row, 0)),
+                quote_ident(&owned(row, 1))
+            ),
+            is_populated: flag(row, 2),
+            reads_populated: flag(row, 3),
+        });
+        let path = source.query(SEARCH_PATH).await?;
+        Ok(Self {
+            views: views.collect(),
+            search_path: first_text(&path, 0)
+                .unwrap_or("\"$user\", public")
+                .to_owned(),
+        })
+    }
+
+    /// Returns the statements that refresh one view. Its functions may rely on the `search_path` of the source
+    /// database; they run as the view's owner.
+    #[must_use]
+    pub fn statement(&self, view: &MaterializedView) -> String {
+        format!(
+            "SELECT pg_catalog.set_config('search_path', {}, true); REFRESH MATERIALIZED VIEW {}; \
+             SET LOCAL search_path = '';",
+            quote_literal(&self.search_path),
+            view.name
+        )
+    }
+}

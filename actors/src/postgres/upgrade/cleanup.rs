@@ -1,0 +1,106 @@
+//! Removes pgcapture's objects from a database that is no longer a replica, or no longer part of an upgrade.
+//!
+//! The database may also be a source, or the replica of another log. Objects that those need stay.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::database::Database;
+use crate::postgres::{
+    PgError,
+    apply::position::{self, PositionError},
+    ddl::{self, DdlRecorder},
+    quote_literal,
+};
+
+/// The tables of the first copy, the applier and dumps in schema `pgcapture`.
+const REPLICA_TABLES: &str = "'sources', 'copies', 'copied_pieces', 'conflicts', 'stale_tables', 'skips', 'hooks', 'source_catalog'";
+
+/// Time for the session of an applier that was stopped to end.
+const APPLIER_END_MAX: Duration = Duration::from_secs(5);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A running `pg_dump` holds our tables, and sessions queue behind a waiting `DROP`.
+const LOCK_MAX: &str = "SET LOCAL lock_timeout = '2s'";
+
+impl Database {
+    /// Removes the position and the replication origin of a log whose applier was stopped, then calls
+    /// [`Self::remove_unused`].
+    pub async fn remove_replica(&mut self, log: &str) -> Result<(), PgError> {
+        let deadline = Instant::now() + APPLIER_END_MAX;
+        // An applier that keeps the lock serves another log.
+        while !self.try_applier_lock().await? && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+        if self.has_table("sources").await? {
+            position::forget(&mut self.connection, log).await?;
+        }
+        let origin = quote_literal(&format!("pgcapture_{log}"));
+        let has_origin = format!("SELECT FROM pg_replication_origin WHERE roname = {origin}");
+        let drop = format!("SELECT pg_replication_origin_drop({origin})");
+        while self.exists(&has_origin).await? {
+            match self.run(&drop).await {
+                // A session that ends releases its locks before its origin.
+                Err(error) if error.has_sqlstate("55006") && Instant::now() < deadline => {
+                    sleep(POLL_INTERVAL).await;
+                }
+                result => result?,
+            }
+        }
+        self.remove_unused().await
+    }
+
+    async fn try_applier_lock(&mut self) -> Result<bool, PgError> {
+        match position::lock(&mut self.connection).await {
+            Ok(()) => Ok(true),
+            Err(PositionError::Held { .. }) => Ok(false),
+            Err(PositionError::Postgres(error)) => Err(error),
+        }
+    }
+
+    /// Tells whether a first copy was cut off. Its bookkeeping stays, so that the next copy may replace its tables.
+    pub async fn has_unfinished_copy(&mut self) -> Result<bool, PgError> {
+        self.has_row("copies", "true").await
+    }
+
+    /// Drops the tables of a replica unless a log is applied here, and schema `pgcapture` if it is empty then.
+    pub async fn remove_unused(&mut self) -> Result<(), PgError> {
+        let schema = "SELECT oid FROM pg_namespace WHERE nspname = 'pgcapture' AND pg_has_role(nspowner, 'USAGE')";
+        let tables = format!(
+            "SELECT c.oid::regclass FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+             WHERE nspname = 'pgcapture' AND relname IN ({REPLICA_TABLES}) AND pg_has_role(relowner, 'USAGE') \
+             AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')"
+        );
+        let tables = self.column(&tables).await?;
+        if !tables.is_empty()
+            && self.try_applier_lock().await?
+            && !self.has_row("sources", "true").await?
+            && !self.has_unfinished_copy().await?
+        {
+            let drop = format!("{LOCK_MAX}; DROP TABLE {}", tables.join(", "));
+            self.run_ddl(&drop).await?;
+        }
+        let is_empty = format!(
+            "{schema} AND NOT EXISTS (SELECT FROM pg_depend WHERE deptype <> 'a' AND \
+             (refclassid, refobjid) = (pg_namespace.tableoid, pg_namespace.oid) \
+             OR (classid, objid) = (pg_namespace.tableoid, pg_namespace.oid))"
+        );
+        if self.exists(&is_empty).await? {
+            self.run_ddl(&format!("{LOCK_MAX}; DROP SCHEMA pgcapture"))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the event triggers that record DDL, unless a publication other than `publication` sends their rows.
+    pub async fn remove_ddl_capture(&mut self, publication: &str) -> Result<(), PgError> {
+        let found = ddl::ddl_capture(&mut self.connection, publication).await?;
+        if found.recorder == DdlRecorder::Triggers && !found.is_shared {
+            self.run_ddl(&format!("{LOCK_MAX}; {}", ddl::REMOVE))
+                .await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,183 @@
+//! Compares and copies what `pg_dump` leaves out of a schema: roles, and the settings, owner and grants of the database.
+
+use std::{collections::BTreeMap, fmt};
+
+use pgcapture_engine::{
+    codes::upgrade as codes,
+    upgrade::{Inventory, Topic},
+};
+
+use super::database::Database;
+use crate::postgres::{
+    PgError, quote_literal,
+    row::{Row, owned, text},
+};
+
+const FACTS: &str = include_str!("globals.sql");
+
+/// Keeps password hashes and the values of settings out of the server's log, where the role may.
+const UNLOGGED: &str = "DO $$ BEGIN SET LOCAL log_statement = none; SET LOCAL log_min_error_statement = panic; \
+     SET LOCAL log_min_duration_statement = -1; SET LOCAL log_min_duration_sample = -1; \
+     EXCEPTION WHEN insufficient_privilege THEN NULL; END $$";
+
+/// What to copy to the other database.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Globals {
+    /// The roles and memberships that its server lacks.
+    pub roles: bool,
+    /// The settings, owner and grants of the database.
+    pub settings: bool,
+}
+
+/// The statements that copy [`Globals`], each with the name of what it copies. They hold secrets.
+#[derive(Clone, Default)]
+pub struct GlobalsScript {
+    statements: Vec<(String, String)>,
+    /// Roles are created without their passwords, which the source's role may not read.
+    pub lacks_passwords: bool,
+}
+
+impl GlobalsScript {
+    /// Returns the names of what is copied.
+    #[must_use]
+    pub fn names(&self) -> Vec<String> {
+        self.statements.iter().map(|it| it.0.clone()).collect()
+    }
+}
+
+impl fmt::Debug for GlobalsScript {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.names()).finish()
+    }
+}
+
+/// A row of `globals.sql`.
+struct Fact {
+    topic: Topic,
+    name: String,
+    hash: String,
+    new_role: Option<String>,
+    setting: Option<String>,
+    statement: Option<String>,
+}
+
+impl Fact {
+    fn of(row: &Row) -> Self {
+        let optional = |at| text(row, at).map(str::to_owned);
+        Self {
+            topic: match text(row, 0) {
+                Some("role") => Topic::Roles,
+                Some("password") => Topic::Passwords,
+                _ => Topic::Settings,
+            },
+            name: owned(row, 1),
+            hash: owned(row, 2),
+            new_role: optional(3),
+            setting: optional(4),
+            statement: optional(5),
+        }
+    }
+}
+
+impl Database {
+    async fn may_read_passwords(&mut self) -> Result<bool, PgError> {
+        self.exists("SELECT WHERE has_table_privilege('pg_authid', 'SELECT')")
+            .await
+    }
+
+    /// The statements are written for a database of this name and major version.
+    async fn facts(&mut self, database: &str, major: u32) -> Result<Vec<Fact>, PgError> {
+        let passwords = match self.may_read_passwords().await? {
+            true => "SELECT oid, rolpassword FROM pg_authid",
+            false => "SELECT 0::oid, '' WHERE false",
+        };
+        let parameters = match self.connection.server_version() {
+            ..150_000 => "SELECT '', NULL::aclitem[] WHERE false",
+            _ => "SELECT parname, paracl FROM pg_parameter_acl",
+        };
+        let sql = format!(
+            "SET LOCAL DateStyle = ISO; WITH target (database, major) AS (SELECT {}::text, {major}), \
+             passwords (oid, password) AS ({passwords}), parameters (parname, paracl) AS ({parameters}),\n{FACTS}",
+            quote_literal(database)
+        );
+        let rows = self.connection.query(&sql).await?;
+        Ok(rows.iter().map(Fact::of).collect())
+    }
+
+    pub(super) async fn add_globals(&mut self, inventory: &mut Inventory) -> Result<(), PgError> {
+        // Our own role has a password for each server.
+        let own = self.column("SELECT quote_ident(session_user)").await?;
+        for fact in self.facts("", 0).await? {
+            if fact.topic != Topic::Passwords || !own.contains(&fact.name) {
+                inventory.add(fact.topic, &fact.name, &fact.hash);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the statements that copy from `source` what this database lacks. A role that exists here keeps its
+    /// attributes, password and settings.
+    pub async fn globals_script(
+        &mut self,
+        source: &mut Self,
+        wanted: Globals,
+    ) -> Result<GlobalsScript, PgError> {
+        let mut script = GlobalsScript::default();
+        if wanted == Globals::default() {
+            return Ok(script);
+        }
+        let database = self.column("SELECT current_database()").await?.concat();
+        let major = self.connection.server_version() / 10_000;
+        let present = self.facts("", 0).await?.into_iter();
+        let present: BTreeMap<_, _> = present.map(|it| ((it.topic, it.name), it.hash)).collect();
+        // A library that the server lacks would make every login fail.
+        let known = "SELECT lower(name) FROM pg_settings WHERE name !~ 'preload_libraries$' UNION SELECT 'role'";
+        let known = self.column(known).await?;
+        let is_known = |name: &String| name.contains('.') || known.contains(&name.to_lowercase());
+        let is_new = |role: &String| !present.contains_key(&(Topic::Roles, format!("role {role}")));
+        let has_passwords = source.may_read_passwords().await?;
+        for fact in source.facts(&database, major).await? {
+            let here = present.get(&(fact.topic, fact.name.clone()));
+            let is_due = match fact.topic == Topic::Settings {
+                true => wanted.settings && here != Some(&fact.hash),
+                false => wanted.roles && here.is_none() && fact.new_role.iter().all(is_new),
+            };
+            if let Some(statement) = fact.statement
+                && is_due
+                && fact.setting.iter().all(is_known)
+            {
+                script.lacks_passwords |= fact.new_role.is_some() && !has_passwords;
+                let name = match fact.topic == Topic::Passwords {
+                    true => format!("password of role {}", fact.name),
+                    false => fact.name,
+                };
+                script.statements.push((name, statement));
+            }
+        }
+        Ok(script)
+    }
+
+    /// Runs a script in a transaction, which the caller ends with [`Self::end_transaction`] whatever the result.
+    ///
+    /// # Errors
+    ///
+    /// [`codes::NOT_COPIED`] when the server refuses a statement.
+    pub async fn begin_globals(&mut self, script: &GlobalsScript) -> Result<(), PgError> {
+        self.run(&format!("BEGIN; {UNLOGGED}")).await?;
+        for (name, statement) in &script.statements {
+            match self.run(statement).await {
+                Err(PgError::Server(error)) => {
+                    let what = format!("the other server refuses {name}: {}", error.message);
+                    return Err(PgError::check(&codes::NOT_COPIED, what));
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Commits the open transaction, or rolls it back.
+    pub async fn end_transaction(&mut self, commits: bool) -> Result<(), PgError> {
+        self.run(if commits { "COMMIT" } else { "ROLLBACK" }).await
+    }
+}

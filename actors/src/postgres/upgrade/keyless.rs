@@ -1,0 +1,139 @@
+//! Gives tables without a key `REPLICA IDENTITY FULL` for the time of an upgrade.
+//!
+//! Each database lists these tables with their former setting in `pgcapture.upgrade_identities`.
+
+use pgcapture_engine::coverage::{Why, Wish, sql_name};
+
+use super::database::{Database, NAME};
+use crate::postgres::{PgError, catalog, quote_literal, row::owned};
+
+const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.upgrade_identities \
+     (relation regclass PRIMARY KEY, former text NOT NULL)";
+
+/// The listed tables that still have the identity that we gave them.
+const LISTED: &str =
+    "pgcapture.upgrade_identities JOIN pg_class c ON c.oid = relation AND relreplident = 'f'";
+
+/// Other replicas of the source must get the statement too.
+const RECORDED: &str = "SET LOCAL pgcapture.replaying = off;";
+
+/// A table and its replica identity before the upgrade.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FormerIdentity {
+    table: String,
+    setting: String,
+}
+
+fn regclasses(tables: impl Iterator<Item = String>) -> String {
+    let names: Vec<_> = tables.map(|name| quote_literal(&name)).collect();
+    format!("ARRAY[{}]::regclass[]", names.join(", "))
+}
+
+impl Database {
+    /// Returns the tables that a source wants, and would capture if they had `REPLICA IDENTITY FULL`.
+    pub async fn keyless_tables(
+        &mut self,
+        publication: &str,
+        wish: &Wish,
+    ) -> Result<Vec<String>, PgError> {
+        let plan = catalog::plan_tables(&mut self.connection, publication, wish, true).await?;
+        let Some(plan) = plan else {
+            return Ok(Vec::new());
+        };
+        let missing = plan.coverage.missing.iter();
+        let keyless = missing.filter(|it| it.why == Why::NoIdentity);
+        // 18 would refuse UPDATE on a table with a generated column that is not published.
+        let unusable = match (self.connection.server_version(), plan.publication.generated) {
+            (..180_000, _) => "false",
+            (_, true) => "attgenerated = 'v'",
+            (_, false) => "attgenerated <> ''",
+        };
+        self.column(&format!(
+            "SELECT {NAME} FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = ANY ({}) \
+             AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND NOT attisdropped AND {unusable}) \
+             ORDER BY 1",
+            regclasses(keyless.map(|it| sql_name(&it.table)))
+        ))
+        .await
+    }
+
+    /// Sets `REPLICA IDENTITY FULL`, after listing the tables.
+    pub async fn set_full_identity(&mut self, tables: &[String]) -> Result<(), PgError> {
+        let tables = regclasses(tables.iter().cloned());
+        let tables = format!("FROM pg_class WHERE oid = ANY ({tables}) AND relreplident <> 'f'");
+        self.create_own(&format!(
+            "{TABLE}; INSERT INTO pgcapture.upgrade_identities SELECT oid, relreplident {tables} \
+             ON CONFLICT (relation) DO UPDATE SET former = excluded.former"
+        ))
+        .await?;
+        let alter = format!(
+            "SELECT format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', oid::regclass) {tables}"
+        );
+        self.alter_each_with(RECORDED, &alter).await
+    }
+
+    /// Returns the listed tables.
+    pub async fn former_identities(&mut self) -> Result<Vec<FormerIdentity>, PgError> {
+        if !self.has_table("upgrade_identities").await? {
+            return Ok(Vec::new());
+        }
+        let sql =
+            format!("SET LOCAL quote_all_identifiers = on; SELECT relation, former FROM {LISTED}");
+        let rows = self.connection.query(&sql).await?;
+        let identities = rows.iter().map(|row| FormerIdentity {
+            table: owned(row, 0),
+            setting: owned(row, 1),
+        });
+        Ok(identities.collect())
+    }
+
+    /// Lists here the tables that the other database lists.
+    pub async fn remember_identities(
+        &mut self,
+        identities: &[FormerIdentity],
+    ) -> Result<(), PgError> {
+        if identities.is_empty() {
+            return Ok(());
+        }
+        let values = identities.iter().map(|it| {
+            let (table, setting) = (quote_literal(&it.table), quote_literal(&it.setting));
+            format!("(to_regclass({table}), {setting})")
+        });
+        self.create_own(&format!(
+            "{TABLE}; INSERT INTO pgcapture.upgrade_identities SELECT * FROM (VALUES {}) v (relation, former) \
+             WHERE relation IS NOT NULL ON CONFLICT DO NOTHING",
+            values.collect::<Vec<_>>().join(", ")
+        ))
+        .await
+    }
+
+    /// Restores the listed identities. A table that has no key then leaves `publication` in the same transaction,
+    /// because PostgreSQL would refuse its UPDATEs. Returns the tables that keep `FULL` for another publication.
+    pub async fn restore_identities(&mut self, publication: &str) -> Result<Vec<String>, PgError> {
+        if !self.has_table("upgrade_identities").await? {
+            return Ok(Vec::new());
+        }
+        let publication = quote_literal(publication);
+        let restore = format!(
+            "WITH listed AS (SELECT relation, former, former <> 'n' AND EXISTS (SELECT FROM pg_index \
+                 WHERE indrelid = relation AND indisprimary AND indimmediate) AS has_key FROM {LISTED}), \
+             ours AS (SELECT pubname, prrelid FROM pg_publication p JOIN pg_publication_rel ON prpubid = p.oid \
+                 WHERE pubname = {publication}), \
+             published AS (SELECT pubname, relid FROM pg_publication, pg_get_publication_tables(pubname::text) \
+                 WHERE (pubupdate OR pubdelete) AND (pubname, relid) NOT IN (TABLE ours) \
+                 UNION SELECT pubname, prrelid FROM ours WHERE prrelid NOT IN (SELECT relation FROM listed)) \
+             SELECT concat((SELECT format('ALTER PUBLICATION %I DROP TABLE ONLY %s; ', pubname, relation) FROM ours \
+                     WHERE prrelid = relation AND NOT has_key), \
+                 'ALTER TABLE ONLY ', relation, ' REPLICA IDENTITY ', CASE former WHEN 'n' THEN 'NOTHING' ELSE 'DEFAULT' END) \
+             FROM listed WHERE has_key OR NOT EXISTS (SELECT FROM published p WHERE p.relid = relation \
+                 OR p.relid IN (SELECT relid FROM pg_partition_ancestors(relation)))"
+        );
+        self.alter_each_with(RECORDED, &restore).await?;
+        let kept = self
+            .column(&format!("SELECT relation FROM {LISTED}"))
+            .await?;
+        self.run_ddl("DROP TABLE pgcapture.upgrade_identities")
+            .await?;
+        Ok(kept)
+    }
+}

@@ -1,0 +1,101 @@
+//! Makes the other database of an upgrade capture the same as the source.
+
+use pgcapture_engine::upgrade::Inventory;
+
+use super::{
+    database::Database,
+    inventory::{generated_identities, left_behind},
+};
+use crate::postgres::{
+    PgError, catalog,
+    ddl::{self, DdlRecorder},
+    quote_ident, quote_literal,
+    row::{first_column, first_flag},
+};
+
+/// What a source captures, and what it leaves out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Capture {
+    /// Creates its publication.
+    statement: String,
+    has_generated: bool,
+    has_ddl: bool,
+    left_behind: Inventory,
+}
+
+impl Database {
+    /// Reads what a publication captures.
+    pub async fn capture(&mut self, publication: &str) -> Result<Capture, PgError> {
+        let version = self.connection.server_version();
+        let sql = publication_sql(version, publication);
+        let rows = self.connection.query(&sql).await?;
+        let recorded = ddl::ddl_capture(&mut self.connection, publication).await?;
+        Ok(Capture {
+            statement: first_column(&rows).concat(),
+            has_generated: first_flag(&rows, 1),
+            has_ddl: recorded.captured_by() != DdlRecorder::Nobody,
+            left_behind: self.ask(left_behind(version, publication)).await?,
+        })
+    }
+
+    /// Creates everything but the slot, so that the same is captured here; returns the OID of the publication.
+    pub async fn publish(&mut self, publication: &str, capture: &Capture) -> Result<u32, PgError> {
+        let recorded = ddl::ddl_capture(&mut self.connection, publication).await?;
+        if capture.has_ddl && recorded.recorder == DdlRecorder::Nobody {
+            self.run_ddl(&ddl::install_with_source()).await?;
+        }
+        let name = quote_ident(publication);
+        let mut sql = String::new();
+        if self.capture(publication).await?.statement != capture.statement {
+            sql = format!("DROP PUBLICATION IF EXISTS {name}; {};", capture.statement);
+        }
+        // 18 refuses UPDATE and DELETE when a replica identity has a generated column that is not published. That
+        // holds for the applier too, so this belongs in the same transaction.
+        if self.connection.server_version() >= 180_000 {
+            let block = format!(
+                "BEGIN IF {} OR EXISTS ({}) THEN \
+                 ALTER PUBLICATION {name} SET (publish_generated_columns = stored); END IF; END",
+                capture.has_generated,
+                generated_identities(publication)
+            );
+            sql.push_str(&format!("DO {}", quote_literal(&block)));
+        }
+        self.run_ddl(&sql).await?;
+        let identity = catalog::database_identity(&mut self.connection, publication).await?;
+        let missing = || PgError::Protocol("a publication that was made is not there".to_owned());
+        identity.publication.ok_or_else(missing)
+    }
+
+    /// Drops a publication, if it is there.
+    pub async fn unpublish(&mut self, publication: &str) -> Result<(), PgError> {
+        let drop = format!("DROP PUBLICATION IF EXISTS {}", quote_ident(publication));
+        self.run_ddl(&drop).await
+    }
+}
+
+/// Asks for the statement that recreates a publication on any major version, and whether it has generated columns.
+fn publication_sql(version: u32, publication: &str) -> String {
+    let (filters, schemas) = match version {
+        ..150_000 => ("NULL", "NULL"),
+        _ => (
+            "(SELECT ' (' || string_agg(quote_ident(attname), ', ' ORDER BY attnum) || ')' FROM pg_attribute \
+             WHERE attrelid = prrelid AND attnum = ANY (prattrs)), ' WHERE (' || pg_get_expr(prqual, prrelid) || ')'",
+            "(SELECT 'TABLES IN SCHEMA ' || string_agg(name, ', ' ORDER BY name COLLATE \"C\") \
+             FROM pg_publication_namespace, CAST(pnnspid::regnamespace AS text) name WHERE pnpubid = p.oid)",
+        ),
+    };
+    format!(
+        "SET LOCAL quote_all_identifiers = on; \
+         SELECT concat('CREATE PUBLICATION ', quote_ident(pubname), ' FOR ' || CASE \
+         WHEN puballtables THEN concat('ALL TABLES', ' EXCEPT (' || tables || ')') \
+         ELSE nullif(concat_ws(', ', tables, {schemas}), '') END, \
+         format(' WITH (publish = %L, publish_via_partition_root = %s)', concat_ws(', ', \
+         CASE WHEN pubinsert THEN 'insert' END, CASE WHEN pubupdate THEN 'update' END, \
+         CASE WHEN pubdelete THEN 'delete' END, CASE WHEN pubtruncate THEN 'truncate' END), pubviaroot::text)), \
+         to_jsonb(p)->>'pubgencols' = 's' \
+         FROM pg_publication p, LATERAL (SELECT 'TABLE ' || string_agg(concat('ONLY ', prrelid::regclass, {filters}), \
+         ', ' ORDER BY prrelid::regclass::text COLLATE \"C\") FROM pg_publication_rel WHERE prpubid = p.oid) t (tables) \
+         WHERE pubname = {}",
+        quote_literal(publication)
+    )
+}

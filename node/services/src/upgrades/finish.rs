@@ -1,0 +1,159 @@
+//! Ends an upgrade and removes pgcapture's objects from its databases: `upgrade finish`, and a part of `source rm`.
+//!
+//! A database that cannot be reached holds nothing up. What stays there is reported.
+
+use pgcapture_actors::postgres::{Config, upgrade::Database};
+use pgcapture_engine::{
+    cluster::{Remark, Source, UpgradeCommand},
+    codes::upgrade::LEFT_OVER,
+    upgrade::listed,
+};
+
+use super::{Pair, Upgrades, failure, opening::tidily};
+use crate::{
+    followers::Followers,
+    sources::{SourceError, is_same_address},
+};
+
+fn lines(left: &[Remark]) -> impl Iterator<Item = String> {
+    left.iter().map(|it| format!("{} {}", it.code, it.text))
+}
+
+fn check_restored(kept: &[String]) -> Result<(), SourceError> {
+    if kept.is_empty() {
+        return Ok(());
+    }
+    let text = format!(
+        "a publication still needs REPLICA IDENTITY FULL on {}",
+        listed(kept)
+    );
+    Err(failure(&LEFT_OVER, text))
+}
+
+impl Upgrades {
+    /// Ends an upgrade where it is, and says what was done.
+    ///
+    /// # Errors
+    ///
+    /// During a switchover, or when the nodes do not agree.
+    pub async fn finish(&self, pair: &Pair, dry_run: bool) -> Result<Vec<String>, SourceError> {
+        let Pair {
+            source, replica, ..
+        } = pair;
+        self.state().check_not_switching(&source.name)?;
+        let mut actions = vec![
+            format!("keep {} as source {}", source.url, source.name),
+            format!("write no more changes to {}, for good", replica.url),
+            "leave that database read only, until ALTER DATABASE … RESET default_transaction_read_only"
+                .to_owned(),
+            "remove the objects of the upgrade from both databases, and restore the replica identities that it changed"
+                .to_owned(),
+        ];
+        if !dry_run {
+            actions.extend(lines(&Box::pin(self.end(pair)).await?));
+        }
+        Ok(actions)
+    }
+
+    async fn end(&self, pair: &Pair) -> Result<Vec<Remark>, SourceError> {
+        // Removing the replica forgets its password.
+        let other = self.followers.connection_of(&pair.replica);
+        self.agree(&pair.source.name, UpgradeCommand::Finish)
+            .await?;
+        let mut left = self.tidy(pair).await;
+        left.extend(self.followers.remove(&pair.replica).await?);
+        let retire = Box::pin(async { self.retire(pair, &other?).await });
+        let what = format!("pgcapture's objects from {}", pair.replica.url);
+        left.extend(tidily(&what, retire).await);
+        let log = pair.replica.log_id();
+        left.extend(self.clean_source(&pair.source, Some(&log)).await);
+        Ok(left)
+    }
+
+    /// Leaves only the read-only setting in the database that is not the source.
+    async fn retire(&self, pair: &Pair, config: &Config) -> Result<(), SourceError> {
+        let publication = &pair.source.publication;
+        let mut other = Database::take(config).await?;
+        // In the new database the publication is always ours.
+        if pair.source.owns_publication || !pair.upgrade.is_cut_over {
+            other.unpublish(publication).await?;
+        }
+        other.remove_ddl_capture(publication).await?;
+        other.unguard().await?;
+        let listed = async {
+            let mut source = Database::connect(&self.sources.connection_of(&pair.source)?).await?;
+            Ok::<_, SourceError>(source.former_identities().await?)
+        };
+        // Without the source, the list that the last switchover has left here must do.
+        let listed = listed.await;
+        other
+            .remember_identities(listed.as_deref().unwrap_or_default())
+            .await?;
+        let kept = other.restore_identities(publication).await?;
+        other.remove_unused().await?;
+        check_restored(&kept)
+    }
+
+    /// Removes from a source what an upgrade has put there. `log` is the upgrade's, if the source has applied one.
+    pub(super) async fn clean_source(&self, source: &Source, log: Option<&str>) -> Option<Remark> {
+        let state = self.state();
+        let names = state.added_sixth.upgrades.keys();
+        let mut others = names.filter_map(|name| self.pair(name).ok());
+        // Another source may read the same database, and the objects then belong to its upgrade.
+        if others.any(|it| {
+            is_same_address(&it.source.url, &source.url)
+                || is_same_address(&it.replica.url, &source.url)
+        }) {
+            return None;
+        }
+        let clean = async {
+            let mut database = Database::connect(&self.sources.connection_of(source)?).await?;
+            database.unguard().await?;
+            let kept = database.restore_identities(&source.publication).await?;
+            match log {
+                Some(log) => database.remove_replica(log).await?,
+                None => database.remove_unused().await?,
+            }
+            check_restored(&kept)
+        };
+        let what = format!("pgcapture's objects from {}", source.url);
+        tidily(&what, Box::pin(clean)).await
+    }
+
+    /// Says what [`Self::release`] will do.
+    #[must_use]
+    pub fn release_plan(&self, name: &str) -> Vec<String> {
+        let followers = self.followers.list(name);
+        followers.iter().flat_map(Followers::removal_plan).collect()
+    }
+
+    /// Ends the upgrade and the replicas of a source that is being removed, and returns what stays in their databases.
+    /// With `keeps_database` the source's database and those of its upgrade stay as they are.
+    ///
+    /// # Errors
+    ///
+    /// When the nodes do not agree.
+    pub async fn release(
+        &self,
+        source: &Source,
+        keeps_database: bool,
+    ) -> Result<Vec<String>, SourceError> {
+        let pair = self.pair(&source.name).ok();
+        let mut left = Vec::new();
+        for follower in self.followers.list(&source.name) {
+            if pair
+                .as_ref()
+                .is_none_or(|it| it.replica.name != follower.name)
+            {
+                left.extend(self.followers.remove(&follower).await?);
+            }
+        }
+        if !keeps_database && source.has_database() {
+            match &pair {
+                Some(pair) => left.extend(Box::pin(self.end(pair)).await?),
+                None => left.extend(self.clean_source(source, None).await),
+            }
+        }
+        Ok(lines(&left).collect())
+    }
+}

@@ -1,0 +1,76 @@
+//! Refuses a switchover between databases whose schemas differ.
+
+use pgcapture_actors::postgres::{
+    PgError,
+    schema::{self, Scope},
+};
+use pgcapture_engine::{
+    cluster::Remark,
+    codes::upgrade::SCHEMA_DIFFERS,
+    schema::{Difference, summary},
+};
+
+use super::{Run, Sides, failure, journal::SwitchoverOptions};
+use crate::sources::SourceError;
+
+impl Sides {
+    pub(super) async fn source_fingerprint(&mut self) -> Result<String, PgError> {
+        schema::fingerprint(self.from.connection()).await
+    }
+
+    async fn differences(&mut self) -> Result<Vec<Difference>, PgError> {
+        // Both reads must end, also when one fails: the sessions are used again.
+        let (source, replica) = tokio::join!(
+            schema::read(self.from.connection(), Scope::Whole),
+            schema::read(self.to.connection(), Scope::Whole)
+        );
+        schema::compare(&source?, &replica?, self.to.connection()).await
+    }
+}
+
+impl Run {
+    /// Compares the schemas, unless neither catalog has changed since the last time. The replica must have every
+    /// change up to the source's fingerprint `before`, or up to now without one. Returns false when a migration prevents
+    /// an answer.
+    pub(super) async fn compare_schemas(
+        &self,
+        sides: &mut Sides,
+        before: Option<String>,
+        options: SwitchoverOptions,
+    ) -> Result<bool, SourceError> {
+        let replica = schema::fingerprint(sides.to.connection());
+        let fingerprints = match before {
+            Some(before) => (before, replica.await?),
+            None => tokio::try_join!(schema::fingerprint(sides.from.connection()), replica)?,
+        };
+        if sides.compared.as_ref() == Some(&fingerprints) {
+            return Ok(true);
+        }
+        let differences = match sides.differences().await {
+            Err(error) if error.has_sqlstate("55P03") => return Ok(false),
+            result => result?,
+        };
+        if !differences.is_empty() {
+            if sides.source_fingerprint().await? != fingerprints.0 && differences != sides.differed
+            {
+                // The replica may only lag. A difference that is found twice is real.
+                sides.differed = differences;
+                return Ok(false);
+            }
+            // `plan` has said that labels stay behind, and `--partial` has accepted that.
+            let is_partial = sides.pair.upgrade.is_partial;
+            let is_agreed =
+                |it: &Difference| is_partial && it.key.aspect.starts_with("security label");
+            let text = format!("the schemas differ: {}", summary(&differences));
+            if !options.accepts_differences && !differences.iter().all(is_agreed) {
+                return Err(failure(&SCHEMA_DIFFERS, text));
+            }
+            self.journal.warn(Remark {
+                next: "make these changes in the database that lacks them".to_owned(),
+                ..Remark::new(&SCHEMA_DIFFERS, &text)
+            });
+        }
+        sides.compared = Some(fingerprints);
+        Ok(true)
+    }
+}

@@ -1,0 +1,162 @@
+//! `upgrade plan` and `upgrade start`.
+
+use std::time::Duration;
+
+use pgcapture_actors::postgres::{Config, upgrade::Database};
+use pgcapture_engine::{
+    cluster::{Source, UpgradeCommand},
+    codes::{
+        initial_copy::{REFERS_TO_UNCAPTURED, ROLE_MISSING},
+        upgrade::LEFT_BEHIND,
+    },
+    upgrade::listed,
+};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    Upgrades,
+    checks::{StartOptions, keyless_tables},
+    failure,
+    opening::tidily,
+};
+use crate::{
+    followers::{AddedFollower, FollowerWish},
+    sources::{SourceError, SourcePlan, split_password},
+};
+
+/// So much of a source's name leaves room for the rest of its replica's.
+const NAME_CHARS_MAX: usize = 55;
+
+/// Time for the source's agent to publish the tables that have got a replica identity.
+const PUBLISH_MAX: Duration = Duration::from_secs(20);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Upgrades {
+    /// Checks both databases, and has the new one follow unless a check failed or `dry_run`. For an upgrade that
+    /// runs already it applies the options again.
+    ///
+    /// # Errors
+    ///
+    /// When a database cannot be asked or the nodes do not agree; what would not work is part of the answer.
+    pub async fn start(
+        &self,
+        name: &str,
+        (url, password): (&str, &str),
+        options: StartOptions,
+        dry_run: bool,
+    ) -> Result<SourcePlan, SourceError> {
+        let source = self.sources.get(name)?;
+        let start = |replica| UpgradeCommand::Start {
+            replica,
+            is_partial: options.is_partial,
+        };
+        if self.state().upgrade(name).is_ok() {
+            let replica = self.find(name, url)?.replica;
+            let other = self.followers.connection_of(&replica)?;
+            let plan = Box::pin(self.check(&source, (&other, false), options)).await?;
+            if !dry_run && !plan.has_errors() {
+                Box::pin(self.apply_options(&source, &other, options)).await?;
+                self.agree(name, start(replica.name)).await?;
+            }
+            return Ok(plan);
+        }
+        let replica = format!("{name:.NAME_CHARS_MAX$}-upgrade");
+        let mut wish = FollowerWish::new((&replica, name), (url, password), &[], "")?;
+        wish.is_whole = true;
+        if password.is_empty() && split_password(url)?.1.is_some() {
+            self.sources.refuse_own_secret()?;
+        }
+        // First: it refuses a secret that a command may not name.
+        let mut copy = self.followers.add(wish.clone(), true).await?;
+        let other = wish.connection()?;
+        let is_new = copy.follower.is_none();
+        let mut plan = Box::pin(self.check(&source, (&other, is_new), options)).await?;
+        // The options fix these, and the replica is checked again when it is added.
+        let is_fixed = |code: &str| {
+            options.globals.roles && code == ROLE_MISSING.code
+                || options.sets_identities
+                    && !options.is_partial
+                    && code == REFERS_TO_UNCAPTURED.code
+        };
+        copy.checks.retain(|check| !is_fixed(&check.code));
+        plan.checks.extend(copy.checks);
+        if dry_run || plan.has_errors() {
+            return Ok(plan);
+        }
+        let added = Box::pin(self.add_replica(&source, &other, wish, options)).await;
+        if !added.as_ref().is_ok_and(|added| added.follower.is_some()) {
+            Box::pin(self.undo_start(&source, &other)).await;
+        }
+        let added = added?;
+        match added.follower {
+            Some(_) => self.agree(name, start(replica)).await?,
+            None => plan.checks = added.checks,
+        }
+        Ok(plan)
+    }
+
+    async fn add_replica(
+        &self,
+        source: &Source,
+        other: &Config,
+        wish: FollowerWish,
+        options: StartOptions,
+    ) -> Result<AddedFollower, SourceError> {
+        self.apply_options(source, other, options).await?;
+        Database::take(other).await?.fence().await?;
+        self.followers.add(wish, false).await
+    }
+
+    /// Without an upgrade there is no `finish` that would lift the fence or restore the replica identities.
+    async fn undo_start(&self, source: &Source, other: &Config) {
+        let unfence = async {
+            let mut database = Database::take(other).await?;
+            if database.is_fenced().await? {
+                database.unfence().await?;
+            }
+            Ok(())
+        };
+        let mut left =
+            Vec::from_iter(tidily("the fence of the new database", Box::pin(unfence)).await);
+        left.extend(self.clean_source(source, None).await);
+        for remark in left {
+            tracing::warn!(source = source.name, code = remark.code, "{}", remark.text);
+        }
+    }
+
+    /// Copies roles and settings, and has the source capture its tables without a key.
+    async fn apply_options(
+        &self,
+        source: &Source,
+        other: &Config,
+        options: StartOptions,
+    ) -> Result<(), SourceError> {
+        let mut from = Database::connect(&self.sources.connection_of(source)?).await?;
+        let mut to = Database::connect(other).await?;
+        let script = to.globals_script(&mut from, options.globals).await?;
+        to.begin_globals(&script).await?;
+        to.end_transaction(true).await?;
+        if !options.sets_identities {
+            return Ok(());
+        }
+        let keyless = keyless_tables(&mut from, source).await?;
+        if keyless.is_empty() {
+            return Ok(());
+        }
+        from.set_full_identity(&keyless).await?;
+        let began = Instant::now();
+        loop {
+            let mut waiting = from.uncaptured_tables(&source.publication).await?;
+            waiting.retain(|table| keyless.contains(table));
+            if waiting.is_empty() {
+                return Ok(());
+            }
+            if began.elapsed() > PUBLISH_MAX {
+                let text = format!("the source has not begun to capture {}", listed(&waiting));
+                return Err(failure(&LEFT_BEHIND, text));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! An upgrade brings everything or names what it leaves, and removes its own objects at the end.
+
+use anyhow::ensure;
+use pgcapture_world::{Ended, Node, Result, Server, ServerSetup, World};
+use tokio::process::Command;
+
+use crate::{PROGRAM, T};
+
+/// A busy machine must not make a switchover give up.
+const PATIENT: &str = "--max-downtime 60s";
+
+/// Everything of ours that a database or its server can have.
+const OURS: &str = "SELECT concat_ws(' ', (SELECT string_agg(nspname, ' ') FROM pg_namespace WHERE nspname ~ 'pgcapture'), \
+     (SELECT string_agg(tgname, ' ') FROM pg_trigger WHERE tgname ~ 'pgcapture'), \
+     (SELECT string_agg(evtname, ' ') FROM pg_event_trigger WHERE evtname ~ 'pgcapture'), \
+     (SELECT string_agg(pubname, ' ') FROM pg_publication), (SELECT string_agg(slot_name, ' ') FROM pg_replication_slots), \
+     (SELECT string_agg(roname, ' ') FROM pg_replication_origin))";
+
+async fn servers(old: ServerSetup, new: ServerSetup) -> Result<(World, Server)> {
+    let (old, new) = tokio::try_join!(old.start(), new.start())?;
+    let node =
+        Node::setup(PROGRAM).environment("PGCAPTURE_PG_BIN", &old.programs().to_string_lossy());
+    let mut world = World::with(old, node.start().await?)?;
+    world.node.set("NEW", &new.url("postgres"));
+    Ok((world, new))
+}
+
+fn url_as(role: &str, server: &Server) -> String {
+    format!("postgres://{role}@127.0.0.1:{}/postgres", server.port())
+}
+
+async fn dump_as_owner(server: &Server) -> Result<()> {
+    let mut dump = Command::new(server.programs().join("pg_dump"));
+    dump.arg(url_as("owner", server));
+    let dump = Ended::of(dump).await?;
+    ensure!(dump.is_good(), "{}", dump.talk);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_options_bring_an_awkward_database_from_14_to_18_and_back() -> Result<()> {
+    let (Some(old), Some(new)) = (
+        Server::setup().with_major(..=14)?,
+        Server::setup().with_major(18..)?,
+    ) else {
+        return Ok(());
+    };
+    let (world, new) = servers(old, new.setting("log_statement", "all")).await?;
+    let old = &world.server;
+    world.captures(include_str!("awkward.sql"), "").await?;
+    old.sql("ALTER EVENT TRIGGER forbid ENABLE ALWAYS").await?;
+    let options = "--to $NEW --copy-roles --copy-settings --replica-identity-full";
+    let plan = format!(
+        "upgrade start shop --to $NEW # 3: PGC-U03 … events_1 … --copy-settings … role app … public.posts
+         upgrade plan shop {options} # start copies … 0 errors"
+    );
+    world.node.run(&plan).await?;
+    assert_eq!(new.value("SELECT to_regrole('app') IS NULL").await?, "t");
+    world
+        .node
+        .run(&format!("upgrade start shop {options}"))
+        .await?;
+    let globals = "SELECT concat_ws(' ', (SELECT rolpassword FROM pg_authid WHERE rolname = 'owner'), \
+         (SELECT rolconnlimit FROM pg_roles WHERE rolname = 'app'), pg_has_role('app', 'the readers', 'USAGE'), \
+         (SELECT datdba::regrole FROM pg_database WHERE datname = 'postgres'), \
+         has_database_privilege('app', 'postgres', 'CREATE'), has_database_privilege('app', 'postgres', 'TEMP'), \
+         has_schema_privilege('app', 'public', 'CREATE'), ARRAY(SELECT s FROM pg_db_role_setting, unnest(setconfig) s \
+         WHERE s !~ 'read_only' ORDER BY 1))";
+    assert_eq!(new.value(globals).await?, old.value(globals).await?);
+
+    old.sql("INSERT INTO events VALUES (0); UPDATE \"no \"\"key\"\"\" SET system_user = 'b'")
+        .await?;
+    let cutover =
+        format!("upgrade cutover shop {PATIENT} # cutover, done … inverse … division by zero");
+    world.node.run(&cutover).await?;
+    assert_eq!(new.value("TABLE shown").await?, "One");
+    dump_as_owner(&new).await?;
+    new.sql("UPDATE posts SET title = 'Two'; DELETE FROM events WHERE at = 0")
+        .await?;
+    world
+        .node
+        .run(&format!("upgrade rollback shop {PATIENT}"))
+        .await?;
+    assert_eq!(old.value("SELECT slug FROM posts").await?, "two");
+    dump_as_owner(old).await?;
+
+    world.node.run("upgrade finish shop --yes").await?;
+    let identities = "SELECT string_agg(relreplident::text, '' ORDER BY relname) FROM pg_class \
+                      WHERE relkind = 'r' AND relnamespace = 'public'::regnamespace";
+    for server in [old, &new] {
+        assert_eq!(server.value(identities).await?, "ndfd");
+    }
+    old.sql("UPDATE events SET at = 2; DELETE FROM \"no \"\"key\"\"\"")
+        .await?;
+    assert_eq!(new.value(OURS).await?, "");
+    assert_eq!(new.value("SHOW default_transaction_read_only").await?, "on");
+    world.node.run("source rm shop --yes").await?;
+    assert_eq!(old.value(OURS).await?, "");
+    assert!(!world.node.log().contains("secret-"));
+    assert!(!new.log().contains("secret-") && !new.log().contains("SCRAM-SHA-256$"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_names_schema_differences_up_to_the_fence() -> Result<()> {
+    let (world, new) = servers(Server::setup(), Server::setup().newer()).await?;
+    let old = &world.server;
+    let schema = format!(
+        "{T}; CREATE FOREIGN DATA WRAPPER nothing; CREATE SERVER far FOREIGN DATA WRAPPER nothing"
+    );
+    world.captures(&schema, "").await?;
+    world.node.run("upgrade start shop --to $NEW").await?;
+
+    // The fence waits for this transaction, so the mapping comes after every earlier comparison.
+    let holder = old.session("template1").await?;
+    holder
+        .sql("BEGIN; ALTER DATABASE postgres SET work_mem = '5MB'")
+        .await?;
+    let cutover = world
+        .node
+        .start(&format!("upgrade cutover shop --no-verify {PATIENT}"))?;
+    cutover.until_said("catch up").await?;
+    old.sql("CREATE USER MAPPING FOR PUBLIC SERVER far OPTIONS (password 'secret-far')")
+        .await?;
+    holder.sql("ROLLBACK").await?;
+    let refused = format!(
+        "upgrade status shop --until done # given up … PGC-U14 … user mapping for public server far
+         upgrade cutover shop {PATIENT} # 1: PGC-U14 … user mapping for public server far is missing"
+    );
+    world.node.run(&refused).await?;
+    old.sql("INSERT INTO t VALUES (1)").await?;
+    let accepted = format!(
+        "upgrade cutover shop {PATIENT} --accept-schema-differences # cutover, done … user mapping
+         source rm shop --yes"
+    );
+    world.node.run(&accepted).await?;
+    for server in [old, &new] {
+        assert_eq!(server.value(OURS).await?, "");
+    }
+    assert!(!world.node.log().contains("secret-"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_plan_names_the_rights_that_a_switchover_needs() -> Result<()> {
+    // 15 is the first major on which other roles than superusers may set session_replication_role.
+    let Some(setup) = Server::setup().with_major(15..)? else {
+        return Ok(());
+    };
+    let (mut world, new) = servers(setup.clone(), setup).await?;
+    let keeper = "CREATE ROLE keeper LOGIN REPLICATION IN ROLE pg_signal_backend; \
+         GRANT SET ON PARAMETER session_replication_role TO keeper; ALTER DATABASE postgres OWNER TO keeper";
+    for (name, server) in [("URL", &world.server), ("NEW", &new)] {
+        server.sql(keeper).await?;
+        world.node.set(name, &url_as("keeper", server));
+    }
+    let old = &world.server;
+    world.captures(&format!("SET ROLE keeper; {T}"), "").await?;
+    let hindrances = "CREATE UNLOGGED TABLE theirs (); ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; \
+         CREATE FUNCTION watch() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END'; \
+         CREATE EVENT TRIGGER watch ON sql_drop EXECUTE FUNCTION watch(); \
+         INSERT INTO pg_seclabel VALUES ('t'::regclass, 'pg_class'::regclass, 0, 'anon', 'masked')";
+    old.sql(hindrances).await?;
+    let plan = "upgrade start shop --to $NEW # 3: PGC-U13 … BYPASSRLS for public.t … ownership of public.theirs … \
+                create event triggers … FORCE ROW LEVEL SECURITY … security labels … anon";
+    world.node.run(plan).await?;
+    let fixed =
+        "DROP TABLE theirs; ALTER TABLE t NO FORCE ROW LEVEL SECURITY; DROP FUNCTION watch CASCADE";
+    old.sql(fixed).await?;
+
+    // The role may not end these sessions.
+    let (administrator, _other) = (
+        old.session("postgres").await?,
+        new.session("postgres").await?,
+    );
+    let there = format!(
+        "upgrade start shop --to $NEW --partial
+         upgrade cutover shop {PATIENT} # cutover, done … security label of anon"
+    );
+    world.node.run(&there).await?;
+    let refused = administrator.sql("INSERT INTO t VALUES (1)").await;
+    assert!(
+        format!("{refused:?}").contains("takes no writes"),
+        "{refused:?}"
+    );
+    let back = format!(
+        "upgrade rollback shop {PATIENT}
+         upgrade finish shop --yes
+         source rm shop --yes"
+    );
+    world.node.run(&back).await?;
+    for server in [old, &new] {
+        assert_eq!(server.value(OURS).await?, "");
+    }
+    Ok(())
+}
