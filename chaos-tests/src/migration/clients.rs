@@ -1,7 +1,7 @@
 //! The application's sessions in one database, and the outcome of a message.
 //!
 //! Only one session runs at a time, so a message that waits for another session's lock would wait forever. It is
-//! cancelled as soon as PostgreSQL reports the wait. This makes concurrent transactions repeatable without timeouts.
+//! cancelled once PostgreSQL reports the wait. This makes concurrent transactions repeatable.
 
 use std::{fmt, pin::pin, time::Duration};
 
@@ -87,7 +87,8 @@ impl Clients {
         self.sessions.get(number).context("no such session")
     }
 
-    pub(super) async fn send(&self, message: &Message) -> Result<Outcome> {
+    /// Sends a message. It is cancelled when it waits for another session after `grace` has passed.
+    pub(super) async fn send(&self, message: &Message, grace: Duration) -> Result<Outcome> {
         let pid = self.pids.get(message.session).context("no such session")?;
         let is_blocked = format!(
             "SELECT pg_blocking_pids({pid}) && ARRAY[{}]",
@@ -95,12 +96,12 @@ impl Clients {
         );
         let client = &self.session(message.session)?.client;
         let mut response = pin!(client.simple_query(&message.sql));
-        let deadline = Instant::now() + PATIENCE;
+        let began = Instant::now();
         let response = loop {
             if let Ok(response) = timeout(POLL_INTERVAL, &mut response).await {
                 break response;
             }
-            if self.observer.value(&is_blocked).await? == "t" {
+            if began.elapsed() >= grace && self.observer.value(&is_blocked).await? == "t" {
                 let cancel = format!("SELECT pg_cancel_backend({pid})");
                 self.observer.sql(&cancel).await?;
                 // A second cancel could hit the next message.
@@ -109,7 +110,7 @@ impl Clients {
                     Err(_elapsed) => return Ok(Outcome::Hung),
                 }
             }
-            if Instant::now() >= deadline {
+            if began.elapsed() >= PATIENCE {
                 return Ok(Outcome::Hung);
             }
         };

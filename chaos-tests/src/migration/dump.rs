@@ -22,7 +22,13 @@ impl Dump {
     /// Dumps a database with the `pg_dump` of `newest`.
     pub(super) async fn take(newest: &Server, server: &Server, database: &str) -> Result<Self> {
         let mut command = Command::new(newest.programs().join("pg_dump"));
-        command.args(["--inserts", "--no-publications", "-N", "pgcapture", "-d"]);
+        command.args([
+            "--column-inserts",
+            "--no-publications",
+            "-N",
+            "pgcapture",
+            "-d",
+        ]);
         command.arg(server.url(database)).kill_on_drop(true);
         let ended = Ended::of(command).await?;
         ensure!(ended.is_good(), "pg_dump failed: {}", ended.talk);

@@ -22,8 +22,11 @@ const ROLES: &str =
 /// The schema that every round starts with.
 const SCHEMA: &str = include_str!("schema.sql");
 
-/// Pause before a refused switchover is tried again. It is refused while a table is being copied again.
+/// First pause before a refused switchover is tried again. It is refused while a table is being copied again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// pgcapture may try a lock with a short timeout. A message that still waits after this time waits for good.
+const LOCK_GRACE: Duration = Duration::from_secs(5);
 
 /// A broken promise of the product. Every other error is a failure of the harness.
 #[derive(Debug)]
@@ -117,8 +120,12 @@ impl Site {
 
     /// Sends a message to both databases, and checks that it has the same outcome.
     pub(super) async fn send(&self, message: &Message) -> Result<Outcome> {
-        let (actual, expected) =
-            tokio::try_join!(self.captured.send(message), self.control.send(message))?;
+        let expected = self.control.send(message, Duration::ZERO).await?;
+        let grace = match expected {
+            Outcome::Blocked => Duration::ZERO,
+            Outcome::Succeeded(_) | Outcome::Failed { .. } | Outcome::Hung => LOCK_GRACE,
+        };
+        let actual = self.captured.send(message, grace).await?;
         if actual.matches(&expected) {
             return Ok(actual);
         }
@@ -163,7 +170,7 @@ impl Site {
 
     /// Runs a command until it succeeds. A halted replica or a command that keeps failing is a finding.
     async fn run(&self, command: &str) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let began = Instant::now();
         loop {
             let failure = match self.node.ask(command).await {
                 Ok(ended) if ended.is_good() => return Ok(()),
@@ -177,12 +184,12 @@ impl Site {
             if replica.get("state").is_some_and(|state| state == "halted") {
                 return Err(Finding(format!("halted: {trouble}")).into());
             }
-            if Instant::now() >= deadline {
+            if began.elapsed() >= PATIENCE {
                 let differences = self.differences().await?.join("\n");
                 let finding = format!("refused: {command}: {failure}{trouble}\n{differences}");
                 return Err(Finding(finding).into());
             }
-            sleep(RETRY_INTERVAL).await;
+            sleep(RETRY_INTERVAL.max(began.elapsed() / 4)).await;
         }
     }
 

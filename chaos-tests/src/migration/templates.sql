@@ -10,7 +10,7 @@
 -- Every table has an integer column "id". The first letter of any other column is its class:
 --
 --   n, s   numbers and strings that are equal in the captured and the control database
---   e      enums
+--   c, e   composite values and enums
 --   g      generated columns
 --   v      values that differ between the two, such as random(). No outcome may depend on them.
 
@@ -198,6 +198,10 @@ CREATE {INDEX i{new} ON {table} ({column}) {|WHERE id > 9}|INDEX ON {table} (({c
 -- from: roots WHERE NOT is_partitioned
 {CREATE INDEX CONCURRENTLY i{new} ON {table} (id)|REINDEX TABLE CONCURRENTLY {table}}
 
+-- kind: index-concurrently 1 alone
+-- from: indexes WHERE NOT is_partitioned
+DROP INDEX CONCURRENTLY {index}
+
 -- kind: alter-index 3
 -- from: indexes
 {DROP INDEX {index}|ALTER INDEX {index} RENAME TO i{new}|REINDEX INDEX {index}}
@@ -209,6 +213,26 @@ CREATE {INDEX i{new} ON {table} ({column}) {|WHERE id > 9}|INDEX ON {table} (({c
 -- kind: table-options 2
 -- from: tables WHERE NOT is_partitioned
 {ALTER TABLE {table} SET (fillfactor = 70)|COMMENT ON TABLE {table} IS 'it''s; {new}'}
+
+-- kind: unlogged 1
+-- from: roots WHERE NOT is_partitioned
+ALTER TABLE {table} SET UNLOGGED; DELETE FROM {table} WHERE id % 5 = 0; ALTER TABLE {table} SET LOGGED
+
+-- kind: unlogged 1
+CREATE UNLOGGED TABLE t{new} (id int CONSTRAINT k{new} PRIMARY KEY); INSERT INTO t{new} VALUES ({id}); ALTER TABLE t{new} SET LOGGED
+
+-- kind: inheritance 1
+-- from: roots WHERE NOT is_partitioned
+CREATE TABLE t{new} (n{new} int, CONSTRAINT k{new} PRIMARY KEY (id)) INHERITS ({table})
+
+-- kind: schema 1
+CREATE SCHEMA h{new} AUTHORIZATION {role} CREATE TABLE t{new} (id int PRIMARY KEY) GRANT SELECT ON t{new} TO staff;
+INSERT INTO h{new}.t{new} VALUES ({id}) {|; ALTER SCHEMA h{new} RENAME TO h{new}_renamed|; DROP SCHEMA h{new} CASCADE}
+
+-- kind: subpartition 1
+-- from: roots WHERE is_partitioned
+CREATE TABLE t{new} PARTITION OF {table} FOR VALUES FROM ({new}000) TO ({new}999) PARTITION BY HASH (id);
+CREATE TABLE t{new}_all PARTITION OF t{new} FOR VALUES WITH (MODULUS 1, REMAINDER 0); INSERT INTO {table} (id) VALUES ({new}000)
 
 -- kind: create-partitioned-table 4
 CREATE TABLE t{new} (id int {CONSTRAINT k{new} PRIMARY KEY|CONSTRAINT k{new} PRIMARY KEY|}, n{new} int) PARTITION BY RANGE (id);
@@ -265,6 +289,11 @@ ALTER DOMAIN {type} ADD CONSTRAINT c{new} CHECK (VALUE > 5) NOT VALID
 -- kind: alter-type 2
 -- from: types
 {ALTER TYPE {type} RENAME TO y{new}|ALTER TYPE {type} OWNER TO {role}|DROP TYPE {type} CASCADE}
+
+-- kind: composite-type 1
+-- from: roots
+CREATE TYPE y{new} AS (a int); ALTER TABLE {table} ADD c{new} y{new}; UPDATE {table} SET c{new} = ROW(id)::y{new};
+ALTER TYPE y{new} ADD ATTRIBUTE b text
 
 -- kind: sequence 2
 -- from: roots
