@@ -288,7 +288,7 @@ ALTER DOMAIN {type} ADD CONSTRAINT c{new} CHECK (VALUE > 5) NOT VALID
 
 -- kind: alter-type 2
 -- from: types
-{ALTER TYPE {type} RENAME TO y{new}|ALTER TYPE {type} OWNER TO {role}|DROP TYPE {type} CASCADE}
+{ALTER TYPE {type} RENAME TO y{new}|ALTER TYPE {type} OWNER TO {role}}
 
 -- kind: composite-type 1
 -- from: roots
@@ -301,7 +301,7 @@ CREATE SEQUENCE q{new} {|INCREMENT 5|CACHE 10}; ALTER TABLE {table} ADD v{new} b
 
 -- kind: alter-sequence 2
 -- from: sequences
-{ALTER SEQUENCE {sequence} {RESTART WITH {new}000|INCREMENT 2|RENAME TO q{new}}|DROP SEQUENCE {sequence} CASCADE}
+ALTER SEQUENCE {sequence} {RESTART WITH {new}000|INCREMENT 2|RENAME TO q{new}}
 
 -- kind: view 3
 -- from: columns WHERE class <> 'i'
@@ -333,7 +333,21 @@ ALTER TABLE {table} ADD n{new} int DEFAULT f{new}()
 
 -- kind: alter-function 3
 -- from: functions
-{CREATE OR REPLACE FUNCTION {function}() RETURNS int LANGUAGE sql AS 'SELECT {id}'|DROP FUNCTION {function} CASCADE|ALTER FUNCTION {function} {RENAME TO f{new}|OWNER TO {role}|SECURITY DEFINER}}
+{CREATE OR REPLACE FUNCTION {function}() RETURNS int LANGUAGE sql AS 'SELECT {id}'|ALTER FUNCTION {function} {RENAME TO f{new}|OWNER TO {role}|SECURITY DEFINER}}
+
+-- kind: drop-object 2 alone
+-- from: functions
+-- PostgreSQL lets another transaction start to depend on a function or type that is being dropped. That leaves a
+-- catalog which pg_dump cannot read, so these drops run alone.
+DROP FUNCTION {function} CASCADE
+
+-- kind: drop-object 2 alone
+-- from: types
+DROP TYPE {type} CASCADE
+
+-- kind: drop-object 1 alone
+-- from: sequences
+DROP SEQUENCE {sequence} CASCADE
 
 -- kind: trigger 3
 -- from: roots
@@ -409,7 +423,7 @@ ALTER DEFAULT PRIVILEGES {|FOR ROLE {other_role}} {|IN SCHEMA app} GRANT SELECT 
 -- kind: reassign-owned 2
 REASSIGN OWNED BY {role} TO {other_role}
 
--- kind: drop-owned 1
+-- kind: drop-owned 2 alone
 DROP OWNED BY {role} {|CASCADE}
 
 -- kind: remove-role 2
