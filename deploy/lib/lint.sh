@@ -30,3 +30,10 @@ check_python() {
     MYPYPATH=$place/contract "$place/bin/mypy" --config-file "$place/mypy.ini" --cache-dir "$place/cache" \
         --strict --untyped-calls-exclude pgcapture_pb2_grpc "$example"
 }
+
+# The SQL files that .sqlfluffignore does not name. Runs after check_python, in its environment.
+check_sql() {
+    local place=$target/quickstart/python
+    "$place/bin/pip" install -q --disable-pip-version-check sqlfluff==4.5.0
+    "$place/bin/sqlfluff" lint --disable-progress-bar actors chaos-tests deploy node
+}

@@ -194,6 +194,7 @@ run_tests() {
         install_test_tools
         use_other_majors
         step "Python" check_python
+        step "SQL" check_sql
         step "licences, origins and fences" check_dependencies
         step "documentation" documentation
         # Before the tests: the one that runs the quickstart must not spend its time on building.

@@ -20,13 +20,19 @@ use crate::postgres::{
 
 /// The function that runs a statement. Only settings that the event triggers record are taken over. Deferred triggers
 /// are fired inside, or they would run with the applier's rights at commit.
-const WRAPPER: &str = "CREATE FUNCTION pg_temp.pgcapture_replay(statement text, settings jsonb, path text) \
+///
+/// It is replaced each time, because its last owner may have changed it. It is not dropped in between: the server never
+/// frees the compiled form of a dropped function.
+const WRAPPER: &str = "CREATE OR REPLACE FUNCTION pg_temp.pgcapture_replay(statement text, settings jsonb, path text) \
      RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $wrapper$ BEGIN \
      PERFORM set_config(key, value, true) FROM jsonb_each_text(settings) WHERE key IN ('TimeZone', 'DateStyle', \
       'IntervalStyle', 'xmloption', 'standard_conforming_strings', 'default_table_access_method', 'array_nulls', \
       'bytea_output', 'extra_float_digits', 'transform_null_equals', 'xmlbinary'); \
      PERFORM set_config('search_path', path, true); \
      EXECUTE statement; SET CONSTRAINTS ALL IMMEDIATE; RETURN true; END $wrapper$";
+
+/// The wrapper with its argument types.
+const SIGNATURE: &str = "pg_temp.pgcapture_replay(text, jsonb, text)";
 
 /// Lists what the wrapper has dropped, as a part of the query that calls it. That query's snapshot still shows the
 /// objects with their names, while the functions see that they are gone. A dropped object is locked until commit.
@@ -121,7 +127,7 @@ impl Session {
         self.wire.query("RESET ALL").await?;
         self.set_up().await?;
         if context.is_some() {
-            self.wire.query("CLOSE ALL; DISCARD TEMP").await?;
+            self.clean_up().await?;
         }
         self.forget_prepared().await?;
         self.run_all(&muting.restore()).await?;
@@ -144,7 +150,7 @@ impl Session {
         self.wire.query(WRAPPER).await?;
         if let Some(role) = &context.role {
             let role = quote_ident(role);
-            let give = format!("ALTER FUNCTION pg_temp.pgcapture_replay OWNER TO {role}");
+            let give = format!("ALTER FUNCTION {SIGNATURE} OWNER TO {role}");
             self.wire.query(&give).await?;
         }
         // PL/pgSQL refuses SELECT INTO as the last statement of an EXECUTE.
@@ -160,6 +166,19 @@ impl Session {
         dropped
             .collect::<Result<_, _>>()
             .map_err(|error| PgError::Protocol(format!("a list of dropped objects: {error}")))
+    }
+
+    /// Takes the wrapper back, and removes the cursors and temporary objects that a statement has left.
+    async fn clean_up(&mut self) -> Result<(), PgError> {
+        let is_alone = format!(
+            "CLOSE ALL; SELECT array_agg(objid) = ARRAY[to_regprocedure('{SIGNATURE}')::oid] FROM pg_depend \
+             WHERE refclassid = 'pg_namespace'::regclass AND refobjid = pg_my_temp_schema()"
+        );
+        let sql = match first_flag(&self.wire.query(&is_alone).await?, 0) {
+            true => format!("ALTER FUNCTION {SIGNATURE} OWNER TO CURRENT_USER"),
+            false => "DISCARD TEMP".to_owned(),
+        };
+        self.wire.query(&sql).await.map(drop)
     }
 
     async fn rows_written(&mut self) -> Result<Vec<RowsMade>, PgError> {

@@ -1,8 +1,8 @@
 -- Notices REASSIGN OWNED, which fires no event trigger.
 --
--- After it a role owns nothing but default privileges and user mappings.
--- State of kind `owner` lists the roles that own something, each with the oldest
--- transaction that was running when it was listed. The list is checked before every statement and by the node.
+-- After it a role owns nothing but default privileges and user mappings. State of kind `owner` lists the roles that own
+-- something, each with the oldest transaction that was running when it was listed. The list is checked before every
+-- statement and by the node.
 --
 -- Serializable transactions leave the list alone: reading it could make them fail.
 
