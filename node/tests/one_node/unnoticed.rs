@@ -100,6 +100,25 @@ async fn a_table_stays_writable_without_its_key_on_each_major() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn partitions_stay_writable_and_captured_on_each_major() -> Result<()> {
+    let tables = "CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE loaded (id int NOT NULL)";
+    let world = captured_with(tables, "").await?;
+    let (server, consumer) = (&world.server, world.consumer().await?);
+    let attach = "INSERT INTO loaded VALUES (1); ALTER TABLE parted ATTACH PARTITION loaded DEFAULT; \
+                  INSERT INTO parted VALUES (2)";
+    server.sql(attach).await?;
+    consumer.caught_up(server).await?;
+    let rows = consumer.rows("parted");
+    assert!(
+        rows.iter().any(|row| row["id"].as_deref() == Some("2")),
+        "{rows:?}"
+    );
+    let generated = "ALTER TABLE loaded REPLICA IDENTITY FULL; \
+                     ALTER TABLE parted ADD g int GENERATED ALWAYS AS (id + 1) STORED; DELETE FROM parted";
+    server.sql(generated).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn new_tables_come_from_their_first_row_and_wait_for_no_other() -> Result<()> {
     let world = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "").await?;
     let (server, consumer) = (&world.server, world.consumer().await?);

@@ -231,6 +231,7 @@ impl Plan {
 
 /// Lists heaps, each with the relation that the publication names: itself, or a partitioned table above it.
 /// Queries of the catalog look dear to the planner: compiling them would take longer than running them.
+/// `pg_partition_tree` would lock the partitions, and could deadlock with the application's DDL.
 fn heaps_sql(version: u32, publication: &str) -> String {
     let (names, filter) = if version >= FILTERS_SINCE {
         ("AND a.attname = ANY (p.attnames)", "p.rowfilter")
@@ -244,8 +245,9 @@ fn heaps_sql(version: u32, publication: &str) -> String {
          FROM pg_publication_tables p \
          JOIN pg_namespace ln ON ln.nspname = p.schemaname \
          JOIN pg_class l ON l.relname = p.tablename AND l.relnamespace = ln.oid \
-         CROSS JOIN LATERAL (SELECT l.oid AS oid WHERE l.relkind <> 'p' \
-           UNION SELECT relid FROM pg_partition_tree(l.oid) WHERE isleaf) heap \
+         CROSS JOIN LATERAL (WITH RECURSIVE below (oid) AS (SELECT l.oid \
+           UNION ALL SELECT inhrelid FROM below JOIN pg_inherits ON inhparent = below.oid WHERE l.relkind = 'p') \
+           TABLE below) heap \
          JOIN pg_class h ON h.oid = heap.oid AND h.relkind = 'r' \
          JOIN pg_namespace hn ON hn.oid = h.relnamespace \
          CROSS JOIN LATERAL (\

@@ -18,7 +18,7 @@ BEGIN
             'recorded_count', 'remember_owners', 'report_failure', 'report_made', 'report_stale',
             'republish_table', 'run_own', 'running_statement', 'runs_script', 'set_patterns',
             'statement_of_function', 'tell_of_altered_table', 'tell_of_table', 'touched_objects',
-            'unpublish_table', 'update_readers', 'watch_tables', 'without_temporary', 'without_temporary_like', 'write_notice',
+            'unpublish_tables', 'with_ancestors', 'update_readers', 'watch_tables', 'without_temporary', 'without_temporary_like', 'write_notice',
             'write_row'));
     FOR made IN SELECT evtname FROM pg_event_trigger WHERE evtfoid = ANY (ours) LOOP
         EXECUTE format('DROP EVENT TRIGGER %I', made);

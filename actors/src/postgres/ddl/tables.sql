@@ -109,17 +109,27 @@ BEGIN
 END
 $function$;
 
--- Takes a table out of our publications. State of kind `unpublished` has it added again as soon as that is harmless.
-CREATE OR REPLACE FUNCTION pgcapture.unpublish_table(id oid)
+-- Returns a table and the partitioned tables above it.
+CREATE OR REPLACE FUNCTION pgcapture.with_ancestors(id oid)
+RETURNS oid[] LANGUAGE sql STABLE AS $function$
+    SELECT id || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(id))
+$function$;
+
+-- Takes tables out of our publications. State of kind `unpublished` has them added again as soon as that is harmless.
+-- The replica of an upgrade has our publication too, perhaps without patterns.
+CREATE OR REPLACE FUNCTION pgcapture.unpublish_tables(ids oid[])
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     holding name;
+    member regclass;
 BEGIN
-    FOR holding IN SELECT pubname FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid
-        WHERE prrelid = id AND prpubid IN (SELECT publication FROM pgcapture.ddl_patterns)
+    FOR holding, member IN SELECT pubname, prrelid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid
+        WHERE prrelid = ANY (ids) AND (prpubid IN (SELECT publication FROM pgcapture.ddl_patterns)
+            OR pgcapture.is_replaying()
+            AND prpubid IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid = 'pgcapture.ddl_logs'::regclass))
     LOOP
-        IF pgcapture.run_own(format('ALTER PUBLICATION %I DROP TABLE ONLY %s', holding, id::regclass), NULL::oid) THEN
-            INSERT INTO pgcapture.ddl_state (kind, relation) VALUES ('unpublished', id);
+        IF pgcapture.run_own(format('ALTER PUBLICATION %I DROP TABLE ONLY %s', holding, member), NULL::oid) THEN
+            INSERT INTO pgcapture.ddl_state (kind, relation) VALUES ('unpublished', member);
         END IF;
     END LOOP;
 END
@@ -150,7 +160,7 @@ BEGIN
         RETURN;
     END IF;
     holding := ARRAY(SELECT prpubid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid
-        WHERE prrelid = ANY (id || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(id))) AND (pubupdate OR pubdelete)
+        WHERE prrelid = ANY (pgcapture.with_ancestors(id)) AND (pubupdate OR pubdelete)
         AND prpubid IN (SELECT publication FROM pgcapture.ddl_patterns));
     -- The old rows of a partition are sent as if it had the identity of its root.
     follows_parent := found_table.relispartition AND EXISTS (
@@ -172,7 +182,8 @@ BEGIN
     THEN
         RETURN;
     ELSIF false = ANY (SELECT pgcapture.accepts_updates(id, 'f'::text, p) FROM unnest(holding) p) THEN
-        PERFORM pgcapture.unpublish_table(id);
+        -- The node publishes the other partitions one by one.
+        PERFORM pgcapture.unpublish_tables(pgcapture.with_ancestors(id));
     ELSIF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', id::regclass), found_table.relowner) THEN
         PERFORM pgcapture.forget_table('identity', id);
         INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', id, found_table.setting);
@@ -181,7 +192,7 @@ BEGIN
 END
 $function$;
 
--- Publishes a table again that unpublish_table() has taken out, if it can be published now.
+-- Publishes a table again that unpublish_tables() has taken out, if it can be published now.
 CREATE OR REPLACE FUNCTION pgcapture.republish_table(id oid)
 RETURNS void LANGUAGE plpgsql AS $function$
 BEGIN
@@ -215,19 +226,18 @@ DECLARE
 BEGIN
     GET DIAGNOSTICS stack = PG_CONTEXT;
     -- DROP INDEX CONCURRENTLY must be the first to write in its transaction.
-    IF pgcapture.is_replaying() OR pgcapture.is_own_statement(stack)
-        OR TG_TAG = 'DROP INDEX' AND current_query() ~* 'concurrently'
-    THEN
+    IF pgcapture.is_own_statement(stack) OR TG_TAG = 'DROP INDEX' AND current_query() ~* 'concurrently' THEN
         RETURN;
+    ELSIF NOT pgcapture.is_replaying() THEN
+        PERFORM pgcapture.check_owners();
     END IF;
-    PERFORM pgcapture.check_owners();
     -- PostgreSQL refuses SET UNLOGGED on a published table.
     IF TG_TAG = 'ALTER TABLE' AND position('unlogged' IN lower(concat(stack, current_query()))) > 0 THEN
         id := pgcapture.find_relation(substring((pgcapture.running_statement(stack, TG_TAG, false)).words
             FROM '(?i)^[[:space:]]*alter[[:space:]]+table[[:space:]]*(?:if[[:space:]]+exists[[:space:]]+)?'
                 || '(?:only[[:space:]]+)?((?:"[^"]*"|[^[:space:]"*])+).*[[:<:]]set[[:space:]]+unlogged[[:>:]]'),
             current_setting('pgcapture.caller_schemas')::text[]);
-        PERFORM pgcapture.unpublish_table(id) FROM pg_class
+        PERFORM pgcapture.unpublish_tables(ARRAY[id]) FROM pg_class
         WHERE oid = id AND pg_has_role(current_setting('pgcapture.caller_role')::name, relowner, 'USAGE');
     END IF;
 EXCEPTION WHEN OTHERS THEN
@@ -272,6 +282,14 @@ BEGIN
     LOOP
         PERFORM pgcapture.keep_writable(below);
     END LOOP;
+    -- pgoutput of 14 remembers whether a table was published before it was attached or detached, until a publication
+    -- changes.
+    IF current_setting('server_version_num')::int < 150000 AND words ~* '[[:<:]](at|de)tach[[:space:]]+partition[[:>:]]' THEN
+        PERFORM pgcapture.run_own(
+            format('ALTER PUBLICATION %I SET (publish_via_partition_root = %s)', pubname, pubviaroot::text), NULL::oid)
+        FROM pg_publication p WHERE oid IN (SELECT publication FROM pgcapture.ddl_patterns)
+        AND oid IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid = ANY (pgcapture.with_ancestors(id)));
+    END IF;
     -- An older table that had a key before, and is not published, has been left out on purpose.
     IF detached IS NULL AND (pgcapture.is_new_table(id) OR words ~* '[[:<:]]primary[[:space:]]+key[[:>:]]'
         OR sets_identity AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = id AND indisprimary AND indimmediate))
