@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     Connection, PgError, quote_ident, quote_literal,
-    row::{first_flag, first_parsed},
+    row::{first_flag, first_parsed, first_text},
 };
 
 /// The query for the fingerprint of objects, which source and replica both run.
@@ -257,6 +257,34 @@ pub async fn maintain_ddl_capture(
         connection.query(&sql).await?;
     }
     Ok(())
+}
+
+/// Prepares the event triggers of the database that takes over in a switchover, so that they protect its tables from
+/// the first statement on.
+///
+/// # Errors
+///
+/// What either server refuses, or a lost connection.
+pub async fn hand_over_ddl_capture(
+    (from, to): (&mut Connection, &mut Connection),
+    publication: &str,
+    wish: Option<&Wish>,
+) -> Result<(), PgError> {
+    if !ddl_capture(to, publication).await?.is_current() {
+        return Ok(());
+    }
+    let mut identities = Vec::new();
+    if ddl_capture(from, publication).await?.is_current() {
+        let sql = "SELECT jsonb_object_agg(relation, value) FROM pgcapture.ddl_state WHERE kind = 'identity'";
+        identities = from.query(sql).await?;
+    }
+    let sql = format!(
+        "SELECT pgcapture.take_over({}::text, {}::jsonb); {}",
+        quote_literal(publication),
+        quote_literal(first_text(&identities, 0).unwrap_or("{}")),
+        set_patterns_sql(publication, wish)
+    );
+    to.query(&sql).await.map(drop)
 }
 
 /// Returns the server's position from which the event triggers write notices for replicas; `None` when they do not.

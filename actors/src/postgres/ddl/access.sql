@@ -45,29 +45,6 @@ BEGIN
 END
 $function$;
 
--- Reports the partitions that have a new file: PostgreSQL does not publish the TRUNCATE of a single partition. State of
--- kind `file` holds the file that each had. VACUUM FULL and a TRUNCATE of the whole table look the same.
-CREATE OR REPLACE FUNCTION pgcapture.check_partitions(publication oid)
-RETURNS void LANGUAGE plpgsql AS $function$
-DECLARE
-    leaf record;
-BEGIN
-    FOR leaf IN WITH RECURSIVE tree (relid) AS (
-            SELECT prrelid FROM pg_publication_rel WHERE prpubid = publication
-            UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = relid)
-        SELECT relid, relfilenode::text AS file, value AS former FROM tree JOIN pg_class c ON c.oid = relid
-        LEFT JOIN pgcapture.ddl_state ON kind = 'file' AND relation = relid
-        WHERE relkind = 'r' AND relispartition AND value IS DISTINCT FROM relfilenode::text
-    LOOP
-        IF leaf.former IS NOT NULL THEN
-            PERFORM pgcapture.report_stale(leaf.relid, ''::text);
-            PERFORM pgcapture.forget_table('file', leaf.relid);
-        END IF;
-        INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('file', leaf.relid, leaf.file);
-    END LOOP;
-END
-$function$;
-
 -- Returns a publication that sends our rows and that the caller owns; NULL for any other.
 CREATE OR REPLACE FUNCTION pgcapture.callers_publication(publication_name text)
 RETURNS oid LANGUAGE sql STABLE AS $function$
@@ -89,6 +66,21 @@ BEGIN
                 IN (SELECT jsonb_array_elements(patterns));
         INSERT INTO pgcapture.ddl_patterns SELECT id, (p ->> 0)::boolean, p ->> 1, p ->> 2
         FROM jsonb_array_elements(patterns) p ON CONFLICT DO NOTHING;
+        PERFORM pgcapture.note_files(ARRAY(SELECT prrelid FROM pg_publication_rel WHERE prpubid = id));
+    END IF;
+END
+$function$;
+
+-- For a switchover: replaces what this database knew about its tables with the state of the source. `identities` maps
+-- the tables to which keep_writable() has given REPLICA IDENTITY FULL to their former setting.
+CREATE OR REPLACE FUNCTION pgcapture.take_over(publication_name text, identities jsonb)
+RETURNS void LANGUAGE plpgsql SECURITY DEFINER AS $function$
+BEGIN
+    IF pgcapture.callers_publication(publication_name) IS NOT NULL THEN
+        DELETE FROM pgcapture.ddl_state WHERE kind IN ('file', 'identity', 'unpublished');
+        INSERT INTO pgcapture.ddl_state (kind, relation, value) SELECT 'identity', c.oid, value
+        FROM jsonb_each_text(identities) JOIN pg_class c ON c.oid = to_regclass(key)
+        WHERE pg_has_role(session_user, relowner, 'USAGE');
     END IF;
 END
 $function$;
@@ -98,6 +90,7 @@ CREATE OR REPLACE FUNCTION pgcapture.maintain(publication_name text, has_replica
 RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET lock_timeout = '1s' AS $function$
 DECLARE
     id constant oid := pgcapture.callers_publication(publication_name);
+    members oid[];
     kept record;
 BEGIN
     IF id IS NULL THEN
@@ -106,9 +99,9 @@ BEGIN
     PERFORM pgcapture.check_owners();
     PERFORM pgcapture.remember_owners(true);
     PERFORM pgcapture.update_readers();
-    IF has_replicas THEN
-        PERFORM pgcapture.check_partitions(id);
-    END IF;
+    members := ARRAY(SELECT prrelid FROM pg_publication_rel WHERE prpubid = id);
+    PERFORM pgcapture.check_files(members, has_replicas);
+    PERFORM pgcapture.note_files(members);
     FOR kept IN SELECT DISTINCT kind, relation::oid, c.oid IS NULL AS is_dropped FROM pgcapture.ddl_state
         LEFT JOIN pg_class c ON c.oid = relation WHERE relation IS NOT NULL ORDER BY 2
     LOOP
@@ -163,6 +156,7 @@ $do$;
 REVOKE ALL ON ALL FUNCTIONS IN SCHEMA pgcapture FROM public;
 GRANT USAGE ON SCHEMA pgcapture TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.set_patterns(text, jsonb) TO public;
+GRANT EXECUTE ON FUNCTION pgcapture.take_over(text, jsonb) TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.maintain(text, boolean) TO public;
 
 CREATE OR REPLACE TRIGGER guard_rows BEFORE INSERT OR UPDATE ON pgcapture.ddl_logs

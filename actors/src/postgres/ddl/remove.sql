@@ -10,7 +10,8 @@ BEGIN
     ours := ARRAY(SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace
         WHERE nspname = 'pgcapture' AND proname IN (
             'accepts_updates', 'after_table', 'before_ddl', 'callers_publication', 'check_owners',
-            'check_partitions', 'detach_correction',
+            'check_files', 'leaves', 'note_files',
+            'take_over', 'detach_correction',
             'detached_partition', 'dropped_objects', 'find_relation', 'first_statement', 'forget_table',
             'guard_rows', 'has_tag', 'is_new_table', 'is_own_statement', 'is_recent', 'is_replaying',
             'is_temporary', 'keep_writable', 'maintain', 'makes_nothing', 'makes_temporary', 'next_statement',

@@ -144,6 +144,42 @@ BEGIN
 END
 $function$;
 
+-- Lists the partitions with rows of their own at and below some tables. Unlike pg_partition_tree(), it locks none.
+CREATE OR REPLACE FUNCTION pgcapture.leaves(ids oid[], OUT id oid, OUT file text)
+RETURNS SETOF record LANGUAGE sql STABLE AS $function$
+    WITH RECURSIVE tree (relid) AS (
+        SELECT unnest(ids) UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = relid)
+    SELECT relid, relfilenode::text FROM tree JOIN pg_class c ON c.oid = relid WHERE relkind = 'r' AND relispartition
+$function$;
+
+-- PostgreSQL does not publish the TRUNCATE of a single partition, but gives it a new file. State of kind `file` holds the
+-- file of each partition; this adds those that are missing.
+CREATE OR REPLACE FUNCTION pgcapture.note_files(ids oid[])
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    INSERT INTO pgcapture.ddl_state (kind, relation, value) SELECT 'file', id, file FROM pgcapture.leaves(ids)
+    WHERE NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'file' AND relation = id);
+END
+$function$;
+
+-- Reports the partitions that have a new file, and forgets their old one. VACUUM FULL and a TRUNCATE of the whole table
+-- look the same, so the report is only worth its false alarms where there are replicas.
+CREATE OR REPLACE FUNCTION pgcapture.check_files(ids oid[], reports boolean)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    changed oid;
+BEGIN
+    FOR changed IN SELECT DISTINCT id FROM pgcapture.leaves(ids)
+        JOIN pgcapture.ddl_state ON kind = 'file' AND relation = id WHERE value <> file
+    LOOP
+        IF reports THEN
+            PERFORM pgcapture.report_stale(changed, ''::text);
+        END IF;
+        PERFORM pgcapture.forget_table('file', changed);
+    END LOOP;
+END
+$function$;
+
 -- Keeps UPDATE and DELETE working on a published table that has lost its key: the table has REPLICA IDENTITY FULL until
 -- it has a key again. State of kind `identity` holds the setting that it had. Call it for parents before partitions.
 CREATE OR REPLACE FUNCTION pgcapture.keep_writable(id oid)
@@ -282,6 +318,12 @@ BEGIN
     LOOP
         PERFORM pgcapture.keep_writable(below);
     END LOOP;
+    -- Reading the state could make a serializable transaction fail. The node notes the files within seconds then.
+    IF current_setting('transaction_isolation') <> 'serializable'
+        AND (SELECT relispartition OR relhassubclass FROM pg_class WHERE oid = id)
+    THEN
+        PERFORM pgcapture.note_files(ARRAY[id]);
+    END IF;
     -- pgoutput of 14 remembers whether a table was published before it was attached or detached, until a publication
     -- changes.
     IF current_setting('server_version_num')::int < 150000 AND words ~* '[[:<:]](at|de)tach[[:space:]]+partition[[:>:]]' THEN
@@ -322,8 +364,9 @@ BEGIN
         THEN
             PERFORM pgcapture.report_stale(id, ''::text);
         END IF;
-        -- The new file of a partition is no sign of TRUNCATE.
+        -- The file that a partition gets now is no sign of TRUNCATE. after_table() notes it.
         IF (SELECT relispartition FROM pg_class WHERE oid = id) THEN
+            PERFORM pgcapture.check_files(ARRAY[id], true);
             PERFORM pgcapture.forget_table('file', id);
         END IF;
     ELSIF TG_TAG = 'ALTER PUBLICATION' THEN

@@ -7,6 +7,7 @@ use pgcapture_actors::{
     postgres::{
         apply::position::Position,
         copy::Refreshes,
+        ddl::{hand_over_ddl_capture, maintain_ddl_capture},
         sequences::copy_sequences,
         upgrade::{Capture, Database, PgBouncer},
     },
@@ -15,6 +16,7 @@ use pgcapture_engine::{
     checkpoint::Checkpoint,
     cluster::{Exchange, Remark, SwitchoverKind, SwitchoverStep},
     codes::{self, upgrade::GIVEN_UP, upgrade::NOT_NOW, upgrade::TOO_SLOW},
+    coverage::Wish,
     lsn::Lsn,
     verify::VerifyOptions,
 };
@@ -37,6 +39,14 @@ const CLOSE_PART: u32 = 10;
 fn migrating() -> SourceError {
     let text = "the schemas cannot be compared while a migration changes or locks them";
     failure(&GIVEN_UP, text)
+}
+
+impl Sides {
+    /// Puts into the stream what fires no event trigger and has not been noticed yet, such as `REASSIGN OWNED`.
+    async fn report_silent_changes(&mut self) -> Result<(), SourceError> {
+        let publication = &self.pair.source.publication;
+        Ok(maintain_ddl_capture(self.from.connection(), publication, true).await?)
+    }
 }
 
 impl Run {
@@ -131,6 +141,7 @@ impl Run {
         options: SwitchoverOptions,
     ) -> Result<(), SourceError> {
         for _ in 0..COMPARISONS_MAX {
+            sides.report_silent_changes().await?;
             let before = sides.source_fingerprint().await?;
             timeout(CATCH_UP_MAX, self.drain(sides))
                 .await
@@ -173,6 +184,10 @@ impl Run {
         } = &*pair;
         to.drop_slot(&source.slot).await?;
         let publication = to.publish(&source.publication, capture).await?;
+        let wish = Wish::new(&source.tables, &source.exclude);
+        let wish = source.owns_publication.then_some(&wish);
+        let connections = (from.connection(), to.connection());
+        hand_over_ddl_capture(connections, &source.publication, wish).await?;
         let views = Refreshes::read(from.connection()).await?;
         for failed in to.refresh(&views).await? {
             let explanation = &codes::upgrade::SCHEMA_DIFFERS;
@@ -246,7 +261,11 @@ impl Run {
             journal.step("pause PgBouncer", console.pause()).await?;
         }
         journal.step("fence the source", sides.from.fence()).await?;
-        let drained = journal.step("drain it", self.drain(sides)).await?;
+        let drain = async {
+            sides.report_silent_changes().await?;
+            self.drain(sides).await
+        };
+        let drained = journal.step("drain it", drain).await?;
         let schemas = Box::pin(async {
             match self.compare_schemas(sides, None, options).await? {
                 true => Ok(()),

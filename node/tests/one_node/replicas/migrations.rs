@@ -35,11 +35,7 @@ async fn migrations_leave_rows_and_schema_equal_on_each_major() -> Result<()> {
     assert_eq!(pair.other_schema().await?, [""; 0]);
 
     // PostgreSQL publishes no TRUNCATE of a single partition.
-    let source = &pair.world.server;
-    let is_watched = "SELECT count(*) FROM pgcapture.ddl_state \
-                      WHERE kind = 'file' AND value = pg_relation_filenode('parted_1')::text";
-    source.until(is_watched, "1").await?;
-    source.sql("TRUNCATE parted_1").await?;
+    pair.world.server.sql("TRUNCATE parted_1").await?;
     pair.until_equal().await
 }
 
