@@ -2,7 +2,7 @@
 CREATE EXTENSION citext;
 CREATE TYPE mood AS ENUM ('sad', 'ok');
 CREATE TYPE pair AS (a int, b text);
-CREATE DOMAIN code AS varchar NOT NULL CHECK (VALUE IN ('a', 'b'));
+CREATE DOMAIN code AS varchar NOT NULL CHECK (value IN ('a', 'b'));
 CREATE TABLE orders (
     id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     state varchar DEFAULT 'new' CHECK (state IN ('new', 'paid')),

@@ -23,11 +23,11 @@ relations AS MATERIALIZED (
             WHEN 'S' THEN 'sequence' WHEN 'c' THEN 'type' ELSE 'table' END AS kind,
         ' FROM ONLY ' || c.oid::regclass AS probe_from
     FROM pg_class c, scope
-    WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S', 'c') AND relnamespace IN (TABLE schemas)
+    WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S', 'c') AND relnamespace IN (SELECT oid FROM schemas)
         AND c.oid NOT IN (SELECT objid FROM members WHERE classid = 'pg_class'::regclass AND deptype = 'e')
         AND reltype NOT IN (SELECT objid FROM members WHERE classid = 'pg_type'::regclass AND deptype = 'e')
         AND (tables IS NULL OR c.oid IN (
-            TABLE named UNION SELECT relid FROM named, pg_partition_ancestors(oid)
+            SELECT oid FROM named UNION SELECT relid FROM named, pg_partition_ancestors(oid)
             UNION SELECT relid FROM named, pg_partition_tree(oid)))
 ),
 columns AS MATERIALIZED (
@@ -39,7 +39,7 @@ columns AS MATERIALIZED (
 -- As for pg_dump, an invalid index does not exist. That of a partitioned table does: its partitions tell what it covers.
 indexes AS MATERIALIZED (
     SELECT r.kind, r.identity, 'index ' || quote_ident(c.relname) AS part, r.probe_from, i.*, c.relam, c.reloptions,
-        c.reltablespace, to_jsonb(i)->>'indnullsnotdistinct' = 'true' AS nulls_not_distinct
+        c.reltablespace, to_jsonb(i) ->> 'indnullsnotdistinct' = 'true' AS nulls_not_distinct
     FROM relations r JOIN pg_index i ON indrelid = r.oid JOIN pg_class c ON c.oid = indexrelid
     WHERE indisready AND (indisvalid OR r.relkind = 'p')
 ),
@@ -63,13 +63,13 @@ triggers AS MATERIALIZED (
 ),
 types AS MATERIALIZED (
     SELECT t.*, CASE typtype WHEN 'd' THEN 'domain' ELSE 'type' END AS kind, format_type(t.oid, NULL) AS identity
-    FROM pg_type t WHERE typnamespace IN (TABLE schemas) AND typtype <> 'm'
+    FROM pg_type t WHERE typnamespace IN (SELECT oid FROM schemas) AND typtype <> 'm'
         AND t.oid NOT IN (SELECT objid FROM members WHERE classid = 'pg_type'::regclass)
 ),
 functions AS MATERIALIZED (
     SELECT p.*, CASE prokind WHEN 'p' THEN 'procedure' WHEN 'a' THEN 'aggregate' ELSE 'function' END AS kind,
         p.oid::regprocedure::text AS identity
-    FROM pg_proc p WHERE pronamespace IN (TABLE schemas)
+    FROM pg_proc p WHERE pronamespace IN (SELECT oid FROM schemas)
         AND p.oid NOT IN (SELECT objid FROM members WHERE classid = 'pg_proc'::regclass)
 ),
 -- Objects that are no relation, type or function. Without an identity, PostgreSQL's own is used.
@@ -78,9 +78,9 @@ others (classid, objid, kind, identity, schema, owner, acl, acl_kind, definition
     UNION ALL SELECT tableoid, oid, 'extension', quote_ident(extname), NULL, NULL, NULL, NULL,
         extnamespace::regnamespace::text FROM pg_extension WHERE extname <> 'pgcapture'
     UNION ALL SELECT tableoid, oid, 'collation', NULL, collnamespace, collowner, NULL, NULL,
-        concat_ws(' ', collprovider, collisdeterministic, quote_literal(to_jsonb(c)->>'collicurules'),
-            CASE WHEN collprovider <> 'i' THEN concat_ws(' ', collcollate, collctype, to_jsonb(c)->>'colllocale') END)
-        FROM pg_collation c WHERE collnamespace IN (TABLE schemas)
+        concat_ws(' ', collprovider, collisdeterministic, quote_literal(to_jsonb(c) ->> 'collicurules'),
+            CASE WHEN collprovider <> 'i' THEN concat_ws(' ', collcollate, collctype, to_jsonb(c) ->> 'colllocale') END)
+        FROM pg_collation c WHERE collnamespace IN (SELECT oid FROM schemas)
     UNION ALL SELECT tableoid, oid, 'conversion', NULL, connamespace, conowner, NULL, NULL,
         concat_ws(' ', pg_encoding_to_char(conforencoding), pg_encoding_to_char(contoencoding), conproc, condefault)
         FROM pg_conversion
@@ -111,7 +111,7 @@ others (classid, objid, kind, identity, schema, owner, acl, acl_kind, definition
             FROM pg_ts_config_map WHERE mapcfg = c.oid)) FROM pg_ts_config c WHERE oid >= 16384
     UNION ALL SELECT tableoid, oid, 'statistics', NULL, stxnamespace, stxowner, NULL, NULL,
         concat_ws(' ', stxrelid::regclass, stxkind, nullif(stxstattarget, -1), ARRAY(
-            SELECT attname FROM pg_attribute WHERE attrelid = stxrelid AND attnum = ANY (stxkeys) ORDER BY 1))
+            SELECT attname FROM pg_attribute WHERE attrelid = stxrelid AND attnum = ANY(stxkeys) ORDER BY 1))
         FROM pg_statistic_ext WHERE stxrelid NOT IN (SELECT oid FROM pg_class WHERE relpersistence = 't')
     UNION ALL SELECT tableoid, oid, 'cast', format('(%s AS %s)', castsource::regtype, casttarget::regtype), NULL, NULL,
         NULL, NULL, concat_ws(' ', castfunc::regprocedure, castcontext, castmethod) FROM pg_cast WHERE oid >= 16384
@@ -173,7 +173,7 @@ objects (classid, objid, subid, kind, identity, part, owner, acl, definition) AS
         FROM indexes
     UNION ALL SELECT 'pg_constraint'::regclass, oid, 0, kind, identity, part, NULL, NULL,
         CASE WHEN contype IN ('c', 'x') THEN concat_ws(' ', contype, convalidated, connoinherit AND contype = 'c',
-            condeferrable, condeferred, conexclop::regoperator[], nullif(to_jsonb(k)->>'conenforced', 'true'))
+            condeferrable, condeferred, conexclop::regoperator[], nullif(to_jsonb(k) ->> 'conenforced', 'true'))
         ELSE pg_get_constraintdef(oid) END FROM constraints k
     UNION ALL SELECT 'pg_trigger'::regclass, oid, 0, kind, identity, part, NULL, NULL,
         coalesce(replace(definition, condition, ''), definition) FROM triggers
@@ -208,7 +208,7 @@ objects (classid, objid, subid, kind, identity, part, owner, acl, definition) AS
         FROM functions f
     UNION ALL SELECT classid, objid, 0, kind, coalesce(identity, (pg_identify_object(classid, objid, 0)).identity), '',
         owner, CASE WHEN acl_kind IS NOT NULL THEN coalesce(acl, acldefault(acl_kind::"char", owner)) END, definition
-        FROM others WHERE (schema IS NULL OR schema IN (TABLE schemas))
+        FROM others WHERE (schema IS NULL OR schema IN (SELECT oid FROM schemas))
             AND (classid, objid) NOT IN (SELECT classid, objid FROM members)
 ),
 -- Facts that hold an expression: `list` is one or more expressions over the relations of `probe_from`.
@@ -236,10 +236,10 @@ expressions (kind, identity, part, aspect, list, probe_from) AS (
 -- Built-in objects and those of extensions: only the grants that were changed after their creation.
 foreign_acls (classid, objid, subid, kind, identity, part, acl, default_acl) AS (
     SELECT tableoid, oid, 0, 'function', oid::regprocedure::text, '', proacl, acldefault('f', proowner) FROM pg_proc
-        WHERE proacl IS NOT NULL AND (pronamespace = 'pg_catalog'::regnamespace OR pronamespace IN (TABLE schemas)
+        WHERE proacl IS NOT NULL AND (pronamespace = 'pg_catalog'::regnamespace OR pronamespace IN (SELECT oid FROM schemas)
             AND oid IN (SELECT objid FROM members WHERE classid = 'pg_proc'::regclass AND deptype = 'e'))
     UNION ALL SELECT tableoid, oid, 0, 'relation', oid::regclass::text, '', relacl, '{}' FROM pg_class
-        WHERE relacl IS NOT NULL AND (relnamespace = 'pg_catalog'::regnamespace OR relnamespace IN (TABLE schemas)
+        WHERE relacl IS NOT NULL AND (relnamespace = 'pg_catalog'::regnamespace OR relnamespace IN (SELECT oid FROM schemas)
             AND oid IN (SELECT objid FROM members WHERE classid = 'pg_class'::regclass AND deptype = 'e'))
     UNION ALL SELECT tableoid, oid, 0, 'foreign-data wrapper', quote_ident(fdwname), '', fdwacl, '{}'
         FROM pg_foreign_data_wrapper WHERE fdwacl IS NOT NULL
@@ -300,7 +300,7 @@ facts (kind, identity, part, aspect, definition, probe, boundary) AS MATERIALIZE
     UNION ALL SELECT kind, identity, part, 'firing mode', CASE tgenabled WHEN 'D' THEN 'disabled' WHEN 'R' THEN 'replica'
         WHEN 'A' THEN 'always' END, NULL, NULL FROM triggers
     -- Since 16 an ICU locale is stored as a language tag.
-    UNION ALL SELECT kind, identity, '', 'locale', coalesce(j->>'colllocale', j->>'colliculocale', j->>'collcollate'), NULL, 16
+    UNION ALL SELECT kind, identity, '', 'locale', coalesce(j ->> 'colllocale', j ->> 'colliculocale', j ->> 'collcollate'), NULL, 16
         FROM objects JOIN pg_collation c ON classid = c.tableoid AND objid = c.oid AND collprovider = 'i', to_jsonb(c) j
     -- Schema public belongs to the first superuser up to 14, and to pg_database_owner since.
     UNION ALL SELECT kind, identity, part, 'owner', owner::regrole::text, NULL, NULL FROM objects
@@ -317,8 +317,8 @@ facts (kind, identity, part, aspect, definition, probe, boundary) AS MATERIALIZE
     UNION ALL SELECT kind, identity, part, 'grants', (SELECT string_agg(change, '; ' ORDER BY change COLLATE "C") FROM (
             SELECT concat(privilege_type, CASE WHEN bool_or(is_held) THEN ' to ' ELSE ' revoked from ' END,
                 CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
-            FROM (SELECT true, * FROM aclexplode(nullif(acl, '{}'))
-                UNION ALL SELECT false, * FROM aclexplode(nullif(coalesce(initprivs, default_acl), '{}'))) a (is_held)
+            FROM (SELECT TRUE, * FROM aclexplode(nullif(acl, '{}'))
+                UNION ALL SELECT FALSE, * FROM aclexplode(nullif(coalesce(initprivs, default_acl), '{}'))) a (is_held)
             WHERE grantee <> grantor AND privilege_type <> 'MAINTAIN'
             GROUP BY grantee, privilege_type HAVING bool_or(is_held) = bool_and(is_held)) c (change)), NULL, NULL
         FROM foreign_acls LEFT JOIN pg_init_privs ON (classoid, objoid, objsubid) = (classid, objid, subid)
