@@ -160,7 +160,7 @@ impl CacheGuard {
             Some(b'T') => session.described = [None; 2],
             Some(b'B' | b'C') => match Message::parse(message) {
                 Ok(Message::Begin(begin)) => {
-                    session.transaction = Some((begin.final_lsn, begin.xid))
+                    session.transaction = Some((begin.final_lsn, begin.xid));
                 }
                 Ok(Message::Commit(commit)) => {
                     session.transaction = None;

@@ -300,7 +300,8 @@ facts (kind, identity, part, aspect, definition, probe, boundary) AS MATERIALIZE
     UNION ALL SELECT kind, identity, part, 'firing mode', CASE tgenabled WHEN 'D' THEN 'disabled' WHEN 'R' THEN 'replica'
         WHEN 'A' THEN 'always' END, NULL, NULL FROM triggers
     -- Since 16 an ICU locale is stored as a language tag.
-    UNION ALL SELECT kind, identity, '', 'locale', coalesce(j ->> 'colllocale', j ->> 'colliculocale', j ->> 'collcollate'), NULL, 16
+    UNION ALL SELECT kind, identity, '', 'locale',
+        coalesce(j ->> 'colllocale', j ->> 'colliculocale', j ->> 'collcollate'), NULL, 16
         FROM objects JOIN pg_collation c ON classid = c.tableoid AND objid = c.oid AND collprovider = 'i', to_jsonb(c) j
     -- Schema public belongs to the first superuser up to 14, and to pg_database_owner since.
     UNION ALL SELECT kind, identity, part, 'owner', owner::regrole::text, NULL, NULL FROM objects

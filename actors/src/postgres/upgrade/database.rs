@@ -271,7 +271,7 @@ impl Database {
         for table in self.column(&tables).await? {
             match self.run(&format!("ANALYZE {table}")).await {
                 Err(PgError::Server(error)) => {
-                    tracing::warn!(table, %error, "cannot analyze a table")
+                    tracing::warn!(table, %error, "cannot analyze a table");
                 }
                 result => result?,
             }

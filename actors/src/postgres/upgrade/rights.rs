@@ -108,7 +108,7 @@ impl Database {
             self.run("ROLLBACK").await?;
             match tried {
                 Err(PgError::Server(error)) => {
-                    unmet.push(format!("{}: {}", need.action, error.message))
+                    unmet.push(format!("{}: {}", need.action, error.message));
                 }
                 result => result?,
             }

@@ -154,6 +154,24 @@ impl SourcePlan {
         Ok(())
     }
 
+    /// Tells the event triggers which new tables to publish. The agent does this too, but a table may be created
+    /// before it starts.
+    async fn plan_patterns(
+        &mut self,
+        connection: &mut Connection,
+        definition: &Definition,
+    ) -> Result<(), PgError> {
+        let now = ddl_capture(connection, &definition.publication).await?;
+        let has_triggers = now.recorder == DdlRecorder::Triggers && !now.is_outdated;
+        if has_triggers || self.makes_ddl_capture {
+            let wish = Wish::new(&self.patterns, &definition.exclude);
+            let at = self.sql.len() - usize::from(self.makes_slot);
+            self.sql
+                .insert(at, set_patterns_sql(&definition.publication, Some(&wish)));
+        }
+        Ok(())
+    }
+
     fn tell_missing_ddl(&mut self, definition: &Definition, now: DdlCapture, refusal: &str) {
         let verdict = match definition.ddl {
             DdlWish::Require => Verdict::Error,
@@ -349,15 +367,7 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
     if plugin == Plugin::Pglogical && !plan.has_errors() {
         plan.plan_pglogical(definition, config).await?;
     } else if plan.makes_publication {
-        let now = ddl_capture(&mut connection, &definition.publication).await?;
-        let has_triggers = now.recorder == DdlRecorder::Triggers && !now.is_outdated;
-        if has_triggers || plan.makes_ddl_capture {
-            // The agent does this too, but a table may be created before it starts.
-            let wish = Wish::new(&found.tables, &definition.exclude);
-            let at = plan.sql.len() - usize::from(plan.makes_slot);
-            plan.sql
-                .insert(at, set_patterns_sql(&definition.publication, Some(&wish)));
-        }
+        plan.plan_patterns(&mut connection, definition).await?;
     }
     Ok(plan)
 }
