@@ -88,15 +88,20 @@ impl Find<'_> {
                 |((column, _), at): (&(&Column, bool), usize)| is_equal(column, &format!("${at}"));
             return (String::new(), "", list(numbered(), " AND ", equal));
         }
+        // A composite that was stored before its type got another attribute has other bytes than an equal new one.
+        let cast = |column: &Column| match column.form.has_composite() {
+            true => "::text",
+            false => "",
+        };
         let names = list(&self.columns, ", ", |(column, _)| {
-            format!("t.{}", quote_ident(&column.name))
+            format!("t.{}{}", quote_ident(&column.name), cast(column))
         });
         let values = list(
             numbered(),
             ", ",
             |((column, is_exact), at)| match is_exact {
-                true => format!("${at}"),
-                false => format!("${at}::{}", column.type_name),
+                true => format!("${at}{}", cast(column)),
+                false => format!("${at}::{}{}", column.type_name, cast(column)),
             },
         );
         // The operator compares the stored bytes: NULLs are equal, and types need no equality of their own.

@@ -128,6 +128,16 @@ impl Form {
         matches!(self, Self::Plain)
     }
 
+    /// Tells whether values are composites, or arrays of them.
+    #[must_use]
+    pub fn has_composite(&self) -> bool {
+        match self {
+            Self::Plain => false,
+            Self::Array(_, element) => element.has_composite(),
+            Self::Composite(_) => true,
+        }
+    }
+
     /// Appends a value with the numbers of this database's types. One that is not laid out as expected goes as it
     /// is: the server says what is wrong with it.
     pub fn put(&self, value: &[u8], out: &mut Vec<u8>) {

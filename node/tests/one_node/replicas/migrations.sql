@@ -102,3 +102,11 @@ CREATE TABLE ranged_1 PARTITION OF ranged FOR VALUES FROM (0) TO (10);
 -- ====
 -- Adds a check, which the same statement without CONCURRENTLY does not.
 ALTER TABLE ranged DETACH PARTITION ranged_1 CONCURRENTLY;
+-- ====
+-- A row is found by a composite that was stored with fewer attributes.
+CREATE TYPE grown AS (a int);
+CREATE TABLE composed (id int, c grown);
+ALTER TABLE composed REPLICA IDENTITY FULL;
+INSERT INTO composed VALUES (1, '(1)');
+ALTER TYPE grown ADD ATTRIBUTE b text;
+UPDATE composed SET id = 2;
