@@ -65,6 +65,11 @@ impl Listening {
         ];
         to_client.write_all(&login.concat()).await.unwrap();
         assert_eq!(from_client.read_u8().await.unwrap(), b'Q');
+        let setting = rest(&mut from_client).await;
+        assert!(setting.starts_with(b"SET search_path"), "{setting:?}");
+        let done = [frame(b'C', "SET\0"), frame(b'Z', "I")];
+        to_client.write_all(&done.concat()).await.unwrap();
+        assert_eq!(from_client.read_u8().await.unwrap(), b'Q');
         let command = rest(&mut from_client).await;
         assert!(command.starts_with(b"START_REPLICATION"), "{command:?}");
         to_client.write_all(COPY_BOTH).await.unwrap();
