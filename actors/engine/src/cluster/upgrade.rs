@@ -12,6 +12,7 @@
 //!   open different databases.
 
 mod apply;
+mod switching;
 
 use std::time::Duration;
 

@@ -444,7 +444,7 @@ pub const STALE_CACHE: Explanation = Explanation {
            Without DDL capture it can do so only some seconds later. Rows that the altering transaction itself \
            wrote after the change cannot be corrected if it also wrote to the table before the change.",
     next: "Send the table's rows again: `pgcapture dump start NAME --table SCHEMA.TABLE`; check replicas with \
-           `pgcapture verify`. Enable DDL capture, and commit after such a statement. `pgcapture source pause NAME` \
+           `pgcapture replica verify NAME`. Enable DDL capture, and commit after such a statement. `pgcapture source pause NAME` \
            and `pgcapture source resume NAME` clear this warning.",
 };
 

@@ -8,7 +8,7 @@ use pgcapture_engine::{
     dump::TableName,
 };
 
-use super::{Session, owners::array_sql};
+use super::{Session, session::array_sql};
 use crate::postgres::{
     Connection, PgError,
     row::{first_column, first_flag, owned, text},

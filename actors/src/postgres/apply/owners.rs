@@ -9,11 +9,11 @@ use pgcapture_engine::{
     dump::TableName,
 };
 
-use super::Session;
+use super::{Session, session::array_sql};
 use crate::postgres::{
     PgError,
     ddl::OWNED,
-    quote_ident, quote_literal,
+    quote_ident,
     row::{first_column, owned},
 };
 
@@ -28,12 +28,6 @@ const NEEDED: &str = "needed (classid, objid) AS (SELECT 'pg_class'::regclass::o
       UNION ALL SELECT d.classid, d.objid FROM pg_depend d WHERE refclassid = n.classid AND refobjid = n.objid \
        AND deptype IN ('a', 'i') AND refobjid >= 16384 \
        AND d.classid <> ALL ('{pg_trigger, pg_rewrite, pg_policy, pg_publication_rel}'::regclass[])) next)";
-
-/// Returns a SQL array of texts.
-pub(super) fn array_sql(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    let texts = texts.into_iter().map(|it| quote_literal(it.as_ref()));
-    format!("ARRAY[{}]::text[]", Vec::from_iter(texts).join(", "))
-}
 
 /// For both of these the session must be settled.
 impl Session {

@@ -59,6 +59,12 @@ const CONFLICTS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.conflicts (\
      id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, at timestamptz NOT NULL DEFAULT now(), \
      source text, commit pg_lsn, seq bigint, action text, table_name text, key text, code text, message text)";
 
+/// Returns a SQL array of texts.
+pub(super) fn array_sql(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let texts = texts.into_iter().map(|it| quote_literal(it.as_ref()));
+    format!("ARRAY[{}]::text[]", Vec::from_iter(texts).join(", "))
+}
+
 /// The database that is applied to.
 #[derive(Debug)]
 pub struct Session {

@@ -135,7 +135,7 @@ RETURNS void LANGUAGE plpgsql AS $function$
 BEGIN
     PERFORM set_config('pgcapture.recorded', (pgcapture.recorded_count() + 1)::text, true);
     RAISE WARNING 'pgcapture could not record this %: %', tag, reason
-        USING HINT = 'The statement itself is done. Run "pgcapture source ddl install" again, '
+        USING HINT = 'The statement itself is done. Run `pgcapture source ddl install NAME` again, '
             || 'and run this statement on replicas by hand.';
     PERFORM pg_logical_emit_message(true, 'pgcapture.ddl_lost', tag || ': ' || reason);
     BEGIN

@@ -278,7 +278,7 @@ BEGIN
     END IF;
 EXCEPTION WHEN OTHERS THEN
     RAISE WARNING 'pgcapture could not prepare for this %: %', TG_TAG, SQLERRM
-        USING HINT = 'Run "pgcapture source ddl install" again, and verify replicas.';
+        USING HINT = 'Run `pgcapture source ddl install NAME` again, and verify replicas.';
 END
 $function$;
 

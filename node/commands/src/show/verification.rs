@@ -78,7 +78,7 @@ impl VerificationView {
         let any = |verdict: &str| self.tables.iter().any(|table| table.verdict == verdict);
         let mut fixes = Vec::new();
         if any("uncaptured") {
-            fixes.push("capture the uncaptured tables, or exclude them with `pgcapture source set --exclude`");
+            fixes.push("capture the uncaptured tables, or exclude them with `pgcapture source set NAME --exclude TABLE`");
         }
         if self.schema.as_ref().is_some_and(|schema| schema.count > 0) {
             fixes.push("make the replica's schema like the source's");

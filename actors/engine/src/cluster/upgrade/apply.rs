@@ -31,19 +31,6 @@ impl State {
         found.ok_or_else(|| UpgradeRefusal::Unknown(source.to_owned()).into())
     }
 
-    /// Refuses what must wait for the end of a source's switchover.
-    ///
-    /// # Errors
-    ///
-    /// [`UpgradeRefusal::UnderWay`].
-    pub fn check_not_switching(&self, source: &str) -> Result<(), Refusal> {
-        let upgrade = self.added_sixth.upgrades.get(source);
-        match upgrade.and_then(Upgrade::under_way) {
-            Some(switchover) => Err(UpgradeRefusal::UnderWay(switchover.kind).into()),
-            None => Ok(()),
-        }
-    }
-
     pub(in crate::cluster) fn apply_upgrade(
         &mut self,
         source: &str,
