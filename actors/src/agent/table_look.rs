@@ -50,7 +50,7 @@ const ANEW_AFTER: Duration = Duration::from_secs(600);
 /// Tables that are added at once: the server keeps a lock of each.
 const ADDED_MAX: usize = 100;
 
-/// A table whose lock is held by somebody else is added later. The application's DDL queues behind us, and a wait
+/// A table whose lock another session holds is added later. The application's DDL queues behind us, and a wait
 /// as long as `deadlock_timeout` could make it the victim of a deadlock.
 const LOCK_MAX: &str = "100ms";
 

@@ -1,7 +1,7 @@
 //! Capture of DDL in plain SQL: event triggers write every statement to `pgcapture.ddl_logs`, whose rows are
 //! changes like all others.
 //!
-//! The files in `ddl/` are all of it and run in the database, whoever reads the slot. Here it is installed, updated,
+//! The files in `ddl/` are all of it and run in the database, with or without a node. Here it is installed, updated,
 //! removed and looked for. A database that has the extension `pgcapture` records its DDL by that, and is left alone.
 
 use std::sync::LazyLock;

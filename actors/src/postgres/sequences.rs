@@ -20,7 +20,7 @@ const SEQUENCES: &str = "SELECT format('\"%s\".\"%s\"', replace(nspname, '\"', '
      WHERE relkind = 'S' AND relpersistence <> 't' AND nspname <> 'pgcapture' ORDER BY 1";
 
 /// Gives every sequence of `from` to its namesake in `to`, so that both hand out the same number next; returns how
-/// many there are. Exact when nobody draws numbers meanwhile. A sequence that `to` lacks is left to the schema comparison.
+/// many there are. Exact when no session draws numbers meanwhile. A sequence that `to` lacks is left to the schema comparison.
 ///
 /// # Errors
 ///
