@@ -20,6 +20,8 @@ pub mod ddl;
 
 pub mod effects;
 
+pub mod owner_notices;
+
 pub mod fallback;
 
 pub mod muting;

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - A table that somebody took out of the publication, or that was there before the source and is not in
-//!   it, is never added by itself: it is shown with the statement.
+//!   it, is never added by itself: it is shown with the statement. The event triggers name the exceptions.
 //! - Nothing is added to a publication that is not ours.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +26,8 @@ pub struct TableWatch {
     /// were chosen.
     is_new: bool,
     known: Option<Known>,
+    /// Tables that the server did not let us publish.
+    refused: BTreeSet<u32>,
 }
 
 #[derive(Clone, Debug)]
@@ -49,6 +51,8 @@ pub struct Found<'a> {
     pub publication: &'a Publication,
     /// Its tables with a row filter or a list of columns.
     pub filtered: &'a BTreeSet<u32>,
+    /// Tables that the event triggers wanted to publish and could not.
+    pub waiting: &'a BTreeSet<u32>,
     /// All tables.
     pub tables: &'a [Table],
     /// What people asked for.
@@ -99,12 +103,13 @@ impl TableWatch {
             let Some(oid) = oids.get(name).copied() else {
                 continue;
             };
-            if !found.is_ours || self.is_left(oid, found.publication) {
+            if !found.is_ours || self.is_left(oid, found) {
                 left.insert(oid);
             } else {
                 add.push(name.clone());
             }
         }
+        self.refused.retain(|oid| left.contains(oid));
         let mut gone = self.came_before(found);
         gone.retain(|name| {
             oids.get(name)
@@ -146,18 +151,18 @@ impl TableWatch {
 
     /// Tables that the server does not let us publish are shown from now on, not tried again.
     pub fn refused(&mut self, refused: &[TableName], tables: &[Table]) {
-        if let Some(known) = &mut self.known {
-            let refused = tables.iter().filter(|table| refused.contains(&table.name));
-            known.left.extend(refused.map(|table| table.oid));
-        }
+        let refused = tables.iter().filter(|table| refused.contains(&table.name));
+        self.refused.extend(refused.map(|table| table.oid));
     }
 
     /// Tells whether a table that could be captured is not because somebody wants it so. Before the first
     /// look only its age tells: what is older than the publication was there when tables were chosen.
-    fn is_left(&self, oid: u32, publication: &Publication) -> bool {
+    fn is_left(&self, oid: u32, found: &Found<'_>) -> bool {
         match &self.known {
+            _ if self.refused.contains(&oid) => true,
+            _ if found.waiting.contains(&oid) => false,
             Some(known) => known.left.contains(&oid) || known.captured.contains_key(&oid),
-            None => !self.is_new && oid < publication.oid,
+            None => !self.is_new && oid < found.publication.oid,
         }
     }
 

@@ -32,7 +32,7 @@ use super::{
 };
 use crate::postgres::{
     Config, Connection, PgError, Replication, catalog,
-    ddl::{DdlRecorder, ddl_capture, report_stale_sql},
+    ddl::{DdlRecorder, ddl_capture, report_stale_sql, waiting_tables},
 };
 
 /// A comparison, with the tables that it adds, takes no longer: other agents wait for their turn.
@@ -164,10 +164,15 @@ impl TableLook {
         };
         let filtered = catalog::filtered_tables(connection, name).await?;
         let filtered: BTreeSet<u32> = filtered.into_iter().collect();
+        let waiting = match ddl_capture(connection, name).await?.is_current() {
+            true => waiting_tables(connection, name).await?,
+            false => Vec::new(),
+        };
         let coverage = judge_whole(&publication, wanted, &tables);
         let outcome = self.known().look(&Found {
             publication: &publication,
             filtered: &filtered,
+            waiting: &waiting.into_iter().collect(),
             tables: &tables,
             wish: &wanted.wish,
             coverage: &coverage,

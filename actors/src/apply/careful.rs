@@ -116,10 +116,12 @@ impl Writer<'_> {
                 let error = about_data(error)?;
                 let is_taken = matches!(error.sqlstate.as_str(), "23505" | "23P01");
                 let what = shown(&error);
-                match is_taken {
-                    true => Found::Taken { what },
-                    false => Found::Refused { what },
+                if is_taken {
+                    self.take_back();
+                    Box::pin(self.suspect_truncate(change, &error)).await?;
+                    return Ok(Some(Found::Taken { what }));
                 }
+                Found::Refused { what }
             }
         };
         self.take_back();

@@ -39,6 +39,8 @@ pub(super) struct Schema {
     dropped: Vec<Vec<String>>,
     /// Statements that drop by name what the next statement has dropped.
     drops: Option<String>,
+    /// The files that the replica's partitions had before the first statement that can create or rewrite one.
+    partition_files: Option<Vec<String>>,
     /// The transaction has changed the schema.
     pub(super) has_changed: bool,
 }
@@ -162,6 +164,14 @@ impl Schema {
             self.open_queries += 1;
             return Ok(());
         }
+        let can_make_file = matches!(
+            statement.tag,
+            "CREATE TABLE" | "CREATE SCHEMA" | "ALTER TABLE"
+        );
+        if can_make_file && self.partition_files.is_none() && writer.options.upstream.is_some() {
+            writer.settle().await?;
+            self.partition_files = Some(writer.session.partition_files().await?);
+        }
         for made in Box::pin(writer.replay(statement)).await? {
             if has_query && writer.session.is_new(&made.schema, &made.table).await? {
                 self.made.insert((made.schema, made.table), Made::Replaced);
@@ -179,7 +189,7 @@ impl Schema {
         writer: &mut Writer<'_>,
         at: Checkpoint,
         context: &Context,
-        effects: Effects,
+        mut effects: Effects,
     ) -> Result<(), Ended> {
         self.note_drops(Some(&effects));
         if let Some(stale) = &effects.stale {
@@ -187,6 +197,7 @@ impl Schema {
         }
         if !effects.former_owners.is_empty() && writer.options.has_owners {
             self.has_changed = true;
+            writer.owner_notices.drop_repeated(at, &mut effects.owners);
             writer.reassign(at, &effects).await?;
         }
         let Some(MadeTable {
@@ -227,6 +238,13 @@ impl Schema {
         writer: &mut Writer<'_>,
         at: Checkpoint,
     ) -> Result<(), Ended> {
+        // The transaction that gives a partition its file can truncate it in place, which the source cannot notice.
+        if let Some(known) = self.partition_files.take() {
+            writer.settle().await?;
+            for partition in writer.session.filled_partitions(&known).await? {
+                writer.mark_stale(&partition).await?;
+            }
+        }
         while let Some(table) = self.passed_over.pop_first() {
             let found = Found::Misfit(Misfit::TableMissing);
             writer

@@ -5,7 +5,7 @@
 //! up it takes a snapshot of the source, applies what commits before that, and replaces the table's rows.
 
 use pgcapture_engine::{
-    apply::{Misfit, conflict::Found, effects::StaleTable},
+    apply::{Misfit, change::Change, conflict::Found, effects::StaleTable},
     checkpoint::Checkpoint,
     dump::TableName,
     lsn::Lsn,
@@ -13,7 +13,11 @@ use pgcapture_engine::{
 use tracing::warn;
 
 use super::writer::{Ended, Writer};
-use crate::postgres::{apply::Refill, ddl::notices_since};
+use crate::postgres::{
+    ServerError,
+    apply::Refill,
+    ddl::{may_have_truncated, notices_since},
+};
 
 impl Writer<'_> {
     /// Has a table copied again, if the replica has it.
@@ -26,6 +30,34 @@ impl Writer<'_> {
         self.settle().await?;
         self.has_stale = true;
         Ok(self.session.mark_stale(table, true).await?)
+    }
+
+    /// Has a partition in which a key is taken copied again, if the source may have truncated it. The source notices that
+    /// only after some seconds, and the application may have used the key again by then.
+    pub(super) async fn suspect_truncate(
+        &mut self,
+        change: &Change<'_>,
+        error: &ServerError,
+    ) -> Result<(), Ended> {
+        let is_partition =
+            (error.schema.as_str(), error.table.as_str()) != (change.schema, change.table);
+        let Some(upstream) = self.options.upstream.as_ref().filter(|_| is_partition) else {
+            return Ok(());
+        };
+        let partition = TableName {
+            schema: error.schema.clone(),
+            table: error.table.clone(),
+        };
+        self.settle().await?;
+        if self.session.confirm_stale(&partition).await? {
+            return Ok(());
+        }
+        let mut source = upstream.connect().await?;
+        let since = self.position.commit_time;
+        if may_have_truncated(&mut source, upstream.publication(), since).await? {
+            self.mark_stale(&partition).await?;
+        }
+        Ok(())
     }
 
     fn concerns(&self, stale: &StaleTable) -> bool {

@@ -7,6 +7,7 @@ use pgcapture_engine::{
         OnConflict,
         change::Change,
         conflict::{Conflict, Found},
+        owner_notices::OwnerNotices,
         planner::{Added, Planner},
     },
     checkpoint::Checkpoint,
@@ -68,6 +69,7 @@ pub(super) struct Writer<'a> {
     pub(super) has_handed_over: bool,
     /// From this position on the source's event triggers write notices, and logical messages count for nothing.
     pub(super) notices_since: Option<Lsn>,
+    pub(super) owner_notices: OwnerNotices,
     /// Number of the first statement that the session has.
     first_statement: u32,
     /// What the server may still lose: the end of its WAL when that was committed.
@@ -96,6 +98,7 @@ impl<'a> Writer<'a> {
             skips: Vec::new(),
             has_handed_over: false,
             notices_since: None,
+            owner_notices: OwnerNotices::default(),
             first_statement: 0,
             unsafe_until: None,
             looked_at_disk: Instant::now(),

@@ -6,12 +6,17 @@
 
 use std::sync::LazyLock;
 
-use pgcapture_engine::{apply::effects::STALE_PREFIX, coverage::Wish, dump::TableName, lsn::Lsn};
+use pgcapture_engine::{
+    apply::effects::STALE_PREFIX,
+    coverage::Wish,
+    dump::TableName,
+    lsn::{Lsn, PgTime},
+};
 use serde_json::{Value, json};
 
 use super::{
     Connection, PgError, quote_ident, quote_literal,
-    row::{first_flag, first_parsed, first_text},
+    row::{first_flag, first_parsed, first_text, parsed},
 };
 
 /// The query for the fingerprint of objects, which source and replica both run.
@@ -37,7 +42,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// The version of the event triggers, as a comment in `record_ddl` names it. Those of version 1 have no such comment.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 
 /// What removes it, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");
@@ -236,6 +241,46 @@ pub fn set_patterns_sql(publication: &str, wish: Option<&Wish>) -> String {
         quote_literal(publication),
         quote_literal(&Value::from_iter(patterns).to_string())
     )
+}
+
+/// Returns the OIDs of the tables that the event triggers wanted to publish and could not. The triggers must be
+/// [current](DdlCapture::is_current).
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn waiting_tables(
+    connection: &mut Connection,
+    publication: &str,
+) -> Result<Vec<u32>, PgError> {
+    let sql = format!(
+        "SELECT pgcapture.waiting_tables({}::text) WHERE NOT pg_is_in_recovery()",
+        quote_literal(publication)
+    );
+    let rows = connection.query(&sql).await?;
+    Ok(rows.iter().filter_map(|row| parsed(row, 0)).collect())
+}
+
+/// Tells whether the source may have truncated a partition, which the stream does not show, without having reported that
+/// before a time.
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn may_have_truncated(
+    connection: &mut Connection,
+    publication: &str,
+    PgTime(micros): PgTime,
+) -> Result<bool, PgError> {
+    if !ddl_capture(connection, publication).await?.is_current() {
+        return Ok(false);
+    }
+    // A report commits some time after it is written.
+    let sql = format!(
+        "SELECT pgcapture.may_have_truncated(extract(epoch FROM timestamptz '2000-01-01 UTC') + {micros} / 1e6 - 60) \
+         WHERE NOT pg_is_in_recovery()"
+    );
+    Ok(first_flag(&connection.query(&sql).await?, 0))
 }
 
 /// Has the event triggers catch up with what fires none of them: `REASSIGN OWNED`, new readers of the database and,

@@ -38,6 +38,10 @@ pub struct ServerError {
     pub hint: String,
     /// The server's function that raised it; never translated.
     pub routine: String,
+    /// The schema of the table that it concerns; may be empty.
+    pub schema: String,
+    /// That table; may be empty.
+    pub table: String,
 }
 
 fn dash(text: &str) -> String {

@@ -14,6 +14,10 @@ const ENTRY_START: &str = "\n--\n-- ";
 /// `ALL` on a table before PostgreSQL 17, which added `MAINTAIN`.
 const TABLE_PRIVILEGES: &str = "SELECT,INSERT,REFERENCES,DELETE,TRIGGER,TRUNCATE,UPDATE ON TABLE";
 
+/// PostgreSQL 18 also records that a table has declared a `NOT NULL` which it inherits. Earlier majors cannot.
+const ONLY_INHERITED: &str =
+    "UPDATE pg_constraint SET conislocal = false WHERE contype = 'n' AND coninhcount > 0";
+
 /// A plain-text dump without pgcapture's own objects.
 #[derive(Debug)]
 pub(super) struct Dump(String);
@@ -60,6 +64,7 @@ impl Dump {
     pub(super) async fn round_trip(&self, newest: &Server) -> Result<Self> {
         newest.sql("CREATE DATABASE scratch").await?;
         self.restore(newest, "scratch").await?;
+        newest.session("scratch").await?.sql(ONLY_INHERITED).await?;
         let dump = Self::take(newest, newest, "scratch").await?;
         newest.sql("DROP DATABASE scratch WITH (FORCE)").await?;
         Ok(dump)

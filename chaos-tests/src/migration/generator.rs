@@ -73,7 +73,7 @@ impl<'a> Generator<'a> {
         if let Some(sql) = self.transaction_control(number) {
             return Ok((Message::new(number, sql), Vec::new()));
         }
-        let session = control.session(number)?;
+        let session = (number, control.session(number)?);
         let first = self.draw(session, milestone, self.open.is_empty()).await?;
         let Statement { sql, owner, .. } = &first;
         let mut kinds = vec![first.kind.clone()];
@@ -126,14 +126,16 @@ impl<'a> Generator<'a> {
 
     async fn draw(
         &mut self,
-        session: &Session,
+        (number, session): (usize, &Session),
         milestone: Milestone,
         may_be_alone: bool,
     ) -> Result<Statement> {
+        let has_company = self.open.iter().any(|other| *other != number);
         let weight = |template: &Template| {
             let is_too_late = template.is_early && milestone > Milestone::StartUpgrade;
-            let is_possible = !is_too_late && (may_be_alone || !template.is_alone);
-            template.weight * u32::from(is_possible)
+            let is_crowded =
+                template.is_alone && !may_be_alone || template.is_exclusive && has_company;
+            template.weight * u32::from(!is_too_late && !is_crowded)
         };
         for _ in 0..DRAWS_MAX {
             let template = self.templates.choose_weighted(&mut self.random, weight);

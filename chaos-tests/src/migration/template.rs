@@ -14,6 +14,8 @@ pub(super) struct Template {
     pub(super) weight: u32,
     /// Must be the only statement of its message, while no transaction is open.
     pub(super) is_alone: bool,
+    /// Only used while no other session has an open transaction.
+    pub(super) is_exclusive: bool,
     /// Only used before the upgrade starts.
     pub(super) is_early: bool,
     /// A `FROM` clause over `catalog.sql`. One of its rows supplies the placeholders.
@@ -77,6 +79,7 @@ fn parse_block(block: &str) -> Result<Template> {
     for flag in words {
         match flag {
             "alone" => template.is_alone = true,
+            "exclusive" => template.is_exclusive = true,
             "early" => template.is_early = true,
             other => bail!("unknown flag {other}"),
         }

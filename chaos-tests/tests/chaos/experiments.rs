@@ -162,3 +162,10 @@ fn confirming_before_writing_is_caught() {
 fn keeping_half_a_transaction_is_caught() {
     assert_ne!(planted("torn", 3, 1)["lost"], 0);
 }
+
+#[test]
+fn random_migrations_have_the_same_outcome_and_survive_a_cutover_and_a_rollback() {
+    let verdict = passes("migration --seed 1 --minutes 1");
+    assert!(verdict["switchovers"].as_u64() >= Some(2));
+    assert!(verdict["succeeded"].as_u64() > Some(200));
+}

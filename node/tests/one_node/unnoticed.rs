@@ -165,3 +165,31 @@ async fn without_event_triggers_the_stream_says_that_earlier_rows_are_missing() 
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statements_work_while_a_transaction_holds_the_publication_on_each_major() -> Result<()> {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY LIST (id); \
+         CREATE TABLE part PARTITION OF parted DEFAULT; \
+         CREATE TABLE computed (id int PRIMARY KEY, twice int GENERATED ALWAYS AS (id * 2) STORED)";
+    let world = captured_with(tables, "").await?;
+    let server = &world.server;
+    let open = server.session("postgres").await?;
+    open.sql("BEGIN; CREATE TABLE held (id int PRIMARY KEY)")
+        .await?;
+    server
+        .sql("ALTER TABLE parted DETACH PARTITION part")
+        .await?;
+    server
+        .sql("ALTER TABLE computed REPLICA IDENTITY FULL; DELETE FROM computed")
+        .await?;
+    // This statement has to wait from PostgreSQL 15 on.
+    tokio::try_join!(
+        server.sql("ALTER TABLE t SET UNLOGGED"),
+        open.sql("SELECT pg_sleep(0.5); COMMIT")
+    )?;
+    let published =
+        "SELECT string_agg(tablename, ' ' ORDER BY tablename) FROM pg_publication_tables";
+    server
+        .until(published, "computed ddl_logs held part parted")
+        .await
+}

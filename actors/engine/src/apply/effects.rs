@@ -38,7 +38,7 @@ pub struct Effects {
     pub stale: Option<StaleTable>,
     /// Notice: `CREATE TABLE AS` has created a table.
     pub made: Option<MadeTable>,
-    /// Notice: these roles own nothing any more, as after `REASSIGN OWNED`.
+    /// Notice: objects of these roles may have other owners, as after `REASSIGN OWNED`.
     pub former_owners: Vec<String>,
     /// The owners of the objects that may have belonged to them.
     pub owners: Vec<Owned>,
@@ -105,7 +105,7 @@ pub struct MadeTable {
 }
 
 /// An object and its owner.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Deserialize)]
 pub struct Owned {
     /// Its kind as `ALTER` names it, such as `MATERIALIZED VIEW`.
     pub keyword: String,
@@ -113,6 +113,9 @@ pub struct Owned {
     pub identity: String,
     /// The role.
     pub owner: String,
+    /// The source's transaction that last changed the object.
+    #[serde(default)]
+    pub version: String,
 }
 
 /// An object that a replayed statement has dropped on the replica.
@@ -271,6 +274,7 @@ mod tests {
             keyword: "TABLE".to_owned(),
             identity: identity.to_owned(),
             owner: owner.to_owned(),
+            ..Owned::default()
         };
         let effects = Effects {
             former_owners: texts(&["leaver"]),

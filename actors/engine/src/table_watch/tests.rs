@@ -14,6 +14,7 @@ const PUBLICATION: u32 = 50;
 struct World {
     publication: Publication,
     filtered: BTreeSet<u32>,
+    waiting: BTreeSet<u32>,
     tables: Vec<Table>,
     wish: Wish,
     is_ours: bool,
@@ -34,6 +35,7 @@ impl World {
                 ..fixtures::publication(&members)
             },
             filtered: BTreeSet::new(),
+            waiting: BTreeSet::new(),
             tables: Vec::new(),
             wish: Wish::new(&["public.*".to_owned()], &[]),
             is_ours: true,
@@ -74,6 +76,7 @@ impl World {
         let outcome = self.watch.look(&Found {
             publication: &self.publication,
             filtered: &self.filtered,
+            waiting: &self.waiting,
             tables: &self.tables,
             wish: &self.wish,
             coverage: &coverage,
@@ -150,6 +153,18 @@ fn tables_that_came_after_the_source_are_captured() {
     world.watch = TableWatch::default();
     world.watch.begin_new();
     assert_eq!(world.look().add, names(&["left_before"]));
+}
+
+#[test]
+fn an_older_table_is_added_when_the_event_triggers_could_not_publish_it() {
+    let mut world = World::new(&[(10, "a")]);
+    world.make(11, "detached");
+    assert_eq!(world.look().add, []);
+    world.waiting.insert(11);
+    assert_eq!(world.look().add, names(&["detached"]));
+    world.publication.members.remove(&11);
+    world.watch.refused(&names(&["detached"]), &world.tables);
+    assert_eq!(world.look().add, []);
 }
 
 #[test]

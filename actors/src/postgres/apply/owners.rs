@@ -43,6 +43,7 @@ impl Session {
             keyword: owned(row, 0),
             identity: owned(row, 1),
             owner: owned(row, 2),
+            ..Owned::default()
         });
         let moved = effects.reassigned(found.collect()).into_iter();
         let statements = moved.map(|it| {

@@ -131,6 +131,31 @@ impl Session {
         self.wire.query(&mark_sql(table, is_due)).await.map(drop)
     }
 
+    /// Returns the files of all partitions.
+    pub(crate) async fn partition_files(&mut self) -> Result<Vec<String>, PgError> {
+        let sql = "SELECT relfilenode FROM pg_class WHERE relispartition AND relkind = 'r'";
+        Ok(first_column(&self.wire.query(sql).await?))
+    }
+
+    /// Returns the partitions that have rows in a file which is not among `known`.
+    pub(crate) async fn filled_partitions(
+        &mut self,
+        known: &[String],
+    ) -> Result<Vec<TableName>, PgError> {
+        let sql = format!(
+            "SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+             WHERE CASE WHEN relispartition AND relkind = 'r' AND relpersistence = 'p' \
+              AND relfilenode <> ALL ('{{{}}}'::oid[]) THEN pg_relation_size(c.oid) > 0 END",
+            known.join(",")
+        );
+        let rows = self.wire.query(&sql).await?;
+        let names = rows.iter().map(|row| TableName {
+            schema: owned(row, 0),
+            table: owned(row, 1),
+        });
+        Ok(names.collect())
+    }
+
     /// Deletes the rows of all stale tables, which become due. No hook may be disabled.
     pub(crate) async fn empty_stale_tables(&mut self) -> Result<(), PgError> {
         let stale = "SELECT nspname, relname FROM pgcapture.stale_tables JOIN pg_class c ON c.oid = relid \

@@ -213,6 +213,8 @@ pub(in crate::postgres) fn server_error(body: &ErrorResponseBody) -> PgError {
             b'D' => error.detail = value,
             b'H' => error.hint = value,
             b'R' => error.routine = value,
+            b's' => error.schema = value,
+            b't' => error.table = value,
             _ => {}
         }
     }

@@ -77,7 +77,8 @@ CREATE OR REPLACE FUNCTION pgcapture.take_over(publication_name text, identities
 RETURNS void LANGUAGE plpgsql SECURITY DEFINER AS $function$
 BEGIN
     IF pgcapture.callers_publication(publication_name) IS NOT NULL THEN
-        DELETE FROM pgcapture.ddl_state WHERE kind IN ('file', 'identity', 'unpublished');
+        DELETE FROM pgcapture.ddl_state WHERE kind IN ('file', 'identity', 'owner', 'unpublished');
+        PERFORM pgcapture.remember_owners(true);
         INSERT INTO pgcapture.ddl_state (kind, relation, value) SELECT 'identity', c.oid, value
         FROM jsonb_each_text(identities) JOIN pg_class c ON c.oid = to_regclass(key)
         WHERE pg_has_role(session_user, relowner, 'USAGE');
@@ -102,10 +103,13 @@ BEGIN
     members := ARRAY(SELECT prrelid FROM pg_publication_rel WHERE prpubid = id);
     PERFORM pgcapture.check_files(members, has_replicas);
     PERFORM pgcapture.note_files(members);
-    FOR kept IN SELECT DISTINCT kind, relation::oid, c.oid IS NULL AS is_dropped FROM pgcapture.ddl_state
-        LEFT JOIN pg_class c ON c.oid = relation WHERE relation IS NOT NULL ORDER BY 2
+    FOR kept IN SELECT DISTINCT kind, relation::oid, c.oid IS NULL OR kind = 'file' AND NOT relispartition AS is_gone
+        FROM pgcapture.ddl_state LEFT JOIN pg_class c ON c.oid = relation WHERE relation IS NOT NULL ORDER BY 2
     LOOP
-        IF kept.is_dropped THEN
+        IF kept.is_gone THEN
+            -- A partition may have been truncated before it was dropped or detached.
+            INSERT INTO pgcapture.ddl_state (kind, value)
+            SELECT 'truncated', extract(epoch FROM clock_timestamp()) WHERE kept.kind = 'file';
             PERFORM pgcapture.forget_table(kept.kind, kept.relation);
         ELSIF kept.kind = 'identity' THEN
             PERFORM pgcapture.keep_writable(kept.relation);
@@ -113,7 +117,28 @@ BEGIN
             PERFORM pgcapture.republish_table(kept.relation);
         END IF;
     END LOOP;
+    PERFORM pgcapture.forget_rows(ARRAY(
+        SELECT ctid FROM pgcapture.ddl_state WHERE kind = 'truncated' ORDER BY value::numeric DESC OFFSET 1));
 END
+$function$;
+
+-- For an applier that finds a key taken: tells whether a partition may have been truncated whose report has not been
+-- written yet, or was written after `since` (seconds since 1970).
+CREATE OR REPLACE FUNCTION pgcapture.may_have_truncated(since numeric)
+RETURNS boolean LANGUAGE sql STABLE SECURITY DEFINER AS $function$
+    SELECT EXISTS (SELECT FROM pgcapture.ddl_state LEFT JOIN pg_class c ON c.oid = relation WHERE CASE kind
+        WHEN 'file' THEN value IS DISTINCT FROM relfilenode::text WHEN 'truncated' THEN value::numeric > since END)
+$function$;
+
+-- For the node: lists the tables that wait to be published, and their partitions.
+CREATE OR REPLACE FUNCTION pgcapture.waiting_tables(publication_name text)
+RETURNS SETOF oid LANGUAGE sql STABLE SECURITY DEFINER AS $function$
+    WITH RECURSIVE tree (relid) AS (
+        SELECT relation::oid FROM pgcapture.ddl_state
+        WHERE kind = 'unpublished' AND pgcapture.callers_publication(publication_name) IS NOT NULL
+        UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = relid
+        JOIN pg_class c ON c.oid = inhrelid WHERE relispartition)
+    TABLE tree
 $function$;
 
 DO $do$
@@ -158,6 +183,8 @@ GRANT USAGE ON SCHEMA pgcapture TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.set_patterns(text, jsonb) TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.take_over(text, jsonb) TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.maintain(text, boolean) TO public;
+GRANT EXECUTE ON FUNCTION pgcapture.waiting_tables(text) TO public;
+GRANT EXECUTE ON FUNCTION pgcapture.may_have_truncated(numeric) TO public;
 
 CREATE OR REPLACE TRIGGER guard_rows BEFORE INSERT OR UPDATE ON pgcapture.ddl_logs
 FOR EACH STATEMENT EXECUTE FUNCTION pgcapture.guard_rows();
@@ -169,6 +196,7 @@ FOR EACH STATEMENT EXECUTE FUNCTION pgcapture.guard_rows();
 DO $do$
 BEGIN
     PERFORM pgcapture.update_readers();
+    DELETE FROM pgcapture.ddl_state WHERE kind = 'owner' AND object IS NULL;
     PERFORM pgcapture.remember_owners(true);
 END
 $do$;

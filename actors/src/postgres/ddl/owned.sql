@@ -11,13 +11,13 @@ FROM (
         tableoid AS classid, oid AS objid, relowner AS owner_id, xmin AS written,
         CASE relkind
             WHEN 'v' THEN 'VIEW' WHEN 'm' THEN 'MATERIALIZED VIEW' WHEN 'S' THEN 'SEQUENCE'
-            WHEN 'f' THEN 'FOREIGN TABLE' WHEN 'c' THEN 'TYPE' ELSE 'TABLE'
+            WHEN 'f' THEN 'FOREIGN TABLE' ELSE 'TABLE'
         END AS keyword
     FROM pg_class
-    WHERE relkind IN ('r', 'p', 'v', 'm', 'S', 'f', 'c') AND relpersistence <> 't'
+    WHERE relkind IN ('r', 'p', 'v', 'm', 'S', 'f') AND relpersistence <> 't'
     UNION ALL
     SELECT tableoid, oid, typowner, xmin, 'TYPE' FROM pg_type
-    WHERE typrelid = 0 AND typisdefined
+    WHERE typisdefined
     UNION ALL
     SELECT tableoid, oid, proowner, xmin, 'ROUTINE' FROM pg_proc
     UNION ALL

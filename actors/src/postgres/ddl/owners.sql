@@ -1,40 +1,75 @@
 -- Notices REASSIGN OWNED, which fires no event trigger.
 --
--- After it a role owns nothing but default privileges and user mappings. State of kind `owner` lists the roles that own
--- something, each with the oldest transaction that was running when it was listed. The list is checked before every
--- statement and by the node.
+-- State of kind `owner` has witnesses: a role, an object that it owns with that object's catalog, and the oldest
+-- transaction that was running when the row was written. REASSIGN OWNED gives the role's witnesses another owner. They are
+-- checked before every statement and by the node.
 --
--- Serializable transactions leave the list alone: reading it could make them fail.
+-- A role keeps its oldest witness and its newest. A concurrent REASSIGN OWNED moves the oldest but may not see the newest,
+-- which is then the witness for the next one.
+--
+-- Serializable transactions leave the witnesses alone: reading them could make these transactions fail.
 
--- Lists the owners of all objects, or of those that the running statement has touched.
+CREATE OR REPLACE FUNCTION pgcapture.owns_object(role_name text, class oid, id oid)
+RETURNS boolean LANGUAGE plpgsql STABLE AS $function$
+BEGIN
+    RETURN EXISTS (SELECT FROM pg_shdepend WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+        AND classid = class AND objid = id AND deptype = 'o' AND pg_get_userbyid(refobjid) = role_name);
+END
+$function$;
+
+-- Deletes those of these rows of the state that no other transaction is deleting.
+CREATE OR REPLACE FUNCTION pgcapture.forget_rows(ids tid[])
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    DELETE FROM pgcapture.ddl_state WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM pgcapture.ddl_state WHERE ctid = ANY (ids) FOR UPDATE SKIP LOCKED));
+EXCEPTION WHEN serialization_failure THEN
+    NULL; -- Another transaction has deleted them.
+END
+$function$;
+
+-- Finds a witness for every owner that has none, or takes the objects of the running statement as the newest witnesses.
 CREATE OR REPLACE FUNCTION pgcapture.remember_owners(of_all boolean)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     here constant oid := (SELECT oid FROM pg_database WHERE datname = current_database());
-    owners oid[];
+    unmoved constant regclass[] := '{pg_default_acl, pg_user_mapping}';
+    witness record;
 BEGIN
     IF current_setting('transaction_isolation') = 'serializable' THEN
         RETURN;
     ELSIF of_all THEN
-        owners := ARRAY(SELECT DISTINCT refobjid FROM pg_shdepend WHERE dbid = here AND deptype = 'o'
-            AND classid NOT IN ('pg_default_acl'::regclass, 'pg_user_mapping'::regclass));
-    ELSE
-        owners := ARRAY(SELECT refobjid FROM pg_event_trigger_ddl_commands() c, LATERAL (
-            SELECT refobjid FROM pg_shdepend d
-            WHERE dbid = here AND d.classid = c.classid AND d.objid = c.objid AND deptype = 'o' OFFSET 0) a
-            WHERE classid NOT IN ('pg_default_acl'::regclass, 'pg_user_mapping'::regclass));
+        INSERT INTO pgcapture.ddl_state (kind, name, relation, object, value)
+        SELECT 'owner', rolname, classid, objid, pg_snapshot_xmin(pg_current_snapshot()) FROM (
+            SELECT DISTINCT ON (refobjid) refobjid, classid, objid FROM pg_shdepend
+            WHERE dbid = here AND deptype = 'o' AND classid <> ALL (unmoved) ORDER BY refobjid, objid) oldest
+        JOIN pg_roles ON oid = refobjid
+        WHERE rolname NOT IN (
+            SELECT name FROM pgcapture.ddl_state WHERE kind = 'owner' AND pgcapture.owns_object(name, relation, object));
+        RETURN;
     END IF;
-    INSERT INTO pgcapture.ddl_state (kind, name, value)
-    SELECT 'owner', rolname, pg_snapshot_xmin(pg_current_snapshot()) FROM pg_roles
-    WHERE oid = ANY (owners) AND NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'owner' AND name = rolname);
+    FOR witness IN SELECT DISTINCT ON (refobjid) pg_get_userbyid(refobjid) AS owner, classid, objid
+        FROM pg_event_trigger_ddl_commands() c, LATERAL (SELECT refobjid FROM pg_shdepend d
+            WHERE dbid = here AND d.classid = c.classid AND d.objid = c.objid AND deptype = 'o' OFFSET 0) a
+        WHERE classid <> ALL (unmoved)
+    LOOP
+        -- One that has changed its owner stays for check_owners().
+        PERFORM pgcapture.forget_rows(ARRAY(SELECT ctid FROM pgcapture.ddl_state
+            WHERE kind = 'owner' AND name = witness.owner AND pgcapture.owns_object(name, relation, object)
+            ORDER BY value::numeric, object OFFSET 1));
+        INSERT INTO pgcapture.ddl_state (kind, name, relation, object, value)
+        VALUES ('owner', witness.owner, witness.classid, witness.objid, pg_snapshot_xmin(pg_current_snapshot()));
+    END LOOP;
 END
 $function$;
 
--- If a listed role owns nothing any more, tells replicas who owns the objects that have changed since it was listed.
+-- If a witness has another owner, tells replicas who owns the objects that have changed since. A witness that was dropped
+-- is replaced, unless its role owns nothing any more.
 CREATE OR REPLACE FUNCTION pgcapture.check_owners()
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     here constant oid := (SELECT oid FROM pg_database WHERE datname = current_database());
+    lost tid[];
     former text[];
     oldest numeric;
     changed jsonb;
@@ -42,30 +77,29 @@ BEGIN
     IF current_setting('transaction_isolation') = 'serializable' THEN
         RETURN;
     END IF;
-    SELECT array_agg(DISTINCT name), min(value::numeric) INTO former, oldest FROM pgcapture.ddl_state
-    WHERE kind = 'owner' AND NOT EXISTS (
-        SELECT FROM pg_shdepend WHERE refclassid = 'pg_authid'::regclass AND dbid = here AND deptype = 'o'
-        AND classid NOT IN ('pg_default_acl'::regclass, 'pg_user_mapping'::regclass)
-        AND refobjid = (SELECT oid FROM pg_roles WHERE rolname = name) OFFSET 0);
-    IF former IS NULL THEN
+    SELECT array_agg(ctid), min(value::numeric), array_agg(DISTINCT name) FILTER (
+        WHERE (pg_identify_object(relation, object, 0)).identity IS NOT NULL OR NOT EXISTS (
+            SELECT FROM pg_shdepend WHERE refclassid = 'pg_authid'::regclass AND dbid = here AND deptype = 'o'
+            AND classid NOT IN ('pg_default_acl'::regclass, 'pg_user_mapping'::regclass)
+            AND refobjid = (SELECT oid FROM pg_roles WHERE rolname = name) OFFSET 0))
+    INTO lost, oldest, former
+    FROM pgcapture.ddl_state WHERE kind = 'owner' AND NOT pgcapture.owns_object(name, relation, object);
+    IF lost IS NULL THEN
         RETURN;
-    END IF;
-    oldest := pg_current_xact_id()::text::numeric - oldest;
-    SELECT jsonb_agg(jsonb_build_object('keyword', keyword, 'identity', (pg_identify_object(classid, objid, 0)).identity,
-        'owner', pg_get_userbyid(owner_id)))
-    INTO changed FROM (
+    ELSIF former IS NOT NULL THEN
+        oldest := pg_current_xact_id()::text::numeric - oldest;
+        SELECT jsonb_agg(jsonb_build_object('keyword', keyword, 'identity', identity, 'owner', pg_get_userbyid(owner_id),
+            'version', written::text))
+        INTO changed FROM (
 /* owned.sql */
-    ) owned WHERE age(written) <= oldest OR oldest > 2e9;
+        ) owned, pg_identify_object(classid, objid, 0)
+        WHERE (age(written) <= oldest OR oldest > 2e9) AND identity IS NOT NULL;
+    END IF;
+    -- Another transaction that has noticed the same may commit later than this one, so both write the notice.
     IF changed IS NOT NULL THEN
         PERFORM pgcapture.write_notice(jsonb_build_object('former_owners', former, 'owners', changed), NULL::text);
     END IF;
-    -- Another transaction that has noticed the same may commit later than this one, so both write the notice.
-    BEGIN
-        DELETE FROM pgcapture.ddl_state WHERE ctid = ANY (ARRAY(
-            SELECT ctid FROM pgcapture.ddl_state WHERE kind = 'owner' AND name = ANY (former) FOR UPDATE SKIP LOCKED));
-    EXCEPTION WHEN serialization_failure THEN
-        NULL; -- The other transaction has deleted them.
-    END;
+    PERFORM pgcapture.forget_rows(lost);
     PERFORM pgcapture.remember_owners(true);
 END
 $function$;

@@ -84,27 +84,67 @@ BEGIN
 END
 $function$;
 
+-- From 18 on: has a publication send stored generated columns, if only that keeps it from taking a table with this
+-- replica identity. Returns whether it takes the table then.
+CREATE OR REPLACE FUNCTION pgcapture.make_acceptable(id oid, setting text, publication oid)
+RETURNS boolean LANGUAGE plpgsql AS $function$
+DECLARE
+    publication_name constant name := (SELECT pubname FROM pg_publication WHERE oid = publication);
+BEGIN
+    IF pgcapture.accepts_updates(id, setting, publication) THEN
+        RETURN true;
+    ELSIF setting <> 'f' OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attgenerated = 'v') THEN
+        RETURN false;
+    ELSIF pgcapture.run_own(
+        format('ALTER PUBLICATION %I SET (publish_generated_columns = stored)', publication_name), NULL::oid)
+    THEN
+        RAISE NOTICE 'pgcapture captures stored generated columns from now on, because % has REPLICA IDENTITY FULL',
+            id::regclass;
+        RETURN true;
+    END IF;
+    RETURN false;
+END
+$function$;
+
+-- Notes that a table is to be published as soon as that is possible and harmless: state of kind `unpublished`. The node
+-- would otherwise take an older table for one that was left out on purpose.
+CREATE OR REPLACE FUNCTION pgcapture.publish_later(id oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    INSERT INTO pgcapture.ddl_state (kind, relation) SELECT 'unpublished', id
+    WHERE NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'unpublished' AND relation = id);
+END
+$function$;
+
 -- Adds a table to the publications that want it. When another transaction holds a publication, the node adds the table
--- later and reports its earlier rows as missing. The node also decides about tables that have partitions already and
--- about keys with generated columns.
+-- later and reports its earlier rows as missing. The node also decides about partitions, tables that have partitions
+-- already, and keys with generated columns.
 CREATE OR REPLACE FUNCTION pgcapture.publish_table(id oid)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
-    wanting name;
+    above constant oid[] := pgcapture.with_ancestors(id);
+    wanting record;
+    is_added boolean;
 BEGIN
-    FOR wanting IN SELECT pubname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, pg_publication p
-        WHERE c.oid = id AND relkind IN ('r', 'p') AND relpersistence = 'p' AND NOT relispartition
-        AND NOT (relkind = 'p' AND (relhassubclass OR relreplident <> 'd'))
+    FOR wanting IN SELECT pubname, p.oid, relreplident::text AS setting,
+            relispartition OR relkind = 'p' AND (relhassubclass OR relreplident <> 'd') OR EXISTS (
+                SELECT FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY (indkey::int2[])
+                WHERE indrelid = id AND attgenerated <> ''
+                AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END) AS is_for_node
+        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, pg_publication p
+        WHERE c.oid = id AND relkind IN ('r', 'p') AND relpersistence = 'p'
         AND nspname <> 'pgcapture' AND NOT puballtables AND pg_has_role(pubowner, relowner, 'USAGE')
         AND (SELECT NOT bool_or(is_excluded) FROM pgcapture.ddl_patterns
             WHERE publication = p.oid AND nspname LIKE schema_like AND relname LIKE table_like)
-        AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = id AND prpubid = p.oid)
-        AND pgcapture.accepts_updates(id, relreplident::text, p.oid)
-        AND NOT EXISTS (SELECT FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY (indkey::int2[])
-            WHERE indrelid = id AND attgenerated <> ''
-            AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END)
+        AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = ANY (above) AND prpubid = p.oid)
     LOOP
-        PERFORM pgcapture.run_own(format('ALTER PUBLICATION %I ADD TABLE ONLY %s', wanting, id::regclass), NULL::oid);
+        is_added := CASE WHEN NOT pgcapture.make_acceptable(id, wanting.setting, wanting.oid) THEN false
+            WHEN wanting.is_for_node THEN false
+            ELSE pgcapture.run_own(
+                format('ALTER PUBLICATION %I ADD TABLE ONLY %s', wanting.pubname, id::regclass), NULL::oid) END;
+        IF NOT is_added AND NOT pgcapture.is_new_table(id) THEN
+            PERFORM pgcapture.publish_later(id);
+        END IF;
     END LOOP;
 END
 $function$;
@@ -115,21 +155,45 @@ RETURNS oid[] LANGUAGE sql STABLE AS $function$
     SELECT id || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(id))
 $function$;
 
--- Takes tables out of our publications. State of kind `unpublished` has them added again as soon as that is harmless.
--- The replica of an upgrade has our publication too, perhaps without patterns.
+-- Waits until no other transaction holds a publication: for lock_timeout, but 10 seconds at most. It polls, because
+-- waiting for the lock itself could make the other transaction the victim of a deadlock.
+CREATE OR REPLACE FUNCTION pgcapture.await_publication(publication oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    deadline constant timestamptz := clock_timestamp()
+        + least(nullif(current_setting('lock_timeout')::interval, '0'), '10 s');
+BEGIN
+    WHILE clock_timestamp() < deadline AND EXISTS (
+        SELECT FROM pg_locks WHERE classid = 'pg_publication'::regclass AND objid = publication AND granted
+        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+        AND mode = 'AccessExclusiveLock' AND pid IS DISTINCT FROM pg_backend_pid())
+    LOOP
+        PERFORM pg_sleep(0.05);
+    END LOOP;
+END
+$function$;
+
+-- Takes tables out of our publications until publishing them is harmless again. The application's statement would fail
+-- otherwise, so this waits for the publication. The replica of an upgrade has our publication too, perhaps without
+-- patterns.
 CREATE OR REPLACE FUNCTION pgcapture.unpublish_tables(ids oid[])
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
-    holding name;
-    member regclass;
+    holding record;
 BEGIN
-    FOR holding, member IN SELECT pubname, prrelid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid
+    FOR holding IN SELECT pubname, p.oid, prrelid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid
         WHERE prrelid = ANY (ids) AND (prpubid IN (SELECT publication FROM pgcapture.ddl_patterns)
             OR pgcapture.is_replaying()
             AND prpubid IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid = 'pgcapture.ddl_logs'::regclass))
     LOOP
-        IF pgcapture.run_own(format('ALTER PUBLICATION %I DROP TABLE ONLY %s', holding, member), NULL::oid) THEN
-            INSERT INTO pgcapture.ddl_state (kind, relation) VALUES ('unpublished', member);
+        PERFORM pgcapture.await_publication(holding.oid);
+        IF pgcapture.run_own(
+            format('ALTER PUBLICATION %I DROP TABLE ONLY %s', holding.pubname, holding.prrelid::regclass), NULL::oid)
+        THEN
+            PERFORM pgcapture.publish_later(holding.prrelid);
+        ELSE
+            RAISE WARNING 'pgcapture could not take % out of publication %', holding.prrelid::regclass, holding.pubname
+                USING HINT = 'Another open transaction may have created a captured table. Try again when it has ended.';
         END IF;
     END LOOP;
 END
@@ -139,8 +203,7 @@ $function$;
 CREATE OR REPLACE FUNCTION pgcapture.forget_table(of_kind text, id oid)
 RETURNS void LANGUAGE plpgsql AS $function$
 BEGIN
-    DELETE FROM pgcapture.ddl_state WHERE ctid = ANY (ARRAY(
-        SELECT ctid FROM pgcapture.ddl_state WHERE kind = of_kind AND relation = id FOR UPDATE SKIP LOCKED));
+    PERFORM pgcapture.forget_rows(ARRAY(SELECT ctid FROM pgcapture.ddl_state WHERE kind = of_kind AND relation = id));
 END
 $function$;
 
@@ -163,7 +226,8 @@ END
 $function$;
 
 -- Reports the partitions that have a new file, and forgets their old one. VACUUM FULL and a TRUNCATE of the whole table
--- look the same, so the report is only worth its false alarms where there are replicas.
+-- look the same, so the report is only worth its false alarms where there are replicas. State of kind `truncated` holds
+-- the time of a report.
 CREATE OR REPLACE FUNCTION pgcapture.check_files(ids oid[], reports boolean)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
@@ -174,6 +238,7 @@ BEGIN
     LOOP
         IF reports THEN
             PERFORM pgcapture.report_stale(changed, ''::text);
+            INSERT INTO pgcapture.ddl_state (kind, value) VALUES ('truncated', extract(epoch FROM clock_timestamp()));
         END IF;
         PERFORM pgcapture.forget_table('file', changed);
     END LOOP;
@@ -217,9 +282,11 @@ BEGIN
         AND true = ALL (SELECT pgcapture.accepts_updates(id, found_table.setting, p) FROM unnest(holding) p)
     THEN
         RETURN;
-    ELSIF false = ANY (SELECT pgcapture.accepts_updates(id, 'f'::text, p) FROM unnest(holding) p) THEN
+    ELSIF false = ANY (SELECT pgcapture.make_acceptable(id, 'f'::text, p) FROM unnest(holding) p) THEN
         -- The node publishes the other partitions one by one.
         PERFORM pgcapture.unpublish_tables(pgcapture.with_ancestors(id));
+    ELSIF found_table.setting = 'f' THEN
+        RETURN;
     ELSIF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', id::regclass), found_table.relowner) THEN
         PERFORM pgcapture.forget_table('identity', id);
         INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', id, found_table.setting);
@@ -228,13 +295,13 @@ BEGIN
 END
 $function$;
 
--- Publishes a table again that unpublish_tables() has taken out, if it can be published now.
+-- Publishes a table that publish_later() has noted, if it can be published now.
 CREATE OR REPLACE FUNCTION pgcapture.republish_table(id oid)
 RETURNS void LANGUAGE plpgsql AS $function$
 BEGIN
     IF EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'unpublished' AND relation = id) THEN
         PERFORM pgcapture.publish_table(id);
-        IF EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = id
+        IF EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = ANY (pgcapture.with_ancestors(id))
             AND prpubid IN (SELECT publication FROM pgcapture.ddl_patterns))
         THEN
             PERFORM pgcapture.forget_table('unpublished', id);

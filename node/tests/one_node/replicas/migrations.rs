@@ -33,10 +33,66 @@ async fn migrations_leave_rows_and_schema_equal_on_each_major() -> Result<()> {
         assert_eq!(pair.other_rows().await?, [""; 0], "{migration}");
     }
     assert_eq!(pair.other_schema().await?, [""; 0]);
+    Ok(())
+}
 
-    // PostgreSQL publishes no TRUNCATE of a single partition.
-    pair.world.server.sql("TRUNCATE parted_1").await?;
-    pair.until_equal().await
+/// PostgreSQL publishes no TRUNCATE of a single partition.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_truncated_partition_is_copied_again() -> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v int) PARTITION BY LIST (id); \
+         CREATE TABLE t1 PARTITION OF t FOR VALUES IN (1, 2); INSERT INTO t VALUES (2, 0)";
+    let pair = Pair::of(schema, "").await?;
+    let source = &pair.world.server;
+    pair.follow("--whole-schema").await?;
+
+    // Without a TRUNCATE, a key that is taken is a conflict.
+    pair.replica.sql("INSERT INTO t VALUES (1, 9)").await?;
+    source.sql("INSERT INTO t VALUES (1, 0)").await?;
+    pair.until("halted", "id=1").await?;
+    pair.world.node.run("replica recopy r1 t").await?;
+    pair.until_equal().await?;
+
+    for statements in [
+        "TRUNCATE t1; INSERT INTO t VALUES (1, 1)",
+        "TRUNCATE t1",
+        "CREATE TABLE t3 PARTITION OF t DEFAULT; INSERT INTO t VALUES (3, 0); TRUNCATE t3; INSERT INTO t VALUES (4, 0)",
+        "ALTER TABLE t ALTER v TYPE bigint; TRUNCATE t3",
+    ] {
+        source.sql(statements).await?;
+        pair.until_applied().await?;
+        pair.until_equal().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owners_follow_a_reassignment_among_concurrent_transactions() -> Result<()> {
+    let roles = "CREATE ROLE leaver; CREATE ROLE heir";
+    let schema = format!(
+        "{roles}; CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE kept (); CREATE TABLE moved (); \
+         CREATE TABLE late (); ALTER TABLE kept OWNER TO leaver; ALTER TABLE moved OWNER TO leaver"
+    );
+    let pair = Pair::of(&schema, "").await?;
+    pair.replica.sql(roles).await?;
+    pair.follow("--whole-schema").await?;
+    let source = &pair.world.server;
+    let (giving, slow) = (
+        source.session("postgres").await?,
+        source.session("postgres").await?,
+    );
+    // The role still owns a table after the reassignment.
+    giving
+        .sql("BEGIN; ALTER TABLE late OWNER TO leaver")
+        .await?;
+    source.sql("REASSIGN OWNED BY leaver TO heir").await?;
+    giving.sql("COMMIT").await?;
+    // Both notice the reassignment, and the first commits last.
+    slow.sql("BEGIN; CREATE VIEW v AS SELECT 1").await?;
+    source.sql("ALTER TABLE kept OWNER TO leaver").await?;
+    slow.sql("COMMIT").await?;
+    pair.until_applied().await?;
+    assert_eq!(pair.other_schema().await?, [""; 0]);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

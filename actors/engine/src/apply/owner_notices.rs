@@ -1,0 +1,56 @@
+//! Recognises repeated notices about owners.
+//!
+//! Every transaction of the source that sees an unreported `REASSIGN OWNED` reports it. The one that commits last would
+//! undo an `ALTER … OWNER TO` that has committed in between.
+
+use std::collections::{HashSet, VecDeque};
+
+use super::effects::Owned;
+use crate::checkpoint::Checkpoint;
+
+/// Notices that are remembered.
+const NOTICES_MAX: usize = 32;
+
+/// The last notices, each with its position in the change log.
+#[derive(Debug, Default)]
+pub struct OwnerNotices(VecDeque<(Checkpoint, HashSet<Owned>)>);
+
+impl OwnerNotices {
+    /// Removes from the notice at `at` the owners that an earlier notice has reported for the same version of an object.
+    pub fn drop_repeated(&mut self, at: Checkpoint, owners: &mut Vec<Owned>) {
+        // The applier reads the change log again after a rollback.
+        self.0.retain(|(position, _)| *position < at);
+        owners.retain(|it| !self.0.iter().any(|(_, earlier)| earlier.contains(it)));
+        if self.0.len() >= NOTICES_MAX {
+            self.0.pop_front();
+        }
+        let versioned = owners.iter().filter(|it| !it.version.is_empty());
+        let versioned: HashSet<_> = versioned.cloned().collect();
+        if !versioned.is_empty() {
+            self.0.push_back((at, versioned));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lsn::Lsn;
+
+    #[test]
+    fn an_owner_counts_once_for_each_version_of_an_object() {
+        let mut notices = OwnerNotices::default();
+        let mut counts = |lsn, version: &str| {
+            let mut owners = vec![Owned {
+                version: version.to_owned(),
+                ..Owned::default()
+            }];
+            notices.drop_repeated(Checkpoint::new(Lsn(lsn), 0), &mut owners);
+            !owners.is_empty()
+        };
+        assert!(counts(1, "900"));
+        assert!(!counts(2, "900"));
+        assert!(counts(3, "901"));
+        assert!(counts(1, "900"), "read again after a rollback");
+    }
+}
