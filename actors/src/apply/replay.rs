@@ -23,6 +23,7 @@ use crate::postgres::{
     PgError, ServerError,
     apply::{Replayed, RowsMade, STAND_IN},
     catalog::published_tables,
+    ddl::is_superuser,
 };
 
 /// Objects or facts that a conflict names at most.
@@ -93,7 +94,7 @@ impl Writer<'_> {
         };
         self.begin_ddl().await?;
         if circumstances.has_stand_in && !self.has_handed_over {
-            self.hand_over(statement).await?;
+            self.hand_over(statement.relations()).await?;
         }
         let mut attempt = first_attempt(statement, &circumstances);
         let mut tried = Vec::new();
@@ -118,7 +119,7 @@ impl Writer<'_> {
             match fallback {
                 Fallback::EmptyStaleTables => attempt.empties_stale = true,
                 Fallback::EmptyTouchedTables => attempt.gives_up = statement.relations(),
-                Fallback::HandOver => self.hand_over(statement).await?,
+                Fallback::HandOver => self.hand_over(statement.relations()).await?,
                 Fallback::AsSuperuser => {
                     attempt.context.role = None;
                     self.has_handed_over = false;
@@ -137,10 +138,19 @@ impl Writer<'_> {
         at: Checkpoint,
         tag: &str,
         sql: &str,
+        login: Option<String>,
     ) -> Result<Vec<RowsMade>, Ended> {
         self.begin_ddl().await?;
+        let mut context = self.context_of_message(login).await?;
+        let mut sql = sql.to_owned();
+        if let Some(context) = context.as_mut().filter(|_| !self.options.has_owners) {
+            self.hand_over(Vec::new()).await?;
+            sql = without_owners(&sql);
+            *context = context.clone().without_role();
+            context.role = Some(STAND_IN.to_owned());
+        }
         self.mark().await?;
-        let result = self.session.run_ddl(sql, None).await;
+        let result = self.session.run_ddl(&sql, context.as_ref()).await;
         match self.refusal(result).await? {
             Ok(replayed) => {
                 self.keep().await?;
@@ -152,6 +162,24 @@ impl Writer<'_> {
                 Ok(Vec::new())
             }
         }
+    }
+
+    /// Returns the context that limits a message to the rights of its login; `None` when it runs as the replica's role.
+    /// Without an upstream that is what the Go program does.
+    async fn context_of_message(&self, login: Option<String>) -> Result<Option<Context>, Ended> {
+        let upstream = self.options.upstream.as_ref();
+        let can_limit = self.options.has_owners || self.session.is_superuser();
+        let Some((upstream, login)) = upstream.filter(|_| can_limit).zip(login) else {
+            return Ok(None);
+        };
+        if is_superuser(&mut upstream.connect().await?, &login).await? {
+            return Ok(None);
+        }
+        Ok(Some(Context {
+            search_path: "\"$user\", public".to_owned(),
+            role: Some(login),
+            settings: None,
+        }))
     }
 
     /// Follows `REASSIGN OWNED`.
@@ -274,9 +302,8 @@ impl Writer<'_> {
         Ok(rows)
     }
 
-    /// Gives the stand-in the tables that the source has now, and those of a statement.
-    async fn hand_over(&mut self, statement: &Statement<'_>) -> Result<(), Ended> {
-        let mut relations = statement.relations();
+    /// Gives the stand-in the tables that the source has now, and these.
+    async fn hand_over(&mut self, mut relations: Vec<TableName>) -> Result<(), Ended> {
         if let Some(upstream) = &self.options.upstream {
             let mut source = upstream.connect().await?;
             let (_, tables) = published_tables(&mut source, upstream.publication()).await?;

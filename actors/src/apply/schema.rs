@@ -7,7 +7,7 @@ use pgcapture_engine::{
         Misfit,
         change::Change,
         conflict::Found,
-        ddl::{Context, DdlReader, Replay, tag_of},
+        ddl::{Context, DdlReader, Replay, login_of, tag_of},
         effects::{Effects, MadeTable, NOTICE_TAG},
         truncate,
     },
@@ -117,7 +117,9 @@ impl Schema {
             }
             (Replay::Message(sql), _) => {
                 self.has_changed = true;
-                for made in writer.replay_message(at, &tag, &sql).await? {
+                for made in
+                    Box::pin(writer.replay_message(at, &tag, &sql, login_of(change))).await?
+                {
                     let name = (made.schema, made.table);
                     self.made.insert(name, Made::Already(made.count));
                 }

@@ -16,8 +16,11 @@ use super::writer::{Ended, Writer};
 use crate::postgres::{
     ServerError,
     apply::Refill,
-    ddl::{may_have_truncated, notices_since},
+    ddl::{may_have_truncated, notices_since, unwatched_membership},
 };
+
+/// Memberships in the publication that are remembered. Forgetting them costs another copy at worst.
+const MEMBERSHIPS_MAX: usize = 100_000;
 
 impl Writer<'_> {
     /// Has a table copied again, if the replica has it.
@@ -87,21 +90,36 @@ impl Writer<'_> {
     }
 
     /// Takes a logical message, which any role may have sent. It counts only where there are no notices: before the
-    /// event triggers were updated, and for a source that has none.
+    /// event triggers were updated, and for a source that has none. There the node sends it when it publishes a table,
+    /// so it counts once for each time that a table has joined the publication.
     pub(super) async fn take_stale_message(
         &mut self,
         at: Checkpoint,
         stale: &StaleTable,
     ) -> Result<(), Ended> {
+        if !self.concerns(stale) {
+            return Ok(());
+        }
+        let mut membership = None;
         if let Some(upstream) = &self.options.upstream
             && self.notices_since.is_none()
         {
             let mut source = upstream.connect().await?;
             let since = notices_since(&mut source, upstream.publication()).await?;
             self.notices_since = since.map(|since| upstream.position(since));
+            membership =
+                unwatched_membership(&mut source, upstream.publication(), &stale.name).await?;
         }
-        if self.notices_since.is_some_and(|since| since <= at.lsn) || !self.concerns(stale) {
+        if self.notices_since.is_some_and(|since| since <= at.lsn) {
             return Ok(());
+        }
+        if let Some(membership) = membership {
+            if self.memberships.len() >= MEMBERSHIPS_MAX {
+                self.memberships.clear();
+            }
+            if !self.memberships.insert(membership) {
+                return Ok(());
+            }
         }
         self.mark_stale(&stale.name).await
     }

@@ -1,6 +1,9 @@
 //! What one life of an applier holds: the session, and what was gathered for it.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::HashSet,
+    time::{Duration, Instant},
+};
 
 use pgcapture_engine::{
     apply::{
@@ -69,6 +72,8 @@ pub(super) struct Writer<'a> {
     pub(super) has_handed_over: bool,
     /// From this position on the source's event triggers write notices, and logical messages count for nothing.
     pub(super) notices_since: Option<Lsn>,
+    /// Memberships in the publication for which a logical message has had a table copied.
+    pub(super) memberships: HashSet<String>,
     pub(super) owner_notices: OwnerNotices,
     /// Number of the first statement that the session has.
     first_statement: u32,
@@ -98,6 +103,7 @@ impl<'a> Writer<'a> {
             skips: Vec::new(),
             has_handed_over: false,
             notices_since: None,
+            memberships: HashSet::new(),
             owner_notices: OwnerNotices::default(),
             first_statement: 0,
             unsafe_until: None,
@@ -241,6 +247,7 @@ impl<'a> Writer<'a> {
         self.is_open = false;
         self.change_count = 0;
         self.has_handed_over = false;
+        self.memberships.clear();
         self.session.roll_back().await?;
         self.session.load_hooks().await
     }

@@ -196,6 +196,27 @@ pub async fn refusal_of_ddl_capture(
     }
 }
 
+/// Returns another publication for all tables that another slot may be reading. It would send our tables too, and a
+/// PostgreSQL subscription stops at a table that it does not have.
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn exposed_publication(
+    connection: &mut Connection,
+    publication: &str,
+    slot: &str,
+) -> Result<Option<String>, PgError> {
+    let sql = format!(
+        "SELECT min(pubname::text) FROM pg_publication WHERE puballtables AND pubname <> {} AND EXISTS (\
+         SELECT FROM pg_replication_slots WHERE database = current_database() AND plugin = 'pgoutput' \
+         AND NOT temporary AND slot_name <> {})",
+        quote_literal(publication),
+        quote_literal(slot)
+    );
+    Ok(first_text(&connection.query(&sql).await?, 0).map(str::to_owned))
+}
+
 /// Returns the statements that install it together with a source.
 #[must_use]
 pub fn install_with_source() -> String {
@@ -358,4 +379,43 @@ pub fn report_stale_sql(table: &TableName, publication: &str) -> String {
         "SELECT pg_logical_emit_message(true, '{STALE_PREFIX}', {})",
         parts.join(" || decode('00', 'hex') || ")
     )
+}
+
+/// Identifies a table's present membership in a publication by a text that differs once the table has joined again.
+/// Returns `None` for a database with our event triggers, and for a table that is no member.
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn unwatched_membership(
+    connection: &mut Connection,
+    publication: &str,
+    table: &TableName,
+) -> Result<Option<String>, PgError> {
+    if ddl_capture(connection, publication).await?.recorder == DdlRecorder::Triggers {
+        return Ok(None);
+    }
+    let sql = format!(
+        "SELECT c.oid || ' ' || string_agg(r.oid || '/' || r.xmin, ' ' ORDER BY r.oid) FROM pg_class c \
+         JOIN pg_namespace n ON n.oid = relnamespace \
+         JOIN pg_publication_rel r ON prrelid = ANY (c.oid || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(c.oid))) \
+         JOIN pg_publication p ON p.oid = prpubid WHERE pubname = {} AND nspname = {} AND relname = {} GROUP BY c.oid",
+        quote_literal(publication),
+        quote_literal(&table.schema),
+        quote_literal(&table.table)
+    );
+    Ok(first_text(&connection.query(&sql).await?, 0).map(str::to_owned))
+}
+
+/// Tells whether the author of a statement is a superuser now.
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn is_superuser(connection: &mut Connection, role: &str) -> Result<bool, PgError> {
+    let sql = format!(
+        "SELECT rolsuper FROM pg_roles WHERE rolname = {}",
+        quote_literal(role)
+    );
+    Ok(first_flag(&connection.query(&sql).await?, 0))
 }

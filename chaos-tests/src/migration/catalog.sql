@@ -1,7 +1,9 @@
 -- The objects that templates choose from. Only catalog tables are read, so no lock of another session blocks this.
 -- Names are printed for the session's search_path. Columns whose names end in "oid" are not placeholders.
 WITH relations AS (
-    SELECT oid, oid::regclass::text AS name, relkind, relispartition, relowner::regrole::text AS owner,
+    SELECT oid, oid::regclass::text AS name, relkind, relispartition,
+        -- Majors differ in which statements need the ownership of inheriting tables too.
+        CASE WHEN relkind = 'r' AND relhassubclass THEN 'postgres' ELSE relowner::regrole::text END AS owner,
         relpersistence = 't' AS is_temporary
     FROM pg_class
     WHERE oid >= 16384 AND relnamespace <> 'fixed'::regnamespace AND NOT pg_is_other_temp_schema(relnamespace)
@@ -9,6 +11,10 @@ WITH relations AS (
     SELECT oid AS table_oid, name AS "table", owner, relkind = 'p' AS is_partitioned, relispartition AS is_partition,
         EXISTS (SELECT FROM pg_index WHERE indrelid = r.oid AND indisprimary) AS has_key
     FROM relations r WHERE relkind IN ('r', 'p') AND NOT is_temporary
+), unlocked_tables AS (
+    SELECT * FROM tables WHERE table_oid NOT IN (
+        SELECT relation FROM pg_locks WHERE locktype = 'relation' AND mode = 'AccessExclusiveLock' AND pid <> pg_backend_pid()
+    )
 ), roots AS (
     SELECT * FROM tables WHERE NOT is_partition
 ), others AS (

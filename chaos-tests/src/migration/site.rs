@@ -121,11 +121,20 @@ impl Site {
     /// Sends a message to both databases, and checks that it has the same outcome.
     pub(super) async fn send(&self, message: &Message) -> Result<Outcome> {
         let expected = self.control.send(message, Duration::ZERO).await?;
-        let grace = match expected {
-            Outcome::Blocked => Duration::ZERO,
-            Outcome::Succeeded(_) | Outcome::Failed { .. } | Outcome::Hung => LOCK_GRACE,
+        let actual = match expected {
+            // Waiting less is no fault, but the message must then be undone as it is in the control database.
+            Outcome::Blocked => {
+                let undone =
+                    Message::new(message.session, format!("{}; SELECT 1 / 0", message.sql));
+                match self.captured.send(&undone, Duration::ZERO).await? {
+                    Outcome::Failed { .. } => Outcome::Blocked,
+                    other @ (Outcome::Succeeded(_) | Outcome::Blocked | Outcome::Hung) => other,
+                }
+            }
+            Outcome::Succeeded(_) | Outcome::Failed { .. } | Outcome::Hung => {
+                self.captured.send(message, LOCK_GRACE).await?
+            }
         };
-        let actual = self.captured.send(message, grace).await?;
         if actual.matches(&expected) {
             return Ok(actual);
         }

@@ -384,7 +384,7 @@ ALTER TABLE {table} ENABLE ROW LEVEL SECURITY; CREATE POLICY p{new} ON {table} {
 CREATE TEMPORARY {TABLE tmp{new} (id int PRIMARY KEY)|TABLE tmp{new} AS SELECT id FROM {table}|VIEW tmp{new} AS SELECT 1}
 
 -- kind: temporary 4
--- from: temporary_tables, tables
+-- from: temporary_tables, unlocked_tables
 {ALTER TABLE {temporary} ADD n{new} int|CREATE INDEX ON {temporary} (id)|DROP TABLE {temporary}|GRANT SELECT ON {temporary}, {table} TO {role}|INSERT INTO {table} (id) SELECT id FROM {temporary} ORDER BY id ON CONFLICT DO NOTHING}
 
 -- kind: temporary-shadow 1
@@ -418,10 +418,11 @@ SET {search_path = {app, public|public|public, app}|timezone = '{UTC|Asia/Tokyo}
 ALTER TABLE {table} OWNER TO {{role}|{role}|postgres}
 
 -- kind: grant 4
--- from: tables
+-- from: unlocked_tables
+-- GRANT waits for a transaction that has dropped the table's key: a limit that docs/ddl.md describes.
 {GRANT {SELECT|ALL|INSERT, UPDATE (id)} ON {table} TO {{role}|staff|PUBLIC}|REVOKE {ALL|SELECT} ON {table} FROM {{role}|PUBLIC}}
 
--- kind: grant 1
+-- kind: grant 1 exclusive
 GRANT SELECT ON ALL TABLES IN SCHEMA {app|public} TO {role}
 
 -- kind: default-privileges 1

@@ -1,6 +1,7 @@
 //! A replica that follows, as its page says: every row and every change, whatever becomes of the node.
 
 mod bad_input;
+mod messages;
 mod migrations;
 mod pair;
 mod regression;

@@ -193,3 +193,61 @@ async fn statements_work_while_a_transaction_holds_the_publication_on_each_major
         .until(published, "computed ddl_logs held part parted")
         .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscription_to_all_tables_goes_on() -> Result<()> {
+    let table = "CREATE TABLE t (id int PRIMARY KEY)";
+    let World { server, node, .. } = &with_tables(&format!(
+        "{table}; CREATE PUBLICATION everything FOR ALL TABLES"
+    ))
+    .await?;
+    let subscriber = Server::start().await?;
+    subscriber.sql(table).await?;
+    let url = server.url("postgres");
+    subscriber
+        .sql(&format!(
+            "CREATE SUBSCRIPTION own CONNECTION '{url}' PUBLICATION everything"
+        ))
+        .await?;
+
+    let added = node.run("source add shop --url $URL").await?;
+    let output = added.data + &added.talk;
+    assert!(
+        output.contains("\"everything\" is for all tables"),
+        "{output}"
+    );
+    server
+        .sql("CREATE INDEX ON t (id); INSERT INTO t VALUES (1)")
+        .await?;
+    subscriber.until("SELECT count(*) FROM t", "1").await?;
+
+    let manual = include_str!("../../../docs/ddl.md");
+    let tables = manual
+        .split("```")
+        .find_map(|block| block.strip_prefix("sql\n"));
+    subscriber.sql(tables.unwrap()).await?;
+    node.run("source ddl install shop").await?;
+    server
+        .until("SELECT count(*) FROM pgcapture.ddl_patterns", "1")
+        .await?;
+    server
+        .sql("CREATE INDEX ON t (id); INSERT INTO t VALUES (2)")
+        .await?;
+    subscriber.until("SELECT count(*) FROM t", "2").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recording_a_statement_waits_for_no_table_that_it_does_not_lock_on_each_major() -> Result<()>
+{
+    let tables = "CREATE TABLE t (id int PRIMARY KEY DEFAULT 1 CHECK (id > 0)); CREATE INDEX i ON t (id) WHERE id > 1; \
+         CREATE VIEW v AS TABLE t; CREATE TABLE u (id int PRIMARY KEY); CREATE POLICY p ON u USING (id IN (TABLE t))";
+    let world = captured_with(tables, "").await?;
+    let open = world.server.session("postgres").await?;
+    open.sql("BEGIN; LOCK t").await?;
+    // A wait would end at the time limit, and the statement would not be recorded.
+    let statements = "SET lock_timeout = '1s'; ALTER VIEW v RENAME TO w; ALTER INDEX i RENAME TO j; ALTER TABLE u ADD n int";
+    world.server.sql(statements).await?;
+    let numbers = "SELECT string_agg(statement::text, ' ' ORDER BY id) FROM pgcapture.ddl_logs";
+    assert_eq!(world.server.value(numbers).await?, "1 2 3");
+    Ok(())
+}

@@ -93,6 +93,15 @@ impl DdlReader {
     }
 }
 
+/// Returns the role that was logged in when the Go program's extension wrote a row.
+#[must_use]
+pub fn login_of(change: &Change<'_>) -> Option<String> {
+    // The binary form of `jsonb` is its text after a version byte.
+    let activity = change.text("activity")?.trim_start_matches('\u{1}');
+    let activity: serde_json::Value = serde_json::from_str(activity).ok()?;
+    Some(activity.get("usename")?.as_str()?.to_owned())
+}
+
 /// Returns the kind of statement that a row is about, such as `CREATE TABLE`: all that may be shown of it.
 #[must_use]
 pub fn tag_of(change: &Change<'_>) -> String {

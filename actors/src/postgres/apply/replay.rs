@@ -203,7 +203,7 @@ impl Session {
             .map(|(n, it)| json!({"n": n, "kind": it.kind, "schema": it.schema, "name": it.name}));
         let names = quote_literal(&serde_json::Value::from_iter(names).to_string());
         let sql = format!(
-            "SAVEPOINT facts; {FACT_SETTINGS}; WITH subject AS (SELECT n, kind, id \
+            "SAVEPOINT facts; {FACT_SETTINGS}; WITH subject AS (SELECT n, kind, id, true AS has_clock \
              FROM jsonb_to_recordset({names}) o (n int, kind text, schema name, name name) \
              JOIN pg_namespace s ON nspname = schema, LATERAL (\
               SELECT oid FROM pg_class WHERE kind = 'relation' AND relname = name AND relnamespace = s.oid \

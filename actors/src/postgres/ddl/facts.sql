@@ -1,17 +1,20 @@
 -- The fingerprint of some objects: one line of text per fact, with the transaction that wrote it. The source records the
 -- facts that its transaction wrote, and a replica must have them all after it has replayed the statement.
 --
--- The caller defines `subject (n, kind, id)`. A fact must read the same on every major version, and must not name another
--- object that a concurrent transaction could rename. Classes:
+-- The caller defines `subject (n, kind, id, has_clock)`. Expressions are printed only for subjects that may have read the
+-- clock, because printing one locks the tables that it names.
+--
+-- A fact must read the same on every major version, and must not name another object that a concurrent transaction
+-- could rename. Classes:
 --
 --   shape   every replica has it
 --   detail  a replica with the whole schema has it
 --   value   the value of a new column in the existing rows; the table is copied again if it differs
 SELECT
     s.n,
-    f.class,
+    raw.class,
     f.fact,
-    f.written
+    raw.written
 FROM subject AS s
 CROSS JOIN LATERAL (
     SELECT
@@ -23,8 +26,8 @@ CROSS JOIN LATERAL (
             CASE WHEN c.relispartition THEN 'as a partition' END
         ) AS fact,
         CASE
-            WHEN c.relkind IN ('v', 'm') THEN pg_get_viewdef(c.oid)
-            ELSE pg_get_expr(c.relpartbound, c.oid)
+            WHEN c.relispartition THEN pg_get_expr(c.relpartbound, 0)
+            WHEN s.has_clock AND c.relkind IN ('v', 'm') THEN pg_get_viewdef(c.oid)
         END AS definition,
         c.xmin AS written
     FROM pg_class AS c
@@ -54,7 +57,7 @@ CROSS JOIN LATERAL (
     SELECT
         'shape' AS class,
         'default of column ' || quote_ident(a.attname) AS fact,
-        pg_get_expr(d.adbin, d.adrelid) AS definition,
+        CASE WHEN s.has_clock THEN pg_get_expr(d.adbin, d.adrelid) END AS definition,
         d.xmin AS written
     FROM pg_attrdef AS d
     INNER JOIN pg_attribute AS a ON d.adrelid = a.attrelid AND d.adnum = a.attnum
@@ -67,7 +70,7 @@ CROSS JOIN LATERAL (
             ' ', 'constraint', quote_ident(k.conname), 'of kind', k.contype::text,
             CASE WHEN NOT k.convalidated THEN 'not valid' END
         ) AS fact,
-        CASE WHEN k.contype = 'c' THEN pg_get_expr(k.conbin, k.conrelid) END AS definition,
+        CASE WHEN s.has_clock AND k.contype = 'c' THEN pg_get_expr(k.conbin, k.conrelid) END AS definition,
         k.xmin AS written
     FROM pg_constraint AS k
     WHERE
@@ -77,7 +80,7 @@ CROSS JOIN LATERAL (
     SELECT
         'detail' AS class,
         concat_ws(' ', CASE WHEN i.indisunique THEN 'unique' END, 'index', quote_ident(c.relname)) AS fact,
-        pg_get_expr(i.indpred, i.indrelid) AS definition,
+        CASE WHEN s.has_clock THEN pg_get_expr(i.indpred, i.indrelid) END AS definition,
         c.xmin AS written
     FROM pg_index AS i
     INNER JOIN pg_class AS c ON i.indexrelid = c.oid
@@ -97,7 +100,9 @@ CROSS JOIN LATERAL (
     SELECT
         'detail' AS class,
         'policy ' || quote_ident(p.polname) AS fact,
-        concat(pg_get_expr(p.polqual, p.polrelid), pg_get_expr(p.polwithcheck, p.polrelid)) AS definition,
+        CASE
+            WHEN s.has_clock THEN concat(pg_get_expr(p.polqual, p.polrelid), pg_get_expr(p.polwithcheck, p.polrelid))
+        END AS definition,
         p.xmin AS written
     FROM pg_policy AS p
     WHERE s.kind = 'relation' AND p.polrelid = s.id
@@ -131,11 +136,9 @@ CROSS JOIN LATERAL (
 ) AS raw
 -- Versions print expressions differently, but not the dates and times in them. 'now' and 'today' become such constants.
 CROSS JOIN LATERAL (
-    SELECT
-        raw.class,
-        raw.written,
-        concat_ws(' with ', raw.fact, (
-            SELECT string_agg(m.found[1], ', ')
-            FROM regexp_matches(raw.definition, '''[0-9]{2,}[-:][0-9]{2}[-:][0-9]{2}[^'']*''', 'g') AS m (found)
-        )) AS fact
+    SELECT raw.fact
+    UNION ALL
+    SELECT raw.fact || ' with ' || string_agg(m.found[1], ', ')
+    FROM regexp_matches(raw.definition, '''[0-9]{2,}[-:][0-9]{2}[-:][0-9]{2}[^'']*''', 'g') AS m (found)
+    HAVING count(*) > 0
 ) AS f

@@ -191,7 +191,7 @@ SET quote_all_identifiers = off AS $function$
 DECLARE
     may_add_column constant boolean := tag IN ('ALTER TABLE', 'ALTER TYPE')
         AND words ~* '[[:<:]]add[[:>:]](?![[:space:]]*(constraint|primary|unique|foreign|check|generated)[[:>:]])';
-    has_clock constant boolean := words ~* '[[:<:]](now|today|tomorrow|yesterday)[[:>:]](?![[:space:]]*[(])';
+    reads_clock constant boolean := words ~* '[[:<:]](now|today|tomorrow|yesterday)[[:>:]](?![[:space:]]*[(])';
 BEGIN
     RETURN (
         WITH RECURSIVE touched (kind, id) AS (
@@ -210,7 +210,8 @@ BEGIN
             WHERE tag = 'ALTER TABLE' AND (pgcapture.is_recent(i.xmin) OR EXISTS (
                 SELECT FROM pg_attribute a WHERE attrelid = inhrelid AND pgcapture.is_recent(a.xmin)))
         ), subject AS (
-            SELECT row_number() OVER () AS n, kind, id, nspname, name, is_heap FROM touched, LATERAL (
+            SELECT row_number() OVER () AS n, kind, id, reads_clock AS has_clock, nspname, name, is_heap
+            FROM touched, LATERAL (
                 SELECT relnamespace, relname, relkind = 'r' FROM pg_class WHERE kind = 'relation' AND oid = id
                 UNION ALL SELECT typnamespace, typname, false FROM pg_type WHERE kind = 'type' AND oid = id
                 UNION ALL SELECT pronamespace, proname, false FROM pg_proc WHERE kind = 'routine' AND oid = id
@@ -227,7 +228,7 @@ BEGIN
         SELECT jsonb_build_object(
             'objects', jsonb_agg(jsonb_build_object('kind', kind, 'schema', nspname, 'name', name, 'facts', facts)),
             -- The replica would read 'now' at another time.
-            'corrections', CASE WHEN has_clock THEN (
+            'corrections', CASE WHEN reads_clock THEN (
                 SELECT string_agg(format('ALTER TABLE ONLY %s ALTER COLUMN %I SET DEFAULT %s',
                     adrelid::regclass, attname, pg_get_expr(adbin, adrelid)), '; ')
                 FROM subject JOIN pg_attrdef d ON kind = 'relation' AND adrelid = id

@@ -291,6 +291,8 @@ BEGIN
         PERFORM pgcapture.forget_table('identity', id);
         INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', id, found_table.setting);
         RAISE NOTICE 'pgcapture has given % REPLICA IDENTITY FULL, because it is captured and has no key', id::regclass;
+    ELSE
+        PERFORM pgcapture.unpublish_tables(pgcapture.with_ancestors(id));
     END IF;
 END
 $function$;

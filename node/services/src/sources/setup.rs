@@ -15,8 +15,8 @@ use pgcapture_actors::{
             plan_source, preflight, server_info, standbys, try_replication,
         },
         ddl::{
-            DdlCapture, DdlRecorder, REMOVE, change_ddl_capture, ddl_capture, install_with_source,
-            publish_ddl, refusal_of_ddl_capture, set_patterns_sql,
+            DdlCapture, DdlRecorder, REMOVE, change_ddl_capture, ddl_capture, exposed_publication,
+            install_with_source, publish_ddl, refusal_of_ddl_capture, set_patterns_sql,
         },
         quote_ident,
     },
@@ -142,6 +142,12 @@ impl SourcePlan {
             return Ok(());
         }
         if !is_recorded {
+            if let Some(other) = exposed_publication(connection, name, &definition.slot).await? {
+                self.warn_of_subscribers(definition, &other);
+                if definition.ddl == DdlWish::Auto {
+                    return Ok(());
+                }
+            }
             let at = self.sql.len() - usize::from(self.makes_slot);
             let publish = (!is_published).then(|| publish_ddl(name));
             let statements = std::iter::once(install_with_source()).chain(publish);
@@ -170,6 +176,26 @@ impl SourcePlan {
                 .insert(at, set_patterns_sql(&definition.publication, Some(&wish)));
         }
         Ok(())
+    }
+
+    fn warn_of_subscribers(&mut self, definition: &Definition, publication: &str) {
+        let risk = format!(
+            "publication \"{publication}\" is for all tables, so its subscribers get the tables of schema pgcapture, \
+             and stop if they lack them"
+        );
+        let prepare = "create these tables on each PostgreSQL subscriber, as docs/ddl.md shows";
+        let (text, next) = match definition.ddl {
+            DdlWish::Require => (risk, prepare.to_owned()),
+            DdlWish::Auto | DdlWish::Off => (
+                format!("statements that change the schema are not captured: {risk}"),
+                format!(
+                    "{prepare}, then: pgcapture source ddl install {}",
+                    definition.name
+                ),
+            ),
+        };
+        let check = Check::found(Verdict::Warning, &source::DDL_MISSING, text);
+        self.checks.push(check.next(next));
     }
 
     fn tell_missing_ddl(&mut self, definition: &Definition, now: DdlCapture, refusal: &str) {

@@ -1,0 +1,47 @@
+//! What a source without our event triggers sends to a replica gives no role more rights there.
+
+use pgcapture_world::Result;
+
+use super::pair::Pair;
+
+const SCHEMA: &str = "CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; CREATE TABLE done (id int PRIMARY KEY); \
+     CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO app; INSERT INTO t VALUES (1)";
+
+/// The table of the Go program's extension.
+const LOGS: &str = "CREATE SCHEMA pgcapture; \
+     CREATE TABLE pgcapture.ddl_logs (id serial PRIMARY KEY, query text, tags text[], activity jsonb)";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_of_the_go_extension_runs_with_the_rights_of_its_login() -> Result<()> {
+    for (options, role) in [("--whole-schema", "app"), ("", "pgcapture_replay")] {
+        let pair = Pair::of(&format!("{SCHEMA}; {LOGS}"), "--ddl off").await?;
+        let (source, replica) = (&pair.world.server, &pair.replica);
+        replica.sql("CREATE ROLE app").await?;
+        pair.follow(options).await?;
+        let message = "ALTER TABLE t ADD who name DEFAULT current_user";
+        let recorded = format!(
+            r#"{message}; INSERT INTO pgcapture.ddl_logs (query, tags, activity)
+               VALUES ('{message}', '{{ALTER TABLE}}', '{{"usename": "app"}}')"#
+        );
+        source.sql(&recorded).await?;
+        pair.until_applied().await?;
+        assert_eq!(replica.value("SELECT who FROM t").await?, role);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forged_messages_have_a_table_copied_again_once_at_most() -> Result<()> {
+    let pair = Pair::of(SCHEMA, "--ddl off").await?;
+    pair.follow("").await?;
+    let forged = r"SET ROLE app;
+         SELECT pg_logical_emit_message(true, 'pgcapture.table_stale', 'public\000t\000'::bytea); RESET ROLE";
+    let mut versions = Vec::new();
+    for _ in 0..2 {
+        pair.world.server.sql(forged).await?;
+        pair.until_applied().await?;
+        versions.push(pair.replica.value("SELECT xmin FROM t").await?);
+    }
+    assert_eq!(versions[0], versions[1]);
+    Ok(())
+}
