@@ -21,6 +21,8 @@ pub enum Topic {
     LargeObjects,
     /// Unlogged tables.
     Unlogged,
+    /// Inheriting tables whose columns `pg_dump` puts in another order.
+    Reordered,
     /// Columns that hold the numbers of objects, such as `regclass`.
     ObjectNumbers,
     /// Logical slots but the source's.
@@ -160,6 +162,7 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (differs, "server settings change", changing(Topic::ServerSettings, Topic::ServerSettings)),
         (differs, "the stream will carry stored generated columns, because PostgreSQL 18 needs them to update", generated),
         (differs, "objects have other numbers than these columns hold", source.names(Topic::ObjectNumbers)),
+        (differs, "inherited columns move to the front in", source.names(Topic::Reordered)),
         (stays, "rows of unlogged tables stay", source.names(Topic::Unlogged)),
         (stays, "other logical slots stay", source.names(Topic::OtherSlots)),
         (stays, "other publications and subscriptions stay", lacking(Topic::OtherReplication, Topic::OtherReplication)),

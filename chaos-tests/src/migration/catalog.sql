@@ -9,7 +9,9 @@ WITH relations AS (
     WHERE oid >= 16384 AND relnamespace <> 'fixed'::regnamespace AND NOT pg_is_other_temp_schema(relnamespace)
 ), tables AS (
     SELECT oid AS table_oid, name AS "table", owner, relkind = 'p' AS is_partitioned, relispartition AS is_partition,
-        EXISTS (SELECT FROM pg_index WHERE indrelid = r.oid AND indisprimary) AS has_key
+        EXISTS (SELECT FROM pg_index WHERE indrelid = r.oid AND indisprimary) AS has_key,
+        -- A first copy may change the column order of these: a limit that docs/replica-limits.md describes.
+        NOT relispartition AND EXISTS (SELECT FROM pg_inherits WHERE inhrelid = r.oid) AS inherits
     FROM relations r WHERE relkind IN ('r', 'p') AND NOT is_temporary
 ), unlocked_tables AS (
     SELECT * FROM tables WHERE table_oid NOT IN (

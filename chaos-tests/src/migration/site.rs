@@ -22,7 +22,7 @@ const ROLES: &str =
 /// The schema that every round starts with.
 const SCHEMA: &str = include_str!("schema.sql");
 
-/// First pause before a refused switchover is tried again. It is refused while a table is being copied again.
+/// First pause before a refused switchover is tried again. It gives up when the node publishes a table meanwhile.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// pgcapture may try a lock with a short timeout. A message that still waits after this time waits for good.
@@ -157,7 +157,8 @@ impl Site {
             }
             Milestone::Cutover => {
                 self.switch_over(&command).await?;
-                let control = Dump::take(&self.new.control, &self.old.control, DATABASE).await?;
+                // The new database is equal to the old one, and also has what only its major records.
+                let control = Dump::take(&self.new.control, &self.new.captured, DATABASE).await?;
                 control.restore(&self.new.control, DATABASE).await?;
                 (self.captured, self.control) = self.new.connect().await?;
                 Ok(())

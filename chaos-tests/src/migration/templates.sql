@@ -65,7 +65,7 @@ CREATE TABLE t{new} (id int CONSTRAINT k{new} PRIMARY KEY, n{new} int);
 INSERT INTO t{new} SELECT g, g FROM generate_series(1, 300, 25) g
 
 -- kind: create-table 2
--- from: roots
+-- from: roots WHERE NOT inherits
 CREATE TABLE {t{new}|IF NOT EXISTS {table}} (LIKE {table} {|INCLUDING ALL|INCLUDING DEFAULTS})
 
 -- kind: create-keyless-table 5
@@ -229,7 +229,7 @@ ALTER TABLE {table} SET UNLOGGED; DELETE FROM {table} WHERE id % 5 = 0; ALTER TA
 CREATE UNLOGGED TABLE t{new} (id int CONSTRAINT k{new} PRIMARY KEY); INSERT INTO t{new} VALUES ({id}); ALTER TABLE t{new} SET LOGGED
 
 -- kind: inheritance 1
--- from: roots WHERE NOT is_partitioned
+-- from: roots WHERE NOT is_partitioned AND NOT inherits
 CREATE TABLE t{new} (n{new} int, CONSTRAINT k{new} PRIMARY KEY (id)) INHERITS ({table})
 
 -- kind: schema 1
@@ -311,7 +311,7 @@ CREATE SEQUENCE q{new} {|INCREMENT 5|CACHE 10}; ALTER TABLE {table} ADD v{new} b
 ALTER SEQUENCE {sequence} {RESTART WITH {new}000|INCREMENT 2|RENAME TO q{new}}
 
 -- kind: view 3
--- from: columns WHERE class <> 'i'
+-- from: columns WHERE class <> 'i' AND NOT inherits
 CREATE VIEW w{new} AS SELECT {id, {column}|*} FROM {table} WHERE id > {id}
 
 -- kind: alter-view 3

@@ -251,3 +251,47 @@ async fn recording_a_statement_waits_for_no_table_that_it_does_not_lock_on_each_
     assert_eq!(world.server.value(numbers).await?, "1 2 3");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rarer_statements_work_on_each_major() -> Result<()> {
+    let tables = "CREATE ROLE app; CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO app";
+    let world = captured_with(tables, "").await?;
+    let server = &world.server;
+    let may_read = "SELECT has_table_privilege('app', 'pgcapture.ddl_logs', 'SELECT')";
+    assert_eq!(server.value(may_read).await?, "t");
+    server
+        .sql("SET ROLE app; DROP OWNED BY app; RESET ROLE; DROP ROLE app")
+        .await?;
+
+    let early = server.session("postgres").await?;
+    early
+        .sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        .await?;
+    server
+        .sql("CREATE TABLE late (id int PRIMARY KEY, v int)")
+        .await?;
+    early
+        .sql("ALTER TABLE late DROP CONSTRAINT late_pkey; DELETE FROM late; COMMIT")
+        .await?;
+    server
+        .sql("CREATE TABLE before (id int PRIMARY KEY)")
+        .await?;
+    early
+        .sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        .await?;
+    server.sql("ALTER TABLE before RENAME TO after").await?;
+    early
+        .sql("ALTER TABLE after DROP CONSTRAINT before_pkey; DELETE FROM after; COMMIT")
+        .await?;
+
+    if server.major() >= 18 {
+        server.sql("CREATE TABLE computed (id int PRIMARY KEY, g int GENERATED ALWAYS AS (id) VIRTUAL)").await?;
+        server
+            .sql("ALTER TABLE computed ALTER g SET EXPRESSION AS (id * 2)")
+            .await?;
+        let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 'computed'";
+        assert_eq!(server.value(published).await?, "1");
+    }
+    assert!(!server.log().contains("WARNING:"), "{}", server.log());
+    Ok(())
+}

@@ -18,6 +18,7 @@ pub const ALL: &[&Explanation] = &[
     &LOG_TOO_YOUNG,
     &ROLE_MISSING,
     &REFERS_TO_UNCAPTURED,
+    &DATABASE_RIGHTS,
 ];
 
 /// `pg_dump` is missing or too old.
@@ -147,4 +148,13 @@ pub const REFERS_TO_UNCAPTURED: Explanation = Explanation {
     title: "a captured table refers to one that is not captured",
     text: "With the whole schema a table that is not captured is made empty, and a foreign key to it would not hold.",
     next: "capture the other table too, with `pgcapture source set`; or leave out --whole-schema",
+};
+
+/// A role may create objects on the source that it may not create on the replica.
+pub const DATABASE_RIGHTS: Explanation = Explanation {
+    code: "PGC-I15",
+    title: "a role has fewer rights on the replica's database than on the source's",
+    text: "DDL is replayed as its author. The owner and the grants of the database are not copied, so the replica \
+           halts when the role creates a schema, or from PostgreSQL 15 on when the owner creates a table in public.",
+    next: "run the statements that the warning names on the replica",
 };

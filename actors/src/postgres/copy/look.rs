@@ -24,6 +24,8 @@ pub struct Finding {
     pub explanation: Option<&'static Explanation>,
     /// What was found, with names.
     pub text: String,
+    /// The copy can be made all the same.
+    pub is_warning: bool,
 }
 
 impl Finding {
@@ -31,6 +33,7 @@ impl Finding {
         Self {
             explanation: None,
             text: text.into(),
+            is_warning: false,
         }
     }
 
@@ -38,6 +41,7 @@ impl Finding {
         Self {
             explanation: Some(explanation),
             text: text.into(),
+            is_warning: false,
         }
     }
 }
@@ -106,6 +110,21 @@ pub async fn look(
         if plan.unreadable.contains(&name) {
             let text = format!("the source's role may not read {name}");
             findings.push(Finding::failed(&existing_rows::NO_SELECT, text));
+        }
+    }
+    if plan.is_whole {
+        let lacking = whole::lacking_database_rights(&mut on_source, &mut on_replica).await;
+        let lacking =
+            lacking.map_err(CopyError::on_target("compare the rights on its database"))?;
+        if !lacking.is_empty() {
+            let text = format!(
+                "replayed DDL may fail until you run on the replica: {}",
+                lacking.join(" ")
+            );
+            findings.push(Finding {
+                is_warning: true,
+                ..Finding::failed(&codes::DATABASE_RIGHTS, text)
+            });
         }
     }
     let judged = judge_replica(&mut findings, &mut on_replica, &plan).await;

@@ -208,6 +208,36 @@ pub(super) async fn obstacles(
     Ok(errors.collect())
 }
 
+/// Returns the statements that give roles the rights to create which they have through the source's database.
+pub(super) async fn lacking_database_rights(
+    source: &mut Connection,
+    replica: &mut Connection,
+) -> Result<Vec<String>, PgError> {
+    let creators = "SELECT rolname, r.oid = datdba FROM pg_database d, pg_roles r \
+         WHERE datname = current_database() AND NOT rolsuper AND (r.oid = datdba \
+          OR r.oid IN (SELECT grantee FROM aclexplode(datacl) WHERE privilege_type = 'CREATE')) ORDER BY 1";
+    let mut statements = Vec::new();
+    for creator in source.query(creators).await? {
+        let (statement, has_it) = match flag(&creator, 1) {
+            true => (
+                "ALTER DATABASE %I OWNER TO %I;",
+                "pg_has_role(r.oid, datdba, 'USAGE')",
+            ),
+            false => (
+                "GRANT CREATE ON DATABASE %I TO %I;",
+                "has_database_privilege(r.oid, d.oid, 'CREATE')",
+            ),
+        };
+        let sql = format!(
+            "SELECT format('{statement}', datname, name) FROM pg_database d, (VALUES ({})) v (name) \
+             LEFT JOIN pg_roles r ON rolname = name WHERE datname = current_database() AND {has_it} IS NOT TRUE",
+            quote_literal(&owned(&creator, 0))
+        );
+        statements.extend(first_column(&replica.query(&sql).await?));
+    }
+    Ok(statements)
+}
+
 /// Asks whether a role is missing, and whether it owns something that we could not give to it.
 fn role_sql(role: &Row) -> String {
     format!(

@@ -45,6 +45,26 @@ BEGIN
 END
 $function$;
 
+-- Before DROP OWNED: revokes our grants from the roles that the text may name. A role that is no superuser could not revoke
+-- them, and could then not drop the role.
+CREATE OR REPLACE FUNCTION pgcapture.forget_readers(message text)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    granted record;
+BEGIN
+    FOR granted IN SELECT s.ctid, name, relation FROM pgcapture.ddl_state s
+        JOIN pg_roles ON rolname = name JOIN pg_class c ON c.oid = relation
+        WHERE kind = 'reader' AND name <> 'pg_database_owner'
+        AND pg_has_role(current_setting('pgcapture.caller_role')::name, name, 'USAGE')
+        AND (position(lower(name) IN lower(message)) > 0 OR message ~* '(current|session)_(user|role)')
+    LOOP
+        IF pgcapture.run_own(format('REVOKE SELECT ON %s FROM %I', granted.relation, granted.name), NULL::oid) THEN
+            PERFORM pgcapture.forget_rows(ARRAY[granted.ctid]);
+        END IF;
+    END LOOP;
+END
+$function$;
+
 -- Returns a publication that sends our rows and that the caller owns; NULL for any other.
 CREATE OR REPLACE FUNCTION pgcapture.callers_publication(publication_name text)
 RETURNS oid LANGUAGE sql STABLE AS $function$

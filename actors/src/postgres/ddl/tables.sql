@@ -7,9 +7,10 @@
 CREATE OR REPLACE FUNCTION pgcapture.tell_of_table(kind text, id oid, more text)
 RETURNS void LANGUAGE plpgsql AS $function$
 BEGIN
-    PERFORM pg_logical_emit_message(true, 'pgcapture.' || kind, convert_to(nspname, 'UTF8') || decode('00', 'hex')
-        || convert_to(relname, 'UTF8') || decode('00', 'hex') || convert_to(more, 'UTF8'))
-    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = id;
+    PERFORM pg_logical_emit_message(true, 'pgcapture.' || kind, convert_to(object_names[1], 'UTF8') || decode('00', 'hex')
+        || convert_to(object_names[2], 'UTF8') || decode('00', 'hex') || convert_to(more, 'UTF8'))
+    -- Unlike a query of pg_class, this also finds a table that is newer than the transaction's snapshot.
+    FROM pg_identify_object_as_address('pg_class'::regclass, id, 0);
     -- A message has the LSN of its end, which is that of the next change. Out of a subtransaction it may be decoded
     -- after that change. The empty message takes this risk instead.
     PERFORM pg_logical_emit_message(true, 'pgcapture.spacer', '');
@@ -21,9 +22,9 @@ CREATE OR REPLACE FUNCTION pgcapture.report_stale(id oid, publication text)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     stale constant jsonb := (
-        SELECT jsonb_build_object('schema', nspname, 'table', relname, 'publication', publication)
-        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-        WHERE c.oid = id AND relkind IN ('r', 'p') AND relpersistence <> 't' AND nspname <> 'pgcapture');
+        SELECT jsonb_build_object('schema', object_names[1], 'table', object_names[2], 'publication', publication)
+        FROM pg_identify_object_as_address('pg_class'::regclass, id, 0)
+        WHERE type = 'table' AND object_names[1] !~ '^(pg_temp|pgcapture$)');
 BEGIN
     IF stale IS NOT NULL THEN
         PERFORM pgcapture.tell_of_table('table_stale', id, publication);
@@ -297,6 +298,21 @@ BEGIN
 END
 $function$;
 
+-- The same for a table that is newer than the snapshot of a repeatable-read transaction, which then sees neither its key nor
+-- its publications. The node restores the replica identity if the table has not needed FULL.
+CREATE OR REPLACE FUNCTION pgcapture.keep_unseen_writable(id oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    IF pg_get_replica_identity_index(id) IS NOT NULL OR EXISTS (SELECT FROM pg_class WHERE oid = id AND relreplident = 'f') THEN
+        RETURN;
+    ELSIF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', id::regclass),
+        (SELECT oid FROM pg_roles WHERE rolname = current_setting('pgcapture.caller_role')))
+    THEN
+        INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', id, 'd');
+    END IF;
+END
+$function$;
+
 -- Publishes a table that publish_later() has noted, if it can be published now.
 CREATE OR REPLACE FUNCTION pgcapture.republish_table(id oid)
 RETURNS void LANGUAGE plpgsql AS $function$
@@ -327,6 +343,7 @@ CREATE OR REPLACE FUNCTION pgcapture.before_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
 DECLARE
     stack text;
+    words text;
     id oid;
 BEGIN
     GET DIAGNOSTICS stack = PG_CONTEXT;
@@ -336,14 +353,19 @@ BEGIN
     ELSIF NOT pgcapture.is_replaying() THEN
         PERFORM pgcapture.check_owners();
     END IF;
-    -- PostgreSQL refuses SET UNLOGGED on a published table.
-    IF TG_TAG = 'ALTER TABLE' AND position('unlogged' IN lower(concat(stack, current_query()))) > 0 THEN
-        id := pgcapture.find_relation(substring((pgcapture.running_statement(stack, TG_TAG, false)).words
+    -- On a published table PostgreSQL refuses SET UNLOGGED, and SET EXPRESSION for a virtual column.
+    IF TG_TAG = 'ALTER TABLE' AND concat(stack, current_query()) ~* 'unlogged|expression' THEN
+        words := (pgcapture.running_statement(stack, TG_TAG, false)).words;
+        id := pgcapture.find_relation(substring(words
             FROM '(?i)^[[:space:]]*alter[[:space:]]+table[[:space:]]*(?:if[[:space:]]+exists[[:space:]]+)?'
-                || '(?:only[[:space:]]+)?((?:"[^"]*"|[^[:space:]"*])+).*[[:<:]]set[[:space:]]+unlogged[[:>:]]'),
+                || '(?:only[[:space:]]+)?((?:"[^"]*"|[^[:space:]"*])+)'),
             current_setting('pgcapture.caller_schemas')::text[]);
         PERFORM pgcapture.unpublish_tables(ARRAY[id]) FROM pg_class
-        WHERE oid = id AND pg_has_role(current_setting('pgcapture.caller_role')::name, relowner, 'USAGE');
+        WHERE oid = id AND pg_has_role(current_setting('pgcapture.caller_role')::name, relowner, 'USAGE')
+        AND (words ~* '[[:<:]]set[[:space:]]+unlogged[[:>:]]' OR words ~* '[[:<:]]set[[:space:]]+expression[[:>:]]'
+            AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attgenerated = 'v'));
+    ELSIF TG_TAG = 'DROP OWNED' THEN
+        PERFORM pgcapture.forget_readers(concat(stack, current_query()));
     END IF;
 EXCEPTION WHEN OTHERS THEN
     RAISE WARNING 'pgcapture could not prepare for this %: %', TG_TAG, SQLERRM
@@ -375,6 +397,9 @@ BEGIN
         RETURN;
     ELSIF sets_identity THEN
         PERFORM pgcapture.forget_table('identity', id);
+    ELSIF words ~* '[[:<:]]drop[[:>:]]' AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attnum = -1) THEN
+        PERFORM pgcapture.keep_unseen_writable(id);
+        RETURN;
     END IF;
     -- Unlike pg_partition_tree(), this locks no partition. Those with a plain key need no look.
     FOR below IN WITH RECURSIVE tree (relid, depth) AS (
@@ -389,7 +414,7 @@ BEGIN
     END LOOP;
     -- Reading the state could make a serializable transaction fail. The node notes the files within seconds then.
     IF current_setting('transaction_isolation') <> 'serializable'
-        AND (SELECT relispartition OR relhassubclass FROM pg_class WHERE oid = id)
+        AND EXISTS (SELECT FROM pg_class WHERE oid = id AND (relispartition OR relhassubclass))
     THEN
         PERFORM pgcapture.note_files(ARRAY[id]);
     END IF;
@@ -434,7 +459,7 @@ BEGIN
             PERFORM pgcapture.report_stale(id, ''::text);
         END IF;
         -- The file that a partition gets now is no sign of TRUNCATE. after_table() notes it.
-        IF (SELECT relispartition FROM pg_class WHERE oid = id) THEN
+        IF EXISTS (SELECT FROM pg_class WHERE oid = id AND relispartition) THEN
             PERFORM pgcapture.check_files(ARRAY[id], true);
             PERFORM pgcapture.forget_table('file', id);
         END IF;

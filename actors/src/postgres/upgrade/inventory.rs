@@ -35,6 +35,11 @@ const SERVER_SETTINGS: &str = "SELECT name, reset_val FROM pg_settings WHERE nam
      UNION SELECT 'default tablespace', spcname FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace \
      WHERE datname = current_database()";
 
+/// A table in which an inherited column follows one of its own.
+const REORDERED: &str = "relkind = 'r' AND NOT relispartition AND (\
+     SELECT max(attnum) FILTER (WHERE attinhcount > 0) > min(attnum) FILTER (WHERE attinhcount = 0) \
+     FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped)";
+
 /// `pg_dump` leaves out the options that its role may not see. The condition is that of the view.
 const HIDDEN_MAPPINGS: &str = "SELECT format('for %I server %I', usename, m.srvname) FROM pg_user_mappings m \
      JOIN pg_foreign_server s ON s.oid = srvid WHERE current_setting('is_superuser') = 'off' AND NOT CASE umuser \
@@ -125,6 +130,7 @@ fn questions(slot: &str, publication: &str) -> Vec<(Topic, String)> {
             relations("relkind = 'r' AND relpersistence = 'u'"),
         ),
         (Topic::Sequences, relations("relkind = 'S'")),
+        (Topic::Reordered, relations(REORDERED)),
         (Topic::OtherSlots, slots),
         (Topic::Unfenceable, UNFENCEABLE.to_owned()),
         (Topic::ObjectNumbers, numbers),

@@ -197,6 +197,7 @@ async fn check(
         Ok(findings) => {
             for finding in findings {
                 match finding.explanation {
+                    Some(problem) if finding.is_warning => plan.warn(problem, finding.text),
                     Some(problem) => plan.fail(problem, finding.text),
                     None => plan.passed(finding.text),
                 }

@@ -1,5 +1,7 @@
 //! Looks whether another database can take the place of a source; changes nothing.
 
+use std::{collections::BTreeSet, time::Duration};
+
 use pgcapture_actors::{
     causes::with_causes,
     postgres::{
@@ -13,12 +15,17 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     cluster::{Origin, Source},
     codes::{initial_copy::NOT_EMPTY, source::SLOT_OTHER_PLUGIN, upgrade as codes},
-    coverage::Wish,
+    coverage::{Why, Wish, judge},
     upgrade::{Inventory, Topic, listed, obstacles},
 };
+use tokio::time::{Instant, sleep};
 
 use super::Upgrades;
 use crate::sources::{SourceError, SourcePlan};
+
+/// The agent looks for new tables at least this often.
+const NEW_TABLES_WAIT_MAX: Duration = Duration::from_secs(45);
+const NEW_TABLES_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The options of `upgrade plan` and `upgrade start`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -152,6 +159,30 @@ async fn check_features(
 }
 
 impl Upgrades {
+    /// Waits for the agent to publish the tables of a recent migration, or to report that it leaves them out.
+    async fn await_new_tables(&self, source: &Source, from: &mut Database) -> Result<(), PgError> {
+        let wish = Wish::new(&source.tables, &source.exclude);
+        let unpublished = Why::NotPublished.to_string();
+        let deadline = Instant::now() + NEW_TABLES_WAIT_MAX;
+        while source.owns_publication && self.sources.is_read(source) && Instant::now() < deadline {
+            let found = catalog::published_tables(from.connection(), &source.publication);
+            let (publication, tables) = found.await?;
+            let (_, status) = self.sources.status(source);
+            let left_out = status.tables.iter().flat_map(|it| &it.left_out);
+            let left_out = left_out.filter(|it| it.reason == unpublished);
+            let left_out: BTreeSet<_> = left_out.map(|it| &it.table).collect();
+            let coverage = judge(publication.as_ref(), &wish, &tables);
+            if coverage
+                .addable()
+                .all(|table| left_out.contains(&table.to_string()))
+            {
+                break;
+            }
+            sleep(NEW_TABLES_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// A database that `is_new` has got nothing from us yet.
     pub(super) async fn check(
         &self,
@@ -165,6 +196,7 @@ impl Upgrades {
         if !check_capture(&mut plan, source, (from, to), other.database()).await? {
             return Ok(plan);
         }
+        self.await_new_tables(source, from).await?;
         let mut ours = from.inventory(&source.slot, &source.publication).await?;
         let theirs = future_inventory(&mut plan, source, (from, to), options.globals);
         let theirs = Box::pin(theirs).await?;

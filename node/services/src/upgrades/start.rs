@@ -6,7 +6,7 @@ use pgcapture_actors::postgres::{Config, upgrade::Database};
 use pgcapture_engine::{
     cluster::{Source, UpgradeCommand},
     codes::{
-        initial_copy::{REFERS_TO_UNCAPTURED, ROLE_MISSING},
+        initial_copy::{DATABASE_RIGHTS, REFERS_TO_UNCAPTURED, ROLE_MISSING},
         upgrade::LEFT_BEHIND,
     },
     upgrade::listed,
@@ -69,6 +69,9 @@ impl Upgrades {
         }
         // First: it refuses a secret that a command may not name.
         let mut copy = self.followers.add(wish.clone(), true).await?;
+        // The upgrade compares the owners and grants of the databases itself, and may copy them.
+        copy.checks
+            .retain(|check| check.code != DATABASE_RIGHTS.code);
         let other = wish.connection()?;
         let is_new = copy.follower.is_none();
         let mut plan = Box::pin(self.check(&source, (&other, is_new), options)).await?;

@@ -123,3 +123,19 @@ async fn a_statement_with_another_outcome_halts_the_replica_before_it() -> Resul
     assert_eq!(pair.other_schema().await?, [""; 0]);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rights_that_a_database_gives_are_named_before_ddl_needs_them() -> Result<()> {
+    let schema = "CREATE ROLE app; ALTER DATABASE postgres OWNER TO app; CREATE TABLE done (id int PRIMARY KEY)";
+    let pair = Pair::of(schema, "").await?;
+    pair.replica.sql("CREATE ROLE app").await?;
+    let advice = "ALTER DATABASE postgres OWNER TO app;";
+    pair.follow(&format!("--whole-schema # PGC-I15 … {advice}"))
+        .await?;
+    pair.replica.sql(advice).await?;
+    pair.world
+        .server
+        .sql("SET ROLE app; CREATE SCHEMA own; RESET ROLE")
+        .await?;
+    pair.until_applied().await
+}

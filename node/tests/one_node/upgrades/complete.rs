@@ -194,3 +194,29 @@ async fn the_plan_names_the_rights_that_a_switchover_needs() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_waits_for_the_tables_of_a_migration() -> Result<()> {
+    let (world, new) = servers(Server::setup(), Server::setup().newer()).await?;
+    world.captures(T, "").await?;
+    world.node.run("upgrade start shop --to $NEW").await?;
+    // The node publishes this table, and the replica copies it.
+    let migration = "CREATE TABLE late (id int) PARTITION BY LIST (id); CREATE TABLE late_all PARTITION OF late DEFAULT; \
+         INSERT INTO late VALUES (7); ALTER TABLE late ADD PRIMARY KEY (id)";
+    world.server.sql(migration).await?;
+    world
+        .node
+        .run(&format!("upgrade cutover shop {PATIENT}"))
+        .await?;
+    assert_eq!(new.value("TABLE late").await?, "7");
+
+    // Right after a cutover the event triggers of the new source are at work.
+    new.sql("ALTER TABLE t SET UNLOGGED; INSERT INTO t VALUES (8); ALTER TABLE t SET LOGGED")
+        .await?;
+    world
+        .node
+        .run(&format!("upgrade rollback shop {PATIENT}"))
+        .await?;
+    assert_eq!(world.server.value("SELECT id FROM t").await?, "8");
+    Ok(())
+}
