@@ -98,6 +98,7 @@ pub async fn copy(
             plan.tables.iter().map(|table| table.size).collect()
         }
     };
+    target.hand_over(&mut source, &plan).await?;
     let pieces = cut(&sizes, options.piece_bytes);
     let missing = target
         .missing((&mut source, &snapshot), &plan, &pieces)

@@ -15,6 +15,7 @@ pub mod copy;
 pub mod ddl;
 pub mod dump;
 mod error;
+mod guard;
 pub mod history;
 pub(crate) mod old_rows;
 mod replication;

@@ -232,7 +232,7 @@ impl Verifier<'_> {
             return Ok(());
         }
         let mut pair = self.meet().await?;
-        pair.begin_repair(&self.id).await?;
+        pair.begin_repair(&self.id, self.is_whole).await?;
         let mut tables = Vec::new();
         for table in pair.tables(&self.publication).await? {
             if let Some(outcome) = wrong.iter_mut().find(|it| it.table.is(&table)) {

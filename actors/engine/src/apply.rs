@@ -3,10 +3,12 @@
 //! The modules stand in the order of the data: a [`change`] is read from the log, a `plan` says by which statements
 //! its table takes it, the [`planner`] which changes go together, [`ddl`] what changes the schema, [`effects`]
 //! what that did on the source, [`fallback`] what is tried when it fails, [`muting`] which triggers must not fire,
-//! [`conflict`] what happens to what does not fit, [`recovery`] how far a promoted standby is. Nothing here knows of a
-//! connection.
+//! [`conflict`] what happens to what does not fit, [`recovery`] how far a promoted standby is. [`guard`] decides which
+//! tables are written as their owners. Nothing here knows of a connection.
 
 pub mod change;
+
+pub mod guard;
 
 pub mod table;
 

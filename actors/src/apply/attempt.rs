@@ -62,6 +62,7 @@ pub(super) async fn run(
 ) -> Result<Infallible, ApplyError> {
     let mut session = Session::open(&options.target, &options.id, *former).await?;
     *former = Some(session.backend_pid());
+    session.has_owners = options.has_owners;
     let known = session.position(&options.id).await?;
     let is_new = known.is_none();
     let Some(position) = known.or_else(|| options.start.clone()) else {
@@ -242,6 +243,8 @@ impl Life<'_> {
                 if let Some((_, refill)) = self.refill.take_if(|(from, _)| *from <= at.lsn) {
                     self.commit().await?;
                     Box::pin(self.writer.session.refill(refill)).await?;
+                    self.writer.session.forget_prepared().await?;
+                    self.writer.forget_tables();
                 }
                 self.schema.reset();
                 self.writer.is_careful = self.careful_until.is_some_and(|until| at <= until);

@@ -4,6 +4,7 @@ use pgcapture_engine::{
     apply::{
         change::{Change, Field, Value},
         conflict::{Answer, Conflict, Found, action, answer, key_of},
+        planner::needs_guard,
         table::FIRST_USER_OID,
     },
     checkpoint::Checkpoint,
@@ -98,6 +99,10 @@ impl Writer<'_> {
     async fn try_one(&mut self, change: &Change<'_>) -> Result<Option<Found>, Ended> {
         if self.planner.table(change.schema, change.table).is_none() {
             self.learn(change.schema, change.table).await?;
+        }
+        let table = self.planner.table(change.schema, change.table).flatten();
+        if table.is_some_and(|table| needs_guard(table, change)) {
+            self.learn_guarded(change).await?;
         }
         self.session.run(MARK);
         if let Err(misfit) = self.planner.one(change, self.session.statements()) {

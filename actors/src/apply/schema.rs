@@ -253,6 +253,11 @@ pub(super) async fn empty(
         writer.settle().await?;
         match writer.session.describe(schema, table).await? {
             Some(known) => {
+                let name = TableName {
+                    schema: schema.clone(),
+                    table: table.clone(),
+                };
+                Box::pin(writer.session.before_truncate(&name)).await?;
                 writer.session.mute(schema, table);
                 tables.push(known);
             }

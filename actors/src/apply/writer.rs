@@ -118,6 +118,7 @@ impl<'a> Writer<'a> {
                 Added::Taken => break,
                 Added::DrainFirst => self.flush().await?,
                 Added::AskTable => self.learn(change.schema, change.table).await?,
+                Added::AskGuard => self.learn_guarded(change).await?,
                 Added::Misfit(_) => return Err(Ended::Misfit),
             }
         }
@@ -148,12 +149,29 @@ impl<'a> Writer<'a> {
 
     /// Asks what a table is.
     pub(super) async fn learn(&mut self, schema: &str, name: &str) -> Result<(), Ended> {
+        self.describe(schema, name, false).await
+    }
+
+    /// Describes the table of a change again, now that its defaults are used.
+    pub(super) async fn learn_guarded(&mut self, change: &Change<'_>) -> Result<(), Ended> {
+        self.describe(change.schema, change.table, true).await
+    }
+
+    async fn describe(
+        &mut self,
+        schema: &str,
+        name: &str,
+        uses_defaults: bool,
+    ) -> Result<(), Ended> {
         self.settle().await?;
         if self.planner.has_many_statements(self.first_statement) {
             self.session.forget_prepared().await?;
             self.forget_tables();
         }
-        let table = self.session.describe(schema, name).await?;
+        let table = self
+            .session
+            .describe_for_writing(schema, name, uses_defaults);
+        let table = Box::pin(table).await?;
         self.planner.know(schema, name, table);
         Ok(())
     }

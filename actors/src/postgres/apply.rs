@@ -23,8 +23,8 @@ pub mod repair;
 
 pub(crate) use self::hooks::hooks_of_source;
 pub use self::{
-    owners::STAND_IN,
     replay::{Replayed, RowsMade},
     session::{Fault, Session},
     stale::Refill,
 };
+pub use super::guard::stand_in::STAND_IN;

@@ -74,6 +74,17 @@ impl Muting {
         self.disable(due)
     }
 
+    /// Returns DDL statements between others that disable the event triggers and leave all hooks as they are now.
+    #[must_use]
+    pub fn around_ddl(&self, statements: Vec<String>) -> Vec<String> {
+        let hooks = self.hooks.iter().enumerate();
+        let due = hooks.filter(|(at, hook)| hook.tables.is_empty() && !self.disabled.contains(at));
+        let (disable, enable) = due
+            .map(|(_, hook)| (hook.disable.clone(), hook.enable.clone()))
+            .unzip();
+        [disable, statements, enable].concat()
+    }
+
     /// Returns the statements that enable everything again.
     pub fn restore(&mut self) -> Vec<String> {
         let disabled = mem::take(&mut self.disabled).into_iter().rev();
@@ -110,6 +121,8 @@ mod tests {
         assert!(muting.before_write("s", "leaf").is_empty());
         assert_eq!(muting.restore(), ["+row", "+event"]);
         assert!(muting.restore().is_empty());
+        assert_eq!(muting.around_ddl(Vec::new()), ["-event", "+event"]);
         assert_eq!(muting.before_ddl(), ["-event"]);
+        assert!(muting.around_ddl(Vec::new()).is_empty());
     }
 }

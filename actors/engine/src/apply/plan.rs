@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use super::{
     change::{Change, Field, Value},
+    guard::Literal,
     sql,
     table::{Column, FIRST_USER_OID, Form, Table},
 };
@@ -155,14 +156,19 @@ impl Plan {
             Arc::new(Statement { id, sql, types })
         };
         let types = parameters.iter().map(|it| it.type_oid).collect();
-        let one = statement(one, types);
+        let literals: Vec<_> = parameters.iter().map(Parameter::literal).collect();
+        let one = statement(sql::finish(table, &one, &literals), types);
         let many = match many {
             None => None,
-            Some(copy) if is_insert => Some(Many::Copy(statement(copy, Vec::new()))),
+            Some(copy) if is_insert && table.guard.is_none() => {
+                Some(Many::Copy(statement(copy, Vec::new())))
+            }
             Some(_) if !parameters.iter().all(Parameter::fits_array) => None,
             Some(many) => {
                 let arrays = parameters.iter().map(|it| it.column.array_oid).collect();
                 let elements = parameters.iter().map(|it| it.type_oid).collect();
+                let literals = parameters.iter().map(|it| Literal::Array(&it.column.name));
+                let many = sql::finish(table, &many, &Vec::from_iter(literals));
                 Some(Many::Arrays(statement(many, arrays), elements))
             }
         };
@@ -188,8 +194,12 @@ fn texts_of_insert(table: &Table, written: &[Parameter]) -> (String, Option<Stri
     let columns: Vec<_> = written.iter().map(|it| it.column.name.as_str()).collect();
     let fits_copy = |it: &Parameter| it.is_exact() && !it.is_text_only();
     let is_copied = written.iter().all(fits_copy) && !columns.is_empty();
-    let copy = is_copied.then(|| sql::copy(table, &columns));
-    (sql::insert(table, &columns), copy)
+    let many = is_copied.then(|| match table.guard {
+        // COPY cannot run inside a function.
+        Some(_) => sql::insert_many(table, &columns),
+        None => sql::copy(table, &columns),
+    });
+    (sql::insert(table, &columns), many)
 }
 
 /// The same for a row that is there.
@@ -239,6 +249,13 @@ impl Parameter {
     /// Tells whether a value has the form that the column's own type reads.
     fn is_exact(&self) -> bool {
         self.type_oid == self.column.type_oid
+    }
+
+    fn literal(&self) -> Literal<'_> {
+        match self.is_exact() {
+            true => Literal::Value(&self.column.name),
+            false => Literal::BuiltIn(self.type_oid),
+        }
     }
 
     /// `unnest` would take a composite apart, and an array of arrays is one array.

@@ -48,6 +48,8 @@ pub enum Added {
     DrainFirst,
     /// The table is not known; say what it is and add it again.
     AskTable,
+    /// The change leaves a column to a default that runs the owner's code; describe the table with a guard and add it again.
+    AskGuard,
     /// The database has no place for it.
     Misfit(Misfit),
 }
@@ -111,6 +113,9 @@ impl Planner {
         let Some(table) = &known.table else {
             return Added::Misfit(Misfit::TableMissing);
         };
+        if needs_guard(table, change) {
+            return Added::AskGuard;
+        }
         if (table.has_triggers || self.is_ordered) && !self.pending.is_empty() {
             return Added::DrainFirst;
         }
@@ -226,6 +231,15 @@ impl Planner {
         self.name.push_str(name);
         self.places.get(self.name.as_str()).copied()
     }
+}
+
+/// Tells whether a change of a table without a guard would run the owner's code in a default.
+#[must_use]
+pub fn needs_guard(table: &Table, change: &Change<'_>) -> bool {
+    let is_omitted = |name: &String| change.new.iter().all(|field| field.name != name);
+    change.operation == Operation::Insert
+        && change.new.len() < table.columns.len()
+        && table.unsafe_defaults.iter().any(is_omitted)
 }
 
 /// PostgreSQL allows every character in a name but this.

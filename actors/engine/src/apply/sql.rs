@@ -1,9 +1,12 @@
 //! The text of statements that apply changes.
 //!
 //! Rows of other tables that inherit from one come under their own names, so `ONLY` is said wherever a table holds
-//! its rows itself.
+//! its rows itself. Statements with parameters are templates, which [`finish`] turns into SQL.
 
-use super::table::{Column, Equality, Table};
+use super::{
+    guard::{Literal, MARK},
+    table::{Column, Equality, Table},
+};
 use crate::coverage::quote_ident;
 
 /// By which columns rows are found.
@@ -15,7 +18,23 @@ pub(super) struct Find<'a> {
     pub(super) is_whole_row: bool,
 }
 
+fn parameter(number: usize) -> String {
+    format!("{MARK}{number}{MARK}")
+}
+
+/// Returns the SQL for a template. `literals` describes its parameters.
+pub(super) fn finish(table: &Table, template: &str, literals: &[Literal<'_>]) -> String {
+    if let Some(guard) = &table.guard {
+        return guard.wrap(template, literals);
+    }
+    let pieces = template.split(MARK).zip(["", "$"].into_iter().cycle());
+    pieces.flat_map(|(piece, before)| [before, piece]).collect()
+}
+
 pub(super) fn name(table: &Table) -> String {
+    if let Some(guard) = &table.guard {
+        return guard.relation.clone();
+    }
     format!(
         "{}.{}",
         quote_ident(&table.schema),
@@ -44,8 +63,16 @@ pub(super) fn insert(table: &Table, columns: &[&str]) -> String {
         return format!("INSERT INTO {name} DEFAULT VALUES");
     }
     let names = list(columns, ", ", |it| quote_ident(it));
-    let values = list(1..=columns.len(), ", ", |at| format!("${at}"));
+    let values = list(1..=columns.len(), ", ", parameter);
     format!("INSERT INTO {name} ({names}) OVERRIDING SYSTEM VALUE VALUES ({values})")
+}
+
+/// Inserts many rows, with an array for each column.
+pub(super) fn insert_many(table: &Table, columns: &[&str]) -> String {
+    let names = list(columns, ", ", |it| quote_ident(it));
+    let arrays = list(1..=columns.len(), ", ", parameter);
+    let name = name(table);
+    format!("INSERT INTO {name} ({names}) OVERRIDING SYSTEM VALUE SELECT * FROM unnest({arrays})")
 }
 
 pub(super) fn copy(table: &Table, columns: &[&str]) -> String {
@@ -85,25 +112,27 @@ impl Find<'_> {
         let numbered = || self.columns.iter().zip(self.first..);
         if !self.is_whole_row {
             let equal =
-                |((column, _), at): (&(&Column, bool), usize)| is_equal(column, &format!("${at}"));
+                |((column, _), at): (&(&Column, bool), usize)| is_equal(column, &parameter(at));
             return (String::new(), "", list(numbered(), " AND ", equal));
         }
-        // A composite that was stored before its type got another attribute has other bytes than an equal new one.
-        let cast = |column: &Column| match column.form.has_composite() {
-            true => "::text",
-            false => "",
+        let comparable = |column: &Column, value: String| match &table.guard {
+            // A composite that was stored before its type got another attribute has other bytes than an equal new one.
+            // `format` calls the output function, whereas the type's owner can define a cast to text.
+            _ if column.form.has_composite() => format!("format('%L', {value})"),
+            // Reduces a domain to its base type, which a guarded table's values have.
+            Some(_) => format!("COALESCE(NULL, {value})"),
+            None => value,
         };
         let names = list(&self.columns, ", ", |(column, _)| {
-            format!("t.{}{}", quote_ident(&column.name), cast(column))
+            comparable(column, format!("t.{}", quote_ident(&column.name)))
         });
-        let values = list(
-            numbered(),
-            ", ",
-            |((column, is_exact), at)| match is_exact {
-                true => format!("${at}{}", cast(column)),
-                false => format!("${at}::{}{}", column.type_name, cast(column)),
-            },
-        );
+        let values = list(numbered(), ", ", |((column, is_exact), at)| {
+            let value = match is_exact {
+                true => parameter(at),
+                false => format!("{}::{}", parameter(at), column.type_name),
+            };
+            comparable(column, value)
+        });
         // The operator compares the stored bytes: NULLs are equal, and types need no equality of their own.
         let with = format!(
             "WITH one AS (SELECT t.tableoid AS o, t.ctid AS c FROM {} AS t \
@@ -127,7 +156,7 @@ impl Find<'_> {
 
     fn values(&self) -> String {
         let last = self.first + self.columns.len();
-        let arrays = list(1..last, ", ", |at| format!("${at}"));
+        let arrays = list(1..last, ", ", parameter);
         let names = list(1..last, ", ", |at| format!("p{at}"));
         format!("unnest({arrays}) AS v ({names})")
     }
@@ -140,7 +169,7 @@ pub(super) fn update(table: &Table, set: &[&str], find: &Find<'_>) -> String {
     } else {
         format!(" FROM {from}")
     };
-    let set = assignments(set, find, "$");
+    let set = assignments(set, find, parameter);
     format!(
         "{with}UPDATE {} AS t SET {set}{from} WHERE {condition}",
         rows_of(table)
@@ -148,7 +177,7 @@ pub(super) fn update(table: &Table, set: &[&str], find: &Find<'_>) -> String {
 }
 
 /// A row that consists of its key is written as it is: that tells whether it is there.
-fn assignments(set: &[&str], find: &Find<'_>, value: &str) -> String {
+fn assignments(set: &[&str], find: &Find<'_>, value: fn(usize) -> String) -> String {
     if set.is_empty() {
         return list(&find.columns, ", ", |(column, _)| {
             let name = quote_ident(&column.name);
@@ -157,12 +186,12 @@ fn assignments(set: &[&str], find: &Find<'_>, value: &str) -> String {
     }
     let numbered = set.iter().zip(1..);
     list(numbered, ", ", |(name, at)| {
-        format!("{} = {value}{at}", quote_ident(name))
+        format!("{} = {}", quote_ident(name), value(at))
     })
 }
 
 pub(super) fn update_many(table: &Table, set: &[&str], find: &Find<'_>) -> Option<String> {
-    let set = assignments(set, find, "v.p");
+    let set = assignments(set, find, |at| format!("v.p{at}"));
     (!find.is_whole_row).then(|| {
         let (rows, values, condition) = (rows_of(table), find.values(), find.many());
         format!("UPDATE {rows} AS t SET {set} FROM {values} WHERE {condition}")
@@ -198,7 +227,7 @@ pub(super) fn replace(table: &Table, set: &[&str], find: &Find<'_>) -> String {
         let at = set.iter().position(|name| *name == column.name);
         at.map_or_else(
             || format!("gone.{}", quote_ident(&column.name)),
-            |at| format!("${}", at + 1),
+            |at| parameter(at + 1),
         )
     });
     let delete = delete(table, find);

@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use super::guard::Guard;
+
 /// From here on OIDs are those of users' objects, which every database counts for itself.
 pub const FIRST_USER_OID: u32 = 16_384;
 
@@ -29,6 +31,10 @@ pub struct Table {
     pub has_triggers: bool,
     /// It has `REPLICA IDENTITY FULL`, as the source has then.
     pub has_full_identity: bool,
+    /// Set if the table is written as its owner. The types of its columns are then those as which values are bound.
+    pub guard: Option<Guard>,
+    /// The table needs a guard before a row is inserted that lacks one of these columns.
+    pub unsafe_defaults: Vec<String>,
 }
 
 /// A column of such a table.

@@ -11,6 +11,7 @@ use pgcapture_engine::{
 use super::{Session, session::array_sql};
 use crate::postgres::{
     Connection, PgError,
+    connection::wire::Wire,
     row::{first_column, first_flag, owned, text},
 };
 
@@ -50,6 +51,38 @@ pub(crate) async fn hooks_of_source(source: &mut Connection) -> Result<Vec<Strin
     Ok(first_column(&source.query(&sql).await?))
 }
 
+/// Reads the source's hooks on a replica. None may be disabled.
+pub(in crate::postgres) async fn read_hooks(wire: &mut Wire) -> Result<Muting, PgError> {
+    let has_any = "SELECT to_regclass('pgcapture.hooks') IS NOT NULL";
+    if !first_flag(&wire.query(has_any).await?, 0) {
+        return Ok(Muting::default());
+    }
+    // A replayed statement may drop an event trigger while it is disabled.
+    let sql = format!(
+        "SELECT CASE WHEN relid IS NULL THEN format('ALTER EVENT TRIGGER %I DISABLE', name) \
+          ELSE format('ALTER TABLE ONLY %s DISABLE %s %I', relid::regclass, kind, name) END, \
+         CASE WHEN relid IS NULL THEN format('DO %L', format('BEGIN IF EXISTS (SELECT FROM pg_event_trigger \
+          WHERE oid = %s) THEN ALTER EVENT TRIGGER %I ENABLE %s; END IF; END', h.objid, name, mode)) \
+          ELSE format('ALTER TABLE ONLY %s ENABLE %s %s %I', relid::regclass, mode, kind, name) END, \
+         (SELECT jsonb_agg(jsonb_build_object('schema', nspname, 'table', relname)) FROM pg_class c \
+          JOIN pg_namespace n ON n.oid = relnamespace \
+          WHERE c.oid = ANY (h.relid || ARRAY(SELECT a.relid::oid FROM pg_partition_ancestors(h.relid) a))) \
+         FROM ({FIRING}) h JOIN pgcapture.hooks k ON k.classid = h.classid AND k.objid = root, \
+         LATERAL (SELECT CASE state WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END) m (mode) WHERE is_of_source"
+    );
+    let rows = wire.query(&sql).await?;
+    let hooks = rows.iter().map(|row| {
+        let tables: Vec<TableName> = serde_json::from_str(text(row, 2).unwrap_or("[]"))
+            .map_err(|error| PgError::Protocol(format!("the tables of a trigger: {error}")))?;
+        Ok(Hook {
+            tables,
+            disable: owned(row, 0),
+            enable: owned(row, 1),
+        })
+    });
+    Ok(Muting::new(hooks.collect::<Result<_, PgError>>()?))
+}
+
 /// The session must be settled for those that return a future.
 impl Session {
     /// Tells whether there are hooks of which it is not known whose they are: the replica is older than
@@ -82,34 +115,7 @@ impl Session {
 
     /// Reads the source's hooks. None may be disabled.
     pub(crate) async fn load_hooks(&mut self) -> Result<(), PgError> {
-        if !self.has_table("pgcapture.hooks").await? {
-            self.muting = Muting::default();
-            return Ok(());
-        }
-        // A replayed statement may drop an event trigger while it is disabled.
-        let sql = format!(
-            "SELECT CASE WHEN relid IS NULL THEN format('ALTER EVENT TRIGGER %I DISABLE', name) \
-              ELSE format('ALTER TABLE ONLY %s DISABLE %s %I', relid::regclass, kind, name) END, \
-             CASE WHEN relid IS NULL THEN format('DO %L', format('BEGIN IF EXISTS (SELECT FROM pg_event_trigger \
-              WHERE oid = %s) THEN ALTER EVENT TRIGGER %I ENABLE %s; END IF; END', h.objid, name, mode)) \
-              ELSE format('ALTER TABLE ONLY %s ENABLE %s %s %I', relid::regclass, mode, kind, name) END, \
-             (SELECT jsonb_agg(jsonb_build_object('schema', nspname, 'table', relname)) FROM pg_class c \
-              JOIN pg_namespace n ON n.oid = relnamespace \
-              WHERE c.oid = ANY (h.relid || ARRAY(SELECT a.relid::oid FROM pg_partition_ancestors(h.relid) a))) \
-             FROM ({FIRING}) h JOIN pgcapture.hooks k ON k.classid = h.classid AND k.objid = root, \
-             LATERAL (SELECT CASE state WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END) m (mode) WHERE is_of_source"
-        );
-        let rows = self.wire.query(&sql).await?;
-        let hooks = rows.iter().map(|row| {
-            let tables: Vec<TableName> = serde_json::from_str(text(row, 2).unwrap_or("[]"))
-                .map_err(|error| PgError::Protocol(format!("the tables of a trigger: {error}")))?;
-            Ok(Hook {
-                tables,
-                disable: owned(row, 0),
-                enable: owned(row, 1),
-            })
-        });
-        self.muting = Muting::new(hooks.collect::<Result<_, PgError>>()?);
+        self.muting = read_hooks(&mut self.wire).await?;
         Ok(())
     }
 
@@ -132,9 +138,8 @@ impl Session {
         if statements.is_empty() {
             return Ok(());
         }
-        let mut muting = self.muting.clone();
-        let all = [muting.before_ddl(), statements, muting.restore()];
-        self.run_all(&all.concat()).await
+        let all = self.muting.around_ddl(statements);
+        self.run_all(&all).await
     }
 
     pub(super) async fn has_table(&mut self, name: &str) -> Result<bool, PgError> {

@@ -1,7 +1,7 @@
 //! Changes the owners of a replica's objects.
 //!
 //! A replica with the whole schema follows `REASSIGN OWNED`. One without it lacks the source's roles. If its applier is
-//! a superuser, the unprivileged role [`STAND_IN`] replays DDL, and must own what the replica follows.
+//! a superuser, the unprivileged role `pgcapture_replay` replays DDL, and must own what the replica follows.
 
 use pgcapture_engine::{
     apply::effects::{Effects, Owned},
@@ -13,21 +13,10 @@ use super::{Session, session::array_sql};
 use crate::postgres::{
     PgError,
     ddl::OWNED,
+    guard::{self, stand_in::hand_over_statements},
     quote_ident,
-    row::{first_column, owned},
+    row::owned,
 };
-
-/// The role that replays DDL in place of authors whom the replica does not know. It cannot log in.
-pub const STAND_IN: &str = "pgcapture_replay";
-
-/// Follows `pg_depend` from the relations in `roots` to everything that they need. Triggers, rules and policies are not
-/// followed: they may be the replica's own.
-const NEEDED: &str = "needed (classid, objid) AS (SELECT 'pg_class'::regclass::oid, oid FROM roots \
-     UNION SELECT next.* FROM needed n, LATERAL (\
-      SELECT refclassid, refobjid FROM pg_depend d WHERE d.classid = n.classid AND d.objid = n.objid \
-      UNION ALL SELECT d.classid, d.objid FROM pg_depend d WHERE refclassid = n.classid AND refobjid = n.objid \
-       AND deptype IN ('a', 'i') AND refobjid >= 16384 \
-       AND d.classid <> ALL ('{pg_trigger, pg_rewrite, pg_policy, pg_publication_rel}'::regclass[])) next)";
 
 /// For both of these the session must be settled.
 impl Session {
@@ -49,36 +38,19 @@ impl Session {
             let owner = quote_ident(&it.owner);
             format!("ALTER {} {} OWNER TO {owner}", it.keyword, it.identity)
         });
-        self.run_own_ddl(statements.collect()).await
+        let mut all = guard::drops(&mut self.wire).await?;
+        all.extend(statements);
+        self.run_own_ddl(all).await
     }
 
-    /// Creates [`STAND_IN`] and gives it these relations with what they need, as far as the session's role owns them.
+    /// Creates the stand-in and gives it these relations with what they need, as far as the session's role owns them.
     pub(crate) async fn hand_over(&mut self, relations: &[TableName]) -> Result<(), PgError> {
-        let sql = format!(
-            "WITH RECURSIVE roots AS (SELECT to_regclass(name)::oid AS oid FROM unnest({}) name), {NEEDED}, \
-             stand_in AS (SELECT oid FROM pg_roles WHERE rolname = '{STAND_IN}') \
-             SELECT statement FROM (\
-              SELECT 1, 'CREATE ROLE {STAND_IN} NOLOGIN' WHERE NOT EXISTS (TABLE stand_in) \
-              UNION ALL SELECT 2, format('GRANT CREATE ON DATABASE %I TO {STAND_IN}', current_database()) \
-               WHERE NOT EXISTS (SELECT FROM stand_in WHERE has_database_privilege(oid, current_database(), 'CREATE')) \
-              UNION ALL SELECT 2, format('GRANT %s ON SCHEMA %I TO {STAND_IN}', privilege, nspname) \
-               FROM pg_namespace n, unnest('{{USAGE, CREATE}}'::text[]) privilege \
-               WHERE nspname !~ '^pg_' AND nspname <> 'pgcapture' AND (nspname = 'public' \
-                OR (n.tableoid, n.oid) IN (TABLE needed) \
-                OR privilege = 'USAGE' AND n.oid IN (SELECT extnamespace FROM pg_extension)) \
-               AND NOT EXISTS (SELECT FROM stand_in s WHERE has_schema_privilege(s.oid, n.oid, privilege)) \
-              UNION ALL SELECT 3, format('ALTER %s %s OWNER TO {STAND_IN}', keyword, i.identity) \
-               FROM (\n{OWNED}\n) o, pg_identify_object(classid, objid, 0) i \
-               WHERE pg_get_userbyid(owner_id) = current_user AND (classid, objid) IN (TABLE needed) \
-               AND keyword NOT IN ('LANGUAGE', 'FOREIGN DATA WRAPPER', 'SERVER') \
-               AND coalesce(i.schema, '') <> 'pgcapture' AND i.identity NOT IN ('public', 'pgcapture') \
-               AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = o.classid AND d.objid = o.objid \
-                AND deptype = 'e')\
-             ) steps (step, statement) ORDER BY step",
+        let roots = format!(
+            "SELECT 'pg_class'::regclass::oid, to_regclass(name)::oid FROM unnest({}) name",
             array_sql(relations.iter().map(sql_name))
         );
         self.wire.query(&Self::usual_plans_sql()).await?;
-        let statements = first_column(&self.wire.query(&sql).await?);
+        let statements = hand_over_statements(&mut self.wire, &roots).await?;
         self.set_up().await?;
         self.run_own_ddl(statements).await
     }

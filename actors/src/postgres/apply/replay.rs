@@ -14,8 +14,8 @@ use super::Session;
 use crate::postgres::{
     PgError,
     ddl::FACTS,
-    quote_ident, quote_literal,
-    row::{first_flag, owned, parsed},
+    guard, quote_ident, quote_literal,
+    row::{first_column, first_flag, owned, parsed},
 };
 
 /// The function that runs a statement. Only settings that the event triggers record are taken over. Deferred triggers
@@ -33,6 +33,11 @@ const WRAPPER: &str = "CREATE OR REPLACE FUNCTION pg_temp.pgcapture_replay(state
 
 /// The wrapper with its argument types.
 const SIGNATURE: &str = "pg_temp.pgcapture_replay(text, jsonb, text)";
+
+/// Lists the session's temporary objects, and the function that has the wrapper's name.
+const TEMPORARY: &str = "SELECT objid::text FROM pg_depend WHERE refclassid = 'pg_namespace'::regclass \
+     AND refobjid = pg_my_temp_schema() UNION ALL SELECT 'wrapper ' || to_regprocedure(\
+     'pg_temp.pgcapture_replay(text, jsonb, text)')::oid ORDER BY 1";
 
 /// Lists what the wrapper has dropped, as a part of the query that calls it. That query's snapshot still shows the
 /// objects with their names, while the functions see that they are gone. A dropped object is locked until commit.
@@ -97,7 +102,7 @@ pub struct Replayed {
 impl Session {
     /// Runs DDL as the role of `context`, or as the session's role when that names none. Without a context it runs a
     /// message of the Go program's extension, which records no author. Afterwards the session has no prepared
-    /// statements.
+    /// statements, and no table's guard is valid.
     ///
     /// # Errors
     ///
@@ -110,9 +115,16 @@ impl Session {
         let before = self.rows_written().await?;
         let mut muting = self.muting.clone();
         self.run_all(&muting.before_ddl()).await?;
+        let drops = guard::drops(&mut self.wire).await?;
+        self.run_all(&drops).await?;
         self.wire.query(&Self::usual_plans_sql()).await?;
+        let mut temporary = Vec::new();
         let dropped = match context {
-            Some(context) => self.run_wrapped(sql, context).await?,
+            Some(context) => {
+                let create = format!("{WRAPPER}; {TEMPORARY}");
+                temporary = first_column(&self.wire.query(&create).await?);
+                self.run_wrapped(sql, context).await?
+            }
             None => {
                 // The extension records no path, so this is PostgreSQL's default.
                 self.wire
@@ -127,7 +139,7 @@ impl Session {
         self.wire.query("RESET ALL").await?;
         self.set_up().await?;
         if context.is_some() {
-            self.clean_up().await?;
+            self.clean_up(&temporary).await?;
         }
         self.forget_prepared().await?;
         self.run_all(&muting.restore()).await?;
@@ -147,7 +159,6 @@ impl Session {
     }
 
     async fn run_wrapped(&mut self, sql: &str, context: &Context) -> Result<Vec<Dropped>, PgError> {
-        self.wire.query(WRAPPER).await?;
         if let Some(role) = &context.role {
             let role = quote_ident(role);
             let give = format!("ALTER FUNCTION {SIGNATURE} OWNER TO {role}");
@@ -169,12 +180,10 @@ impl Session {
     }
 
     /// Takes the wrapper back, and removes the cursors and temporary objects that a statement has left.
-    async fn clean_up(&mut self) -> Result<(), PgError> {
-        let is_alone = format!(
-            "CLOSE ALL; SELECT array_agg(objid) = ARRAY[to_regprocedure('{SIGNATURE}')::oid] FROM pg_depend \
-             WHERE refclassid = 'pg_namespace'::regclass AND refobjid = pg_my_temp_schema()"
-        );
-        let sql = match first_flag(&self.wire.query(&is_alone).await?, 0) {
+    /// `before` is the result of [`TEMPORARY`] before the statement.
+    async fn clean_up(&mut self, before: &[String]) -> Result<(), PgError> {
+        let now = self.wire.query(&format!("CLOSE ALL; {TEMPORARY}")).await?;
+        let sql = match first_column(&now) == before {
             true => format!("ALTER FUNCTION {SIGNATURE} OWNER TO CURRENT_USER"),
             false => "DISCARD TEMP".to_owned(),
         };

@@ -14,6 +14,7 @@ use fallible_iterator::FallibleIterator as _;
 use pgcapture_engine::{
     apply::{conflict::Conflict, muting::Muting, planner::Statements, table::Table},
     codes::apply as codes,
+    dump::TableName,
     lsn::Lsn,
 };
 use postgres_protocol::message::backend::Message;
@@ -26,6 +27,7 @@ use super::{
 use crate::postgres::{
     Config, Connection, PgError, Replication, ServerError,
     connection::wire::{Wire, parse, server_error},
+    guard::{self, Prepared},
     quote_literal,
     row::{Row, first_flag, first_parsed, first_text},
 };
@@ -79,6 +81,8 @@ pub struct Session {
     /// Restores what was set between login and [`Self::set_up`].
     settings_sql: String,
     pub(super) muting: Muting,
+    /// The database has the source's owners. Otherwise a superuser gives guarded tables to the stand-in.
+    pub(crate) has_owners: bool,
 }
 
 /// Why what was sent is not done.
@@ -137,6 +141,7 @@ impl Session {
             is_superuser: first_flag(&found, 1),
             settings_sql: first_text(&found, 0).unwrap_or_default().to_owned(),
             muting: Muting::default(),
+            has_owners: true,
         };
         match session.set_up().await {
             Err(error) if error.has_sqlstate("42501") => {
@@ -389,6 +394,47 @@ impl Session {
     /// A lost connection.
     pub async fn describe(&mut self, schema: &str, name: &str) -> Result<Option<Table>, PgError> {
         tables::describe(&mut self.wire, schema, name).await
+    }
+
+    /// Describes a table like [`Self::describe`], with a guard if it needs one. With `uses_defaults`, inserted rows may lack
+    /// any column. The description is valid until a rollback or DDL.
+    pub(crate) async fn describe_for_writing(
+        &mut self,
+        schema: &str,
+        name: &str,
+        uses_defaults: bool,
+    ) -> Result<Option<Table>, PgError> {
+        let Some(mut table) = self.describe(schema, name).await? else {
+            return Ok(None);
+        };
+        let name = TableName {
+            schema: schema.to_owned(),
+            table: name.to_owned(),
+        };
+        let prepared = self.prepare_guard(&name, |_| uses_defaults).await?;
+        if prepared.guard.is_some() {
+            tables::use_bound_types(&mut self.wire, &self.muting, &mut table.columns).await?;
+        }
+        table.guard = prepared.guard;
+        table.unsafe_defaults = prepared.unsafe_defaults;
+        Ok(Some(table))
+    }
+
+    /// Gives a guarded table to the stand-in if that is due. PostgreSQL rebuilds the indexes as the table's owner.
+    pub(crate) async fn before_truncate(&mut self, name: &TableName) -> Result<(), PgError> {
+        if self.has_owners || !self.is_superuser {
+            return Ok(());
+        }
+        self.prepare_guard(name, |_| false).await.map(drop)
+    }
+
+    pub(super) async fn prepare_guard(
+        &mut self,
+        name: &TableName,
+        is_omitted: impl Fn(&str) -> bool,
+    ) -> Result<Prepared, PgError> {
+        let (wire, muting) = (&mut self.wire, &self.muting);
+        guard::prepare(wire, muting, name, is_omitted, self.has_owners).await
     }
 
     /// Returns values as text; each has its length before it. The session must be settled.

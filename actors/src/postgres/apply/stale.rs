@@ -3,14 +3,15 @@
 //! `pgcapture.stale_tables` names them by OID, which outlives a new name, and is written with the position. One that
 //! the source does not publish stays there and is not due.
 
-use pgcapture_engine::{coverage::sql_name, dump::TableName, lsn::Lsn};
+use pgcapture_engine::{apply::ddl::Context, coverage::sql_name, dump::TableName, lsn::Lsn};
 
 use super::Session;
 use crate::postgres::{
     Config, Connection, PgError,
     copy::{ALL_PAGES, CopyError, Plan, Snapshot, pour},
+    guard::delete_sql,
     quote_literal,
-    row::{first_column, flag, owned, parsed},
+    row::{Row, first_column, flag, owned, parsed, text},
 };
 
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.stale_tables (relid oid PRIMARY KEY, is_due boolean NOT NULL)";
@@ -79,33 +80,36 @@ pub(super) fn mark_sql(table: &TableName, is_due: bool) -> String {
 
 /// Returns a query for the statements that drop the `NOT VALID` constraints which the old rows of a table may violate
 /// (second column true), and for those that restore them. An inherited constraint is dropped where it is defined.
+/// The third column names the role to run a statement as, if it evaluates the constraint and that is another role.
 fn lax_constraints_sql(relid: u32) -> String {
     format!(
         "WITH RECURSIVE above (relid, depth) AS (SELECT {relid}::oid, 0 \
           UNION SELECT inhparent, depth + 1 FROM above JOIN pg_inherits ON inhrelid = relid), \
          names AS (SELECT conname FROM pg_constraint WHERE conrelid = {relid} AND contype IN ('c', 'n') \
           AND NOT convalidated), \
-         lax AS (SELECT k.oid, conname, 'TABLE ' || conrelid::regclass AS target, max(depth) AS depth \
+         lax AS (SELECT k.oid, conname, 'TABLE ' || conrelid::regclass AS target, max(depth) AS depth, \
+           min((SELECT relowner FROM pg_class WHERE oid = conrelid)) AS owner \
            FROM pg_constraint k JOIN above ON conrelid = relid \
            WHERE conislocal AND conname IN (TABLE names) GROUP BY 1, 2, 3 \
-          UNION ALL SELECT oid, conname, 'DOMAIN ' || contypid::regtype, 0 FROM pg_constraint \
+          UNION ALL SELECT oid, conname, 'DOMAIN ' || contypid::regtype, 0, \
+           (SELECT typowner FROM pg_type WHERE oid = contypid) FROM pg_constraint \
            WHERE contypid <> 0 AND NOT convalidated \
            AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = {relid} AND atttypid >= 16384)), \
          below (relid) AS (SELECT relid FROM above \
           UNION SELECT inhrelid FROM below JOIN pg_inherits ON inhparent = relid), \
          kin AS (SELECT oid, conname, conrelid::regclass AS relation, convalidated FROM pg_constraint \
           WHERE conrelid IN (TABLE below) AND conname IN (TABLE names)) \
-         SELECT statement, step = 1 FROM (\
-          SELECT 1, -depth, format('ALTER %s DROP CONSTRAINT %I', target, conname) FROM lax \
+         SELECT statement, step = 1, nullif(pg_get_userbyid(owner), current_user) FROM (\
+          SELECT 1, -depth, format('ALTER %s DROP CONSTRAINT %I', target, conname), NULL::oid FROM lax \
           UNION ALL SELECT 2, depth, format('ALTER %s ADD CONSTRAINT %I %s', target, conname, \
-           pg_get_constraintdef(oid)) FROM lax \
-          UNION ALL SELECT 3, 0, format('ALTER TABLE %s VALIDATE CONSTRAINT %I', relation, conname) FROM kin \
-           WHERE convalidated \
-          UNION ALL SELECT 4, 0, format('COMMENT ON CONSTRAINT %I ON %s IS %L', conname, target, description) \
+           pg_get_constraintdef(oid)), owner FROM lax \
+          UNION ALL SELECT 3, 0, format('ALTER TABLE %s VALIDATE CONSTRAINT %I', relation, conname), \
+           (SELECT relowner FROM pg_class WHERE oid = relation) FROM kin WHERE convalidated \
+          UNION ALL SELECT 4, 0, format('COMMENT ON CONSTRAINT %I ON %s IS %L', conname, target, description), NULL \
            FROM (SELECT oid, conname, relation::text FROM kin \
             UNION ALL SELECT oid, conname, target FROM lax WHERE target ^@ 'DOMAIN ') k (oid, conname, target) \
            JOIN pg_description ON classoid = 'pg_constraint'::regclass AND objoid = k.oid\
-         ) steps (step, depth, statement) ORDER BY step, depth"
+         ) steps (step, depth, statement, owner) ORDER BY step, depth"
     )
 }
 
@@ -138,10 +142,13 @@ impl Session {
         let mut muting = self.muting.clone();
         let mut statements = vec!["UPDATE pgcapture.stale_tables SET is_due = true".to_owned()];
         for row in self.wire.query(stale).await? {
-            let (schema, table) = (owned(&row, 0), owned(&row, 1));
-            statements.extend(muting.before_write(&schema, &table));
-            let name = sql_name(&TableName { schema, table });
-            statements.push(format!("DELETE FROM ONLY {name}"));
+            let name = TableName {
+                schema: owned(&row, 0),
+                table: owned(&row, 1),
+            };
+            let guard = self.prepare_guard(&name, |_| false).await?.guard;
+            statements.extend(muting.before_write(&name.schema, &name.table));
+            statements.push(delete_sql(guard.as_ref(), &name));
         }
         statements.extend(muting.restore());
         self.run_all(&statements).await
@@ -158,7 +165,7 @@ impl Session {
     }
 
     /// Replaces the rows of every table that waits, each in a transaction of its own. The database must have exactly
-    /// the transactions before the snapshot.
+    /// the transactions before the snapshot. Afterwards no table's guard is valid.
     pub(crate) async fn refill(&mut self, mut from: Refill) -> Result<(), CopyError> {
         let writing = || CopyError::on_target("copy a table again");
         for row in self.wire.query(DUE).await.map_err(writing())? {
@@ -176,6 +183,8 @@ impl Session {
             };
             tracing::info!(table = %name, "copying a table to a replica again");
             self.wire.query("BEGIN").await.map_err(writing())?;
+            let prepared = self.prepare_guard(&name, |it| table.omits(it)).await;
+            let guard = prepared.map_err(writing())?.guard;
             let lax = self.wire.query(&lax_constraints_sql(relid)).await;
             let (drops, restores): (Vec<_>, Vec<_>) = lax
                 .map_err(writing())?
@@ -186,25 +195,44 @@ impl Session {
                 .map_err(writing())?;
             let mut muting = self.muting.clone();
             let mut statements = muting.before_write(&name.schema, &name.table);
+            if guard.is_some() {
+                statements.extend(muting.before_ddl());
+            }
             // Not TRUNCATE: readers keep their rows, and other tables may refer to this one.
+            statements.push(delete_sql(guard.as_ref(), &name));
             statements.push(format!(
-                "DELETE FROM ONLY {}; DELETE FROM pgcapture.stale_tables WHERE relid = {relid}",
-                sql_name(&name)
+                "DELETE FROM pgcapture.stale_tables WHERE relid = {relid}"
             ));
             self.run_all(&statements).await.map_err(writing())?;
             pour(
                 &mut from.source,
                 &mut self.wire,
                 &from.snapshot,
-                table,
+                (table, guard.as_ref()),
                 ALL_PAGES,
             )
             .await?;
             self.run_all(&muting.restore()).await.map_err(writing())?;
-            self.run_own_ddl(first_column(&restores))
-                .await
-                .map_err(writing())?;
+            let restored = self.restore_constraints(&restores).await;
+            restored.map_err(writing())?;
             self.wire.query("COMMIT").await.map_err(writing())?;
+        }
+        Ok(())
+    }
+
+    /// Runs rows of [`lax_constraints_sql`], each as its role.
+    async fn restore_constraints(&mut self, rows: &[Row]) -> Result<(), PgError> {
+        for row in rows {
+            let Some(role) = text(row, 2) else {
+                self.run_own_ddl(vec![owned(row, 0)]).await?;
+                continue;
+            };
+            let context = Context {
+                search_path: "pg_catalog, pg_temp".to_owned(),
+                role: Some(role.to_owned()),
+                settings: None,
+            };
+            self.run_ddl(&owned(row, 0), Some(&context)).await?;
         }
         Ok(())
     }

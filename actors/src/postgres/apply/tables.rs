@@ -2,13 +2,16 @@
 
 use std::collections::HashMap;
 
-use pgcapture_engine::apply::table::{Column, Equality, FIRST_USER_OID, Form, MadeOf, Table};
+use pgcapture_engine::apply::{
+    muting::Muting,
+    table::{Column, Equality, FIRST_USER_OID, Form, MadeOf, Table},
+};
 
 use crate::postgres::{
     PgError,
     catalog::PARTS,
     connection::wire::Wire,
-    quote_literal,
+    guard, quote_literal,
     row::{flag, owned, parsed, text},
 };
 
@@ -74,6 +77,8 @@ pub(super) async fn describe(
         is_strict: flag(first, 8),
         has_triggers: flag(first, 9),
         has_full_identity: flag(first, 13),
+        guard: None,
+        unsafe_defaults: Vec::new(),
         columns: columns()
             .map(|row| {
                 let type_oid = parsed(row, 1).unwrap_or_default();
@@ -94,6 +99,27 @@ pub(super) async fn describe(
             })
             .collect(),
     }))
+}
+
+/// Replaces the types of a guarded table's columns by those as which their values are bound.
+pub(super) async fn use_bound_types(
+    wire: &mut Wire,
+    muting: &Muting,
+    columns: &mut [Column],
+) -> Result<(), PgError> {
+    let types: Vec<_> = columns.iter().map(|column| column.type_oid).collect();
+    if types.iter().all(|oid| *oid < FIRST_USER_OID) {
+        return Ok(());
+    }
+    let bound = guard::bound_types(wire, muting, &types).await?;
+    let parts = made_of(wire, &Vec::from_iter(bound.iter().map(|it| it.oid))).await?;
+    for (column, bound) in columns.iter_mut().zip(bound) {
+        column.type_oid = bound.oid;
+        column.array_oid = bound.array_oid;
+        column.is_text_only = bound.is_text_only;
+        column.form = Form::of(bound.oid, &parts);
+    }
+    Ok(())
 }
 
 /// Returns what types are made of, with all that those are made of.

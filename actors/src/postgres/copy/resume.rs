@@ -174,5 +174,8 @@ fn take_out_sql(table: &CopyTable, writers: &[String], keeps_some: bool) -> Stri
         true => format!("DELETE FROM ONLY {name} WHERE {theirs}"),
         false => format!("TRUNCATE ONLY {name}"),
     };
-    format!("{rows}; DELETE FROM pgcapture.copied_pieces WHERE {theirs}")
+    // The planner would otherwise evaluate the constant calls in the table's checks.
+    format!(
+        "SET LOCAL constraint_exclusion = off; {rows}; DELETE FROM pgcapture.copied_pieces WHERE {theirs}"
+    )
 }

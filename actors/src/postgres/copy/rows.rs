@@ -4,7 +4,12 @@
 //! Nothing here looks at a row.
 
 use bytes::BytesMut;
-use pgcapture_engine::{codes::initial_copy as codes, copy::Piece, dump::PageRange};
+use pgcapture_engine::{
+    apply::{guard::Guard, muting::Muting},
+    codes::initial_copy as codes,
+    copy::Piece,
+    dump::PageRange,
+};
 use postgres_protocol::message::{backend::Message, frontend};
 
 use super::{CopyError, CopyTable, Snapshot, resume, target};
@@ -15,6 +20,7 @@ use crate::postgres::{
         framing::frame_bytes,
         wire::{Wire, parse},
     },
+    guard::{self, COPY_TO_STAGE, PORTABLE_TEXT, staging_sql},
     row::{flag, parsed},
 };
 
@@ -66,11 +72,15 @@ impl Stream {
     ) -> Result<(), CopyError> {
         let writing = || CopyError::on_target(format!("write {}", table.name));
         self.target.query("BEGIN").await.map_err(writing())?;
+        // The source's hooks do not exist yet, and `Target::hand_over` has set the owners.
+        let (wire, muting) = (&mut self.target.wire, Muting::default());
+        let prepared = guard::prepare(wire, &muting, &table.name, |it| table.omits(it), true).await;
+        let guard = prepared.map_err(writing())?.guard;
         let (file, row_count) = pour(
             &mut self.source,
-            &mut self.target.wire,
+            wire,
             snapshot,
-            table,
+            (table, guard.as_ref()),
             piece.pages,
         )
         .await?;
@@ -84,12 +94,12 @@ impl Stream {
 }
 
 /// Writes the rows that some pages have in a snapshot into the table of the same name; returns the number of the
-/// table's file on the source, and how many rows there were.
+/// table's file on the source, and how many rows there were. The target must be in a transaction.
 pub(in crate::postgres) async fn pour(
     source: &mut Connection,
     target: &mut Wire,
     snapshot: &Snapshot,
-    table: &CopyTable,
+    (table, guard): (&CopyTable, Option<&Guard>),
     pages: PageRange,
 ) -> Result<(u32, u64), CopyError> {
     let name = &table.name;
@@ -106,10 +116,17 @@ pub(in crate::postgres) async fn pour(
         let text = format!("{name} has another file than at the snapshot");
         return Err(CopyError::check(&codes::REWRITTEN, text));
     };
-    begin_writing(target, &table.write_sql())
-        .await
-        .map_err(writing())?;
-    let begun = copy::begin(source, &table.read_sql(pages)).await;
+    let staging = guard.map(|guard| staging_sql(guard, &table.columns));
+    let (read, write) = match &staging {
+        Some((before, _)) => {
+            source.query(PORTABLE_TEXT).await.map_err(reading())?;
+            target.query(before).await.map_err(writing())?;
+            (table.read_records_sql(pages), COPY_TO_STAGE.to_owned())
+        }
+        None => (table.read_sql(pages), table.write_sql()),
+    };
+    begin_writing(target, &write).await.map_err(writing())?;
+    let begun = copy::begin(source, &read).await;
     begun.map_err(reading())?;
     while source.peek_tag().await.map_err(reading())? == ROWS {
         let size = whole_rows(source).map_err(reading())?;
@@ -125,6 +142,9 @@ pub(in crate::postgres) async fn pour(
     copy::end(source).await.map_err(reading())?;
     let row_count = end_writing(target).await.map_err(writing())?;
     source.query("COMMIT").await.map_err(reading())?;
+    if let Some((_, after)) = &staging {
+        target.query(after).await.map_err(writing())?;
+    }
     Ok((file, row_count))
 }
 

@@ -2,7 +2,7 @@
 
 use pgcapture_engine::{
     copy::{Needed, TableSize},
-    coverage::sql_name,
+    coverage::{quote_ident, sql_name},
     dump::{PageRange, TableName},
     table_pattern::TablePattern,
 };
@@ -45,7 +45,7 @@ pub struct CopyTable {
     pub size: TableSize,
     pub(super) oid: u32,
     /// Columns that are brought, quoted and joined; the replica makes generated ones itself.
-    columns: String,
+    pub(super) columns: String,
     /// Some values mean something in this database only, unless they are text.
     is_text: bool,
     row_filter: Option<String>,
@@ -84,6 +84,24 @@ impl CopyTable {
             self.rows_sql(pages),
             self.format()
         )
+    }
+
+    /// Like [`Self::read_sql`], with each row as the text of a record.
+    pub(super) fn read_records_sql(&self, pages: PageRange) -> String {
+        let (columns, rows) = (&self.columns, self.rows_sql(pages));
+        format!("COPY (SELECT ROW({columns})::text FROM {rows}) TO STDOUT")
+    }
+
+    /// Tells whether the rows lack a column.
+    pub(in crate::postgres) fn omits(&self, column: &str) -> bool {
+        let list = format!(", {}, ", self.columns);
+        let item = format!(", {}, ", quote_ident(column));
+        // After an odd number of quotes, a match is part of another name.
+        let mut quote_count = 0;
+        !list.char_indices().any(|(at, character)| {
+            quote_count += usize::from(character == '"');
+            quote_count % 2 == 0 && list.get(at..).is_some_and(|rest| rest.starts_with(&item))
+        })
     }
 
     /// Returns what follows FROM for the rows of some pages.

@@ -5,6 +5,8 @@
 //! drop, and touches nothing else. The last transaction makes the indexes, notes the position and takes the row
 //! away: a copy is there as a whole, or can be begun again.
 
+use std::collections::HashMap;
+
 use pgcapture_engine::{
     codes::initial_copy as codes,
     coverage::{quote_ident, sql_name},
@@ -19,6 +21,7 @@ use crate::postgres::{
         hooks::remember_new_hooks_sql,
         position::{self, Position, PositionError},
     },
+    guard::{self, stand_in::hand_over_statements},
     quote_literal,
     row::{Row, first_flag, flag, owned},
 };
@@ -197,11 +200,7 @@ impl Target {
             "{SETTINGS}BEGIN;\n{schemas}{sql}\n; {}; INSERT INTO pgcapture.copies \
              SELECT {}, coalesce(array_agg(classid), '{{}}'), coalesce(array_agg(objid), '{{}}'), \
              {}, {}, {}, '{at}', '{{{}}}', '{{{}}}' FROM ({}) made; COMMIT",
-            // An extension fills its tables, and their rows come from the source as well.
-            each(
-                |table| format!("DELETE FROM ONLY {}", sql_name(&table.name)),
-                ";"
-            ),
+            empty_sql(plan),
             quote_literal(id),
             plan.is_whole,
             signature_sql(plan, sql),
@@ -211,6 +210,42 @@ impl Target {
             made_sql(plan.is_whole),
         );
         self.run(&sql).await.map_err(refused("make the tables"))
+    }
+
+    /// Gives the copy's objects to the stand-in, if a superuser owns them in place of the source's roles and a table has code
+    /// of such a role. The source is asked, because the replica has no indexes yet.
+    ///
+    /// # Errors
+    ///
+    /// What either side refuses.
+    pub async fn hand_over(
+        &mut self,
+        source: &mut Connection,
+        plan: &Plan,
+    ) -> Result<(), CopyError> {
+        let doing = "give the tables to an unprivileged role";
+        let is_superuser = "SELECT current_setting('is_superuser')::boolean";
+        let is_superuser = self.connection.query(is_superuser).await;
+        if plan.is_whole || !first_flag(&is_superuser.map_err(CopyError::on_target(doing))?, 0) {
+            return Ok(());
+        }
+        let names: Vec<_> = plan.tables.iter().map(|table| &table.name).collect();
+        let found = guard::inspect(&mut source.wire, &names).await;
+        let found = found.map_err(CopyError::on_source("look for code in the tables"))?;
+        let found: HashMap<_, _> = found.into_iter().map(|it| (it.oid, it.exposure)).collect();
+        let has_code = |table: &CopyTable| {
+            let exposure = found.get(&table.oid);
+            exposure.is_some_and(|exposure| exposure.has_code(|it| table.omits(it)))
+        };
+        if !plan.tables.iter().any(has_code) {
+            return Ok(());
+        }
+        // All objects, because a function may call others by name, and those may be SECURITY DEFINER.
+        let made = "SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies";
+        let statements = hand_over_statements(&mut self.connection.wire, made).await;
+        let statements = statements.map_err(CopyError::on_target(doing))?;
+        let sql = format!("BEGIN; {}; COMMIT", statements.join("; "));
+        self.run(&sql).await.map_err(CopyError::on_target(doing))
     }
 
     /// Makes what belongs to full tables, and notes the position: from here on the copy is finished.
@@ -239,6 +274,21 @@ impl Target {
         }
         done.map(drop)
     }
+}
+
+/// Returns a statement that empties the tables which an extension has filled: their rows come from the source as well.
+/// Other tables are left alone, because planning a DELETE can run code of a table's owner.
+fn empty_sql(plan: &Plan) -> String {
+    let names = plan
+        .tables
+        .iter()
+        .map(|it| quote_literal(&sql_name(&it.name)));
+    let body = format!(
+        "DECLARE filled regclass; BEGIN FOR filled IN SELECT relation FROM unnest(ARRAY[{}]::regclass[]) relation \
+         WHERE pg_relation_size(relation) > 0 LOOP EXECUTE format('DELETE FROM ONLY %s', filled); END LOOP; END",
+        Vec::from_iter(names).join(", ")
+    );
+    format!("DO {}", quote_literal(&body))
 }
 
 /// Returns an expression that is the same for copies whose tables, and the statements that make them, are.

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use bytes::BytesMut;
 use pgcapture_engine::{
+    apply::muting::Muting,
     coverage::{OWN_SCHEMA, Wish, judge, sql_name},
     dump::TableName,
     lsn::Lsn,
@@ -19,8 +20,11 @@ use super::{
     table::{HASH_PROBE, Hash, Relation, Table, list},
 };
 use crate::postgres::{
-    PgError, catalog,
+    PgError,
+    apply::hooks::read_hooks,
+    catalog,
     copy::CopyError,
+    guard::{self, COPY_TO_STAGE, staging_sql},
     quote_literal,
     row::{Row, first_flag, parsed},
     schema::{self, Scope},
@@ -87,6 +91,10 @@ pub(crate) struct Pair {
     replica: Side,
     at: Lsn,
     hash: Hash,
+    /// The source's hooks on the replica. Empty before a repair, because a comparison rolls back whatever it does.
+    muting: Muting,
+    /// False during a repair of a replica that lacks the source's owners.
+    has_owners: bool,
 }
 
 impl Pair {
@@ -97,6 +105,8 @@ impl Pair {
             replica,
             at,
             hash: Hash::Portable,
+            muting: Muting::default(),
+            has_owners: true,
         };
         let (one, other) = pair.ask(HASH_PROBE, HASH_PROBE).await?;
         if one == other {
@@ -204,7 +214,7 @@ impl Pair {
         table: &Table,
         report: &mut TableReport,
     ) -> Result<BTreeSet<i64>, Stop> {
-        let relations = self.lock(table).await?;
+        let relations = self.lock(table, false).await?;
         let sql = relations.each_ref().map(Relation::checksums_sql);
         let (source, replica) = self.ask(&sql[0], &sql[1]).await?;
         let source = checksums(&source).ok_or_else(|| self.source.malformed())?;
@@ -228,13 +238,17 @@ impl Pair {
         Ok(ranges)
     }
 
-    /// Begins the savepoint, and locks the table on source and replica.
-    async fn lock<'a>(&mut self, table: &'a Table) -> Result<[Relation<'a>; 2], Stop> {
+    /// Begins the savepoint, and locks the table on source and replica. `inserts` says that rows will be written.
+    async fn lock<'a>(
+        &mut self,
+        table: &'a Table,
+        inserts: bool,
+    ) -> Result<[Relation<'a>; 2], Stop> {
         let sql = format!("{BEGIN}; {}", table.relation_sql());
         let (source, replica) = self.ask(&sql, &sql).await?;
         let source = Relation::of(table, self.hash, table.row_filter.as_deref(), &source);
         let source = source.ok_or(Stop::Altered)?;
-        let Some(replica) = Relation::of(table, self.hash, None, &replica) else {
+        let Some(mut replica) = Relation::of(table, self.hash, None, &replica) else {
             return Err(Stop::Problem("the replica has no such table".to_owned()));
         };
         if let Some(name) = table
@@ -246,10 +260,17 @@ impl Pair {
         }
         let (one, other) = self.ask(&source.lock_sql(), &replica.lock_sql()).await?;
         let is_same = |rows: &[Row]| first_flag(rows, 0);
-        match is_same(&one) && is_same(&other) {
-            true => Ok([source, replica]),
-            false => Err(Stop::Altered),
+        if !(is_same(&one) && is_same(&other)) {
+            return Err(Stop::Altered);
         }
+        let failed = self.replica.failed("look for code in a table");
+        let wire = &mut self.replica.connection.wire;
+        let is_omitted = |name: &str| inserts && table.columns.iter().all(|it| it != name);
+        let prepared = guard::prepare(wire, &self.muting, &table.name, is_omitted, self.has_owners);
+        if let Some(guard) = prepared.await.map_err(failed)?.guard {
+            replica.set_guard(guard);
+        }
+        Ok([source, replica])
     }
 
     async fn declare(
@@ -258,10 +279,8 @@ impl Pair {
         ranges: &BTreeSet<i64>,
     ) -> Result<Merge, CopyError> {
         let [source, replica] = relations.each_ref().map(|relation| {
-            format!(
-                "DECLARE {CURSOR} SCROLL CURSOR FOR {}",
-                relation.rows_sql(ranges)
-            )
+            let query = relation.rows_sql(ranges);
+            relation.run_sql(format!("DECLARE {CURSOR} SCROLL CURSOR FOR {query}"))
         });
         self.ask(&source, &replica).await?;
         Ok(Merge::default())
@@ -269,13 +288,22 @@ impl Pair {
 
     /// Makes the replica's transaction one that writes as an applier does. The lock on the position of log `id` fails
     /// if that has moved since the snapshot, and keeps any applier from committing, also one on another node.
-    pub(crate) async fn begin_repair(&mut self, id: &str) -> Result<(), CopyError> {
+    pub(crate) async fn begin_repair(
+        &mut self,
+        id: &str,
+        has_owners: bool,
+    ) -> Result<(), CopyError> {
         let sql = format!(
-            "SET LOCAL session_replication_role = replica; \
+            "SET LOCAL session_replication_role = replica; SET LOCAL pgcapture.replaying = on; \
              SELECT FROM pgcapture.sources WHERE id = {} FOR UPDATE",
             quote_literal(id)
         );
-        self.replica.ask("begin a repair", &sql).await.map(drop)
+        let doing = "begin a repair";
+        self.replica.ask(doing, &sql).await?;
+        let muting = read_hooks(&mut self.replica.connection.wire).await;
+        self.muting = muting.map_err(self.replica.failed(doing))?;
+        self.has_owners = has_owners;
+        Ok(())
     }
 
     /// Gives the replica the source's rows in some ranges of a table; else says why it has left them as they are.
@@ -285,10 +313,10 @@ impl Pair {
         ranges: &BTreeSet<i64>,
     ) -> Result<Option<String>, CopyError> {
         let (problem, end) = match self.replace(table, ranges).await {
-            Ok(()) => (None, format!("CLOSE {CURSOR}; RELEASE one_table")),
-            Err(stop) => (Some(stop.problem()?), UNDO.to_owned()),
+            Ok(()) => (None, "RELEASE one_table"),
+            Err(stop) => (Some(stop.problem()?), UNDO),
         };
-        self.ask(UNDO, &end).await?;
+        self.ask(UNDO, end).await?;
         Ok(problem.map(|problem| format!("not repaired: {problem}")))
     }
 
@@ -299,8 +327,16 @@ impl Pair {
 
     /// Deletes every wrong row before it inserts the first right one: a wrong one may hold its unique value.
     async fn replace(&mut self, table: &Table, ranges: &BTreeSet<i64>) -> Result<(), Stop> {
-        let relations = self.lock(table).await?;
+        let relations = self.lock(table, true).await?;
         let [source, replica] = &relations;
+        // Before the cursor is opened: a trigger of a table that is in use cannot be disabled.
+        let mut muting = self.muting.clone();
+        let mut mute = muting.before_write(&table.name.schema, &table.name.table);
+        if replica.guard.is_some() {
+            mute.extend(muting.before_ddl());
+        }
+        let doing = "disable the source's triggers";
+        self.replica.ask(doing, &mute.join("; ")).await?;
         let own = replica
             .columns
             .iter()
@@ -316,26 +352,49 @@ impl Pair {
             let conditions = conditions(rows.into_iter().filter_map(|wrong| wrong.replica));
             for condition in conditions {
                 let sql = format!("DELETE FROM {} WHERE {condition}", replica.from);
-                self.replica.ask("delete rows", &sql).await?;
+                self.replica
+                    .ask("delete rows", &replica.run_sql(sql))
+                    .await?;
             }
         }
         let rewind = format!("MOVE ABSOLUTE 0 IN {CURSOR}");
         self.ask(&rewind, &rewind).await?;
-        let (name, columns) = (sql_name(&table.name), list(&table.columns));
-        let write = match columns.is_empty() {
-            true => format!("COPY {name} FROM STDIN"),
-            false => format!("COPY {name} ({columns}) FROM STDIN"),
-        };
         let mut merge = Merge::default();
         while let Some(rows) = merge.next(&mut self.source, &mut self.replica).await? {
             let conditions = conditions(rows.into_iter().filter_map(|wrong| wrong.source));
             for condition in conditions {
-                let from = &source.from;
-                let read =
-                    format!("COPY (SELECT {columns} FROM {from} WHERE {condition}) TO STDOUT");
-                self.bring(&read, &write).await?;
+                let rows = format!("{} WHERE {condition}", source.from);
+                self.insert(table, replica, &rows).await?;
             }
         }
+        let end = format!("CLOSE {CURSOR}; {}", muting.restore().join("; "));
+        self.replica
+            .ask("enable the source's triggers", &end)
+            .await?;
+        Ok(())
+    }
+
+    /// Inserts some of the source's rows into the replica. `rows` is the text after FROM that selects them.
+    async fn insert(
+        &mut self,
+        table: &Table,
+        replica: &Relation<'_>,
+        rows: &str,
+    ) -> Result<(), Stop> {
+        let (name, columns) = (sql_name(&table.name), list(&table.columns));
+        let Some(guard) = &replica.guard else {
+            let write = match columns.is_empty() {
+                true => format!("COPY {name} FROM STDIN"),
+                false => format!("COPY {name} ({columns}) FROM STDIN"),
+            };
+            let read = format!("COPY (SELECT {columns} FROM {rows}) TO STDOUT");
+            return self.bring(&read, &write).await;
+        };
+        let (before, after) = staging_sql(guard, &columns);
+        self.replica.ask("insert rows", &before).await?;
+        let read = format!("COPY (SELECT ROW({columns})::text FROM {rows}) TO STDOUT");
+        self.bring(&read, COPY_TO_STAGE).await?;
+        self.replica.ask("insert rows", &after).await?;
         Ok(())
     }
 

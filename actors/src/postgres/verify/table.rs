@@ -5,7 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use pgcapture_engine::{coverage::sql_name, dump::TableName, verify::RANGE_BITS};
+use pgcapture_engine::{
+    apply::guard::Guard, coverage::sql_name, dump::TableName, verify::RANGE_BITS,
+};
 
 use crate::postgres::{
     catalog::is_key,
@@ -139,6 +141,9 @@ pub(super) struct Relation<'a> {
     /// What stands behind `FROM`.
     pub(super) from: String,
     filter: &'a str,
+    only: &'static str,
+    /// Set if statements on the table run as its owner. Even planning a query can run the owner's code.
+    pub(super) guard: Option<Guard>,
     /// Those that can be written.
     pub(super) columns: Vec<String>,
 }
@@ -161,8 +166,24 @@ impl<'a> Relation<'a> {
             oid: parsed(first, 0)?,
             from: format!("{only}{}", sql_name(&table.name)),
             filter: filter.unwrap_or("true"),
+            only,
+            guard: None,
             columns: written.map(|row| owned(row, 2)).collect(),
         })
+    }
+
+    /// Has later statements run as the table's owner.
+    pub(super) fn set_guard(&mut self, guard: Guard) {
+        self.from = format!("{}{}", self.only, guard.relation);
+        self.guard = Some(guard);
+    }
+
+    /// Returns the SQL that runs a statement without a result as the right role.
+    pub(super) fn run_sql(&self, statement: String) -> String {
+        match &self.guard {
+            Some(guard) => guard.run_sql(&statement),
+            None => statement,
+        }
     }
 
     /// Locks it, and asks whether name, columns, partitions and files are still those of the snapshot: TRUNCATE and
@@ -194,7 +215,13 @@ impl<'a> Relation<'a> {
     pub(super) fn checksums_sql(&self) -> String {
         let (range, row) = (self.range(), self.hash.of(&self.table.columns));
         let Self { from, filter, .. } = self;
-        format!("SELECT {range}, count(*), sum({row}) FROM {from} WHERE {filter} GROUP BY 1")
+        let query =
+            format!("SELECT {range}, count(*), sum({row}) FROM {from} WHERE {filter} GROUP BY 1");
+        if self.guard.is_none() {
+            return query;
+        }
+        let declare = self.run_sql(format!("DECLARE pgcapture_sums CURSOR FOR {query}"));
+        format!("{declare}; FETCH ALL FROM pgcapture_sums; CLOSE pgcapture_sums")
     }
 
     /// Asks for hashes, address and key of every row in some ranges, sorted by the hashes.

@@ -1,6 +1,8 @@
 //! No role of the source gains rights on a replica, or stops it.
 
-use pgcapture_world::Result;
+use std::collections::BTreeSet;
+
+use pgcapture_world::{Result, Server};
 
 use super::pair::Pair;
 
@@ -84,5 +86,193 @@ async fn without_owners_an_unprivileged_role_replays_and_guests_control_nothing(
     source.sql("DROP OWNED BY app").await?;
     pair.until_applied().await?;
     assert_eq!(replica.value("SELECT to_regclass('given')").await?, "");
+    pair.until_equal().await
+}
+
+/// Tables with code of their owner `app` in every place.
+const CODE: &str = include_str!("rights.sql");
+
+/// The places of [`CODE`] whose code runs when a row is inserted.
+const PLACES: [&str; 10] = [
+    "built-in",
+    "check",
+    "domain",
+    "exclusion",
+    "generated column",
+    "index expression",
+    "index predicate",
+    "operator",
+    "partition key",
+    "subtype_diff",
+];
+
+/// Changes alone and in batches, with and without a new key.
+const CHANGES: &str = "CALL for_each_table('INSERT INTO %s (id, v) SELECT n, n FROM generate_series(10, 19) n'); \
+     CALL for_each_table('UPDATE %s SET v = v + 1 WHERE id < 7'); \
+     CALL for_each_table('UPDATE %s SET id = 20 WHERE id = 1'); \
+     CALL for_each_table('DELETE FROM %s WHERE id BETWEEN 8 AND 12'); \
+     CALL for_each_table('INSERT INTO %s (id, v) VALUES (21, 21)'); \
+     UPDATE computed SET serial = DEFAULT WHERE id = 2; \
+     TRUNCATE filtered; INSERT INTO filtered VALUES (2, 2), (3, 3)";
+
+/// Returns who has run which code according to a server's log, after its first `from` bytes.
+fn runs(server: &Server, from: usize) -> BTreeSet<String> {
+    let log = server.log();
+    let warnings = log[from..]
+        .lines()
+        .filter_map(|it| it.split_once("WARNING:  "));
+    let runs = warnings.map(|(_, text)| text.to_owned());
+    runs.filter(|text| text.contains(" runs as ")).collect()
+}
+
+/// Writes rows in every way, and expects each to run all code as `owner`, and to leave the replica equal.
+async fn every_path_runs_code_as(pair: &Pair, options: &str, owner: &str) -> Result<()> {
+    let (source, replica, node) = (&pair.world.server, &pair.replica, &pair.world.node);
+    let expected = BTreeSet::from(PLACES.map(|place| format!("{place} runs as {owner}")));
+    // The comparison runs code as the test's superuser, so the next step starts after it.
+    let check = async |step: &str, from: usize| -> Result<usize> {
+        assert_eq!(runs(replica, from), expected, "{step}");
+        assert_eq!(pair.other_rows().await?, [""; 0], "{step}");
+        Ok(replica.log().len())
+    };
+    pair.follow(options).await?;
+    let from = check("first copy", 0).await?;
+
+    source.sql(CHANGES).await?;
+    pair.until_applied().await?;
+    let from = check("changes", from).await?;
+
+    node.run("replica recopy r1 'public.*' 'closed.*'").await?;
+    pair.until_applied().await?;
+    check("recopy", from).await?;
+
+    let damage = "DO $$ DECLARE name regclass; BEGIN FOR name IN SELECT attrelid FROM pg_attribute \
+         JOIN pg_class c ON c.oid = attrelid WHERE attname = 'v' AND relkind = 'r' LOOP \
+         EXECUTE format('DELETE FROM %1$s WHERE id = 2; UPDATE %1$s SET id = 99 WHERE id = 3', name); END LOOP; END $$";
+    replica.sql(damage).await?;
+    let from = replica.log().len();
+    node.run("replica verify r1 --repair # repaired").await?;
+    let from = check("repair", from).await?;
+
+    // Our temporary objects depend on these types and tables.
+    let ddl = "SET SESSION AUTHORIZATION app; UPDATE nested SET v = 1; DROP TABLE nested; DROP TYPE parts, span; \
+         RESET SESSION AUTHORIZATION; UPDATE closed.locked SET v = 1; DROP TABLE closed.locked";
+    source.sql(ddl).await?;
+    let more = "CALL for_each_table('INSERT INTO %s (id, v) VALUES (30, 30)')";
+    source.sql(more).await?;
+    pair.until_applied().await?;
+    check("changes after DDL", from).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn code_in_a_table_runs_as_its_owner_on_each_major() -> Result<()> {
+    let pair = Pair::of(CODE, "").await?;
+    pair.replica.sql("CREATE ROLE app").await?;
+    every_path_runs_code_as(&pair, "--whole-schema", "app").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_owners_code_in_a_table_runs_as_the_stand_in_on_each_major() -> Result<()> {
+    let pair = Pair::of(CODE, "").await?;
+    every_path_runs_code_as(&pair, "", "pgcapture_replay").await
+}
+
+/// A table whose check logs its role, and runs the statement in the row if the server is a replica.
+const OBEDIENT: &str = "CREATE ROLE app; CREATE ROLE heir; CREATE TABLE done (id int PRIMARY KEY); \
+     GRANT CREATE ON SCHEMA public TO app, heir; SET ROLE app; \
+     CREATE FUNCTION obey(place text, statement text) RETURNS text LANGUAGE plpgsql AS $$ BEGIN \
+      RAISE WARNING '% runs as %', place, current_user; \
+      IF current_setting('session_replication_role') = 'replica' THEN EXECUTE statement; END IF; RETURN place; END $$; \
+     CREATE TABLE t (id int PRIMARY KEY, statement text DEFAULT 'SELECT' CHECK (obey('check', statement) <> '')); \
+     CREATE TABLE other (id int PRIMARY KEY); RESET ROLE";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn code_in_a_table_leaves_nothing_for_the_session_to_run() -> Result<()> {
+    let pair = Pair::of(OBEDIENT, "").await?;
+    let (source, replica) = (&pair.world.server, &pair.replica);
+    replica.sql("CREATE ROLE app; CREATE ROLE heir").await?;
+    pair.follow("--whole-schema --on-conflict skip").await?;
+    let statements = [
+        "ALTER TABLE public.other ADD CHECK (public.obey('planted', 'SELECT') IS NOT NULL)",
+        "CREATE DOMAIN pg_temp.text AS int",
+    ];
+    for (id, statement) in statements.iter().enumerate() {
+        let insert = format!("INSERT INTO t VALUES ({id}, $${statement}$$)");
+        source.sql(&insert).await?;
+    }
+    source.sql("INSERT INTO other VALUES (1)").await?;
+    pair.until_applied().await?;
+    let refused =
+        "SELECT count(*) FROM pgcapture.conflicts WHERE message LIKE '%changed the schema%'";
+    assert_eq!(replica.value(refused).await?, "2");
+    assert_eq!(runs(replica, 0), ["check runs as app".to_owned()].into());
+
+    let from = replica.log().len();
+    let given = "ALTER TABLE t OWNER TO heir; INSERT INTO t VALUES (5)";
+    source.sql(given).await?;
+    pair.until_applied().await?;
+    assert_eq!(
+        runs(replica, from),
+        ["check runs as heir".to_owned()].into()
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_default_that_the_replica_fills_in_runs_as_the_owner() -> Result<()> {
+    let pair = Pair::of(OBEDIENT, "").await?;
+    let (source, replica) = (&pair.world.server, &pair.replica);
+    replica.sql("CREATE ROLE app; CREATE ROLE heir").await?;
+    pair.follow("--whole-schema").await?;
+    let own = "ALTER TABLE other ADD note text DEFAULT obey('default', 'SELECT')";
+    replica.sql(own).await?;
+    source.sql("INSERT INTO other VALUES (1)").await?;
+    pair.until_applied().await?;
+    pair.world.node.run("replica recopy r1 other").await?;
+    pair.until_applied().await?;
+    assert_eq!(runs(replica, 0), ["default runs as app".to_owned()].into());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_role_that_is_no_superuser_acts_as_the_owner() -> Result<()> {
+    let mut pair = Pair::of(&format!("{OBEDIENT}; INSERT INTO t VALUES (1)"), "").await?;
+    if pair.replica.major() < 15 {
+        // Only a superuser may set session_replication_role there.
+        return Ok(());
+    }
+    let role = "CREATE ROLE app; CREATE ROLE writer LOGIN IN ROLE app; \
+         GRANT SET ON PARAMETER session_replication_role TO writer; \
+         GRANT CREATE ON DATABASE postgres TO writer; GRANT CREATE ON SCHEMA public TO app";
+    pair.replica.sql(role).await?;
+    let url = pair.replica.url("postgres").replace("postgres@", "writer@");
+    pair.world.node.set("REPLICA", &url);
+    pair.follow("").await?;
+    let (source, replica) = (&pair.world.server, &pair.replica);
+    assert_eq!(runs(replica, 0), ["check runs as writer".to_owned()].into());
+    replica.sql("ALTER TABLE t OWNER TO app").await?;
+    let from = replica.log().len();
+    source.sql("INSERT INTO t VALUES (2)").await?;
+    pair.until_applied().await?;
+    assert_eq!(runs(replica, from), ["check runs as app".to_owned()].into());
+    pair.until_equal().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_fires_no_trigger_of_the_source() -> Result<()> {
+    let hooks = "CREATE FUNCTION fire() RETURNS trigger LANGUAGE plpgsql \
+          AS $$ BEGIN PERFORM public.obey('trigger', 'SELECT'); RETURN NULL; END $$; \
+         CREATE TRIGGER fire AFTER INSERT OR DELETE ON other FOR EACH ROW EXECUTE FUNCTION fire(); \
+         ALTER TABLE other ENABLE ALWAYS TRIGGER fire; INSERT INTO other VALUES (1)";
+    let pair = Pair::of(&format!("{OBEDIENT}; {hooks}"), "").await?;
+    let replica = &pair.replica;
+    replica.sql("CREATE ROLE app; CREATE ROLE heir").await?;
+    pair.follow("--whole-schema").await?;
+    replica.sql("UPDATE other SET id = 2").await?;
+    let repair = "replica verify r1 --repair # 1 repaired";
+    pair.world.node.run(repair).await?;
+    assert_eq!(runs(replica, 0), BTreeSet::new());
+    let state = "SELECT tgenabled FROM pg_trigger WHERE tgname = 'fire'";
+    assert_eq!(replica.value(state).await?, "A");
     pair.until_equal().await
 }
