@@ -211,11 +211,11 @@ impl Life<'_> {
         loop {
             let looks = self.inside.is_none() && !self.writer.is_durable();
             tokio::select! {
-                           batch = reader.next() => return Ok(Some(batch?)),
-            () = sleep_until(self.poll_stale_at), if polls => return Ok(None),
-                           Err(error) = self.writer.session.ended() => return Err(error.into()),
-                           () = sleep(LOOK_AT_DISK_EVERY), if looks => {}
-                       }
+                batch = reader.next() => return Ok(Some(batch?)),
+                () = sleep_until(self.poll_stale_at), if polls => return Ok(None),
+                Err(error) = self.writer.session.ended() => return Err(error.into()),
+                () = sleep(LOOK_AT_DISK_EVERY), if looks => {}
+            }
             self.writer.look_at_disk().await?;
         }
     }
@@ -311,6 +311,9 @@ impl Life<'_> {
     /// Notes the end of a transaction of the source, and commits when it is time.
     async fn end(&mut self, at: Checkpoint, commit_time: PgTime) -> Result<(), Ended> {
         self.schema.end(&mut self.writer, at).await?;
+        if self.schema.has_changed_defaults {
+            self.writer.defaults_changed_at = commit_time;
+        }
         self.inside = None;
         self.transaction_count += 1;
         self.noted = Some(Position {

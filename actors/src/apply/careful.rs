@@ -25,6 +25,9 @@ pub(super) const KEEP: &str = "RELEASE one";
 
 /// `text`: what enums and most types of extensions look like.
 const TEXT_OID: u32 = 25;
+/// The server's functions that read values of types which change without a lock on the tables that use them. A transaction
+/// that commits after such a change may have values in the earlier form, so their table is copied again.
+const TYPE_READERS: [&str; 2] = ["enum_recv", "record_recv"];
 /// Characters of a key that are shown.
 const KEY_SHOWN_MAX: usize = 100;
 
@@ -37,7 +40,7 @@ impl Writer<'_> {
     ) -> Result<(), Ended> {
         self.open();
         self.count();
-        let Some(found) = self.try_one(change).await? else {
+        let Some(found) = self.try_with_lax_domains(change).await? else {
             return Ok(());
         };
         if self.is_stale(change).await? {
@@ -95,6 +98,30 @@ impl Writer<'_> {
         Ok(is_stale)
     }
 
+    /// Like [`Self::try_one`], but a `NOT VALID` constraint of a domain does not count. The source checks only the values
+    /// that a statement sets, while the applier sends the whole row.
+    async fn try_with_lax_domains(&mut self, change: &Change<'_>) -> Result<Option<Found>, Ended> {
+        let found = self.try_one(change).await?;
+        if !matches!(found, Some(Found::Refused { .. })) {
+            return Ok(found);
+        }
+        self.session.unmute();
+        self.settle().await?;
+        let restores = self.session.drop_lax_domain_checks().await?;
+        self.session.mute(change.schema, change.table);
+        if restores.is_empty() {
+            return Ok(found);
+        }
+        let found = self.try_one(change).await?;
+        self.session.unmute();
+        self.settle().await?;
+        self.session.restore_constraints(&restores).await?;
+        self.session.forget_prepared().await?;
+        self.forget_tables();
+        self.session.mute(change.schema, change.table);
+        Ok(found)
+    }
+
     /// Writes one change; says what was found when it does not fit, and leaves nothing of it.
     async fn try_one(&mut self, change: &Change<'_>) -> Result<Option<Found>, Ended> {
         if self.planner.table(change.schema, change.table).is_none() {
@@ -121,12 +148,17 @@ impl Writer<'_> {
                 let error = about_data(error)?;
                 let is_taken = matches!(error.sqlstate.as_str(), "23505" | "23P01");
                 let what = shown(&error);
+                self.take_back();
                 if is_taken {
-                    self.take_back();
                     Box::pin(self.suspect_truncate(change, &error)).await?;
                     return Ok(Some(Found::Taken { what }));
                 }
-                Found::Refused { what }
+                if TYPE_READERS.contains(&error.routine.as_str()) && self.options.upstream.is_some()
+                {
+                    let (schema, table) = (change.schema.to_owned(), change.table.to_owned());
+                    self.mark_stale(&TableName { schema, table }).await?;
+                }
+                return Ok(Some(Found::Refused { what }));
             }
         };
         self.take_back();

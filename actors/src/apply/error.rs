@@ -81,6 +81,7 @@ impl ApplyError {
             Self::Postgres(error) => error.explanation(),
             Self::Position(error) => error.explanation(),
             Self::Log(error) => error.explanation().unwrap_or(&source::PIPELINE_REBUILT),
+            Self::Copy(error) if error.is_table_different() => &codes::RECOPY_REFUSED,
             Self::Copy(error) => error.explanation(),
             Self::ForeignPosition { .. } => &codes::FOREIGN_POSITION,
             Self::NoPosition { .. } => &codes::NO_POSITION,
@@ -99,6 +100,7 @@ impl ApplyError {
             Self::Postgres(error) => error.remedy(),
             // A session that was killed may hold the lock for a moment.
             Self::Position(_) => Remedy::Retry,
+            Self::Copy(error) if error.is_table_different() => Remedy::Halt,
             Self::Copy(_) => Remedy::Rebuild,
             Self::Log(error) => match error {
                 LogError::Removed { .. }

@@ -6,7 +6,7 @@
 use pgcapture_engine::{
     apply::{
         conflict::Found,
-        ddl::{Context, with_login, without_owners},
+        ddl::{Context, with_login, without_data, without_owners},
         effects::{Effects, Object},
         fallback::{Circumstances, Fallback, is_transient},
     },
@@ -97,6 +97,15 @@ impl Writer<'_> {
             self.hand_over(statement.relations()).await?;
         }
         let mut attempt = first_attempt(statement, &circumstances);
+        let defaults = statement.effects.and_then(|it| it.defaults.as_ref());
+        let defaults =
+            defaults.filter(|it| it.began <= self.defaults_changed_at.0 && self.options.is_whole());
+        if let Some((defaults, author)) = defaults.zip(attempt.context.role.as_deref()) {
+            attempt.sql = self
+                .session
+                .with_default_privileges(&attempt.sql, author, defaults)
+                .await?;
+        }
         let mut tried = Vec::new();
         let replayed = loop {
             let error = match self.try_ddl(&attempt).await? {
@@ -125,6 +134,7 @@ impl Writer<'_> {
                     self.has_handed_over = false;
                 }
                 Fallback::DropByName => attempt = drop_by_name(statement),
+                Fallback::WithoutData => attempt.sql = without_data(statement.sql),
                 Fallback::LeaveOut => return Ok(Vec::new()),
             }
         };
@@ -277,6 +287,8 @@ impl Writer<'_> {
         // Earlier releases do not record what was dropped. Only DROP OWNED does not say it in its text.
         let is_checked = statement.effects.is_some() || tag == "DROP OWNED";
         dropped.retain(|it| is_checked && !statement.dropped.contains(&it.names));
+        // An update script drops members of its extension, which the source does not record.
+        dropped.retain(|it| !(it.is_member && tag == "ALTER EXTENSION"));
         if !dropped.is_empty() {
             self.undo().await?;
             let objects = listed(dropped.iter().map(ToString::to_string));
@@ -321,6 +333,10 @@ fn first_attempt(statement: &Statement<'_>, circumstances: &Circumstances<'_>) -
         return drop_by_name(statement);
     }
     let (mut sql, mut context) = (statement.sql.to_owned(), statement.context.clone());
+    let exact = statement.effects.and_then(|it| it.exact.as_ref());
+    if let Some(exact) = exact.filter(|_| circumstances.has_owners && circumstances.can_copy) {
+        sql.clone_from(exact);
+    }
     if !circumstances.has_owners {
         sql = without_owners(&sql);
         context = context.without_role();

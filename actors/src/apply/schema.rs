@@ -41,6 +41,8 @@ pub(super) struct Schema {
     drops: Option<String>,
     /// The files that the replica's partitions had before the first statement that can create or rewrite one.
     partition_files: Option<Vec<String>>,
+    /// The transaction has changed default privileges.
+    pub(super) has_changed_defaults: bool,
     /// The transaction has changed the schema.
     pub(super) has_changed: bool,
 }
@@ -160,6 +162,8 @@ impl Schema {
     ) -> Result<(), Ended> {
         self.has_changed = true;
         self.made.clear();
+        self.has_changed_defaults |=
+            matches!(statement.tag, "ALTER DEFAULT PRIVILEGES" | "DROP OWNED");
         let has_query = matches!(statement.tag, "CREATE TABLE AS" | "SELECT INTO");
         if has_query && statement.effects.is_some() && writer.options.upstream.is_some() {
             // The query would return other rows here. The source goes on to describe the table.

@@ -75,6 +75,8 @@ pub(super) struct Writer<'a> {
     /// Memberships in the publication for which a logical message has had a table copied.
     pub(super) memberships: HashSet<String>,
     pub(super) owner_notices: OwnerNotices,
+    /// Default privileges have not changed on the source after this commit time.
+    pub(super) defaults_changed_at: PgTime,
     /// Number of the first statement that the session has.
     first_statement: u32,
     /// What the server may still lose: the end of its WAL when that was committed.
@@ -94,6 +96,7 @@ impl<'a> Writer<'a> {
             status,
             session,
             planner: Planner::default(),
+            defaults_changed_at: position.commit_time,
             position,
             is_careful: false,
             is_open: false,

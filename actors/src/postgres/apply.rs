@@ -15,6 +15,8 @@ mod owners;
 
 pub(super) mod hooks;
 
+mod privileges;
+
 mod replay;
 
 mod stale;

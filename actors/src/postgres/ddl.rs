@@ -25,6 +25,9 @@ pub(super) const FACTS: &str = include_str!("ddl/facts.sql");
 /// The query for objects and their owners, which source and replica both run.
 pub(super) const OWNED: &str = include_str!("ddl/owned.sql");
 
+/// The query for a role's default privileges, which source and replica both run.
+pub(super) const DEFAULTS: &str = include_str!("ddl/defaults.sql");
+
 /// What installs it, in one transaction; over an older one as well.
 pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
     let parts = [
@@ -38,6 +41,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
     parts
         .join("\n")
         .replace("/* facts.sql */", FACTS.trim_end())
+        .replace("/* defaults.sql */", DEFAULTS.trim_end())
         .replace("/* owned.sql */", OWNED.trim_end())
 });
 

@@ -161,6 +161,21 @@ pub fn with_login(statement: &str, login: &str) -> String {
     })
 }
 
+/// Makes a `CREATE MATERIALIZED VIEW` that runs its query end with `WITH NO DATA`.
+#[must_use]
+pub fn without_data(statement: &str) -> String {
+    let tokens = Vec::from_iter(Tokens(statement).filter(|token| token.kind != Kind::Space));
+    let says_with_data = matches!(tokens.as_slice(), [.., with, data]
+        if with.text.eq_ignore_ascii_case("with") && data.text.eq_ignore_ascii_case("data"));
+    match statement
+        .trim_end()
+        .split_at_checked(statement.trim_end().len().saturating_sub("data".len()))
+    {
+        Some((before, _)) if says_with_data => format!("{before}NO DATA"),
+        _ => format!("{statement}\nWITH NO DATA"),
+    }
+}
+
 /// Replaces words and quoted names. `replacement` also gets the two tokens before, without spaces and comments.
 fn replace_tokens(
     statement: &str,

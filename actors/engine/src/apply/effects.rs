@@ -30,6 +30,10 @@ pub struct Effects {
     pub objects: Vec<Object>,
     /// Statements to run after it, such as those that put the source's value in place of `'now'`.
     pub corrections: Option<String>,
+    /// A `GRANT` or `REVOKE` on all objects in a schema, with their names.
+    pub exact: Option<String>,
+    /// The default privileges of the author.
+    pub defaults: Option<Defaults>,
     /// The objects that were dropped, each as the parts of its name.
     pub dropped: Vec<Vec<String>>,
     /// Statements that drop these objects by name, where they exist.
@@ -42,6 +46,15 @@ pub struct Effects {
     pub former_owners: Vec<String>,
     /// The owners of the objects that may have belonged to them.
     pub owners: Vec<Owned>,
+}
+
+/// The default privileges that a statement gave to new objects.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct Defaults {
+    /// When its transaction began, in microseconds since 2000.
+    pub began: i64,
+    /// The rows of `defaults.sql`.
+    pub privileges: serde_json::Value,
 }
 
 /// A relation, type or routine with its fingerprint.
@@ -125,6 +138,9 @@ pub struct Dropped {
     pub kind: String,
     /// The parts of its name.
     pub names: Vec<String>,
+    /// It belonged to an extension.
+    #[serde(default)]
+    pub is_member: bool,
 }
 
 impl fmt::Display for Dropped {

@@ -7,6 +7,7 @@ const CAUSED_BY_ROWS: [&str; 3] = ["22", "23", "P0"];
 /// SQLSTATEs of a relation, function, schema or other object that does not exist.
 const UNDEFINED: [&str; 4] = ["42P01", "42883", "3F000", "42704"];
 const FOREIGN_KEY_VIOLATION: &str = "23503";
+const NOT_POPULATED: &str = "55000";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// Another way to get the outcome that a statement had on the source. Each is tried once.
@@ -22,6 +23,8 @@ pub enum Fallback {
     AsSuperuser,
     /// Drop the objects that the source dropped, as far as the replica has them.
     DropByName,
+    /// Create a materialized view without rows: it reads one that only the source has refreshed.
+    WithoutData,
     /// Leave it out: the replica does not follow privileges and comments.
     LeaveOut,
 }
@@ -70,6 +73,10 @@ impl Circumstances<'_> {
                 is_denied_to_stand_in && self.is_of_superuser,
             ),
             (Fallback::DropByName, lacks_object && is_drop),
+            (
+                Fallback::WithoutData,
+                sqlstate == NOT_POPULATED && self.tag == "CREATE MATERIALIZED VIEW",
+            ),
             (Fallback::LeaveOut, self.is_optional()),
         ];
         let mut possible = fallbacks.into_iter().filter(|(_, applies)| *applies);

@@ -17,6 +17,7 @@ pub const ALL: &[&Explanation] = &[
     &FOREIGN_POSITION,
     &DDL_OUTCOME_DIFFERS,
     &DDL_WOULD_DROP,
+    &RECOPY_REFUSED,
 ];
 
 /// Somebody else applies to the database.
@@ -141,4 +142,13 @@ pub const DDL_WOULD_DROP: Explanation = Explanation {
            transaction is applied.",
     next: "drop the objects that the message names, or change their owner, and start again; or leave the statement out \
            with `pgcapture replica skip`",
+};
+
+/// A table cannot be copied again.
+pub const RECOPY_REFUSED: Explanation = Explanation {
+    code: "PGC-A14",
+    title: "the replica's table refuses the source's rows",
+    text: "The table is to be copied again, but its columns, types or constraints differ from the source's. That is \
+           usual after a statement was skipped. The table keeps its earlier rows.",
+    next: "alter the table on the replica so that it is like the source's",
 };

@@ -61,7 +61,8 @@ const DROPPED: &str = "WITH locked AS MATERIALIZED (\
        JOIN pg_namespace s ON s.tableoid = classid AND s.oid = objid \
       UNION ALL SELECT 'extension', classid, objid, NULL, ARRAY[extname] FROM gone \
        JOIN pg_extension e ON e.tableoid = classid AND e.oid = objid) \
-     SELECT jsonb_build_object('kind', kind, 'names', array_remove(nspname || names, NULL)) \
+     SELECT jsonb_build_object('kind', kind, 'names', array_remove(nspname || names, NULL), 'is_member', \
+      EXISTS (SELECT FROM pg_depend d WHERE d.classid = o.classid AND d.objid = o.objid AND deptype = 'e')) \
      FROM named o LEFT JOIN pg_namespace n ON n.oid = namespace WHERE coalesce(nspname, '') !~ '^pg_' \
      AND (kind = 'column' OR NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = o.classid AND d.objid = o.objid \
       AND objsubid = 0 AND deptype IN ('a', 'e', 'i') AND (refobjsubid > 0 OR (refclassid, refobjid) IN (TABLE gone))))";

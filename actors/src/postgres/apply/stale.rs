@@ -80,6 +80,7 @@ pub(super) fn mark_sql(table: &TableName, is_due: bool) -> String {
 
 /// Returns a query for the statements that drop the `NOT VALID` constraints which the old rows of a table may violate
 /// (second column true), and for those that restore them. An inherited constraint is dropped where it is defined.
+/// Table 0 selects the constraints of all domains and no others.
 /// The third column names the role to run a statement as, if it evaluates the constraint and that is another role.
 fn lax_constraints_sql(relid: u32) -> String {
     format!(
@@ -94,7 +95,7 @@ fn lax_constraints_sql(relid: u32) -> String {
           UNION ALL SELECT oid, conname, 'DOMAIN ' || contypid::regtype, 0, \
            (SELECT typowner FROM pg_type WHERE oid = contypid) FROM pg_constraint \
            WHERE contypid <> 0 AND NOT convalidated \
-           AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = {relid} AND atttypid >= 16384)), \
+           AND ({relid} = 0 OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = {relid} AND atttypid >= 16384))), \
          below (relid) AS (SELECT relid FROM above \
           UNION SELECT inhrelid FROM below JOIN pg_inherits ON inhparent = relid), \
          kin AS (SELECT oid, conname, conrelid::regclass AS relation, convalidated FROM pg_constraint \
@@ -245,8 +246,17 @@ impl Session {
         Ok(())
     }
 
+    /// Drops the `NOT VALID` constraints of all domains, and returns the rows for [`Self::restore_constraints`]. No hook may be
+    /// disabled.
+    pub(crate) async fn drop_lax_domain_checks(&mut self) -> Result<Vec<Row>, PgError> {
+        let lax = self.wire.query(&lax_constraints_sql(0)).await?;
+        let (drops, restores): (Vec<_>, Vec<_>) = lax.into_iter().partition(|row| flag(row, 1));
+        self.run_own_ddl(first_column(&drops)).await?;
+        Ok(restores)
+    }
+
     /// Runs rows of [`lax_constraints_sql`], each as its role.
-    async fn restore_constraints(&mut self, rows: &[Row]) -> Result<(), PgError> {
+    pub(crate) async fn restore_constraints(&mut self, rows: &[Row]) -> Result<(), PgError> {
         for row in rows {
             let Some(role) = text(row, 2) else {
                 self.run_own_ddl(vec![owned(row, 0)]).await?;

@@ -77,6 +77,18 @@ impl CopyError {
         }
     }
 
+    /// Tells whether the replica refuses rows because its table has other columns, types or constraints.
+    #[must_use]
+    pub fn is_table_different(&self) -> bool {
+        // A binary value of another type is a protocol violation to the server.
+        const SQLSTATES: [&str; 5] = ["22", "23", "42703", "42804", "08P01"];
+        let Self::Target { source, .. } = self else {
+            return false;
+        };
+        let error = source.server_error();
+        error.is_some_and(|error| SQLSTATES.iter().any(|it| error.sqlstate.starts_with(it)))
+    }
+
     /// Returns what it means.
     #[must_use]
     pub fn explanation(&self) -> &'static Explanation {

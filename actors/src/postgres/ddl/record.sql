@@ -24,9 +24,8 @@ BEGIN
     IF current_setting('pgcapture.replaying', true) = 'on' AND pg_has_role(session_user, current_user, 'USAGE') THEN
         RETURN true;
     END IF;
-    RETURN current_setting('session_replication_role') = 'replica' AND (
-        current_setting('pgcapture.replaying', true) IS NOT DISTINCT FROM 'on'
-        OR current_setting('application_name') ~ '^pgcapture[ /]');
+    RETURN current_setting('session_replication_role') = 'replica' AND CASE current_setting('pgcapture.replaying', true)
+        WHEN 'on' THEN true WHEN 'off' THEN false ELSE current_setting('application_name') ~ '^pgcapture[ /]' END;
 END
 $function$;
 
@@ -73,6 +72,20 @@ WHEN OTHERS THEN
 END
 $function$;
 
+-- Returns the default privileges that a role's new objects get, and when the transaction began in microseconds since 2000.
+-- Another transaction may change them and commit first.
+CREATE OR REPLACE FUNCTION pgcapture.default_privileges(role_name text)
+RETURNS jsonb LANGUAGE plpgsql STABLE AS $function$
+BEGIN
+    RETURN (WITH author (id) AS (SELECT oid FROM pg_roles WHERE rolname = role_name)
+        SELECT jsonb_build_object('privileges', coalesce(jsonb_agg(found), '[]'),
+            'began', (extract(epoch FROM transaction_timestamp() - '2000-01-01 UTC') * 1000000)::bigint)
+        FROM (
+/* defaults.sql */
+        ) found);
+END
+$function$;
+
 -- Writes one row. A row without `author` has no search_path of its own either.
 CREATE OR REPLACE FUNCTION pgcapture.write_row(statement text, tag text, number int, author text, effects jsonb)
 RETURNS void LANGUAGE plpgsql AS $function$
@@ -111,6 +124,8 @@ BEGIN
             'IntervalStyle', 'xmloption', 'standard_conforming_strings', 'default_table_access_method', 'array_nulls',
             'bytea_output', 'extra_float_digits', 'transform_null_equals', 'xmlbinary']) name),
         jsonb_strip_nulls(coalesce(effects, '{}') || jsonb_build_object('version', 2, 'login', session_user,
+            'defaults', CASE WHEN author IS NOT NULL AND tag ~ '^(CREATE |ALTER TABLE$|NOTICE$)'
+                THEN pgcapture.default_privileges(author) END,
             'superuser', (SELECT rolsuper FROM pg_roles WHERE rolname = author))));
 EXCEPTION WHEN query_canceled OR OTHERS THEN
     IF is_locked THEN
@@ -298,6 +313,33 @@ BEGIN
 END
 $function$;
 
+-- Returns a GRANT or REVOKE on all objects in some schemas with the names of these objects; NULL for another statement.
+-- When a replica runs it, transactions that committed first may have created more objects there.
+CREATE OR REPLACE FUNCTION pgcapture.exact_grant(statement text)
+RETURNS text LANGUAGE plpgsql STABLE AS $function$
+DECLARE
+    parts constant text[] := regexp_match(statement, '(?i)^([^"]*)[[:space:]]on[[:space:]]+all[[:space:]]+([a-z]+)'
+        || '[[:space:]]+in[[:space:]]+schema[[:space:]]+((?:(?:(?:"[^"]*")+|[^[:space:]",]+)[[:space:]]*,[[:space:]]*)*'
+        || '(?:(?:"[^"]*")+|[^[:space:]",]+))([[:space:]]+(?:to|from)[[:space:]].*)$');
+    kind constant text := rtrim(lower(parts[2]), 's');
+    schemas oid[];
+    names text;
+BEGIN
+    -- An older snapshot would miss objects.
+    IF parts IS NULL OR current_setting('transaction_isolation') <> 'read committed' THEN
+        RETURN NULL;
+    END IF;
+    schemas := ARRAY(SELECT to_regnamespace(name[1]) FROM regexp_matches(parts[3], '(?:"[^"]*")+|[^[:space:]",]+', 'g') name);
+    SELECT string_agg(name, ', ') INTO names FROM (
+        SELECT oid::regclass::text FROM pg_class WHERE relnamespace = ANY (schemas)
+        AND CASE kind WHEN 'table' THEN relkind IN ('r', 'p', 'v', 'm', 'f') WHEN 'sequence' THEN relkind = 'S' END
+        UNION ALL SELECT oid::regprocedure::text FROM pg_proc WHERE pronamespace = ANY (schemas)
+        AND CASE kind WHEN 'function' THEN prokind <> 'p' WHEN 'procedure' THEN prokind = 'p' ELSE kind = 'routine' END
+    ) found (name);
+    RETURN coalesce(parts[1] || ' ON ' || kind || ' ' || names || parts[4], 'SELECT');
+END
+$function$;
+
 -- Writes the row of the running statement.
 --
 -- CREATE TABLE AS and SELECT INTO are written before they run, because their rows follow in the stream. Other statements
@@ -391,6 +433,8 @@ BEGIN
             effects := effects || coalesce(pgcapture.detach_correction(found.words), '{}');
         END IF;
         PERFORM pgcapture.remember_owners(false);
+    ELSIF TG_TAG IN ('GRANT', 'REVOKE') THEN
+        effects := jsonb_build_object('exact', pgcapture.exact_grant(found.statement));
     END IF;
     number := pgcapture.recorded_count() + 1;
     PERFORM set_config('pgcapture.recorded', number::text, true);

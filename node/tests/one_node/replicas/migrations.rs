@@ -139,3 +139,60 @@ async fn the_rights_that_a_database_gives_are_named_before_ddl_needs_them() -> R
         .await?;
     pair.until_applied().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_keeps_its_outcome_when_a_later_one_commits_first_on_each_major() -> Result<()>
+{
+    let schema = "CREATE ROLE reader; CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE mood AS ENUM ('ok'); \
+         CREATE TABLE moods (id int PRIMARY KEY, m mood)";
+    let pair = Pair::of(schema, "").await?;
+    pair.replica.sql("CREATE ROLE reader").await?;
+    pair.follow("--whole-schema").await?;
+    let source = &pair.world.server;
+    let slow = source.session("postgres").await?;
+    let defaults = "ALTER DEFAULT PRIVILEGES";
+    for (earlier, later) in [
+        (
+            "GRANT INSERT ON ALL TABLES IN SCHEMA public, \"public\" TO reader",
+            "CREATE TABLE a (id int)",
+        ),
+        (
+            "CREATE TABLE b (id serial)",
+            &format!("{defaults} IN SCHEMA public GRANT SELECT ON TABLES TO reader"),
+        ),
+        (
+            "CREATE TABLE c AS SELECT 1",
+            &format!("{defaults} IN SCHEMA public REVOKE SELECT ON TABLES FROM reader"),
+        ),
+        (
+            "CREATE FUNCTION f() RETURNS int RETURN 1",
+            &format!("{defaults} REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC"),
+        ),
+        (
+            "INSERT INTO moods VALUES (1, 'ok')",
+            "ALTER TYPE mood RENAME VALUE 'ok' TO 'fine'",
+        ),
+    ] {
+        slow.sql(&format!("BEGIN; {earlier}")).await?;
+        source.sql(later).await?;
+        slow.sql("COMMIT").await?;
+        pair.until_applied().await?;
+        assert_eq!(pair.other_schema().await?, [""; 0], "{earlier}");
+    }
+    assert_eq!(pair.replica.value("SELECT m FROM moods").await?, "fine");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_cannot_be_copied_again_halts_the_replica() -> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 2)";
+    let pair = Pair::of(schema, "").await?;
+    pair.follow("").await?;
+    pair.replica.sql("ALTER TABLE t DROP v").await?;
+    pair.world.node.run("replica recopy r1 t").await?;
+    pair.until("halted", "PGC-A14").await?;
+    pair.until("halted", "public.t").await?;
+    pair.replica.sql("ALTER TABLE t ADD v int").await?;
+    pair.world.node.run("replica resume r1").await?;
+    pair.until_equal().await
+}

@@ -105,6 +105,25 @@ CREATE TABLE ranged_1 PARTITION OF ranged FOR VALUES FROM (0) TO (10);
 -- Adds a check, which the same statement without CONCURRENTLY does not.
 ALTER TABLE ranged DETACH PARTITION ranged_1 CONCURRENTLY;
 -- ====
+-- Rows that violate a later constraint of their domain are updated and deleted.
+CREATE DOMAIN amount AS int;
+CREATE TABLE amounts (id int PRIMARY KEY, a amount, v int);
+ALTER TABLE amounts REPLICA IDENTITY FULL;
+INSERT INTO amounts VALUES (1, -1, 0), (2, -2, 0);
+ALTER DOMAIN amount ADD CONSTRAINT positive CHECK (VALUE > 0) NOT VALID;
+UPDATE amounts SET v = 1;
+DELETE FROM amounts WHERE id = 2;
+-- ====
+-- The replica has not refreshed the view that the others read.
+CREATE MATERIALIZED VIEW unfilled AS SELECT 1 AS n WITH NO DATA;
+REFRESH MATERIALIZED VIEW unfilled;
+CREATE MATERIALIZED VIEW derived AS TABLE unfilled;
+CREATE MATERIALIZED VIEW derived_too AS TABLE unfilled WITH DATA;
+-- ====
+-- The update script drops a view and a function.
+CREATE EXTENSION pg_stat_statements VERSION '1.8';
+ALTER EXTENSION pg_stat_statements UPDATE;
+-- ====
 -- A row is found by a composite that was stored with fewer attributes.
 CREATE TYPE grown AS (a int);
 CREATE TABLE composed (id int, c grown);

@@ -205,10 +205,19 @@ async fn a_switchover_waits_for_the_tables_of_a_migration() -> Result<()> {
          INSERT INTO late VALUES (7); ALTER TABLE late ADD PRIMARY KEY (id)";
     world.server.sql(migration).await?;
     world
+        .server
+        .sql("CREATE TABLE keyless AS SELECT 1 AS id")
+        .await?;
+    world
+        .node
+        .run("upgrade start shop --to $NEW --replica-identity-full")
+        .await?;
+    world
         .node
         .run(&format!("upgrade cutover shop {PATIENT}"))
         .await?;
     assert_eq!(new.value("TABLE late").await?, "7");
+    assert_eq!(new.value("TABLE keyless").await?, "1");
 
     // Right after a cutover the event triggers of the new source are at work.
     new.sql("ALTER TABLE t SET UNLOGGED; INSERT INTO t VALUES (8); ALTER TABLE t SET LOGGED")

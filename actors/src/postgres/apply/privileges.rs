@@ -1,0 +1,43 @@
+//! Gives a replayed statement the default privileges that it had on the source.
+
+use pgcapture_engine::apply::effects::Defaults;
+
+use super::Session;
+use crate::postgres::{PgError, ddl::DEFAULTS, quote_literal, row::owned};
+
+/// Returns a pair of statements for each difference between `here` and `there`: one removes it, the other restores it.
+const DIFFERENCES: &str = "SELECT CASE WHEN is_granted THEN grants ELSE revokes END, \
+      CASE WHEN is_granted THEN revokes ELSE grants END \
+     FROM (SELECT *, true AS is_extra FROM (TABLE here EXCEPT TABLE there) a \
+      UNION ALL SELECT *, false FROM (TABLE there EXCEPT TABLE here) b) d, \
+     LATERAL (SELECT is_extra = is_revoked, \
+      'ALTER DEFAULT PRIVILEGES' || coalesce(' IN SCHEMA ' || quote_ident(nullif(schema_name, '')), ''), \
+      coalesce(quote_ident(nullif(grantee_name, '')), 'PUBLIC')) parts (is_granted, head, grantee), \
+     format('%s GRANT %s ON %s TO %s%s', head, privilege_type, objects, grantee, \
+      CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) grants, \
+     format('%s REVOKE %s ON %s FROM %s', head, privilege_type, objects, grantee) revokes \
+     WHERE (schema_name = '' OR schema_name IN (SELECT nspname FROM pg_namespace)) \
+     AND (grantee_name = '' OR grantee_name IN (SELECT rolname FROM pg_roles)) ORDER BY is_extra DESC";
+
+impl Session {
+    /// Returns a statement between others that set its author's default privileges and restore them. The session must be
+    /// settled.
+    pub(crate) async fn with_default_privileges(
+        &mut self,
+        sql: &str,
+        author: &str,
+        defaults: &Defaults,
+    ) -> Result<String, PgError> {
+        let query = format!(
+            "WITH author (id) AS (SELECT oid FROM pg_roles WHERE rolname = {}), here AS (\n{DEFAULTS}\n), \
+             there AS (SELECT * FROM jsonb_to_recordset({}) r (schema_name text, objects text, grantee_name text, \
+              privilege_type text, is_grantable boolean, is_revoked boolean)) {DIFFERENCES}",
+            quote_literal(author),
+            quote_literal(&defaults.privileges.to_string())
+        );
+        let rows = self.wire.query(&query).await?;
+        let before = rows.iter().map(|row| owned(row, 0));
+        let after = rows.iter().rev().map(|row| owned(row, 1));
+        Ok(Vec::from_iter(before.chain([sql.to_owned()]).chain(after)).join("\n; "))
+    }
+}
