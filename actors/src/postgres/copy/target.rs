@@ -347,7 +347,9 @@ pub(super) async fn in_the_way(
     let has_marks = "SELECT to_regclass('pgcapture.copies') IS NOT NULL";
     let has_marks = connection.query(has_marks).await?;
     let ours = if first_flag(&has_marks, 0) {
-        "SELECT unnest(objects) FROM pgcapture.copies"
+        // The relation of a composite type and the sequence of an identity column are parts of a listed object.
+        "SELECT unnest(objects) FROM pgcapture.copies UNION ALL SELECT objid FROM pg_depend WHERE deptype = 'i' \
+         AND (refclassid, refobjid) IN (SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies)"
     } else {
         "SELECT 0::oid"
     };
