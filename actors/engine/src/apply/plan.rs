@@ -167,7 +167,7 @@ impl Plan {
             Some(many) => {
                 let arrays = parameters.iter().map(|it| it.column.array_oid).collect();
                 let elements = parameters.iter().map(|it| it.type_oid).collect();
-                let literals = parameters.iter().map(|it| Literal::Array(&it.column.name));
+                let literals = parameters.iter().map(Parameter::array_literal);
                 let many = sql::finish(table, &many, &Vec::from_iter(literals));
                 Some(Many::Arrays(statement(many, arrays), elements))
             }
@@ -252,9 +252,18 @@ impl Parameter {
     }
 
     fn literal(&self) -> Literal<'_> {
-        match self.is_exact() {
-            true => Literal::Value(&self.column.name),
-            false => Literal::BuiltIn(self.type_oid),
+        // An array may be bound as a built-in type while the column's elements are of a domain.
+        let is_array = self.column.array_oid == 0;
+        match !self.is_exact() || self.type_oid < FIRST_USER_OID && !is_array {
+            true => Literal::BuiltIn(self.type_oid),
+            false => Literal::Value(&self.column.name),
+        }
+    }
+
+    fn array_literal(&self) -> Literal<'_> {
+        match self.type_oid < FIRST_USER_OID {
+            true => Literal::BuiltIn(self.column.array_oid),
+            false => Literal::Array(&self.column.name),
         }
     }
 

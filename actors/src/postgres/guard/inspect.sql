@@ -72,11 +72,12 @@ reached (relid, default_of, kind, id) AS (
 unsafe AS (
     SELECT relid, default_of FROM reached
     WHERE kind = 'function' AND (
-        SELECT NOT (
-            provolatile = 'i' AND (p.oid < 16384 OR lanname IN ('c', 'internal'))
-            OR provolatile = 's' AND p.oid < 16384 AND proname !~ '^pg_'
-            AND 'timestamptz'::regtype::oid = ANY(prorettype || proargtypes::oid[])
-        )
+        SELECT CASE provolatile
+            WHEN 'i' THEN p.oid >= 16384 AND lanname NOT IN ('c', 'internal')
+            WHEN 's' THEN p.oid >= 16384 OR proname ~ '^pg_'
+                OR array_position(prorettype || proargtypes::oid[], 'timestamptz'::regtype::oid) IS NULL
+            ELSE TRUE
+        END
         FROM pg_proc AS p INNER JOIN pg_language AS l ON l.oid = prolang WHERE p.oid = id
     )
 )
@@ -90,7 +91,7 @@ SELECT
         WHEN o.rolname = current_user AND o.rolsuper THEN 'session superuser'
         WHEN o.rolname = current_user OR o.rolsuper THEN 'trusted'
         WHEN current_setting('is_superuser')::boolean THEN 'other'
-        -- The conditions of ALTER TABLE … OWNER TO and of ANALYZE for a temporary table.
+        -- The conditions for changing the owner of a temporary table and analyzing it.
         WHEN pg_has_role(o.oid, 'USAGE') AND has_database_privilege(o.oid, current_database(), 'TEMP') AND pg_has_role(
             o.oid, CASE WHEN current_setting('server_version_num')::int >= 160000 THEN 'SET' ELSE 'MEMBER' END
         ) THEN 'other'

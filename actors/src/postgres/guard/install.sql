@@ -5,7 +5,7 @@
 
 -- Carries the row count out of the operation, which reverts all settings. -1: a statement is pending; -2: it is running.
 CREATE TEMPORARY SEQUENCE pgcapture_row_count MINVALUE -2;
-GRANT SELECT, UPDATE ON pg_temp.pgcapture_row_count TO PUBLIC;
+GRANT SELECT, UPDATE ON pg_temp.pgcapture_row_count TO public;
 
 CREATE FUNCTION pg_temp.pgcapture_run_pending() RETURNS boolean LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp SET array_nulls = on SET xmloption = content AS $$
@@ -26,7 +26,7 @@ CREATE FUNCTION pg_temp.pgcapture_predicate(integer) RETURNS boolean LANGUAGE pl
 BEGIN
     RETURN pg_temp.pgcapture_run_pending();
 END $$;
-GRANT EXECUTE ON FUNCTION pg_temp.pgcapture_run_pending(), pg_temp.pgcapture_predicate(integer) TO PUBLIC;
+GRANT EXECUTE ON FUNCTION pg_temp.pgcapture_run_pending(), pg_temp.pgcapture_predicate(integer) TO public;
 
 CREATE FUNCTION pg_temp.pgcapture_admit(owner_id oid) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE

@@ -93,7 +93,7 @@ async fn without_owners_an_unprivileged_role_replays_and_guests_control_nothing(
 const CODE: &str = include_str!("rights.sql");
 
 /// The places of [`CODE`] whose code runs when a row is inserted.
-const PLACES: [&str; 10] = [
+const PLACES: [&str; 11] = [
     "built-in",
     "check",
     "domain",
@@ -102,13 +102,14 @@ const PLACES: [&str; 10] = [
     "index expression",
     "index predicate",
     "operator",
+    "partition",
     "partition key",
     "subtype_diff",
 ];
 
 /// Changes alone and in batches, with and without a new key.
 const CHANGES: &str = "CALL for_each_table('INSERT INTO %s (id, v) SELECT n, n FROM generate_series(10, 19) n'); \
-     CALL for_each_table('UPDATE %s SET v = v + 1 WHERE id < 7'); \
+     CALL for_each_table('UPDATE %s SET v = v + 1 WHERE id BETWEEN 1 AND 6'); \
      CALL for_each_table('UPDATE %s SET id = 20 WHERE id = 1'); \
      CALL for_each_table('DELETE FROM %s WHERE id BETWEEN 8 AND 12'); \
      CALL for_each_table('INSERT INTO %s (id, v) VALUES (21, 21)'); \
@@ -121,7 +122,8 @@ fn runs(server: &Server, from: usize) -> BTreeSet<String> {
     let warnings = log[from..]
         .lines()
         .filter_map(|it| it.split_once("WARNING:  "));
-    let runs = warnings.map(|(_, text)| text.to_owned());
+    let runs = warnings.filter_map(|(_, text)| text.split(" at character").next());
+    let runs = runs.map(str::to_owned);
     runs.filter(|text| text.contains(" runs as ")).collect()
 }
 
@@ -144,6 +146,7 @@ async fn every_path_runs_code_as(pair: &Pair, options: &str, owner: &str) -> Res
 
     node.run("replica recopy r1 'public.*' 'closed.*'").await?;
     pair.until_applied().await?;
+    pair.until("following", "").await?;
     check("recopy", from).await?;
 
     let damage = "DO $$ DECLARE name regclass; BEGIN FOR name IN SELECT attrelid FROM pg_attribute \
@@ -166,14 +169,14 @@ async fn every_path_runs_code_as(pair: &Pair, options: &str, owner: &str) -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn code_in_a_table_runs_as_its_owner_on_each_major() -> Result<()> {
-    let pair = Pair::of(CODE, "").await?;
+    let pair = Pair::of(CODE, "--tables public.* --tables closed.*").await?;
     pair.replica.sql("CREATE ROLE app").await?;
     every_path_runs_code_as(&pair, "--whole-schema", "app").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_owners_code_in_a_table_runs_as_the_stand_in_on_each_major() -> Result<()> {
-    let pair = Pair::of(CODE, "").await?;
+    let pair = Pair::of(CODE, "--tables public.* --tables closed.*").await?;
     every_path_runs_code_as(&pair, "", "pgcapture_replay").await
 }
 

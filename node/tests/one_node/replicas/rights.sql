@@ -24,21 +24,21 @@ CREATE TABLE checked (id int PRIMARY KEY, v int CHECK (spy('check', v) > 0));
 ALTER TABLE checked ADD CHECK (spy('check', id) > 0) NOT VALID;
 
 CREATE FUNCTION above(a int, b int) RETURNS boolean IMMUTABLE LANGUAGE sql RETURN spy('operator', a) > b;
-CREATE OPERATOR >>> (FUNCTION = above, LEFTARG = int, RIGHTARG = int);
-CREATE TABLE operated (id int PRIMARY KEY, v int CHECK (v >>> 0));
+CREATE OPERATOR <-> (FUNCTION = above, LEFTARG = int, RIGHTARG = int);
+CREATE TABLE operated (id int PRIMARY KEY, v int CHECK (v <-> 0));
 
 CREATE TABLE queried (id int PRIMARY KEY, v int
-    CHECK (query_to_xml('SELECT public.spy(''built-in'', 1)', true, true, '') IS NOT NULL));
+    CHECK (query_to_xml('SELECT public.spy(''built-in'', 1)', TRUE, TRUE, '') IS NOT NULL));
 
 CREATE DOMAIN positive AS int CHECK (spy('domain', value) > 0);
 CREATE TABLE domained (id positive PRIMARY KEY, v positive);
 
-CREATE DOMAIN positives AS positive [];
+CREATE DOMAIN positives AS positive[];
 CREATE TYPE span AS RANGE (subtype = positive);
 CREATE TYPE parts AS (one positive, many positives [], span span, spans span_multirange);
 CREATE TABLE nested (
-    id int, v int, list positive [] DEFAULT ARRAY[1, NULL], span span DEFAULT span(1, 3),
-    parts parts DEFAULT ROW(1, ARRAY[ARRAY[2, 3]::positives], span(4, 5), span_multirange(span(6, 7))),
+    id int, v int, list positive[] DEFAULT ARRAY[1, NULL], span span DEFAULT span(1, 3),
+    parts parts DEFAULT row(1, ARRAY[ARRAY[2, 3]::positives], span(4, 5), span_multirange(span(6, 7))),
     key positive DEFAULT 1
 );
 ALTER TABLE nested REPLICA IDENTITY FULL;
@@ -61,7 +61,15 @@ ALTER TABLE parted REPLICA IDENTITY FULL;
 ALTER TABLE parted_low REPLICA IDENTITY FULL;
 ALTER TABLE parted_high REPLICA IDENTITY FULL;
 
-CREATE FUNCTION distance(a int, b int) RETURNS float8 IMMUTABLE LANGUAGE sql RETURN spy('subtype_diff', a - b);
+CREATE TABLE routed (id int PRIMARY KEY, v int) PARTITION BY LIST (id);
+CREATE TABLE routed_all PARTITION OF routed (CHECK (spy('partition', v) > 0)) DEFAULT;
+
+-- Without spy: GiST cannot go on after an exception that is caught here.
+CREATE FUNCTION distance(a int, b int) RETURNS float8 IMMUTABLE LANGUAGE plpgsql AS $$
+BEGIN
+    RAISE WARNING 'subtype_diff runs as %', current_user;
+    RETURN a - b;
+END $$;
 CREATE TYPE stretch AS RANGE (subtype = int, subtype_diff = distance);
 CREATE TABLE ranged (id int PRIMARY KEY, v int, r stretch GENERATED ALWAYS AS (stretch(id, id + v)) STORED);
 CREATE INDEX ON ranged USING gist (r);
@@ -86,7 +94,7 @@ CREATE TABLE "it's $1 \ 100%" (
 
 DO $$ BEGIN
     EXECUTE format('CREATE TABLE wide (id int PRIMARY KEY, v positive, %s)',
-        (SELECT string_agg(format('c%s int DEFAULT %1$s', n), ', ') FROM generate_series(3, 1600) n));
+        (SELECT string_agg(format('c%s int', n), ', ') FROM generate_series(3, 1600) n));
 END $$;
 
 -- The owner itself can neither see nor write this table.
@@ -101,6 +109,13 @@ CREATE TABLE plain (id int PRIMARY KEY, v int DEFAULT spy('default', 1) CHECK (v
 RESET SESSION AUTHORIZATION;
 REVOKE ALL ON SCHEMA closed FROM app;
 
+-- The replica differs if our temporary objects fire this event trigger.
+CREATE TABLE audit (id uuid PRIMARY KEY DEFAULT gen_random_uuid());
+CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO public.audit DEFAULT VALUES; END $$;
+CREATE EVENT TRIGGER audit ON ddl_command_end WHEN tag IN ('CREATE VIEW', 'DROP VIEW', 'CREATE TYPE', 'CREATE FUNCTION')
+EXECUTE FUNCTION audit();
+ALTER EVENT TRIGGER audit ENABLE ALWAYS;
+
 -- Runs a statement for each table above, with %s for its name.
 CREATE PROCEDURE for_each_table(statement text) LANGUAGE plpgsql AS $$
 DECLARE
@@ -111,5 +126,5 @@ BEGIN
     END LOOP;
 END $$;
 CALL for_each_table('INSERT INTO %s (id, v) SELECT n, n FROM generate_series(1, 9) n');
--- subtype_diff is called only for an index of several pages.
-INSERT INTO ranged SELECT n, 1 FROM generate_series(1000, 1500) AS n;
+-- subtype_diff is called only if the first of several index pages does not cover the new range.
+INSERT INTO ranged SELECT n, 1 FROM generate_series(-1300, -1000) AS n;
