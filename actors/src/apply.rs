@@ -97,6 +97,9 @@ impl Applier {
     }
 }
 
+/// A type that changes on the source after the snapshot makes a copy fail too, but not the next one.
+const RECOPY_ATTEMPTS_MAX: u32 = 3;
+
 /// Tries until it is stopped or must not go on.
 async fn run(
     options: ApplyOptions,
@@ -105,6 +108,7 @@ async fn run(
 ) -> Result<(), ApplyError> {
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     let mut former = None;
+    let mut refusal_count = 0;
     let id = options.id.as_str();
     loop {
         let attempt = attempt::run(&options, &status, &mut backoff, &mut former);
@@ -120,7 +124,11 @@ async fn run(
         let trouble = error.trouble();
         let (code, text, next) = (trouble.code, trouble.text.clone(), trouble.next.clone());
         let is_known = status.borrow().trouble.as_ref() == Some(&trouble);
-        let halts = error.remedy() == Remedy::Halt;
+        refusal_count = match error.is_recopy_refused() {
+            true if backoff.failure_count() > 0 => refusal_count + 1,
+            is_refused => u32::from(is_refused),
+        };
+        let halts = error.remedy() == Remedy::Halt || refusal_count >= RECOPY_ATTEMPTS_MAX;
         status.send_modify(|status| {
             status.trouble = Some(trouble);
             status.state = match halts {

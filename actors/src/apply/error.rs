@@ -91,6 +91,11 @@ impl ApplyError {
         }
     }
 
+    /// Tells whether a stale table has refused the source's rows.
+    pub(super) fn is_recopy_refused(&self) -> bool {
+        matches!(self, Self::Copy(error) if error.is_table_different())
+    }
+
     /// Returns what the applier does about it: `Halt` ends it, all else is tried again.
     #[must_use]
     pub fn remedy(&self) -> Remedy {
@@ -100,7 +105,6 @@ impl ApplyError {
             Self::Postgres(error) => error.remedy(),
             // A session that was killed may hold the lock for a moment.
             Self::Position(_) => Remedy::Retry,
-            Self::Copy(error) if error.is_table_different() => Remedy::Halt,
             Self::Copy(_) => Remedy::Rebuild,
             Self::Log(error) => match error {
                 LogError::Removed { .. }

@@ -176,10 +176,12 @@ ALTER TABLE {table} ADD CONSTRAINT c{new} CHECK ({column} > {1|5|20}) NOT VALID
 
 -- kind: unique 2
 -- from: columns WHERE class = 'n'
-ALTER TABLE {table} ADD CONSTRAINT u{new} UNIQUE (id, {column}) {|DEFERRABLE INITIALLY DEFERRED}
+-- Not deferrable: whether ON CONFLICT then fails depends on the order of the indexes' OIDs, which a restore changes.
+ALTER TABLE {table} ADD CONSTRAINT u{new} UNIQUE (id, {column})
 
 -- kind: foreign-key 5
--- from: roots, others WHERE other_has_key AND other_oid <> table_oid
+-- from: roots, others WHERE other_has_key AND other_oid <> table_oid AND NOT (is_partitioned AND other_is_partitioned)
+-- PostgreSQL 14 loses a foreign key between partitioned tables when it detaches a partition.
 ALTER TABLE {table} ADD n{new} int; UPDATE {table} SET n{new} = (SELECT max(o.id) FROM {other} o WHERE o.id < {id});
 ALTER TABLE {table} ADD CONSTRAINT r{new} FOREIGN KEY (n{new}) REFERENCES {other} (id)
 {|ON DELETE CASCADE ON UPDATE CASCADE|ON DELETE SET NULL|DEFERRABLE INITIALLY DEFERRED}

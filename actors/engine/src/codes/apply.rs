@@ -73,8 +73,7 @@ pub const ROW_MISSING: Explanation = Explanation {
     title: "the row of a change is not there once",
     text: "An UPDATE or DELETE of the source is to be applied, and the database has no row with that key, or several. \
            Somebody else has written to the table, or it was not copied whole.",
-    next: "mend the row that the message names, and start again; or go on without such changes, or with the rows of the \
-           source, by the policy for conflicts",
+    next: "correct the row that the message names, or choose another rule for conflicts",
 };
 
 /// Another row is in the way.
@@ -83,7 +82,7 @@ pub const ROW_EXISTS: Explanation = Explanation {
     title: "another row is in the place of a new one",
     text: "A row of the source is to be written, and the database has one with the same key, or with the same value in \
            another unique column. Somebody else has written to the table.",
-    next: "remove the row that is in the way, and start again; or choose another policy for conflicts",
+    next: "delete the conflicting row, or choose another rule for conflicts",
 };
 
 /// The server does not take the values.
@@ -91,7 +90,7 @@ pub const VALUES_REFUSED: Explanation = Explanation {
     code: "PGC-A08",
     title: "the database does not take the values of a change",
     text: "The column has another type than on the source, or a constraint that the source has not.",
-    next: "make the table like the source's, and start again",
+    next: "alter the table so that it is like the source's",
 };
 
 /// The table is missing or differs.
@@ -100,7 +99,7 @@ pub const TABLE_DIFFERS: Explanation = Explanation {
     title: "the database has no place for a change",
     text: "The table or a column is missing. Changes of the schema are \
            applied only where the source records them.",
-    next: "make the table like the source's, and start again",
+    next: "alter the table so that it is like the source's",
 };
 
 /// A change of the schema could not be repeated.
@@ -109,7 +108,7 @@ pub const DDL_FAILED: Explanation = Explanation {
     title: "a change of the schema could not be repeated",
     text: "The statement ran on the source and fails here, or its text is not known. Everything before its transaction is \
            applied, nothing of it.",
-    next: "do what it needs (a role, an extension, a table that is missing) and start again",
+    next: "fix the cause that the message names on the replica, such as a missing role, right, extension or setting",
 };
 
 /// The position is one of another log.
@@ -129,7 +128,7 @@ pub const DDL_OUTCOME_DIFFERS: Explanation = Explanation {
     text: "After each replayed statement the objects that it touched are compared with a fingerprint from the source. \
            The message lists what the replica would lack. Common causes are a generated name that is taken on the \
            replica, and a literal such as 'now' in a constraint or view. Nothing of the transaction is applied.",
-    next: "remove the cause on the replica and start again; or accept the difference with `pgcapture replica skip` and \
+    next: "remove the cause on the replica; or accept the difference with `pgcapture replica skip` and \
            correct the object by hand",
 };
 

@@ -46,7 +46,7 @@ pub const LEFT_BEHIND: Explanation = Explanation {
            the publication filters, and large objects are not in the stream. Security labels need their provider \
            on the other server, and the options of user mappings a role that may read them.",
     next: "capture the tables (pgcapture source set SOURCE --tables '*.*'; --replica-identity-full for tables \
-           without a key); or move the rest yourself, and say so: upgrade start --partial",
+           without a key); or, as for large objects, move the data yourself and run `upgrade start` with --partial",
 };
 
 /// The other server lacks something.
@@ -64,7 +64,7 @@ pub const DIFFERS: Explanation = Explanation {
     title: "the two databases differ",
     text: "Nothing is lost by it, but the application may behave differently: texts sort in another order, a setting \
            is another one, an extension is newer.",
-    next: "make it the same before the cutover, or try the application against the other database",
+    next: "remove the difference before the cutover if you can, and test the application against the other database",
 };
 
 /// Writes cannot be stopped for certain.
@@ -93,7 +93,8 @@ pub const GIVEN_UP: Explanation = Explanation {
     title: "the switchover was given up",
     text: "It was cancelled, its node went away, or the tables changed under it. The source is the database that it \
            was, and takes writes again; nothing is lost.",
-    next: "run it again",
+    next: "run it again. If the message names a locked table, first end the transaction that holds it: see pg_locks and \
+           pg_prepared_xacts",
 };
 
 /// PgBouncer is not as it must be.
@@ -122,8 +123,8 @@ pub const NOT_FOLLOWED: Explanation = Explanation {
     title: "something does not follow the source",
     text: "Rows of unlogged tables, changes of the schema that nobody records, other replication slots, publications, \
            subscriptions, tablespaces and physical standbys belong to one server.",
-    next: "make it again on the other side after the switchover; record DDL (pgcapture source ddl install SOURCE) \
-           or leave the schema alone until the upgrade is finished",
+    next: "recreate or refill these on the other side after the switchover. If DDL is not recorded, run \
+           `pgcapture source ddl install SOURCE`, or leave the schema alone until the upgrade is finished",
 };
 
 /// Not another server.

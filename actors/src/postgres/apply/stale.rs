@@ -80,9 +80,10 @@ pub(super) fn mark_sql(table: &TableName, is_due: bool) -> String {
 
 /// Returns a query for the statements that drop the `NOT VALID` constraints which the old rows of a table may violate
 /// (second column true), and for those that restore them. An inherited constraint is dropped where it is defined.
-/// Table 0 selects the constraints of all domains and no others.
+/// Without a table it selects the constraints of all domains.
 /// The third column names the role to run a statement as, if it evaluates the constraint and that is another role.
-fn lax_constraints_sql(relid: u32) -> String {
+fn lax_constraints_sql(relid: Option<u32>) -> String {
+    let relid = relid.map_or_else(|| "NULL".to_owned(), |oid| oid.to_string());
     format!(
         "WITH RECURSIVE above (relid, depth) AS (SELECT {relid}::oid, 0 \
           UNION SELECT inhparent, depth + 1 FROM above JOIN pg_inherits ON inhrelid = relid), \
@@ -95,7 +96,7 @@ fn lax_constraints_sql(relid: u32) -> String {
           UNION ALL SELECT oid, conname, 'DOMAIN ' || contypid::regtype, 0, \
            (SELECT typowner FROM pg_type WHERE oid = contypid) FROM pg_constraint \
            WHERE contypid <> 0 AND NOT convalidated \
-           AND ({relid} = 0 OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = {relid} AND atttypid >= 16384))), \
+           AND ({relid} IS NULL OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = {relid} AND atttypid >= 16384))), \
          below (relid) AS (SELECT relid FROM above \
           UNION SELECT inhrelid FROM below JOIN pg_inherits ON inhparent = relid), \
          kin AS (SELECT oid, conname, conrelid::regclass AS relation, convalidated FROM pg_constraint \
@@ -208,10 +209,11 @@ impl Session {
                 continue;
             };
             tracing::info!(table = %name, "copying a table to a replica again");
+            let table = &table.for_replica(&mut from.source, &mut self.wire).await?;
             self.wire.query("BEGIN").await.map_err(writing())?;
             let prepared = self.prepare_guard(&name, |it| table.omits(it)).await;
             let guard = prepared.map_err(writing())?.guard;
-            let lax = self.wire.query(&lax_constraints_sql(relid)).await;
+            let lax = self.wire.query(&lax_constraints_sql(Some(relid))).await;
             let (drops, restores): (Vec<_>, Vec<_>) = lax
                 .map_err(writing())?
                 .into_iter()
@@ -249,7 +251,7 @@ impl Session {
     /// Drops the `NOT VALID` constraints of all domains, and returns the rows for [`Self::restore_constraints`]. No hook may be
     /// disabled.
     pub(crate) async fn drop_lax_domain_checks(&mut self) -> Result<Vec<Row>, PgError> {
-        let lax = self.wire.query(&lax_constraints_sql(0)).await?;
+        let lax = self.wire.query(&lax_constraints_sql(None)).await?;
         let (drops, restores): (Vec<_>, Vec<_>) = lax.into_iter().partition(|row| flag(row, 1));
         self.run_own_ddl(first_column(&drops)).await?;
         Ok(restores)

@@ -11,6 +11,7 @@ use super::CopyError;
 use crate::postgres::{
     Connection,
     catalog::is_bound_to_database,
+    connection::wire::Wire,
     quote_literal,
     row::{Row, first_column, flag, owned, parsed, text},
     sequences,
@@ -120,6 +121,34 @@ impl CopyTable {
             format!(" WHERE {}", conditions.join(" AND "))
         };
         format!("ONLY {}{condition}", sql_name(&self.name))
+    }
+
+    /// Returns the table with text as its format if a column has another type on the replica, which would misread the binary
+    /// form.
+    pub(in crate::postgres) async fn for_replica(
+        &self,
+        source: &mut Connection,
+        replica: &mut Wire,
+    ) -> Result<Self, CopyError> {
+        let types = format!(
+            "SELECT format('%I %s', attname, atttypid::regtype) FROM pg_attribute \
+             WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped",
+            quote_literal(&sql_name(&self.name))
+        );
+        let doing = "read the types of a table";
+        let there = source
+            .query(&types)
+            .await
+            .map_err(CopyError::on_source(doing))?;
+        let here = replica
+            .query(&types)
+            .await
+            .map_err(CopyError::on_target(doing))?;
+        let is_same = !there.is_empty() && there.iter().all(|column| here.contains(column));
+        Ok(Self {
+            is_text: self.is_text || !is_same,
+            ..self.clone()
+        })
     }
 
     pub(super) fn write_sql(&self) -> String {

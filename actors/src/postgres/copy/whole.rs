@@ -5,7 +5,7 @@ use pgcapture_engine::{codes::initial_copy as codes, coverage::sql_name, dump::T
 use super::{CopyError, Plan, Refreshes, Scope};
 use crate::postgres::{
     Connection, PgError, quote_literal,
-    row::{Row, first_column, flag, owned},
+    row::{Row, first_column, first_flag, flag, owned},
 };
 
 /// Names in one message.
@@ -166,6 +166,7 @@ pub(super) async fn obstacles(
         .query(&loose_keys_sql(plan))
         .await
         .map_err(CopyError::on_source("list its foreign keys"))?;
+    let closed = closed_tables(source, replica, plan).await?;
     let marked = |at| {
         roles
             .iter()
@@ -173,7 +174,13 @@ pub(super) async fn obstacles(
             .map(|row| owned(row, 0))
             .collect()
     };
-    let found: [(_, _, Vec<String>); 4] = [
+    let found: [(_, _, Vec<String>); 5] = [
+        (
+            &codes::NOT_WRITABLE,
+            "the replica's role must be a superuser or a member of pg_write_all_data, because the owner has revoked \
+             its own INSERT or DELETE on",
+            closed,
+        ),
         (
             &codes::ROLE_MISSING,
             "the replica's server has no role",
@@ -206,6 +213,33 @@ pub(super) async fn obstacles(
         CopyError::check(explanation, format!("{text} {}{more}", names.join(", ")))
     });
     Ok(errors.collect())
+}
+
+/// Returns the copied tables that the replica's role could not fill once they have the source's grants.
+async fn closed_tables(
+    source: &mut Connection,
+    replica: &mut Connection,
+    plan: &Plan,
+) -> Result<Vec<String>, CopyError> {
+    let may_write = replica
+        .query("SELECT pg_has_role('pg_write_all_data', 'USAGE')")
+        .await;
+    if first_flag(
+        &may_write.map_err(CopyError::on_target("look at its role"))?,
+        0,
+    ) {
+        return Ok(Vec::new());
+    }
+    let copied = Vec::from_iter(plan.tables.iter().map(|table| table.oid.to_string()));
+    let sql = format!(
+        "SELECT oid::regclass FROM pg_class WHERE oid = ANY ('{{{}}}'::oid[]) \
+         AND NOT (has_table_privilege(relowner, oid, 'INSERT') AND has_table_privilege(relowner, oid, 'DELETE')) ORDER BY 1",
+        copied.join(",")
+    );
+    let closed = source.query(&sql).await;
+    Ok(first_column(&closed.map_err(CopyError::on_source(
+        "read the grants of its tables",
+    ))?))
 }
 
 /// Returns the statements that give roles the rights to create which they have through the source's database.

@@ -78,11 +78,11 @@ CREATE OR REPLACE FUNCTION pgcapture.default_privileges(role_name text)
 RETURNS jsonb LANGUAGE plpgsql STABLE AS $function$
 BEGIN
     RETURN (WITH author (id) AS (SELECT oid FROM pg_roles WHERE rolname = role_name)
-        SELECT jsonb_build_object('privileges', coalesce(jsonb_agg(found), '[]'),
+        SELECT jsonb_build_object('privileges', coalesce(jsonb_agg(privilege), '[]'),
             'began', (extract(epoch FROM transaction_timestamp() - '2000-01-01 UTC') * 1000000)::bigint)
         FROM (
 /* defaults.sql */
-        ) found);
+        ) privilege);
 END
 $function$;
 
@@ -228,6 +228,8 @@ BEGIN
             SELECT row_number() OVER () AS n, kind, id, reads_clock AS has_clock, nspname, name, is_heap
             FROM touched, LATERAL (
                 SELECT relnamespace, relname, relkind = 'r' FROM pg_class WHERE kind = 'relation' AND oid = id
+                -- An older snapshot may still show an earlier name.
+                AND relname = (pg_identify_object_as_address(tableoid, oid, 0)).object_names[2]
                 UNION ALL SELECT typnamespace, typname, false FROM pg_type WHERE kind = 'type' AND oid = id
                 UNION ALL SELECT pronamespace, proname, false FROM pg_proc WHERE kind = 'routine' AND oid = id
             ) named(namespace, name, is_heap), LATERAL (SELECT nspname FROM pg_namespace WHERE oid = namespace) a

@@ -139,10 +139,15 @@ BEGIN
             WHERE publication = p.oid AND nspname LIKE schema_like AND relname LIKE table_like)
         AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = ANY (above) AND prpubid = p.oid)
     LOOP
-        is_added := CASE WHEN NOT pgcapture.make_acceptable(id, wanting.setting, wanting.oid) THEN false
-            WHEN wanting.is_for_node THEN false
-            ELSE pgcapture.run_own(
-                format('ALTER PUBLICATION %I ADD TABLE ONLY %s', wanting.pubname, id::regclass), NULL::oid) END;
+        is_added := false;
+        IF pgcapture.make_acceptable(id, wanting.setting, wanting.oid) AND NOT wanting.is_for_node THEN
+            is_added := pgcapture.run_own(
+                format('ALTER PUBLICATION %I ADD TABLE ONLY %s', wanting.pubname, id::regclass), NULL::oid);
+            -- The table may be dropped again before the node adds it.
+            IF NOT is_added AND pgcapture.is_new_table(id) THEN
+                PERFORM pgcapture.tell_of_table('table_stale', id, wanting.pubname::text);
+            END IF;
+        END IF;
         IF NOT is_added AND NOT pgcapture.is_new_table(id) THEN
             PERFORM pgcapture.publish_later(id);
         END IF;
@@ -261,8 +266,7 @@ BEGIN
     IF NOT FOUND THEN
         RETURN;
     END IF;
-    holding := ARRAY(SELECT prpubid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid
-        WHERE prrelid = ANY (pgcapture.with_ancestors(id)) AND (pubupdate OR pubdelete)
+    holding := ARRAY(SELECT prpubid FROM pg_publication_rel WHERE prrelid = ANY (pgcapture.with_ancestors(id))
         AND prpubid IN (SELECT publication FROM pgcapture.ddl_patterns));
     -- The old rows of a partition are sent as if it had the identity of its root.
     follows_parent := found_table.relispartition AND EXISTS (
@@ -336,6 +340,24 @@ RETURNS boolean LANGUAGE sql IMMUTABLE AS $function$
         '[[:<:]]using[[:space:]]+(?!current_|local|session_|system_|user[[:>:]])("[^"]*"|[a-z_][a-z0-9_]*)[[:space:]]*'
             || '(::[[:space:]]*[a-z0-9_."]+( precision| varying)?([(][0-9, ]+[)])?)*[[:space:]]*(,|$)',
         '', 'gi') !~* '[[:<:]](using|add)[[:>:]]', false)
+$function$;
+
+-- Reports all tables of a publication once it sends every kind of change again. State of kind `partial` lists the
+-- publications that do not.
+CREATE OR REPLACE FUNCTION pgcapture.check_operations(publication oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    noted constant tid[] := ARRAY(SELECT ctid FROM pgcapture.ddl_state WHERE kind = 'partial' AND object = publication);
+BEGIN
+    IF EXISTS (SELECT FROM pg_publication WHERE oid = publication AND NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate))
+    THEN
+        INSERT INTO pgcapture.ddl_state (kind, object) SELECT 'partial', publication WHERE noted = '{}';
+    ELSIF noted <> '{}' THEN
+        PERFORM pgcapture.report_stale(prrelid, pubname::text)
+        FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid WHERE prpubid = publication;
+        PERFORM pgcapture.forget_rows(noted);
+    END IF;
+END
 $function$;
 
 -- Runs before every statement.
@@ -469,6 +491,8 @@ BEGIN
         JOIN pg_publication_rel r ON classid = r.tableoid AND objid = r.oid
         JOIN pg_publication p ON p.oid = prpubid JOIN pg_class c ON c.oid = prrelid
         WHERE relhassubclass OR pg_relation_size(prrelid) > 0 OR NOT pgcapture.is_new_table(prrelid);
+        PERFORM pgcapture.check_operations(objid) FROM pg_event_trigger_ddl_commands()
+        WHERE classid = 'pg_publication'::regclass AND objid IN (SELECT publication FROM pgcapture.ddl_patterns);
     ELSIF pgcapture.is_own_statement(stack) THEN
         RETURN;
     ELSIF TG_TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE') THEN

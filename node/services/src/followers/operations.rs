@@ -147,8 +147,8 @@ impl Followers {
             name, source, url, ..
         } = follower;
         vec![
-            format!("write no more changes of source {source} to replica {name}"),
-            "let the log go that was kept for it".to_owned(),
+            format!("stop replicating source {source} to replica {name}"),
+            "release the change log that was retained for it".to_owned(),
             format!("leave its tables and rows as they are, at {url}"),
             "drop its replication origin and pgcapture's own tables there".to_owned(),
         ]

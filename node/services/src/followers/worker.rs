@@ -336,7 +336,7 @@ impl Look {
             return trouble;
         }
         let (name, advice) = (&self.replica, &trouble.next);
-        let mut next = format!("{advice}. To start again: pgcapture replica resume {name}");
+        let mut next = format!("{advice}. To resume: pgcapture replica resume {name}");
         let is_row_conflict = ROW_CONFLICTS.iter().any(|it| it.code == trouble.code);
         let is_schema_conflict = SCHEMA_CONFLICTS.iter().any(|it| it.code == trouble.code);
         if is_row_conflict || is_schema_conflict {

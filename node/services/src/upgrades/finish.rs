@@ -43,7 +43,7 @@ impl Upgrades {
         self.state().check_not_switching(&source.name)?;
         let mut actions = vec![
             format!("keep {} as source {}", source.url, source.name),
-            format!("write no more changes to {}, for good", replica.url),
+            format!("stop replicating to {} permanently", replica.url),
             "leave that database read only, until ALTER DATABASE … RESET default_transaction_read_only"
                 .to_owned(),
             "remove the objects of the upgrade from both databases, and restore the replica identities that it changed"

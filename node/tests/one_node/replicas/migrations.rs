@@ -185,14 +185,14 @@ async fn a_transaction_keeps_its_outcome_when_a_later_one_commits_first_on_each_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_cannot_be_copied_again_halts_the_replica() -> Result<()> {
-    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 2)";
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v real); INSERT INTO t VALUES (1, 0.5)";
     let pair = Pair::of(schema, "").await?;
     pair.follow("").await?;
-    pair.replica.sql("ALTER TABLE t DROP v").await?;
+    pair.replica.sql("ALTER TABLE t ALTER v TYPE int").await?;
     pair.world.node.run("replica recopy r1 t").await?;
     pair.until("halted", "PGC-A14").await?;
     pair.until("halted", "public.t").await?;
-    pair.replica.sql("ALTER TABLE t ADD v int").await?;
+    pair.replica.sql("ALTER TABLE t ALTER v TYPE real").await?;
     pair.world.node.run("replica resume r1").await?;
     pair.until_equal().await
 }

@@ -120,6 +120,11 @@ REFRESH MATERIALIZED VIEW unfilled;
 CREATE MATERIALIZED VIEW derived AS TABLE unfilled;
 CREATE MATERIALIZED VIEW derived_too AS TABLE unfilled WITH DATA;
 -- ====
+-- The publication leaves out a kind of change for a moment.
+ALTER PUBLICATION pgcapture_shop SET (publish = 'insert');
+DELETE FROM clock;
+ALTER PUBLICATION pgcapture_shop SET (publish = 'insert, update, delete, truncate');
+-- ====
 -- The update script drops a view and a function.
 CREATE EXTENSION pg_stat_statements VERSION '1.8';
 ALTER EXTENSION pg_stat_statements UPDATE;
