@@ -43,6 +43,9 @@ impl Writer<'_> {
         let Some(found) = self.try_with_lax_domains(change).await? else {
             return Ok(());
         };
+        if found == Found::NoRow {
+            Box::pin(self.suspect_lost_default(change)).await?;
+        }
         if self.is_stale(change).await? {
             return Ok(());
         }

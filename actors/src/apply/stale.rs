@@ -5,7 +5,13 @@
 //! up it takes a snapshot of the source, applies what commits before that, and replaces the table's rows.
 
 use pgcapture_engine::{
-    apply::{Misfit, change::Change, conflict::Found, effects::StaleTable},
+    apply::{
+        Misfit,
+        change::{Change, Value},
+        conflict::Found,
+        effects::StaleTable,
+        table::Table,
+    },
     checkpoint::Checkpoint,
     dump::TableName,
     lsn::Lsn,
@@ -21,6 +27,13 @@ use crate::postgres::{
 
 /// Memberships in the publication that are remembered. Forgetting them costs another copy at worst.
 const MEMBERSHIPS_MAX: usize = 100_000;
+
+/// Tells whether a change finds a partition's row by all its columns, one of which is NULL.
+fn may_lack_default(table: &Table, change: &Change<'_>) -> bool {
+    let values = change.old.iter().filter(|field| field.value != Value::Null);
+    let columns = table.columns.iter().filter(|column| !column.is_generated);
+    table.is_partitioned && table.has_full_identity && values.count() < columns.count()
+}
 
 impl Writer<'_> {
     /// Has a table copied again, if the replica has it.
@@ -59,6 +72,24 @@ impl Writer<'_> {
         let since = self.position.commit_time;
         if may_have_truncated(&mut source, upstream.publication(), since).await? {
             self.mark_stale(&partition).await?;
+        }
+        Ok(())
+    }
+
+    /// Has a partitioned table copied again if a row is not found because PostgreSQL 14 may have sent NULL in place of a
+    /// column's default. The slot reader cannot restore the default once the table has been rewritten.
+    pub(super) async fn suspect_lost_default(&mut self, change: &Change<'_>) -> Result<(), Ended> {
+        let table = self.planner.table(change.schema, change.table).flatten();
+        let is_suspect = table.is_some_and(|table| may_lack_default(table, change));
+        let Some(upstream) = self.options.upstream.as_ref().filter(|_| is_suspect) else {
+            return Ok(());
+        };
+        if self.source_version.is_none() {
+            self.source_version = Some(upstream.connect().await?.server_version());
+        }
+        if self.source_version < Some(150_000) {
+            let (schema, table) = (change.schema.to_owned(), change.table.to_owned());
+            self.mark_stale(&TableName { schema, table }).await?;
         }
         Ok(())
     }

@@ -75,6 +75,8 @@ pub(super) struct Writer<'a> {
     /// Memberships in the publication for which a logical message has had a table copied.
     pub(super) memberships: HashSet<String>,
     pub(super) owner_notices: OwnerNotices,
+    /// The source's `server_version_num`, once it was needed.
+    pub(super) source_version: Option<u32>,
     /// Default privileges have not changed on the source after this commit time.
     pub(super) defaults_changed_at: PgTime,
     /// Number of the first statement that the session has.
@@ -106,6 +108,7 @@ impl<'a> Writer<'a> {
             skips: Vec::new(),
             has_handed_over: false,
             notices_since: None,
+            source_version: None,
             memberships: HashSet::new(),
             owner_notices: OwnerNotices::default(),
             first_statement: 0,

@@ -125,6 +125,16 @@ ALTER PUBLICATION pgcapture_shop SET (publish = 'insert');
 DELETE FROM clock;
 ALTER PUBLICATION pgcapture_shop SET (publish = 'insert, update, delete, truncate');
 -- ====
+-- PostgreSQL 14 sends old rows without the default, and the rewrite removes it from the catalog.
+CREATE TABLE older (id int PRIMARY KEY) PARTITION BY LIST (id);
+CREATE TABLE older_all PARTITION OF older DEFAULT;
+INSERT INTO older VALUES (1);
+-- ====
+ALTER TABLE older ADD note text DEFAULT 'none';
+ALTER TABLE older DROP CONSTRAINT older_pkey;
+UPDATE older SET id = id + 10;
+ALTER TABLE older ADD r float8 DEFAULT random();
+-- ====
 -- The update script drops a view and a function.
 CREATE EXTENSION pg_stat_statements VERSION '1.8';
 ALTER EXTENSION pg_stat_statements UPDATE;
