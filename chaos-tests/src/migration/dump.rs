@@ -112,13 +112,14 @@ fn without_maintain(line: &str) -> Option<String> {
 
 /// PostgreSQL 18 names `NOT NULL` constraints, and keeps the name when the table or column is renamed.
 fn without_not_null_name(line: &str) -> String {
-    let line = line.trim();
+    // A constraint on an inherited column has a line of its own.
+    let line = format!(" {}", line.trim());
     let named = line.split_once(" CONSTRAINT ").and_then(|(column, rest)| {
         let (name, rest) = rest.split_once(" NOT NULL")?;
         let is_generated = name.contains("_not_null");
         is_generated.then(|| format!("{column} NOT NULL{rest}"))
     });
-    named.unwrap_or_else(|| line.to_owned())
+    named.as_deref().unwrap_or(&line).trim().to_owned()
 }
 
 #[cfg(test)]

@@ -155,15 +155,15 @@ ALTER TABLE {table} RENAME {column} TO {class}{new}
 ALTER TABLE {table} ALTER {column} {SET DEFAULT {id}|DROP DEFAULT|SET NOT NULL|DROP NOT NULL|SET STATISTICS 50}
 
 -- kind: change-type 5
--- from: columns WHERE class = 'n'
+-- from: columns WHERE class = 'n' AND NOT passes_not_null
 ALTER TABLE {table} ALTER {column} TYPE {bigint|numeric|int} {|USING {column} * 2|USING id + 1}
 
 -- kind: change-type 2
--- from: columns WHERE class = 'i'
+-- from: columns WHERE class = 'i' AND NOT passes_not_null
 ALTER TABLE {table} ALTER id TYPE {bigint|int}
 
 -- kind: change-type-volatile 3
--- from: columns WHERE class = 'v'
+-- from: columns WHERE class = 'v' AND NOT passes_not_null
 ALTER TABLE {table} ALTER {column} TYPE text USING {md5(random()::text)|concat({column}, now())|{column}::text}
 
 -- kind: check 3

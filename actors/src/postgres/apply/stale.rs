@@ -81,7 +81,8 @@ pub(super) fn mark_sql(table: &TableName, is_due: bool) -> String {
 /// Returns a query for the statements that drop the `NOT VALID` constraints which the old rows of a table may violate
 /// (second column true), and for those that restore them. An inherited constraint is dropped where it is defined.
 /// Without a table it selects the constraints of all domains.
-/// The third column names the role to run a statement as, if it evaluates the constraint and that is another role.
+/// The third column names the role to run a statement as, if it evaluates the constraint and that is another role. No
+/// owner could alter a hierarchy of tables that has several.
 fn lax_constraints_sql(relid: Option<u32>) -> String {
     let relid = relid.map_or_else(|| "NULL".to_owned(), |oid| oid.to_string());
     format!(
@@ -101,7 +102,9 @@ fn lax_constraints_sql(relid: Option<u32>) -> String {
           UNION SELECT inhrelid FROM below JOIN pg_inherits ON inhparent = relid), \
          kin AS (SELECT oid, conname, conrelid::regclass AS relation, convalidated FROM pg_constraint \
           WHERE conrelid IN (TABLE below) AND conname IN (TABLE names)) \
-         SELECT statement, step = 1, nullif(pg_get_userbyid(owner), current_user) FROM (\
+         SELECT statement, step = 1, CASE WHEN statement ^@ 'ALTER DOMAIN ' \
+           OR owner = ALL (SELECT relowner FROM below JOIN pg_class ON oid = relid) \
+          THEN nullif(pg_get_userbyid(owner), current_user) END FROM (\
           SELECT 1, -depth, format('ALTER %s DROP CONSTRAINT %I', target, conname), NULL::oid FROM lax \
           UNION ALL SELECT 2, depth, format('ALTER %s ADD CONSTRAINT %I %s', target, conname, \
            pg_get_constraintdef(oid)), owner FROM lax \

@@ -130,6 +130,8 @@ CREATE TABLE older (id int PRIMARY KEY) PARTITION BY LIST (id);
 CREATE TABLE older_all PARTITION OF older DEFAULT;
 INSERT INTO older VALUES (1);
 -- ====
+ALTER TABLE older ADD CHECK (id > 5) NOT VALID;
+ALTER TABLE ONLY older OWNER TO heir;
 ALTER TABLE older ADD note text DEFAULT 'none';
 ALTER TABLE older DROP CONSTRAINT older_pkey;
 UPDATE older SET id = id + 10;
