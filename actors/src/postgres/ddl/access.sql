@@ -117,6 +117,8 @@ BEGIN
     IF id IS NULL THEN
         RETURN;
     END IF;
+    -- Replicas need the statements that this runs, also when a switchover calls it.
+    PERFORM set_config('pgcapture.replaying', 'off', true);
     PERFORM pgcapture.check_owners();
     PERFORM pgcapture.remember_owners(true);
     PERFORM pgcapture.update_readers();

@@ -204,6 +204,17 @@ async fn a_switchover_waits_for_the_tables_of_a_migration() -> Result<()> {
     let migration = "CREATE TABLE late (id int) PARTITION BY LIST (id); CREATE TABLE late_all PARTITION OF late DEFAULT; \
          INSERT INTO late VALUES (7); ALTER TABLE late ADD PRIMARY KEY (id)";
     world.server.sql(migration).await?;
+    // The reader keeps the event trigger from restoring the partition's replica identity, which is left to the node.
+    let rekeyed = "CREATE TABLE rekeyed (id int PRIMARY KEY) PARTITION BY LIST (id); \
+         CREATE TABLE rekeyed_all PARTITION OF rekeyed DEFAULT; ALTER TABLE rekeyed DROP CONSTRAINT rekeyed_pkey";
+    world.server.sql(rekeyed).await?;
+    let reader = world.server.session("postgres").await?;
+    reader.sql("BEGIN; TABLE rekeyed_all").await?;
+    world
+        .server
+        .sql("ALTER TABLE rekeyed ADD PRIMARY KEY (id)")
+        .await?;
+    reader.sql("COMMIT").await?;
     world
         .server
         .sql("CREATE TABLE keyless AS SELECT 1 AS id")
