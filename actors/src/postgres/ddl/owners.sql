@@ -33,7 +33,7 @@ CREATE OR REPLACE FUNCTION pgcapture.remember_owners(of_all boolean)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     here constant oid := (SELECT oid FROM pg_database WHERE datname = current_database());
-    unmoved constant regclass[] := '{pg_default_acl, pg_user_mapping}';
+    unfit constant regclass[] := '{pg_default_acl, pg_user_mapping, pg_largeobject}';
     witness record;
 BEGIN
     IF current_setting('transaction_isolation') = 'serializable' THEN
@@ -42,7 +42,8 @@ BEGIN
         INSERT INTO pgcapture.ddl_state (kind, name, relation, object, value)
         SELECT 'owner', rolname, classid, objid, pg_snapshot_xmin(pg_current_snapshot()) FROM (
             SELECT DISTINCT ON (refobjid) refobjid, classid, objid FROM pg_shdepend
-            WHERE dbid = here AND deptype = 'o' AND classid <> ALL (unmoved) ORDER BY refobjid, objid) oldest
+            WHERE dbid = here AND deptype = 'o' AND classid <> ALL (unfit)
+            AND objid NOT IN (SELECT oid FROM pg_class WHERE relpersistence = 't') ORDER BY refobjid, objid) oldest
         JOIN pg_roles ON oid = refobjid
         WHERE rolname NOT IN (
             SELECT name FROM pgcapture.ddl_state WHERE kind = 'owner' AND pgcapture.owns_object(name, relation, object));
@@ -51,7 +52,7 @@ BEGIN
     FOR witness IN SELECT DISTINCT ON (refobjid) pg_get_userbyid(refobjid) AS owner, classid, objid
         FROM pg_event_trigger_ddl_commands() c, LATERAL (SELECT refobjid FROM pg_shdepend d
             WHERE dbid = here AND d.classid = c.classid AND d.objid = c.objid AND deptype = 'o' OFFSET 0) a
-        WHERE classid <> ALL (unmoved)
+        WHERE classid <> ALL (unfit)
     LOOP
         -- One that has changed its owner stays for check_owners().
         PERFORM pgcapture.forget_rows(ARRAY(SELECT ctid FROM pgcapture.ddl_state
@@ -63,12 +64,33 @@ BEGIN
 END
 $function$;
 
+-- Tells whether the current transaction wrote a catalog row. No other running transaction's rows are visible.
+CREATE OR REPLACE FUNCTION pgcapture.is_own_write(written xid)
+RETURNS boolean LANGUAGE plpgsql AS $function$
+DECLARE
+    full_id xid8;
+BEGIN
+    IF NOT pgcapture.is_recent(written) THEN
+        RETURN false;
+    END IF;
+    full_id := (pg_current_xact_id()::text::numeric + age(pg_current_xact_id()::xid) - age(written))::text::xid8;
+    RETURN CASE WHEN full_id >= pg_snapshot_xmax(pg_current_snapshot()) THEN true
+        ELSE pg_xact_status(full_id) = 'in progress' END;
+END
+$function$;
+
 -- If a witness has another owner, tells replicas who owns the objects that have changed since. A witness that was dropped
--- is replaced, unless its role owns nothing any more.
+-- is replaced.
+--
+-- Until this transaction commits, another one may give a listed object to the former owner. That one sees the same witness
+-- and reports first, so replicas know this report for a repetition. It does not see a change that this transaction has
+-- made, so then only the objects that this transaction has written are listed.
 CREATE OR REPLACE FUNCTION pgcapture.check_owners()
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
-    here constant oid := (SELECT oid FROM pg_database WHERE datname = current_database());
+    witness record;
+    changed_by xid;
+    is_own boolean := true;
     lost tid[];
     former text[];
     oldest numeric;
@@ -77,13 +99,17 @@ BEGIN
     IF current_setting('transaction_isolation') = 'serializable' THEN
         RETURN;
     END IF;
-    SELECT array_agg(ctid), min(value::numeric), array_agg(DISTINCT name) FILTER (
-        WHERE (pg_identify_object(relation, object, 0)).identity IS NOT NULL OR NOT EXISTS (
-            SELECT FROM pg_shdepend WHERE refclassid = 'pg_authid'::regclass AND dbid = here AND deptype = 'o'
-            AND classid NOT IN ('pg_default_acl'::regclass, 'pg_user_mapping'::regclass)
-            AND refobjid = (SELECT oid FROM pg_roles WHERE rolname = name) OFFSET 0))
-    INTO lost, oldest, former
-    FROM pgcapture.ddl_state WHERE kind = 'owner' AND NOT pgcapture.owns_object(name, relation, object);
+    FOR witness IN SELECT ctid, name, relation, object, value FROM pgcapture.ddl_state
+        WHERE kind = 'owner' AND NOT pgcapture.owns_object(name, relation, object)
+    LOOP
+        lost := lost || witness.ctid;
+        EXECUTE format('SELECT xmin FROM %s WHERE oid = $1', witness.relation) INTO changed_by USING witness.object;
+        IF changed_by IS NOT NULL THEN
+            former := array_remove(former, witness.name) || witness.name;
+            oldest := least(oldest, witness.value::numeric);
+            is_own := is_own AND pgcapture.is_own_write(changed_by);
+        END IF;
+    END LOOP;
     IF lost IS NULL THEN
         RETURN;
     ELSIF former IS NOT NULL THEN
@@ -93,9 +119,9 @@ BEGIN
         INTO changed FROM (
 /* owned.sql */
         ) owned, pg_identify_object(classid, objid, 0)
-        WHERE (age(written) <= oldest OR oldest > 2e9) AND identity IS NOT NULL;
+        WHERE CASE WHEN is_own THEN pgcapture.is_own_write(written) ELSE age(written) <= oldest OR oldest > 2e9 END
+        AND identity IS NOT NULL;
     END IF;
-    -- Another transaction that has noticed the same may commit later than this one, so both write the notice.
     IF changed IS NOT NULL THEN
         PERFORM pgcapture.write_notice(jsonb_build_object('former_owners', former, 'owners', changed), NULL::text);
     END IF;

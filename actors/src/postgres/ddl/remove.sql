@@ -12,15 +12,15 @@ BEGIN
             'accepts_updates', 'after_table', 'await_publication', 'before_ddl', 'callers_publication', 'check_files',
             'check_operations', 'check_owners', 'default_privileges', 'detach_correction', 'detached_partition',
             'dropped_objects', 'exact_grant', 'find_relation', 'first_statement', 'forget_readers', 'forget_rows',
-            'forget_table', 'guard_rows', 'has_tag', 'is_new_table', 'is_own_statement', 'is_recent', 'is_replaying',
-            'is_temporary', 'keep_unseen_writable', 'keep_writable', 'leaves', 'maintain', 'make_acceptable',
-            'makes_nothing', 'makes_temporary', 'may_have_truncated', 'next_statement', 'note_caller', 'note_files',
-            'only_casts', 'owns_object', 'plain_parts', 'publish_later', 'publish_new_table', 'publish_table',
-            'record_ddl', 'recorded_count', 'remember_owners', 'report_failure', 'report_made', 'report_stale',
-            'republish_table', 'run_own', 'running_statement', 'runs_script', 'set_patterns', 'statement_of_function',
-            'take_over', 'tell_of_altered_table', 'tell_of_table', 'touched_objects', 'unpublish_tables',
-            'update_readers', 'waiting_tables', 'watch_tables', 'with_ancestors', 'without_temporary',
-            'without_temporary_like', 'write_notice', 'write_row'));
+            'forget_table', 'guard_rows', 'has_tag', 'is_new_table', 'is_own_statement', 'is_own_write', 'is_recent',
+            'is_replaying', 'is_temporary', 'keep_unseen_writable', 'keep_writable', 'leaves', 'maintain',
+            'make_acceptable', 'makes_nothing', 'makes_temporary', 'may_have_truncated', 'next_statement',
+            'note_caller', 'note_files', 'only_casts', 'owns_object', 'plain_parts', 'publish_later',
+            'publish_new_table', 'publish_table', 'record_ddl', 'recorded_count', 'remember_owners', 'report_failure',
+            'report_made', 'report_stale', 'republish_table', 'run_own', 'running_statement', 'runs_script',
+            'set_patterns', 'statement_of_function', 'take_over', 'tell_of_altered_table', 'tell_of_table',
+            'touched_objects', 'unpublish_tables', 'update_readers', 'waiting_tables', 'watch_tables',
+            'with_ancestors', 'without_temporary', 'without_temporary_like', 'write_notice', 'write_row'));
     FOR made IN SELECT evtname FROM pg_event_trigger WHERE evtfoid = ANY (ours) LOOP
         EXECUTE format('DROP EVENT TRIGGER %I', made);
     END LOOP;

@@ -90,6 +90,12 @@ async fn owners_follow_a_reassignment_among_concurrent_transactions() -> Result<
     slow.sql("BEGIN; CREATE VIEW v AS SELECT 1").await?;
     source.sql("ALTER TABLE kept OWNER TO leaver").await?;
     slow.sql("COMMIT").await?;
+    // Only the open transaction sees its own reassignment.
+    source.sql("CREATE TABLE given ()").await?;
+    slow.sql("BEGIN; REASSIGN OWNED BY leaver TO heir; DROP VIEW v")
+        .await?;
+    source.sql("ALTER TABLE given OWNER TO leaver").await?;
+    slow.sql("COMMIT").await?;
     pair.until_applied().await?;
     assert_eq!(pair.other_schema().await?, [""; 0]);
     Ok(())
