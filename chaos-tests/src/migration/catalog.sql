@@ -10,6 +10,9 @@ WITH relations AS (
 ), tables AS (
     SELECT oid AS table_oid, name AS "table", owner, relkind = 'p' AS is_partitioned, relispartition AS is_partition,
         EXISTS (SELECT FROM pg_index WHERE indrelid = r.oid AND indisprimary) AS has_key,
+        EXISTS (
+            SELECT FROM pg_constraint WHERE conrelid = r.oid AND contype IN ('p', 'u', 'f') AND NOT connoinherit
+        ) AS has_partition_constraint,
         -- A first copy may change the column order of these: a limit that docs/replica-limits.md describes.
         NOT relispartition AND EXISTS (SELECT FROM pg_inherits WHERE inhrelid = r.oid) AS inherits
     FROM relations r WHERE relkind IN ('r', 'p') AND NOT is_temporary

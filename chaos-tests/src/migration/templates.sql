@@ -231,7 +231,8 @@ ALTER TABLE {table} SET UNLOGGED; DELETE FROM {table} WHERE id % 5 = 0; ALTER TA
 CREATE UNLOGGED TABLE t{new} (id int CONSTRAINT k{new} PRIMARY KEY); INSERT INTO t{new} VALUES ({id}); ALTER TABLE t{new} SET LOGGED
 
 -- kind: inheritance 1
--- from: roots WHERE NOT is_partitioned AND NOT inherits
+-- from: roots WHERE NOT is_partitioned AND NOT inherits AND NOT has_partition_constraint
+-- Older majors cannot drop the key of a former partition that has inheriting tables.
 CREATE TABLE t{new} (n{new} int, CONSTRAINT k{new} PRIMARY KEY (id)) INHERITS ({table})
 
 -- kind: schema 1
