@@ -82,7 +82,7 @@ pub(super) fn mark_sql(table: &TableName, is_due: bool) -> String {
 /// (second column true), and for those that restore them. An inherited constraint is dropped where it is defined.
 /// Without a table it selects the constraints of all domains.
 /// The third column names the role to run a statement as, if it evaluates the constraint and that is another role. No
-/// owner could alter a hierarchy of tables that has several.
+/// owner could alter a hierarchy of tables that has several, or a table in a schema that it may not use.
 fn lax_constraints_sql(relid: Option<u32>) -> String {
     let relid = relid.map_or_else(|| "NULL".to_owned(), |oid| oid.to_string());
     format!(
@@ -103,7 +103,8 @@ fn lax_constraints_sql(relid: Option<u32>) -> String {
          kin AS (SELECT oid, conname, conrelid::regclass AS relation, convalidated FROM pg_constraint \
           WHERE conrelid IN (TABLE below) AND conname IN (TABLE names)) \
          SELECT statement, step = 1, CASE WHEN statement ^@ 'ALTER DOMAIN ' \
-           OR owner = ALL (SELECT relowner FROM below JOIN pg_class ON oid = relid) \
+           OR true = ALL (SELECT relowner = owner AND has_schema_privilege(owner, relnamespace, 'USAGE') \
+            FROM below JOIN pg_class ON oid = relid) \
           THEN nullif(pg_get_userbyid(owner), current_user) END FROM (\
           SELECT 1, -depth, format('ALTER %s DROP CONSTRAINT %I', target, conname), NULL::oid FROM lax \
           UNION ALL SELECT 2, depth, format('ALTER %s ADD CONSTRAINT %I %s', target, conname, \

@@ -32,14 +32,14 @@ BEGIN
         WHERE relnamespace = 'pgcapture'::regnamespace AND relkind IN ('r', 'S') AND pg_has_role(relowner, 'USAGE')
         AND NOT has_table_privilege(wanted, oid, 'SELECT')
     LOOP
-        IF pgcapture.run_own(format('GRANT SELECT ON %s TO %I', ours, reader), NULL::oid) THEN
+        IF pgcapture.run_own(format('GRANT SELECT ON %s TO %I', ours, reader), false) THEN
             INSERT INTO pgcapture.ddl_state (kind, relation, name) VALUES ('reader', ours, reader);
         END IF;
     END LOOP;
     FOR reader, ours IN DELETE FROM pgcapture.ddl_state WHERE kind = 'reader' AND name <> ALL (readers)
         RETURNING name, relation
     LOOP
-        PERFORM pgcapture.run_own(format('REVOKE SELECT ON %s FROM %I', ours, reader), NULL::oid)
+        PERFORM pgcapture.run_own(format('REVOKE SELECT ON %s FROM %I', ours, reader), false)
         FROM pg_roles, pg_class c WHERE rolname = reader AND c.oid = ours;
     END LOOP;
 END
@@ -58,7 +58,7 @@ BEGIN
         AND pg_has_role(current_setting('pgcapture.caller_role')::name, name, 'USAGE')
         AND (position(lower(name) IN lower(message)) > 0 OR message ~* '(current|session)_(user|role)')
     LOOP
-        IF pgcapture.run_own(format('REVOKE SELECT ON %s FROM %I', granted.relation, granted.name), NULL::oid) THEN
+        IF pgcapture.run_own(format('REVOKE SELECT ON %s FROM %I', granted.relation, granted.name), false) THEN
             PERFORM pgcapture.forget_rows(ARRAY[granted.ctid]);
         END IF;
     END LOOP;

@@ -34,14 +34,14 @@ CREATE OR REPLACE FUNCTION pgcapture.is_own_statement(stack text)
 RETURNS boolean LANGUAGE plpgsql AS $function$
 BEGIN
     RETURN current_setting('pgcapture.caller_role') = current_user
-        AND current_setting('pgcapture.own_author', true) <> ''
+        AND current_setting('pgcapture.own_statement', true) <> ''
         AND position('pgcapture.run_own(' IN stack) > 0;
 END
 $function$;
 
 -- Runs a statement of ours inside the application's transaction, and returns whether it worked. It never fails and
--- waits at most 50 ms for a lock. The statement is recorded as one of `author`; NULL leaves it unrecorded.
-CREATE OR REPLACE FUNCTION pgcapture.run_own(statement text, author oid)
+-- waits at most 50 ms for a lock. A recorded one has no role: the table's owner may lack access to its schema.
+CREATE OR REPLACE FUNCTION pgcapture.run_own(statement text, is_recorded boolean)
 RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '50ms' AS $function$
 DECLARE
     replication_role constant text := current_setting('session_replication_role');
@@ -49,7 +49,7 @@ DECLARE
         SELECT FROM pg_event_trigger JOIN pg_proc f ON f.oid = evtfoid
         WHERE evtenabled = 'O' AND pronamespace <> 'pgcapture'::regnamespace);
 BEGIN
-    PERFORM set_config('pgcapture.own_author', coalesce(author, 0)::text, true);
+    PERFORM set_config('pgcapture.own_statement', CASE WHEN is_recorded THEN 'recorded' ELSE 'hidden' END, true);
     -- The application's event triggers are not to see, or refuse, our statements.
     IF hides THEN
         BEGIN
@@ -62,7 +62,7 @@ BEGIN
     IF hides THEN
         PERFORM set_config('session_replication_role', replication_role, true);
     END IF;
-    PERFORM set_config('pgcapture.own_author', '', true);
+    PERFORM set_config('pgcapture.own_statement', '', true);
     RETURN true;
 EXCEPTION WHEN lock_not_available OR deadlock_detected OR insufficient_privilege THEN
     RETURN false;
@@ -372,8 +372,8 @@ BEGIN
     END IF;
     GET DIAGNOSTICS stack = PG_CONTEXT;
     IF pgcapture.is_own_statement(stack) THEN
-        SELECT rolname INTO author FROM pg_roles WHERE oid::text = current_setting('pgcapture.own_author');
-        IF author IS NULL THEN
+        author := NULL;
+        IF current_setting('pgcapture.own_statement') <> 'recorded' THEN
             RETURN;
         END IF;
     END IF;

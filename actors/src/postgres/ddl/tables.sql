@@ -97,7 +97,7 @@ BEGIN
     ELSIF setting <> 'f' OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attgenerated = 'v') THEN
         RETURN false;
     ELSIF pgcapture.run_own(
-        format('ALTER PUBLICATION %I SET (publish_generated_columns = stored)', publication_name), NULL::oid)
+        format('ALTER PUBLICATION %I SET (publish_generated_columns = stored)', publication_name), false)
     THEN
         RAISE NOTICE 'pgcapture captures stored generated columns from now on, because % has REPLICA IDENTITY FULL',
             id::regclass;
@@ -142,7 +142,7 @@ BEGIN
         is_added := false;
         IF pgcapture.make_acceptable(id, wanting.setting, wanting.oid) AND NOT wanting.is_for_node THEN
             is_added := pgcapture.run_own(
-                format('ALTER PUBLICATION %I ADD TABLE ONLY %s', wanting.pubname, id::regclass), NULL::oid);
+                format('ALTER PUBLICATION %I ADD TABLE ONLY %s', wanting.pubname, id::regclass), false);
             -- The table may be dropped again before the node adds it.
             IF NOT is_added AND pgcapture.is_new_table(id) THEN
                 PERFORM pgcapture.tell_of_table('table_stale', id, wanting.pubname::text);
@@ -194,7 +194,7 @@ BEGIN
     LOOP
         PERFORM pgcapture.await_publication(holding.oid);
         IF pgcapture.run_own(
-            format('ALTER PUBLICATION %I DROP TABLE ONLY %s', holding.pubname, holding.prrelid::regclass), NULL::oid)
+            format('ALTER PUBLICATION %I DROP TABLE ONLY %s', holding.pubname, holding.prrelid::regclass), false)
         THEN
             PERFORM pgcapture.publish_later(holding.prrelid);
         ELSE
@@ -261,7 +261,7 @@ DECLARE
     former text;
     follows_parent boolean;
 BEGIN
-    SELECT relreplident::text AS setting, relowner, relkind, relispartition INTO found_table FROM pg_class
+    SELECT relreplident::text AS setting, relkind, relispartition INTO found_table FROM pg_class
     WHERE oid = id AND relkind IN ('r', 'p') AND relpersistence = 'p';
     IF NOT FOUND THEN
         RETURN;
@@ -279,7 +279,7 @@ BEGIN
         AND true = ALL (SELECT pgcapture.accepts_updates(id, former, p) FROM unnest(holding) p)
     THEN
         IF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY %s', id::regclass,
-            CASE former WHEN 'd' THEN 'DEFAULT' ELSE 'NOTHING' END), found_table.relowner)
+            CASE former WHEN 'd' THEN 'DEFAULT' ELSE 'NOTHING' END), true)
         THEN
             PERFORM pgcapture.forget_table('identity', id);
         END IF;
@@ -292,7 +292,7 @@ BEGIN
         PERFORM pgcapture.unpublish_tables(pgcapture.with_ancestors(id));
     ELSIF found_table.setting = 'f' THEN
         RETURN;
-    ELSIF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', id::regclass), found_table.relowner) THEN
+    ELSIF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', id::regclass), true) THEN
         PERFORM pgcapture.forget_table('identity', id);
         INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', id, found_table.setting);
         RAISE NOTICE 'pgcapture has given % REPLICA IDENTITY FULL, because it is captured and has no key', id::regclass;
@@ -309,9 +309,7 @@ RETURNS void LANGUAGE plpgsql AS $function$
 BEGIN
     IF pg_get_replica_identity_index(id) IS NOT NULL OR EXISTS (SELECT FROM pg_class WHERE oid = id AND relreplident = 'f') THEN
         RETURN;
-    ELSIF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', id::regclass),
-        (SELECT oid FROM pg_roles WHERE rolname = current_setting('pgcapture.caller_role')))
-    THEN
+    ELSIF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', id::regclass), true) THEN
         INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', id, 'd');
     END IF;
 END
@@ -444,7 +442,7 @@ BEGIN
     -- changes.
     IF current_setting('server_version_num')::int < 150000 AND words ~* '[[:<:]](at|de)tach[[:space:]]+partition[[:>:]]' THEN
         PERFORM pgcapture.run_own(
-            format('ALTER PUBLICATION %I SET (publish_via_partition_root = %s)', pubname, pubviaroot::text), NULL::oid)
+            format('ALTER PUBLICATION %I SET (publish_via_partition_root = %s)', pubname, pubviaroot::text), false)
         FROM pg_publication p WHERE oid IN (SELECT publication FROM pgcapture.ddl_patterns)
         AND oid IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid = ANY (pgcapture.with_ancestors(id)));
     END IF;

@@ -137,6 +137,15 @@ ALTER TABLE older DROP CONSTRAINT older_pkey;
 UPDATE older SET id = id + 10;
 ALTER TABLE older ADD r float8 DEFAULT random();
 -- ====
+-- The table's owner has no access to its schema.
+CREATE SCHEMA closed;
+CREATE TABLE closed.t (id int PRIMARY KEY);
+ALTER TABLE closed.t OWNER TO heir;
+ALTER TABLE closed.t DROP CONSTRAINT t_pkey;
+INSERT INTO closed.t VALUES (0);
+ALTER TABLE closed.t ADD CHECK (id > 0) NOT VALID;
+ALTER TABLE closed.t ADD r float8 DEFAULT random();
+-- ====
 -- The update script drops a view and a function.
 CREATE EXTENSION pg_stat_statements VERSION '1.8';
 ALTER EXTENSION pg_stat_statements UPDATE;
