@@ -21,7 +21,7 @@ const SCHEMA: &str = "CREATE ROLE leaver; CREATE ROLE heir; CREATE TABLE done (i
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migrations_leave_rows_and_schema_equal_on_each_major() -> Result<()> {
-    let pair = Pair::of(SCHEMA, "").await?;
+    let pair = Pair::of(SCHEMA, "--tables '*.*'").await?;
     pair.replica
         .sql("CREATE ROLE leaver; CREATE ROLE heir")
         .await?;
