@@ -386,6 +386,8 @@ BEGIN
             END IF;
             RETURN;
         END IF;
+        -- From 18 on the context has the text of a statement in an extension's script, which must not be recorded.
+        in_script := stack ~ E'\nextension script file "[^\n]*[.]sql"';
         SELECT bool_and(in_temp), CASE WHEN bool_or(in_temp)
                 THEN string_agg(object_identity, ', ') FILTER (WHERE NOT in_temp) END,
             bool_and(address_names[1] = 'pgcapture')
