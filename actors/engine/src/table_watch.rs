@@ -7,7 +7,8 @@
 //! # Invariants
 //!
 //! - A table that somebody took out of the publication, or that was there before the source and is not in
-//!   it, is never added by itself: it is shown with the statement. The event triggers name the exceptions.
+//!   it, is not added automatically. The status shows the statement that adds it. The exception is a table that the
+//!   event triggers tried to publish.
 //! - Nothing is added to a publication that is not ours.
 
 use std::collections::{BTreeMap, BTreeSet};
