@@ -127,7 +127,15 @@ impl Writer<'_> {
             tried.push(fallback);
             match fallback {
                 Fallback::EmptyStaleTables => attempt.empties_stale = true,
-                Fallback::EmptyTouchedTables => attempt.gives_up = statement.relations(),
+                Fallback::EmptyTouchedTables => attempt.gives_up.extend(statement.relations()),
+                Fallback::EmptyPartitions => {
+                    if self
+                        .give_up_partitions(statement, &error, &mut attempt)
+                        .await?
+                    {
+                        tried.pop();
+                    }
+                }
                 Fallback::HandOver => self.hand_over(statement.relations()).await?,
                 Fallback::AsSuperuser => {
                     attempt.context.role = None;
@@ -140,6 +148,31 @@ impl Writer<'_> {
         };
         self.has_stale |= attempt.empties_stale;
         self.check(statement, replayed).await
+    }
+
+    /// Adds the partitions that may have caused `error` to the tables that `attempt` empties. Tells whether any is new.
+    async fn give_up_partitions(
+        &mut self,
+        statement: &Statement<'_>,
+        error: &ServerError,
+        attempt: &mut Attempt,
+    ) -> Result<bool, Ended> {
+        // A failed cast names no table.
+        let suspects = if error.table.is_empty() {
+            statement.relations()
+        } else {
+            let (schema, table) = (error.schema.clone(), error.table.clone());
+            vec![TableName { schema, table }]
+        };
+        let known = attempt.gives_up.len();
+        for table in suspects {
+            if !attempt.gives_up.contains(&table)
+                && self.session.is_in_partition_tree(&table).await?
+            {
+                attempt.gives_up.push(table);
+            }
+        }
+        Ok(attempt.gives_up.len() > known)
     }
 
     /// Runs a message of the Go program's extension. Returns the rows that it has written.

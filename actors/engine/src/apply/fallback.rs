@@ -17,6 +17,9 @@ pub enum Fallback {
     EmptyStaleTables,
     /// Empty the statement's tables and copy them again: a foreign key refers to rows that the replica lacks.
     EmptyTouchedTables,
+    /// Empty the partitions whose rows are refused, and copy them again: the source may have truncated them, which it
+    /// reports only seconds later. Repeated while an error names another partition.
+    EmptyPartitions,
     /// Give the followed tables to the unprivileged role that replays statements.
     HandOver,
     /// Run it as the replica's superuser, because its author was a superuser too.
@@ -67,6 +70,7 @@ impl Circumstances<'_> {
                 Fallback::EmptyTouchedTables,
                 is_of_rows && sqlstate == FOREIGN_KEY_VIOLATION,
             ),
+            (Fallback::EmptyPartitions, is_of_rows),
             (Fallback::HandOver, is_denied_to_stand_in),
             (
                 Fallback::AsSuperuser,
@@ -120,8 +124,11 @@ mod tests {
             can_copy: true,
             ..alter
         };
-        assert_eq!(all(alter, "23503"), [EmptyStaleTables, EmptyTouchedTables]);
-        assert_eq!(all(alter, "23505"), [EmptyStaleTables]);
+        assert_eq!(
+            all(alter, "23503"),
+            [EmptyStaleTables, EmptyTouchedTables, EmptyPartitions]
+        );
+        assert_eq!(all(alter, "23505"), [EmptyStaleTables, EmptyPartitions]);
         assert_eq!(all(alter, "42P01"), []);
     }
 

@@ -141,6 +141,16 @@ impl Session {
         self.wire.query(&mark_sql(table, is_due)).await.map(drop)
     }
 
+    /// Tells whether a table is partitioned or is a partition.
+    pub(crate) async fn is_in_partition_tree(
+        &mut self,
+        table: &TableName,
+    ) -> Result<bool, PgError> {
+        let table = quote_literal(&sql_name(table));
+        let sql = format!("SELECT 1 FROM pg_partition_tree(to_regclass({table})) LIMIT 1");
+        Ok(!self.wire.query(&sql).await?.is_empty())
+    }
+
     /// Returns the files of all partitions.
     pub(crate) async fn partition_files(&mut self) -> Result<Vec<String>, PgError> {
         let sql = "SELECT relfilenode FROM pg_class WHERE relispartition AND relkind = 'r'";

@@ -57,6 +57,13 @@ async fn a_truncated_partition_is_copied_again() -> Result<()> {
         "TRUNCATE t1",
         "CREATE TABLE t3 PARTITION OF t DEFAULT; INSERT INTO t VALUES (3, 0); TRUNCATE t3; INSERT INTO t VALUES (4, 0)",
         "ALTER TABLE t ALTER v TYPE bigint; TRUNCATE t3",
+        // The replica checks these statements against rows that the source has truncated.
+        "INSERT INTO t VALUES (5, 0)",
+        "TRUNCATE t3; CREATE TABLE t5 PARTITION OF t FOR VALUES IN (5)",
+        "INSERT INTO t VALUES (1, 40000), (6, 40000)",
+        "TRUNCATE t1, t3; ALTER TABLE t ADD CHECK (v < 9 OR v > 49999)",
+        "INSERT INTO t VALUES (1, 50000)",
+        "TRUNCATE t1; ALTER TABLE t ALTER v TYPE smallint",
     ] {
         source.sql(statements).await?;
         pair.until_applied().await?;
