@@ -238,6 +238,22 @@ impl History {
         branches.filter(move |branch| from < branch.incarnation && branch.incarnation <= to)
     }
 
+    /// Adopts the incarnation of a change log that ends at `end`, if this history is older than the change log.
+    ///
+    /// A topic outlives the data directory that held its history. Without its incarnation, every new change would
+    /// sort before the topic's end and be dropped as a duplicate. The point where the incarnation began is unknown
+    /// and does not matter, because everything that the slot sends before `end` is dropped anyway.
+    pub fn adopt_incarnation(&mut self, end: Lsn) {
+        if end.incarnation() > self.incarnation() {
+            self.branches = vec![Branch {
+                incarnation: end.incarnation(),
+                begins: Lsn::ZERO,
+                left_at: Lsn::ZERO,
+                undone: Some(0),
+            }];
+        }
+    }
+
     /// Begins a new incarnation at an LSN: the log has followed another history up to `left_at`.
     ///
     /// # Errors

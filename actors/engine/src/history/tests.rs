@@ -136,3 +136,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_lost_history_continues_in_the_incarnation_of_the_change_log() {
+    let mut history = History::default();
+    history.adopt_incarnation(Lsn(900));
+    assert_eq!(history, History::default());
+    let end = Lsn(900).in_incarnation(2);
+    history.adopt_incarnation(end);
+    assert!(history.position(Lsn(899)) < end && end < history.position(Lsn(901)));
+    assert_eq!(history.lsn(end), Lsn(900));
+    history.branch_off(Lsn(500), end, Some(1)).unwrap();
+    let branched = history.clone();
+    history.adopt_incarnation(end);
+    assert_eq!((history.incarnation(), &history), (3, &branched));
+}
