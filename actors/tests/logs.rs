@@ -37,6 +37,8 @@ mod pulsar {
     mod foreign;
     mod kept;
     mod logins;
+    mod progress;
+    mod removals;
     mod sizes;
     mod taken_over;
 }

@@ -68,7 +68,8 @@ pub use self::{
     node::RECOVERY_EPOCHS,
     protocol::{
         PROTOCOL_CONFLICT_RULE, PROTOCOL_FIFTH, PROTOCOL_FIRST, PROTOCOL_FOURTH, PROTOCOL_SECOND,
-        PROTOCOL_SEVENTH, PROTOCOL_SIXTH, PROTOCOL_THIRD, Spoken, next_protocol,
+        PROTOCOL_SEVENTH, PROTOCOL_SIXTH, PROTOCOL_STATE_TOPIC, PROTOCOL_THIRD, Spoken,
+        next_protocol,
     },
     record::SourceRecord,
     refusal::{NODES_MAX, Refusal, SOURCES_MAX},

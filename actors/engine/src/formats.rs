@@ -9,6 +9,7 @@
 //! | messages of Raft | [`MESSAGE`] | `node/agreed/fixtures/protocol-*-messages.txt` |
 //! | files of snapshots | [`SNAPSHOT`] | `node/agreed/fixtures/snapshot-*.txt` |
 //! | what nodes say and agree on | [`PROTOCOL`] | `node/agreed/fixtures/protocol-*-requests.txt` |
+//! | notes about a Pulsar topic | [`TOPIC_NOTES`] | the test in `actors/src/log/pulsar/notes.rs` |
 //! | connections for signs of life | [`VITAL`] | the byte itself |
 //!
 //! Tests compare the bytes that are written now with the examples. Bytes that must change get a new number, an
@@ -64,6 +65,9 @@ const STORE_WITH_MESSAGES: u32 = 8;
 
 /// The newest version of the protocol between nodes.
 pub const PROTOCOL: u32 = 8;
+
+/// The notes about a Pulsar topic in the data directory: their field `version`.
+pub const TOPIC_NOTES: u32 = 1;
 
 /// Connections for signs of life: their first byte.
 pub const VITAL: u8 = 1;

@@ -28,14 +28,14 @@ use std::{
 pub use self::{
     acks::{ALL_ROWS, Ack, AckKind, Applied},
     books::{Room, SessionId, Terms},
-    cursor::{ACKED_RUNS_MAX, Cursor, before},
+    cursor::{ACKED_RUNS_MAX, Cursor, after, before},
     parcel::{ParcelBody, Slot},
     redelivery::{REQUEUE_DELAY_MAX, REQUEUE_DELAY_MIN},
     taken_over::TakenOver,
 };
 use self::{
     books::Books,
-    cursor::{Collector, after},
+    cursor::Collector,
     parcel::{Owner, Parcel},
 };
 use crate::{checkpoint::Checkpoint, lsn::PgTime};

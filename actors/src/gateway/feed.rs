@@ -22,7 +22,7 @@ use pgcapture_engine::{
 
 use crate::{
     clock::now,
-    log::{ChangeLog, LogError, LogReader, Start},
+    log::{ChangeLog, LogError, LogReader, Start, pulsar::SubscriptionLease},
 };
 
 /// No limit.
@@ -49,6 +49,8 @@ pub(super) struct Feed {
     done: Vec<(Checkpoint, Checkpoint)>,
     /// The transaction that is being read, and when it committed.
     transaction: (Lsn, PgTime),
+    /// Keeps other gateways away from the subscription while it is read here.
+    pub(super) lease: Option<SubscriptionLease>,
 }
 
 impl std::fmt::Debug for Feed {
@@ -66,6 +68,7 @@ impl Feed {
             rest: Batch::default(),
             done: cursor.acked_above.clone(),
             transaction: (Lsn::ZERO, PgTime(0)),
+            lease: None,
         })
     }
 
@@ -221,7 +224,7 @@ pub(super) async fn find_position(
 ) -> Result<Cursor, LogError> {
     let floor = match start {
         StartAt::Latest => end_of(log).0,
-        StartAt::Earliest => log.extent().earliest.map(before).unwrap_or_default(),
+        StartAt::Earliest => find_earliest(log).await?,
         StartAt::Lsn(lsn) => {
             drop(log.open_reader(Start::AtLsn(lsn)).await?);
             before(Checkpoint::new(lsn, 0))
@@ -236,6 +239,14 @@ pub(super) async fn find_position(
         floor,
         acked_above: Vec::new(),
     })
+}
+
+/// Reads the first entry, because a broker removes entries without notifying the change log.
+async fn find_earliest(log: &Arc<dyn ChangeLog>) -> Result<Checkpoint, LogError> {
+    let batch = log.open_reader(Start::Earliest).await?.try_next().await?;
+    let first = batch.and_then(|batch| batch.span).map(|(first, _)| first);
+    let earliest = first.max(log.extent().earliest);
+    Ok(earliest.map(before).unwrap_or_default())
 }
 
 async fn find_time(log: &Arc<dyn ChangeLog>, time: PgTime) -> Result<Checkpoint, LogError> {

@@ -77,12 +77,20 @@ impl Membership {
         }
         // Nobody leaves it and nobody else opens it meanwhile.
         let known = subscription.with(|state| state.books.left_at().cloned());
-        let cursor = match known {
+        let mut cursor = match known {
             Some(cursor) => cursor,
             None => load(subscription, hub, options, &mut deadline).await?,
         };
+        let lease = in_time(deadline, hub.resolver.lease(&subscription.id)).await?;
+        let handed_over = lease.as_ref().and_then(|lease| lease.handed_over.as_ref());
+        if let Some(later) = handed_over.filter(|other| other.floor > cursor.floor) {
+            cursor = later.clone();
+            subscription.with(|state| state.books.move_to(cursor.clone(), false));
+            hub.save_soon();
+        }
         let log = subscription.log();
-        let feed = in_time(deadline, Feed::open(Arc::clone(&log), &cursor)).await?;
+        let mut feed = in_time(deadline, Feed::open(Arc::clone(&log), &cursor)).await?;
+        feed.lease = lease;
         let (end, _) = end_of(&log);
         *subscription.feed.lock().await = Some(feed);
         let entered = Self::enter(subscription, hub, options, terms, Some((cursor, end)))?;

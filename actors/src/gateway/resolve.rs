@@ -6,7 +6,7 @@ use async_trait::async_trait;
 
 use crate::{
     cursors::{Cursor, SubscriptionId},
-    log::{ChangeLog, LogError},
+    log::{ChangeLog, LogError, pulsar::SubscriptionLease},
 };
 
 /// Finds what a consumer's uri stands for. Library users may bring their own.
@@ -25,6 +25,16 @@ pub trait SourceResolver: Debug + Send + Sync {
     ///
     /// When that cannot be known now.
     async fn taken_over(&self, id: &SubscriptionId) -> Result<Option<Cursor>, LogError> {
+        let _ = id;
+        Ok(None)
+    }
+
+    /// Reserves a subscription that other gateways may serve too. Called before its first session opens.
+    ///
+    /// # Errors
+    ///
+    /// While another gateway serves the subscription, or if that cannot be determined.
+    async fn lease(&self, id: &SubscriptionId) -> Result<Option<SubscriptionLease>, LogError> {
         let _ = id;
         Ok(None)
     }

@@ -1,31 +1,33 @@
-//! The log of a source in a topic of Apache Pulsar.
+//! The change log of a source in an Apache Pulsar topic.
 //!
-//! The topic keeps what the embedded log keeps in files, in the form that the Go program writes and reads
-//! (`entry`). The crate `pulsar` gives the types of the protocol; producer and consumers are ours, because its
-//! own resend by themselves: a writer whose right has ended would go on, and a message whose outcome is unknown
-//! would stand in the topic twice. Here a writer that fails is dead, and the next one reads the end of the topic.
+//! The topic has the format that the Go program writes and reads (`entry`). Progress while no captured table
+//! changes is kept in a second topic (`state_topic`). The producer and the consumers are our own, because those of
+//! the `pulsar` crate resend automatically: a fenced writer would continue, and a message with an unknown outcome
+//! would be stored twice. Here a writer that fails is dead, and the next writer reads the end of the topic.
 //!
-//! A topic has one writer at a time. It is an exclusive producer, fenced by the broker, and by the epoch that every
-//! entry carries. Readers at the end are served from memory on the writer's node; one that is behind reads the
-//! topic over a connection of its own.
+//! A topic has one writer at a time: an exclusive producer, fenced by the broker and by the epoch in every entry.
+//! Readers at the end are served from memory. A lagging reader reads the topic over its own connection.
 //!
 //! # Invariants
 //!
-//! - An entry says what came before it: a reader that lacks something is told, whoever has removed it.
-//! - A writer reads the end of the topic after the broker has fenced everybody else, and believes it once its own
-//!   first entry stands right behind it (`claim`).
+//! - No entry is sent before the previous one is stored, so a refused entry leaves no hole (`sender`).
+//! - Each of our entries names its predecessor, so a reader detects every removal.
+//! - A writer confirms the end of the topic before it appends to it (`takeover`).
 
 mod access;
 mod admin;
 mod claim;
 mod cursor;
+mod end;
 mod entry;
 mod error;
 mod follower;
 mod frame;
 mod holder;
+mod lease;
 mod link;
 mod look;
+mod notes;
 mod options;
 mod producer;
 mod reader;
@@ -33,34 +35,50 @@ mod seek;
 mod sender;
 mod service;
 mod shared;
+mod state_topic;
 mod subscription;
 mod taken_over;
+mod takeover;
 mod writer;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use pgcapture_engine::{checkpoint::Epoch, log_place::PulsarTopic, lsn::Lsn};
-use tokio::sync::watch;
+use pgcapture_engine::{checkpoint::Epoch, codes::Explanation, log_place::PulsarTopic, lsn::Lsn};
+use tokio::{
+    sync::{Mutex, watch},
+    time::timeout,
+};
 
 pub use self::{
     access::{Access, AccessSource, Anonymous, Login},
     error::PulsarError,
+    lease::SubscriptionLease,
     look::{TopicLook, look, may_write},
-    options::PulsarLogOptions,
+    options::{PulsarLogOptions, StateTopicGate},
     taken_over::{remove_subscription, taken_over},
 };
 use self::{
-    follower::follow, reader::TopicReader, service::Service, shared::Shared, writer::TopicWriter,
+    follower::follow,
+    holder::Holder,
+    reader::TopicReader,
+    service::Service,
+    shared::Shared,
+    subscription::{Subscriptions, own_name},
+    writer::TopicWriter,
 };
 use crate::supervise::{Task, TaskKind, spawn};
 
 use super::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail, ask};
 
+/// How long closing waits for the broker.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// See the module.
 #[derive(Debug)]
 pub struct PulsarLog {
     shared: Arc<Shared>,
+    holder: Arc<Mutex<Holder>>,
     /// What keeps the subscriptions of the consumers. Not the writer's: a quota that holds it up is made room in by them.
     _holding: Task<()>,
     /// What reads the end of a topic that somebody else writes.
@@ -79,18 +97,23 @@ impl PulsarLog {
             makes_topic: true,
             ..Service::new(&options)
         };
-        let shared = Arc::new(Shared::new(service, options));
-        shared.look().await?;
+        let shared = Arc::new(Shared::new(service, options).await);
+        let end = shared.read_end().await?;
+        let place = end.place;
+        shared.take_end(end);
+        shared.look_at_beginning().await?;
         let topic = shared.service.topic.full_name();
         let following = shared.options.is_followed.then(|| {
-            let follow = follow(Arc::clone(&shared));
+            let follow = follow(Arc::clone(&shared), place);
             spawn(TaskKind::LogRoute, &topic, follow)
         });
-        let hold = holder::hold(Arc::clone(&shared));
+        let holder = Arc::default();
+        let hold = holder::hold(Arc::clone(&shared), Arc::clone(&holder));
         Ok(Arc::new(Self {
             _holding: spawn(TaskKind::LogRoute, &topic, hold),
             _following: following,
             shared,
+            holder,
         }))
     }
 
@@ -100,17 +123,59 @@ impl PulsarLog {
         &self.shared.service.topic
     }
 
-    /// Lets go of the topic of a source that is gone: the broker need not keep it for us. The topic stays, and so does
-    /// what its writer holds when that is somebody else.
+    /// Returns the problems that need an operator although the change log works.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<(&'static Explanation, String)> {
+        self.shared.warnings()
+    }
+
+    /// Reserves the subscription of a consumer for this gateway.
+    ///
+    /// # Errors
+    ///
+    /// [`PulsarError::Read`] while another gateway serves it, or the reason why the broker cannot be asked.
+    pub async fn lease(&self, name: &str) -> Result<SubscriptionLease, PulsarError> {
+        self.holder.lock().await.lease(&self.shared, name).await
+    }
+
+    /// Ends the lease of a subscription at once, so that the subscription can be removed.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the broker cannot be asked.
+    pub async fn release(&self, name: &str) -> Result<(), PulsarError> {
+        self.holder.lock().await.release(name).await
+    }
+
+    /// Moves the subscriptions to the committed positions a last time, so that another gateway repeats nothing.
+    pub async fn close(&self) {
+        let close = async { self.holder.lock().await.close(&self.shared).await };
+        let closed = timeout(CLOSE_TIMEOUT, close).await;
+        if let Err(error) = closed.unwrap_or(Err(PulsarError::WriteTimeout)) {
+            let topic = self.topic();
+            tracing::warn!(%topic, %error, "the subscriptions of a topic stay behind their consumers");
+        }
+    }
+
+    /// Releases the topic of a source that was removed or moved. The messages and the consumers' subscriptions stay.
     ///
     /// # Errors
     ///
     /// [`LogError::Pulsar`].
     pub async fn let_go(&self) -> Result<(), LogError> {
+        self.holder.lock().await.abandon();
+        if let Some(file) = &self.shared.notes_file
+            && let Err(error) = file.remove().await
+        {
+            tracing::warn!(topic = %self.topic(), %error, "cannot remove the notes about a topic");
+        }
         if self.shared.options.is_followed {
             return Ok(());
         }
-        Ok(holder::let_go(&self.shared).await?)
+        let service = &self.shared.service;
+        let mut subscriptions = Subscriptions::connect(service).await?;
+        subscriptions.remove(&own_name(service)).await?;
+        Ok(state_topic::release(service).await?)
     }
 }
 

@@ -93,21 +93,26 @@ async fn finds_what_was_on_its_way(pulsar: &Pulsar, topic: &str, heir_lives: boo
         drop(earlier.send_non_blocking(message).await.unwrap());
     }
     on_their_way(pulsar, topic, 3).await;
-    let mut heir = log.open_writer(Epoch(2));
+    // A producer that is still connected is fenced, and waited for. A lost one is noticed at the first write.
+    let takeover = async {
+        let mut writer = log.open_writer(Epoch(2)).await?;
+        if log.tail().borrow().last.is_none() {
+            writer.append(transaction(1, 1)).await?;
+        }
+        writer.flush().await
+    };
+    let mut takeover = Box::pin(takeover);
     tokio::select! {
-        opened = &mut heir => panic!("opened without a bookie: {:?}", opened.err()),
+        ended = &mut takeover => panic!("ended without a bookie: {ended:?}"),
         () = on_their_way(pulsar, topic, 4) => (),
     }
     pulsar.signal_bookie(Signal::CONT).unwrap();
-    let _writer = if heir_lives {
-        let writer = heir.await.unwrap();
-        assert_eq!(log.tail().borrow().last, checkpoints([1], 1).pop());
-        Some(writer)
+    if heir_lives {
+        assert_eq!(takeover.await.unwrap().last, checkpoints([1], 1).pop());
     } else {
-        drop(heir);
+        drop(takeover);
         on_their_way(pulsar, topic, 0).await;
-        None
-    };
+    }
     write(&*open(&pulsar.topic(topic)).await, Epoch(3), 1..=3).await;
     holds(pulsar, topic, 3).await;
 }

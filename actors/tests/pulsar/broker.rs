@@ -21,6 +21,19 @@ pub(crate) fn name() -> String {
     format!("t-{:016x}", rand::random::<u64>())
 }
 
+/// Creates a namespace whose policies a test may change.
+pub(crate) async fn namespace(pulsar: &Pulsar) -> String {
+    let space = format!("public/{}", name());
+    let path = format!("/admin/v2/namespaces/{space}");
+    pulsar.put(&path, serde_json::json!({})).await.unwrap();
+    space
+}
+
+/// Returns the codes of a log's warnings.
+pub(crate) fn warnings_of(log: &PulsarLog) -> Vec<&'static str> {
+    log.warnings().iter().map(|(it, _)| it.code).collect()
+}
+
 pub(crate) fn options(url: &str) -> PulsarLogOptions {
     PulsarLogOptions::new(url.parse().unwrap(), OWNER)
 }

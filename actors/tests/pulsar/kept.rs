@@ -16,7 +16,7 @@ use pgcapture_engine::{
 use pgcapture_world::{PATIENCE, until, until_within};
 use serde_json::Value;
 
-use super::broker::{follow, name, open, open_for, shared, stored, until_shown};
+use super::broker::{follow, name, namespace, open, open_for, shared, stored, until_shown};
 use crate::log::rows::{
     append_all, assert_removed, checkpoints, commit_lsn, commit_time, read, transaction,
 };
@@ -52,6 +52,8 @@ async fn another_process_goes_on_where_the_topic_ends() {
         read(&*log, Start::AtTime(commit_time(40))).await,
         checkpoints([40], 2)
     );
+    let before_the_first = read(&*log, Start::AtLsn(Lsn(50))).await;
+    assert_eq!(before_the_first, checkpoints(1..=40, 2));
     let nothing = read(&*log, Start::AtTime(pgcapture_actors::clock::now())).await;
     assert_eq!(nothing, []);
 
@@ -128,7 +130,10 @@ pub(crate) struct Readers(Mutex<BTreeMap<String, Checkpoint>>);
 impl Readers {
     /// Lets one be done with so many transactions of a row.
     pub(crate) fn set(&self, name: &str, number: u64) {
-        let done = Checkpoint::new(commit_lsn(number), 2);
+        self.set_to(name, Checkpoint::new(commit_lsn(number), 2));
+    }
+
+    pub(crate) fn set_to(&self, name: &str, done: Checkpoint) {
         self.0.lock().unwrap().insert(name.to_owned(), done);
     }
 }
@@ -154,9 +159,8 @@ impl Consumers for Readers {
 #[tokio::test]
 async fn a_full_namespace_is_waited_for() {
     let Some(pulsar) = shared().await else { return };
-    let space = format!("public/{}", name());
+    let space = namespace(pulsar).await;
     let path = format!("/admin/v2/namespaces/{space}");
-    pulsar.put(&path, serde_json::json!({})).await.unwrap();
     let quota = serde_json::json!({"limitSize": 20_000, "policy": "producer_exception"});
     let set = format!("{path}/backlogQuota");
     pulsar.post(&set, quota).await.unwrap();
@@ -176,7 +180,6 @@ async fn a_full_namespace_is_waited_for() {
         }
     };
     assert_eq!(refused.explanation().unwrap().code, "PGC-P05", "{refused}");
-    // Up to the last entry but one of the topic.
     readers.set("mail", last());
     let opened = until("room", async || {
         let opened = log.open_writer(Epoch(1)).await;
@@ -214,10 +217,9 @@ async fn the_broker_shows_how_far_each_consumer_is() {
     // Counted in entries of the topic: each transaction is one here.
     backlogs(&[("mail", 2), ("pgcapture:log", 2), ("search", 0)]).await;
     readers.set("mail", 3);
-    // The last entry says where the log ends: it is kept for that.
-    backlogs(&[("mail", 0), ("pgcapture:log", 1), ("search", 0)]).await;
+    backlogs(&[("mail", 0), ("pgcapture:log", 0), ("search", 0)]).await;
     readers.0.lock().unwrap().remove("search");
-    backlogs(&[("mail", 0), ("pgcapture:log", 1)]).await;
+    backlogs(&[("mail", 0), ("pgcapture:log", 0)]).await;
 }
 
 /// `PGCAPTURE_SUBSCRIPTIONS=10000` is the full size, for which a broker takes minutes.

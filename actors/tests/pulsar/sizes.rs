@@ -7,10 +7,11 @@ use pgcapture_engine::{
     lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::{Change, Field, Message, field, message::Type};
+use pgcapture_world::until;
 use prost::Message as _;
 use rand::RngCore as _;
 
-use super::broker::{name, open, shared};
+use super::broker::{name, open, shared, stored};
 use crate::log::rows::{commit_lsn, commit_time, transaction};
 
 /// A transaction of which no end is there yet, with a row for each length, in bytes that nobody can compress.
@@ -88,4 +89,30 @@ async fn the_end_of_a_topic_may_be_a_part_of_a_row() {
         commit_lsn(2),
         "the transaction is sent again"
     );
+}
+
+/// The broker does not announce a topic's own limit. It refuses the entry, and would store those after it.
+#[tokio::test]
+async fn an_entry_above_the_limit_of_the_topic_leaves_no_hole() {
+    let Some(pulsar) = shared().await else { return };
+    let topic = name();
+    let url = pulsar.topic(&topic);
+    let log = open(&url).await;
+    let limit = format!("/admin/v2/persistent/public/default/{topic}/maxMessageSize");
+    pulsar.post(&limit, 20_000).await.unwrap();
+    until("the limit to apply", async || {
+        let found = pulsar.get(&limit).await.map_err(|it| it.to_string())?;
+        (found == 20_000).then_some(()).ok_or(found.to_string())
+    })
+    .await
+    .unwrap();
+    let mut writer = log.open_writer(Epoch(1)).await.unwrap();
+    let mut wanted = vec![rows(1, &[300_000]), rows(2, &[9_000; 40])];
+    wanted.extend((3..40).map(|number| transaction(number, 2)));
+    for batch in &wanted {
+        writer.append(batch.clone()).await.unwrap();
+    }
+    writer.flush().await.unwrap();
+    let wanted = wanted.iter().flatten().map(|it| it.unwrap().checkpoint);
+    assert_eq!(stored(&url).await, Vec::from_iter(wanted));
 }

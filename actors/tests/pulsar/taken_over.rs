@@ -5,12 +5,12 @@
     reason = "those of the crate that stands for a stranger"
 )]
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use futures_util::TryStreamExt as _;
 use pgcapture_actors::log::{
     Start,
-    pulsar::{PulsarError, PulsarLog, remove_subscription, taken_over},
+    pulsar::{PulsarError, PulsarLog, PulsarLogOptions, remove_subscription, taken_over},
 };
 use pgcapture_engine::{checkpoint::Checkpoint, ledger::Cursor};
 use pgcapture_world::{Pulsar, until};
@@ -22,8 +22,9 @@ use serde_json::Value;
 use super::{
     broker::{name, options, shared, until_shown},
     foreign::write_as_stranger,
+    kept::Readers,
 };
-use crate::log::rows::read;
+use crate::log::rows::{commit_lsn, read};
 
 /// Messages of a transaction with two rows.
 const MESSAGES: u32 = 4;
@@ -122,4 +123,55 @@ async fn a_consumer_goes_on_where_another_gateway_has_ended() {
 
     remove_subscription(&options, "some").await.unwrap();
     assert_eq!(taken_over(&options, "some").await.unwrap(), None);
+}
+
+/// A Java consumer with batch-index acknowledgements leaves a batch partly acknowledged.
+#[tokio::test]
+async fn acknowledged_messages_of_a_batch_are_not_repeated() {
+    let Some(pulsar) = shared().await else { return };
+    let topic = written(pulsar, 3).await;
+    let path = format!("/admin/v2/persistent/public/default/{topic}");
+    let last = pulsar.get(&format!("{path}/lastMessageId")).await.unwrap();
+    let subscription = format!("{path}/subscription/mail");
+    pulsar.put(&subscription, Value::Null).await.unwrap();
+    let position = serde_json::json!({"ledgerId": last["ledgerId"], "entryId": 1, "batchIndex": 2});
+    let reset = format!("{subscription}/resetcursor");
+    pulsar.post(&reset, position).await.unwrap();
+    let cursor = taken_over(&options(&pulsar.topic(&topic)), "mail").await;
+    let floor = Checkpoint::new(commit_lsn(2), 1);
+    assert_eq!(cursor.unwrap().unwrap().floor, floor);
+}
+
+#[tokio::test]
+async fn two_gateways_serve_a_subscription_in_turn() {
+    let Some(pulsar) = shared().await else { return };
+    let topic = written(pulsar, 3).await;
+    let gateway = async || {
+        let readers = Arc::new(Readers::default());
+        readers.set("mail", 0);
+        let options = PulsarLogOptions {
+            is_followed: true,
+            consumers: Arc::<Readers>::clone(&readers),
+            ..options(&pulsar.topic(&topic))
+        };
+        (PulsarLog::open(options).await.unwrap(), readers)
+    };
+    let ((first, readers), (second, _)) = (gateway().await, gateway().await);
+    let lease = first.lease("mail").await.unwrap();
+    assert_eq!(lease.handed_over, None);
+    let refused = second.lease("mail").await;
+    assert!(
+        matches!(refused, Err(PulsarError::Read { .. })),
+        "{refused:?}"
+    );
+
+    read(&*first, Start::Earliest).await;
+    // One past the Commit of the second transaction.
+    readers.set_to("mail", Checkpoint::new(commit_lsn(2), MESSAGES));
+    drop(lease);
+    let lease = until("the first gateway to release it", async || {
+        second.lease("mail").await.map_err(|it| it.to_string())
+    });
+    let cursor = lease.await.unwrap().handed_over.unwrap();
+    assert_eq!(open_in(&second, &cursor).await, [3].into());
 }

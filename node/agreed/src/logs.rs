@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use pgcapture_actors::log::{
     ChangeLog, LogError,
     embedded::{Consumers, EmbeddedLog, EmbeddedLogOptions, UnknownConsumers},
-    pulsar::{self, PulsarError, PulsarLog, PulsarLogOptions, TopicLook},
+    pulsar::{self, PulsarError, PulsarLog, PulsarLogOptions, StateTopicGate, TopicLook},
 };
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
@@ -28,8 +28,11 @@ use pgcapture_engine::{
 use pgcapture_settings::config::{Config, PulsarAccess};
 use tokio::sync::watch;
 
-use self::open::Login;
 pub use self::open::Open;
+use self::open::{ClusterProtocol, Login};
+
+/// The folder in the data directory that holds the notes about Pulsar topics.
+const NOTES_DIRECTORY: &str = "topics";
 
 /// All logs of a node.
 #[derive(Debug)]
@@ -43,6 +46,8 @@ pub struct Logs {
     slots: Mutex<BTreeMap<String, Arc<Slot>>>,
     changes: watch::Sender<u64>,
     consumers: OnceLock<Arc<dyn Consumers>>,
+    state_topic: OnceLock<Arc<dyn StateTopicGate>>,
+    notes_directory: Option<PathBuf>,
 }
 
 /// The work on one log.
@@ -74,13 +79,28 @@ impl Logs {
             slots: Mutex::default(),
             changes: watch::Sender::default(),
             consumers: OnceLock::new(),
+            state_topic: OnceLock::new(),
+            notes_directory: Some(config.node.data_dir.join(NOTES_DIRECTORY)),
         }
+    }
+
+    /// Keeps the notes about topics in another data directory, or nowhere. For commands that run no node.
+    #[must_use]
+    pub fn with_notes_in(mut self, data_dir: Option<PathBuf>) -> Self {
+        self.notes_directory = data_dir.map(|it| it.join(NOTES_DIRECTORY));
+        self
     }
 
     /// Says who knows what consumers have done with, for logs that are opened from now on. The second call
     /// does nothing.
     pub fn ask_of_consumers(&self, consumers: Arc<dyn Consumers>) {
         self.consumers.get_or_init(|| consumers);
+    }
+
+    /// Keeps the progress of Pulsar sources in their data topics while the cluster has nodes that read only those.
+    pub fn follow_protocol(&self, state: watch::Receiver<Arc<State>>) {
+        self.state_topic
+            .get_or_init(|| Arc::new(ClusterProtocol(state)));
     }
 
     /// Watches a number that changes whenever a log is opened or closed.
@@ -176,6 +196,7 @@ impl Logs {
         let options = PulsarLogOptions {
             source: source.to_owned(),
             is_followed: place.is_followed(),
+            notes_directory: self.notes_directory.clone(),
             ..self.topic_options(topic, owner)
         };
         PulsarLog::open(options).await.map(Open::Pulsar)
@@ -204,6 +225,10 @@ impl Logs {
                 None => Arc::new(UnknownConsumers),
             },
             queue_bytes_max: self.options.queue_bytes_max,
+            state_topic: match self.state_topic.get() {
+                Some(gate) => Arc::clone(gate),
+                None => Arc::new(true),
+            },
             ..PulsarLogOptions::new(topic.clone(), owner)
         }
     }
@@ -482,6 +507,12 @@ impl Logs {
         self.lock().get(source).and_then(Open::blocked)
     }
 
+    /// Returns the Pulsar log of a source if it is open on this node.
+    #[must_use]
+    pub fn topic_log(&self, source: &str) -> Option<Arc<PulsarLog>> {
+        self.lock().get(source).and_then(Open::topic).cloned()
+    }
+
     /// Tells whether any log on this node's disk takes nothing now: they share it.
     #[must_use]
     pub fn is_any_blocked(&self) -> bool {
@@ -557,6 +588,8 @@ mod tests {
             slots: Mutex::default(),
             changes: watch::Sender::default(),
             consumers: OnceLock::new(),
+            state_topic: OnceLock::new(),
+            notes_directory: None,
         })
     }
 

@@ -9,7 +9,10 @@ use async_trait::async_trait;
 use pgcapture_actors::{
     cursors::{Cursor, SubscriptionId},
     gateway::{ResolveError, Resolved, SourceResolver},
-    log::{ChangeLog, LogError},
+    log::{
+        ChangeLog, LogError,
+        pulsar::{PulsarLog, SubscriptionLease},
+    },
 };
 use pgcapture_engine::{cluster::State, log_place::PulsarTopic};
 use tokio::sync::watch;
@@ -38,6 +41,19 @@ impl StreamResolver {
         let state = self.state.borrow();
         let source = state.source_of_stream(&id.stream)?;
         state.log_place(&source.name).topic().cloned()
+    }
+
+    /// Returns the followed topic of a subscription that independent gateways may share.
+    ///
+    /// A cluster takes no leases: the lease of a failed node would delay the failover of its consumers.
+    fn shared_topic_of(&self, id: &SubscriptionId) -> Option<Arc<PulsarLog>> {
+        let state = Arc::clone(&self.state.borrow());
+        let source = state.source_of_stream(&id.stream)?;
+        let is_shared = state.log_place(&source.name).is_followed() && state.nodes.len() <= 1;
+        self.routes
+            .logs()
+            .topic_log(&source.name)
+            .filter(|_| is_shared)
     }
 }
 
@@ -92,7 +108,19 @@ impl SourceResolver for StreamResolver {
         }
     }
 
+    async fn lease(&self, id: &SubscriptionId) -> Result<Option<SubscriptionLease>, LogError> {
+        match self.shared_topic_of(id) {
+            Some(log) => Ok(Some(log.lease(&id.consumer).await?)),
+            None => Ok(None),
+        }
+    }
+
     async fn removed(&self, id: &SubscriptionId) {
+        if let Some(log) = self.shared_topic_of(id)
+            && let Err(error) = log.release(&id.consumer).await
+        {
+            tracing::warn!(consumer = id.consumer, %error, "cannot release a removed subscription");
+        }
         if let Some(topic) = self.topic_of(id) {
             let logs = self.routes.logs();
             logs.remove_subscription(&topic, &id.consumer).await;

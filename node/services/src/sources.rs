@@ -132,6 +132,7 @@ impl Sources {
         let agent = &config.agent;
         let used = consensus.state().borrow().epochs.clone();
         let readers = RemoteReaders::default();
+        logs.follow_protocol(consensus.state());
         logs.ask_of_consumers(Arc::new(Done {
             consensus: Arc::clone(&consensus),
             floors: Arc::clone(&floors),

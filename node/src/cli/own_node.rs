@@ -42,13 +42,18 @@ impl OwnNode {
     }
 }
 
+/// Returns the first directory that systemd's `StateDirectory=` has created for the unit.
+pub(super) fn state_directory() -> Option<PathBuf> {
+    let all = env::var("STATE_DIRECTORY").ok()?;
+    all.split(':')
+        .next()
+        .filter(|it| !it.is_empty())
+        .map(PathBuf::from)
+}
+
 /// What holds when nobody says otherwise.
 fn defaults(name: &str) -> [FlagSetting; 3] {
-    let folder = match env::var("STATE_DIRECTORY").ok().filter(|it| !it.is_empty()) {
-        // A unit may have several.
-        Some(all) => PathBuf::from(all.split(':').next().unwrap_or_default()),
-        None => PathBuf::from("pgcapture-data"),
-    };
+    let folder = state_directory().unwrap_or_else(|| PathBuf::from("pgcapture-data"));
     let data_dir = folder.join(name).display().to_string();
     let anywhere = "127.0.0.1:0".to_owned();
     [

@@ -16,7 +16,11 @@ use pgcapture_commands::{Failure, Global, address, interrupt::Interrupt, show::o
 use pgcapture_engine::codes::{self, Explanation, source};
 use pgcapture_services::topic_apply::TopicApply;
 
-use super::{config::FileArgs, own_node::ignored, start::start_telemetry};
+use super::{
+    config::FileArgs,
+    own_node::{ignored, state_directory},
+    start::start_telemetry,
+};
 
 /// Arguments of `pulsar2pg`.
 #[derive(Args, Debug)]
@@ -55,6 +59,10 @@ pub struct Pulsar2PgArgs {
     /// what the source has (overwrite).
     #[arg(long, value_name = "ACTION", default_value = "halt", value_parser = on_conflict)]
     on_conflict: OnConflict,
+    /// A directory for notes about the topic, which reveal after a restart whether the broker has removed changes
+    /// that the Go program wrote; default: the one in `$STATE_DIRECTORY`, else none.
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
     #[command(flatten)]
     files: FileArgs,
 }
@@ -95,6 +103,7 @@ pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Fail
     let url = address::complete(&args.url).map_err(|failure| Failure { exit: 1, ..failure })?;
     let target = Database::parse(&url).map_err(|error| failed(&source::BAD_URL, &error))?;
     let logs = Logs::new(&args.files.load(&[])?);
+    let logs = logs.with_notes_in(args.data_dir.or_else(state_directory));
     let wish = TopicApply {
         target,
         service: args.service,

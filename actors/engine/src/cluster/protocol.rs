@@ -39,6 +39,9 @@ pub const PROTOCOL_SEVENTH: u32 = 7;
 /// From this version on the conflict rule of a replica can be changed.
 pub const PROTOCOL_CONFLICT_RULE: u32 = 8;
 
+/// Every node reads the progress of a source in Pulsar from its state topic.
+pub const PROTOCOL_STATE_TOPIC: u32 = 8;
+
 /// The versions that a node speaks: neighbouring ones, so that a cluster can be upgraded node by node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spoken {

@@ -67,7 +67,8 @@ pub const OCCUPIED: Explanation = Explanation {
     title: "the topic holds the changes of another slot",
     text: "A slot that is made now begins where the server is now. Between the end of the topic and there lies what \
            nobody has read: consumers of the topic would miss it.",
-    next: "name an empty topic; or name the slot that was read into this one, with --slot and --publication",
+    next: "name a new topic, or delete this one together with TOPIC-pgcapture-state; or name the slot that was read \
+           into this one, with --slot and --publication",
 };
 
 /// Brokers remove entries of the topic.
@@ -84,10 +85,11 @@ pub const REMOVES: Explanation = Explanation {
 pub const READ: Explanation = Explanation {
     code: "PGC-P09",
     title: "another program reads the subscription",
-    text: "The topic has a subscription with the name of this consumer, and somebody is connected to it: a gateway of \
-           the Go program, as a rule. Its consumers have messages that are not acknowledged, so that nobody can say yet \
-           where this one begins.",
-    next: "stop the other gateway; consumers that connect again then go on where it has ended",
+    text: "Another gateway is connected to the subscription of this consumer: a gateway of the Go program, or one of \
+           ours with another data directory. A subscription is served by one gateway at a time, because two would \
+           each deliver every change.",
+    next: "connect the consumer to the gateway that serves it, or stop that gateway; about 10 seconds after its last \
+           session has ended, any gateway continues where that session stopped",
 };
 
 /// No TLS with a broker.
@@ -99,6 +101,40 @@ pub const TLS: Explanation = Explanation {
     next: "check the section [pulsar] of the node's configuration: tls_ca holds the authority that has signed the \
            broker's certificate, tls_cert and tls_key what the broker asks of its clients; and the name of the broker in \
            the address, which its certificate must have",
+};
+
+/// A consumer's subscription cannot be created or moved.
+pub const SUBSCRIPTION_FAILED: Explanation = Explanation {
+    code: "PGC-P11",
+    title: "a subscription of the topic cannot be created or updated",
+    text: "Each consumer has a subscription, which makes the broker retain the messages that the consumer still needs. \
+           Without it the broker may remove those messages. A subscription that does not advance retains too many.",
+    next: "fix the cause in the message: grant the node's role the consume permission, allow or create the \
+           subscription, or raise the limit of subscriptions; the node retries automatically",
+};
+
+/// The state topic cannot be used.
+pub const NO_STATE_TOPIC: Explanation = Explanation {
+    code: "PGC-P12",
+    title: "the state topic cannot be used",
+    text: "A source records its progress in a second topic, TOPIC-pgcapture-state. That topic cannot be created, is \
+           partitioned, or is closed to the node's role, so progress is written to the data topic as KeepAlive \
+           messages. Nothing is lost, but these messages delay Go appliers and make dumps from Go agents fail on an \
+           idle database. A backlog quota by age can also stop the capture of an idle database.",
+    next: "create the topic without partitions (`pulsar-admin topics create TOPIC-pgcapture-state`), and grant the \
+           node's role produce and consume on it; the source uses it within a minute",
+};
+
+/// A removal from a topic of the Go program cannot be ruled out.
+pub const UNVERIFIED: Explanation = Explanation {
+    code: "PGC-P13",
+    title: "a reader cannot verify that no change was removed",
+    text: "The broker has removed the last message that a reader had processed. This is normal without retention. The \
+           Go program's messages do not name their predecessor, and this node has not seen the removed messages, so \
+           it cannot tell whether unread messages were removed too. The reader continues, as the Go program's does.",
+    next: "if a message TTL, a backlog quota or missing retention can have removed messages while the reader was \
+           stopped, compare its data with the source; keep the data directory across restarts, or give the \
+           namespace a retention longer than any downtime",
 };
 
 /// Every code of this family.
@@ -113,4 +149,7 @@ pub const ALL: &[&Explanation] = &[
     &REMOVES,
     &READ,
     &TLS,
+    &SUBSCRIPTION_FAILED,
+    &NO_STATE_TOPIC,
+    &UNVERIFIED,
 ];

@@ -52,7 +52,9 @@ pub const fn before(checkpoint: Checkpoint) -> Checkpoint {
     }
 }
 
-pub(super) const fn after(checkpoint: Checkpoint) -> Checkpoint {
+/// Returns the least position after `checkpoint`.
+#[must_use]
+pub const fn after(checkpoint: Checkpoint) -> Checkpoint {
     match (checkpoint.lsn.0, checkpoint.seq) {
         (lsn, u32::MAX) => Checkpoint::new(Lsn(lsn.saturating_add(1)), 0),
         (lsn, seq) => Checkpoint::new(Lsn(lsn), seq + 1),

@@ -1,11 +1,9 @@
-//! The first entry of a writer: a mark that says where he saw the topic end.
+//! The first entry of a writer without a state topic: a progress record that names the end that the writer saw.
 //!
-//! A broker lets the next producer in while entries of the last one are still on their way to the bookies, and its
-//! "last message" is the last that has arrived. So the end that a new writer reads may not be the end, and he would
-//! write the same changes again. But the broker keeps the order: once the claim is stored, so is everything before it.
-//! Whoever finds a claim at the end of a topic, its writer or the next one, reads what lies between.
+//! Entries of the previous writer may still be stored after that end (see `takeover`). A reader that finds a claim
+//! at the end of a topic therefore also reads the entries between the named end and the claim.
 
-use pulsar::proto::{KeyValue, MessageIdData, MessageMetadata};
+use pulsar::proto::{KeyValue, MessageMetadata};
 
 const BEHIND: &str = "pgcapture.behind";
 
@@ -41,9 +39,4 @@ impl Claim {
         self.behind
             .is_some_and(|(ledger, entry)| (ledger, entry.saturating_add(1)) == place)
     }
-}
-
-/// Returns ledger and number of an entry.
-pub(super) const fn place_of(id: &MessageIdData) -> (u64, u64) {
-    (id.ledger_id, id.entry_id)
 }

@@ -1,12 +1,14 @@
 //! Reads a topic from some place on, entry by entry. Leaves nothing behind at the broker.
 
-use std::mem;
+use std::{mem, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use pulsar::proto::{
-    BaseCommand, CommandConsumerStats, CommandFlow, CommandGetLastMessageId, CommandSubscribe,
-    MessageIdData, MessageMetadata, ServerError, base_command::Type, command_subscribe::SubType,
+    BaseCommand, CommandAck, CommandConsumerStats, CommandFlow, CommandGetLastMessageId,
+    CommandGetLastMessageIdResponse, CommandSubscribe, MessageIdData, MessageMetadata, ServerError,
+    base_command::Type, command_ack::AckType, command_subscribe::SubType,
 };
+use tokio::time::{Instant, timeout};
 
 use super::{error::PulsarError, frame::RawMessage, link::Link, service::Service};
 
@@ -17,13 +19,30 @@ const PERMITS: u32 = 10_000;
 /// A link has one consumer.
 const CONSUMER: u64 = 1;
 
+/// After this long without a message, the broker is asked whether it has any left. The delay then doubles.
+const POLL_FIRST: Duration = Duration::from_millis(20);
+
+const POLL_MAX: Duration = Duration::from_secs(2);
+
+/// The deadline for a message that the broker says it has.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Request ids of polls start here, far above those that the link assigns.
+const POLL_REQUESTS: u64 = 1 << 48;
+
+/// The ledger id and the entry id of an entry.
+pub(super) type Place = (u64, u64);
+
+/// The place after the last message, as Pulsar writes it.
+const LATEST: Place = (i64::MAX.unsigned_abs(), i64::MAX.unsigned_abs());
+
 /// Where to begin.
 #[derive(Clone, Debug)]
 pub(super) enum From {
     /// At the first message that is kept.
     Earliest,
     /// At this entry.
-    Entry(MessageIdData),
+    Entry(Place),
     /// At what was published so many seconds ago.
     Ago(u64),
 }
@@ -34,15 +53,21 @@ pub(super) struct Found {
     pub(super) id: MessageIdData,
     pub(super) metadata: MessageMetadata,
     pub(super) payload: Bytes,
+    /// One bit for each message of a batch, set while it is unacknowledged. Empty if none is acknowledged.
+    pub(super) unacknowledged: Vec<i64>,
+}
+
+/// The frames that a reader waits for.
+enum Received {
+    Entry(Box<Found>),
+    LastId(Box<CommandGetLastMessageIdResponse>),
 }
 
 /// What a subscription has open, to be read without taking it away from anybody.
 pub(super) struct Backlog {
     pub(super) cursor: Cursor,
-    /// The last entry of the topic; `None` in one that has none.
-    pub(super) last: Option<MessageIdData>,
     /// Everything up to this entry is done.
-    pub(super) done: Option<MessageIdData>,
+    pub(super) done: Option<Place>,
     /// About how many entries are open.
     pub(super) entries: u64,
 }
@@ -59,6 +84,10 @@ pub(super) struct Cursor {
     chunks: Option<Chunks>,
     /// Read, and not returned yet.
     peeked: Option<Found>,
+    /// The last entry that was received.
+    received: Option<Place>,
+    /// The request id of the last poll.
+    poll: u64,
 }
 
 #[derive(Debug)]
@@ -72,10 +101,10 @@ impl Cursor {
     /// Opens one.
     pub(super) async fn open(service: &Service, from: &From) -> Result<Self, PulsarError> {
         let (start, ago) = match from {
-            From::Earliest => (message_id(u64::MAX, u64::MAX), None),
+            From::Earliest => (message_id((u64::MAX, u64::MAX)), None),
             // The broker begins at the entry itself, whatever the place in its batch.
-            From::Entry(id) => (id.clone(), None),
-            From::Ago(seconds) => (latest(), Some(*seconds)),
+            From::Entry(place) => (message_id(*place), None),
+            From::Ago(seconds) => (message_id(LATEST), Some(*seconds)),
         };
         let mut cursor = Self::subscribe(
             service,
@@ -100,7 +129,7 @@ impl Cursor {
         let about = CommandSubscribe {
             subscription: name.to_owned(),
             durable: Some(false),
-            start_message_id: Some(latest()),
+            start_message_id: Some(message_id(LATEST)),
             ..CommandSubscribe::default()
         };
         match Self::subscribe(service, about).await {
@@ -124,7 +153,7 @@ impl Cursor {
             ..CommandSubscribe::default()
         };
         let mut cursor = Self::subscribe(service, about).await?;
-        let (last, done) = cursor.last_id().await?;
+        let (_, done) = cursor.last_id().await?;
         let stats = cursor.link.request(|request_id| BaseCommand {
             r#type: Type::ConsumerStats.into(),
             consumer_stats: Some(CommandConsumerStats {
@@ -137,7 +166,6 @@ impl Cursor {
         cursor.permit(PERMITS);
         Ok(Backlog {
             cursor,
-            last,
             done,
             entries: stats.msg_backlog.unwrap_or(u64::MAX),
         })
@@ -165,59 +193,120 @@ impl Cursor {
             taken: 0,
             chunks: None,
             peeked: None,
+            received: None,
+            poll: POLL_REQUESTS,
         })
     }
 
-    /// Returns the id of the last entry; `None` in a topic that has none.
-    pub(super) async fn last(service: &Service) -> Result<Option<MessageIdData>, PulsarError> {
-        let mut cursor = Self::open(service, &From::Entry(latest())).await?;
+    /// Returns the last entry of the topic, or `None` if it is empty.
+    pub(super) async fn last(service: &Service) -> Result<Option<Place>, PulsarError> {
+        let mut cursor = Self::open(service, &From::Entry(LATEST)).await?;
         Ok(cursor.last_id().await?.0)
     }
 
-    /// Returns the id of the last entry, and that up to which everything is done.
-    async fn last_id(
-        &mut self,
-    ) -> Result<(Option<MessageIdData>, Option<MessageIdData>), PulsarError> {
-        let build = |request_id| BaseCommand {
-            r#type: Type::GetLastMessageId.into(),
-            get_last_message_id: Some(CommandGetLastMessageId {
-                consumer_id: CONSUMER,
-                request_id,
-            }),
-            ..BaseCommand::default()
-        };
-        let answer = self.link.request(build).await?;
+    /// Returns the last entry of the topic, and the entry through which everything is acknowledged.
+    async fn last_id(&mut self) -> Result<(Option<Place>, Option<Place>), PulsarError> {
+        let answer = self.link.request(|id| get_last_id_of(CONSUMER, id)).await?;
         let answer = answer.get_last_message_id_response.unwrap_or_default();
-        // -1 as Pulsar writes it.
-        let is_one = |id: &MessageIdData| id.entry_id != u64::MAX && id.ledger_id != u64::MAX;
-        Ok((
-            Some(answer.last_message_id).filter(is_one),
-            answer.consumer_mark_delete_position.filter(is_one),
-        ))
+        let done = answer.consumer_mark_delete_position.as_ref();
+        Ok((entry_of(&answer.last_message_id), done.and_then(entry_of)))
     }
 
-    /// Returns the next entry; waits at the end of the topic. May be dropped and called again.
+    /// Returns the next whole message, and waits at the end of the topic. Cancellation-safe.
     pub(super) async fn next(&mut self) -> Result<Found, PulsarError> {
-        if let Some(peeked) = self.peeked.take() {
-            return Ok(peeked);
-        }
         loop {
-            let mut found = self.next_or_chunk().await?;
-            if let Some(payload) = self.join(&found.metadata, found.payload) {
-                found.payload = payload;
+            let found = self.next_or_chunk().await?;
+            if let Some(found) = self.whole(found) {
                 return Ok(found);
             }
         }
     }
 
-    /// Looks at what [`Self::next`] returns next.
-    pub(super) async fn peek(&mut self) -> Result<&Found, PulsarError> {
-        let next = self.next().await?;
-        Ok(self.peeked.insert(next))
+    /// Returns the next whole message, or `None` at the end of the topic. Cancellation-safe.
+    pub(super) async fn next_stored(&mut self) -> Result<Option<Found>, PulsarError> {
+        if let Some(peeked) = self.peeked.take() {
+            return Ok(Some(peeked));
+        }
+        while let Some(found) = self.next_through(LATEST).await? {
+            if let Some(found) = self.whole(found) {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
     }
 
-    /// Returns the next entry, which may be a part of a message only.
+    /// Returns the message that [`Self::next_stored`] returns next.
+    pub(super) async fn peek(&mut self) -> Result<Option<&Found>, PulsarError> {
+        self.peeked = self.next_stored().await?;
+        Ok(self.peeked.as_ref())
+    }
+
+    /// Returns the next entry or chunk, or `None` once there is none through `end`. Cancellation-safe.
+    ///
+    /// Silence proves nothing, because a bookie may be slow. The cursor therefore acknowledges the entries that it
+    /// has received, and asks how far its subscription is. The broker itself passes markers and removed entries.
+    pub(super) async fn next_through(&mut self, end: Place) -> Result<Option<Found>, PulsarError> {
+        let (deadline, older_polls) = (Instant::now() + READ_TIMEOUT, self.poll);
+        let mut delay = POLL_FIRST;
+        while self.received < Some(end) {
+            match timeout(delay, self.receive()).await.ok().transpose()? {
+                Some(Received::Entry(found)) => {
+                    return Ok((place_of(&found.id) <= end).then_some(*found));
+                }
+                Some(Received::LastId(answer)) => {
+                    if answer.request_id > older_polls && self.is_through(&answer, end) {
+                        break;
+                    }
+                }
+                None if Instant::now() >= deadline => return Err(PulsarError::ReadTimeout),
+                None => {
+                    self.send_poll();
+                    delay = (2 * delay).min(POLL_MAX);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Tells whether a poll's answer shows that no entry through `end` is left to deliver.
+    fn is_through(&self, answer: &CommandGetLastMessageIdResponse, end: Place) -> bool {
+        let Some(last) = entry_of(&answer.last_message_id) else {
+            return true;
+        };
+        let end = end.min(last);
+        // The entry id is -1 before the first entry of a ledger.
+        let signed = |(ledger, entry): Place| (ledger.cast_signed(), entry.cast_signed());
+        let done = answer.consumer_mark_delete_position.as_ref().map(place_of);
+        self.received >= Some(end) || done.is_some_and(|done| signed(done) >= signed(end))
+    }
+
+    fn send_poll(&mut self) {
+        if let Some(received) = self.received {
+            self.link.put(BaseCommand {
+                r#type: Type::Ack.into(),
+                ack: Some(CommandAck {
+                    consumer_id: CONSUMER,
+                    ack_type: AckType::Cumulative.into(),
+                    message_id: vec![message_id(received)],
+                    ..CommandAck::default()
+                }),
+                ..BaseCommand::default()
+            });
+        }
+        self.poll += 1;
+        self.link.put(get_last_id_of(CONSUMER, self.poll));
+    }
+
+    /// Returns the next entry or chunk, and waits at the end of the topic. Acknowledges nothing.
     pub(super) async fn next_or_chunk(&mut self) -> Result<Found, PulsarError> {
+        loop {
+            if let Received::Entry(found) = self.receive().await? {
+                return Ok(*found);
+            }
+        }
+    }
+
+    async fn receive(&mut self) -> Result<Received, PulsarError> {
         loop {
             let frame = self.link.next().await?;
             if let Some(error) = frame.command.error {
@@ -225,6 +314,9 @@ impl Cursor {
             }
             if frame.command.close_consumer.is_some() {
                 return Err(PulsarError::Closed { what: "reader" });
+            }
+            if let Some(answer) = frame.command.get_last_message_id_response {
+                return Ok(Received::LastId(Box::new(answer)));
             }
             let (Some(about), Some(raw)) = (frame.command.message, frame.message) else {
                 continue;
@@ -235,13 +327,20 @@ impl Cursor {
                 let taken = mem::take(&mut self.taken);
                 self.permit(taken);
             }
+            self.received = Some(place_of(&about.message_id));
             let RawMessage { metadata, payload } = raw;
-            return Ok(Found {
+            return Ok(Received::Entry(Box::new(Found {
                 id: about.message_id,
                 metadata,
                 payload,
-            });
+                unacknowledged: about.ack_set,
+            })));
         }
+    }
+
+    fn whole(&mut self, mut found: Found) -> Option<Found> {
+        found.payload = self.join(&found.metadata, found.payload)?;
+        Some(found)
     }
 
     /// Returns the payload once all of its chunks are there. Chunks without an end are of a writer that died.
@@ -281,8 +380,7 @@ impl Cursor {
     }
 }
 
-/// Returns the id of an entry.
-pub(super) fn message_id(ledger_id: u64, entry_id: u64) -> MessageIdData {
+pub(super) fn message_id((ledger_id, entry_id): Place) -> MessageIdData {
     MessageIdData {
         ledger_id,
         entry_id,
@@ -290,7 +388,22 @@ pub(super) fn message_id(ledger_id: u64, entry_id: u64) -> MessageIdData {
     }
 }
 
-/// Returns the place after the last message, as Pulsar writes it.
-fn latest() -> MessageIdData {
-    message_id(i64::MAX.unsigned_abs(), i64::MAX.unsigned_abs())
+pub(super) const fn place_of(id: &MessageIdData) -> Place {
+    (id.ledger_id, id.entry_id)
+}
+
+/// Returns the place of an id, unless one of its parts is -1, which stands for no entry.
+fn entry_of(id: &MessageIdData) -> Option<Place> {
+    (id.ledger_id != u64::MAX && id.entry_id != u64::MAX).then_some(place_of(id))
+}
+
+pub(super) fn get_last_id_of(consumer_id: u64, request_id: u64) -> BaseCommand {
+    BaseCommand {
+        r#type: Type::GetLastMessageId.into(),
+        get_last_message_id: Some(CommandGetLastMessageId {
+            consumer_id,
+            request_id,
+        }),
+        ..BaseCommand::default()
+    }
 }

@@ -3,7 +3,7 @@
 //! One message a log entry, with the encoded `pgcapture.Message` as payload and the checkpoint as key, as the Go
 //! program writes and reads them. An entry of the topic that we write says more in its properties
 //! ([`Label`]): what came before it, so that a missing one is noticed, and where replication resumes. A [`mark`]
-//! carries only that; it is a `KeepAlive`, which older readers pass over.
+//! carries only that: it is a progress record, with a `KeepAlive` as payload.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use pgcapture_engine::{
@@ -11,6 +11,7 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     filter::peek_change,
     lsn::{Lsn, PgTime},
+    topic_continuity::EntrySummary,
 };
 use pgcapture_proto::pgcapture::{Begin, Commit};
 use prost::Message as _;
@@ -59,6 +60,8 @@ pub(super) struct Stored {
     pub(super) batch: Batch,
     /// `None`: another program has written it.
     pub(super) label: Option<Label>,
+    /// Describes the whole entry, including messages that `batch` omits. `None` for a progress record.
+    pub(super) summary: Option<EntrySummary>,
 }
 
 /// Makes the messages of batches; keeps what stays the same from one to the next.
@@ -300,6 +303,7 @@ impl Decoder {
             last: passed,
             resume_lsn: Lsn::ZERO,
             commit_time: self.commit_time,
+            whole: None,
         };
         match metadata.num_messages_in_batch {
             None => {
@@ -319,9 +323,24 @@ impl Decoder {
         }
         self.commit_time = label.map_or(end.commit_time, |label| label.commit_time);
         let resume_lsn = label.map_or(end.resume_lsn, |label| label.resume_lsn);
+        // Our sequence ids also count markers and refused entries, so they are no evidence.
+        let (sequence_id, messages) = match label {
+            Some(_) => (0, 0),
+            None => (
+                metadata.sequence_id,
+                metadata.num_messages_in_batch().unsigned_abs().into(),
+            ),
+        };
         Ok(Stored {
             batch: builder.finish(resume_lsn, self.commit_time),
             label,
+            summary: end.whole.map(|(first, last, kind)| EntrySummary {
+                first,
+                last,
+                ends_in_transaction: matches!(kind, EntryKind::Begin | EntryKind::Change),
+                sequence_id,
+                messages,
+            }),
         })
     }
 
@@ -348,6 +367,8 @@ struct End {
     last: Option<Checkpoint>,
     resume_lsn: Lsn,
     commit_time: PgTime,
+    /// The first and last checkpoints of all messages, and the kind of the last.
+    whole: Option<(Checkpoint, Checkpoint, EntryKind)>,
 }
 
 impl End {
@@ -374,6 +395,8 @@ impl End {
             payload,
         };
         self.resume_lsn = checkpoint.lsn;
+        let first = self.whole.map_or(checkpoint, |(first, ..)| first);
+        self.whole = Some((first, checkpoint, kind));
         let inner = entry.inner()?;
         if kind == EntryKind::Begin {
             self.commit_time = time(Begin::decode(inner)?.commit_time);

@@ -65,6 +65,15 @@ pub enum PulsarError {
         /// Its name.
         subscription: String,
     },
+    /// The broker has a message and does not deliver it.
+    #[error("the broker has not delivered a stored message in time")]
+    ReadTimeout,
+    /// The broker has neither stored nor refused a message.
+    #[error("the broker has not confirmed a message in time")]
+    WriteTimeout,
+    /// Entries of the previous writer were stored after this writer had read the end of the topic.
+    #[error("entries of the previous writer have arrived late; the topic's end is read again")]
+    Grown,
     /// The topic moves to another broker, or this writer was replaced.
     #[error("the broker has closed the {what}")]
     Closed {
@@ -100,6 +109,9 @@ impl PulsarError {
         match self {
             Self::Unreachable { .. }
             | Self::Silent { .. }
+            | Self::ReadTimeout
+            | Self::WriteTimeout
+            | Self::Grown
             | Self::Closed { .. }
             | Self::Read { .. }
             | Self::Protocol { .. } => true,
@@ -133,12 +145,38 @@ impl PulsarError {
         )
     }
 
+    /// Tells whether a backlog quota blocks producers.
+    pub(super) const fn is_quota(&self) -> bool {
+        matches!(
+            self,
+            Self::Refused {
+                error: ServerError::ProducerBlockedQuotaExceededError
+                    | ServerError::ProducerBlockedQuotaExceededException,
+                ..
+            }
+        )
+    }
+
+    /// Tells whether a policy forbids the request. A message that was refused in this way is not stored.
+    pub(super) const fn is_not_allowed(&self) -> bool {
+        matches!(
+            self,
+            Self::Refused {
+                error: ServerError::NotAllowedError,
+                ..
+            }
+        )
+    }
+
     /// Returns the stable code that explains it.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         match self {
             Self::Unreachable { .. }
             | Self::Silent { .. }
+            | Self::ReadTimeout
+            | Self::WriteTimeout
+            | Self::Grown
             | Self::Closed { .. }
             | Self::Protocol { .. } => &codes::UNREACHABLE,
             Self::Tls { .. } => &codes::TLS,

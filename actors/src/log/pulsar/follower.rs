@@ -1,60 +1,102 @@
-//! Follows a topic that somebody else writes, so that its readers here are served as those of an own one are.
+//! Follows a topic that another program writes, so that local readers at the end are served from memory.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use pgcapture_engine::backoff::Backoff;
-use tokio::time::sleep;
+use pgcapture_engine::{backoff::Backoff, batch::Batch, ledger, topic_continuity::Continuity};
+use tokio::{sync::watch, time::sleep};
 
 use super::{
-    cursor::{Cursor, From},
-    entry::{Decoder, Stored},
+    cursor::{Cursor, Found, From, Place, place_of},
+    end::read_end,
+    entry::{Decoder, Label, Stored},
     error::PulsarError,
-    shared::{Shared, read_end},
+    shared::Shared,
+    state_topic,
 };
 use crate::log::{LogHealth, Tail};
 
-/// Pause after the first failure: a topic that moves to another broker is back within milliseconds.
-const AGAIN_FIRST: Duration = Duration::from_millis(50);
+/// The first retry delay. A topic that moves to another broker is back within milliseconds.
+const RETRY_FIRST: Duration = Duration::from_millis(50);
 
-/// The longest pause.
-const AGAIN_MAX: Duration = Duration::from_secs(5);
+const RETRY_MAX: Duration = Duration::from_secs(5);
 
-/// Works until it is dropped.
-pub(super) async fn follow(shared: Arc<Shared>) {
-    let mut backoff = Backoff::new(AGAIN_FIRST, AGAIN_MAX);
-    loop {
-        let Err(error) = read(&shared, &mut backoff).await;
-        let reason = format!("{}: {error}", error.explanation().code);
-        let topic = &shared.service.topic;
-        tracing::warn!(%topic, reason, "cannot follow a topic; trying again");
-        shared.health.send_replace(LogHealth::Blocked { reason });
-        sleep(backoff.next_delay(rand::random())).await;
-    }
+/// The longest delay between looks for a state topic. A topic that the Go program writes has none.
+const STATE_RETRY_MAX: Duration = Duration::from_secs(15);
+
+struct Follower {
+    shared: Arc<Shared>,
+    /// The last entry that was read.
+    place: Option<Place>,
+    /// The newest progress record of the state topic.
+    record: watch::Receiver<Option<Label>>,
+    backoff: Backoff,
 }
 
-async fn read(shared: &Shared, backoff: &mut Backoff) -> Result<Infallible, PulsarError> {
-    // What came while nobody looked is read from the topic by whoever lacks it.
-    let end = read_end(&shared.service, &shared.options.owner).await?;
-    let place = end.place.clone();
-    shared.take_end(end);
-    let from = place.map_or(From::Earliest, From::Entry);
-    let mut cursor = Cursor::open(&shared.service, &from).await?;
-    let mut decoder = Decoder::new()?;
-    shared.health.send_replace(LogHealth::Writable);
-    loop {
-        let found = cursor.next().await?;
-        backoff.reset();
-        let before = *shared.tail.borrow();
-        let Stored { batch, label } =
-            decoder.decode(&found.metadata, found.payload, before.last)?;
-        let mut last = batch.span.map(|(_, last)| last);
-        // Its writer has started the log anew, or the broker has removed entries before they were read.
-        if let Some(label) = label.filter(|label| label.after > before.last) {
-            shared.skip_to(&label);
-            last = last.or(label.after);
+/// Follows the topic from the entry at `place`, until the future is dropped.
+pub(super) async fn follow(shared: Arc<Shared>, place: Option<Place>) {
+    let (records, record) = watch::channel(None);
+    let follower = Follower {
+        shared: Arc::clone(&shared),
+        place,
+        record,
+        backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
+    };
+    tokio::join!(follower.run(), follow_state(&shared, &records));
+}
+
+impl Follower {
+    async fn run(mut self) {
+        loop {
+            let Err(error) = self.read().await;
+            let reason = format!("{}: {error}", error.explanation().code);
+            let topic = &self.shared.service.topic;
+            tracing::warn!(%topic, reason, "cannot follow a topic; retrying");
+            let blocked = LogHealth::Blocked { reason };
+            self.shared.health.send_replace(blocked);
+            sleep(self.backoff.next_delay(rand::random())).await;
         }
+    }
+
+    async fn read(&mut self) -> Result<Infallible, PulsarError> {
+        let from = self.place.map_or(From::Earliest, From::Entry);
+        let mut cursor = Cursor::open(&self.shared.service, &from).await?;
+        let mut decoder = Decoder::new()?;
+        self.shared.health.send_replace(LogHealth::Writable);
+        loop {
+            tokio::select! {
+                biased;
+                found = cursor.next() => self.take_entry(&mut decoder, found?)?,
+                Ok(()) = self.record.changed() => {}
+            }
+            self.take_record();
+        }
+    }
+
+    fn take_entry(&mut self, decoder: &mut Decoder, found: Found) -> Result<(), PulsarError> {
+        let (shared, place) = (&self.shared, place_of(&found.id));
+        let before = *shared.tail.borrow();
+        let Stored {
+            batch,
+            label,
+            summary,
+        } = decoder.decode(&found.metadata, found.payload, before.last)?;
+        let previous = self.place.replace(place);
+        if previous < Some(place) {
+            self.backoff.reset();
+        }
+        let after = label.and_then(|label| label.after);
+        if let Some(label) = label.filter(|_| after > before.last) {
+            // The writer has reset the change log, or the broker has removed entries before they were read.
+            shared.skip_to(label.after, label.floor);
+        } else if let (None, Some(summary), Some(position)) = (after, &summary, before.last)
+            && previous.is_none_or(|(ledger, _)| ledger != place.0)
+            && shared.judge(position, place.0, summary, previous.is_some()) == Continuity::Lost
+        {
+            shared.skip_to(Some(ledger::before(summary.first)), None);
+        }
+        shared.note_entry(place.0, summary);
         let tail = Tail {
-            last: last.or(before.last),
+            last: batch.span.map(|(_, last)| last).max(after).max(before.last),
             resume_lsn: batch.resume_lsn.max(before.resume_lsn),
             commit_time: batch.commit_time.max(before.commit_time),
             offset: match label {
@@ -63,13 +105,57 @@ async fn read(shared: &Shared, backoff: &mut Backoff) -> Result<Infallible, Puls
             },
             ..before
         };
-        if tail == before {
-            continue;
+        if tail != before {
+            if let Some(last) = tail.last {
+                shared.note_place(last, place);
+            }
+            shared.commit(batch, tail);
         }
-        // Behind the last entry there may be marks: whoever has that has them.
-        if let Some(last) = tail.last {
-            shared.note_place(last, (found.id.ledger_id, found.id.entry_id));
+        Ok(())
+    }
+
+    /// Applies the newest progress record once the data topic has been read up to it.
+    fn take_record(&mut self) {
+        let Some(record) = *self.record.borrow_and_update() else {
+            return;
+        };
+        let before = *self.shared.tail.borrow();
+        let floor = record.floor.map(|(floor, _)| floor);
+        if record.after > before.last && floor == record.after {
+            self.shared.skip_to(record.after, record.floor);
+        } else if record.after != before.last || record.resume_lsn <= before.resume_lsn {
+            return;
         }
-        shared.commit(batch, tail);
+        let tail = Tail {
+            last: record.after,
+            resume_lsn: record.resume_lsn,
+            commit_time: record.commit_time.max(before.commit_time),
+            ..before
+        };
+        let progress = Batch::progress(tail.resume_lsn, tail.commit_time);
+        self.shared.commit(progress, tail);
+    }
+}
+
+/// Reads the progress records of the state topic. Without them the end advances only with changes.
+async fn follow_state(shared: &Shared, records: &watch::Sender<Option<Label>>) {
+    let service = state_topic::service_of(&shared.service);
+    let mut backoff = Backoff::new(RETRY_FIRST, STATE_RETRY_MAX);
+    loop {
+        let read = async {
+            let newest = read_end(&service, "").await?.place;
+            let from = newest.map_or(From::Earliest, From::Entry);
+            let mut cursor = Cursor::open(&service, &from).await?;
+            loop {
+                let found = cursor.next().await?;
+                if Some(place_of(&found.id)) > newest {
+                    backoff.reset();
+                }
+                records.send_replace(Label::of(&found.metadata));
+            }
+        };
+        let Err::<Infallible, PulsarError>(error) = read.await;
+        tracing::debug!(topic = %service.topic, %error, "cannot read the state topic; retrying");
+        sleep(backoff.next_delay(rand::random())).await;
     }
 }

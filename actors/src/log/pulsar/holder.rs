@@ -1,117 +1,215 @@
-//! Keeps subscriptions in a topic, so that the broker keeps what consumers have yet to get, and no more.
+//! Maintains durable subscriptions, so that the broker retains exactly the messages that are still needed.
 //!
-//! What a consumer has done is known elsewhere; here it is told to the broker: a durable subscription for each
-//! consumer, under its name, whose lag Pulsar's own tools show, and one for the log itself. Without that one the broker
-//! would remove a topic that nobody reads, and with it where the log ends: so it never passes the last entry. In a topic
-//! that somebody else writes it is his.
+//! Committed positions are stored in the cluster state and copied to the broker some seconds later. Each consumer
+//! has a subscription of its name, whose lag Pulsar's tools show. A subscription never passes an entry that is only
+//! partly acknowledged: a Go gateway that continues from it may repeat messages, but misses none.
 //!
-//! They follow with some seconds of delay and lag behind by an entry of the topic at most: whoever goes on from one,
-//! a gateway of the Go program too, gets messages again and misses none.
+//! The writer has one more subscription, which retains the entries that the state topic does not cover yet.
 
-use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use pgcapture_engine::ledger::Cursor;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use pgcapture_engine::{backoff::Backoff, codes::pulsar as codes, ledger::Cursor};
+use tokio::time::{Instant, sleep};
 
 use super::{
     error::PulsarError,
+    lease::{Leases, SubscriptionLease},
     shared::Shared,
-    subscription::{Standing, Subscriptions},
+    subscription::{Standing, Subscriptions, own_name},
 };
 
-/// The subscription of the log itself. No consumer can have this name.
-const OWN: &str = "pgcapture:log";
+/// The broker removes whole ledgers, which span minutes, so a shorter interval would gain nothing.
+const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The broker removes whole ledgers, of minutes and more: nothing is gained by telling it sooner.
-const TELL_EVERY: Duration = Duration::from_secs(5);
+/// An unchanged subscription is visited this often. Brokers can expire it after one idle minute.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Pause after a connection that failed.
-const AGAIN_AFTER: Duration = Duration::from_secs(2);
+/// Unchanged subscriptions that one round visits at most.
+const KEEP_ALIVE_MAX: usize = 1_000;
 
-/// See the module.
-struct Holder {
-    shared: Arc<Shared>,
-    subscriptions: Subscriptions,
-    /// How far each subscription was moved, by its name.
-    held: BTreeMap<String, Standing>,
+const RETRY_FIRST: Duration = Duration::from_millis(500);
+
+const RETRY_MAX: Duration = Duration::from_secs(10);
+
+/// Consecutive connection failures that raise a warning. A topic that moves to another broker causes one.
+const FAILURES_TOLERATED: u32 = 2;
+
+/// The subscriptions as this node has last left them.
+#[derive(Debug, Default)]
+pub(super) struct Holder {
+    connection: Option<Subscriptions>,
+    leases: Leases,
+    held: BTreeMap<String, (Standing, Instant)>,
+    /// After [`Holder::close`], no subscription is changed.
+    is_closed: bool,
 }
 
-/// Works until it is dropped.
-pub(super) async fn hold(shared: Arc<Shared>) {
+/// Keeps the subscriptions and the notes up to date, until the future is dropped.
+pub(super) async fn hold(shared: Arc<Shared>, holder: Arc<tokio::sync::Mutex<Holder>>) {
+    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     loop {
-        let Err(error) = follow(&shared).await;
-        let topic = &shared.service.topic;
-        tracing::warn!(%topic, %error, "the subscriptions of a topic do not follow; trying again");
-        sleep(AGAIN_AFTER).await;
-    }
-}
-
-async fn follow(shared: &Arc<Shared>) -> Result<Infallible, PulsarError> {
-    let mut holder = Holder {
-        subscriptions: Subscriptions::connect(&shared.service).await?,
-        shared: Arc::clone(shared),
-        held: BTreeMap::new(),
-    };
-    let mut tick = interval(TELL_EVERY);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            frame = holder.subscriptions.link.next() => drop(frame?),
-            _ = tick.tick() => holder.step().await?,
+        let mut holder = holder.lock().await;
+        if holder.is_closed {
+            return;
         }
+        shared.save_notes().await;
+        let synced = holder.sync(&shared).await;
+        drop(holder);
+        let Err(error) = synced else {
+            backoff.reset();
+            sleep(SYNC_INTERVAL).await;
+            continue;
+        };
+        if !error.is_temporary() || backoff.failure_count() >= FAILURES_TOLERATED {
+            let text = format!("the subscriptions of the topic cannot be updated: {error}");
+            shared.set_warning(&codes::SUBSCRIPTION_FAILED, Some(text));
+        }
+        sleep(backoff.next_delay(rand::random())).await;
     }
-}
-
-/// Removes the subscription of the log itself: the topic keeps nothing for a source that is gone.
-pub(super) async fn let_go(shared: &Shared) -> Result<(), PulsarError> {
-    let mut subscriptions = Subscriptions::connect(&shared.service).await?;
-    subscriptions.remove(OWN).await
 }
 
 impl Holder {
-    /// Brings the subscriptions to where the consumers are.
-    async fn step(&mut self) -> Result<(), PulsarError> {
-        let options = &self.shared.options;
-        // Of a source that is gone nothing is known: what its consumers have left open is theirs.
-        let Some(cursors) = options.consumers.cursors(&options.source) else {
+    /// Moves the subscriptions a last time, and removes the writer's own if the state topic covers the whole topic.
+    pub(super) async fn close(&mut self, shared: &Shared) -> Result<(), PulsarError> {
+        if std::mem::replace(&mut self.is_closed, true) {
+            return Ok(());
+        }
+        shared.save_notes().await;
+        self.sync(shared).await?;
+        let Some(mut connection) = self.connection.take() else {
             return Ok(());
         };
-        let standing = |(name, cursor): (String, Arc<Cursor>)| (name, self.standing(&cursor));
-        let mut wanted: BTreeMap<String, _> = cursors.into_iter().map(standing).collect();
-        let is_ours = !options.is_followed;
-        if is_ours {
-            let least = options.consumers.done_with(&options.source);
-            let own = Standing {
-                done: self.shared.place_before_end(least.unwrap_or_default()),
-                single: Vec::new(),
-            };
-            wanted.insert(OWN.to_owned(), own);
-        }
-        let held = self.held.keys().cloned();
-        let gone: Vec<String> = held.filter(|name| !wanted.contains_key(name)).collect();
-        for name in gone {
-            self.held.remove(&name);
-            // A source that follows a topic may have been removed and added again: its consumers come back and go on
-            // with these. Whoever removes a consumer removes its subscription by name.
-            if is_ours {
-                self.subscriptions.remove(&name).await?;
-            }
-        }
-        for (name, standing) in wanted {
-            // One that is not there yet is made, though its place is not known.
-            let is_moved = self.held.get(&name) != Some(&standing);
-            if is_moved && self.subscriptions.go_on(&name, &standing).await? {
-                self.held.insert(name, standing);
-            }
+        if shared.is_end_recorded() {
+            connection.remove(&own_name(&shared.service)).await?;
         }
         Ok(())
     }
 
-    fn standing(&self, cursor: &Cursor) -> Standing {
-        let runs = cursor.acked_above.iter();
-        Standing {
-            done: self.shared.place_of(cursor.floor),
-            single: runs.flat_map(|run| self.shared.places_in(*run)).collect(),
+    /// Stops all updates, because the source was removed or has left the topic.
+    pub(super) fn abandon(&mut self) {
+        self.is_closed = true;
+        self.connection = None;
+    }
+
+    pub(super) async fn lease(
+        &mut self,
+        shared: &Shared,
+        name: &str,
+    ) -> Result<SubscriptionLease, PulsarError> {
+        if self.is_closed {
+            return Err(PulsarError::Closed { what: "topic" });
+        }
+        // The connection is dropped if this call is, because it may then hold an unknown consumer.
+        let mut connection = self.take_connection(shared).await?;
+        let lease = self.leases.acquire(shared, &mut connection, name).await;
+        if matches!(lease, Ok(_) | Err(PulsarError::Read { .. })) {
+            self.connection = Some(connection);
+        }
+        lease
+    }
+
+    /// Ends the lease of a subscription at once, so that the subscription can be removed.
+    pub(super) async fn release(&mut self, name: &str) -> Result<(), PulsarError> {
+        self.leases.forget(name);
+        match &mut self.connection {
+            Some(connection) => connection.release(name).await,
+            None => Ok(()),
         }
     }
+
+    async fn take_connection(&mut self, shared: &Shared) -> Result<Subscriptions, PulsarError> {
+        match self.connection.take() {
+            Some(connection) => Ok(connection),
+            None => Subscriptions::connect(&shared.service).await,
+        }
+    }
+
+    /// Brings the subscriptions to the committed positions. Stays disconnected while there are none.
+    async fn sync(&mut self, shared: &Shared) -> Result<(), PulsarError> {
+        // The source was removed. The subscriptions of its consumers stay as they are.
+        let Some(wanted) = wanted(shared) else {
+            return Ok(());
+        };
+        if wanted.is_empty() && self.leases.is_empty() {
+            self.held.clear();
+            self.connection = None;
+            shared.set_warning(&codes::SUBSCRIPTION_FAILED, None);
+            return Ok(());
+        }
+        let mut connection = self.take_connection(shared).await?;
+        let held = self.held.keys().cloned();
+        let gone: Vec<String> = held.filter(|name| !wanted.contains_key(name)).collect();
+        for name in gone {
+            // The consumers of a followed topic may return after their source is added again.
+            if !shared.options.is_followed {
+                connection.remove(&name).await?;
+            }
+            self.held.remove(&name);
+            shared.lock().served_elsewhere.remove(&name);
+        }
+        let mut refusal = None;
+        for (name, standing) in self.due(wanted, shared.options.is_followed) {
+            match connection.advance(&name, &standing).await {
+                Ok(true) => drop(self.held.insert(name, (standing, Instant::now()))),
+                Ok(false) => drop(shared.lock().served_elsewhere.insert(name)),
+                Err(error) if error.is_temporary() => return Err(error),
+                Err(error) => {
+                    refusal = Some(format!("subscription {name:?} cannot be kept: {error}"));
+                }
+            }
+        }
+        shared.set_warning(&codes::SUBSCRIPTION_FAILED, refusal);
+        let lost = self.leases.maintain(&mut connection).await?;
+        let lost = lost.map(|name| format!("another gateway also serves subscription {name:?}"));
+        shared.set_warning(&codes::READ, lost);
+        self.connection = Some(connection);
+        Ok(())
+    }
+
+    /// Returns the subscriptions that are new or have moved, and then those that were idle longest.
+    fn due(
+        &self,
+        wanted: BTreeMap<String, Standing>,
+        is_followed: bool,
+    ) -> Vec<(String, Standing)> {
+        let (mut due, mut idle) = (Vec::new(), Vec::new());
+        for (name, standing) in wanted {
+            match self.held.get(&name) {
+                Some((held, visited)) if *held == standing => {
+                    // On a followed topic each visit also shows whether another gateway is connected.
+                    if is_followed || visited.elapsed() >= KEEP_ALIVE_INTERVAL {
+                        idle.push((*visited, (name, standing)));
+                    }
+                }
+                Some(_) | None => due.push((name, standing)),
+            }
+        }
+        idle.sort_by_key(|(visited, _)| *visited);
+        due.extend(idle.into_iter().take(KEEP_ALIVE_MAX).map(|(_, it)| it));
+        due
+    }
+}
+
+/// Returns where each subscription should be. `None` if the source is unknown.
+fn wanted(shared: &Shared) -> Option<BTreeMap<String, Standing>> {
+    let options = &shared.options;
+    let standing = |(name, cursor): (String, Arc<Cursor>)| {
+        let runs = cursor.acked_above.iter();
+        let standing = Standing {
+            done: shared.place_of(cursor.floor),
+            single: runs.flat_map(|run| shared.places_in(*run)).collect(),
+        };
+        (name, standing)
+    };
+    let cursors = options.consumers.cursors(&options.source)?;
+    let mut wanted: BTreeMap<_, _> = cursors.into_iter().map(standing).collect();
+    if !options.is_followed {
+        let least = options.consumers.done_with(&options.source);
+        let own = Standing {
+            done: shared.place_to_release(least.unwrap_or_default()),
+            single: Vec::new(),
+        };
+        wanted.insert(own_name(&shared.service), own);
+    }
+    Some(wanted)
 }

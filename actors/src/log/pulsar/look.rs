@@ -6,10 +6,15 @@ use pgcapture_engine::{
 };
 
 use super::{
-    admin, error::PulsarError, link, options::PulsarLogOptions, producer::try_out,
-    service::Service, shared::read_end,
+    admin,
+    end::{End, read_end},
+    error::PulsarError,
+    link,
+    options::PulsarLogOptions,
+    producer::try_out,
+    service::Service,
+    state_topic,
 };
-use crate::log::Tail;
 
 /// What was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,10 +38,12 @@ pub async fn look(options: &PulsarLogOptions) -> Result<TopicLook, PulsarError> 
     let service = Service::new(options);
     // What is missing beside the topic, its namespace for one, has the same word later.
     drop(service.connect().await?);
-    let (exists, tail) = match read_end(&service, &options.owner).await {
-        Err(error) if error.is_missing() => (false, Tail::default()),
-        end => (true, end?.tail),
+    let (exists, end) = match read_end(&service, &options.owner).await {
+        Err(error) if error.is_missing() => (false, End::default()),
+        end => (true, end?),
     };
+    let saved = state_topic::read(&service, &options.owner).await?;
+    let tail = end.with_saved(&saved).tail;
     let access = link::read(&*service.access)?;
     let policy = match &access.admin {
         Some(api) => Some(admin::policy(api, &options.topic, &access).await?),

@@ -1,11 +1,23 @@
 //! What a log in a topic is made with.
 
-use std::sync::Arc;
+use std::{fmt::Debug, path::PathBuf, sync::Arc};
 
 use pgcapture_engine::log_place::PulsarTopic;
 
 use super::access::{AccessSource, Anonymous};
 use crate::log::embedded::{Consumers, EmbeddedLogOptions, UnknownConsumers};
+
+/// Tells whether a writer may keep its progress in the state topic, which nodes of release 0.2 do not read.
+pub trait StateTopicGate: Debug + Send + Sync {
+    /// Returns `true` once every node that could take over the source reads the state topic. Must not block.
+    fn is_allowed(&self) -> bool;
+}
+
+impl StateTopicGate for bool {
+    fn is_allowed(&self) -> bool {
+        *self
+    }
+}
 
 /// What a log in a topic is made with.
 #[derive(Clone, Debug)]
@@ -26,6 +38,10 @@ pub struct PulsarLogOptions {
     pub queue_bytes_max: usize,
     /// Bytes of the newest entries in memory, for readers at the end.
     pub tail_cache_bytes: usize,
+    /// Whether progress is kept in the state topic.
+    pub state_topic: Arc<dyn StateTopicGate>,
+    /// The directory for notes about the topic. Without it, a restart forgets which entries were seen.
+    pub notes_directory: Option<PathBuf>,
 }
 
 impl PulsarLogOptions {
@@ -42,6 +58,8 @@ impl PulsarLogOptions {
             is_followed: false,
             queue_bytes_max: usual.queue_bytes_max,
             tail_cache_bytes: usual.tail_cache_bytes,
+            state_topic: Arc::new(true),
+            notes_directory: None,
         }
     }
 }

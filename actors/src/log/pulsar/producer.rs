@@ -1,4 +1,6 @@
-//! The exclusive producer of a topic: made, fenced by the broker, and its first message.
+//! The exclusive producer of a topic. It stores one message at a time and never resends.
+
+use std::time::Duration;
 
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
@@ -8,23 +10,35 @@ use pulsar::proto::{
     BaseCommand, CommandCloseProducer, CommandProducer, CommandSend, MessageMetadata,
     ProducerAccessMode, base_command::Type,
 };
+use tokio::time::timeout;
 
 use super::{
-    claim::{Claim, place_of},
+    claim::Claim,
+    cursor::Place,
+    end::End,
     entry::{Label, mark},
     error::PulsarError,
     frame::put_message,
     link::Link,
     service::Service,
-    shared::End,
 };
 use crate::{clock::now, log::Tail};
 
 /// A link has one producer.
 const PRODUCER: u64 = 1;
 
+/// The deadline for a receipt. A broker gives up on a bookie sooner, so only a stuck broker reaches it.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// `UNKNOWN_MARKER` in Pulsar's `MarkerType`. Brokers store such an entry and deliver it to no consumer.
+const MARKER_TYPE: i32 = 0;
+
 /// What a broker says to a producer that names an earlier epoch of the topic.
 const EPOCH_IS_OVER: &str = "epoch has already moved";
+
+const UNEXPECTED_RECEIPT: PulsarError = PulsarError::Protocol {
+    what: "a receipt belongs to no message in flight",
+};
 
 /// See the module.
 pub(super) struct Producer {
@@ -125,7 +139,7 @@ impl Producer {
     }
 
     /// Queues a message and returns its number, which its receipt will name.
-    pub(super) fn put(&mut self, metadata: MessageMetadata, payload: &[u8], form: Form) -> u64 {
+    fn put(&mut self, metadata: MessageMetadata, payload: &[u8], form: Form) -> u64 {
         let sequence_id = self.next;
         let count = metadata.num_messages_in_batch;
         let highest = sequence_id + u64::from(count.unwrap_or(1).unsigned_abs()) - 1;
@@ -147,6 +161,7 @@ impl Producer {
             num_messages: count,
             highest_sequence_id: count.map(|_| highest),
             is_chunk: matches!(form, Form::Chunk).then_some(true),
+            marker: metadata.marker_type.map(|_| true),
             ..CommandSend::default()
         };
         put_message(send, &metadata, payload, &mut self.link.output);
@@ -154,7 +169,7 @@ impl Producer {
     }
 
     /// Returns the number of the next message that is durable, and its place in the topic.
-    pub(super) async fn receipt(&mut self) -> Result<(u64, (u64, u64)), PulsarError> {
+    async fn receipt(&mut self) -> Result<(u64, Place), PulsarError> {
         loop {
             let command = self.link.next().await?.command;
             if let Some(error) = command.send_error {
@@ -180,19 +195,55 @@ impl Producer {
         }
     }
 
-    /// Writes a claim with the epoch: from now on older writers know that they are. Tells whether it stands right behind
-    /// `end` for certain.
-    pub(super) async fn claim(&mut self, end: &End) -> Result<bool, PulsarError> {
-        let claim = Claim {
-            behind: end.place.as_ref().map(place_of),
+    /// Stores a message durably and returns its place.
+    pub(super) async fn store(
+        &mut self,
+        metadata: MessageMetadata,
+        payload: &[u8],
+        form: Form,
+    ) -> Result<Place, PulsarError> {
+        let sent = self.put(metadata, payload, form);
+        let receipt = timeout(WRITE_TIMEOUT, self.receipt()).await;
+        match receipt.map_err(|_| PulsarError::WriteTimeout)?? {
+            (number, place) if number == sent => Ok(place),
+            _ => Err(UNEXPECTED_RECEIPT),
+        }
+    }
+
+    /// Keeps the connection alive between messages, and returns when the producer has failed.
+    pub(super) async fn failure(&mut self) -> PulsarError {
+        self.receipt().await.err().unwrap_or(UNEXPECTED_RECEIPT)
+    }
+
+    /// Stores a record that the change log ends at `tail`.
+    pub(super) async fn store_progress(
+        &mut self,
+        tail: &Tail,
+        floor: Option<(Checkpoint, PgTime)>,
+    ) -> Result<Place, PulsarError> {
+        let (metadata, payload) = mark(place(tail), &label(tail, tail.last, floor));
+        self.store(metadata, &payload, Form::Whole).await
+    }
+
+    /// Stores an entry that no reader receives. Afterwards every earlier entry of the topic is stored too.
+    pub(super) async fn store_marker(&mut self) -> Result<Place, PulsarError> {
+        let metadata = MessageMetadata {
+            marker_type: Some(MARKER_TYPE),
+            // A marker concerns this cluster only.
+            replicate_to: vec!["__local__".to_owned()],
+            ..MessageMetadata::default()
         };
-        let (mut metadata, payload) = mark(
-            place(&end.tail),
-            &label(&end.tail, end.tail.last, end.floor),
-        );
+        self.store(metadata, &[], Form::Whole).await
+    }
+
+    /// Stores a claim, whose epoch refuses older writers. Tells whether it certainly follows `end` directly.
+    pub(super) async fn claim(&mut self, end: &End) -> Result<bool, PulsarError> {
+        let claim = Claim { behind: end.place };
+        let label = label(&end.tail, end.tail.last, end.floor);
+        let (mut metadata, payload) = mark(place(&end.tail), &label);
         metadata.properties.push(claim.property());
-        self.put(metadata, &payload, Form::Whole);
-        Ok(claim.is_proven_at(self.receipt().await?.1))
+        let place = self.store(metadata, &payload, Form::Whole).await?;
+        Ok(claim.is_proven_at(place))
     }
 
     /// Ends it; the topic is free for the next one then.
@@ -231,7 +282,7 @@ pub(super) const fn label(
 
 /// Returns the key of a mark: whoever goes on after it, the Go program too, reads from the right place on and drops
 /// nothing that is new.
-pub(super) fn place(tail: &Tail) -> Checkpoint {
+fn place(tail: &Tail) -> Checkpoint {
     let before = Checkpoint::new(Lsn(tail.resume_lsn.0.saturating_sub(1)), 0);
     tail.last.unwrap_or_default().max(before)
 }

@@ -6,11 +6,13 @@
 use std::{collections::VecDeque, future::Future, pin::Pin, sync::Arc};
 
 use async_trait::async_trait;
-use pgcapture_engine::{batch::Batch, checkpoint::Checkpoint, lsn::Lsn};
+use pgcapture_engine::{
+    batch::Batch, checkpoint::Checkpoint, ledger, lsn::Lsn, topic_continuity::Continuity,
+};
 use tokio::sync::watch;
 
 use super::{
-    cursor::{Cursor, Found, From, message_id},
+    cursor::{Cursor, From, Place, place_of},
     entry::{Decoder, Stored},
     error::PulsarError,
     seek::seek,
@@ -38,6 +40,8 @@ pub(super) struct TopicReader {
     start: Start,
     ready: VecDeque<Batch>,
     source: Source,
+    /// The ledger of the previous entry that the current cursor returned.
+    ledger: Option<u64>,
 }
 
 /// Where a reader has its entries from.
@@ -75,6 +79,7 @@ impl TopicReader {
             start,
             ready: VecDeque::new(),
             source: Source::Memory,
+            ledger: None,
         })
     }
 
@@ -85,7 +90,8 @@ impl TopicReader {
                 return Ok(Some(batch));
             }
             self.shared.check_passed(self.passed)?;
-            if self.tail.borrow_and_update().last <= self.passed {
+            let tail = *self.tail.borrow_and_update();
+            if tail.last <= self.passed {
                 return Ok(None);
             }
             let cached = self.shared.lock().cache.read(self.passed);
@@ -101,15 +107,18 @@ impl TopicReader {
                     let opened = opening.await;
                     self.source = Source::Memory;
                     self.source = Source::Topic(Box::new(opened?), Decoder::new()?);
+                    self.ledger = None;
                 }
-                Source::Topic(cursor, decoder) => match cursor.next().await {
-                    Ok(Found {
-                        id,
-                        metadata,
-                        payload,
-                    }) => {
-                        let stored = decoder.decode(&metadata, payload, self.passed)?;
-                        self.take(stored, (id.ledger_id, id.entry_id))?;
+                Source::Topic(cursor, decoder) => match cursor.next_stored().await {
+                    Ok(Some(found)) => {
+                        let stored = decoder.decode(&found.metadata, found.payload, self.passed)?;
+                        self.take(stored, place_of(&found.id))?;
+                    }
+                    Ok(None) if self.is_anywhere => self.passed = tail.last,
+                    // The change log has more entries, and the topic has none.
+                    Ok(None) => {
+                        let last = tail.last.unwrap_or_default();
+                        self.shared.note_removed(last, tail.commit_time);
                     }
                     Err(error) => {
                         self.source = Source::Memory;
@@ -134,9 +143,7 @@ impl TopicReader {
                 }
                 (Some(passed), _) if !shared.is_near_beginning(passed) => {
                     match shared.place_near(passed) {
-                        Some((ledger, entry)) => {
-                            Cursor::open(service, &From::Entry(message_id(ledger, entry))).await
-                        }
+                        Some(place) => Cursor::open(service, &From::Entry(place)).await,
                         None => seek(service, passed, shared.idle()).await,
                     }
                 }
@@ -145,16 +152,38 @@ impl TopicReader {
         })
     }
 
-    /// Takes an entry of the topic. What it says to have come before it must have passed here.
-    fn take(&mut self, stored: Stored, place: (u64, u64)) -> Result<(), LogError> {
-        let Stored { batch, label } = stored;
+    /// Takes an entry of the topic, unless something is missing before it.
+    fn take(&mut self, stored: Stored, place: Place) -> Result<(), LogError> {
+        let Stored {
+            batch,
+            label,
+            summary,
+        } = stored;
         let after = label.and_then(|label| label.after);
-        if std::mem::take(&mut self.is_anywhere) {
-            self.passed = self.passed.max(after);
+        let position = self.passed.unwrap_or_default();
+        let is_lost = match (after, &summary) {
+            _ if self.is_anywhere => false,
+            (Some(after), _) => after > position,
+            (None, Some(summary)) if self.ledger != Some(place.0) => {
+                // Our first entry says that it is the first. Only a reader that has seen an earlier one doubts that.
+                let is_first = label.is_some() && position.seq == u32::MAX;
+                let is_expected = self.ledger.is_some() || is_first;
+                self.shared.judge(position, place.0, summary, is_expected) == Continuity::Lost
+            }
+            (None, _) => false,
+        };
+        if is_lost {
+            // The position after the hole lets a consumer seek past it.
+            let next = after.map(ledger::after).unwrap_or_default();
+            let earliest = summary.map_or(next, |summary| summary.first);
+            let asked = position.to_string();
+            self.source = Source::Memory;
+            return Err(LogError::Removed { asked, earliest });
         }
-        if after > self.passed {
-            return Err(self.shared.removed(self.passed));
-        }
+        self.is_anywhere = false;
+        self.passed = self.passed.max(after);
+        self.ledger = Some(place.0);
+        self.shared.note_entry(place.0, summary);
         if let Some((_, last)) = batch.span {
             self.shared.note_place(last, place);
             self.take_all(vec![batch])?;

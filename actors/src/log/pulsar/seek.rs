@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use pgcapture_engine::checkpoint::Checkpoint;
-use tokio::time::timeout;
 
 use super::{
     claim::Claim,
@@ -17,9 +16,6 @@ use super::{
     service::Service,
 };
 use crate::clock::now;
-
-/// A broker that has something sends it within milliseconds.
-const NOTHING_AFTER: Duration = Duration::from_secs(2);
 
 /// Opens a cursor that begins at or before the entry after `wanted`. `idle` is how long ago the last entry was
 /// published.
@@ -34,7 +30,8 @@ pub(super) async fn seek(
     }
     // The clocks of nodes and brokers differ by less than that, or one more step is taken.
     let idle = idle.as_secs() + 2;
-    let published = earliest.peek().await?.metadata.publish_time / 1_000;
+    let first = earliest.peek().await?;
+    let published = first.map_or(0, |first| first.metadata.publish_time / 1_000);
     let age = (now().unix_micros().unsigned_abs() / 1_000_000).saturating_sub(published);
     let (mut near, mut far) = (0, 1);
     let mut found = loop {
@@ -64,19 +61,18 @@ async fn probe(
 ) -> Result<Option<Cursor>, PulsarError> {
     let mut cursor = Cursor::open(service, &From::Ago(seconds)).await?;
     while is_before(&mut cursor, wanted).await? {
-        if Claim::of(&cursor.peek().await?.metadata).is_none() {
+        let next = cursor.peek().await?;
+        if next.is_some_and(|next| Claim::of(&next.metadata).is_none()) {
             return Ok(Some(cursor));
         }
         // The key of a claim may be older than the entries before it: the next one tells.
-        cursor.next().await?;
+        cursor.next_stored().await?;
     }
     Ok(None)
 }
 
 /// Tells whether the next entry of the topic begins at or before `wanted`.
 async fn is_before(cursor: &mut Cursor, wanted: Checkpoint) -> Result<bool, PulsarError> {
-    let Ok(peeked) = timeout(NOTHING_AFTER, cursor.peek()).await else {
-        return Ok(false);
-    };
-    Ok(key_of(&peeked?.metadata).is_some_and(|key| key <= wanted))
+    let key = cursor.peek().await?.and_then(|next| key_of(&next.metadata));
+    Ok(key.is_some_and(|key| key <= wanted))
 }

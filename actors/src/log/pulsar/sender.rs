@@ -1,4 +1,7 @@
-//! The task of a writer: joins what waits, sends it, and makes known what has become durable.
+//! The writer's task: merges queued batches, stores them in the topic, and publishes the durable end.
+//!
+//! Only one entry is in flight. A broker may refuse an entry and still store the entries sent after it, and Go
+//! readers could neither detect such a hole nor skip its repair.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -12,243 +15,249 @@ use pgcapture_engine::{
 use pulsar::proto::MessageMetadata;
 use tokio::{
     sync::{OwnedSemaphorePermit, mpsc, watch},
-    time::{Instant, sleep_until},
+    time::{Instant, MissedTickBehavior, interval_at, sleep_until},
 };
 
 use super::{
-    entry::{Encoder, mark},
+    cursor::Place,
+    entry::Encoder,
     error::PulsarError,
-    producer::{Form, Producer, label, place},
+    producer::{Form, label},
     shared::Shared,
+    state_topic::REFRESH_INTERVAL,
+    takeover::Producers,
 };
 use crate::{
     clock::now,
     log::{LogHealth, Tail, merge::Merger},
 };
 
-/// Entries that are on their way to the broker; what comes meanwhile is joined.
-const IN_FLIGHT_MAX: usize = 16;
-
-/// Pause once everything that waited is sent. Broker and bookie work by the entry, whatever it holds: thousands of small
-/// transactions a second become 200 entries. A change that comes after a quiet moment does not wait.
+/// Pause after the queue was emptied. Broker and bookie work per entry, so thousands of small transactions a second
+/// become about 200 entries. A change that arrives after an idle moment does not wait.
 const LINGER: Duration = Duration::from_millis(4);
 
-/// What the frame around an entry takes of the broker's limit for a message.
+/// The share of the broker's message size limit that is reserved for the frame around an entry.
 const FRAME_BYTES: usize = 16 << 10;
 
-/// What a writer has accepted.
+/// A refused entry is sent again in smaller pieces, down to this size.
+const MESSAGE_BYTES_MIN: usize = 512;
+
+/// Work that the writer has accepted.
 pub(super) struct Order {
     pub(super) work: Work,
-    /// Given back when it is durable.
+    /// Released when the work is durable.
     pub(super) _room: OwnedSemaphorePermit,
 }
 
-/// What there is to do.
 pub(super) enum Work {
-    /// Write a batch.
     Append(Batch),
-    /// Start the log anew.
-    Anew(Origin),
+    /// Restart the change log at this origin.
+    Reset(Origin),
+    /// Record the end of the change log in the state topic.
+    Sync,
 }
 
-/// How far the task has come.
+/// The task's progress.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Done {
     /// Orders that are durable.
     pub(super) count: u64,
-    /// Why it ended.
+    /// Why the task ended.
     pub(super) ended: Option<String>,
 }
 
-/// An entry on its way.
-struct Sent {
-    number: u64,
-    at: Instant,
-    /// Receipts that come for it: one a part.
-    parts: usize,
-    work: Work,
-    tail: Tail,
-    /// Orders that are done with it.
-    orders: Vec<OwnedSemaphorePermit>,
-}
-
-/// See the module.
 pub(super) struct Sender {
-    producer: Producer,
+    producers: Producers,
     encoder: Encoder,
     shared: Arc<Shared>,
     generation: u64,
     orders: mpsc::Receiver<Order>,
     done: watch::Sender<Done>,
-    in_flight: VecDeque<Sent>,
-    /// Where the topic ends once everything that was sent is durable.
-    ahead: Tail,
+    tail: Tail,
     floor: Option<(Checkpoint, PgTime)>,
+    /// The limit that the broker has announced.
+    broker_bytes_max: usize,
+    /// A topic policy may be lower, which only a refusal reveals. Grows again, because the policy may be lifted.
+    message_bytes_max: usize,
     durable_lsn: Gauge,
     append_seconds: Histogram,
 }
 
 impl Sender {
     pub(super) fn new(
-        producer: Producer,
+        producers: Producers,
         shared: Arc<Shared>,
         orders: mpsc::Receiver<Order>,
         done: watch::Sender<Done>,
         generation: u64,
     ) -> Result<Self, PulsarError> {
-        let (ahead, floor) = (*shared.tail.borrow(), shared.floor());
+        let (tail, floor) = (*shared.tail.borrow(), shared.floor());
         let source = [("source", shared.options.source.clone())];
         let durable_lsn = gauge!("pgcapture_log_durable_lsn_bytes", &source);
-        durable_lsn.set(ahead.last.unwrap_or_default().lsn.0 as f64);
+        durable_lsn.set(tail.last.unwrap_or_default().lsn.0 as f64);
+        let limit = producers.data.link.message_bytes_max;
+        let limit = limit.saturating_sub(FRAME_BYTES).max(limit / 2);
         Ok(Self {
             durable_lsn,
             append_seconds: histogram!("pgcapture_log_append_duration_seconds", &source),
-            producer,
+            broker_bytes_max: limit,
+            message_bytes_max: limit,
+            producers,
             encoder: Encoder::new()?,
             shared,
             generation,
             orders,
             done,
-            in_flight: VecDeque::new(),
-            ahead,
+            tail,
             floor,
         })
     }
 
-    /// Works until the writer is dropped and everything sent, or something fails.
+    /// Runs until the writer is dropped or something fails.
     pub(super) async fn run(mut self) {
         let Err(error) = self.work().await else {
             return;
         };
         let topic = &self.shared.service.topic;
         let code = error.explanation().code;
-        tracing::warn!(%topic, code, %error, "the writer of a topic ends");
+        tracing::warn!(%topic, code, %error, "the writer of a topic has failed");
         let reason = format!("{code}: {error}");
         if self.shared.lock().generation == self.generation {
             let reason = reason.clone();
-            self.shared
-                .health
-                .send_replace(LogHealth::Blocked { reason });
+            let blocked = LogHealth::Blocked { reason };
+            self.shared.health.send_replace(blocked);
         }
         self.done.send_modify(|done| done.ended = Some(reason));
     }
 
     async fn work(&mut self) -> Result<(), PulsarError> {
-        let (mut lives, mut lingers_until) = (true, None);
-        while lives || !self.in_flight.is_empty() {
-            let has_room = lives && self.in_flight.len() < IN_FLIGHT_MAX;
+        let mut refresh = interval_at(Instant::now() + REFRESH_INTERVAL, REFRESH_INTERVAL);
+        refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
             tokio::select! {
                 biased;
-                receipt = self.producer.receipt() => {
-                    let (number, place) = receipt?;
-                    self.take_receipt(number, place)?;
+                error = self.producers.data.failure() => return Err(error),
+                _ = refresh.tick() => {
+                    self.message_bytes_max = (2 * self.message_bytes_max).min(self.broker_bytes_max);
+                    self.producers.refresh(&self.tail, self.floor).await?;
                 }
-                () = sleep_until(lingers_until.unwrap_or_else(Instant::now)), if lingers_until.is_some() => {
-                    lingers_until = None;
-                }
-                order = self.orders.recv(), if has_room && lingers_until.is_none() => match order {
-                    Some(order) => {
-                        self.send_waiting(order)?;
-                        lingers_until = self.orders.is_empty().then(|| Instant::now() + LINGER);
-                    }
-                    None => lives = false,
+                order = self.orders.recv() => match order {
+                    Some(order) => self.take_queued(order).await?,
+                    None => return Ok(()),
                 },
             }
         }
-        Ok(())
     }
 
-    /// Sends an order with those that wait behind it.
-    fn send_waiting(&mut self, first: Order) -> Result<(), PulsarError> {
+    /// Carries out `first` and the orders queued after it, up to one full batch.
+    async fn take_queued(&mut self, first: Order) -> Result<(), PulsarError> {
         let (mut merger, mut rooms) = (Merger::default(), Vec::new());
         let (mut entries, mut bytes, mut next) = (0, 0, Some(first));
-        while let Some(Order { work, _room: room }) = next {
+        let (mut reset, mut is_sync) = (None, false);
+        while let Some(Order { work, _room: room }) = next.take() {
+            rooms.push(room);
             match work {
                 Work::Append(batch) => {
                     entries += batch.entry_count;
                     bytes += batch.entries.len();
                     merger.push(batch);
-                    rooms.push(room);
+                    if entries < BATCH_ENTRIES_MAX && bytes < BATCH_BYTES_TARGET {
+                        next = self.orders.try_recv().ok();
+                    }
                 }
-                Work::Anew(origin) => {
-                    self.send_merged(merger, rooms)?;
-                    self.send_anew(origin, room);
-                    return Ok(());
-                }
+                Work::Reset(origin) => reset = Some(origin),
+                Work::Sync => is_sync = true,
             }
-            let is_full = entries >= BATCH_ENTRIES_MAX || bytes >= BATCH_BYTES_TARGET;
-            next = if is_full {
-                None
-            } else {
-                self.orders.try_recv().ok()
+        }
+        let linger = self.orders.is_empty().then(|| Instant::now() + LINGER);
+        self.store_all(merger.finish()).await?;
+        if let Some(origin) = reset {
+            self.reset(origin).await?;
+        }
+        if is_sync {
+            self.producers.sync(&self.tail, self.floor).await?;
+        }
+        let count = rooms.len() as u64;
+        self.done.send_modify(|done| done.count += count);
+        drop(rooms);
+        if let Some(until) = linger {
+            sleep_until(until).await;
+        }
+        Ok(())
+    }
+
+    async fn store_all(&mut self, mut batches: VecDeque<Batch>) -> Result<(), PulsarError> {
+        while let Some(batch) = batches.pop_front() {
+            let started = Instant::now();
+            let mut tail = Tail {
+                last: batch.span.map(|(_, last)| last).or(self.tail.last),
+                resume_lsn: batch.resume_lsn,
+                commit_time: batch.commit_time.max(self.tail.commit_time),
+                offset: self.tail.offset + batch.entries.len() as u64,
+                ..self.tail
             };
-        }
-        self.send_merged(merger, rooms)
-    }
-
-    fn send_merged(
-        &mut self,
-        merger: Merger,
-        rooms: Vec<OwnedSemaphorePermit>,
-    ) -> Result<(), PulsarError> {
-        for batch in merger.finish() {
-            self.send(batch)?;
-        }
-        if let Some(last) = self.in_flight.back_mut() {
-            last.orders.extend(rooms);
+            if batch.span.is_none() {
+                tail.resume_lsn = tail.resume_lsn.max(self.tail.resume_lsn);
+                self.producers.record(&tail, self.floor).await?;
+            } else if !self.store(&batch, &tail).await? {
+                for part in halves(batch)?.into_iter().rev() {
+                    batches.push_front(part);
+                }
+                continue;
+            }
+            self.append_seconds.record(started.elapsed());
+            self.tail = tail;
+            self.shared.commit(batch, tail);
         }
         Ok(())
     }
 
-    /// Sends a batch as one entry, or as several when a broker takes none so long.
-    fn send(&mut self, batch: Batch) -> Result<(), PulsarError> {
-        let Some((first, last)) = batch.span else {
-            self.send_progress(batch);
-            return Ok(());
+    /// Stores a batch that ends at `tail`. Returns `false` if it has to be sent again in smaller pieces.
+    async fn store(&mut self, batch: &Batch, tail: &Tail) -> Result<bool, PulsarError> {
+        self.producers.pass_barrier().await?;
+        let label = label(tail, self.tail.last, self.floor);
+        let (metadata, payload) = self.encoder.batch(batch, &label)?;
+        let size = payload.len().min(self.message_bytes_max);
+        let stored = if payload.len() == size {
+            let producer = &mut self.producers.data;
+            producer.store(metadata, &payload, Form::Whole).await
+        } else if batch.entry_count > 1 {
+            return Ok(false);
+        } else {
+            let (metadata, payload) = self.encoder.single(batch, &label)?;
+            self.store_chunks(&metadata, &payload).await
         };
-        let tail = Tail {
-            last: Some(last),
-            resume_lsn: batch.resume_lsn,
-            commit_time: batch.commit_time.max(self.ahead.commit_time),
-            offset: self.ahead.offset + batch.entries.len() as u64,
-            ..self.ahead
-        };
-        let label = label(&tail, self.ahead.last, self.floor);
-        let (metadata, payload) = self.encoder.batch(&batch, &label)?;
-        let most = self.message_bytes_max();
-        if payload.len() <= most {
-            let number = self.producer.put(metadata, &payload, Form::Whole);
-            self.sent(number, 1, Work::Append(batch), tail);
-            return Ok(());
+        match stored {
+            Ok(place) => {
+                let last = tail.last.unwrap_or_default();
+                self.shared.note_place(last, place);
+                self.durable_lsn.set(last.lsn.0 as f64);
+                Ok(true)
+            }
+            Err(error) if error.is_not_allowed() && size / 2 >= MESSAGE_BYTES_MIN => {
+                if self.message_bytes_max == self.broker_bytes_max {
+                    let topic = &self.shared.service.topic;
+                    tracing::info!(%topic, size, %error, "an entry was refused; sending smaller ones");
+                }
+                self.message_bytes_max = size / 2;
+                Ok(false)
+            }
+            Err(error) => Err(error),
         }
-        if let Some(middle) = middle(&batch)? {
-            let resume_lsn = batch.resume_lsn;
-            let (mut before, mut rest) = batch.split(middle)?;
-            // Only the rest reaches up to there.
-            before.resume_lsn = before.span.map_or(first.lsn, |(_, last)| last.lsn);
-            rest.resume_lsn = resume_lsn;
-            self.send(before)?;
-            return self.send(rest);
-        }
-        let (metadata, payload) = self.encoder.single(&batch, &label)?;
-        let (number, parts) = self.send_parts(&metadata, &payload, most);
-        self.sent(number, parts, Work::Append(batch), tail);
-        Ok(())
     }
 
-    /// Sends a message in as many parts as it needs; readers put them together.
-    fn send_parts(
+    /// Stores one message in as many chunks as it needs, and returns the place of the last chunk.
+    async fn store_chunks(
         &mut self,
         metadata: &MessageMetadata,
         payload: &[u8],
-        most: usize,
-    ) -> (u64, usize) {
-        let parts = payload.chunks(most);
-        let count = parts.len();
+    ) -> Result<Place, PulsarError> {
+        let chunks = payload.chunks(self.message_bytes_max);
+        let count = chunks.len();
         let uuid = format!("{:032x}", rand::random::<u128>());
         let as_i32 = |number: usize| i32::try_from(number).unwrap_or(i32::MAX);
-        let mut number = 0;
-        for (index, part) in parts.enumerate() {
+        let mut place = Place::default();
+        for (index, chunk) in chunks.enumerate() {
             let metadata = MessageMetadata {
                 uuid: Some(uuid.clone()),
                 num_chunks_from_msg: Some(as_i32(count)),
@@ -256,92 +265,41 @@ impl Sender {
                 chunk_id: Some(as_i32(index)),
                 ..metadata.clone()
             };
-            number = self.producer.put(metadata, part, Form::Chunk);
+            let producer = &mut self.producers.data;
+            place = producer.store(metadata, chunk, Form::Chunk).await?;
         }
-        (number, count)
+        Ok(place)
     }
 
-    /// Says that nothing is missing up to a position: it must be durable before PostgreSQL may forget it.
-    fn send_progress(&mut self, batch: Batch) {
-        let tail = Tail {
-            resume_lsn: batch.resume_lsn.max(self.ahead.resume_lsn),
-            commit_time: batch.commit_time.max(self.ahead.commit_time),
-            ..self.ahead
-        };
-        let label = label(&tail, tail.last, self.floor);
-        let (metadata, payload) = mark(place(&tail), &label);
-        let number = self.producer.put(metadata, &payload, Form::Whole);
-        self.sent(number, 1, Work::Append(batch), tail);
-    }
-
-    fn send_anew(&mut self, origin: Origin, room: OwnedSemaphorePermit) {
+    async fn reset(&mut self, origin: Origin) -> Result<(), PulsarError> {
         let tail = Tail {
             last: origin.previous,
             resume_lsn: origin.resume_lsn,
-            offset: self.ahead.offset + 1,
-            ..self.ahead
+            offset: self.tail.offset + 1,
+            ..self.tail
         };
         self.floor = origin.previous.map(|previous| (previous, now()));
-        let (metadata, payload) = mark(place(&tail), &label(&tail, tail.last, self.floor));
-        let number = self.producer.put(metadata, &payload, Form::Whole);
-        self.sent(number, 1, Work::Anew(origin), tail);
-        if let Some(sent) = self.in_flight.back_mut() {
-            sent.orders.push(room);
-        }
-    }
-
-    fn sent(&mut self, number: u64, parts: usize, work: Work, tail: Tail) {
-        self.ahead = tail;
-        self.in_flight.push_back(Sent {
-            number,
-            at: Instant::now(),
-            parts,
-            work,
-            tail,
-            orders: Vec::new(),
-        });
-    }
-
-    fn take_receipt(&mut self, number: u64, place: (u64, u64)) -> Result<(), PulsarError> {
-        let next = self.in_flight.front_mut();
-        let Some(next) = next.filter(|sent| sent.number == number) else {
-            return Err(PulsarError::Protocol {
-                what: "a receipt is for no message, or out of order",
-            });
-        };
-        next.parts -= 1;
-        if next.parts > 0 {
-            return Ok(());
-        }
-        let Some(sent) = self.in_flight.pop_front() else {
-            return Ok(());
-        };
-        if let Some(last) = sent.tail.last {
-            self.shared.note_place(last, place);
-            self.durable_lsn.set(last.lsn.0 as f64);
-        }
-        self.append_seconds.record(sent.at.elapsed());
-        match sent.work {
-            Work::Append(batch) => self.shared.commit(batch, sent.tail),
-            Work::Anew(origin) => self.shared.start_anew(origin, sent.tail),
-        }
-        let count = sent.orders.len() as u64;
-        self.done.send_modify(|done| done.count += count);
+        self.producers.record(&tail, self.floor).await?;
+        self.tail = tail;
+        self.shared.start_anew(origin, tail);
         Ok(())
-    }
-
-    fn message_bytes_max(&self) -> usize {
-        let most = self.producer.link.message_bytes_max;
-        most.saturating_sub(FRAME_BYTES).max(most / 2)
     }
 }
 
-/// Returns the entry in the middle of a batch; `None` when there is one only.
-fn middle(batch: &Batch) -> Result<Option<Checkpoint>, PulsarError> {
-    let middle = batch.entry_count / 2;
-    if middle == 0 {
-        return Ok(None);
-    }
-    let entry = batch.iter().nth(middle as usize).transpose()?;
-    Ok(entry.map(|entry| entry.checkpoint))
+/// Splits a batch in the middle. A batch of one entry stays whole.
+fn halves(batch: Batch) -> Result<Vec<Batch>, PulsarError> {
+    let middle = batch.entry_count as usize / 2;
+    let middle = batch
+        .iter()
+        .nth(middle)
+        .filter(|_| middle > 0)
+        .transpose()?;
+    let Some(middle) = middle.map(|entry| entry.checkpoint) else {
+        return Ok(vec![batch]);
+    };
+    let resume_lsn = batch.resume_lsn;
+    let (mut first, mut second) = batch.split(middle)?;
+    first.resume_lsn = first.span.map_or(middle.lsn, |(_, last)| last.lsn);
+    second.resume_lsn = resume_lsn;
+    Ok(vec![first, second])
 }

@@ -1,7 +1,7 @@
 //! What the writer and the readers of a topic share on this node: its beginning, its end, its newest entries.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -9,27 +9,30 @@ use std::{
 use pgcapture_engine::{
     batch::Batch,
     checkpoint::{Checkpoint, Epoch},
+    codes::{Explanation, pulsar as codes},
     confirm::Origin,
     ledger,
     lsn::{Lsn, PgTime},
+    topic_continuity::{Continuity, EntrySummary, LedgerEnds},
 };
-use pulsar::proto::MessageIdData;
 use tokio::sync::watch;
 
 use super::{
-    claim::{Claim, place_of},
-    cursor::{Cursor, Found, From, message_id},
-    entry::{Decoder, Label, Stored, key_of},
+    cursor::{Cursor, From, Place},
+    end::{End, read_end},
+    entry::{Decoder, Stored},
     error::PulsarError,
+    notes::{Notes, NotesFile},
     options::PulsarLogOptions,
     service::Service,
+    state_topic,
 };
 use crate::{
     clock::now,
     log::{LogError, LogExtent, LogHealth, Start, Tail, cache::TailCache, removed},
 };
 
-/// The first entries of a topic may be marks without a change: so many are passed to find one.
+/// Entries without a valid change that are skipped in search of the first change.
 const MARKS_MAX: usize = 1_000;
 
 /// Places that are remembered; beyond it every second one is forgotten, and the subscriptions move in longer steps.
@@ -46,6 +49,7 @@ pub(super) struct Shared {
     pub(super) tail: watch::Sender<Tail>,
     pub(super) health: watch::Sender<LogHealth>,
     pub(super) asked: watch::Sender<Lsn>,
+    pub(super) notes_file: Option<NotesFile>,
     state: Mutex<State>,
 }
 
@@ -66,23 +70,28 @@ pub(super) struct State {
     /// When the last entry was published.
     published: PgTime,
     /// Ledger and entry by the last log entry there.
-    places: BTreeMap<Checkpoint, (u64, u64)>,
-}
-
-/// The end of a topic.
-#[derive(Clone, Debug, Default)]
-pub(super) struct End {
-    pub(super) tail: Tail,
-    /// Where its last entry is.
-    pub(super) place: Option<MessageIdData>,
-    /// That entry is a part of a row.
-    is_part: bool,
-    pub(super) floor: Option<(Checkpoint, PgTime)>,
-    published: PgTime,
+    places: BTreeMap<Checkpoint, Place>,
+    /// The last entry that the state topic covers. `None` without a state topic.
+    pub(super) recorded: Option<Checkpoint>,
+    /// The Go program has written messages before this time that the broker has removed.
+    removed_before: Option<PgTime>,
+    ledgers: LedgerEnds,
+    /// Subscriptions that another gateway has served since this one last did.
+    pub(super) served_elsewhere: BTreeSet<String>,
+    /// The content of the notes file.
+    notes: Notes,
+    /// Problems that need an operator, by error code.
+    warnings: BTreeMap<&'static str, (&'static Explanation, String)>,
 }
 
 impl Shared {
-    pub(super) fn new(service: Service, options: PulsarLogOptions) -> Self {
+    pub(super) async fn new(service: Service, options: PulsarLogOptions) -> Self {
+        let directory = options.notes_directory.as_deref();
+        let notes_file = directory.map(|directory| NotesFile::new(directory, &options.topic));
+        let notes = match &notes_file {
+            Some(file) => file.load().await,
+            None => Notes::default(),
+        };
         let state = State {
             epoch: Epoch::default(),
             generation: 0,
@@ -91,6 +100,12 @@ impl Shared {
             floor: None,
             published: PgTime::default(),
             places: BTreeMap::new(),
+            recorded: None,
+            removed_before: None,
+            ledgers: notes.ledgers.clone(),
+            served_elsewhere: notes.served_elsewhere.clone(),
+            notes,
+            warnings: BTreeMap::new(),
         };
         Self {
             service,
@@ -98,6 +113,7 @@ impl Shared {
             tail: watch::Sender::default(),
             health: watch::Sender::default(),
             asked: watch::Sender::default(),
+            notes_file,
             state: Mutex::new(state),
         }
     }
@@ -112,80 +128,146 @@ impl Shared {
         self.lock().floor
     }
 
-    /// Reads where the log begins and ends.
-    pub(super) async fn look(&self) -> Result<(), LogError> {
-        let end = read_end(&self.service, &self.options.owner).await?;
-        self.take_end(end);
-        self.look_at_beginning().await?;
-        Ok(())
+    /// Reads the end of the change log from the data topic, the state topic and the notes.
+    pub(super) async fn read_end(&self) -> Result<End, PulsarError> {
+        let (service, owner) = (&self.service, &self.options.owner);
+        // In this order: a record that is newer than the topic's end would look like a removal.
+        let saved = state_topic::read(service, owner).await?;
+        let noted = self.lock().notes.end();
+        let end = read_end(service, owner).await?;
+        Ok(end.with_saved(&saved).with_saved(&noted))
     }
 
-    /// Goes on from an end that was read: what is in memory may not come before it.
+    /// Continues from an end that was read. The cache may not reach up to it, so it is emptied.
     pub(super) fn take_end(&self, end: End) {
         let mut state = self.lock();
         state.cache.restart(end.tail.last);
-        state.floor = end.floor;
+        state.raise_floor(end.floor);
         state.published = end.published;
         state.epoch = end.tail.epoch.max(state.epoch);
         drop(state);
-        // A part of a row is not the place of what was before it: others may lack the row.
-        if let (Some(last), Some(id), false) = (end.tail.last, end.place, end.is_part) {
-            self.note_place(last, (id.ledger_id, id.entry_id));
+        // Acknowledging a chunk would take a part of the row away from other readers.
+        if let (Some(last), Some(place), false) = (end.tail.last, end.place, end.is_chunk) {
+            self.note_place(last, place);
+        }
+        if let Some((ledger, summary)) = end.summary {
+            self.note_entry(ledger, Some(summary));
         }
         self.tail.send_replace(end.tail);
     }
 
-    /// Goes on behind entries that were not seen: whoever lacks them must ask the topic, and is told if they are gone.
-    pub(super) fn skip_to(&self, label: &Label) {
+    /// Continues after entries that were not seen. Readers that need them read the topic, which reports the loss.
+    pub(super) fn skip_to(&self, after: Option<Checkpoint>, floor: Option<(Checkpoint, PgTime)>) {
         let mut state = self.lock();
-        state.cache.restart(label.after);
-        if label.floor > state.floor {
-            state.floor = label.floor;
-            state.earliest = None;
-        }
+        state.cache.restart(after);
+        state.raise_floor(floor);
+    }
+
+    /// Records that the broker has removed every entry through `last`.
+    pub(super) fn note_removed(&self, last: Checkpoint, commit_time: PgTime) {
+        self.lock().raise_floor(Some((last, commit_time)));
     }
 
     /// Reads the first entry that is left.
     pub(super) async fn look_at_beginning(&self) -> Result<(), PulsarError> {
-        let tail = *self.tail.borrow();
-        if tail.last.is_none() {
+        if self.tail.borrow().last <= self.floor().map(|(floor, _)| floor) {
             return Ok(());
         }
         let mut cursor = Cursor::open(&self.service, &From::Earliest).await?;
         let mut decoder = Decoder::new()?;
-        let (mut anew, mut first) = (self.floor(), None);
         for number in 0..MARKS_MAX {
-            let Found {
-                metadata, payload, ..
-            } = cursor.next().await?;
-            let Stored { batch, label } = decoder.decode(&metadata, payload, None)?;
-            if number == 0 {
-                // Whatever was removed was committed before.
-                let time = PgTime(batch.commit_time.0.saturating_sub(1));
-                let before = before(label, &batch).map(|last| (last, time));
-                anew = anew.max(before);
-            }
-            let floor = anew.map(|(floor, _)| floor);
-            if let Some((begin, _)) = batch.span.filter(|(_, last)| Some(*last) > floor) {
-                first = Some((begin, batch.commit_time));
+            let Some(found) = cursor.next_stored().await? else {
                 break;
+            };
+            let stored = decoder.decode(&found.metadata, found.payload, None)?;
+            let mut state = self.lock();
+            if number == 0 {
+                state.take_first(found.id.ledger_id, &stored);
             }
-            if label.is_some_and(|label| label.offset >= tail.offset) {
+            let floor = state.floor.map(|(floor, _)| floor);
+            if let Some((first, _)) = stored.batch.span.filter(|(_, last)| Some(*last) > floor) {
+                state.earliest = Some((first, stored.batch.commit_time));
                 break;
             }
         }
-        let mut state = self.lock();
-        state.floor = anew;
-        state.earliest = first;
         Ok(())
     }
 
-    /// Refuses a start before what is kept.
+    /// Refuses a start before the retained entries.
     pub(super) fn check_start(&self, start: Start) -> Result<(), LogError> {
         let (floor, earliest) = (self.floor(), self.extent().earliest);
-        let refused =
-            floor.and_then(|(floor, time)| removed(start, floor, time, earliest.unwrap_or(floor)));
+        let by_time = self.lock().removed_before;
+        let by_time = by_time.filter(|_| matches!(start, Start::AtTime(_)));
+        let by_time = by_time.map(|time| (Checkpoint::default(), time));
+        let refuse = |(floor, time)| removed(start, floor, time, earliest.unwrap_or(floor));
+        let refused = floor.into_iter().chain(by_time).find_map(refuse);
         refused.map_or(Ok(()), Err)
+    }
+
+    /// Remembers an entry as evidence for [`Self::judge`].
+    pub(super) fn note_entry(&self, ledger: u64, summary: Option<EntrySummary>) {
+        if let Some(summary) = summary {
+            self.lock().ledgers.record(ledger, summary);
+        }
+    }
+
+    /// Judges the first entry of `ledger`, which names no predecessor, for a reader at `position`.
+    ///
+    /// Warns if there is no evidence either way, unless the entry `is_expected`, for example because the reader has
+    /// just read the previous ledger.
+    pub(super) fn judge(
+        &self,
+        position: Checkpoint,
+        ledger: u64,
+        entry: &EntrySummary,
+        is_expected: bool,
+    ) -> Continuity {
+        let continuity = self.lock().ledgers.judge(position, ledger, entry);
+        let is_resuming = !is_expected && position != Checkpoint::default();
+        if continuity == Continuity::Unknown && is_resuming {
+            tracing::warn!(
+                code = codes::UNVERIFIED.code,
+                topic = %self.service.topic,
+                %position,
+                earliest = %entry.first,
+                "cannot verify that the broker has removed no change after this position; continuing",
+            );
+        }
+        continuity
+    }
+
+    /// Writes the notes file if its content has changed.
+    pub(super) async fn save_notes(&self) {
+        let tail = *self.tail.borrow();
+        let mut notes = Notes::new(&tail, self.lock().ledgers.clone());
+        notes.served_elsewhere = self.lock().served_elsewhere.clone();
+        if self.lock().notes == notes {
+            return;
+        }
+        if let Some(file) = &self.notes_file
+            && let Err(error) = file.save(&notes).await
+        {
+            let topic = &self.service.topic;
+            tracing::warn!(%topic, %error, "cannot save the notes about a topic");
+        }
+        self.lock().notes = notes;
+    }
+
+    /// Raises or clears a warning. A new warning is logged once.
+    pub(super) fn set_warning(&self, explanation: &'static Explanation, text: Option<String>) {
+        let (code, warnings) = (explanation.code, &mut self.lock().warnings);
+        let Some(text) = text else {
+            warnings.remove(code);
+            return;
+        };
+        if !warnings.contains_key(code) {
+            tracing::warn!(code, topic = %self.service.topic, "{text}");
+        }
+        warnings.insert(code, (explanation, text));
+    }
+
+    pub(super) fn warnings(&self) -> Vec<(&'static Explanation, String)> {
+        self.lock().warnings.values().cloned().collect()
     }
 
     /// Refuses a reader that has not passed everything before a new beginning.
@@ -205,7 +287,7 @@ impl Shared {
     }
 
     /// Remembers where in the topic a log entry is the last one.
-    pub(super) fn note_place(&self, last: Checkpoint, place: (u64, u64)) {
+    pub(super) fn note_place(&self, last: Checkpoint, place: Place) {
         let mut state = self.lock();
         state.places.insert(last, place);
         if state.places.len() > PLACES_MAX {
@@ -218,7 +300,7 @@ impl Shared {
     }
 
     /// Returns the newest known place of which everything is done.
-    pub(super) fn place_of(&self, done: Checkpoint) -> Option<(u64, u64)> {
+    pub(super) fn place_of(&self, done: Checkpoint) -> Option<Place> {
         let state = self.lock();
         let mut before = state.places.range(..=done);
         before.next_back().map(|(_, place)| *place)
@@ -231,14 +313,14 @@ impl Shared {
     }
 
     /// Returns a known place shortly before what follows a log entry.
-    pub(super) fn place_near(&self, done: Checkpoint) -> Option<(u64, u64)> {
+    pub(super) fn place_near(&self, done: Checkpoint) -> Option<Place> {
         let before = self.place_of(done)?;
         let (ledger, entry) = *self.lock().places.range(done..).next()?.1;
         (ledger == before.0 && entry.abs_diff(before.1) <= NEAR_ENTRIES_MAX).then_some(before)
     }
 
     /// Returns the known places of entries of the topic that lie wholly in a run of log entries.
-    pub(super) fn places_in(&self, (first, last): (Checkpoint, Checkpoint)) -> Vec<(u64, u64)> {
+    pub(super) fn places_in(&self, (first, last): (Checkpoint, Checkpoint)) -> Vec<Place> {
         if first > last {
             return Vec::new();
         }
@@ -255,11 +337,18 @@ impl Shared {
         places
     }
 
-    /// Returns the same but for the last entry, which says where the log ends.
-    pub(super) fn place_before_end(&self, done: Checkpoint) -> Option<(u64, u64)> {
+    /// Returns how far the writer's own subscription may advance when all readers are through `done`.
+    pub(super) fn place_to_release(&self, done: Checkpoint) -> Option<Place> {
         let last = self.tail.borrow().last?;
-        let before = Checkpoint::new(last.lsn, last.seq.checked_sub(1)?);
-        self.place_of(done.min(before))
+        // Without a state topic, only the last entry tells where the change log ends.
+        let limit = self.lock().recorded.unwrap_or(ledger::before(last));
+        self.place_of(done.min(limit))
+    }
+
+    /// Tells whether the state topic preserves the current end of the change log.
+    pub(super) fn is_end_recorded(&self) -> bool {
+        let last = self.tail.borrow().last;
+        !self.options.is_followed && self.lock().recorded == last
     }
 
     /// Makes known what has become durable.
@@ -307,116 +396,22 @@ impl Shared {
     }
 }
 
-/// Returns the entry before an entry of the topic, where that is told or must be assumed.
-fn before(label: Option<Label>, batch: &Batch) -> Option<Checkpoint> {
-    match label {
-        Some(label) => label.after,
-        // Of others it is not known whether something was before it.
-        None => batch.span.and_then(|(first, _)| {
-            let lsn = first.lsn.0.checked_sub(1)?;
-            Some(Checkpoint::new(Lsn(lsn), u32::MAX))
-        }),
+impl State {
+    fn raise_floor(&mut self, floor: Option<(Checkpoint, PgTime)>) {
+        self.floor = self.floor.max(floor);
+        let floor = self.floor.map(|(floor, _)| floor);
+        self.earliest = self.earliest.filter(|(first, _)| Some(*first) > floor);
     }
-}
 
-/// Reads the last entry of a topic.
-///
-/// The epoch counts only if the writer was of this `owner`: others have epochs of their own.
-pub(super) async fn read_end(service: &Service, owner: &str) -> Result<End, PulsarError> {
-    let Some(id) = Cursor::last(service).await? else {
-        return Ok(End::default());
-    };
-    let mut cursor = Cursor::open(service, &From::Entry(id.clone())).await?;
-    let mut last = cursor.next_or_chunk().await?;
-    let mut epoch = own_epoch(&last, owner);
-    let place = place_of(&id);
-    if let Some(claim) = Claim::of(&last.metadata).filter(|claim| !claim.is_proven_at(place)) {
-        let seen = claim
-            .behind
-            .map(|(ledger, entry)| message_id(ledger, entry));
-        cursor = Cursor::open(service, &seen.map_or(From::Earliest, From::Entry)).await?;
-        loop {
-            let found = cursor.next_or_chunk().await?;
-            let at = place_of(&found.id);
-            if at >= place {
-                break;
-            }
-            epoch = epoch.max(own_epoch(&found, owner));
-            if Some(at) > claim.behind && Claim::of(&found.metadata).is_none() {
-                last = found;
-            }
+    /// Learns from the topic's first entry, in `ledger`, which entries the broker has certainly removed.
+    fn take_first(&mut self, ledger: u64, first: &Stored) {
+        // Every removed transaction committed earlier.
+        let time = PgTime(first.batch.commit_time.0.saturating_sub(1));
+        let mut removed = first.label.and_then(|label| label.after);
+        if let (None, Some(summary)) = (first.label, &first.summary) {
+            removed = self.ledgers.predecessor(ledger, summary).map(|it| it.last);
+            self.removed_before = (summary.sequence_id > 0).then_some(time);
         }
+        self.raise_floor(removed.map(|last| (last, time)));
     }
-    let mut end = decode_end(last)?;
-    end.place = Some(id);
-    end.tail.epoch = epoch;
-    Ok(end)
-}
-
-fn own_epoch(found: &Found, owner: &str) -> Epoch {
-    let is_ours = found
-        .metadata
-        .producer_name
-        .starts_with(&format!("{owner}/"));
-    let label = Label::of(&found.metadata).filter(|_| is_ours);
-    label.map_or(Epoch(0), |label| label.epoch)
-}
-
-fn decode_end(found: Found) -> Result<End, PulsarError> {
-    let published = i64::try_from(found.metadata.publish_time).unwrap_or_default();
-    let published = PgTime::from_unix_micros(published.saturating_mul(1_000));
-    if found.metadata.num_chunks_from_msg() > 1 {
-        return Ok(End {
-            published,
-            is_part: true,
-            ..end_at_chunk(&found)?
-        });
-    }
-    let mut decoder = Decoder::new()?;
-    let Stored { batch, label } = decoder.decode(&found.metadata, found.payload, None)?;
-    let (last, epoch, offset, floor) = match label {
-        Some(label) => {
-            let last = batch.span.map(|(_, last)| last).or(label.after);
-            (last, label.epoch, label.offset, label.floor)
-        }
-        None => (batch.span.map(|(_, last)| last), Epoch(0), 0, None),
-    };
-    Ok(End {
-        tail: Tail {
-            epoch,
-            last,
-            resume_lsn: batch.resume_lsn,
-            commit_time: batch.commit_time,
-            offset,
-        },
-        floor,
-        published,
-        place: None,
-        is_part: false,
-    })
-}
-
-/// The last entry is a part of a row: the row counts if it is the last part, else what was before it.
-fn end_at_chunk(found: &Found) -> Result<End, PulsarError> {
-    let metadata = &found.metadata;
-    let foreign = PulsarError::Foreign("a part of a message says not where it stands");
-    let (Some(label), Some(key)) = (Label::of(metadata), key_of(metadata)) else {
-        return Err(foreign);
-    };
-    let is_whole = metadata.chunk_id() + 1 == metadata.num_chunks_from_msg();
-    let last = if is_whole { Some(key) } else { label.after };
-    Ok(End {
-        tail: Tail {
-            epoch: label.epoch,
-            last,
-            // Its transaction is sent again, from its beginning.
-            resume_lsn: last.map_or(Lsn::ZERO, |last| last.lsn),
-            commit_time: label.commit_time,
-            offset: label.offset,
-        },
-        floor: label.floor,
-        published: PgTime::default(),
-        place: None,
-        is_part: true,
-    })
 }

@@ -1,5 +1,9 @@
-//! The durable subscriptions of a topic: moved on, and removed. Nobody is connected to them for longer than that
-//! takes, and one that somebody else reads is his.
+//! Creates, advances, reserves and removes the durable subscriptions of a topic.
+//!
+//! A subscription is connected only for the duration of a call, unless it is reserved. A subscription that another
+//! program reads is never changed.
+
+use std::collections::BTreeMap;
 
 use pulsar::proto::{
     BaseCommand, CommandAck, CommandCloseConsumer, CommandSubscribe, CommandUnsubscribe,
@@ -9,10 +13,17 @@ use pulsar::proto::{
     command_subscribe::{InitialPosition, SubType},
 };
 
-use super::{cursor::message_id, error::PulsarError, link::Link, service::Service};
+use super::{
+    cursor::{Place, get_last_id_of, message_id},
+    error::PulsarError,
+    link::Link,
+    service::Service,
+};
 
-/// Ledger and number of an entry.
-pub(super) type Place = (u64, u64);
+/// Returns the name of the writer's own subscription. No consumer can have this name.
+pub(super) fn own_name(_service: &Service) -> String {
+    "pgcapture:log".to_owned()
+}
 
 /// How far a subscription is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,9 +36,18 @@ pub(super) struct Standing {
 
 /// A connection to the broker of a topic, for its subscriptions.
 pub(super) struct Subscriptions {
-    pub(super) link: Link,
+    link: Link,
     topic: String,
+    makes_topic: bool,
     consumers: u64,
+    /// The exclusive consumers of reserved subscriptions.
+    reserved: BTreeMap<String, u64>,
+}
+
+impl std::fmt::Debug for Subscriptions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Subscriptions of {}", self.topic)
+    }
 }
 
 impl Subscriptions {
@@ -35,18 +55,21 @@ impl Subscriptions {
         Ok(Self {
             link: service.connect().await?,
             topic: service.topic.full_name(),
+            makes_topic: service.makes_topic,
             consumers: 0,
+            reserved: BTreeMap::new(),
         })
     }
 
-    /// Makes a subscription if there is none, at the first entry that is kept, and moves it on; tells whether it did:
-    /// somebody else may read it.
-    pub(super) async fn go_on(
+    /// Creates a missing subscription at the earliest entry, and moves it forward. Returns `false` while another
+    /// program reads it.
+    pub(super) async fn advance(
         &mut self,
         name: &str,
         standing: &Standing,
     ) -> Result<bool, PulsarError> {
-        let Some(consumer_id) = self.subscribe(name).await? else {
+        // Failover can be acknowledged cumulatively, and admits the same call from another node.
+        let Some(consumer_id) = self.subscribe(name, SubType::Failover).await? else {
             return Ok(false);
         };
         if let Some(done) = standing.done {
@@ -55,6 +78,37 @@ impl Subscriptions {
         if !standing.single.is_empty() {
             self.acknowledge(consumer_id, AckType::Individual, &standing.single);
         }
+        if self.reserved.contains_key(name) {
+            // Fails if the broker has closed the consumer.
+            self.link
+                .request(|id| get_last_id_of(consumer_id, id))
+                .await?;
+        } else {
+            self.close(consumer_id).await?;
+        }
+        Ok(true)
+    }
+
+    /// Stays connected to a subscription as its only consumer. Returns `false` while another program reads it.
+    pub(super) async fn reserve(&mut self, name: &str) -> Result<bool, PulsarError> {
+        let consumer_id = self.subscribe(name, SubType::Exclusive).await?;
+        self.reserved
+            .extend(consumer_id.map(|id| (name.to_owned(), id)));
+        Ok(consumer_id.is_some())
+    }
+
+    pub(super) fn is_reserved(&self, name: &str) -> bool {
+        self.reserved.contains_key(name)
+    }
+
+    pub(super) async fn release(&mut self, name: &str) -> Result<(), PulsarError> {
+        match self.reserved.remove(name) {
+            Some(consumer_id) => self.close(consumer_id).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn close(&mut self, consumer_id: u64) -> Result<(), PulsarError> {
         let closed = self.link.request(|request_id| BaseCommand {
             r#type: Type::CloseConsumer.into(),
             close_consumer: Some(CommandCloseConsumer {
@@ -63,13 +117,11 @@ impl Subscriptions {
             }),
             ..BaseCommand::default()
         });
-        closed.await.map(|_| true)
+        closed.await.map(drop)
     }
 
     fn acknowledge(&mut self, consumer_id: u64, ack_type: AckType, entries: &[Place]) {
-        let ids = entries
-            .iter()
-            .map(|(ledger, entry)| message_id(*ledger, *entry));
+        let ids = entries.iter().copied().map(message_id);
         self.link.put(BaseCommand {
             r#type: Type::Ack.into(),
             ack: Some(CommandAck {
@@ -84,9 +136,10 @@ impl Subscriptions {
 
     /// Removes a subscription, unless somebody else reads it.
     pub(super) async fn remove(&mut self, name: &str) -> Result<(), PulsarError> {
-        let Some(consumer_id) = self.subscribe(name).await? else {
+        let Some(consumer_id) = self.subscribe(name, SubType::Failover).await? else {
             return Ok(());
         };
+        self.reserved.remove(name);
         let removed = self.link.request(|request_id| BaseCommand {
             r#type: Type::Unsubscribe.into(),
             unsubscribe: Some(CommandUnsubscribe {
@@ -99,7 +152,10 @@ impl Subscriptions {
     }
 
     /// Connects to a subscription; `None` when somebody else reads it.
-    async fn subscribe(&mut self, name: &str) -> Result<Option<u64>, PulsarError> {
+    async fn subscribe(&mut self, name: &str, kind: SubType) -> Result<Option<u64>, PulsarError> {
+        if let Some(consumer_id) = self.reserved.get(name) {
+            return Ok(Some(*consumer_id));
+        }
         let consumer_id = self.consumers;
         self.consumers += 1;
         let subscribed = self.link.request(|request_id| BaseCommand {
@@ -107,11 +163,11 @@ impl Subscriptions {
             subscribe: Some(CommandSubscribe {
                 topic: self.topic.clone(),
                 subscription: name.to_owned(),
-                // Of the kinds that can be moved up to a place, the one that does not refuse a second consumer.
-                sub_type: SubType::Failover.into(),
+                sub_type: kind.into(),
                 consumer_id,
                 request_id,
                 durable: Some(true),
+                force_topic_creation: Some(self.makes_topic),
                 initial_position: Some(InitialPosition::Earliest.into()),
                 ..CommandSubscribe::default()
             }),

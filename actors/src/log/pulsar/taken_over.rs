@@ -16,16 +16,18 @@ use pgcapture_engine::{
     checkpoint::Checkpoint,
     ledger::{Cursor as Position, TakenOver},
 };
-use pulsar::proto::{MessageIdData, ServerError};
+use pulsar::proto::ServerError;
 use tokio::time::timeout;
 
 use super::{
-    cursor::{Backlog, Cursor, Found, From},
+    cursor::{Backlog, Cursor, Found, Place, place_of},
+    end::read_end,
     entry::{Decoder, key_of},
     error::PulsarError,
     options::PulsarLogOptions,
     service::Service,
-    subscription::{Place, Subscriptions},
+    state_topic,
+    subscription::Subscriptions,
 };
 
 /// A broker that has something sends it within milliseconds.
@@ -61,17 +63,17 @@ pub async fn taken_over(
         }
         opened => opened?,
     };
-    let Some(last) = backlog.last.clone() else {
-        return Ok(Some(Position::default()));
-    };
+    // Read before the backlog: entries that arrive later must not count as acknowledged.
+    let saved = state_topic::read(&service, "").await?;
+    let end = read_end(&service, "").await?.with_saved(&saved);
     let mut taken = TakenOver::default();
-    let done = backlog.done.as_ref().map(place);
-    let is_done = done.is_some_and(|done| done >= place(&last));
-    if !is_done && !read_open(&mut backlog, place(&last), &mut taken).await? {
-        return Ok(Some(taken.cursor(None)));
-    }
-    let end = end_of(&service, last).await?;
-    Ok(Some(taken.cursor(end)))
+    let is_complete = match end.place {
+        Some(last) if backlog.done < Some(last) => {
+            read_open(&mut backlog, last, &mut taken).await?
+        }
+        Some(_) | None => true,
+    };
+    Ok(Some(taken.cursor(end.tail.last.filter(|_| is_complete))))
 }
 
 /// Removes a subscription, unless somebody else reads it.
@@ -107,15 +109,19 @@ async fn read_open(
             return Ok(entries >= backlog.entries);
         };
         let found = found?;
-        let at = place(&found.id);
+        let at = place_of(&found.id);
         if at > last {
             return Ok(true);
         }
         entries += 1;
         messages += u64::from(found.metadata.num_messages_in_batch().unsigned_abs());
         has_done |= before.is_some_and(|(ledger, entry)| at != (ledger, entry + 1));
-        if let Some((first, last)) = span(&mut decoder, found)? {
-            taken.open(first, last, std::mem::take(&mut has_done));
+        for (checkpoint, is_open) in messages_of(&mut decoder, found)? {
+            if is_open {
+                taken.open(checkpoint, checkpoint, std::mem::take(&mut has_done));
+            } else {
+                has_done = true;
+            }
         }
         before = Some(at);
         if at == last {
@@ -125,28 +131,26 @@ async fn read_open(
     Ok(false)
 }
 
-/// Returns the last log entry at or before an entry of the topic.
-async fn end_of(service: &Service, at: MessageIdData) -> Result<Option<Checkpoint>, PulsarError> {
-    let mut cursor = Cursor::open(service, &From::Entry(at)).await?;
-    let found = cursor.next_or_chunk().await?;
-    let key = key_of(&found.metadata);
-    let span = span(&mut Decoder::new()?, found)?;
-    Ok(span.map(|(_, last)| last).or(key))
-}
-
-/// Returns the first and the last log entry in an entry of the topic; `None` for a mark.
-fn span(
+/// Returns the checkpoints in an entry of the topic, each with whether it is unacknowledged.
+fn messages_of(
     decoder: &mut Decoder,
     found: Found,
-) -> Result<Option<(Checkpoint, Checkpoint)>, PulsarError> {
-    // A part of a row cannot be read alone; its key names the row.
+) -> Result<Vec<(Checkpoint, bool)>, PulsarError> {
+    // A chunk cannot be decoded alone. Its key names the row.
     if found.metadata.num_chunks_from_msg() > 1 {
-        return Ok(key_of(&found.metadata).map(|key| (key, key)));
+        return Ok(Vec::from_iter(key_of(&found.metadata).zip(Some(true))));
     }
-    let stored = decoder.decode(&found.metadata, found.payload, None)?;
-    Ok(stored.batch.span)
-}
-
-const fn place(id: &MessageIdData) -> Place {
-    (id.ledger_id, id.entry_id)
+    let batch = decoder.decode(&found.metadata, found.payload, None)?.batch;
+    let bits = found.unacknowledged;
+    // The bits count messages, so they apply only if the decoder has omitted none.
+    let count = found.metadata.num_messages_in_batch().unsigned_abs();
+    let has_bits = !bits.is_empty() && batch.entry_count == count;
+    let is_set = |index: usize| {
+        bits.get(index / 64)
+            .is_some_and(|word| word >> (index % 64) & 1 == 1)
+    };
+    let entries = batch.iter().enumerate();
+    entries
+        .map(|(index, entry)| Ok((entry?.checkpoint, !has_bits || is_set(index))))
+        .collect()
 }

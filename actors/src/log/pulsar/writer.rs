@@ -1,8 +1,7 @@
-//! The one writer of a topic: queues batches, and a task that sends them.
+//! The writer of a topic: a bounded queue of batches, and the task that stores them.
 //!
-//! Batches that wait are joined into one entry of the topic, so that many small transactions cost no more than a
-//! few large ones. Nothing is ever sent again: a writer whose connection or producer ends is dead, and what it had
-//! sent may or may not stand in the topic; whoever opens the next one reads that.
+//! A writer whose connection or producer ends is dead. Its last entry may or may not be in the topic, and the next
+//! writer finds out by reading the end.
 
 use std::sync::Arc;
 
@@ -15,12 +14,11 @@ use pgcapture_engine::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::{
-    producer::{Producer, producer_name},
     sender::{Done, Order, Sender, Work},
-    shared::{End, Shared, read_end},
+    shared::Shared,
+    takeover::Producers,
 };
 use crate::{
-    failpoint,
     log::{LogError, LogHealth, LogWriter, Tail, check_order, check_origin},
     supervise::{Task, TaskKind, spawn},
 };
@@ -30,9 +28,6 @@ const ORDERS_MAX: usize = 1_024;
 
 /// What an order costs beside its bytes, so that empty ones are not free.
 const ORDER_BYTES: usize = 256;
-
-/// Producers that a writer makes before it gives up: the second finds the topic at rest unless somebody else takes it too.
-const CLAIMS_MAX: usize = 3;
 
 /// See the module.
 pub(super) struct TopicWriter {
@@ -51,7 +46,7 @@ pub(super) struct TopicWriter {
 impl TopicWriter {
     /// Fences every other writer, then reads where the topic ends.
     pub(super) async fn open(shared: Arc<Shared>, epoch: Epoch) -> Result<Self, LogError> {
-        let (producer, end) = take_topic(&shared, epoch).await?;
+        let (producers, end) = Producers::open(&shared, epoch).await?;
         let tail = end.tail;
         let generation = {
             let mut state = shared.lock();
@@ -63,7 +58,7 @@ impl TopicWriter {
         shared.health.send_replace(LogHealth::Writable);
         let (orders, waiting) = mpsc::channel(ORDERS_MAX);
         let (done, watched) = watch::channel(Done::default());
-        let sender = Sender::new(producer, Arc::clone(&shared), waiting, done, generation)?;
+        let sender = Sender::new(producers, Arc::clone(&shared), waiting, done, generation)?;
         let topic = shared.service.topic.full_name();
         Ok(Self {
             room: Arc::new(Semaphore::new(shared.options.queue_bytes_max)),
@@ -118,39 +113,6 @@ impl TopicWriter {
     }
 }
 
-/// Returns the only producer of the topic, and the end behind which it writes.
-async fn take_topic(shared: &Shared, epoch: Epoch) -> Result<(Producer, End), LogError> {
-    let (service, owner) = (&shared.service, &shared.options.owner);
-    // A writer whose right has ended must not throw out the one that has it.
-    end_for(shared, epoch).await?;
-    failpoint::reach("epoch-checked");
-    for _ in 0..CLAIMS_MAX {
-        let mut producer = Producer::open(service, owner, producer_name(owner, epoch)).await?;
-        failpoint::reach("topic-fenced");
-        let end = end_for(shared, epoch).await?;
-        failpoint::reach("end-read");
-        let is_end = producer.claim(&end).await? || end_for(shared, epoch).await?.tail == end.tail;
-        // A broker removes a fenced producer once its last entry is stored, and forgets then that the topic has an
-        // exclusive one: strangers could write beside it, and our next writer would not know it for ours.
-        if is_end && !producer.has_fenced {
-            return Ok((producer, end));
-        }
-        producer.close().await?;
-    }
-    Err(closed("other writers keep taking its topic"))
-}
-
-/// Reads the end of the topic for a writer of this epoch; refuses one that was replaced.
-async fn end_for(shared: &Shared, epoch: Epoch) -> Result<End, LogError> {
-    let mut end = read_end(&shared.service, &shared.options.owner).await?;
-    let held = end.tail.epoch.max(shared.lock().epoch);
-    if held > epoch {
-        return Err(LogError::Fenced { asked: epoch, held });
-    }
-    end.tail.epoch = epoch;
-    Ok(end)
-}
-
 fn closed(reason: &str) -> LogError {
     LogError::Closed {
         reason: reason.to_owned(),
@@ -170,7 +132,7 @@ impl LogWriter for TopicWriter {
     }
 
     async fn flush(&mut self) -> Result<Tail, LogError> {
-        self.check()?;
+        self.order(Work::Sync, 0).await?;
         let accepted = self.accepted;
         let is_over = |done: &Done| done.count >= accepted || done.ended.is_some();
         let waited = self.done.wait_for(is_over).await;
@@ -181,7 +143,7 @@ impl LogWriter for TopicWriter {
 
     async fn reset(&mut self, origin: Origin) -> Result<Tail, LogError> {
         check_origin(origin, &self.flush().await?)?;
-        self.order(Work::Anew(origin), 0).await?;
+        self.order(Work::Reset(origin), 0).await?;
         self.last_accepted = origin.previous;
         self.flush().await
     }

@@ -5,10 +5,14 @@ use std::sync::Arc;
 use pgcapture_actors::log::{
     ChangeLog, LogHealth,
     embedded::EmbeddedLog,
-    pulsar::{Access, AccessSource, PulsarLog},
+    pulsar::{Access, AccessSource, PulsarLog, StateTopicGate},
 };
-use pgcapture_engine::log_place::{LogPlace, PulsarTopic};
+use pgcapture_engine::{
+    cluster::{PROTOCOL_STATE_TOPIC, State},
+    log_place::{LogPlace, PulsarTopic},
+};
 use pgcapture_settings::config::PulsarAccess;
+use tokio::sync::watch;
 
 /// An open log of either kind.
 #[derive(Clone, Debug)]
@@ -72,12 +76,22 @@ impl Open {
         }
     }
 
-    /// Waits until what was accepted is durable. A topic has that from its writer alone.
+    /// Makes accepted batches durable, or moves the subscriptions of a topic a last time.
     pub async fn close(&self) {
         match self {
             Self::Embedded(log) => log.close().await,
-            Self::Pulsar(_) => {}
+            Self::Pulsar(log) => log.close().await,
         }
+    }
+}
+
+/// Allows the state topic once every node of the cluster reads it.
+#[derive(Debug)]
+pub(super) struct ClusterProtocol(pub(super) watch::Receiver<Arc<State>>);
+
+impl StateTopicGate for ClusterProtocol {
+    fn is_allowed(&self) -> bool {
+        self.0.borrow().protocol() >= PROTOCOL_STATE_TOPIC
     }
 }
 

@@ -1,6 +1,6 @@
 //! How a cluster is: everything that was looked at, and the whole in figures.
 
-use pgcapture_engine::membership::VOTERS_MAX;
+use pgcapture_engine::{codes, membership::VOTERS_MAX};
 use pgcapture_proto::admin::v1::{
     ClusterStatus, ListConsumersResponse, ListSourcesResponse, Source, Trouble,
 };
@@ -195,7 +195,16 @@ fn of_source(source: &Source) -> Vec<Check> {
         next: trouble.next,
     };
     let warnings = status.warnings.into_iter();
-    let warnings = warnings.map(|it| found(Verdict::Warning, format!("source {name}"), it));
+    let warnings = warnings.map(|it| {
+        // The source streams, but the broker may remove changes that a consumer still needs.
+        let is_error = it.code == codes::pulsar::SUBSCRIPTION_FAILED.code;
+        let verdict = if is_error {
+            Verdict::Error
+        } else {
+            Verdict::Warning
+        };
+        found(verdict, format!("source {name}"), it)
+    });
     let mut checks: Vec<_> = warnings.collect();
     if !is_streaming(state) && state != "paused" {
         let trouble = status.trouble.unwrap_or_default();
@@ -303,6 +312,18 @@ mod tests {
         let mut full = cluster(&["alive"]);
         full.members[0].disk_full = true;
         assert_eq!(health(&full, &[]).problems, ["the disk of node n1 is full"]);
+    }
+
+    #[test]
+    fn a_source_whose_subscriptions_are_not_kept_is_not_healthy() {
+        let mut source = sources(&["following"]).sources.remove(0);
+        let warning = |code: &str| Trouble {
+            code: code.to_owned(),
+            ..Trouble::default()
+        };
+        source.status.as_mut().unwrap().warnings = vec![warning("PGC-P11"), warning("PGC-P12")];
+        let verdicts: Vec<_> = of_source(&source).iter().map(|it| it.verdict).collect();
+        assert_eq!(verdicts, [Verdict::Error, Verdict::Warning]);
     }
 
     #[test]

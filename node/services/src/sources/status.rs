@@ -27,7 +27,7 @@ const STATES: [&str; 8] = [
 ];
 
 /// Codes of what a source is warned of.
-const WARNINGS: [&str; 8] = [
+const WARNINGS: [&str; 11] = [
     codes::source::READER_DIFFERS.code,
     codes::log::DISK_SHORT.code,
     codes::source::IDENTITY_MISSING.code,
@@ -36,6 +36,9 @@ const WARNINGS: [&str; 8] = [
     codes::source::SYNCHRONOUS.code,
     codes::source::PGLOGICAL_TABLES.code,
     codes::source::PARTITIONS_RENAMED.code,
+    codes::pulsar::READ.code,
+    codes::pulsar::SUBSCRIPTION_FAILED.code,
+    codes::pulsar::NO_STATE_TOPIC.code,
 ];
 
 impl Sources {
@@ -55,8 +58,7 @@ impl Sources {
             status.trouble = self.troubles().get(&source.name).cloned();
         }
         // The agent learns of it only once its queue is full.
-        let blocked = agent
-            .is_some()
+        let blocked = (agent.is_some() || !source.has_database())
             .then(|| self.logs.blocked(&source.name))
             .flatten();
         let is_blocked = blocked.is_some() && status.trouble.is_none();
@@ -70,6 +72,7 @@ impl Sources {
             let short = &codes::log::DISK_SHORT;
             status.warnings.push(trouble(short, short.title.to_owned()));
         }
+        status.warnings.extend(self.topic_warnings(&source.name));
         let word = match agent {
             _ if source.paused => PAUSED,
             _ if is_blocked => AgentState::Blocked.as_str(),
@@ -78,6 +81,12 @@ impl Sources {
             _ => status.state.as_str(),
         };
         (word, status)
+    }
+
+    fn topic_warnings(&self, source: &str) -> Vec<Trouble> {
+        let warnings = self.logs.topic_log(source).map(|log| log.warnings());
+        let warnings = warnings.unwrap_or_default().into_iter();
+        warnings.map(|(code, text)| trouble(code, text)).collect()
     }
 
     /// Tells whether the source is read here and not paused.
@@ -129,22 +138,31 @@ impl Sources {
     #[must_use]
     pub fn complaints(&self) -> Vec<Check> {
         let state = std::sync::Arc::clone(&self.consensus.state().borrow());
+        let check = |name: String, Trouble { code, text, next }: Trouble| Check {
+            name,
+            verdict: Verdict::Error,
+            code: code.into(),
+            text,
+            next,
+        };
         let complaint = |source: &Source| {
             let (word, status) = self.status(source);
-            let Trouble { code, text, next } = status.trouble?;
-            Some(Check {
-                name: format!("source {} {word}", source.name),
-                verdict: Verdict::Error,
-                code: code.into(),
-                text,
-                next,
-            })
+            Some(check(
+                format!("source {} {word}", source.name),
+                status.trouble?,
+            ))
         };
         let disk = (self.report.borrow().is_full).then(|| {
             Check::found(Verdict::Error, &codes::log::DISK_FULL, "")
                 .of("the disk of this node is full")
         });
+        let unprotected = |source: &Source| {
+            let mut warnings = self.topic_warnings(&source.name).into_iter();
+            let found = warnings.find(|it| it.code == codes::pulsar::SUBSCRIPTION_FAILED.code)?;
+            Some(check(format!("source {}", source.name), found))
+        };
         disk.into_iter()
+            .chain(state.sources.values().filter_map(unprotected))
             .chain(state.sources.values().filter_map(complaint))
             .collect()
     }

@@ -1,0 +1,189 @@
+//! Finds the end of the change log: the last message of the topic, combined with the end that was saved outside it.
+
+use pgcapture_engine::{
+    checkpoint::{Checkpoint, Epoch},
+    lsn::{Lsn, PgTime},
+    topic_continuity::{EndSource, EntrySummary, end_source},
+};
+
+use super::{
+    claim::Claim,
+    cursor::{Cursor, Found, From, Place, place_of},
+    entry::{Decoder, Label, Stored, key_of},
+    error::PulsarError,
+    service::Service,
+};
+use crate::log::Tail;
+
+/// Entries to go back when the last one is a marker, before the whole topic is read.
+const LOOK_BACK_ENTRIES: u64 = 256;
+
+/// The end of a change log in a topic.
+#[derive(Clone, Debug, Default)]
+pub(super) struct End {
+    pub(super) tail: Tail,
+    /// The last entry that is no longer valid, and the time of that.
+    pub(super) floor: Option<(Checkpoint, PgTime)>,
+    /// The last entry of the data topic.
+    pub(super) place: Option<Place>,
+    /// That entry is a chunk of a row.
+    pub(super) is_chunk: bool,
+    /// The last entry with changes, and its ledger.
+    pub(super) summary: Option<(u64, EntrySummary)>,
+    pub(super) published: PgTime,
+}
+
+impl End {
+    /// Returns the end that a progress record describes.
+    pub(super) fn of_record(label: &Label) -> Self {
+        Self {
+            tail: Tail {
+                epoch: label.epoch,
+                last: label.after,
+                resume_lsn: label.resume_lsn,
+                commit_time: label.commit_time,
+                offset: label.offset,
+            },
+            floor: label.floor,
+            ..Self::default()
+        }
+    }
+
+    /// Combines this end with one from the state topic or from the node's notes.
+    pub(super) fn with_saved(mut self, saved: &Self) -> Self {
+        let epoch = self.tail.epoch.max(saved.tail.epoch);
+        let saved_floor = saved.floor.map(|(floor, _)| floor);
+        match end_source(self.tail.last, saved.tail.last, saved_floor) {
+            EndSource::Topic => {}
+            EndSource::Both => {
+                self.tail.resume_lsn = self.tail.resume_lsn.max(saved.tail.resume_lsn);
+                self.tail.commit_time = self.tail.commit_time.max(saved.tail.commit_time);
+                if !self.tail.is_of_go_program() {
+                    self.tail.offset = self.tail.offset.max(saved.tail.offset);
+                }
+                self.floor = self.floor.max(saved.floor);
+            }
+            EndSource::Saved => {
+                self.tail = saved.tail;
+                let removed = saved.tail.last.map(|last| (last, saved.tail.commit_time));
+                self.floor = saved.floor.max(removed);
+            }
+        }
+        self.tail.epoch = epoch;
+        self
+    }
+}
+
+/// Reads the last entry of a topic.
+///
+/// The epoch counts only if the writer belonged to `owner`, because other clusters count their own epochs.
+pub(super) async fn read_end(service: &Service, owner: &str) -> Result<End, PulsarError> {
+    let Some(place) = Cursor::last(service).await? else {
+        return Ok(End::default());
+    };
+    let Some(mut last) = last_visible(service, place).await? else {
+        return Ok(End {
+            place: Some(place),
+            ..End::default()
+        });
+    };
+    let mut epoch = own_epoch(&last, owner);
+    let claimed_at = place_of(&last.id);
+    if let Some(claim) = Claim::of(&last.metadata).filter(|claim| !claim.is_proven_at(claimed_at)) {
+        let from = claim.behind.map_or(From::Earliest, From::Entry);
+        let mut cursor = Cursor::open(service, &from).await?;
+        while let Some(found) = cursor.next_through(claimed_at).await? {
+            epoch = epoch.max(own_epoch(&found, owner));
+            if Some(place_of(&found.id)) > claim.behind && Claim::of(&found.metadata).is_none() {
+                last = found;
+            }
+        }
+    }
+    let mut end = decode_end(last)?;
+    end.place = Some(place);
+    end.tail.epoch = epoch;
+    Ok(end)
+}
+
+/// Returns the last entry through `place` that the broker delivers.
+///
+/// Brokers before 3.0.5 report a marker as the last message, although no reader receives markers.
+async fn last_visible(service: &Service, place: Place) -> Result<Option<Found>, PulsarError> {
+    let nearby = (place.0, place.1.saturating_sub(LOOK_BACK_ENTRIES));
+    for from in [From::Entry(place), From::Entry(nearby), From::Earliest] {
+        let mut cursor = Cursor::open(service, &from).await?;
+        let mut last = None;
+        while let Some(found) = cursor.next_through(place).await? {
+            last = Some(found);
+        }
+        if last.is_some() {
+            return Ok(last);
+        }
+    }
+    Ok(None)
+}
+
+/// Tells whether the topic has a message after `seen` and before the marker at `barrier`.
+pub(super) async fn has_grown(
+    service: &Service,
+    seen: Option<Place>,
+    barrier: Place,
+) -> Result<bool, PulsarError> {
+    if seen.is_some_and(|(ledger, entry)| (ledger, entry + 1) == barrier) {
+        return Ok(false);
+    }
+    let mut cursor = Cursor::open(service, &seen.map_or(From::Earliest, From::Entry)).await?;
+    while let Some(found) = cursor.next_through(barrier).await? {
+        if Some(place_of(&found.id)) > seen {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn own_epoch(found: &Found, owner: &str) -> Epoch {
+    let producer = &found.metadata.producer_name;
+    let is_ours = producer.starts_with(&format!("{owner}/"));
+    let label = Label::of(&found.metadata).filter(|_| is_ours);
+    label.map_or(Epoch(0), |label| label.epoch)
+}
+
+fn decode_end(found: Found) -> Result<End, PulsarError> {
+    let published = i64::try_from(found.metadata.publish_time).unwrap_or_default();
+    let published = PgTime::from_unix_micros(published.saturating_mul(1_000));
+    if found.metadata.num_chunks_from_msg() > 1 {
+        return Ok(End {
+            published,
+            ..end_at_chunk(&found)?
+        });
+    }
+    let Stored {
+        batch,
+        label,
+        summary,
+    } = Decoder::new()?.decode(&found.metadata, found.payload, None)?;
+    let mut end = label.as_ref().map(End::of_record).unwrap_or_default();
+    end.tail.last = batch.span.map(|(_, last)| last).or(end.tail.last);
+    end.tail.resume_lsn = batch.resume_lsn;
+    end.tail.commit_time = batch.commit_time;
+    end.summary = summary.map(|summary| (found.id.ledger_id, summary));
+    end.published = published;
+    Ok(end)
+}
+
+/// The last entry is a chunk of a row. The row counts only if this is its last chunk.
+fn end_at_chunk(found: &Found) -> Result<End, PulsarError> {
+    let metadata = &found.metadata;
+    let foreign = PulsarError::Foreign("a chunk of a message has no position");
+    let (Some(label), Some(key)) = (Label::of(metadata), key_of(metadata)) else {
+        return Err(foreign);
+    };
+    let mut end = End::of_record(&label);
+    if metadata.chunk_id() + 1 == metadata.num_chunks_from_msg() {
+        end.tail.last = Some(key);
+    }
+    // PostgreSQL sends the transaction again from its beginning.
+    end.tail.resume_lsn = end.tail.last.map_or(Lsn::ZERO, |last| last.lsn);
+    end.is_chunk = true;
+    Ok(end)
+}

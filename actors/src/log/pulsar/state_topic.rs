@@ -1,0 +1,133 @@
+//! The state topic, `TOPIC-pgcapture-state`: holds the writer's epoch and how far the source has been read.
+//!
+//! The slot may only advance as far as the change log can prove, also while no captured table changes. That proof
+//! is a progress record. Go readers fail on such records, so they are kept beside the data topic. The newest record
+//! also preserves the end of the change log after the broker has removed every message.
+
+use std::time::Duration;
+
+use pgcapture_engine::{
+    checkpoint::{Checkpoint, Epoch},
+    lsn::PgTime,
+};
+use pulsar::proto::ServerError;
+
+use super::{
+    cursor::Place,
+    end::{End, read_end},
+    error::PulsarError,
+    producer::{Producer, producer_name},
+    service::Service,
+    subscription::{Standing, Subscriptions, own_name},
+};
+use crate::log::Tail;
+
+const SUFFIX: &str = "-pgcapture-state";
+
+/// The newest record is rewritten this often, so that neither a message TTL nor a backlog quota by age reaches it.
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Returns the service of the state topic that belongs to the topic of `data`. It does not create the topic.
+pub(super) fn service_of(data: &Service) -> Service {
+    let mut service = data.clone();
+    service.topic.name.push_str(SUFFIX);
+    service.makes_topic = false;
+    service
+}
+
+/// Tells whether the state topic is missing or closed to this client, which only an operator can change.
+pub(super) const fn is_unavailable(error: &PulsarError) -> bool {
+    matches!(
+        error,
+        PulsarError::Login { .. }
+            | PulsarError::Partitioned { .. }
+            | PulsarError::Refused {
+                error: ServerError::TopicNotFound | ServerError::NotAllowedError,
+                ..
+            }
+    )
+}
+
+/// Reads the newest record. A state topic that is unavailable counts as empty.
+pub(super) async fn read(data: &Service, owner: &str) -> Result<End, PulsarError> {
+    match read_end(&service_of(data), owner).await {
+        Err(error) if is_unavailable(&error) => Ok(End::default()),
+        end => end,
+    }
+}
+
+/// Lets the broker delete the state topic of a source that was removed.
+pub(super) async fn release(data: &Service) -> Result<(), PulsarError> {
+    let service = service_of(data);
+    let removed = async {
+        let mut subscriptions = Subscriptions::connect(&service).await?;
+        subscriptions.remove(&own_name(&service)).await
+    };
+    match removed.await {
+        Err(error) if is_unavailable(&error) => Ok(()),
+        removed => removed,
+    }
+}
+
+/// The exclusive producer of a state topic, and the subscription that retains its newest record.
+pub(super) struct StateWriter {
+    producer: Producer,
+    subscriptions: Subscriptions,
+    subscription: String,
+    newest: Option<Place>,
+    previous: Option<Place>,
+}
+
+impl StateWriter {
+    /// Creates the topic if the broker allows it, and fences an older producer of the same owner.
+    pub(super) async fn open(
+        data: &Service,
+        owner: &str,
+        epoch: Epoch,
+    ) -> Result<Self, PulsarError> {
+        let mut service = service_of(data);
+        service.makes_topic = true;
+        let mut subscriptions = Subscriptions::connect(&service).await?;
+        let subscription = own_name(&service);
+        let mut standing = Standing::default();
+        subscriptions.advance(&subscription, &standing).await?;
+        let open = async || Producer::open(&service, owner, producer_name(owner, epoch)).await;
+        let producer = match open().await {
+            // After a long stop the retained record exceeds a backlog quota by age. The caller has read it already.
+            Err(error) if error.is_quota() => {
+                standing.done = read_end(&service, owner).await?.place;
+                subscriptions.advance(&subscription, &standing).await?;
+                open().await?
+            }
+            opened => opened?,
+        };
+        Ok(Self {
+            producer,
+            subscriptions,
+            subscription,
+            newest: None,
+            previous: None,
+        })
+    }
+
+    /// Stores a progress record durably.
+    pub(super) async fn record(
+        &mut self,
+        tail: &Tail,
+        floor: Option<(Checkpoint, PgTime)>,
+    ) -> Result<(), PulsarError> {
+        let place = self.producer.store_progress(tail, floor).await?;
+        self.previous = self.newest.replace(place);
+        Ok(())
+    }
+
+    /// Lets the broker remove every record but the newest.
+    pub(super) async fn trim(&mut self) -> Result<(), PulsarError> {
+        let standing = Standing {
+            done: self.previous,
+            ..Standing::default()
+        };
+        let advanced = self.subscriptions.advance(&self.subscription, &standing);
+        advanced.await.map(drop)
+    }
+}

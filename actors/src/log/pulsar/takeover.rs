@@ -1,0 +1,198 @@
+//! Takes a topic over from the previous writer, and decides where progress records are written.
+//!
+//! A broker admits a new producer while entries of the previous one are still on their way to the bookies, so the
+//! end that a new writer reads may be outdated. The broker keeps the order, though: once a marker of the new writer
+//! is stored, so is every earlier entry. Readers never receive markers. The marker is delayed until there is a
+//! change to write, because old brokers would report it as the topic's last message.
+//!
+//! Without a state topic, progress records go into the data topic as `KeepAlive` messages, and a claim takes the
+//! marker's place. Nodes of release 0.2 read only that form.
+
+use std::{sync::Arc, time::Duration};
+
+use pgcapture_engine::{
+    checkpoint::{Checkpoint, Epoch},
+    codes::pulsar as codes,
+    lsn::PgTime,
+};
+use tokio::time::Instant;
+
+use super::{
+    cursor::Place,
+    end::{End, has_grown},
+    error::PulsarError,
+    producer::{Producer, producer_name},
+    shared::Shared,
+    state_topic::{self, StateWriter},
+};
+use crate::{
+    failpoint,
+    log::{LogError, Tail},
+};
+
+/// Producers that a writer opens before it gives up. The second succeeds unless another writer competes.
+const ATTEMPTS_MAX: usize = 3;
+
+/// How long to wait before trying an unavailable state topic again.
+const STATE_TOPIC_RETRY: Duration = Duration::from_secs(30);
+
+type Floor = Option<(Checkpoint, PgTime)>;
+
+/// The producers of one writer.
+pub(super) struct Producers {
+    pub(super) data: Producer,
+    state: Option<StateWriter>,
+    state_retry_at: Instant,
+    barrier: Barrier,
+    /// The end in the newest progress record.
+    recorded: Tail,
+    shared: Arc<Shared>,
+}
+
+#[derive(Clone, Copy)]
+enum Barrier {
+    /// The topic appeared to end at this entry, which is not confirmed yet.
+    Pending(Option<Place>),
+    Passed,
+}
+
+impl Producers {
+    /// Fences every other writer of the same owner, and returns the end of the change log.
+    pub(super) async fn open(shared: &Arc<Shared>, epoch: Epoch) -> Result<(Self, End), LogError> {
+        let (service, owner) = (&shared.service, &shared.options.owner);
+        // A writer with an old epoch must not fence the current one.
+        let seen = end_for(shared, epoch).await?;
+        failpoint::reach("epoch-checked");
+        let mut state = open_state(shared, epoch).await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let opened = Producer::open(service, owner, producer_name(owner, epoch)).await;
+            let mut data = match (opened, &mut state) {
+                // Our subscription may hold the backlog. It advances only as far as the state topic has recorded.
+                (Err(error), Some(state)) if error.is_quota() => {
+                    let end = end_for(shared, epoch).await?.with_saved(&seen);
+                    state.record(&end.tail, end.floor).await?;
+                    shared.lock().recorded = end.tail.last;
+                    shared.take_end(end);
+                    return Err(error.into());
+                }
+                (opened, _) => opened?,
+            };
+            failpoint::reach("topic-fenced");
+            let end = end_for(shared, epoch).await?.with_saved(&seen);
+            failpoint::reach("end-read");
+            let (barrier, is_end) = match &mut state {
+                Some(state) => {
+                    state.record(&end.tail, end.floor).await?;
+                    (Barrier::Pending(end.place), true)
+                }
+                None => {
+                    let is_proven = data.claim(&end).await?;
+                    let is_end = is_proven || end_for(shared, epoch).await?.tail == end.tail;
+                    (Barrier::Passed, is_end)
+                }
+            };
+            if is_end && !data.has_fenced {
+                shared.lock().recorded = state.as_ref().and(end.tail.last);
+                let producers = Self {
+                    data,
+                    state,
+                    state_retry_at: Instant::now(),
+                    barrier,
+                    recorded: end.tail,
+                    shared: Arc::clone(shared),
+                };
+                return Ok((producers, end));
+            }
+            // A broker removes a fenced producer once its last entry is stored, and then forgets that the topic has
+            // an exclusive one. Wait for that entry, and open a producer again.
+            if matches!(barrier, Barrier::Pending(_)) {
+                data.store_marker().await?;
+            }
+            data.close().await?;
+        }
+        let reason = "other writers keep taking its topic".to_owned();
+        Err(LogError::Closed { reason })
+    }
+
+    /// Confirms the end that was read at the takeover. Must precede every message to the data topic.
+    pub(super) async fn pass_barrier(&mut self) -> Result<(), PulsarError> {
+        if let Barrier::Pending(seen) = self.barrier {
+            let marker = self.data.store_marker().await?;
+            if has_grown(&self.shared.service, seen, marker).await? {
+                return Err(PulsarError::Grown);
+            }
+            self.barrier = Barrier::Passed;
+        }
+        Ok(())
+    }
+
+    /// Stores a progress record durably.
+    pub(super) async fn record(&mut self, tail: &Tail, floor: Floor) -> Result<(), PulsarError> {
+        if let Some(state) = &mut self.state {
+            state.record(tail, floor).await?;
+            self.shared.lock().recorded = tail.last;
+        } else {
+            let place = self.data.store_progress(tail, floor).await?;
+            if let Some(last) = tail.last {
+                self.shared.note_place(last, place);
+            }
+        }
+        self.recorded = *tail;
+        Ok(())
+    }
+
+    /// Brings the state topic up to `tail`.
+    pub(super) async fn sync(&mut self, tail: &Tail, floor: Floor) -> Result<(), PulsarError> {
+        if self.state.is_none() || self.recorded == *tail {
+            return Ok(());
+        }
+        self.record(tail, floor).await
+    }
+
+    /// Rewrites the newest record, and starts to use the state topic once that is possible.
+    pub(super) async fn refresh(&mut self, tail: &Tail, floor: Floor) -> Result<(), PulsarError> {
+        let is_allowed = self.shared.options.state_topic.is_allowed();
+        if self.state.is_none() && is_allowed && Instant::now() >= self.state_retry_at {
+            self.state = open_state(&self.shared, tail.epoch).await?;
+            self.state_retry_at = Instant::now() + STATE_TOPIC_RETRY;
+        }
+        if self.state.is_some() {
+            self.record(tail, floor).await?;
+        }
+        match &mut self.state {
+            Some(state) => state.trim().await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// Opens the state topic. Returns `None` if progress has to be recorded in the data topic.
+async fn open_state(shared: &Shared, epoch: Epoch) -> Result<Option<StateWriter>, PulsarError> {
+    if !shared.options.state_topic.is_allowed() {
+        return Ok(None);
+    }
+    match StateWriter::open(&shared.service, &shared.options.owner, epoch).await {
+        Ok(state) => {
+            shared.set_warning(&codes::NO_STATE_TOPIC, None);
+            Ok(Some(state))
+        }
+        Err(error) if state_topic::is_unavailable(&error) => {
+            let name = state_topic::service_of(&shared.service).topic.full_name();
+            let text = format!("the state topic {name} cannot be used: {error}");
+            shared.set_warning(&codes::NO_STATE_TOPIC, Some(text));
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Reads the end of the change log for a writer of `epoch`. Refuses a writer that was replaced.
+async fn end_for(shared: &Shared, epoch: Epoch) -> Result<End, LogError> {
+    let mut end = shared.read_end().await?;
+    let held = end.tail.epoch.max(shared.lock().epoch);
+    if held > epoch {
+        return Err(LogError::Fenced { asked: epoch, held });
+    }
+    end.tail.epoch = epoch;
+    Ok(end)
+}
