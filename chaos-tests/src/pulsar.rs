@@ -3,6 +3,7 @@
 //!
 //! The log that the judges see is the topic as the broker has it, not what a node makes of it.
 
+mod removal;
 mod topic;
 
 use std::{ops::Range, path::PathBuf, sync::Arc, time::Duration};
@@ -15,6 +16,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use self::removal::{Archive, path};
 use crate::{
     consumer::Consumer,
     experiment::{Experiment, Stage},
@@ -46,6 +48,12 @@ const AWAY_MS: Range<u64> = 0..5_000;
 
 /// How long the bookie is frozen before and after the agent's death: together less than its session with ZooKeeper.
 const STALLED: Duration = Duration::from_millis(1_500);
+
+/// Message size limits that refuse most entries. The lowest also refuse the smallest pieces that a writer tries.
+const LIMIT_BYTES: Range<u32> = 700..4_000;
+
+/// How long such a limit applies.
+const LIMITED_MS: Range<u64> = 1_000..4_000;
 
 /// What to run.
 #[derive(Debug, Args)]
@@ -104,6 +112,12 @@ enum Fault {
     KillBookie,
     /// The broker gives the topic up and loads it again.
     Unload,
+    /// The topic has a small message size limit for a while, so that the broker refuses entries.
+    RefuseEntries,
+    /// The broker removes the ledgers that all consumers have acknowledged.
+    RemoveAcknowledged,
+    /// The agent stops, and the broker empties the topic and its state topic once the consumers have everything.
+    RemoveEverything,
     /// The agent is killed and started while the bookie is frozen: what it had sent is neither stored nor refused.
     KillAgentInFlight,
     /// SIGKILL to the agent.
@@ -158,6 +172,7 @@ struct AroundTopic {
     of_gateway: Arc<Recorder>,
     gateway_history: PathBuf,
     pulsar: Pulsar,
+    archive: Archive,
     deck: Deck<Fault>,
 }
 
@@ -167,7 +182,7 @@ impl AroundTopic {
         let (server, pulsar) = tokio::try_join!(stage.server().start(), pulsar)?;
         let pulsar =
             pulsar.context("there is no Apache Pulsar: deploy/quickstart install --test")?;
-        pulsar.keep_everything("public/default").await?;
+        let archive = Archive::create(&pulsar).await?;
         server.sql(CREATE).await?;
         let (url, service) = (server.url("postgres"), pulsar.url());
         let agent = stage.node().command(&format!(
@@ -195,6 +210,7 @@ impl AroundTopic {
             of_gateway: Arc::new(Recorder::create(&gateway_history)?),
             gateway_history,
             pulsar,
+            archive,
             deck,
         })
     }
@@ -214,9 +230,19 @@ impl AroundTopic {
                 pulsar.kill_bookie().await?;
                 pulsar.start_bookie().await?;
             }
-            Fault::Unload => {
-                let unload = format!("/admin/v2/persistent/public/default/{SOURCE}/unload");
-                pulsar.put(&unload, Value::Null).await?;
+            Fault::Unload => drop(pulsar.put(&path("/unload"), Value::Null).await?),
+            Fault::RefuseEntries => {
+                let limit = path("/maxMessageSize");
+                pulsar.post(&limit, rng.random_range(LIMIT_BYTES)).await?;
+                sleep(Duration::from_millis(rng.random_range(LIMITED_MS))).await;
+                pulsar.delete(&limit).await?;
+            }
+            Fault::RemoveAcknowledged => self.archive.remove_acknowledged(pulsar).await?,
+            Fault::RemoveEverything => {
+                agent.ready().await?;
+                agent.stop().await?;
+                self.archive.remove_everything(pulsar).await?;
+                agent.start_again().await?;
             }
             Fault::KillAgentInFlight => {
                 pulsar.signal_bookie(Signal::STOP)?;
@@ -296,7 +322,7 @@ impl Site for AroundTopic {
         trial.catch_up(self).await?;
         trial.end_nodes(self).await?;
         self.of_gateway.finish()?;
-        let messages = self.pulsar.messages(SOURCE).await?;
+        let messages = self.archive.finish(&self.pulsar).await?;
         let of_gateway = read_lines(&self.gateway_history)?;
         topic::record(messages, of_gateway, &trial.recorder)
     }

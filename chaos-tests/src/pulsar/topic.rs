@@ -23,6 +23,10 @@ pub(super) fn record(
     for (property, what) in judge_topic(&messages) {
         recorder.trouble(property, what)?;
     }
+    let is_keepalive = |it: &&TopicMessage| matches!(it.content, Type::KeepAlive(_));
+    if let Some(found) = messages.iter().find(is_keepalive) {
+        recorder.trouble("topic/keepalive", format!("at {:?}", found.position))?;
+    }
     for event in messages.into_iter().filter_map(event_of) {
         recorder.record(event.clone())?;
         of_gateway.push(Entry { at_us: 0, event });

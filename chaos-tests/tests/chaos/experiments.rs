@@ -98,10 +98,10 @@ fn a_topic_has_everything_once_while_its_writer_and_its_readers_are_struck() {
         return;
     }
     let verdict = passes(
-        "pulsar --kills 4 --faults unload,kill-agent-in-flight,restart-node,crash-postgres
+        "pulsar --kills 6 --faults refuse-entries,remove-acknowledged,remove-everything,kill-agent-in-flight,restart-node,crash-postgres
             --seed 3 --rate 80 --seconds-between 0.3-1",
     );
-    assert_eq!(verdict["faults"], 4);
+    assert_eq!(verdict["faults"], 6);
     assert!(verdict["delivered"].as_u64() > Some(100));
 }
 

@@ -99,7 +99,7 @@ pub use self::{
     node::{Node, NodeSetup},
     pgbouncer::PgBouncer,
     port::Port,
-    pulsar::{Pulsar, PulsarSetup, TopicMessage, judge_topic},
+    pulsar::{EntryId, Pulsar, PulsarSetup, TopicMessage, judge_topic},
     samples::{EDGE_VALUES, Regression},
     server::{DataCopy, NoPrograms, Server, ServerSetup, Stop},
     shell::{Ended, Running, Shell},

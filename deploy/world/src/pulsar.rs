@@ -28,7 +28,7 @@ use tokio::{
     time::timeout,
 };
 
-pub use self::topic::{TopicMessage, judge_topic};
+pub use self::topic::{EntryId, TopicMessage, judge_topic};
 use self::{
     distribution::{Distribution, Memory},
     part::Part,
@@ -462,13 +462,30 @@ impl Pulsar {
     ///
     /// When it is empty, holds something else than changes, or the broker fails meanwhile.
     pub async fn messages(&self, name: &str) -> Result<Vec<TopicMessage>> {
+        let (messages, last) = self.messages_after(name, None).await?;
+        last.context("the topic is empty")?;
+        Ok(messages)
+    }
+
+    /// Reads the messages after the entry `after` in the same way, and returns the last entry too.
+    ///
+    /// # Errors
+    ///
+    /// When the topic holds something other than changes, or the broker fails.
+    pub async fn messages_after(
+        &self,
+        name: &str,
+        after: Option<EntryId>,
+    ) -> Result<(Vec<TopicMessage>, Option<EntryId>)> {
         let topic = format!("public/default/{name}");
         let last = self
             .get(&format!("/admin/v2/persistent/{topic}/lastMessageId"))
             .await?;
         let number = |name: &str| last.get(name)?.as_i64().filter(|number| *number >= 0);
         let end = number("ledgerId").zip(number("entryId"));
-        let end = end.with_context(|| format!("the topic is empty: {last}"))?;
+        let Some(end) = end.filter(|end| Some(*end) > after) else {
+            return Ok((Vec::new(), after));
+        };
         let found = self
             .get(&format!("/lookup/v2/topic/persistent/{topic}"))
             .await?;
@@ -476,7 +493,8 @@ impl Pulsar {
             .get("brokerUrl")
             .and_then(|url| url.as_str()?.strip_prefix("pulsar://"));
         let broker = broker.with_context(|| format!("no broker in {found}"))?;
-        scan::scan(broker, &format!("persistent://{topic}"), end).await
+        let messages = scan::scan(broker, &format!("persistent://{topic}"), after, end).await?;
+        Ok((messages, Some(end)))
     }
 
     /// The processes that run: ZooKeeper, the bookie, the brokers.

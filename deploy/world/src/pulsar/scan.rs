@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use prost::Message;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
@@ -13,7 +13,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::topic::TopicMessage;
+use super::topic::{EntryId, TopicMessage};
 use crate::wait::PATIENCE;
 
 // Values of `BaseCommand.Type`.
@@ -119,6 +119,8 @@ struct Metadata {
     batched: Option<i32>,
     #[prost(int32, tag = 27)]
     chunks: i32,
+    #[prost(int32, tag = 29)]
+    chunk: i32,
 }
 
 #[derive(Message)]
@@ -129,8 +131,13 @@ struct Batched {
     bytes: u32,
 }
 
-/// Reads a topic at the broker that serves it, up to the entry `last`.
-pub(super) async fn scan(broker: &str, topic: &str, last: (i64, i64)) -> Result<Vec<TopicMessage>> {
+/// Reads a topic at the broker that serves it, after the entry `after` and through the entry `last`.
+pub(super) async fn scan(
+    broker: &str,
+    topic: &str,
+    after: Option<EntryId>,
+    last: EntryId,
+) -> Result<Vec<TopicMessage>> {
     let mut wire = Wire(BufReader::new(TcpStream::connect(broker).await?));
     let connect = Connect {
         client: "pgcapture-world".to_owned(),
@@ -155,11 +162,14 @@ pub(super) async fn scan(broker: &str, topic: &str, last: (i64, i64)) -> Result<
         permits: i32::MAX,
     };
     wire.send(FLOW, |it| it.flow = Some(flow)).await?;
-    let mut messages = Vec::new();
+    let (mut messages, mut chunks) = (Vec::new(), Vec::new());
     loop {
         let (command, entry) = wire.next(MESSAGE).await?;
         let id = command.delivery.context("a message without id")?.id;
-        unpack(&entry, &mut messages).with_context(|| format!("the entry {id:?}"))?;
+        if Some((id.ledger, id.entry)) > after {
+            let unpacked = unpack(&entry, &mut chunks, &mut messages);
+            unpacked.with_context(|| format!("the entry {id:?}"))?;
+        }
         if (id.ledger, id.entry) >= last {
             return Ok(messages);
         }
@@ -208,10 +218,18 @@ impl Wire {
     }
 }
 
-fn unpack(entry: &[u8], messages: &mut Vec<TopicMessage>) -> Result<()> {
+/// Appends the messages of an entry. `chunks` collects the payload of a message that spans several entries.
+fn unpack(entry: &[u8], chunks: &mut Vec<u8>, messages: &mut Vec<TopicMessage>) -> Result<()> {
     let checked = entry.strip_prefix(&CHECKSUM).and_then(|rest| rest.get(4..));
     let (metadata, payload) = sized::<Metadata>(checked.unwrap_or(entry))?;
-    ensure!(metadata.chunks <= 1, "chunks are not put together here");
+    if metadata.chunk == 0 {
+        chunks.clear();
+    }
+    chunks.extend_from_slice(payload);
+    if metadata.chunk + 1 < metadata.chunks {
+        return Ok(());
+    }
+    let payload = chunks.as_slice();
     let payload = match metadata.compression {
         0 => payload.to_vec(),
         ZSTD => zstd::bulk::decompress(payload, metadata.plain_bytes as usize)?,

@@ -4,6 +4,9 @@ use anyhow::{Context as _, Result};
 use pgcapture_proto::pgcapture::{Message, message::Type};
 use prost::Message as _;
 
+/// The ledger id and the entry id of an entry in a topic.
+pub type EntryId = (i64, i64);
+
 /// A message as it stands in a topic.
 #[derive(Clone, Debug)]
 pub struct TopicMessage {
