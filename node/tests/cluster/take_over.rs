@@ -69,7 +69,8 @@ async fn a_topic_has_everything_once_wherever_a_take_over_stops() -> Result<()> 
     let messages = pulsar.messages("take-over").await?;
     assert_eq!(judge_topic(&messages), []);
     let epochs = messages.chunk_by(|one, next| one.epoch == next.epoch);
-    assert!(epochs.count() > STEPS.len());
+    // Each step ends with a change in a new epoch. The first owner may be stopped before it has written one.
+    assert!(epochs.count() >= STEPS.len());
     Ok(())
 }
 

@@ -178,9 +178,9 @@ async fn a_slot_read_by_somebody_else_halts_until_the_gap_is_accepted() -> Resul
     Ok(())
 }
 
-/// What its consumers had yet to get is gone.
+/// The slot has lost nothing, so capture continues. Only a consumer that needed the deleted messages is refused.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_that_is_deleted_while_running_halts_until_the_gap_is_accepted() -> Result<()> {
+async fn a_topic_that_is_deleted_while_running_is_a_loss_for_lagging_consumers() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
@@ -197,15 +197,13 @@ async fn a_topic_that_is_deleted_while_running_halts_until_the_gap_is_accepted()
     world.caught_up().await?;
     let delete = format!("/admin/v2/persistent/public/default/{topic}?force=true");
     pulsar.delete(&delete).await?;
-    node.until_state("shop", "halted").await?;
-    node.until_trouble("shop", "PGC-S29").await?;
-    node.run(ACCEPT).await?;
-    node.until_state("shop", "following").await?;
     server.sql("INSERT INTO t VALUES (9)").await?;
-    let mut consumer = node.capture("shop", &parameters).await?;
-    let gap = next_gap(&mut consumer).await?;
-    assert_eq!(gap.reason, "slot_ahead", "{gap:?}");
-    assert_eq!(consumer.take_until(9).await?.last(), Some(&9));
+    world.caught_up().await?;
+    let refused = async { node.capture("shop", &parameters).await?.take().await };
+    let refused = format!("{:#}", refused.await.unwrap_err());
+    assert!(refused.contains("PGC-G06"), "{refused}");
+    let rows = node.rows("tail shop --from earliest --exit-at-end").await?;
+    assert_eq!(rows.len(), 1, "{rows:?}");
     Ok(())
 }
 

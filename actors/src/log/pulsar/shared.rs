@@ -1,6 +1,7 @@
 //! What the writer and the readers of a topic share on this node: its beginning, its end, its newest entries.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -128,14 +129,22 @@ impl Shared {
         self.lock().floor
     }
 
-    /// Reads the end of the change log from the data topic, the state topic and the notes.
+    /// Reads the end of the change log from the data topic, the state topic, the notes and memory.
     pub(super) async fn read_end(&self) -> Result<End, PulsarError> {
         let (service, owner) = (&self.service, &self.options.owner);
         // In this order: a record that is newer than the topic's end would look like a removal.
         let saved = state_topic::read(service, owner).await?;
         let noted = self.lock().notes.end();
+        let known = End {
+            tail: *self.tail.borrow(),
+            floor: self.floor(),
+            ..End::default()
+        };
         let end = read_end(service, owner).await?;
-        Ok(end.with_saved(&saved).with_saved(&noted))
+        // The newest first, because an older end cannot replace it afterwards.
+        let mut others = [saved, known, noted];
+        others.sort_by_key(|other| Reverse(other.tail.last));
+        Ok(others.iter().fold(end, End::with_saved))
     }
 
     /// Continues from an end that was read. The cache may not reach up to it, so it is emptied.
