@@ -23,7 +23,7 @@ mod judge;
 use std::collections::BTreeSet;
 
 pub use self::{
-    change::{Changes, changes, create_publication},
+    change::{Changes, changes, create_publication, create_publication_for_all},
     judge::{OWN_SCHEMA, judge},
 };
 use crate::{dump::TableName, table_pattern::TablePattern};

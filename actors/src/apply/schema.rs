@@ -23,6 +23,7 @@ use super::{
     replay::Statement,
     writer::{Ended, Writer, about_data},
 };
+use crate::postgres::ddl::CREATE_EXTENSION;
 use crate::postgres::{apply::Fault, quote_ident};
 
 /// What the statements of one source transaction have done so far.
@@ -116,6 +117,10 @@ impl Schema {
             (Replay::Unknown, _) | (Replay::Statement { .. }, Err(_)) => {
                 let what = format!("{tag}: the source could not record the statement");
                 writer.refuse_ddl(at, Found::Ddl { what }).await
+            }
+            // The Go program runs this at every start. Here it would collide with our `pgcapture.sources`.
+            (Replay::Message(sql), _) if sql.trim().trim_end_matches(';') == CREATE_EXTENSION => {
+                Ok(())
             }
             (Replay::Message(sql), _) => {
                 self.has_changed = true;

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::{
     Connection, PgError, quote_ident, quote_literal,
-    row::{first_flag, first_parsed, first_text, parsed},
+    row::{Row, first_flag, first_parsed, first_text, parsed},
 };
 
 /// The query for the fingerprint of objects, which source and replica both run.
@@ -50,6 +50,9 @@ const VERSION: u32 = 3;
 
 /// What removes it, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");
+
+/// Creates the Go program's extension, which records DDL in place of the event triggers.
+pub const CREATE_EXTENSION: &str = "CREATE EXTENSION IF NOT EXISTS pgcapture";
 
 /// The comment of a table that came with a source, and goes with the last one.
 const OF_SOURCES: &str = "pgcapture: made with a source, removed with the last one";
@@ -189,15 +192,64 @@ pub async fn change_ddl_capture(connection: &mut Connection, sql: &str) -> Resul
 pub async fn refusal_of_ddl_capture(
     connection: &mut Connection,
 ) -> Result<Option<String>, PgError> {
+    refusal_of(connection, &INSTALL).await
+}
+
+/// Tells whether the server has the files of the extension `pgcapture`, this role can create it, and it would work.
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn can_create_extension(connection: &mut Connection) -> Result<bool, PgError> {
+    let available = "SELECT true FROM pg_available_extensions WHERE name = 'pgcapture'";
+    if !first_flag(&connection.query(available).await?, 0) {
+        return Ok(false);
+    }
+    // Recent builds record NULL for every statement unless they are preloaded. Their `current_query()` is NULL here.
+    let works = format!(
+        "{CREATE_EXTENSION}; SELECT pgcapture.current_query() IS NOT NULL OR concat(\
+         current_setting('session_preload_libraries'), current_setting('shared_preload_libraries')) ~ 'pgcapture'"
+    );
+    let tried = roll_back_after(connection, &works).await?;
+    Ok(tried.is_ok_and(|rows| first_flag(&rows, 0)))
+}
+
+/// Runs statements in a transaction that is rolled back, and returns the server's error message if they fail.
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn refusal_of(connection: &mut Connection, sql: &str) -> Result<Option<String>, PgError> {
+    Ok(roll_back_after(connection, sql).await?.err())
+}
+
+async fn roll_back_after(
+    connection: &mut Connection,
+    sql: &str,
+) -> Result<Result<Vec<Row>, String>, PgError> {
     let begin = format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_MAX}'");
     connection.query(&begin).await?;
-    let tried = connection.query(&INSTALL).await;
+    let tried = connection.query(sql).await;
     connection.query("ROLLBACK").await?;
     match tried {
-        Ok(_) => Ok(None),
-        Err(PgError::Server(error)) => Ok(Some(error.message.clone())),
+        Ok(rows) => Ok(Ok(rows)),
+        Err(PgError::Server(error)) => Ok(Err(error.message.clone())),
         Err(error) => Err(error),
     }
+}
+
+/// Wraps a `COMMENT ON PUBLICATION` so that the extension `pgcapture` does not record it: an applier would fail on it,
+/// because its database has no such publication. Only a superuser can bypass the extension.
+///
+/// # Errors
+///
+/// A lost connection.
+pub async fn unrecorded(connection: &mut Connection, sql: String) -> Result<String, PgError> {
+    let can_bypass = "SELECT current_setting('is_superuser')::boolean FROM pg_extension WHERE extname = 'pgcapture'";
+    Ok(match first_flag(&connection.query(can_bypass).await?, 0) {
+        true => format!("SET LOCAL session_replication_role = replica; {sql}"),
+        false => sql,
+    })
 }
 
 /// Returns another publication for all tables that another slot may be reading. It would send our tables too, and a

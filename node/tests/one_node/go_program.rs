@@ -1,5 +1,7 @@
 //! Units, scripts and clients that were written for the Go program: its commands and flags, its names, its listener.
 
+mod fresh_database;
+
 use std::collections::BTreeMap;
 
 use pgcapture_proto::{

@@ -46,6 +46,12 @@ pub fn create_publication(name: &str, tables: &[TableName]) -> String {
     format!("CREATE PUBLICATION {name}{tables} WITH (publish_via_partition_root = true)")
 }
 
+/// Writes the statement that creates the Go program's default publication. Partitions keep their own names.
+#[must_use]
+pub fn create_publication_for_all(name: &str) -> String {
+    format!("CREATE PUBLICATION {} FOR ALL TABLES", quote_ident(name))
+}
+
 /// `ONLY`: a table that inherits from another one is asked for by its own name or not at all. Partitions come
 /// all the same.
 fn listed(tables: &[TableName]) -> String {

@@ -12,6 +12,7 @@ use pgcapture_actors::{
     postgres::{
         self, Connection, PgError, Replication,
         catalog::{self, OpenTransaction, mark_slot_sql},
+        ddl::{CREATE_EXTENSION, unrecorded},
     },
 };
 use pgcapture_engine::{
@@ -244,8 +245,11 @@ impl Sources {
         if plan.makes_publication || (was_marked && comment.as_deref() != Some(&mark)) {
             let at = plan.sql.len() - usize::from(plan.makes_slot && !plan.sql.is_empty());
             let mark = self.slot_mark(&definition.slot, false);
-            plan.sql
-                .insert(at, mark_slot_sql(&definition.publication, &mark));
+            let mark = mark_slot_sql(&definition.publication, &mark);
+            let mark = unrecorded(&mut connection, mark).await?;
+            // An extension that the plan creates would record the mark.
+            let extension = plan.sql.iter().position(|sql| sql == CREATE_EXTENSION);
+            plan.sql.insert(extension.unwrap_or(at), mark);
         }
         Ok(NewSource {
             owns_publication: plan.makes_publication || was_marked,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use pgcapture_actors::postgres::{
     Connection, PgError,
     catalog::{self, mark_slot_sql, pglogical::selection_of_slot, published_tables},
+    ddl::unrecorded,
     ddl::{ddl_capture, set_patterns_sql},
     quote_ident,
 };
@@ -58,7 +59,8 @@ impl Sources {
                 let add: Vec<_> = coverage.addable().cloned().collect();
                 plan.sql.push(create_publication(name, &add));
                 let mark = self.slot_mark(&after.slot, false);
-                plan.sql.push(mark_slot_sql(name, &mark));
+                let mark = mark_slot_sql(name, &mark);
+                plan.sql.push(unrecorded(connection, mark).await?);
                 is_ours = true;
             }
             Some(found) => {

@@ -12,6 +12,7 @@ use pgcapture_actors::{
     postgres::{
         Config, Connection, Replication, Secret,
         catalog::{self, mark_slot_sql},
+        ddl::unrecorded,
     },
 };
 use pgcapture_engine::{
@@ -369,7 +370,8 @@ impl Sources {
         }
         if wanted.takes_slot {
             let mark = self.slot_mark(slot, false);
-            plan.sql.push(mark_slot_sql(publication, &mark));
+            let mark = mark_slot_sql(publication, &mark);
+            plan.sql.push(unrecorded(&mut connection, mark).await?);
         }
         Ok(())
     }

@@ -39,8 +39,8 @@ pub struct Definition {
     pub(crate) reader: Option<ReaderWish>,
     /// What is made so that DDL comes as well.
     pub(super) ddl: DdlWish,
-    /// Whether a new publication holds every table when none is named, and not those of `public` alone.
-    pub(super) wants_all: bool,
+    /// Whether the database is set up as the Go program's `pg2pulsar` would.
+    pub(super) has_go_defaults: bool,
 }
 
 impl Deref for Definition {
@@ -143,7 +143,7 @@ impl Definition {
             plugin: None,
             reader: section.reader,
             ddl: DdlWish::Off,
-            wants_all: false,
+            has_go_defaults: false,
         };
         definition.check_postgres_names()?;
         Ok(definition)
@@ -200,11 +200,12 @@ impl Definition {
         self.ddl
     }
 
-    /// Has a new publication hold the tables of all schemas when none is named.
+    /// Captures what the Go program captures: all schemas unless tables are named, tables without a key, and DDL.
     #[must_use]
-    pub fn wanting_all(self) -> Self {
+    pub fn with_go_defaults(self) -> Self {
         Self {
-            wants_all: true,
+            has_go_defaults: true,
+            ddl: DdlWish::Auto,
             ..self
         }
     }

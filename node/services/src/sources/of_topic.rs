@@ -86,7 +86,7 @@ impl TopicCapture {
             let definition = Definition::new(&self.name(), section, "", origin)?;
             definition
                 .taking_slot(true)
-                .wanting_all()
+                .with_go_defaults()
                 .with_plugin(&self.plugin)
         };
         urls.into_iter().map(definition).collect()

@@ -10,6 +10,7 @@ use pgcapture_actors::{
     postgres::{
         Config, Connection, PgError, Replication,
         catalog::{self, mark_slot_sql},
+        ddl::unrecorded,
         ddl::{DdlRecorder, ddl_capture},
         quote_ident, quote_literal,
     },
@@ -193,9 +194,8 @@ async fn leave(config: &Config, source: &Source, mark: &SlotMark) -> Result<(), 
     let mut connection = Connection::connect(config, Replication::Off).await?;
     let past = catalog::slot_past(&mut connection, &source.slot, &source.publication).await?;
     if SlotMark::other(past.comment.as_deref(), mark.installation, &source.slot).is_none() {
-        connection
-            .query(&mark_slot_sql(&source.publication, mark))
-            .await?;
+        let sql = unrecorded(&mut connection, mark_slot_sql(&source.publication, mark)).await?;
+        connection.query(&sql).await?;
     }
     Ok(())
 }

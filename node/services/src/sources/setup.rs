@@ -34,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{DdlWish, Definition, SourceError};
 
+mod go_defaults;
 mod tables;
 
 /// The pattern that every table matches.
@@ -56,6 +57,8 @@ pub struct SourcePlan {
     pub makes_slot: bool,
     /// Whether what records DDL is ours to make.
     pub makes_ddl_capture: bool,
+    /// Whether the publication is `FOR ALL TABLES` once the plan has run; set only with the Go program's defaults.
+    pub publishes_all: bool,
 }
 
 impl SourcePlan {
@@ -106,6 +109,18 @@ impl SourcePlan {
         found.or(definition.plugin).unwrap_or_default()
     }
 
+    fn refuse_slot_without_publication(&mut self, definition: &Definition) {
+        let slot = &definition.slot;
+        let text = format!(
+            "slot \"{slot}\" exists and publication \"{}\" does not: what was written since \
+                 the slot was made cannot be decoded",
+            definition.publication
+        );
+        let next = format!("SELECT pg_drop_replication_slot('{slot}'); then add the source");
+        let check = Check::found(Verdict::Error, &source::PUBLICATION_MISSING, text).next(next);
+        self.checks.push(check);
+    }
+
     /// Something stands against it.
     pub(crate) fn fail(&mut self, problem: &'static Explanation, text: impl Into<String>) {
         let check = Check::found(Verdict::Error, problem, text);
@@ -125,7 +140,9 @@ impl SourcePlan {
         let name = &definition.publication;
         let now = ddl_capture(connection, name).await?;
         let mut planned = found.coverage.publishable();
-        let is_published = now.is_published || planned.any(|table| table.schema == OWN_SCHEMA);
+        let is_published = now.is_published
+            || self.publishes_all
+            || planned.any(|table| table.schema == OWN_SCHEMA);
         let is_recorded = now.recorder != DdlRecorder::Nobody;
         let refusal = if is_published && is_recorded {
             None
@@ -367,7 +384,7 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
         excludes: definition.exclude.clone(),
     };
     let mut found = plan_source(&mut connection, &request).await?;
-    if definition.wants_all && definition.tables.is_empty() && found.publication.is_none() {
+    if definition.has_go_defaults && definition.tables.is_empty() && found.publication.is_none() {
         request.tables.push(ALL_TABLES.to_owned());
         found = plan_source(&mut connection, &request).await?;
     }
@@ -376,23 +393,21 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
     plan.patterns.clone_from(&found.tables);
     let plugin = plan.judge_plugin(definition, found.slot.as_ref());
     if plan.makes_publication && !plan.makes_slot && plugin == Plugin::Pgoutput {
-        let slot = &definition.slot;
-        let text = format!(
-            "slot \"{slot}\" exists and publication \"{}\" does not: what was written since \
-                 the slot was made cannot be decoded",
-            definition.publication
-        );
-        let next = format!("SELECT pg_drop_replication_slot('{slot}'); then add the source");
-        let check = Check::found(Verdict::Error, &source::PUBLICATION_MISSING, text).next(next);
-        plan.checks.push(check);
+        plan.refuse_slot_without_publication(definition);
     }
     plan.refuse_patterns(definition);
-    plan.judge_tables(&found.coverage, found.publication.as_ref(), config.user());
     plan.sql.clone_from(&found.statements);
-    plan.plan_ddl(&mut connection, definition, &found).await?;
+    if definition.has_go_defaults {
+        let session = (&mut connection, config.user());
+        plan.plan_go_defaults(session, (definition, plugin), found)
+            .await?;
+    } else {
+        plan.judge_tables(&found.coverage, found.publication.as_ref(), config.user());
+        plan.plan_ddl(&mut connection, definition, &found).await?;
+    }
     if plugin == Plugin::Pglogical && !plan.has_errors() {
         plan.plan_pglogical(definition, config).await?;
-    } else if plan.makes_publication {
+    } else if plan.makes_publication && !plan.publishes_all {
         plan.plan_patterns(&mut connection, definition).await?;
     }
     Ok(plan)
