@@ -26,9 +26,14 @@ mod reader;
 
 mod postgres_reader;
 
+mod applied_database;
+
 pub mod scripted;
 
-use std::fmt::{self, Debug};
+use std::{
+    fmt::{self, Debug},
+    sync::Arc,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -42,6 +47,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use self::{
+    applied_database::AppliedDatabase,
     handle::DumpControllerHandle,
     hub::{OtherNodes, ReaderNode},
     plan::{DumpRequest, ScheduledRange, TableRequest},
@@ -60,6 +66,12 @@ pub trait RangeSource: Debug + Send + Sync {
     /// Watches a number that changes whenever there may be something to pull; closed when there
     /// never will be.
     fn changes(&self) -> watch::Receiver<u64>;
+
+    /// Returns a source for one subscription, to be used in place of this one. The gateway drops it when the last
+    /// session of the subscription has left and all ranges were given back.
+    fn for_subscription(&self, _id: &SubscriptionId) -> Option<Arc<dyn RangeSource>> {
+        None
+    }
 
     /// Takes the next range that is due for a subscription; `None` when nothing is due now: wait
     /// for [`Self::changes`]. What was taken must be given back by [`Self::finish`] or

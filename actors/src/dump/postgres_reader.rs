@@ -207,7 +207,7 @@ impl RowReader for PostgresReader {
 
 /// The rows of one range.
 #[derive(Debug)]
-struct Rows(RangeReader);
+pub(super) struct Rows(pub(super) RangeReader);
 
 #[async_trait]
 impl RowSource for Rows {

@@ -13,6 +13,7 @@ use pgcapture_actors::{
     agent::Trouble,
     apply::{Applier, ApplyOptions, OnConflict},
     causes::with_causes,
+    dump::AppliedDatabase,
     postgres::{Config, apply::position::Position},
 };
 use pgcapture_agreed::logs::Logs;
@@ -45,12 +46,12 @@ pub struct TopicApply {
 }
 
 impl TopicApply {
-    /// Opens the topic and begins to apply it.
+    /// Opens the topic and begins to apply it. Returns the applier, and a reader of its database for dumps.
     ///
     /// # Errors
     ///
     /// What stands against it, with the next step.
-    pub async fn start(self, logs: &Logs) -> Result<Applier, Trouble> {
+    pub async fn start(self, logs: &Logs) -> Result<(Applier, AppliedDatabase), Trouble> {
         let topic = PulsarTopic::new(&self.service, &self.topic);
         let topic = topic.map_err(|error| trouble(&BAD_REQUEST, error.to_string()))?;
         // Without a position the Go program begins with the oldest message.
@@ -68,11 +69,13 @@ impl TopicApply {
                 with_causes(&error),
             )
         })?;
-        let mut options = ApplyOptions::new(opened.log(), self.target, object_name(&self.topic));
+        let id = object_name(&self.topic);
+        let database = AppliedDatabase::new(self.target.clone(), id.clone(), opened.log());
+        let mut options = ApplyOptions::new(opened.log(), self.target, id);
         options.on_conflict = self.on_conflict;
         options.transactions_max = self.transactions_max;
         options.start = Some(start);
-        Ok(Applier::start(options))
+        Ok((Applier::start(options), database))
     }
 }
 

@@ -107,7 +107,7 @@ pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Fail
         () = interrupt.heard() => return Ok(()),
         started = wish.start(&logs) => started,
     };
-    let mut applier = started.map_err(|trouble| {
+    let (mut applier, _) = started.map_err(|trouble| {
         let explanation = codes::find(trouble.code).unwrap_or(&codes::node::BAD_REQUEST);
         Failure::new(1, explanation, trouble.text)
     })?;

@@ -3,7 +3,8 @@
 //! An old gateway asks one agent a database; it names a table and nothing else. A node has one
 //! source in most houses: its replicas are read. With more than one source the call says which by
 //! the metadata key [`SOURCE_KEY`], or by the host that it is made to, whose name begins with the source's
-//! (`shop.agents.internal`); else it is the one that has such a table.
+//! (`shop.agents.internal`); else it is the one that has a replica with such a table. An agent that was configured with
+//! `pulsar2pg` reads the database that it writes, unless the call names a source.
 //!
 //! | status | meaning |
 //! | --- | --- |
@@ -37,7 +38,7 @@ use pgcapture_proto::pgcapture::{
 };
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tonic::{Code, Extensions, Request, Response, Status, metadata::MetadataMap};
+use tonic::{Code, Request, Response, Status, metadata::MetadataMap};
 
 pub(crate) use self::configure::Configurer;
 use super::{
@@ -115,13 +116,29 @@ impl AgentService {
         // They wait in line, as at an agent of the Go program: a refusal costs a gateway a pause of seconds.
         let permit = Arc::clone(&self.calls).acquire_owned().await;
         let permit = permit.map_err(|_| not_ready("the node stops".to_owned()))?;
-        let (target, heap) = self.find(&metadata, &extensions, &streams, &table).await?;
+        let (pages, at_least) = (PageRange { first, last }, after(request.min_lsn));
+        let state = Arc::clone(&self.consensus.state().borrow());
+        let named = named_source(&state, &metadata, extensions.get::<Authority>())?;
+        let configurer = self.configurer.as_ref().filter(|_| named.is_none());
+        if let Some(database) = configurer.and_then(|it| it.applied_database()) {
+            if !streams.know(database.id()) {
+                return Err(not_allowed("the topic that this agent applies"));
+            }
+            let opened = database.open(&table, pages, at_least).await;
+            return Ok(Reading {
+                opened: opened.map_err(DumpError::into_status)?,
+                _permit: permit,
+            });
+        }
+        let sources = named.map_or_else(|| sources_with_rows(&state), |source| vec![source]);
+        let sources = allowed_sources(sources, &streams)?;
+        let (target, heap) = self.find(&state, &sources, &table).await?;
         let order = RangeOrder {
             // A foreign gateway's dump has no number here.
             dump: DumpId::default(),
             heap,
-            extent: Extent::Pages(PageRange { first, last }),
-            at_least: after(request.min_lsn),
+            extent: Extent::Pages(pages),
+            at_least,
             bytes_per_second: None,
             keys: None,
         };
@@ -135,27 +152,30 @@ impl AgentService {
     /// Finds the table, and a replica to read it from.
     async fn find(
         &self,
-        metadata: &MetadataMap,
-        extensions: &Extensions,
-        streams: &Streams,
+        state: &State,
+        sources: &[&Source],
         table: &TableName,
     ) -> Result<(ReadTarget, Heap), Status> {
-        let state = Arc::clone(&self.consensus.state().borrow());
-        let sources = wanted_sources(&state, metadata, extensions.get::<Authority>())?;
-        let sources = allowed_sources(sources, streams)?;
-        let is_only = sources.len() == 1;
-        let (mut found, mut missing) = (None, None);
-        for &source in &sources {
-            let target = self.target(&state, source).await?;
+        let (mut found, mut missing, mut without_replica) = (None, None, None);
+        for &source in sources {
+            let target = match self.target(state, source).await {
+                Ok(target) => target,
+                Err(status) => {
+                    without_replica = Some(status);
+                    continue;
+                }
+            };
             match self.heap(&target, table).await {
-                Ok(_) if found.is_some() => return Err(ambiguous(&sources, table)),
+                Ok(_) if found.is_some() => return Err(ambiguous(sources, table)),
                 Ok(heap) => found = Some((target, heap)),
-                Err(error) if is_missing(&error) && !is_only => missing = Some(error),
+                Err(error) if is_missing(&error) => missing = Some(error.into_status()),
                 Err(error) => return Err(error.into_status()),
             }
         }
-        let nothing = || not_ready("the node has no source yet".to_owned());
-        found.ok_or_else(|| missing.map_or_else(nothing, DumpError::into_status))
+        // Gateways skip a table that is not found, so that answer needs a look at every source.
+        let refusal = without_replica.or(missing);
+        let idle = "the node has no source, and is not configured with pulsar2pg";
+        found.ok_or_else(|| refusal.unwrap_or_else(|| not_ready(idle.to_owned())))
     }
 
     /// The replica to read: a ready one of the source, the least busy first.
@@ -214,22 +234,24 @@ fn after(min_lsn: u64) -> Lsn {
     Lsn(min_lsn.saturating_add(u64::from(min_lsn > 0)))
 }
 
-/// Returns the sources that a call may mean: one where it says so, else all that have a database or a replica.
-fn wanted_sources<'a>(
+/// Returns the source that a call names by its metadata or by the host that it dials.
+fn named_source<'a>(
     state: &'a State,
     metadata: &MetadataMap,
     authority: Option<&Authority>,
-) -> Result<Vec<&'a Source>, Status> {
+) -> Result<Option<&'a Source>, Status> {
     let named = metadata.get(SOURCE_KEY);
     if let Some(name) = named.and_then(|name| name.to_str().ok()) {
         let source = state.source(name);
         let source = source.map_err(|refusal| coded(&codes::node::NOT_FOUND, refusal))?;
-        return Ok(vec![source]);
+        return Ok(Some(source));
     }
     let host = authority.and_then(|authority| authority.host().split('.').next());
-    if let Some(source) = host.and_then(|host| state.sources.get(host)) {
-        return Ok(vec![source]);
-    }
+    Ok(host.and_then(|host| state.sources.get(host)))
+}
+
+/// Returns the sources that have a database or a replica.
+fn sources_with_rows(state: &State) -> Vec<&Source> {
     let sources = state.sources.values();
     let has_rows = |it: &&Source| {
         it.has_database()
@@ -237,7 +259,7 @@ fn wanted_sources<'a>(
                 .all_readable()
                 .any(|replica| replica.source == it.name)
     };
-    Ok(sources.filter(has_rows).collect())
+    sources.filter(has_rows).collect()
 }
 
 /// Keeps the sources whose stream the caller may use. The others are not even asked whether they have a table.

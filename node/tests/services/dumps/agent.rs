@@ -126,8 +126,9 @@ fn a_node_of_several_sources_reads_the_one_that_has_the_table() {
     on_node_runtime(async {
         let node = Node::start().await;
         node.add_source("stock").await;
-        // It may have such a table as well, and nobody can look.
-        assert_eq!(node.refused(ask("orders", 0, 9, 0)).await, Code::Aborted);
+        assert!(!node.rows(ask("orders", 0, 9, 0)).await.unwrap().is_empty());
+        // The source without a replica may have it.
+        assert_eq!(node.refused(ask("nope", 0, 9, 0)).await, Code::Aborted);
         let named = |source: &str| {
             let mut request = Request::new(ask("orders", 0, 0, 0));
             request

@@ -4,11 +4,12 @@
 //! source, and every later one is answered with how it does, unless it says that the brokers have moved. What comes back
 //! never holds a password. An applier is not kept: it lives until the node stops, and the next call starts it again.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use pgcapture_actors::{
     agent::{AgentState, Trouble},
     apply::{Applier, ApplyState, OnConflict},
+    dump::AppliedDatabase,
     postgres::Config,
 };
 use pgcapture_agreed::logs::Logs;
@@ -19,7 +20,7 @@ use pgcapture_engine::{
 use pgcapture_proto::status::status;
 use pgcapture_settings::config::SourceSection;
 use prost_types::{Struct, Value, value::Kind};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Status;
 
@@ -43,6 +44,8 @@ pub(crate) struct Configurer {
     orders: TaskTracker,
     /// What was asked first, without passwords. Held while a source is added: the next call comes soon.
     first: Mutex<Option<Configured>>,
+    /// The database of the applier in `first`, for dumps that must not wait for that lock.
+    applied: watch::Sender<Weak<AppliedDatabase>>,
 }
 
 #[derive(Clone, Debug)]
@@ -55,14 +58,18 @@ struct Configured {
 enum Work {
     /// The source of this name.
     Capture(String),
-    Apply(Arc<Applier>),
+    Apply {
+        applier: Arc<Applier>,
+        /// Dumps are served from it for as long as the applier is configured.
+        _database: Arc<AppliedDatabase>,
+    },
 }
 
 impl Configured {
     /// Tells whether it is an applier that has worked, and will again by itself. One that never has may have been
     /// given a wrong address.
     fn tries_again(&self) -> bool {
-        let Work::Apply(applier) = &self.work else {
+        let Work::Apply { applier, .. } = &self.work else {
             return false;
         };
         let now = applier.status().borrow().clone();
@@ -87,7 +94,13 @@ impl Configurer {
             logs,
             orders,
             first: Mutex::default(),
+            applied: watch::Sender::default(),
         }
+    }
+
+    /// Returns the database that this agent writes with `pulsar2pg`.
+    pub(super) fn applied_database(&self) -> Option<Arc<AppliedDatabase>> {
+        self.applied.borrow().upgrade()
     }
 
     /// Does what the parameters say, unless it was told before, and reports.
@@ -158,9 +171,14 @@ impl Configurer {
             transactions_max: batch_size(&parameters)?,
             on_conflict: OnConflict::Halt,
         };
-        let applier = wish.start(&self.logs).await.map_err(told)?;
+        let (applier, database) = wish.start(&self.logs).await.map_err(told)?;
+        let database = Arc::new(database);
+        self.applied.send_replace(Arc::downgrade(&database));
         Ok(Configured {
-            work: Work::Apply(Arc::new(applier)),
+            work: Work::Apply {
+                applier: Arc::new(applier),
+                _database: database,
+            },
             parameters: without_passwords(parameters),
         })
     }
@@ -195,7 +213,7 @@ impl Configurer {
     fn report(&self, configured: &Configured) -> Result<Struct, Status> {
         let (name, number) = match &configured.work {
             Work::Capture(source) => ("SourceTxCounter", self.transactions(source)?),
-            Work::Apply(applier) => ("ReplicationLagMilliseconds", lag(applier)?),
+            Work::Apply { applier, .. } => ("ReplicationLagMilliseconds", lag(applier)?),
         };
         let mut report = configured.parameters.clone();
         report.fields.insert(name.to_owned(), number.into());
