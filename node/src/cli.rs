@@ -9,6 +9,7 @@ mod cluster;
 mod completion;
 mod config;
 mod dev;
+mod embedded;
 mod old_roles;
 mod orders;
 mod own_node;
@@ -27,7 +28,10 @@ use pgcapture_commands::{
     ask::{self, AskCommand},
     cert, configure, explain,
 };
+use pgcapture_services::app::Options;
 use pgcapture_settings::process;
+
+pub use self::embedded::{block_on_node, run_node};
 
 /// Change data capture for PostgreSQL: committed rows, in order, over gRPC.
 #[derive(Debug, Parser)]
@@ -140,7 +144,7 @@ async fn run_command(cli: Cli) -> ExitCode {
     }
     let outcome = match cli.command {
         Command::Dev(args) => Box::pin(dev::run(&global, args)).await,
-        Command::Start(args) => start::run(&global, args).await,
+        Command::Start(args) => start::run(&global, args, Options::default()).await,
         Command::Pg2Pulsar(args) => pg2pulsar::run(&global, args).await,
         Command::Pulsar2Pg(args) => pulsar2pg::run(&global, args).await,
         Command::Agent(args) => old_roles::agent(&global, args).await,

@@ -1,8 +1,6 @@
 //! The binary `pgcapture`: builds the runtime and runs one command.
 //!
-//! A node runs under an actix `System` on a multi-thread tokio runtime: actors live on the main
-//! thread, everything else on the workers. A command that only asks gets a small runtime, so that
-//! it starts in milliseconds.
+//! A command that runs no node gets a small runtime, so that it starts in milliseconds.
 
 use std::process::ExitCode;
 
@@ -19,13 +17,7 @@ fn main() -> anyhow::Result<ExitCode> {
     debug_assert!(installed.is_ok(), "nothing has installed a provider before");
     let cli = Cli::parse();
     if cli.command.runs_node() {
-        // Built here, because the closure below cannot report an error.
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .enable_all()
-            .build()
-            .context("build the runtime")?;
-        let system = actix_rt::System::with_tokio_rt(move || runtime);
-        return Ok(system.block_on(cli::run(cli)));
+        return cli::block_on_node(cli::run(cli));
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -55,6 +55,7 @@ mod one_node {
     mod pglogical;
     mod refused_sync;
     mod replicas;
+    mod resolver;
     mod rows;
     mod search_path;
     mod sessions;

@@ -15,6 +15,8 @@ pub mod pace;
 
 pub mod schedule;
 
+pub mod relay;
+
 mod replica;
 
 mod status;

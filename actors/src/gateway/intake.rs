@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     cursors::CURSOR_SAVE_INTERVAL,
-    dump::{Delivered, DumpError, GivenUp, OpenedRange, RangeRemedy, RangeTicket},
+    dump::{Delivered, DumpError, GivenUp, OpenedRange, RangeRemedy, RangeSource, RangeTicket},
 };
 
 /// A consumer that is further behind gets changes first: a range would wait for them, and its
@@ -51,6 +51,7 @@ type Opened = Result<(Lsn, Delivery), DumpError>;
 struct Intake {
     subscription: Arc<SharedSubscription>,
     hub: Arc<Hub>,
+    source: Arc<dyn RangeSource>,
     changes: watch::Receiver<u64>,
     /// There may be something to pull that the pull under way does not see.
     is_due: bool,
@@ -66,8 +67,11 @@ struct Intake {
 
 /// Runs until the last session has left: the body of an owned task.
 pub(super) async fn run(subscription: Arc<SharedSubscription>, hub: Arc<Hub>) {
+    let source = hub.ranges.for_subscription(&subscription.id);
+    let source = source.unwrap_or_else(|| Arc::clone(&hub.ranges));
     let mut intake = Intake {
-        changes: hub.ranges.changes(),
+        changes: source.changes(),
+        source,
         subscription,
         hub,
         is_due: true,
@@ -168,7 +172,7 @@ impl Intake {
         }
         // What is told from now on may come too late for this one.
         self.is_due = false;
-        let source = Arc::clone(&self.hub.ranges);
+        let source = Arc::clone(&self.source);
         let id = self.subscription.id.clone();
         self.pulling = Some(Box::pin(async move { source.pull(&id).await }));
     }
@@ -220,7 +224,7 @@ impl Intake {
         let Some((number, at_least)) = begun else {
             return self.give_up(ticket, GivenUp::Disconnected);
         };
-        let source = Arc::clone(&self.hub.ranges);
+        let source = Arc::clone(&self.source);
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
         self.tickets.insert(number, (ticket.clone(), guard));
@@ -259,7 +263,8 @@ impl Intake {
                 RangeEnd::Finished(rows) => {
                     let (subscription, hub) =
                         (Arc::clone(&self.subscription), Arc::clone(&self.hub));
-                    let finishing = finish(subscription, hub, ticket, rows);
+                    let finishing =
+                        finish(subscription, hub, Arc::clone(&self.source), ticket, rows);
                     self.concluding.push(Box::pin(finishing));
                     continue;
                 }
@@ -282,7 +287,7 @@ impl Intake {
     }
 
     fn give_up(&self, ticket: RangeTicket, reason: GivenUp) {
-        let source = Arc::clone(&self.hub.ranges);
+        let source = Arc::clone(&self.source);
         let given_up = async move { source.give_up(ticket, reason).await };
         self.concluding.push(Box::pin(given_up));
     }
@@ -292,20 +297,21 @@ impl Intake {
 async fn finish(
     subscription: Arc<SharedSubscription>,
     hub: Arc<Hub>,
+    source: Arc<dyn RangeSource>,
     ticket: RangeTicket,
     rows: RowsSent,
 ) {
     while let Err(error) = hub.save_cursors().await {
         tracing::error!(%error, "a range cannot be finished until cursors can be saved");
         if !subscription.with(|state| state.books.is_open()) {
-            hub.ranges.give_up(ticket, GivenUp::Disconnected).await;
+            source.give_up(ticket, GivenUp::Disconnected).await;
             return;
         }
         tokio::time::sleep(CURSOR_SAVE_INTERVAL).await;
     }
     if subscription.check_kept().is_err() {
         // What was acknowledged does not count: its changes and rows are delivered again elsewhere.
-        hub.ranges.give_up(ticket, GivenUp::Disconnected).await;
+        source.give_up(ticket, GivenUp::Disconnected).await;
         return;
     }
     let delivered = Delivered {
@@ -313,7 +319,7 @@ async fn finish(
         bytes: rows.bytes,
     };
     let dump = ticket.dump;
-    if let Err(error) = hub.ranges.finish(ticket, delivered).await {
+    if let Err(error) = source.finish(ticket, delivered).await {
         let code = error.explanation.code;
         tracing::warn!(code, %error, %dump, "a finished range may be read again");
     }

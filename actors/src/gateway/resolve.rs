@@ -9,7 +9,7 @@ use crate::{
     log::{ChangeLog, LogError},
 };
 
-/// Finds what a consumer's uri stands for. Library users may bring their own.
+/// Finds the subscription and the change log of a uri in the form `stream[/consumer]`.
 #[async_trait]
 pub trait SourceResolver: Debug + Send + Sync {
     /// Resolves a uri.

@@ -15,6 +15,7 @@ mod grpc;
 mod heap;
 mod lanes;
 mod membership;
+mod options;
 mod plain;
 mod server;
 mod services;
@@ -42,7 +43,7 @@ use self::{
     credentials::Credentials,
     membership::{take_part, watch_leader},
 };
-pub use self::{check::check, exposure::refuse_open_listener};
+pub use self::{check::check, exposure::refuse_open_listener, options::Options};
 use crate::{
     http::{self, Access, Pages},
     replicas::Replicas,
@@ -96,7 +97,7 @@ pub struct Node {
 /// Outside an actix `System` on a tokio runtime.
 pub fn start(config: &Config) -> LocalBoxFuture<'_, anyhow::Result<Node>> {
     Box::pin(async move {
-        let started = start_node(config, pending().boxed_local()).await?;
+        let started = start_node(config, Options::default(), pending().boxed_local()).await?;
         started.context("nobody has told it to stop")
     })
 }
@@ -113,13 +114,15 @@ pub fn start(config: &Config) -> LocalBoxFuture<'_, anyhow::Result<Node>> {
 /// As [`start`].
 pub fn start_unless<'a>(
     config: &'a Config,
+    options: Options,
     stopped: LocalBoxFuture<'a, ()>,
 ) -> LocalBoxFuture<'a, anyhow::Result<Option<Node>>> {
-    Box::pin(start_node(config, stopped))
+    Box::pin(start_node(config, options, stopped))
 }
 
 async fn start_node(
     config: &Config,
+    options: Options,
     stopped: LocalBoxFuture<'_, ()>,
 ) -> anyhow::Result<Option<Node>> {
     http::install_metrics();
@@ -139,7 +142,7 @@ async fn start_node(
     let stops = Stops::default();
     let (leader, watching) = watch_leader(&begun.raft, stops.part.clone());
     let guard = credentials.guard.clone();
-    let context = Context::start(config, &begun, guard, (leader, stops)).await;
+    let context = Context::start((config, options), &begun, guard, (leader, stops)).await;
 
     let (Standing { lease, stranded }, mut part) = take_part(&context, (&begun.signs, &thread));
     part.extend([watching, heap::keep_small(context.stops.part.clone())]);
@@ -312,11 +315,14 @@ fn add_configured(config: &Config, context: &Context) {
     let (sources, replicas) = (Arc::clone(&context.sources), Arc::clone(&context.replicas));
     let (orders, stop) = (&context.orders, &context.stops.part);
     let (wanted_sources, wanted_replicas) = (config.source.clone(), config.replica.clone());
-    let (added, stop) = (orders.clone(), stop.clone());
+    let (added, stop, uris) = (orders.clone(), stop.clone(), Arc::clone(&context.uris));
     orders.spawn(async move {
-        let each = wanted_sources
-            .iter()
-            .map(|(name, section)| sources.add_configured(name, section));
+        let each = wanted_sources.iter().map(|(name, section)| async {
+            sources.add_configured(name, section).await;
+            if sources.get(name).is_ok() {
+                uris.source_added(name, section);
+            }
+        });
         join_all(each).await;
         for (name, section) in wanted_replicas {
             let replicas = Arc::clone(&replicas);

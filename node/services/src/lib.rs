@@ -18,6 +18,10 @@ pub mod events;
 
 pub mod placement;
 
+pub mod resolver;
+
+mod external_dumps;
+
 pub mod rpc;
 
 pub mod http;

@@ -2,6 +2,8 @@
 
 pub mod auth;
 
+pub mod router;
+
 pub mod capture;
 
 pub mod codec;

@@ -1,21 +1,27 @@
 //! `pgcapture agent`, `controller` and `gateway`: a node with the flags of the Go program.
 //!
-//! There each is a program of its own; here a node is all three, so that every one of these commands serves all of
-//! them. Their clients know neither TLS nor tokens: they have a listener of their own, which serves nothing else.
+//! Each command runs a whole node, and works with the other two roles of either program. Their
+//! clients know neither TLS nor tokens: they have a listener of their own, which serves nothing else.
 
 use std::{
     collections::BTreeMap,
     future::pending,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs as _},
+    sync::Arc,
 };
 
+use async_trait::async_trait;
 use clap::{ArgAction, Args};
+use pgcapture_agreed::resolver::subscription_of;
 use pgcapture_commands::{Failure, Global};
 use pgcapture_engine::{
     log_place::LogPlace,
     uris::{Followed, ResolverEntry},
 };
-use pgcapture_services::app::Node;
+use pgcapture_services::{
+    app::{Node, Options},
+    resolver::{DumpSource, ExternalDumps, Route, SourceResolver, SubscriptionId},
+};
 use pgcapture_settings::config::{Config, FlagSetting, SourceSection};
 use serde_json::Value;
 
@@ -72,15 +78,59 @@ pub struct GatewayArgs {
     /// Address for clients, in plain text: host:port, or :port for all addresses.
     #[arg(long = "ListenAddr", value_name = "ADDRESS", default_value = ":10001", value_parser = address)]
     clients: SocketAddr,
-    /// Taken and ignored: schedulers of dumps come to the address of this gateway.
-    #[arg(long = "ControllerAddr", value_name = "ADDRESS", hide = true)]
-    controller: Option<String>,
-    /// What each uri stands for, JSON: {"URI": {"PulsarURL": …, "PulsarTopic": …, "PulsarSubscription": …}}. The topics
-    /// are read and never written.
-    #[arg(long = "ResolverConfig", value_name = "JSON", value_parser = followed)]
-    uris: Followed,
+    /// The controller that hands out the dumps of uris with an AgentURL: host:port.
+    #[arg(
+        long = "ControllerAddr",
+        value_name = "ADDRESS",
+        default_value = "127.0.0.1:10000"
+    )]
+    controller: String,
+    /// What each uri stands for, JSON: {"URI": {"PulsarURL": …, "PulsarTopic": …, "PulsarSubscription": …, "AgentURL":
+    /// …}}. The topics are read and never written; dumps are read from the agent.
+    #[arg(long = "ResolverConfig", value_name = "JSON", value_parser = resolver_config)]
+    uris: ResolverConfig,
     #[command(flatten)]
     node: OwnNode,
+}
+
+/// The content of `--ResolverConfig`.
+#[derive(Clone, Debug)]
+struct ResolverConfig {
+    followed: Followed,
+    /// `AgentURL` by uri, where it is set.
+    agents: BTreeMap<String, String>,
+}
+
+/// Names the controller and the agents of each subscription. Changes need no resolver: their uris are aliases.
+#[derive(Debug)]
+struct AgentResolver(BTreeMap<SubscriptionId, Vec<ExternalDumps>>);
+
+impl AgentResolver {
+    fn new(controller: &str, config: &ResolverConfig) -> Self {
+        let mut sources = BTreeMap::<_, Vec<_>>::new();
+        for (uri, subscription) in &config.followed.uris {
+            let source = config.agents.get(uri).map(|agent| ExternalDumps {
+                controller: controller.to_owned(),
+                uri: uri.clone(),
+                agent: agent.clone(),
+            });
+            let of_subscription = sources.entry(subscription_of(subscription)).or_default();
+            of_subscription.extend(source);
+        }
+        Self(sources)
+    }
+}
+
+#[async_trait]
+impl SourceResolver for AgentResolver {
+    async fn changes(&self, _uri: &str) -> anyhow::Result<Option<Route>> {
+        Ok(None)
+    }
+
+    async fn dumps(&self, subscription: &SubscriptionId) -> anyhow::Result<DumpSource> {
+        let sources = self.0.get(subscription).cloned();
+        Ok(sources.map_or(DumpSource::Registered, DumpSource::External))
+    }
 }
 
 pub(super) async fn agent(global: &Global, args: AgentArgs) -> Result<(), Failure> {
@@ -94,38 +144,44 @@ pub(super) async fn agent(global: &Global, args: AgentArgs) -> Result<(), Failur
         more.push(setting("metrics_open", "true".to_owned()));
     }
     let config = config(&args.node, ("agent", args.clients), more)?;
-    run(global, &config).await
+    run(global, &config, Options::default()).await
 }
 
 pub(super) async fn controller(global: &Global, args: ControllerArgs) -> Result<(), Failure> {
     start_telemetry(global, "info");
     let config = config(&args.node, ("controller", args.clients), Vec::new())?;
-    run(global, &config).await
+    let options = Options {
+        relays_dumps: true,
+        ..Options::default()
+    };
+    run(global, &config, options).await
 }
 
 pub(super) async fn gateway(global: &Global, args: GatewayArgs) -> Result<(), Failure> {
     start_telemetry(global, "info");
-    if args.controller.is_some() {
-        let why =
-            "dumps are scheduled at the address of this gateway, which is their controller too";
-        ignored("--ControllerAddr", why);
-    }
+    let options = Options {
+        resolver: Some(Arc::new(AgentResolver::new(&args.controller, &args.uris))),
+        ..Options::default()
+    };
     let mut config = config(&args.node, ("gateway", args.clients), Vec::new())?;
-    config.uris.extend(args.uris.uris);
-    for (stream, topic) in args.uris.streams {
+    config.uris.extend(args.uris.followed.uris);
+    for (stream, topic) in args.uris.followed.streams {
         let section = SourceSection {
             log: Some(LogPlace::Followed(topic)),
             ..SourceSection::default()
         };
         config.source.entry(stream).or_insert(section);
     }
-    run(global, &config).await
+    run(global, &config, options).await
 }
 
-async fn run(global: &Global, config: &Config) -> Result<(), Failure> {
-    serve(global, config, Parent::nobody(), async |_: &Node| {
-        pending().await
-    })
+async fn run(global: &Global, config: &Config, options: Options) -> Result<(), Failure> {
+    serve(
+        global,
+        (config, options),
+        Parent::nobody(),
+        async |_: &Node| pending().await,
+    )
     .await
 }
 
@@ -167,24 +223,29 @@ fn address(text: &str) -> Result<SocketAddr, String> {
 }
 
 /// Reads `--ResolverConfig`. Go takes the names of fields in any case, and passes over those that it does not know.
-fn followed(text: &str) -> Result<Followed, String> {
+fn resolver_config(text: &str) -> Result<ResolverConfig, String> {
     let entries: BTreeMap<String, BTreeMap<String, Value>> =
         serde_json::from_str(text).map_err(|error| error.to_string())?;
-    let read = |fields: BTreeMap<String, Value>| {
+    let mut agents = BTreeMap::new();
+    let read = |(uri, fields): (String, BTreeMap<String, Value>)| {
         let field = |name: &str| {
             let mut fields = fields.iter();
             let found = fields.find(|(known, _)| known.eq_ignore_ascii_case(name));
             let text = found.and_then(|(_, value)| value.as_str());
             text.unwrap_or_default().to_owned()
         };
-        ResolverEntry {
+        let agent = field("AgentURL");
+        agents.extend((!agent.is_empty()).then(|| (uri.clone(), agent)));
+        let entry = ResolverEntry {
             service: field("PulsarURL"),
             topic: field("PulsarTopic"),
             subscription: field("PulsarSubscription"),
-        }
+        };
+        (uri, entry)
     };
-    let entries = entries.into_iter().map(|(uri, fields)| (uri, read(fields)));
-    Followed::new(entries.collect()).map_err(|error| error.to_string())
+    let followed = Followed::new(entries.into_iter().map(read).collect());
+    let followed = followed.map_err(|error| error.to_string())?;
+    Ok(ResolverConfig { followed, agents })
 }
 
 #[cfg(test)]
@@ -209,11 +270,13 @@ mod tests {
                 "PulsarSubscription": "search", "PulsarReplicateState": false, "AgentURL": "agent:10000"},
             "db|mail": {"pulsarurl": "pulsar://b:6650", "pulsartopic": "public/cdc/shop", "New": [1]}
         }"#;
-        let read = followed(text).unwrap();
+        let read = resolver_config(text).unwrap();
+        assert_eq!(Vec::from_iter(read.agents.values()), ["agent:10000"]);
+        let read = read.followed;
         assert_eq!(read.streams.len(), 1, "{read:?}");
         assert!(read.uris["db|search"].ends_with("/search"));
         assert!(read.uris["db|mail"].ends_with("/db|mail"));
-        assert!(followed("{").is_err());
-        assert!(followed(r#"{"a": {}}"#).is_err());
+        assert!(resolver_config("{").is_err());
+        assert!(resolver_config(r#"{"a": {}}"#).is_err());
     }
 }

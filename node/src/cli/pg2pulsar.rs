@@ -10,7 +10,7 @@ use pgcapture_engine::{
     codes::{self, source},
 };
 use pgcapture_services::{
-    app::Node,
+    app::{Node, Options},
     sources::{PLUGIN, TopicCapture},
 };
 use pgcapture_settings::config::SourceSection;
@@ -87,7 +87,13 @@ pub(super) async fn run(global: &Global, args: Pg2PulsarArgs) -> Result<(), Fail
         let explanation = codes::find(trouble.code).unwrap_or(&codes::node::CONFLICT);
         Failure::new(1, explanation, trouble.text).next(next)
     };
-    serve(global, &config, Parent::nobody(), work).await
+    serve(
+        global,
+        (&config, Options::default()),
+        Parent::nobody(),
+        work,
+    )
+    .await
 }
 
 /// Whoever supervises the Go program knows two exit codes.

@@ -7,7 +7,7 @@ use std::{future::pending, net::SocketAddr, path::PathBuf};
 use clap::Args;
 use pgcapture_commands::{Failure, Global, interrupt::Interrupt, show::output};
 use pgcapture_engine::codes;
-use pgcapture_services::app::{self, Node};
+use pgcapture_services::app::{self, Node, Options};
 use pgcapture_settings::{
     config::{Config, FlagSetting},
     process, telemetry,
@@ -73,7 +73,7 @@ impl NodeFlags {
     }
 }
 
-pub(super) async fn run(global: &Global, args: StartArgs) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global, args: StartArgs, options: Options) -> Result<(), Failure> {
     start_telemetry(global, "info");
     let config = args.files.load(&args.node.settings())?;
     if let Err(error) = app::refuse_open_listener(&config, args.node.insecure) {
@@ -89,20 +89,23 @@ pub(super) async fn run(global: &Global, args: StartArgs) -> Result<(), Failure>
     }
     let parent = Parent::watch(args.end_with_stdin)
         .map_err(|error| Failure::usage(format!("--end-with-stdin needs a pipe: {error}")))?;
-    serve(global, &config, parent, async |_: &Node| pending().await).await
+    serve(global, (&config, options), parent, async |_: &Node| {
+        pending().await
+    })
+    .await
 }
 
 /// Runs a node until it is told to end, or until what is done on it has failed for good.
 pub(super) async fn serve(
     global: &Global,
-    config: &Config,
+    (config, options): (&Config, Options),
     mut parent: Parent,
     work: impl AsyncFnOnce(&Node) -> Failure,
 ) -> Result<(), Failure> {
     process::keep_files_private();
     let mut interrupt = Interrupt::listen()?;
     let started = tokio::select! {
-        started = app::start_unless(config, Box::pin(interrupt.heard())) => started,
+        started = app::start_unless(config, options, Box::pin(interrupt.heard())) => started,
         () = parent.gone() => return Err(Failure::interrupted()),
     };
     let Some(node) = started.map_err(|error| cannot_start(&error))? else {

@@ -1,6 +1,7 @@
 //! Units, scripts and clients that were written for the Go program: its commands and flags, its names, its listener.
 
 mod fresh_database;
+mod roles;
 
 use std::collections::BTreeMap;
 
@@ -231,21 +232,16 @@ async fn an_agent_is_told_what_to_capture_and_never_says_a_password() -> Result<
 
 /// Starts a gateway as a unit does, with a uri for each subscription.
 async fn gateway(old: &mut Old, subscriptions: &[&str]) -> Result<(Running, Port)> {
-    let entry = |subscription: &str| {
-        serde_json::json!({"PulsarURL": old.pulsar.url(), "PulsarTopic": old.topic, "PulsarSubscription": subscription,
-            "AgentURL": "agent:10000"})
-    };
+    let entry = |subscription: &str| serde_json::json!({"PulsarURL": old.pulsar.url(), "PulsarTopic": old.topic, "PulsarSubscription": subscription});
     let entries = subscriptions.iter();
     let uris: BTreeMap<_, _> = entries
         .map(|name| (format!("database|{name}"), entry(name)))
         .collect();
     let port = Port::reserve()?;
     old.shell.set("URIS", &serde_json::to_string(&uris)?);
-    let line = "gateway --ControllerAddr=127.0.0.1:10000 --ResolverConfig=\"$URIS\" --ListenAddr";
+    let line = "gateway --ResolverConfig=\"$URIS\" --ListenAddr";
     let gateway = old.shell.start(&format!("{line} {}", port.address()))?;
-    gateway
-        .until_said("--ControllerAddr has no effect … is ready")
-        .await?;
+    gateway.until_said("is ready").await?;
     Ok((gateway, port))
 }
 

@@ -1,4 +1,4 @@
-//! Reading existing rows from a replica: the codes `PGC-E20` to `PGC-E39`.
+//! Reading existing rows from a replica: the codes `PGC-E20` to `PGC-E40`.
 
 use super::Explanation;
 
@@ -24,6 +24,7 @@ pub const ALL: &[&Explanation] = &[
     &NO_HEAP,
     &NOT_IN_WAL,
     &REPLICA_TOO_OLD,
+    &EXTERNAL_FAILED,
 ];
 
 /// The replica cannot be reached.
@@ -212,4 +213,14 @@ pub const REPLICA_TOO_OLD: Explanation = Explanation {
     title: "the replica's PostgreSQL is older than 14",
     text: "Ranges of pages are read without scanning the whole table since PostgreSQL 14.",
     next: "upgrade the replica",
+};
+
+/// A gateway's controller or agent in another process failed.
+pub const EXTERNAL_FAILED: Explanation = Explanation {
+    code: "PGC-E40",
+    title: "the controller or agent of a gateway is not available",
+    text: "A gateway pulls ranges from the controller at --ControllerAddr and reads their rows from the agent at \
+           AgentURL. One of them is unreachable or has returned an error. The gateway reconnects, and the controller \
+           hands a failed range out again. Changes are still delivered.",
+    next: "check the address in the message, and that the agent is configured with pulsar2pg and does not lag",
 };

@@ -19,17 +19,22 @@ use pgcapture_agreed::{
     resolver::StreamResolver,
     routes::{Known, Routes},
 };
-use pgcapture_engine::uris::Uris;
 use pgcapture_settings::config::Config;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::begin::Begun;
+use super::{begin::Begun, options::Options};
 use crate::{
     events::Events,
+    external_dumps::CombinedRanges,
     followers::Followers,
     replicas::{self, Replicas},
-    rpc::{agent::Configurer, auth::Guard},
+    rpc::{
+        agent::Configurer,
+        auth::Guard,
+        dump_control::RelayHandle,
+        router::{Registry, UriRouter},
+    },
     sources::Sources,
     upgrades::Upgrades,
 };
@@ -79,8 +84,9 @@ pub(super) struct Context {
     pub(super) others: watch::Sender<OtherNodes>,
     pub(super) gateway: GatewayHandle,
     pub(super) homes: Homes,
-    /// Names for uris.
-    pub(super) uris: Arc<Uris>,
+    pub(super) uris: Arc<UriRouter>,
+    /// Schedules of unknown uris, in `pgcapture controller`.
+    pub(super) relay: Option<RelayHandle>,
     /// What says by `Agent.Configure` what is captured.
     pub(super) configurer: Arc<Configurer>,
     /// Who lives, while this node leads.
@@ -95,7 +101,7 @@ pub(super) struct Context {
 impl Context {
     /// Opens the logs, and starts dumps, gateway and homes.
     pub(super) async fn start(
-        config: &Config,
+        (config, options): (&Config, Options),
         begun: &Begun,
         guard: Guard,
         (leader, stops): (watch::Receiver<Option<String>>, Stops),
@@ -112,21 +118,16 @@ impl Context {
             Arc::clone(&logs),
         ));
         sources.open_logs().await;
-        let replicas = Replicas::new(config, Arc::clone(&consensus), Arc::clone(&sources));
+        let orders = TaskTracker::new();
+        let registry = Registry::new(config, &consensus, &sources, &orders);
         let routes = routes(begun, &logs);
         let rows = replicas::reader(config, Arc::clone(&consensus), routes.clone());
         let rows: Arc<dyn RowReader> = Arc::new(rows);
-        let (others, known) = watch::channel(OtherNodes::default());
-        let reader = ReaderNode {
-            name: wish.name.clone(),
-            seats: readers::seats(),
-            others: known,
-        };
-        let dumps =
-            DumpControllerHandle::start_on(reader, Arc::clone(&consensus), Arc::clone(&rows));
+        let (others, dumps) = dumps(begun, &consensus, &rows);
         let ranges = ranges(begun, &dumps, leader.clone());
         sources.read_by(routes.clone());
-        let gateway = gateway(config, begun, routes.clone(), Arc::clone(&ranges));
+        let all_ranges = with_external(&ranges, &options, &orders, &stops);
+        let gateway = gateway(config, begun, routes.clone(), all_ranges);
         let cursors = Arc::new(raft.clone());
         let agreed = (Arc::clone(&consensus), cursors as Arc<dyn CursorStore>);
         let followers = Arc::new(Followers::new(config, agreed, routes, Arc::clone(&sources)));
@@ -137,7 +138,6 @@ impl Context {
             gateway.clone(),
             peers.clone(),
         );
-        let orders = TaskTracker::new();
         let configurer = Configurer::new(Arc::clone(&sources), Arc::clone(&logs), orders.clone());
         Self {
             configurer: Arc::new(configurer),
@@ -150,7 +150,7 @@ impl Context {
             peers: peers.clone(),
             logs,
             sources,
-            replicas: Arc::new(replicas),
+            replicas: Arc::clone(&registry.replicas),
             followers,
             upgrades: Arc::new(upgrades),
             rows,
@@ -159,7 +159,8 @@ impl Context {
             others,
             gateway,
             homes,
-            uris: Arc::new(Uris::new(config.uris.clone())),
+            uris: Arc::new(UriRouter::new(config, options.resolver, registry)),
+            relay: options.relays_dumps.then(RelayHandle::default),
             book: Book::default(),
             confirmations: Confirmations::new(Arc::clone(&consensus)),
             consensus,
@@ -168,6 +169,37 @@ impl Context {
             stops,
         }
     }
+}
+
+/// Starts the dump controller. The sender tells it what other nodes can read.
+fn dumps(
+    begun: &Begun,
+    consensus: &Arc<dyn Consensus>,
+    rows: &Arc<dyn RowReader>,
+) -> (watch::Sender<OtherNodes>, DumpControllerHandle) {
+    let (others, known) = watch::channel(OtherNodes::default());
+    let reader = ReaderNode {
+        name: begun.wish.name.clone(),
+        seats: readers::seats(),
+        others: known,
+    };
+    let dumps = DumpControllerHandle::start_on(reader, Arc::clone(consensus), Arc::clone(rows));
+    (others, dumps)
+}
+
+/// Adds the ranges of the external controllers that a resolver may name.
+fn with_external(
+    local: &Arc<dyn RangeSource>,
+    options: &Options,
+    orders: &TaskTracker,
+    stops: &Stops,
+) -> Arc<dyn RangeSource> {
+    let local = Arc::clone(local);
+    let Some(resolver) = options.resolver.clone() else {
+        return local;
+    };
+    let (tasks, stop) = (orders.clone(), stops.part.clone());
+    Arc::new(CombinedRanges::new(local, resolver, tasks, stop))
 }
 
 /// Starts to take ranges from whichever node leads.

@@ -32,7 +32,7 @@ impl Context {
 
     pub(super) fn capture(&self) -> CaptureService {
         let capture = CaptureService::with_homes(self.gateway.clone(), self.homes.clone());
-        capture.with_names(Arc::clone(&self.uris))
+        capture.with_router(Arc::clone(&self.uris))
     }
 
     pub(super) fn admin(&self, info: NodeInfo, ready: watch::Receiver<bool>) -> AdminService {
@@ -101,6 +101,7 @@ impl Context {
             orders: self.orders.clone(),
             stop: self.stops.dumps.clone(),
             uris: Arc::clone(&self.uris),
+            relay: self.relay.clone(),
         }
     }
 

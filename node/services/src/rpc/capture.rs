@@ -27,7 +27,6 @@ use http::{HeaderMap, HeaderValue, header};
 use http_body::{Body as HttpBody, Frame};
 use pgcapture_actors::gateway::{Deliveries, GatewayHandle};
 use pgcapture_agreed::homes::{Held, Homes};
-use pgcapture_engine::uris::Uris;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::PollSemaphore;
 use tonic::{Code, Status, body::Body, server::NamedService, transport::Server};
@@ -43,6 +42,7 @@ use self::{
 use super::{
     auth::{Admitted, roles::Streams},
     codec::CaptureRequests,
+    router::UriRouter,
 };
 use crate::rpc::trailers;
 
@@ -87,7 +87,7 @@ const UNWRITTEN_MAX: usize = 2;
 pub struct CaptureService {
     gateway: GatewayHandle,
     homes: Option<Homes>,
-    uris: Arc<Uris>,
+    uris: Arc<UriRouter>,
 }
 
 impl CaptureService {
@@ -110,9 +110,9 @@ impl CaptureService {
         }
     }
 
-    /// Takes more names for uris.
+    /// Resolves the uris of clients with this router.
     #[must_use]
-    pub fn with_names(self, uris: Arc<Uris>) -> Self {
+    pub fn with_router(self, uris: Arc<UriRouter>) -> Self {
         Self { uris, ..self }
     }
 }

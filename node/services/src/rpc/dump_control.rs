@@ -2,7 +2,10 @@
 //!
 //! A scheduler hands in ranges of pages; a foreign gateway pulls them one by one, reads them from an
 //! agent of its own, and says for each whether it is done. Both meet our own sessions at the same
-//! controller: a range is handed out once, to whoever asks first.
+//! controller: a range is handed out once, to whoever asks first. `pgcapture controller` also accepts uris that name no
+//! stream of the node, and relays their ranges from memory.
+
+mod relay;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -19,8 +22,10 @@ use pgcapture_agreed::resolver::{subscription_of, uri_of};
 use pgcapture_engine::{
     cluster::{DumpTable, State},
     codes,
-    dump::{Extent, PageRange, TableName, cut},
-    uris::Uris,
+    dump::{
+        Extent, PageRange, TableName, cut,
+        relay::{Outcome, Turn},
+    },
 };
 use pgcapture_proto::{
     pgcapture::{
@@ -35,11 +40,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Request, Response, Status, Streaming};
 
+pub use self::relay::RelayHandle;
 use super::{
     IntoStatus as _,
-    auth::{allowed_streams, check_uri, roles::Streams},
+    auth::{allowed_streams, roles::Streams},
     dumps::refuse,
     order,
+    router::UriRouter,
 };
 
 /// Name of the service in health and reflection.
@@ -65,8 +72,10 @@ pub struct DumpControlService {
     pub orders: TaskTracker,
     /// Ends the pulls when the node stops.
     pub stop: CancellationToken,
-    /// Names for uris.
-    pub uris: Arc<Uris>,
+    /// Maps the uris of clients to subscriptions.
+    pub uris: Arc<UriRouter>,
+    /// Takes the schedules of unknown uris; without it they are rejected.
+    pub relay: Option<RelayHandle>,
 }
 
 impl DumpControlService {
@@ -74,14 +83,15 @@ impl DumpControlService {
         Arc::clone(&self.consensus.state().borrow())
     }
 
-    /// Refuses a uri that the caller may not use. An alias counts as the uri that it stands for.
-    fn authorize(&self, streams: &Streams, uri: &str) -> Result<(), Status> {
-        check_uri(streams, self.uris.meant(uri))
+    /// Returns the relay if it is responsible for a resolved uri.
+    fn relay_for(&self, uri: &str) -> Option<&RelayHandle> {
+        let relay = self.relay.as_ref();
+        relay.filter(|_| !uri.is_empty() && self.known(uri).is_err())
     }
 
     /// The subscription of a uri whose stream exists.
     fn known(&self, uri: &str) -> Result<SubscriptionId, DumpError> {
-        let (subscription, state) = (subscription_of(self.uris.meant(uri)), self.state());
+        let (subscription, state) = (subscription_of(uri), self.state());
         if state.source_of_stream(&subscription.stream).is_some() {
             return Ok(subscription);
         }
@@ -147,13 +157,19 @@ impl DbLogController for DumpControlService {
         &self,
         request: Request<ScheduleRequest>,
     ) -> Result<Response<ScheduleResponse>, Status> {
-        self.authorize(&allowed_streams(&request), &request.get_ref().uri)?;
+        let streams = allowed_streams(&request);
         let ScheduleRequest { uri, dumps: infos } = request.into_inner();
-        let subscription = self.known(&uri).map_err(DumpError::into_status)?;
+        let uri = self.uris.resolve(&uri, &streams).await?;
         let ranges = infos.into_iter().map(scheduled);
         let ranges: Vec<_> = ranges
             .collect::<Result<_, _>>()
             .map_err(DumpError::into_status)?;
+        if let Some(relay) = self.relay_for(&uri) {
+            let scheduled = relay.schedule(&uri, ranges);
+            scheduled.map_err(DumpError::into_status)?;
+            return Ok(Response::new(ScheduleResponse {}));
+        }
+        let subscription = self.known(&uri).map_err(DumpError::into_status)?;
         let (uri, count) = (uri_of(&subscription), ranges.len());
         if count > 0 {
             let (dumps, to) = (self.dumps.clone(), uri.clone());
@@ -170,8 +186,11 @@ impl DbLogController for DumpControlService {
         &self,
         request: Request<StopScheduleRequest>,
     ) -> Result<Response<StopScheduleResponse>, Status> {
-        self.authorize(&allowed_streams(&request), &request.get_ref().uri)?;
-        let uri = request.into_inner().uri;
+        let streams = allowed_streams(&request);
+        let uri = self.uris.resolve(&request.get_ref().uri, &streams).await?;
+        if let Some(relay) = &self.relay {
+            relay.stop(&uri);
+        }
         let Ok(subscription) = self.known(&uri) else {
             return Ok(Response::new(StopScheduleResponse {}));
         };
@@ -188,14 +207,18 @@ impl DbLogController for DumpControlService {
         &self,
         request: Request<SetScheduleCoolDownRequest>,
     ) -> Result<Response<SetScheduleCoolDownResponse>, Status> {
-        self.authorize(&allowed_streams(&request), &request.get_ref().uri)?;
+        let streams = allowed_streams(&request);
         let request = request.into_inner();
+        let uri = self.uris.resolve(&request.uri, &streams).await?;
         let cool_down = Duration::try_from(request.duration.unwrap_or_default());
         let cool_down = cool_down.map_err(|_| {
             let what = "a cool-down cannot be negative".to_owned();
             refuse(&codes::dump::BAD_REQUEST, what).into_status()
         })?;
-        let Ok(subscription) = self.known(&request.uri) else {
+        if let Some(relay) = &self.relay {
+            relay.set_cool_down(&uri, cool_down);
+        }
+        let Ok(subscription) = self.known(&uri) else {
             return Ok(Response::new(SetScheduleCoolDownResponse {}));
         };
         let (dumps, uri) = (self.dumps.clone(), uri_of(&subscription));
@@ -245,14 +268,51 @@ impl Pull {
     /// Goes on until an end.
     async fn serve(&mut self) -> Result<(), PullEnd> {
         let first = self.request().await?;
-        let authorized = self.service.authorize(&self.streams, &first.uri);
-        authorized.map_err(PullEnd::Told)?;
-        let id = self.subscription(&first.uri).await?;
+        let uri = self.service.uris.resolve(&first.uri, &self.streams).await;
+        let uri = uri.map_err(PullEnd::Told)?;
+        self.serve_relayed(&uri).await?;
+        let id = self.subscription(&uri).await?;
         tracing::info!(consumer = first.uri, "a foreign gateway pulls ranges");
         loop {
             let ticket = self.ticket(&id).await?;
             self.serve_range(ticket).await?;
         }
+    }
+
+    /// Hands out relayed ranges for as long as the uri names no stream.
+    async fn serve_relayed(&mut self, uri: &str) -> Result<(), PullEnd> {
+        let mut state = self.service.consensus.state();
+        state.mark_unchanged();
+        let mut ended_at: Option<Instant> = None;
+        while let Some(relay) = self.service.relay_for(uri).cloned() {
+            let mut changes = relay.changes();
+            let pause = match relay.take(uri, ended_at.map(|at| at.elapsed())) {
+                Turn::Range(range) => {
+                    let answer = self.serve_pages(&range.0, range.1).await;
+                    let outcome = match &answer {
+                        Ok(reason) if reason.is_empty() => Outcome::Done,
+                        Ok(reason) => {
+                            tracing::warn!(uri, table = %range.0, pages = %range.1, reason, "a gateway sent a range back");
+                            Outcome::Failed
+                        }
+                        Err(_) => Outcome::Disconnected,
+                    };
+                    relay.end(uri, range, outcome);
+                    answer?;
+                    ended_at = Some(Instant::now());
+                    continue;
+                }
+                Turn::Pause(pause) => pause,
+                Turn::Idle => Duration::MAX,
+            };
+            tokio::select! {
+                changed = changes.changed() => changed.map_err(|_| stopping())?,
+                changed = state.changed() => changed.map_err(|_| stopping())?,
+                end = self.unasked() => return Err(end),
+                () = tokio::time::sleep(pause) => {}
+            }
+        }
+        Ok(())
     }
 
     /// Finds the subscription of a uri; waits for one whose stream is not there yet.
@@ -322,7 +382,7 @@ impl Pull {
         let answer = match ticket.extent {
             Extent::Pages(pages) => {
                 let pages = with_end(&ticket, pages, &self.service.state());
-                self.serve_pages(&ticket, pages).await
+                self.serve_pages(&ticket.heap.name, pages).await
             }
             Extent::Sweep { .. } => Ok(String::new()),
         };
@@ -346,12 +406,12 @@ impl Pull {
     /// Sends pages and returns the answer: why they are to come again, or nothing.
     async fn serve_pages(
         &mut self,
-        ticket: &RangeTicket,
+        table: &TableName,
         pages: PageRange,
     ) -> Result<String, PullEnd> {
         let info = DumpInfoResponse {
-            schema: ticket.heap.name.schema.clone(),
-            table: ticket.heap.name.table.clone(),
+            schema: table.schema.clone(),
+            table: table.table.clone(),
             page_begin: pages.first,
             page_end: pages.last,
         };

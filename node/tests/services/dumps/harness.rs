@@ -82,6 +82,7 @@ impl Node {
         };
         let control = DumpControlService {
             uris: Arc::default(),
+            relay: None,
             consensus: Arc::clone(&consensus),
             dumps: dumps.clone(),
             ranges: Arc::new(dumps.clone()),

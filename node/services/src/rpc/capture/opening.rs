@@ -11,7 +11,7 @@ use pgcapture_agreed::{
     homes::{Held, Homes, Placed},
     resolver::subscription_of,
 };
-use pgcapture_engine::{capture_options::CaptureOptions, uris::Uris};
+use pgcapture_engine::capture_options::CaptureOptions;
 use pgcapture_proto::pgcapture::CaptureInit;
 use tonic::Status;
 
@@ -20,15 +20,17 @@ use super::{
     client::{Client, SharedClient},
     forward::{self, Attempts, Forwarded, Lost, Next, elsewhere, home_lost, unplaced},
 };
-use crate::rpc::auth::{no_stream, roles::Streams};
+use crate::rpc::{
+    auth::{no_stream, roles::Streams},
+    router::UriRouter,
+};
 
 /// What it takes to open a stream. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Opening {
     pub(super) gateway: GatewayHandle,
     pub(super) homes: Homes,
-    /// Names for uris.
-    pub(super) uris: Arc<Uris>,
+    pub(super) uris: Arc<UriRouter>,
     /// The deadline that the client set.
     pub(super) timeout: Option<HeaderValue>,
 }
@@ -52,9 +54,9 @@ impl Opening {
         let mut init = init.map_err(|_| capture_status(&CaptureError::InitTooLate(deadline)))?;
         // A node that forwards a stream has said what the name means.
         if let Some(init) = init.as_mut().filter(|_| !is_forwarded) {
-            let meant = self.uris.meant(&init.uri);
-            if meant != init.uri {
-                init.uri = meant.to_owned();
+            let resolved = self.uris.resolve(&init.uri, &streams).await?;
+            if resolved != init.uri {
+                init.uri = resolved;
                 client.replace_init(init.clone());
             }
         }

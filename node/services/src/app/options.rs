@@ -1,0 +1,14 @@
+//! What a command or an embedding program adds to a node beyond its configuration.
+
+use std::sync::Arc;
+
+use crate::resolver::SourceResolver;
+
+/// Options of a node that have no configuration key.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// Decides where the changes and dumps of a uri come from.
+    pub resolver: Option<Arc<dyn SourceResolver>>,
+    /// Accept schedules for uris that name no stream, and relay their ranges to gateways.
+    pub relays_dumps: bool,
+}

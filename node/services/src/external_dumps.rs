@@ -1,0 +1,179 @@
+//! Dumps from controllers and agents in other processes, as `gateway --ControllerAddr` and `AgentURL` ask for.
+//!
+//! While a subscription has a session, it keeps one `PullDumpInfo` stream open for each of its uris, and offers their
+//! ranges to the gateway beside those of the node's own controller.
+//!
+//! An agent does not report the position of its snapshot. Its rows are therefore delivered directly after the last
+//! change that the snapshot is known to contain. Newer changes follow, even if the rows already contain them.
+
+mod agent;
+mod connect;
+mod controller;
+mod offers;
+
+use std::{sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use futures_util::future::join_all;
+use pgcapture_actors::{
+    cursors::SubscriptionId,
+    dump::{
+        Delivered, DumpError, GivenUp, OpenedRange, ROW_BATCHES_WAITING_MAX, RangeSource,
+        RangeTicket,
+    },
+};
+use pgcapture_engine::{backoff::Backoff, lsn::Lsn};
+use tokio::sync::{mpsc, watch};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use self::offers::{Offers, is_external};
+use crate::resolver::{DumpSource, ExternalDumps, SourceResolver, limited};
+
+/// Pauses between calls of a resolver that fails.
+const RESOLVER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+
+/// The node's own ranges, and those of the external controllers that a resolver names.
+#[derive(Clone, Debug)]
+pub(crate) struct CombinedRanges {
+    local: Arc<dyn RangeSource>,
+    resolver: Arc<dyn SourceResolver>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+    /// Set in the instance for one subscription.
+    external: Option<Arc<External>>,
+}
+
+/// The external ranges of one subscription. Dropping it closes the streams to the controllers.
+#[derive(Debug)]
+struct External {
+    offers: Arc<Offers>,
+    _stop: tokio_util::sync::DropGuard,
+}
+
+impl CombinedRanges {
+    /// `tasks` are awaited after `stop` is cancelled.
+    pub(crate) fn new(
+        local: Arc<dyn RangeSource>,
+        resolver: Arc<dyn SourceResolver>,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) -> Self {
+        Self {
+            local,
+            resolver,
+            tasks,
+            stop,
+            external: None,
+        }
+    }
+
+    /// Returns the offers if the ticket is one of theirs.
+    fn offers_of(&self, ticket: &RangeTicket) -> Option<&Offers> {
+        let external = self.external.as_ref().filter(|_| is_external(ticket));
+        external.map(|external| &*external.offers)
+    }
+
+    /// Fills the offers of a subscription until `stop`.
+    async fn supply(self, id: SubscriptionId, offers: Arc<Offers>, stop: CancellationToken) {
+        let mut local = self.local.changes();
+        local.mark_changed();
+        let forward = stop.run_until_cancelled(async {
+            while local.changed().await.is_ok() {
+                offers.notify();
+            }
+        });
+        let pull = async {
+            let sources = stop.run_until_cancelled(self.external_sources(&id)).await;
+            let pulls = sources.iter().flatten();
+            join_all(pulls.map(|source| controller::pull(source, &offers, &stop))).await;
+        };
+        tokio::join!(forward, pull);
+    }
+
+    async fn external_sources(&self, id: &SubscriptionId) -> Vec<ExternalDumps> {
+        let mut backoff = RESOLVER_BACKOFF;
+        loop {
+            match limited(self.resolver.dumps(id)).await {
+                Ok(DumpSource::External(sources)) => return sources,
+                Ok(DumpSource::Registered | DumpSource::Database { .. }) => return Vec::new(),
+                Err(error) => tracing::warn!(
+                    stream = id.stream,
+                    consumer = id.consumer,
+                    "the resolver cannot name the source of dumps; retrying: {error:#}"
+                ),
+            }
+            tokio::time::sleep(backoff.next_delay(rand::random())).await;
+        }
+    }
+}
+
+#[async_trait]
+impl RangeSource for CombinedRanges {
+    fn changes(&self) -> watch::Receiver<u64> {
+        match &self.external {
+            Some(external) => external.offers.changes(),
+            None => self.local.changes(),
+        }
+    }
+
+    fn for_subscription(&self, id: &SubscriptionId) -> Option<Arc<dyn RangeSource>> {
+        let (offers, stop) = (Arc::new(Offers::default()), self.stop.child_token());
+        let supply = self
+            .clone()
+            .supply(id.clone(), Arc::clone(&offers), stop.clone());
+        self.tasks.spawn(Box::pin(supply));
+        let _stop = stop.drop_guard();
+        Some(Arc::new(Self {
+            external: Some(Arc::new(External { offers, _stop })),
+            ..self.clone()
+        }))
+    }
+
+    async fn pull(&self, id: &SubscriptionId) -> Result<Option<RangeTicket>, DumpError> {
+        match self.external.as_ref().and_then(|it| it.offers.take()) {
+            Some(ticket) => Ok(Some(ticket)),
+            None => self.local.pull(id).await,
+        }
+    }
+
+    async fn was_read(&self, ticket: &RangeTicket) {
+        if !is_external(ticket) {
+            self.local.was_read(ticket).await;
+        }
+    }
+
+    async fn open(&self, ticket: &RangeTicket, at_least: Lsn) -> Result<OpenedRange, DumpError> {
+        let Some(offers) = self.offers_of(ticket) else {
+            return self.local.open(ticket, at_least).await;
+        };
+        let (agent, range) = offers.range(ticket)?;
+        let (sender, rows) = mpsc::channel(ROW_BATCHES_WAITING_MAX);
+        // Not awaited: a Go agent loads the whole range first, which may take longer than an open is allowed to.
+        let read = agent.read(range, at_least, sender);
+        let read = self.stop.clone().run_until_cancelled_owned(read);
+        self.tasks.spawn(Box::pin(read));
+        Ok(OpenedRange { at: at_least, rows })
+    }
+
+    async fn finish(&self, ticket: RangeTicket, delivered: Delivered) -> Result<(), DumpError> {
+        let Some(offers) = self.offers_of(&ticket) else {
+            return self.local.finish(ticket, delivered).await;
+        };
+        offers.end(ticket.number, String::new());
+        Ok(())
+    }
+
+    async fn give_up(&self, ticket: RangeTicket, reason: GivenUp) {
+        let Some(offers) = self.offers_of(&ticket) else {
+            return self.local.give_up(ticket, reason).await;
+        };
+        let reason = match reason {
+            GivenUp::Disconnected => "the consumer disconnected".to_owned(),
+            GivenUp::Requeued(reason) => format!("requeued: {reason}"),
+            GivenUp::Stalled => "the consumer stalled".to_owned(),
+            GivenUp::TooOld => "the changes before the range were not delivered in time".to_owned(),
+            GivenUp::Failed(error) => format!("{}: {error}", error.explanation.code),
+        };
+        offers.end(ticket.number, reason);
+    }
+}

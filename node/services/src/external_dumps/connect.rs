@@ -1,0 +1,43 @@
+//! Channels to external controllers and agents, and their errors.
+
+use std::{fmt::Display, time::Duration};
+
+use pgcapture_actors::dump::{DumpError, RangeRemedy};
+use pgcapture_engine::codes::existing_rows::EXTERNAL_FAILED;
+use tonic::transport::{Channel, Endpoint};
+
+const CONNECT_MAX: Duration = Duration::from_secs(5);
+
+/// Dead peers are detected by TCP: a Go server closes a connection that sends HTTP/2 pings this often.
+const KEEPALIVE: Duration = Duration::from_secs(30);
+
+/// Returns a channel that connects on first use. Accepts the targets of Go's gRPC: `host:port`, `:port` and
+/// `dns:///host:port`.
+pub(super) fn channel(role: &str, target: &str) -> Result<Channel, DumpError> {
+    let address = target.split_once(":///").map_or(target, |(_, rest)| rest);
+    let host = if address.starts_with(':') {
+        "localhost"
+    } else {
+        ""
+    };
+    let endpoint = Endpoint::from_shared(format!("http://{host}{address}"));
+    let endpoint = endpoint.map_err(|error| failed(role, target, error))?;
+    Ok(endpoint
+        .connect_timeout(CONNECT_MAX)
+        .tcp_keepalive(Some(KEEPALIVE))
+        .tcp_keepalive_interval(Some(KEEPALIVE))
+        .connect_lazy())
+}
+
+pub(super) fn failed(role: &str, target: &str, error: impl Display) -> DumpError {
+    DumpError {
+        explanation: &EXTERNAL_FAILED,
+        what: format!("{role} {target}: {error}"),
+        remedy: RangeRemedy::Retry,
+    }
+}
+
+/// Formats a status without its metadata.
+pub(super) fn describe(status: &tonic::Status) -> String {
+    format!("{:?}: {}", status.code(), status.message())
+}
