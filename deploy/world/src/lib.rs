@@ -41,7 +41,7 @@
 //! | [`Numbers`], [`Capture`] | rows 1, 2, 3 …, and a stream in the test's own hand |
 //! | [`EDGE_VALUES`], [`Regression`] | SQL for every type; PostgreSQL's own tests |
 //! | [`Disk`], [`Syncs`] | disks that are full, read-only, slow or refuse |
-//! | [`Pulsar`] | Apache Pulsar: brokers and a bookie that stop, crash, come back |
+//! | [`Pulsar`] | Apache Pulsar: brokers and a bookie that stop, crash, come back; a proxy, an [`OAuth2Issuer`] |
 //! | [`Folder`], [`Caretaker`] | what is gone at the end, also when this process is killed |
 //! | [`World`] | a server, a link and a node, connected |
 //! | [`Cluster`] | a server and three nodes |
@@ -99,7 +99,7 @@ pub use self::{
     node::{Node, NodeSetup},
     pgbouncer::PgBouncer,
     port::Port,
-    pulsar::{Pulsar, PulsarSetup, TopicMessage, judge_topic},
+    pulsar::{OAuth2Issuer, Pulsar, PulsarSetup, TopicMessage, judge_topic},
     samples::{EDGE_VALUES, Regression},
     server::{DataCopy, NoPrograms, Server, ServerSetup, Stop},
     shell::{Ended, Running, Shell},

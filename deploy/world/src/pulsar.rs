@@ -5,6 +5,7 @@
 
 mod admin;
 mod distribution;
+mod issuer;
 mod part;
 mod scan;
 mod settings;
@@ -28,12 +29,15 @@ use tokio::{
     time::timeout,
 };
 
-pub use self::topic::{TopicMessage, judge_topic};
 use self::{
     distribution::{Distribution, Memory},
     part::Part,
     settings::{BrokerPorts, Common},
     token::{PASSWORD, SUPERUSER, Secret},
+};
+pub use self::{
+    issuer::OAuth2Issuer,
+    topic::{TopicMessage, judge_topic},
 };
 use crate::{archive::unpack, folder::Folder, port::Port, process};
 
@@ -53,6 +57,7 @@ const METADATA: &str = "org.apache.pulsar.PulsarClusterMetadataSetup --cluster t
 const BOOKIE: &str = "org.apache.bookkeeper.server.Main --conf bookie.conf";
 const BROKER: &str =
     "-Dpulsar.allocator.exit_on_oom=true org.apache.pulsar.PulsarBrokerStarter --broker-conf";
+const PROXY: &str = "org.apache.pulsar.proxy.server.ProxyServiceStarter --config proxy.conf";
 
 const PERF: &str = "org.apache.pulsar.testclient.PulsarPerfTestTool /dev/null produce --rate 100000000 \
                     --compression ZSTD --batch-max-messages 1000 --batch-time-window 10 --max-outstanding 16000";
@@ -61,6 +66,7 @@ const PERF: &str = "org.apache.pulsar.testclient.PulsarPerfTestTool /dev/null pr
 const ZOOKEEPER_MEMORY: Memory = Memory::of(64, 32);
 const BOOKIE_MEMORY: Memory = Memory::of(96, 128);
 const BROKER_MEMORY: Memory = Memory::of(192, 192);
+const PROXY_MEMORY: Memory = Memory::of(96, 96);
 /// Its histograms alone take hundreds of MiB.
 const PERF_MEMORY: Memory = Memory::of(1_536, 512);
 
@@ -70,6 +76,8 @@ pub struct PulsarSetup {
     brokers: usize,
     has_tokens: bool,
     has_tls: bool,
+    has_proxy: bool,
+    has_listeners: bool,
     is_optimized: bool,
     message_bytes_max: u32,
     within: Option<PathBuf>,
@@ -96,6 +104,20 @@ impl PulsarSetup {
     #[must_use]
     pub const fn tls(mut self) -> Self {
         self.has_tls = true;
+        self
+    }
+
+    /// Starts a proxy in front of the brokers: see [`Pulsar::proxy_url`].
+    #[must_use]
+    pub const fn proxy(mut self) -> Self {
+        self.has_proxy = true;
+        self
+    }
+
+    /// Advertises two more listeners: `external`, which works, and `closed`, at [`Pulsar::closed_listener`].
+    #[must_use]
+    pub const fn listeners(mut self) -> Self {
+        self.has_listeners = true;
         self
     }
 
@@ -175,18 +197,41 @@ impl PulsarSetup {
         Ok(pulsar)
     }
 
+    /// Starts the cluster on the first call. A failed start is not retried.
+    async fn start_once(
+        self,
+        cell: &'static OnceCell<Result<Pulsar, String>>,
+    ) -> Result<Option<&'static Pulsar>> {
+        let Some(home) = distribution::find_or_skip()? else {
+            return Ok(None);
+        };
+        let start = async || {
+            let started = self.start_from(home).await;
+            started.map_err(|error| format!("{error:#}"))
+        };
+        let shared = cell.get_or_init(start).await.as_ref();
+        shared.map(Some).map_err(|error| anyhow!("{error}"))
+    }
+
     fn describe(&self, distribution: Distribution) -> Result<Pulsar> {
-        let broker = |index| {
-            let name = format!("broker-{index}");
-            let program = format!("{BROKER} {name}.conf");
+        let server = |part| {
             Ok(Broker {
-                part: Part::new(&name, BROKER_MEMORY, &program),
+                part,
                 port: Port::reserve()?,
                 web: Port::reserve()?,
                 tls: self.has_tls.then(Port::reserve).transpose()?,
+                web_tls: self.has_tls.then(Port::reserve).transpose()?,
             })
         };
+        let broker = |index| {
+            let name = format!("broker-{index}");
+            let program = format!("{BROKER} {name}.conf");
+            server(Part::new(&name, BROKER_MEMORY, &program))
+        };
+        let proxy = || server(Part::new("proxy", PROXY_MEMORY, PROXY));
         Ok(Pulsar {
+            proxy: self.has_proxy.then(proxy).transpose()?,
+            closed_listener: Port::reserve()?,
             brokers: (0..self.brokers).map(broker).collect::<Result<_>>()?,
             bookie: Part::new("bookie", BOOKIE_MEMORY, BOOKIE),
             zookeeper: Part::new("zookeeper", ZOOKEEPER_MEMORY, ZOOKEEPER),
@@ -211,36 +256,63 @@ impl PulsarSetup {
             std::os::unix::fs::symlink(ledgers, folder.join("ledgers"))
                 .context("link the ledgers")?;
         }
-        let mut more = String::new();
+        let (mut more, mut proxy_more) = (String::new(), String::new());
         if self.has_tokens {
             more += &pulsar.secret.settings(folder)?;
+            proxy_more += &pulsar.secret.proxy_settings();
         }
         if self.has_tls {
-            more += &tls::certify(folder)?;
+            let certificates = tls::certify(folder)?;
+            more += &certificates;
+            proxy_more += &certificates;
         }
         for broker in &pulsar.brokers {
-            let ports = BrokerPorts {
-                service: broker.port.number(),
-                web: broker.web.number(),
-                tls: broker.tls.as_ref().map(Port::number),
-            };
+            let mut more = more.clone();
+            if self.has_listeners {
+                more += &broker.ports().listeners(&pulsar.closed_listener());
+            }
             let file = format!("{}.conf", broker.part.name);
-            common.write_broker(&file, ports, &more)?;
+            common.write_broker(&file, broker.ports(), &more)?;
+        }
+        if let Some(proxy) = &pulsar.proxy {
+            let brokers: Vec<_> = pulsar.brokers.iter().map(Broker::ports).collect();
+            common.write_proxy(proxy.ports(), &brokers, &proxy_more)?;
         }
         Ok(())
     }
 }
 
-/// A broker and the ports that it has for as long as its cluster lives.
+/// A broker or the proxy, with the ports that it keeps for the lifetime of the cluster.
 #[derive(Debug)]
 struct Broker {
     part: Part,
     port: Port,
     web: Port,
     tls: Option<Port>,
+    web_tls: Option<Port>,
 }
 
 impl Broker {
+    fn ports(&self) -> BrokerPorts {
+        BrokerPorts {
+            service: self.port.number(),
+            web: self.web.number(),
+            tls: self.tls.as_ref().map(Port::number),
+            web_tls: self.web_tls.as_ref().map(Port::number),
+        }
+    }
+
+    fn url(&self, scheme: &str) -> Option<String> {
+        let port = match scheme {
+            "pulsar" => &self.port,
+            "pulsar+ssl" => self.tls.as_ref()?,
+            "http" => &self.web,
+            "https" => self.web_tls.as_ref()?,
+            _ => return None,
+        };
+        Some(format!("{scheme}://{}", port.address()))
+    }
+
     const fn runs(&self) -> bool {
         self.part.process.is_some()
     }
@@ -261,9 +333,11 @@ impl Broker {
 #[derive(Debug)]
 pub struct Pulsar {
     // Processes go before their folder.
+    proxy: Option<Broker>,
     brokers: Vec<Broker>,
     bookie: Part,
     zookeeper: Part,
+    closed_listener: Port,
     bookie_port: Port,
     zookeeper_port: Port,
     secret: Secret,
@@ -295,6 +369,8 @@ impl Pulsar {
             brokers: 1,
             has_tokens: false,
             has_tls: false,
+            has_proxy: false,
+            has_listeners: false,
             is_optimized: false,
             message_bytes_max: MESSAGE_BYTES_MAX,
             within: None,
@@ -329,15 +405,18 @@ impl Pulsar {
     pub async fn shared() -> Result<Option<&'static Self>> {
         // Nothing drops it: the folder's caretaker ends the processes.
         static SHARED: OnceCell<Result<Pulsar, String>> = OnceCell::const_new();
-        let Some(home) = distribution::find_or_skip()? else {
-            return Ok(None);
-        };
-        let start = async || {
-            let started = Self::setup().start_from(home).await;
-            started.map_err(|error| format!("{error:#}"))
-        };
-        let shared = SHARED.get_or_init(start).await.as_ref();
-        shared.map(Some).map_err(|error| anyhow!("{error}"))
+        Self::setup().start_once(&SHARED).await
+    }
+
+    /// Like [`Self::shared`], with two brokers, a proxy, TLS, authentication and listeners.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::shared`].
+    pub async fn shared_secured() -> Result<Option<&'static Self>> {
+        static SHARED: OnceCell<Result<Pulsar, String>> = OnceCell::const_new();
+        let setup = Self::setup().brokers(2).token_auth().tls();
+        setup.proxy().listeners().start_once(&SHARED).await
     }
 
     /// The URL of the service, with all brokers.
@@ -353,6 +432,33 @@ impl Pulsar {
         let address = |broker: &Broker| Some(broker.tls.as_ref()?.address());
         let addresses: Option<Vec<_>> = self.brokers.iter().map(address).collect();
         Some(format!("pulsar+ssl://{}", addresses?.join(",")))
+    }
+
+    /// The service URL of one broker. `scheme` is `pulsar`, `pulsar+ssl`, `http` or `https`.
+    #[must_use]
+    pub fn broker_url(&self, index: usize, scheme: &str) -> Option<String> {
+        self.brokers.get(index)?.url(scheme)
+    }
+
+    /// The service URL of the proxy. `scheme` is `pulsar` or `pulsar+ssl`.
+    #[must_use]
+    pub fn proxy_url(&self, scheme: &str) -> Option<String> {
+        self.proxy.as_ref()?.url(scheme)
+    }
+
+    /// The address of the listener `closed`, which refuses connections.
+    #[must_use]
+    pub fn closed_listener(&self) -> String {
+        self.closed_listener.address()
+    }
+
+    /// Starts an OAuth2 issuer whose tokens have this lifetime and all permissions.
+    ///
+    /// # Errors
+    ///
+    /// When no port is free.
+    pub async fn oauth2_issuer(&self, lifetime: Duration) -> Result<OAuth2Issuer> {
+        OAuth2Issuer::start(self.secret, lifetime).await
     }
 
     /// The file with the certificate that a client over TLS has to trust.
@@ -615,10 +721,15 @@ impl Pulsar {
 
     async fn start_brokers_and_bookie(&mut self) -> Result<()> {
         // A broker takes longer than the bookie that it needs.
-        for broker in &mut self.brokers {
+        for broker in self.brokers.iter_mut().chain(&mut self.proxy) {
             broker.part.spawn(&self.distribution, &self.folder)?;
         }
-        self.start_bookie().await
+        self.start_bookie().await?;
+        match &mut self.proxy {
+            // It forwards the health check to a broker, and opens its HTTP port last.
+            Some(proxy) => proxy.serves(&self.folder, self.secret).await,
+            None => Ok(()),
+        }
     }
 
     async fn make_metadata(&self) -> Result<()> {

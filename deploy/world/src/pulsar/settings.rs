@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 const ZOOKEEPER: &str = include_str!("zookeeper.cfg");
 const BOOKIE: &str = include_str!("bookie.conf");
 const BROKER: &str = include_str!("broker.conf");
+const PROXY: &str = include_str!("proxy.conf");
 const LOGGING: &str = include_str!("log4j2.xml");
 
 /// What a bookie's frame has around a message.
@@ -28,12 +29,30 @@ pub(crate) struct Common<'a> {
     pub(crate) message_bytes_max: u32,
 }
 
-/// Where a broker listens.
+/// Where a broker or the proxy listens.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BrokerPorts {
     pub(crate) service: u16,
     pub(crate) web: u16,
     pub(crate) tls: Option<u16>,
+    pub(crate) web_tls: Option<u16>,
+}
+
+impl BrokerPorts {
+    /// Returns the settings for three listeners: the default one, `external` under the name `localhost`, and `closed` at
+    /// an address where nothing listens.
+    pub(crate) fn listeners(self, closed: &str) -> String {
+        let service = self.service;
+        let tls = self
+            .tls
+            .map(|port| format!("internal:pulsar+ssl://127.0.0.1:{port},"));
+        format!(
+            "internalListenerName=internal\n\
+             advertisedListeners=internal:pulsar://127.0.0.1:{service},{}\
+             external:pulsar://localhost:{service},closed:pulsar://{closed}\n",
+            tls.unwrap_or_default()
+        )
+    }
 }
 
 impl Common<'_> {
@@ -46,10 +65,34 @@ impl Common<'_> {
 
     /// Writes the file of a broker, with more settings.
     pub(crate) fn write_broker(self, file: &str, ports: BrokerPorts, more: &str) -> Result<()> {
-        let BrokerPorts { service, web, tls } = ports;
-        let tls = tls.map(|port| port.to_string()).unwrap_or_default();
-        let own: [(&str, &dyn Display); 3] = [("SERVICE", &service), ("TLS", &tls), ("WEB", &web)];
-        self.fill(file, &format!("{BROKER}\n{more}"), &own)
+        self.write_server(file, &format!("{BROKER}\n{more}"), ports)
+    }
+
+    /// Writes the file of a proxy that sends its lookups to the first of `brokers`.
+    pub(crate) fn write_proxy(
+        self,
+        ports: BrokerPorts,
+        brokers: &[BrokerPorts],
+        more: &str,
+    ) -> Result<()> {
+        let first = brokers.first().context("a proxy needs a broker")?;
+        let allowed: Vec<_> = brokers.iter().map(|it| it.service.to_string()).collect();
+        let text = format!("{PROXY}\n{more}")
+            .replace("@BROKER_SERVICE@", &first.service.to_string())
+            .replace("@BROKER_WEB@", &first.web.to_string())
+            .replace("@BROKER_PORTS@", &allowed.join(","));
+        self.write_server("proxy.conf", &text, ports)
+    }
+
+    fn write_server(self, file: &str, text: &str, ports: BrokerPorts) -> Result<()> {
+        let optional = |port: Option<u16>| port.map(|port| port.to_string()).unwrap_or_default();
+        let own: [(&str, &dyn Display); 4] = [
+            ("SERVICE", &ports.service),
+            ("TLS", &optional(ports.tls)),
+            ("WEB", &ports.web),
+            ("WEB_TLS", &optional(ports.web_tls)),
+        ];
+        self.fill(file, text, &own)
     }
 
     fn fill(self, file: &str, text: &str, own: &[(&str, &dyn Display)]) -> Result<()> {

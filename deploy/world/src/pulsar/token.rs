@@ -15,7 +15,10 @@ use sha2::Sha256;
 /// The role that may do everything.
 pub(crate) const SUPERUSER: &str = "admin";
 
-/// His password.
+/// The role of the proxy. A request through the proxy needs the permissions of this role and of the client's role.
+const PROXY_ROLE: &str = "proxy";
+
+/// The superuser's password.
 pub(crate) const PASSWORD: &str = "canary-password";
 
 /// It as `htpasswd` writes it.
@@ -47,10 +50,25 @@ impl Secret {
              basicAuthConf={users}\n\
              tokenSecretKey=data:;base64,{key}\n\
              authorizationEnabled=true\n\
-             superUserRoles={SUPERUSER}\n\
+             superUserRoles={SUPERUSER},{PROXY_ROLE}\n\
+             proxyRoles={PROXY_ROLE}\n\
+             authenticateOriginalAuthData=true\n\
              brokerClientAuthenticationPlugin=org.apache.pulsar.client.impl.auth.AuthenticationToken\n\
              brokerClientAuthenticationParameters=token:{token}\n"
         ))
+    }
+
+    /// The settings of a proxy that accepts tokens and leaves authorization to the brokers.
+    pub(crate) fn proxy_settings(self) -> String {
+        let key = general_purpose::STANDARD.encode(self.0);
+        let token = self.token(PROXY_ROLE);
+        format!(
+            "authenticationEnabled=true\n\
+             authenticationProviders=org.apache.pulsar.broker.authentication.AuthenticationProviderToken\n\
+             tokenSecretKey=data:;base64,{key}\n\
+             brokerClientAuthenticationPlugin=org.apache.pulsar.client.impl.auth.AuthenticationToken\n\
+             brokerClientAuthenticationParameters=token:{token}\n"
+        )
     }
 
     /// A token of a role.
