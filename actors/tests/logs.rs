@@ -33,10 +33,13 @@ mod log {
 mod pulsar {
     mod bookie;
     mod broker;
+    mod checks;
+    mod connections;
     mod faults;
     mod foreign;
     mod kept;
     mod logins;
+    mod oauth2;
     mod sizes;
     mod taken_over;
 }

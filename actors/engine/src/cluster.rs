@@ -70,7 +70,7 @@ pub use self::{
         PROTOCOL_CONFLICT_RULE, PROTOCOL_FIFTH, PROTOCOL_FIRST, PROTOCOL_FOURTH, PROTOCOL_SECOND,
         PROTOCOL_SEVENTH, PROTOCOL_SIXTH, PROTOCOL_THIRD, Spoken, next_protocol,
     },
-    record::SourceRecord,
+    record::{SourceRecord, protocol_for_log},
     refusal::{NODES_MAX, Refusal, SOURCES_MAX},
     replica::{
         DEFAULT_LAG_MAX, DEFAULT_RANGES_MAX, RANGES_MAX_LIMIT, REPLICAS_MAX, Replica, ReplicaKind,
@@ -329,7 +329,8 @@ impl Command {
             Self::KeepPublication { .. } | Self::SetReplicaRate { .. } => PROTOCOL_SECOND,
             Self::KeepHistory { .. } | Self::ChangeSource { .. } => PROTOCOL_THIRD,
             Self::NoteHole { .. } => PROTOCOL_FOURTH,
-            Self::AddRecord(_) => PROTOCOL_FIFTH,
+            Self::AddRecord(record) => PROTOCOL_FIFTH.max(protocol_for_log(&record.log)),
+            Self::MoveLog { to, .. } => PROTOCOL_SIXTH.max(protocol_for_log(to)),
             Self::AddReplica(replica) if replica.is_logical() => PROTOCOL_SIXTH,
             Self::Dump(command) if command.is_about_pins() => PROTOCOL_SIXTH,
             Self::ActOnFollower {
@@ -337,7 +338,6 @@ impl Command {
                 ..
             } => PROTOCOL_CONFLICT_RULE,
             Self::Upgrade { .. }
-            | Self::MoveLog { .. }
             | Self::AddFollower(_)
             | Self::RemoveFollower { .. }
             | Self::ActOnFollower { .. } => PROTOCOL_SIXTH,

@@ -70,6 +70,8 @@ pub mod uris;
 
 pub mod topic_policy;
 
+pub mod token_cache;
+
 pub mod segment;
 
 pub mod retention;

@@ -9,12 +9,6 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// Port of a broker without TLS.
-const PORT: u16 = 6650;
-
-/// Port of a broker with TLS.
-const PORT_TLS: u16 = 6651;
-
 /// The tenant and the namespace of a topic that names neither, as Pulsar has it.
 const DEFAULT_NAMESPACE: [&str; 2] = ["public", "default"];
 
@@ -39,11 +33,64 @@ pub enum LogPlace {
 /// Stands before the address of a topic that somebody else writes.
 const FOLLOW: &str = "follow:";
 
+/// The scheme of a service URL.
+///
+/// Stored with bincode. The first two variants have the encoding of `false` and `true`, which released versions store
+/// in this position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Scheme {
+    /// The binary protocol.
+    Pulsar,
+    /// The binary protocol over TLS.
+    PulsarSsl,
+    /// Topic lookup over HTTP, then the binary protocol.
+    Http,
+    /// Topic lookup over HTTPS, then the binary protocol over TLS.
+    Https,
+}
+
+impl Scheme {
+    const ALL: [Self; 4] = [Self::Pulsar, Self::PulsarSsl, Self::Http, Self::Https];
+
+    /// Returns the text before `://`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Pulsar => "pulsar",
+            Self::PulsarSsl => "pulsar+ssl",
+            Self::Http => "http",
+            Self::Https => "https",
+        }
+    }
+
+    /// Returns whether every connection uses TLS.
+    #[must_use]
+    pub const fn is_tls(self) -> bool {
+        matches!(self, Self::PulsarSsl | Self::Https)
+    }
+
+    /// Returns whether the URL names the REST API.
+    #[must_use]
+    pub const fn is_http(self) -> bool {
+        matches!(self, Self::Http | Self::Https)
+    }
+
+    /// The same defaults as in Pulsar's own clients.
+    const fn default_port(self) -> u16 {
+        match self {
+            Self::Pulsar => 6650,
+            Self::PulsarSsl => 6651,
+            Self::Http => 80,
+            Self::Https => 443,
+        }
+    }
+}
+
 /// A topic of Apache Pulsar and how to reach it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PulsarTopic {
-    /// Whether the brokers speak TLS.
-    pub is_tls: bool,
+    /// The protocol of the addresses in `brokers`.
+    pub scheme: Scheme,
     /// `host:port` of each broker that may be asked first.
     pub brokers: Vec<String>,
     /// Tenant, such as `public`.
@@ -141,19 +188,20 @@ impl PulsarTopic {
             text: text.to_owned(),
             why,
         };
-        let (is_tls, hosts) = match service.split_once("://") {
-            Some(("pulsar", hosts)) => (false, hosts),
-            Some(("pulsar+ssl", hosts)) => (true, hosts),
-            _ => {
-                let why = "it does not begin with pulsar:// or pulsar+ssl://";
-                return Err(invalid(service, why));
-            }
+        let (scheme, hosts) = service.split_once("://").unwrap_or_default();
+        let Some(scheme) = Scheme::ALL.into_iter().find(|it| it.as_str() == scheme) else {
+            let why = "it does not begin with pulsar://, pulsar+ssl://, http:// or https://";
+            return Err(invalid(&shown(service), why));
         };
+        if hosts.contains('@') {
+            let why = "credentials belong in the node's configuration";
+            return Err(invalid(&shown(service), why));
+        }
         if hosts.len() > BROKERS_BYTES_MAX {
             let why = "its brokers are longer than 1024 bytes: some of them are enough";
             return Err(invalid(service, why));
         }
-        let port = if is_tls { PORT_TLS } else { PORT };
+        let port = scheme.default_port();
         let hosts = hosts.trim_end_matches('/').split(',');
         let brokers: Option<Vec<String>> = hosts.map(|host| with_port(host, port)).collect();
         let brokers = brokers.ok_or_else(|| invalid(service, "a broker is HOST or HOST:PORT"))?;
@@ -164,12 +212,18 @@ impl PulsarTopic {
         let path = topic.strip_prefix("persistent://").unwrap_or(topic);
         let [tenant, namespace, name] = parts(path).map_err(|why| invalid(topic, why))?;
         Ok(Self {
-            is_tls,
+            scheme,
             brokers,
             tenant: tenant.to_owned(),
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         })
+    }
+
+    /// Returns the service URL: `pulsar://HOST:PORT`, with commas between several hosts.
+    #[must_use]
+    pub fn service_url(&self) -> String {
+        format!("{}://{}", self.scheme.as_str(), self.brokers.join(","))
     }
 
     /// Returns the name by which brokers know it: `persistent://TENANT/NAMESPACE/TOPIC`.
@@ -180,12 +234,12 @@ impl PulsarTopic {
     }
 
     /// Tells whether both are one topic: of one name, on clusters that have a broker in common. A broker has one
-    /// port with TLS and another one without.
+    /// port for each scheme.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         let is_broker = |one: &String, two: &String| {
             let host = |broker: &str| broker.rsplit_once(':').map(|it| it.0.to_ascii_lowercase());
-            one.eq_ignore_ascii_case(two) || (self.is_tls != other.is_tls && host(one) == host(two))
+            one.eq_ignore_ascii_case(two) || (self.scheme != other.scheme && host(one) == host(two))
         };
         let mut brokers = self.brokers.iter();
         self.full_name() == other.full_name()
@@ -252,10 +306,9 @@ fn parts(path: &str) -> Result<[&str; 3], &'static str> {
 
 impl fmt::Display for PulsarTopic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = if self.is_tls { "pulsar+ssl" } else { "pulsar" };
-        let (brokers, tenant) = (self.brokers.join(","), &self.tenant);
+        let (service, tenant) = (self.service_url(), &self.tenant);
         let (namespace, name) = (&self.namespace, &self.name);
-        write!(f, "{scheme}://{brokers}/{tenant}/{namespace}/{name}")
+        write!(f, "{service}/{tenant}/{namespace}/{name}")
     }
 }
 
@@ -301,6 +354,11 @@ mod tests {
                 "pulsar://b:6650/public/default/shop",
             ),
             ("pulsar://b/shop", "pulsar://b:6650/public/default/shop"),
+            ("http://b/shop", "http://b:80/public/default/shop"),
+            (
+                "https://a,b:8443/shop",
+                "https://a:443,b:8443/public/default/shop",
+            ),
             (
                 "follow:pulsar://b/shop",
                 "follow:pulsar://b:6650/public/default/shop",
@@ -321,7 +379,7 @@ mod tests {
         for (text, why) in [
             ("", "no address"),
             ("pulsar", "no address"),
-            ("http://b/shop", "does not begin with pulsar://"),
+            ("ws://b/shop", "does not begin with pulsar://"),
             ("pulsar://b", "names no topic"),
             ("pulsar://b/", "is empty"),
             ("pulsar://b/default/shop", "TENANT/NAMESPACE/TOPIC"),
@@ -335,6 +393,8 @@ mod tests {
             assert!(error.contains(why), "{text}: {error}");
             assert!(!error.contains("secret"), "{error}");
         }
+        let error = PulsarTopic::new("https://me:secret@b", "shop").unwrap_err();
+        assert!(!error.to_string().contains("secret"), "{error}");
     }
 
     #[test]
@@ -360,6 +420,7 @@ mod tests {
         for (other, is_same) in [
             ("pulsar://B:6650/public/default/shop", true),
             ("pulsar+ssl://b/shop", true),
+            ("http://b:8080/shop", true),
             ("pulsar://b/audit", false),
             ("pulsar://c/shop", false),
             ("pulsar://b:7000/shop", false),

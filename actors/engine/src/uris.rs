@@ -167,7 +167,7 @@ mod tests {
                 entry("pulsar://a:6650", "public/cdc/shop-1", "mail"),
             ),
             ("old", entry("pulsar://b", shop, "")),
-            ("acme", entry("pulsar://a", "persistent://acme/cdc/x", "s")),
+            ("acme", entry("http://a", "persistent://acme/cdc/x", "s")),
         ];
         let entries = entries.map(|(uri, entry)| (uri.to_owned(), entry));
         let followed = Followed::new(entries.into()).unwrap();
@@ -189,7 +189,7 @@ mod tests {
             assert_eq!(check_uri(name, uri), Ok(()));
         }
         assert_eq!(followed.streams.len(), 3);
-        let none = [("x".to_owned(), entry("http://a", shop, "s"))];
+        let none = [("x".to_owned(), entry("ws://a", shop, "s"))];
         assert!(Followed::new(none.into()).is_err());
     }
 

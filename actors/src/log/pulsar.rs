@@ -18,23 +18,30 @@
 mod access;
 mod admin;
 mod claim;
+mod credentials;
 mod cursor;
 mod entry;
 mod error;
 mod follower;
 mod frame;
 mod holder;
+mod http;
+mod issuer;
 mod link;
 mod look;
+mod lookup;
 mod options;
+mod pip344;
 mod producer;
 mod reader;
+mod rest;
 mod seek;
 mod sender;
 mod service;
 mod shared;
 mod subscription;
 mod taken_over;
+mod transport;
 mod writer;
 
 use std::sync::Arc;
@@ -44,8 +51,9 @@ use pgcapture_engine::{checkpoint::Epoch, log_place::PulsarTopic, lsn::Lsn};
 use tokio::sync::watch;
 
 pub use self::{
-    access::{Access, AccessSource, Anonymous, Login},
+    access::{Access, AccessSource, Anonymous, Login, OAuth2Client},
     error::PulsarError,
+    issuer::TokenCache,
     look::{TopicLook, look, may_write},
     options::PulsarLogOptions,
     taken_over::{remove_subscription, taken_over},

@@ -1,17 +1,17 @@
 //! The shared broker, and logs in its topics.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use pgcapture_actors::log::{
-    Start,
+    ChangeLog as _, Start,
     embedded::Consumers,
-    pulsar::{PulsarLog, PulsarLogOptions},
+    pulsar::{Access, AccessSource, Login, PulsarLog, PulsarLogOptions},
 };
-use pgcapture_engine::checkpoint::Checkpoint;
+use pgcapture_engine::checkpoint::{Checkpoint, Epoch};
 use pgcapture_world::{Pulsar, until};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::log::rows::read;
+use crate::log::rows::{append_all, checkpoints, read};
 
 /// What the producers of a cluster are called.
 pub(crate) const OWNER: &str = "pgcapture/test/shop";
@@ -33,6 +33,69 @@ pub(crate) async fn open(url: &str) -> Arc<PulsarLog> {
 /// The broker of all tests that break nothing.
 pub(crate) async fn shared() -> Option<&'static Pulsar> {
     Pulsar::shared().await.unwrap()
+}
+
+/// The cluster with two brokers, a proxy, TLS and authentication.
+pub(crate) async fn secured() -> Option<&'static Pulsar> {
+    Pulsar::shared_secured().await.unwrap()
+}
+
+/// A node's configuration that a test can change.
+#[derive(Debug, Default)]
+pub(crate) struct Configured(Mutex<Access>);
+
+impl Configured {
+    pub(crate) fn new(access: Access) -> Arc<Self> {
+        Arc::new(Self(Mutex::new(access)))
+    }
+
+    pub(crate) fn set_token(&self, token: String) {
+        self.0.lock().unwrap().login = Login::Token(token);
+    }
+}
+
+impl AccessSource for Configured {
+    fn access(&self) -> Result<Access, String> {
+        let access = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(access.clone())
+    }
+}
+
+/// Returns options that trust the cluster's certificate and know its admin API.
+pub(crate) fn options_as(pulsar: &Pulsar, url: &str, login: Login) -> PulsarLogOptions {
+    let access = Configured::new(Access {
+        login,
+        authority: Some(pulsar.certificate()),
+        certificate: None,
+        admin: Some(pulsar.admin()),
+    });
+    PulsarLogOptions {
+        access,
+        ..options(url)
+    }
+}
+
+/// Creates a namespace with unlimited retention and returns `TENANT/NAMESPACE`.
+pub(crate) async fn namespace(pulsar: &Pulsar) -> String {
+    let namespace = format!("public/{}", name());
+    let path = format!("/admin/v2/namespaces/{namespace}");
+    pulsar.put(&path, json!({})).await.unwrap();
+    pulsar.keep_everything(&namespace).await.unwrap();
+    namespace
+}
+
+/// Writes to an empty topic, then reads the entries from the broker with a second log.
+pub(crate) async fn round_trip(options: &PulsarLogOptions) {
+    let topic = &options.topic;
+    let open = async || {
+        let opened = PulsarLog::open(options.clone()).await;
+        opened.unwrap_or_else(|error| panic!("{topic}: {error}"))
+    };
+    let log = open().await;
+    let mut writer = log.open_writer(Epoch(1)).await.unwrap();
+    append_all(&mut writer, 1..=3, 1).await;
+    let stored = read(&*open().await, Start::Earliest).await;
+    assert_eq!(stored, checkpoints(1..=3, 1), "{topic}");
 }
 
 /// Opens a log whose topic is kept for these consumers.

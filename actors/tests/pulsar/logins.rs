@@ -1,44 +1,19 @@
 //! Brokers that ask who one is.
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use pgcapture_actors::log::{
     ChangeLog as _, LogError, LogHealth, LogWriter, Start,
-    pulsar::{Access, AccessSource, Login, PulsarLog, PulsarLogOptions},
+    pulsar::{Access, Login, PulsarLog, PulsarLogOptions},
 };
 use pgcapture_engine::checkpoint::Epoch;
 use pgcapture_world::{Pulsar, until};
 
 use super::{
-    broker::{name, options},
+    broker::{Configured, name, options, secured},
     faults::write,
 };
 use crate::log::rows::{append_all, checkpoints, read, transaction};
-
-/// What a node's configuration says at the moment.
-#[derive(Debug, Default)]
-struct Configured(Mutex<Access>);
-
-impl Configured {
-    fn new(access: Access) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(access)))
-    }
-
-    fn set_token(&self, token: String) {
-        self.0.lock().unwrap().login = Login::Token(token);
-    }
-}
-
-impl AccessSource for Configured {
-    fn access(&self) -> Result<Access, String> {
-        let access = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        Ok(access.clone())
-    }
-}
 
 async fn open_as(url: &str, access: &Arc<Configured>) -> Result<Arc<PulsarLog>, LogError> {
     let access = Arc::<Configured>::clone(access);
@@ -142,11 +117,10 @@ fn tries(pulsar: &Pulsar) -> Vec<Try> {
 
 #[tokio::test]
 async fn whoever_may_come_in_does_and_the_others_are_told_why() {
-    let setup = Pulsar::setup().token_auth().tls();
-    let Some(pulsar) = setup.start().await.unwrap() else {
+    let Some(pulsar) = secured().await else {
         return;
     };
-    for (what, url, access, wanted) in tries(&pulsar) {
+    for (what, url, access, wanted) in tries(pulsar) {
         let access = Configured::new(access);
         let opened = open_as(&url, &access).await;
         match (opened, wanted) {
@@ -171,8 +145,8 @@ async fn whoever_may_come_in_does_and_the_others_are_told_why() {
             (opened, _) => panic!("{what}: {:?}", opened.err()),
         }
     }
-    is_kept_by_a_token_that_was_renewed_in_time(&pulsar).await;
-    waits_for_a_token_that_is_renewed_late(&pulsar).await;
+    is_kept_by_a_token_that_was_renewed_in_time(pulsar).await;
+    waits_for_a_token_that_is_renewed_late(pulsar).await;
 }
 
 /// Opens a writer with a token that is good for some seconds. A slow broker may take them all: then with another one.

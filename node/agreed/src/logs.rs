@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use pgcapture_actors::log::{
     ChangeLog, LogError,
     embedded::{Consumers, EmbeddedLog, EmbeddedLogOptions, UnknownConsumers},
-    pulsar::{self, PulsarError, PulsarLog, PulsarLogOptions, TopicLook},
+    pulsar::{self, PulsarError, PulsarLog, PulsarLogOptions, TokenCache, TopicLook},
 };
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
@@ -37,6 +37,7 @@ pub struct Logs {
     directory: PathBuf,
     options: EmbeddedLogOptions,
     pulsar: PulsarAccess,
+    pulsar_tokens: Arc<TokenCache>,
     /// Never held while a disk or a broker is waited for.
     open: Mutex<BTreeMap<String, Open>>,
     /// Those that somebody works on.
@@ -70,6 +71,7 @@ impl Logs {
                 ..EmbeddedLogOptions::default()
             },
             pulsar: config.pulsar.clone(),
+            pulsar_tokens: Arc::default(),
             open: Mutex::default(),
             slots: Mutex::default(),
             changes: watch::Sender::default(),
@@ -199,6 +201,9 @@ impl Logs {
                 access: self.pulsar.clone(),
                 topic: topic.clone(),
             }),
+            tokens: Arc::clone(&self.pulsar_tokens),
+            listener_name: self.pulsar.listener_name.clone(),
+            subscription_prefix: self.pulsar.subscription_prefix.clone(),
             consumers: match self.consumers.get() {
                 Some(consumers) => Arc::clone(consumers),
                 None => Arc::new(UnknownConsumers),
@@ -553,6 +558,7 @@ mod tests {
             directory: folder.to_owned(),
             options,
             pulsar: PulsarAccess::default(),
+            pulsar_tokens: Arc::default(),
             open: Mutex::default(),
             slots: Mutex::default(),
             changes: watch::Sender::default(),

@@ -51,7 +51,7 @@ use pgcapture_agreed::{
 };
 use pgcapture_engine::{
     checkpoint::Epoch,
-    cluster::{PROTOCOL_FIFTH, Source, SourceRecord, State, liveness::NodeReport},
+    cluster::{Source, SourceRecord, State, liveness::NodeReport, protocol_for_log},
     codes,
     fence::ClusterId,
     log_place::LogPlace,
@@ -265,7 +265,7 @@ impl Sources {
     /// Waits until the nodes can agree on where a log is.
     async fn wait_for_log(&self, log: &LogPlace) {
         if *log != LogPlace::Embedded {
-            self.wait_for_protocol(PROTOCOL_FIFTH).await;
+            self.wait_for_protocol(protocol_for_log(log)).await;
         }
     }
 

@@ -37,8 +37,9 @@ pub struct Pulsar2PgArgs {
     /// Transactions that are committed together, at most.
     #[arg(long = "BatchTxSize", value_name = "NUMBER", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     transactions_max: u32,
-    /// Taken and ignored: readers have names of their own.
-    #[arg(long = "ReaderPrefix", value_name = "PREFIX", hide = true)]
+    /// Starts the name of the reader's subscription, for brokers with subscriptionAuthMode=Prefix. Overrides
+    /// pulsar.subscription_prefix.
+    #[arg(long = "ReaderPrefix", value_name = "PREFIX")]
     reader_prefix: Option<String>,
     /// Taken and ignored: no process gets another priority.
     #[arg(
@@ -73,11 +74,6 @@ pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Fail
     let mut interrupt = Interrupt::listen()?;
     for (flag, is_said, why) in [
         (
-            "--ReaderPrefix",
-            args.reader_prefix.is_some(),
-            "readers have names of their own",
-        ),
-        (
             "--Renice",
             args.renice.is_some(),
             "no process gets another priority",
@@ -94,7 +90,11 @@ pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Fail
     }
     let url = address::complete(&args.url).map_err(|failure| Failure { exit: 1, ..failure })?;
     let target = Database::parse(&url).map_err(|error| failed(&source::BAD_URL, &error))?;
-    let logs = Logs::new(&args.files.load(&[])?);
+    let mut config = args.files.load(&[])?;
+    if let Some(prefix) = args.reader_prefix.filter(|prefix| !prefix.is_empty()) {
+        config.pulsar.subscription_prefix = Some(prefix);
+    }
+    let logs = Logs::new(&config);
     let wish = TopicApply {
         target,
         service: args.service,

@@ -39,6 +39,9 @@ pub const PROTOCOL_SEVENTH: u32 = 7;
 /// From this version on the conflict rule of a replica can be changed.
 pub const PROTOCOL_CONFLICT_RULE: u32 = 8;
 
+/// From this version on a topic can have an `http://` or `https://` service URL.
+pub(super) const PROTOCOL_HTTP_LOOKUP: u32 = 8;
+
 /// The versions that a node speaks: neighbouring ones, so that a cluster can be upgraded node by node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spoken {

@@ -9,7 +9,7 @@ use std::ops::Deref;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    protocol::{PROTOCOL_FIFTH, PROTOCOL_SIXTH},
+    protocol::{PROTOCOL_FIFTH, PROTOCOL_FIRST, PROTOCOL_HTTP_LOOKUP, PROTOCOL_SIXTH},
     refusal::Refusal,
     source::Source,
     state::{Answer, LetGo, State, changed},
@@ -18,6 +18,16 @@ use crate::{checkpoint::Epoch, confirm::Origin, log_place::LogPlace, wal_guard::
 
 /// The word of the gap that a consumer gets when the only disk is lost that had its changes from a topic.
 const LOG_MOVED: &str = "log_moved";
+
+/// Returns the oldest protocol version whose nodes can decode `log`.
+#[must_use]
+pub const fn protocol_for_log(log: &LogPlace) -> u32 {
+    match log.topic() {
+        None => PROTOCOL_FIRST,
+        Some(topic) if topic.scheme.is_http() => PROTOCOL_HTTP_LOOKUP,
+        Some(_) => PROTOCOL_FIFTH,
+    }
+}
 
 /// A source and what was said of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +90,7 @@ impl State {
         let Some(topic) = log.topic() else {
             return Ok(());
         };
-        self.check_agreed(PROTOCOL_FIFTH)?;
+        self.check_agreed(protocol_for_log(log))?;
         let is_it = |other: &LogPlace| other.topic().is_some_and(|other| other.is_same(topic));
         let mut others = self.added_fifth.logs.iter();
         match others.find(|(other, log)| *other != name && is_it(log)) {
@@ -272,6 +282,29 @@ mod tests {
         state.apply(remove_source("shop")).unwrap();
         assert_eq!(state.added_fifth, AddedFifth::default());
         assert_eq!(add(&mut state, "audit", SHOP), Ok(Answer::Done));
+    }
+
+    #[test]
+    fn an_http_service_url_waits_until_every_node_can_decode_it() {
+        let url = "https://b/cdc/shop/changes";
+        let mut state = two_nodes(7);
+        let refused = Refusal::Protocol {
+            wanted: 8,
+            agreed: 7,
+        };
+        let moved = Command::MoveLog {
+            name: "shop".to_owned(),
+            epoch: Epoch(1),
+            to: url.parse().unwrap(),
+            end: Origin::default(),
+        };
+        for command in [Command::add(record("shop", url)), moved] {
+            let proposal = Proposal::State(command);
+            assert_eq!(state.check_readable(&proposal), Err(refused.clone()));
+        }
+        assert_eq!(add(&mut state, "shop", url), Err(refused));
+        raise(&mut state, 8);
+        assert_eq!(add(&mut state, "shop", url), Ok(Answer::Done));
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub const PARTITIONED: Explanation = Explanation {
     title: "the topic is partitioned",
     text: "A log has one order. A partitioned topic keeps an order in each partition only, so that consumers \
            would see transactions in pieces and out of order.",
-    next: "name a topic without partitions",
+    next: "name a topic without partitions; `pulsar-admin topics create TOPIC` creates one",
 };
 
 /// Somebody else writes the topic.
@@ -101,6 +101,27 @@ pub const TLS: Explanation = Explanation {
            the address, which its certificate must have",
 };
 
+/// The admin API denies access to the policies.
+pub const POLICIES_UNCHECKED: Explanation = Explanation {
+    code: "PGC-P20",
+    title: "the policies of the topic could not be checked",
+    text: "The node's role may not read the retention, message TTL and backlog quota from Pulsar's admin API. \
+           Capture does not need that permission. A TTL or an evicting quota would remove changes that a slow \
+           consumer has not received.",
+    next: "ask a Pulsar administrator to check `pulsar-admin namespaces policies TENANT/NAMESPACE`, or remove \
+           pulsar.admin from the node's configuration",
+};
+
+/// The OAuth2 issuer returns no token.
+pub const OAUTH2: Explanation = Explanation {
+    code: "PGC-P21",
+    title: "the OAuth2 issuer returns no access token",
+    text: "The node has no valid access token for Pulsar, and the issuer is unreachable or rejects the request. \
+           The source keeps its WAL and retries.",
+    next: "check the oauth2_ keys in the section [pulsar] of the node's configuration, and that the node can reach \
+           the issuer",
+};
+
 /// Every code of this family.
 pub const ALL: &[&Explanation] = &[
     &UNREACHABLE,
@@ -113,4 +134,6 @@ pub const ALL: &[&Explanation] = &[
     &REMOVES,
     &READ,
     &TLS,
+    &POLICIES_UNCHECKED,
+    &OAUTH2,
 ];

@@ -7,7 +7,8 @@ use std::{
 };
 
 use rustls::{
-    ClientConfig, RootCertStore,
+    ClientConfig, ConfigBuilder, RootCertStore,
+    client::WantsClientCert,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 
@@ -62,6 +63,32 @@ pub enum Login {
         /// Password.
         password: String,
     },
+    /// With an access token from an OAuth2 issuer.
+    OAuth2(OAuth2Client),
+}
+
+/// The settings of the OAuth2 client credentials grant. `Debug` does not show the secret.
+#[derive(Clone, PartialEq, Eq)]
+pub struct OAuth2Client {
+    /// The URL below which the issuer serves `.well-known/openid-configuration`.
+    pub issuer: String,
+    /// The client id.
+    pub id: String,
+    /// The client secret.
+    pub secret: String,
+    /// The `audience` parameter of the token request.
+    pub audience: Option<String>,
+    /// The requested scopes, separated by spaces.
+    pub scope: Option<String>,
+}
+
+impl fmt::Debug for OAuth2Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OAuth2Client")
+            .field("issuer", &self.issuer)
+            .field("id", &self.id)
+            .finish_non_exhaustive()
+    }
 }
 
 impl fmt::Debug for Login {
@@ -70,42 +97,21 @@ impl fmt::Debug for Login {
             Self::Nothing => "Nothing",
             Self::Token(_) => "Token(…)",
             Self::Basic { .. } => "Basic(…)",
+            Self::OAuth2(_) => "OAuth2(…)",
         })
     }
 }
 
 impl Access {
-    /// Returns the method of Pulsar's protocol and what it sends.
-    pub(super) fn login(&self) -> Option<(&'static str, Vec<u8>)> {
-        match &self.login {
-            Login::Token(token) => Some(("token", token.trim().as_bytes().to_vec())),
-            Login::Basic { user, password } => {
-                Some(("basic", format!("{user}:{password}").into_bytes()))
-            }
-            Login::Nothing => self.certificate.as_ref().map(|_| ("tls", Vec::new())),
-        }
+    /// Returns the TLS settings for an OAuth2 issuer, which often has a public CA while the brokers have a private one.
+    pub(super) fn issuer_tls(&self) -> Result<Arc<ClientConfig>, PulsarError> {
+        Ok(Arc::new(self.trust(true)?.with_no_client_auth()))
     }
 
-    /// Puts TLS together. Reads the files.
+    /// Returns the TLS settings for brokers and proxies. Reads the files.
     pub(super) fn tls(&self) -> Result<Arc<ClientConfig>, PulsarError> {
         let wrong = |what: String| PulsarError::Access { what };
-        let mut roots = RootCertStore::empty();
-        match &self.authority {
-            Some(path) => {
-                for certificate in certificates(path)? {
-                    let added = roots.add(certificate);
-                    added.map_err(|error| wrong(format!("{}: {error}", path.display())))?;
-                }
-            }
-            None => {
-                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            }
-        }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| wrong(error.to_string()))?
-            .with_root_certificates(roots);
+        let config = self.trust(self.authority.is_none())?;
         let config = match &self.certificate {
             None => config.with_no_client_auth(),
             Some((chain, key)) => {
@@ -116,6 +122,28 @@ impl Access {
             }
         };
         Ok(Arc::new(config))
+    }
+
+    fn trust(
+        &self,
+        with_system_roots: bool,
+    ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, PulsarError> {
+        let wrong = |what: String| PulsarError::Access { what };
+        let mut roots = RootCertStore::empty();
+        if let Some(path) = &self.authority {
+            for certificate in certificates(path)? {
+                let added = roots.add(certificate);
+                added.map_err(|error| wrong(format!("{}: {error}", path.display())))?;
+            }
+        }
+        if with_system_roots {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| wrong(error.to_string()))?;
+        Ok(builder.with_root_certificates(roots))
     }
 }
 

@@ -80,7 +80,8 @@ impl Cursor {
         let mut cursor = Self::subscribe(
             service,
             CommandSubscribe {
-                subscription: format!("pgcapture-reader-{:016x}", rand::random::<u64>()),
+                subscription: service
+                    .subscription_name(&format!("pgcapture-reader-{:016x}", rand::random::<u64>())),
                 durable: Some(false),
                 start_message_id: Some(start),
                 start_message_rollback_duration_sec: ago,

@@ -45,6 +45,16 @@ pub enum PulsarError {
         /// What is wrong with it.
         what: String,
     },
+    /// The OAuth2 issuer is unreachable or rejects the client.
+    #[error("no access token from the OAuth2 issuer {issuer}: {what}")]
+    OAuth2 {
+        /// The issuer's URL.
+        issuer: String,
+        /// The cause.
+        what: String,
+        /// Whether a retry can succeed without a change of the configuration.
+        is_temporary: bool,
+    },
     /// The topic has partitions, so that it has no order.
     #[error("the topic {topic} has {partitions} partitions, and a log needs one order")]
     Partitioned {
@@ -103,6 +113,7 @@ impl PulsarError {
             | Self::Closed { .. }
             | Self::Read { .. }
             | Self::Protocol { .. } => true,
+            Self::OAuth2 { is_temporary, .. } => *is_temporary,
             Self::Refused { error, .. } => matches!(
                 error,
                 ServerError::ServiceNotReady
@@ -143,6 +154,7 @@ impl PulsarError {
             | Self::Protocol { .. } => &codes::UNREACHABLE,
             Self::Tls { .. } => &codes::TLS,
             Self::Login { .. } | Self::Access { .. } => &codes::LOGIN,
+            Self::OAuth2 { .. } => &codes::OAUTH2,
             Self::Partitioned { .. } => &codes::PARTITIONED,
             Self::Held { .. } => &codes::HELD,
             Self::Read { .. } => &codes::READ,

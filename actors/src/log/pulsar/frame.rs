@@ -22,6 +22,8 @@ const FRAME_BYTES_MAX: usize = 256 << 20;
 #[derive(Debug)]
 pub(super) struct Frame {
     pub(super) command: BaseCommand,
+    /// Includes the fields that `BaseCommand` does not know.
+    pub(super) encoded_command: Bytes,
     /// What belongs to a command `Message`.
     pub(super) message: Option<RawMessage>,
 }
@@ -40,6 +42,13 @@ pub(super) fn put_command(command: &BaseCommand, output: &mut BytesMut) {
     output.put_u32(as_u32(length + LENGTH_BYTES));
     output.put_u32(as_u32(length));
     command.encode_raw(output);
+}
+
+/// Appends a command that is already encoded.
+pub(super) fn put_encoded_command(command: &[u8], output: &mut BytesMut) {
+    output.put_u32(as_u32(command.len() + LENGTH_BYTES));
+    output.put_u32(as_u32(command.len()));
+    output.put_slice(command);
 }
 
 /// Appends a message of a producer.
@@ -91,14 +100,19 @@ pub(super) fn take_frame(input: &mut BytesMut) -> Result<Option<Frame>, PulsarEr
     }
     input.advance(LENGTH_BYTES);
     let mut frame = input.split_to(length).freeze();
-    let command = take_part(&mut frame)?;
-    let command = BaseCommand::decode(command).map_err(|_| broken("a command is malformed"))?;
+    let encoded_command = take_part(&mut frame)?;
+    let command = BaseCommand::decode(&*encoded_command);
+    let command = command.map_err(|_| broken("a command is malformed"))?;
     let message = if command.message.is_some() {
         Some(take_message(frame)?)
     } else {
         None
     };
-    Ok(Some(Frame { command, message }))
+    Ok(Some(Frame {
+        command,
+        encoded_command,
+        message,
+    }))
 }
 
 fn take_message(mut rest: Bytes) -> Result<RawMessage, PulsarError> {

@@ -65,7 +65,9 @@ async fn follow(shared: &Arc<Shared>) -> Result<Infallible, PulsarError> {
 /// Removes the subscription of the log itself: the topic keeps nothing for a source that is gone.
 pub(super) async fn let_go(shared: &Shared) -> Result<(), PulsarError> {
     let mut subscriptions = Subscriptions::connect(&shared.service).await?;
-    subscriptions.remove(OWN).await
+    subscriptions
+        .remove(&shared.service.subscription_name(OWN))
+        .await
 }
 
 impl Holder {
@@ -85,7 +87,7 @@ impl Holder {
                 done: self.shared.place_before_end(least.unwrap_or_default()),
                 single: Vec::new(),
             };
-            wanted.insert(OWN.to_owned(), own);
+            wanted.insert(self.shared.service.subscription_name(OWN), own);
         }
         let held = self.held.keys().cloned();
         let gone: Vec<String> = held.filter(|name| !wanted.contains_key(name)).collect();

@@ -1,36 +1,39 @@
 //! One connection to a broker: sends commands, takes frames, answers what the broker asks by itself.
 //!
-//! Has no task: whoever owns it drives it, so that bytes which nobody takes stay in the socket and the broker
+//! Has no I/O task: whoever owns it drives it, so that bytes which nobody takes stay in the socket and the broker
 //! sends no more. A link that is not driven for a minute is closed by the broker.
 //!
 //! # Invariants
 //!
 //! - Every call may be dropped and made again: what was read and what has to be written stays here.
 
-use std::{future::poll_fn, io, pin::Pin, sync::Arc, task::Poll, time::Duration};
+use std::{
+    future::{pending, poll_fn},
+    io,
+    pin::Pin,
+    task::Poll,
+    time::Duration,
+};
 
 use bytes::{Buf, BytesMut};
 use pulsar::proto::{
     AuthData, BaseCommand, CommandAuthResponse, CommandConnect, CommandPing, CommandPong,
     FeatureFlags, base_command::Type,
 };
-use rustls::pki_types::ServerName;
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
+    io::AsyncWrite,
     time::{Instant, timeout, timeout_at},
 };
-use tokio_rustls::TlsConnector;
 use tokio_util::io::poll_read_buf;
 
 use super::{
-    access::{Access, AccessSource},
+    credentials::{Authenticator, Credentials},
     error::PulsarError,
-    frame::{Frame, put_command, take_frame},
+    frame::{Frame, put_command, put_encoded_command, take_frame},
+    pip344,
+    transport::{self, Duplex, connection_error},
 };
-
-/// A broker that takes no connection within this time is given up.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+use crate::supervise::{Task, TaskKind, spawn};
 
 /// A broker answers within milliseconds, but for a topic that it has to load.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
@@ -47,9 +50,19 @@ const READ_BYTES: usize = 256 << 10;
 /// What a broker takes in one message unless it says otherwise.
 const MESSAGE_BYTES_MAX: usize = 5 << 20;
 
-/// A connection, encrypted or not.
-pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Duplex for T {}
+/// The first Pulsar version with the access mode `ExclusiveWithFencing`.
+const FENCING_SINCE: (u32, u32) = (2, 11);
+
+/// The features that the broker reported when the connection was opened.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ServerFeatures {
+    /// It reports the partitions of a topic without creating the topic.
+    pub(super) supports_pip344: bool,
+    /// It knows the access mode `ExclusiveWithFencing`. An older broker treats that mode as `Shared`.
+    pub(super) supports_fencing: bool,
+}
+
+type CredentialsTask = Task<Result<Credentials, PulsarError>>;
 
 /// Whom to connect to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +70,7 @@ pub(super) struct Broker {
     pub(super) is_tls: bool,
     /// `host:port`.
     pub(super) address: String,
-    /// The broker behind this one, when it is a proxy.
+    /// `host:port` of the target broker, when `address` is a proxy.
     pub(super) behind: Option<String>,
 }
 
@@ -65,8 +78,10 @@ pub(super) struct Broker {
 pub(super) struct Link {
     stream: Box<dyn Duplex>,
     address: String,
-    /// Read again whenever the broker asks who this is: a token may have been renewed.
-    access: Arc<dyn AccessSource>,
+    authenticator: Authenticator,
+    /// Gets credentials for an authentication challenge. A task, so that cancelling [`Self::next`] does not restart a
+    /// request to the OAuth2 issuer.
+    challenge: Option<CredentialsTask>,
     input: BytesMut,
     /// What has to be written; bounded by whoever appends to it.
     pub(super) output: BytesMut,
@@ -75,35 +90,37 @@ pub(super) struct Link {
     is_asked: bool,
     /// The longest message that the broker takes, metadata included.
     pub(super) message_bytes_max: usize,
+    pub(super) server: ServerFeatures,
 }
 
 impl Link {
     /// Connects and logs in.
     pub(super) async fn connect(
         broker: &Broker,
-        source: &Arc<dyn AccessSource>,
+        authenticator: &Authenticator,
     ) -> Result<Self, PulsarError> {
-        let address = &broker.address;
-        let access = read(&**source)?;
-        let late = |_| broken(address, io::ErrorKind::TimedOut.into());
-        let stream = timeout(CONNECT_WITHIN, open(broker, &access)).await;
+        let access = authenticator.access()?;
+        let credentials = authenticator.credentials(&access).await?;
+        let tls = broker.is_tls.then(|| access.tls()).transpose()?;
         let mut link = Self {
-            stream: stream.map_err(late)??,
-            address: address.clone(),
-            access: Arc::clone(source),
+            stream: transport::open(&broker.address, tls).await?,
+            address: broker.address.clone(),
+            authenticator: authenticator.clone(),
+            challenge: None,
             input: BytesMut::new(),
             output: BytesMut::new(),
             next_request: 1,
             is_asked: false,
             message_bytes_max: MESSAGE_BYTES_MAX,
+            server: ServerFeatures::default(),
         };
-        let login = access.login();
+        let (auth_method_name, auth_data) = credentials.binary().unzip();
         link.put(BaseCommand {
             r#type: Type::Connect.into(),
             connect: Some(CommandConnect {
                 client_version: concat!("pgcapture ", env!("CARGO_PKG_VERSION")).to_owned(),
-                auth_method_name: login.as_ref().map(|(method, _)| (*method).to_owned()),
-                auth_data: login.map(|(_, data)| data),
+                auth_method_name,
+                auth_data,
                 protocol_version: Some(PROTOCOL_VERSION),
                 proxy_to_broker_url: broker.behind.clone(),
                 feature_flags: Some(FeatureFlags {
@@ -114,9 +131,18 @@ impl Link {
             }),
             ..BaseCommand::default()
         });
-        let answer = link.answer(|command| command.connected.is_some()).await?;
-        let most = answer.connected.and_then(|it| it.max_message_size);
-        link.message_bytes_max = most
+        let answer = link.answer(|command| command.connected.is_some()).await;
+        if matches!(answer, Err(PulsarError::Login { .. })) {
+            authenticator.rejected(&credentials).await;
+        }
+        let answer = answer?;
+        let connected = answer.command.connected.unwrap_or_default();
+        link.server = ServerFeatures {
+            supports_pip344: pip344::is_supported(&answer.encoded_command)?,
+            supports_fencing: supports_fencing(&connected.server_version),
+        };
+        link.message_bytes_max = connected
+            .max_message_size
             .and_then(|bytes| usize::try_from(bytes).ok())
             .filter(|bytes| *bytes > 0)
             .unwrap_or(MESSAGE_BYTES_MAX);
@@ -134,26 +160,38 @@ impl Link {
         &mut self,
         build: impl FnOnce(u64) -> BaseCommand,
     ) -> Result<BaseCommand, PulsarError> {
-        let number = self.next_request;
-        self.next_request += 1;
-        self.put(build(number));
-        self.answer(|command| answered(command) == Some(number))
-            .await
+        self.put(build(self.next_request));
+        self.response().await
     }
 
-    async fn answer(
+    /// Like [`Self::request`], for a command with fields that `BaseCommand` does not have.
+    pub(super) async fn request_encoded(
         &mut self,
-        is_it: impl Fn(&BaseCommand) -> bool,
+        build: impl FnOnce(u64) -> Vec<u8>,
     ) -> Result<BaseCommand, PulsarError> {
+        put_encoded_command(&build(self.next_request), &mut self.output);
+        self.response().await
+    }
+
+    /// Waits for the response to the request that was just queued.
+    async fn response(&mut self) -> Result<BaseCommand, PulsarError> {
+        let number = self.next_request;
+        self.next_request += 1;
+        let frame = self.answer(|command| answered(command) == Some(number));
+        Ok(frame.await?.command)
+    }
+
+    async fn answer(&mut self, is_it: impl Fn(&BaseCommand) -> bool) -> Result<Frame, PulsarError> {
         let deadline = Instant::now() + ANSWER_WITHIN;
         loop {
             let next = timeout_at(deadline, self.next()).await;
-            let command = next.map_err(|_| self.silent())??.command;
-            if let Some(error) = command.error {
-                return Err(PulsarError::refused(error.error, error.message));
+            let frame = next.map_err(|_| self.silent())??;
+            let command = &frame.command;
+            if let Some(error) = &command.error {
+                return Err(PulsarError::refused(error.error, error.message.clone()));
             }
-            if is_it(&command) {
-                return Ok(command);
+            if is_it(command) {
+                return Ok(frame);
             }
             if command.close_producer.is_some() || command.close_consumer.is_some() {
                 return Err(PulsarError::Closed { what: "topic" });
@@ -165,13 +203,27 @@ impl Link {
     pub(super) async fn next(&mut self) -> Result<Frame, PulsarError> {
         loop {
             while let Some(frame) = take_frame(&mut self.input)? {
-                if !self.take_care(&frame.command)? {
+                if !self.take_care(&frame.command) {
                     return Ok(frame);
                 }
             }
-            match timeout(PING_AFTER, self.drive()).await {
+            let Self {
+                stream,
+                input,
+                output,
+                challenge,
+                ..
+            } = self;
+            let driven = tokio::select! {
+                driven = timeout(PING_AFTER, drive(stream, input, output)) => driven,
+                credentials = finish(challenge) => {
+                    self.put(auth_response(&credentials?));
+                    continue;
+                }
+            };
+            match driven {
                 Ok(Ok(())) => self.is_asked = false,
-                Ok(Err(source)) => return Err(broken(&self.address, source)),
+                Ok(Err(source)) => return Err(connection_error(&self.address, source)),
                 Err(_) if self.is_asked => return Err(self.silent()),
                 Err(_) => {
                     self.is_asked = true;
@@ -186,7 +238,7 @@ impl Link {
     }
 
     /// Answers what the broker asks of every client; tells whether it was that.
-    fn take_care(&mut self, command: &BaseCommand) -> Result<bool, PulsarError> {
+    fn take_care(&mut self, command: &BaseCommand) -> bool {
         if command.ping.is_some() {
             self.put(BaseCommand {
                 r#type: Type::Pong.into(),
@@ -194,54 +246,14 @@ impl Link {
                 ..BaseCommand::default()
             });
         } else if command.auth_challenge.is_some() {
-            let login = read(&*self.access)?.login();
-            self.put(BaseCommand {
-                r#type: Type::AuthResponse.into(),
-                auth_response: Some(CommandAuthResponse {
-                    response: login.map(|(method, data)| AuthData {
-                        auth_method_name: Some(method.to_owned()),
-                        auth_data: Some(data),
-                    }),
-                    protocol_version: Some(PROTOCOL_VERSION),
-                    ..CommandAuthResponse::default()
-                }),
-                ..BaseCommand::default()
-            });
+            let authenticator = self.authenticator.clone();
+            let credentials =
+                async move { authenticator.credentials(&authenticator.access()?).await };
+            self.challenge = Some(spawn(TaskKind::Tool, &self.address, credentials));
         } else {
-            return Ok(command.pong.is_some());
+            return command.pong.is_some();
         }
-        Ok(true)
-    }
-
-    /// Writes what waits and returns once something was read.
-    async fn drive(&mut self) -> io::Result<()> {
-        let Self {
-            stream,
-            input,
-            output,
-            ..
-        } = self;
-        if input.capacity() - input.len() < READ_BYTES / 4 {
-            input.reserve(READ_BYTES);
-        }
-        let read = poll_fn(|context| {
-            while !output.is_empty() {
-                match Pin::new(&mut *stream).poll_write(context, output)? {
-                    Poll::Ready(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                    Poll::Ready(written) => output.advance(written),
-                    Poll::Pending => break,
-                }
-            }
-            // It goes on with the next call, which reading wakes.
-            match Pin::new(&mut *stream).poll_flush(context)? {
-                Poll::Ready(()) | Poll::Pending => {}
-            }
-            poll_read_buf(Pin::new(&mut *stream), context, input)
-        });
-        match read.await? {
-            0 => Err(io::ErrorKind::ConnectionReset.into()),
-            _ => Ok(()),
-        }
+        true
     }
 
     fn silent(&self) -> PulsarError {
@@ -251,41 +263,72 @@ impl Link {
     }
 }
 
-/// Opens a connection, with TLS where the address says so.
-pub(super) async fn open(broker: &Broker, access: &Access) -> Result<Box<dyn Duplex>, PulsarError> {
-    let broken = |source| broken(&broker.address, source);
-    let stream = TcpStream::connect(&broker.address).await;
-    let stream = stream.map_err(broken)?;
-    stream.set_nodelay(true).map_err(broken)?;
-    if !broker.is_tls {
-        return Ok(Box::new(stream));
+/// Writes pending output, and returns once something was read.
+async fn drive(
+    stream: &mut Box<dyn Duplex>,
+    input: &mut BytesMut,
+    output: &mut BytesMut,
+) -> io::Result<()> {
+    if input.capacity() - input.len() < READ_BYTES / 4 {
+        input.reserve(READ_BYTES);
     }
-    let host = broker.address.rsplit_once(':').map_or("", |(host, _)| host);
-    let host = host.trim_matches(['[', ']']).to_owned();
-    let name = ServerName::try_from(host).map_err(|error| PulsarError::Access {
-        what: format!("{}: {error}", broker.address),
-    })?;
-    let connector = TlsConnector::from(Arc::clone(&access.tls()?));
-    let stream = connector.connect(name, stream).await;
-    Ok(Box::new(stream.map_err(broken)?))
+    let read = poll_fn(|context| {
+        while !output.is_empty() {
+            match Pin::new(&mut *stream).poll_write(context, output)? {
+                Poll::Ready(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                Poll::Ready(written) => output.advance(written),
+                Poll::Pending => break,
+            }
+        }
+        // A pending flush continues with the next poll.
+        match Pin::new(&mut *stream).poll_flush(context)? {
+            Poll::Ready(()) | Poll::Pending => {}
+        }
+        poll_read_buf(Pin::new(&mut *stream), context, input)
+    });
+    match read.await? {
+        0 => Err(io::ErrorKind::ConnectionReset.into()),
+        _ => Ok(()),
+    }
 }
 
-/// Reads how to log in.
-pub(super) fn read(source: &dyn AccessSource) -> Result<Access, PulsarError> {
-    let access = source.access();
-    access.map_err(|what| PulsarError::Access { what })
+/// Waits for the task and clears it. Never returns while there is no task. Cancellation-safe.
+async fn finish(challenge: &mut Option<CredentialsTask>) -> Result<Credentials, PulsarError> {
+    let Some(task) = challenge else {
+        return pending().await;
+    };
+    let joined = task.join().await;
+    *challenge = None;
+    joined.map_err(|end| PulsarError::Access {
+        what: format!("the task that renews the credentials {end}"),
+    })?
 }
 
-/// Tells why a connection does not come about or has ended.
-fn broken(address: &str, source: io::Error) -> PulsarError {
-    let address = address.to_owned();
-    let inner = source.get_ref();
-    match inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-        Some(error) => PulsarError::Tls {
-            address,
-            what: error.to_string(),
-        },
-        None => PulsarError::Unreachable { address, source },
+/// No feature flag exists for fencing, so this reads a version such as `Pulsar Server2.10.5`. A server that reports
+/// another form is assumed to be recent.
+fn supports_fencing(server_version: &str) -> bool {
+    let Some(version) = server_version.strip_prefix("Pulsar Server") else {
+        return true;
+    };
+    let mut numbers = version.split('.').map(|number| number.parse().ok());
+    let (major, minor) = (numbers.next().flatten(), numbers.next().flatten());
+    major
+        .zip(minor)
+        .is_none_or(|version| version >= FENCING_SINCE)
+}
+
+fn auth_response(credentials: &Credentials) -> BaseCommand {
+    BaseCommand {
+        r#type: Type::AuthResponse.into(),
+        auth_response: Some(CommandAuthResponse {
+            response: credentials.binary().map(|(method, data)| AuthData {
+                auth_method_name: Some(method),
+                auth_data: Some(data),
+            }),
+            protocol_version: Some(PROTOCOL_VERSION),
+            ..CommandAuthResponse::default()
+        }),
+        ..BaseCommand::default()
     }
 }
 
@@ -303,4 +346,17 @@ fn answered(command: &BaseCommand) -> Option<u64> {
         .or(partitions.map(|it| it.request_id))
         .or(last.map(|it| it.request_id))
         .or(stats.map(|it| it.request_id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fencing_needs_pulsar_2_11() {
+        assert!(!supports_fencing("Pulsar Server2.10.5"));
+        for recent in ["Pulsar Server2.11.0", "Pulsar Server4.0.8", "other"] {
+            assert!(supports_fencing(recent), "{recent}");
+        }
+    }
 }

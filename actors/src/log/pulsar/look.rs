@@ -6,8 +6,8 @@ use pgcapture_engine::{
 };
 
 use super::{
-    admin, error::PulsarError, link, options::PulsarLogOptions, producer::try_out,
-    service::Service, shared::read_end,
+    admin, error::PulsarError, options::PulsarLogOptions, producer::try_out, service::Service,
+    shared::read_end,
 };
 use crate::log::Tail;
 
@@ -20,8 +20,10 @@ pub struct TopicLook {
     pub epoch: Epoch,
     /// Whether it is there.
     pub exists: bool,
-    /// What brokers may remove; `None` when nobody said where to ask.
+    /// The topic's policies. `None` if no admin API is configured, or if it denied the request.
     pub policy: Option<TopicPolicy>,
+    /// The admin API's response if it denied the request.
+    pub policy_denial: Option<String>,
 }
 
 /// See the module.
@@ -37,16 +39,22 @@ pub async fn look(options: &PulsarLogOptions) -> Result<TopicLook, PulsarError> 
         Err(error) if error.is_missing() => (false, Tail::default()),
         end => (true, end?.tail),
     };
-    let access = link::read(&*service.access)?;
-    let policy = match &access.admin {
-        Some(api) => Some(admin::policy(api, &options.topic, &access).await?),
-        None => None,
+    let authenticator = &service.authenticator;
+    let (policy, policy_denial) = match &authenticator.access()?.admin {
+        None => (None, None),
+        Some(api) => match admin::policy(api, &options.topic, authenticator).await {
+            // The broker accepted the same login above. The role only lacks admin permissions, which capture does
+            // not need.
+            Err(PulsarError::Login { message }) => (None, Some(message)),
+            policy => (Some(policy?), None),
+        },
     };
     Ok(TopicLook {
         last: tail.last,
         epoch: tail.epoch,
         exists,
         policy,
+        policy_denial,
     })
 }
 

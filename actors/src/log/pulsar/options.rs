@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use pgcapture_engine::log_place::PulsarTopic;
 
-use super::access::{AccessSource, Anonymous};
+use super::{
+    access::{AccessSource, Anonymous},
+    issuer::TokenCache,
+};
 use crate::log::embedded::{Consumers, EmbeddedLogOptions, UnknownConsumers};
 
 /// What a log in a topic is made with.
@@ -14,6 +17,12 @@ pub struct PulsarLogOptions {
     pub topic: PulsarTopic,
     /// How to log in.
     pub access: Arc<dyn AccessSource>,
+    /// Shared by all logs of a node, so that they use one OAuth2 token.
+    pub tokens: Arc<TokenCache>,
+    /// Selects one of the brokers' `advertisedListeners`.
+    pub listener_name: Option<String>,
+    /// Starts the name of each subscription that pgcapture names itself.
+    pub subscription_prefix: Option<String>,
     /// By this beginning of their names a cluster knows its own producers: it may throw out those only.
     pub owner: String,
     /// The source.
@@ -36,6 +45,9 @@ impl PulsarLogOptions {
         Self {
             topic,
             access: Arc::new(Anonymous),
+            tokens: Arc::default(),
+            listener_name: None,
+            subscription_prefix: None,
             owner: owner.to_owned(),
             source: String::new(),
             consumers: Arc::new(UnknownConsumers),

@@ -71,21 +71,33 @@ fn command(
     }
 }
 
-/// Asks for a producer and leaves at once. It names the oldest epoch of a topic, so that the broker's count stays as it
-/// is and fences nobody; that this one is over is the last objection of a broker, after rights, quota and other producers.
+/// Tests whether the broker would accept our producer, without creating one.
+///
+/// The request names an epoch that every broker rejects. The broker checks the epoch last, after permissions, quota
+/// and other producers, so that rejection means that nothing else stands in the way.
 pub(super) async fn try_out(service: &Service, owner: &str) -> Result<(), PulsarError> {
+    /// The broker reads this as -2. A topic that never had an exclusive producer has the epoch -1.
+    const REJECTED_EPOCH: u64 = u64::MAX - 1;
+    /// For such a topic the broker fails while it formats the rejection, and returns this text instead.
+    const NO_EPOCH: &str = "No value present";
     let mut link = service.connect().await?;
+    // A producer request would create a missing topic.
+    if !service.exists(&mut link).await? {
+        return Ok(());
+    }
     let (name, access) = (
         producer_name(owner, Epoch(0)),
         ProducerAccessMode::Exclusive,
     );
-    let made = link.request(|request_id| command(service, &name, access, Some(0), request_id));
+    let epoch = Some(REJECTED_EPOCH);
+    let made = link.request(|request_id| command(service, &name, access, epoch, request_id));
     match made.await {
         Err(PulsarError::Held { message })
             if message.contains(EPOCH_IS_OVER) || message.contains(&format!("{owner}/")) =>
         {
             Ok(())
         }
+        Err(PulsarError::Refused { message, .. }) if message.contains(NO_EPOCH) => Ok(()),
         Err(error) => Err(error),
         Ok(_) => close(link).await,
     }
@@ -115,6 +127,7 @@ impl Producer {
                 }
                 Err(PulsarError::Held { message })
                     if access == ProducerAccessMode::Exclusive
+                        && link.server.supports_fencing
                         && message.contains(&format!("{owner}/")) =>
                 {
                     access = ProducerAccessMode::ExclusiveWithFencing;

@@ -1,47 +1,89 @@
-//! Finds the broker that serves a topic.
+//! Connects to the broker of a log's topic, and refuses a partitioned topic. Connecting never creates a topic.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use pgcapture_engine::log_place::PulsarTopic;
 use pulsar::proto::{
-    BaseCommand, CommandLookupTopic, CommandPartitionedTopicMetadata, base_command::Type,
-    command_lookup_topic_response::LookupType,
+    BaseCommand, CommandCloseConsumer, CommandSubscribe, base_command::Type,
+    command_subscribe::SubType,
 };
 
 use super::{
-    access::AccessSource,
-    error::PulsarError,
-    link::{Broker, Link},
-    options::PulsarLogOptions,
+    credentials::Authenticator, error::PulsarError, link::Link, lookup::Lookup,
+    options::PulsarLogOptions, pip344,
 };
 
-/// Brokers send one on to the next while a topic moves, but not for ever.
-const REDIRECTS_MAX: usize = 20;
+/// The consumer id of [`Service::exists`]. The later users of the connection count from zero.
+const PROBE_CONSUMER: u64 = 1 << 62;
 
-/// A topic and the way to its brokers.
+/// A topic and the settings to reach its brokers.
 #[derive(Clone, Debug)]
 pub(super) struct Service {
     pub(super) topic: PulsarTopic,
-    pub(super) access: Arc<dyn AccessSource>,
-    /// Whether a topic that is not there is made.
+    pub(super) authenticator: Authenticator,
+    /// Whether a reader creates the topic if it does not exist.
     pub(super) makes_topic: bool,
+    pub(super) listener_name: Option<String>,
+    pub(super) subscription_prefix: Option<String>,
+    /// Set once a broker without PIP-344 has confirmed that the topic exists and has no partitions.
+    pub(super) is_verified: Arc<AtomicBool>,
 }
 
 impl Service {
-    /// Returns the way to the topic of a log, which makes no topic.
+    /// Returns a service that does not create the topic.
     pub(super) fn new(options: &PulsarLogOptions) -> Self {
         Self {
             topic: options.topic.clone(),
-            access: Arc::clone(&options.access),
+            authenticator: Authenticator {
+                source: Arc::clone(&options.access),
+                tokens: Arc::clone(&options.tokens),
+            },
             makes_topic: false,
+            listener_name: options.listener_name.clone(),
+            subscription_prefix: options.subscription_prefix.clone(),
+            is_verified: Arc::default(),
         }
     }
 
-    /// Connects to the broker that serves the topic now.
+    /// Returns the full name of a subscription that pgcapture names itself.
+    ///
+    /// With `subscriptionAuthMode=Prefix`, a broker accepts only names that start with the client's role.
+    pub(super) fn subscription_name(&self, name: &str) -> String {
+        match &self.subscription_prefix {
+            Some(prefix) => format!("{prefix}-{name}"),
+            None => name.to_owned(),
+        }
+    }
+
+    /// Connects to the broker that owns the topic now.
     pub(super) async fn connect(&self) -> Result<Link, PulsarError> {
+        let mut link = self.connect_to_owner(&self.topic).await?;
+        if link.server.supports_pip344 {
+            self.check_partitions(&mut link).await?;
+        } else if !self.is_verified.load(Ordering::Relaxed) {
+            Box::pin(self.check_partitions_without_pip344(&mut link)).await?;
+        }
+        Ok(link)
+    }
+
+    /// Returns whether the topic exists. `link` must come from [`Self::connect`].
+    pub(super) async fn exists(&self, link: &mut Link) -> Result<bool, PulsarError> {
+        self.probe(link, &self.topic).await
+    }
+
+    async fn connect_to_owner(&self, topic: &PulsarTopic) -> Result<Link, PulsarError> {
         let mut failed = None;
-        for address in &self.topic.brokers {
-            match self.connect_from(address).await {
+        for address in &topic.brokers {
+            let lookup = Lookup {
+                topic,
+                address,
+                listener_name: self.listener_name.as_deref(),
+                authenticator: &self.authenticator,
+            };
+            match lookup.connect().await {
                 Err(error) if error.is_temporary() => failed = Some(error),
                 connected => return connected,
             }
@@ -51,114 +93,75 @@ impl Service {
         }))
     }
 
-    async fn connect_from(&self, address: &str) -> Result<Link, PulsarError> {
-        let first = Broker {
-            is_tls: self.topic.is_tls,
-            address: address.to_owned(),
-            behind: None,
-        };
-        let mut link = Link::connect(&first, &self.access).await?;
-        self.check_partitions(&mut link).await?;
-        let (mut now, mut is_authoritative) = (first.clone(), false);
-        for _ in 0..REDIRECTS_MAX {
-            let found = self.look_up(&mut link, is_authoritative).await?;
-            let broker = if found.is_through_proxy {
-                Broker {
-                    behind: Some(found.url),
-                    ..first.clone()
-                }
-            } else {
-                let address = found
-                    .url
-                    .split_once("://")
-                    .map_or("", |(_, address)| address);
-                Broker {
-                    address: address.trim_end_matches('/').to_owned(),
-                    ..first.clone()
-                }
-            };
-            if broker != now {
-                link = Link::connect(&broker, &self.access).await?;
-                now = broker;
-            }
-            if !found.is_redirect {
-                return Ok(link);
-            }
-            is_authoritative = found.is_authoritative;
-        }
-        Err(PulsarError::Protocol {
-            what: "the brokers send one to the other without end",
-        })
-    }
-
-    /// A partitioned topic exists beside a plain one of its name.
+    /// A broker would accept a non-partitioned topic beside a partitioned one of the same name.
     async fn check_partitions(&self, link: &mut Link) -> Result<(), PulsarError> {
         let topic = self.topic.full_name();
-        let build = |request_id| BaseCommand {
-            r#type: Type::PartitionedMetadata.into(),
-            partition_metadata: Some(CommandPartitionedTopicMetadata {
-                topic: topic.clone(),
-                request_id,
-                ..CommandPartitionedTopicMetadata::default()
-            }),
-            ..BaseCommand::default()
-        };
-        let answer = link.request(build).await?.partition_metadata_response;
-        let answer = answer.unwrap_or_default();
-        if let Some(error) = answer.error {
-            return Err(PulsarError::refused(
-                error,
-                answer.message.unwrap_or_default(),
-            ));
+        let build = |request_id| pip344::partitions_request(topic.clone(), request_id);
+        let response = link.request_encoded(build).await?;
+        let response = response.partition_metadata_response.unwrap_or_default();
+        if let Some(error) = response.error {
+            let error = PulsarError::refused(error, response.message.unwrap_or_default());
+            return if error.is_missing() {
+                Ok(())
+            } else {
+                Err(error)
+            };
         }
-        match answer.partitions.unwrap_or_default() {
+        match response.partitions() {
             0 => Ok(()),
             partitions => Err(PulsarError::Partitioned { topic, partitions }),
         }
     }
 
-    async fn look_up(&self, link: &mut Link, authoritative: bool) -> Result<Found, PulsarError> {
-        let build = |request_id| BaseCommand {
-            r#type: Type::Lookup.into(),
-            lookup_topic: Some(CommandLookupTopic {
-                topic: self.topic.full_name(),
+    /// Such a broker may create a partitioned topic when it is asked about a missing one. So the request is sent only
+    /// if the topic or its first partition exists.
+    async fn check_partitions_without_pip344(&self, link: &mut Link) -> Result<(), PulsarError> {
+        if self.exists(link).await? {
+            self.check_partitions(link).await?;
+            self.is_verified.store(true, Ordering::Relaxed);
+            return Ok(());
+        }
+        let partition = PulsarTopic {
+            name: format!("{}-partition-0", self.topic.name),
+            ..self.topic.clone()
+        };
+        let mut owner = self.connect_to_owner(&partition).await?;
+        if self.probe(&mut owner, &partition).await? {
+            self.check_partitions(link).await?;
+        }
+        Ok(())
+    }
+
+    /// Tests for a topic with a non-durable subscription, the only request that no broker version lets create one.
+    async fn probe(&self, link: &mut Link, topic: &PulsarTopic) -> Result<bool, PulsarError> {
+        let name = format!("pgcapture-probe-{:016x}", rand::random::<u64>());
+        let subscribed = link.request(|request_id| BaseCommand {
+            r#type: Type::Subscribe.into(),
+            subscribe: Some(CommandSubscribe {
+                topic: topic.full_name(),
+                subscription: self.subscription_name(&name),
+                sub_type: SubType::Exclusive.into(),
+                consumer_id: PROBE_CONSUMER,
                 request_id,
-                authoritative: Some(authoritative),
-                ..CommandLookupTopic::default()
+                durable: Some(false),
+                force_topic_creation: Some(false),
+                ..CommandSubscribe::default()
             }),
             ..BaseCommand::default()
-        };
-        let answer = link.request(build).await?.lookup_topic_response;
-        let answer = answer.unwrap_or_default();
-        if answer.response() == LookupType::Failed {
-            let message = answer.message.clone().unwrap_or_default();
-            return Err(PulsarError::refused(
-                answer.error.unwrap_or_default(),
-                message,
-            ));
+        });
+        match subscribed.await {
+            Ok(_) => {}
+            Err(error) if error.is_missing() => return Ok(false),
+            Err(error) => return Err(error),
         }
-        let url = if self.topic.is_tls {
-            answer.broker_service_url_tls.clone()
-        } else {
-            answer.broker_service_url.clone()
-        };
-        Ok(Found {
-            is_redirect: answer.response() == LookupType::Redirect,
-            is_authoritative: answer.authoritative(),
-            is_through_proxy: answer.proxy_through_service_url(),
-            url: url
-                .filter(|url| !url.is_empty())
-                .ok_or(PulsarError::Protocol {
-                    what: "the broker of the topic has no address of the kind that is asked for",
-                })?,
-        })
+        let closed = link.request(|request_id| BaseCommand {
+            r#type: Type::CloseConsumer.into(),
+            close_consumer: Some(CommandCloseConsumer {
+                consumer_id: PROBE_CONSUMER,
+                request_id,
+            }),
+            ..BaseCommand::default()
+        });
+        closed.await.map(|_| true)
     }
-}
-
-/// What a broker knows of a topic's place.
-struct Found {
-    url: String,
-    is_redirect: bool,
-    is_authoritative: bool,
-    is_through_proxy: bool,
 }

@@ -190,7 +190,7 @@ impl Sources {
         Err(SourceError::Checks {
             explanation: &codes::node::CONFLICT,
             text: format!(
-                "the log of a source can be in Apache Pulsar once every node speaks version {wanted} of the \
+                "the log of a source can be in Apache Pulsar at this URL once every node speaks version {wanted} of the \
                  protocol, and the nodes have agreed on {agreed}"
             ),
             next: "upgrade every node, or give new ones a moment; `pgcapture cluster status` shows on which ones \

@@ -298,6 +298,12 @@ impl SourcePlan {
             None if look.exists => self.passed(format!("{name} is empty")),
             None => self.passed(format!("{name} is made with the source")),
         }
+        if let Some(denial) = &look.policy_denial {
+            let text = format!("retention, TTL and backlog quota could not be checked: {denial}");
+            let check = Check::found(Verdict::Warning, &codes::pulsar::POLICIES_UNCHECKED, text);
+            self.checks.push(check);
+            return;
+        }
         let Some(policy) = &look.policy else {
             let text = "what brokers may remove from the topic is not known: pulsar.admin names no REST API";
             let check = Check::found(Verdict::Note, &codes::pulsar::REMOVES, text);

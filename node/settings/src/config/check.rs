@@ -35,6 +35,7 @@ pub(super) fn relations(config: &Config, reader: &mut Reader) {
     checker.agent(config);
     checker.log(config);
     checker.pulsar(config);
+    checker.pulsar_oauth2(config);
     checker.limits(config);
     checker.node(config);
     checker.secrets(config);
@@ -151,29 +152,66 @@ impl Checker<'_> {
                 "set both, or neither".to_owned(),
             );
         }
+        let is_oauth2 = pulsar.oauth2_client_secret.is_some();
         let login = if is_basic {
             "pulsar.password"
+        } else if is_oauth2 {
+            "pulsar.oauth2_client_secret"
         } else {
             "pulsar.token"
         };
         self.require(
-            !pulsar.brokers.is_empty() || !(is_basic || pulsar.token.is_some()),
+            !pulsar.brokers.is_empty() || !(is_basic || is_oauth2 || pulsar.token.is_some()),
             login,
             "it is not said which brokers may have it".to_owned(),
             "set pulsar.brokers = [\"HOST\"], as the logs of sources name them: whoever adds a source could \
              have it sent anywhere otherwise"
                 .to_owned(),
         );
-        let is_address = |address: &String| {
-            let rest = ["http://", "https://"].map(|scheme| address.strip_prefix(scheme));
-            let rest = rest.into_iter().flatten().next();
-            rest.is_some_and(|rest| !rest.is_empty() && !rest.contains('@'))
-        };
         self.require(
-            pulsar.admin.as_ref().is_none_or(is_address),
+            pulsar.admin.as_deref().is_none_or(is_http_url),
             "pulsar.admin",
             "is no address of the REST API".to_owned(),
             "write \"http://HOST:8080\" or \"https://HOST:8443\", without a login".to_owned(),
+        );
+    }
+
+    fn pulsar_oauth2(&mut self, config: &Config) {
+        let pulsar = &config.pulsar;
+        let required = [
+            ("pulsar.oauth2_issuer", pulsar.oauth2_issuer.is_some()),
+            ("pulsar.oauth2_client_id", pulsar.oauth2_client_id.is_some()),
+            (
+                "pulsar.oauth2_client_secret",
+                pulsar.oauth2_client_secret.is_some(),
+            ),
+        ];
+        let optional = [
+            ("pulsar.oauth2_audience", pulsar.oauth2_audience.is_some()),
+            ("pulsar.oauth2_scope", pulsar.oauth2_scope.is_some()),
+        ];
+        let mut keys = required.iter().chain(&optional);
+        let Some((key, _)) = keys.find(|(_, is_set)| *is_set) else {
+            return;
+        };
+        self.require(
+            required.iter().all(|(_, is_set)| *is_set),
+            key,
+            "the OAuth2 login is incomplete".to_owned(),
+            "set pulsar.oauth2_issuer, pulsar.oauth2_client_id and pulsar.oauth2_client_secret"
+                .to_owned(),
+        );
+        self.require(
+            pulsar.token.is_none() && pulsar.user.is_none(),
+            key,
+            "OAuth2 cannot be combined with another login".to_owned(),
+            "remove pulsar.token, pulsar.user and pulsar.password, or the oauth2_ keys".to_owned(),
+        );
+        self.require(
+            pulsar.oauth2_issuer.as_deref().is_none_or(is_http_url),
+            "pulsar.oauth2_issuer",
+            "is not the URL of an issuer".to_owned(),
+            "write \"https://HOST/PATH\", without credentials".to_owned(),
         );
     }
 
@@ -411,4 +449,10 @@ pub fn parse_kind(text: &str) -> Option<ReplicaKind> {
         ReplicaKind::Logical,
     ];
     kinds.into_iter().find(|kind| kind.as_str() == text)
+}
+
+/// Accepts `http://` and `https://` URLs without credentials.
+fn is_http_url(url: &str) -> bool {
+    let rest = url.strip_prefix("http://").or(url.strip_prefix("https://"));
+    rest.is_some_and(|rest| !rest.is_empty() && !rest.contains('@'))
 }

@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use pgcapture_actors::log::pulsar::Login;
+use pgcapture_actors::log::pulsar::{Login, OAuth2Client};
 use pgcapture_engine::{cluster::SecretRef, codes, log_place::PulsarTopic};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use schemars::JsonSchema;
@@ -34,6 +34,18 @@ pub struct PulsarAccess {
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
     pub password: Option<SecretRef>,
+    /// URL of the OAuth2 issuer, for a login with the client credentials grant.
+    pub oauth2_issuer: Option<String>,
+    /// The OAuth2 client id.
+    pub oauth2_client_id: Option<String>,
+    /// Where the OAuth2 client secret is: `env:NAME` or `file:/path`.
+    #[serde(serialize_with = "printed")]
+    #[schemars(with = "Option<String>")]
+    pub oauth2_client_secret: Option<SecretRef>,
+    /// The `audience` parameter of the token request, if the issuer needs one.
+    pub oauth2_audience: Option<String>,
+    /// The scopes of the token request, separated by spaces.
+    pub oauth2_scope: Option<String>,
     /// Authorities whose certificates brokers may show, PEM; default: those of the system.
     pub tls_ca: Option<PathBuf>,
     /// Certificate chain that this node shows to brokers, PEM.
@@ -42,6 +54,11 @@ pub struct PulsarAccess {
     pub tls_key: Option<PathBuf>,
     /// Address of the REST API of administration, `https://HOST:PORT`; default: none, it is not asked.
     pub admin: Option<String>,
+    /// The entry of the brokers' `advertisedListeners` that this node connects to; default: the brokers choose.
+    pub listener_name: Option<String>,
+    /// Starts the names of pgcapture's own subscriptions. Set it to the node's role if the namespace has
+    /// `subscriptionAuthMode=Prefix`.
+    pub subscription_prefix: Option<String>,
 }
 
 /// The section names a file that cannot be used.
@@ -69,10 +86,17 @@ impl PulsarAccess {
             token: reader.find("pulsar.token"),
             user: reader.find("pulsar.user"),
             password: reader.find("pulsar.password"),
+            oauth2_issuer: reader.find("pulsar.oauth2_issuer"),
+            oauth2_client_id: reader.find("pulsar.oauth2_client_id"),
+            oauth2_client_secret: reader.find("pulsar.oauth2_client_secret"),
+            oauth2_audience: reader.find("pulsar.oauth2_audience"),
+            oauth2_scope: reader.find("pulsar.oauth2_scope"),
             tls_ca: reader.find("pulsar.tls_ca"),
             tls_cert: reader.find("pulsar.tls_cert"),
             tls_key: reader.find("pulsar.tls_key"),
             admin: reader.find("pulsar.admin"),
+            listener_name: reader.find("pulsar.listener_name"),
+            subscription_prefix: reader.find("pulsar.subscription_prefix"),
         }
     }
 
@@ -98,6 +122,19 @@ impl PulsarAccess {
     }
 
     fn read_login(&self) -> Result<Login, SecretError> {
+        if let (Some(issuer), Some(id), Some(secret)) = (
+            &self.oauth2_issuer,
+            &self.oauth2_client_id,
+            &self.oauth2_client_secret,
+        ) {
+            return Ok(Login::OAuth2(OAuth2Client {
+                issuer: issuer.clone(),
+                id: id.clone(),
+                secret: read_secret(secret)?,
+                audience: self.oauth2_audience.clone(),
+                scope: self.oauth2_scope.clone(),
+            }));
+        }
         Ok(match (&self.token, &self.user, &self.password) {
             (Some(token), ..) => Login::Token(read_secret(token)?),
             (None, Some(user), Some(password)) => Login::Basic {
@@ -111,7 +148,11 @@ impl PulsarAccess {
     /// Returns where its secrets are: no command may name them.
     pub fn secrets(&self) -> impl Iterator<Item = SecretRef> {
         let file = |path: &PathBuf| SecretRef::File(path.display().to_string());
-        let references = [self.token.clone(), self.password.clone()];
+        let references = [
+            self.token.clone(),
+            self.password.clone(),
+            self.oauth2_client_secret.clone(),
+        ];
         let key = self.tls_key.as_ref().map(file);
         references.into_iter().chain([key]).flatten()
     }
@@ -198,6 +239,26 @@ mod tests {
             error.contains("PGC-C007") && error.contains("password"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn an_oauth2_login_is_only_for_the_listed_brokers() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("secret");
+        std::fs::write(&file, "canary\n").unwrap();
+        let access = access(&format!(
+            "brokers = [\"b\"]\noauth2_issuer = \"https://i\"\noauth2_client_id = \"me\"\n\
+             oauth2_client_secret = \"file:{}\"",
+            file.display()
+        ));
+        let login = access.login(&topic("b")).unwrap();
+        let Login::OAuth2(client) = &login else {
+            panic!("{login:?}");
+        };
+        assert_eq!(client.secret, "canary");
+        assert!(!format!("{login:?} {client:?}").contains("canary"));
+        assert_eq!(access.login(&topic("c")).unwrap(), Login::Nothing);
+        assert_eq!(access.secrets().count(), 1);
     }
 
     #[test]

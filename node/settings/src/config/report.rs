@@ -169,7 +169,9 @@ fn render_place(
 /// Hides what may be a secret: a mistake on one line must not print the password beside it.
 fn masked(line: &str) -> Cow<'_, str> {
     let lower = line.to_ascii_lowercase();
-    let names_secret = lower.contains("password") || lower.contains("token");
+    let names_secret = ["password", "token", "client_secret"]
+        .iter()
+        .any(|name| lower.contains(name));
     let has_user_secret = lower
         .split_once("://")
         .and_then(|(_, rest)| rest.rsplit_once('@'))

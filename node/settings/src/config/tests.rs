@@ -254,6 +254,11 @@ fn relations_that_cannot_work_are_refused() {
         ("[pulsar]\ntls_key = \"/k\"", "pulsar.tls_key"),
         ("[pulsar]\ntoken = \"env:T\"", "pulsar.token"),
         ("[pulsar]\nadmin = \"broker:8080\"", "pulsar.admin"),
+        ("[pulsar]\noauth2_scope = \"s\"", "pulsar.oauth2_scope"),
+        (
+            "[pulsar]\noauth2_issuer = \"https://i\"\noauth2_client_id = \"c\"\noauth2_client_secret = \"env:S\"",
+            "pulsar.oauth2_client_secret",
+        ),
         ("[tls]\nclient_ca = \"/c\"", "tls.client_ca"),
         (
             "[node]\nadvertise = \"n1:7700\"\npeers = [\"n1:7700\"]\n[tls]\ncert = \"/c\"\nkey = \"/k\"",
@@ -273,6 +278,8 @@ fn a_secret_in_the_file_is_refused_and_not_repeated() {
         format!("[auth]\ntoken = \"{canary}\""),
         format!("[pulsar]\nbrokers = [\"b\"]\ntoken = \"{canary}\""),
         format!("[pulsar]\nadmin = \"http://u:{canary}@b:8080\""),
+        format!("[pulsar]\noauth2_client_secret = \"{canary}\""),
+        format!("[pulsar]\noauth2_issuer = \"https://u:{canary}@i\""),
         format!("[source.s]\nurl = \"postgres://h/d\"\nlog = \"pulsar://u:{canary}@b/t\""),
         format!("[source.s]\nurl = \"postgres://h/d\"\npassword = \"{canary}\""),
         format!("[source.s]\nurl = \"postgres://u:{canary}@h/d\""),

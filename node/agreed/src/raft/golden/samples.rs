@@ -15,7 +15,7 @@ use pgcapture_engine::{
     confirm,
     dump::{DumpId, Extent, Heap, KeyRange, PageRange, TableName},
     history::{Branch, History, Server, Switch},
-    log_place::{LogPlace, PulsarTopic},
+    log_place::{LogPlace, PulsarTopic, Scheme},
     lsn::{Lsn, PgTime},
     reader_choice::ReaderWish,
     wal_guard::{WalPolicy, WalWish},
@@ -141,7 +141,7 @@ pub(super) fn proposals_of_2() -> Vec<Proposal> {
 /// [`proposals_of_4`].
 pub(super) fn proposals_of_5() -> Vec<Proposal> {
     let topic = PulsarTopic {
-        is_tls: true,
+        scheme: Scheme::PulsarSsl,
         brokers: vec!["b1.internal:6651".to_owned(), "b2.internal:6651".to_owned()],
         tenant: "acme".to_owned(),
         namespace: "cdc".to_owned(),

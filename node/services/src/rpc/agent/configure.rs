@@ -172,14 +172,10 @@ impl Configurer {
             |record: &&SourceRecord| record.has_database() && record.log.topic().is_some();
         let record = records.iter().find(is_captured)?;
         let topic = record.log.topic()?;
-        let scheme = if topic.is_tls { "pulsar+ssl" } else { "pulsar" };
         let fields = [
             ("Command", "pg2pulsar".to_owned()),
             ("PGConnURL", record.url.clone()),
-            (
-                "PulsarURL",
-                format!("{scheme}://{}", topic.brokers.join(",")),
-            ),
+            ("PulsarURL", topic.service_url()),
             ("PulsarTopic", topic.full_name()),
         ];
         let fields = fields.map(|(name, value)| (name.to_owned(), string(value)));
