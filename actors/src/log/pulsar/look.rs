@@ -42,7 +42,7 @@ pub async fn look(options: &PulsarLogOptions) -> Result<TopicLook, PulsarError> 
     let authenticator = &service.authenticator;
     let (policy, policy_denial) = match &authenticator.access()?.admin {
         None => (None, None),
-        Some(api) => match admin::policy(api, &options.topic, authenticator).await {
+        Some(api) => match Box::pin(admin::policy(api, &options.topic, authenticator)).await {
             // The broker accepted the same login above. The role only lacks admin permissions, which capture does
             // not need.
             Err(PulsarError::Login { message }) => (None, Some(message)),

@@ -60,7 +60,8 @@ impl Service {
 
     /// Connects to the broker that owns the topic now.
     pub(super) async fn connect(&self) -> Result<Link, PulsarError> {
-        let mut link = self.connect_to_owner(&self.topic).await?;
+        // Boxed, because the future is large and every caller would contain it.
+        let mut link = Box::pin(self.connect_to_owner(&self.topic)).await?;
         if link.server.supports_pip344 {
             self.check_partitions(&mut link).await?;
         } else if !self.is_verified.load(Ordering::Relaxed) {
