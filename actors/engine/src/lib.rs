@@ -71,6 +71,8 @@ pub mod uris;
 pub mod topic_continuity;
 pub mod topic_policy;
 
+pub mod token_cache;
+
 pub mod segment;
 
 pub mod retention;

@@ -17,6 +17,7 @@
 mod access;
 mod admin;
 mod claim;
+mod credentials;
 mod cursor;
 mod end;
 mod entry;
@@ -24,13 +25,18 @@ mod error;
 mod follower;
 mod frame;
 mod holder;
+mod http;
+mod issuer;
 mod lease;
 mod link;
 mod look;
+mod lookup;
 mod notes;
 mod options;
+mod pip344;
 mod producer;
 mod reader;
+mod rest;
 mod seek;
 mod sender;
 mod service;
@@ -39,6 +45,7 @@ mod state_topic;
 mod subscription;
 mod taken_over;
 mod takeover;
+mod transport;
 mod writer;
 
 use std::{sync::Arc, time::Duration};
@@ -51,8 +58,9 @@ use tokio::{
 };
 
 pub use self::{
-    access::{Access, AccessSource, Anonymous, Login},
+    access::{Access, AccessSource, Anonymous, Login, OAuth2Client},
     error::PulsarError,
+    issuer::TokenCache,
     lease::SubscriptionLease,
     look::{TopicLook, look, may_write},
     options::{PulsarLogOptions, StateTopicGate},

@@ -4,7 +4,7 @@
 //! is a progress record. Go readers fail on such records, so they are kept beside the data topic. The newest record
 //! also preserves the end of the change log after the broker has removed every message.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
@@ -32,6 +32,7 @@ pub(super) fn service_of(data: &Service) -> Service {
     let mut service = data.clone();
     service.topic.name.push_str(SUFFIX);
     service.makes_topic = false;
+    service.is_verified = Arc::default();
     service
 }
 

@@ -21,8 +21,8 @@ use super::{
 };
 
 /// Returns the name of the writer's own subscription. No consumer can have this name.
-pub(super) fn own_name(_service: &Service) -> String {
-    "pgcapture:log".to_owned()
+pub(super) fn own_name(service: &Service) -> String {
+    service.subscription_name("pgcapture:log")
 }
 
 /// How far a subscription is.
