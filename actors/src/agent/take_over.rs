@@ -409,8 +409,7 @@ impl TakeOver<'_> {
             server: found.clone(),
             ..History::default()
         });
-        let last = self.tail.last.unwrap_or_default().lsn;
-        history.adopt_incarnation(self.tail.resume_lsn.max(last));
+        history.adopt_incarnation(self.tail.resume_lsn);
         let is_all_known = self.parts.spec.durability == Durability::Log;
         let (left, is_other) = match history.compare(&found, self.reached(), is_all_known) {
             ServerFound::AsBefore if suspected != 0 => (Some(Lsn(suspected).on_server()), false),

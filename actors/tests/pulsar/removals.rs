@@ -50,10 +50,10 @@ async fn read_after(log: &PulsarLog, number: u64) -> Result<Vec<Checkpoint>, Che
         }
         Ok(seen)
     };
-    read.await.map_err(|error| match error {
-        LogError::Removed { earliest, .. } => earliest,
-        other => panic!("{other}"),
-    })
+    match read.await {
+        Err(LogError::Removed { earliest, .. }) => Err(earliest),
+        read => Ok(read.unwrap()),
+    }
 }
 
 const fn begin(number: u64) -> Checkpoint {
