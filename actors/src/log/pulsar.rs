@@ -171,19 +171,21 @@ impl PulsarLog {
     ///
     /// [`LogError::Pulsar`].
     pub async fn let_go(&self) -> Result<(), LogError> {
-        self.holder.lock().await.abandon();
+        // The holder stops only on success: after a failure the source may be added again and use this log.
+        let mut holder = self.holder.lock().await;
+        if !self.shared.options.is_followed {
+            let service = &self.shared.service;
+            let mut subscriptions = Subscriptions::connect(service).await?;
+            subscriptions.remove(&own_name(service)).await?;
+            state_topic::release(service).await?;
+        }
+        holder.abandon();
         if let Some(file) = &self.shared.notes_file
             && let Err(error) = file.remove().await
         {
             tracing::warn!(topic = %self.topic(), %error, "cannot remove the notes about a topic");
         }
-        if self.shared.options.is_followed {
-            return Ok(());
-        }
-        let service = &self.shared.service;
-        let mut subscriptions = Subscriptions::connect(service).await?;
-        subscriptions.remove(&own_name(service)).await?;
-        Ok(state_topic::release(service).await?)
+        Ok(())
     }
 }
 
