@@ -5,15 +5,21 @@
     reason = "those of the crate that stands for an earlier writer"
 )]
 
-use pgcapture_actors::log::{ChangeLog as _, LogHealth};
+use std::sync::Arc;
+
+use pgcapture_actors::log::{
+    ChangeLog as _, LogHealth, LogWriter,
+    pulsar::{PulsarLog, PulsarLogOptions},
+};
 use pgcapture_engine::checkpoint::Epoch;
 use pgcapture_world::{Disk, Pulsar, judge_topic, until};
 use pulsar::{ProducerOptions, TokioExecutor, producer::Message};
 use rustix::process::Signal;
 use serde_json::Value;
+use tokio::runtime::{Builder, Runtime};
 
 use super::{
-    broker::{OWNER, open, stored, until_shown},
+    broker::{OWNER, open, options, stored, until_shown},
     faults::write,
 };
 use crate::log::rows::{append_all, checkpoints, transaction};
@@ -33,8 +39,9 @@ async fn a_bookie_in_trouble_loses_and_doubles_nothing() {
     };
     pulsar.keep_everything("public/default").await.unwrap();
     waits_for_room(&pulsar, &disk).await;
-    finds_what_was_on_its_way(&pulsar, "heir-lives", true).await;
-    finds_what_was_on_its_way(&pulsar, "heir-dies", false).await;
+    finds_late_entries_of_a_lost_producer(&pulsar).await;
+    finds_late_entries_of_a_fenced_producer(&pulsar).await;
+    finds_late_entries_behind_an_abandoned_claim(&pulsar).await;
 }
 
 async fn holds(pulsar: &Pulsar, topic: &str, count: u64) {
@@ -67,53 +74,95 @@ async fn waits_for_room(pulsar: &Pulsar, disk: &Disk) {
     holds(pulsar, "full", number + 3).await;
 }
 
-/// The broker has a transaction of an earlier writer that the bookie has not stored when the next one asks for the end.
-async fn finds_what_was_on_its_way(pulsar: &Pulsar, topic: &str, heir_lives: bool) {
-    let log = open(&pulsar.topic(topic)).await;
-    let client = pulsar::Pulsar::builder(pulsar.url(), TokioExecutor);
-    let client = client.build().await.unwrap();
-    let exclusive = ProducerOptions {
-        access_mode: Some(1),
-        ..ProducerOptions::default()
-    };
-    let earlier = client.producer().with_topic(topic).with_options(exclusive);
-    let mut earlier = earlier
-        .with_name(format!("{OWNER}/1"))
-        .build()
-        .await
-        .unwrap();
-    pulsar.signal_bookie(Signal::STOP).unwrap();
-    for entry in &transaction(1, 1) {
-        let entry = entry.unwrap();
-        let message = Message {
-            payload: entry.payload.to_vec(),
-            partition_key: Some(entry.checkpoint.to_string()),
-            ..Message::default()
+/// Stops the bookie, and sends a transaction as an earlier writer. Its connection ends with the returned runtime.
+async fn send_to_stopped_bookie(pulsar: &Pulsar, topic: &str) -> Runtime {
+    // Creating the state topic and its subscription needs the bookie.
+    let state = format!("/admin/v2/persistent/public/default/{topic}-pgcapture-state");
+    let subscription = format!("{state}/subscription/pgcapture:log");
+    pulsar.put(&subscription, Value::Null).await.unwrap();
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build();
+    let (runtime, url, name) = (runtime.unwrap(), pulsar.url(), topic.to_owned());
+    let connect = runtime.spawn(async move {
+        let client = pulsar::Pulsar::builder(url, TokioExecutor);
+        let client = client.build().await.unwrap();
+        let exclusive = ProducerOptions {
+            access_mode: Some(1),
+            ..ProducerOptions::default()
         };
-        drop(earlier.send_non_blocking(message).await.unwrap());
-    }
-    on_their_way(pulsar, topic, 3).await;
-    // A producer that is still connected is fenced, and waited for. A lost one is noticed at the first write.
-    let takeover = async {
-        let mut writer = log.open_writer(Epoch(2)).await?;
-        if log.tail().borrow().last.is_none() {
-            writer.append(transaction(1, 1)).await?;
+        let earlier = client.producer().with_topic(name).with_options(exclusive);
+        earlier.with_name(format!("{OWNER}/1")).build().await
+    });
+    let mut earlier = connect.await.unwrap().unwrap();
+    pulsar.signal_bookie(Signal::STOP).unwrap();
+    runtime.spawn(async move {
+        for entry in &transaction(1, 1) {
+            let entry = entry.unwrap();
+            let message = Message {
+                payload: entry.payload.to_vec(),
+                partition_key: Some(entry.checkpoint.to_string()),
+                ..Message::default()
+            };
+            drop(earlier.send_non_blocking(message).await.unwrap());
         }
-        writer.flush().await
+        std::future::pending::<()>().await;
+    });
+    on_their_way(pulsar, topic, 3).await;
+    runtime
+}
+
+/// Opens a writer that reads the end of the topic before the bookie continues.
+async fn take_over(pulsar: &Pulsar, log: &PulsarLog, topic: &str) -> Box<dyn LogWriter> {
+    let resume = async {
+        on_their_way(pulsar, &format!("{topic}-pgcapture-state"), 1).await;
+        pulsar.signal_bookie(Signal::CONT).unwrap();
     };
-    let mut takeover = Box::pin(takeover);
+    tokio::join!(log.open_writer(Epoch(2)), resume).0.unwrap()
+}
+
+async fn finds_late_entries_of_a_lost_producer(pulsar: &Pulsar) {
+    let (topic, log) = ("lost", open(&pulsar.topic("lost")).await);
+    let earlier = send_to_stopped_bookie(pulsar, topic).await;
+    earlier.shutdown_background();
+    until_shown(pulsar, topic, "stats", |it| it["publishers"][0].is_null()).await;
+    let mut writer = take_over(pulsar, &log, topic).await;
+    assert_eq!(log.tail().borrow().last, None);
+    writer.append(transaction(1, 1)).await.unwrap();
+    let refused = writer.flush().await.unwrap_err().to_string();
+    assert!(refused.contains("arrived late"), "{refused}");
+    write(&log, Epoch(2), 1..=3).await;
+    holds(pulsar, topic, 3).await;
+}
+
+async fn finds_late_entries_of_a_fenced_producer(pulsar: &Pulsar) {
+    let (topic, log) = ("fenced", open(&pulsar.topic("fenced")).await);
+    let earlier = send_to_stopped_bookie(pulsar, topic).await;
+    let mut writer = take_over(pulsar, &log, topic).await;
+    earlier.shutdown_background();
+    assert_eq!(log.tail().borrow().last, checkpoints([1], 1).pop());
+    append_all(&mut writer, 2..=3, 1).await;
+    holds(pulsar, topic, 3).await;
+}
+
+/// A writer without a state topic dies while its claim is on the way, so the topic ends with an outdated claim.
+async fn finds_late_entries_behind_an_abandoned_claim(pulsar: &Pulsar) {
+    let (topic, url) = ("claimed", pulsar.topic("claimed"));
+    let beside_old_nodes = PulsarLogOptions {
+        state_topic: Arc::new(false),
+        ..options(&url)
+    };
+    let log = PulsarLog::open(beside_old_nodes).await.unwrap();
+    let earlier = send_to_stopped_bookie(pulsar, topic).await;
     tokio::select! {
-        ended = &mut takeover => panic!("ended without a bookie: {ended:?}"),
+        opened = log.open_writer(Epoch(2)) => panic!("opened without a bookie: {:?}", opened.err()),
         () = on_their_way(pulsar, topic, 4) => (),
     }
+    earlier.shutdown_background();
     pulsar.signal_bookie(Signal::CONT).unwrap();
-    if heir_lives {
-        assert_eq!(takeover.await.unwrap().last, checkpoints([1], 1).pop());
-    } else {
-        drop(takeover);
-        on_their_way(pulsar, topic, 0).await;
-    }
-    write(&*open(&pulsar.topic(topic)).await, Epoch(3), 1..=3).await;
+    on_their_way(pulsar, topic, 0).await;
+    write(&*open(&url).await, Epoch(3), 1..=3).await;
     holds(pulsar, topic, 3).await;
 }
 

@@ -136,7 +136,7 @@ impl Sender {
         loop {
             tokio::select! {
                 biased;
-                error = self.producers.data.failure() => return Err(error),
+                error = self.producers.failure() => return Err(error),
                 _ = refresh.tick() => {
                     self.message_bytes_max = (2 * self.message_bytes_max).min(self.broker_bytes_max);
                     self.producers.refresh(&self.tail, self.floor).await?;

@@ -122,6 +122,14 @@ impl StateWriter {
         Ok(())
     }
 
+    /// Keeps both connections alive between records, and returns when one has failed.
+    pub(super) async fn failure(&mut self) -> PulsarError {
+        tokio::select! {
+            error = self.producer.failure() => error,
+            error = self.subscriptions.failure() => error,
+        }
+    }
+
     /// Lets the broker remove every record but the newest.
     pub(super) async fn trim(&mut self) -> Result<(), PulsarError> {
         let standing = Standing {

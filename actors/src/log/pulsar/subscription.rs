@@ -97,6 +97,17 @@ impl Subscriptions {
         Ok(consumer_id.is_some())
     }
 
+    /// Answers the broker's pings and login challenges between calls, and returns when the connection has failed.
+    pub(super) async fn failure(&mut self) -> PulsarError {
+        loop {
+            match self.link.next().await.map(|frame| frame.command.error) {
+                Ok(None) => {}
+                Ok(Some(error)) => return PulsarError::refused(error.error, error.message),
+                Err(error) => return error,
+            }
+        }
+    }
+
     pub(super) fn is_reserved(&self, name: &str) -> bool {
         self.reserved.contains_key(name)
     }

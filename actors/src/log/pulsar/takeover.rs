@@ -114,6 +114,18 @@ impl Producers {
         Err(LogError::Closed { reason })
     }
 
+    /// Keeps all connections alive between messages, and returns when one has failed.
+    pub(super) async fn failure(&mut self) -> PulsarError {
+        let Some(state) = &mut self.state else {
+            return self.data.failure().await;
+        };
+        tokio::select! {
+            biased;
+            error = self.data.failure() => error,
+            error = state.failure() => error,
+        }
+    }
+
     /// Confirms the end that was read at the takeover. Must precede every message to the data topic.
     pub(super) async fn pass_barrier(&mut self) -> Result<(), PulsarError> {
         if let Barrier::Pending(seen) = self.barrier {
