@@ -215,7 +215,8 @@ async fn what_stands_against_a_topic_is_said_before_anything_is_made() -> Result
         (pulsar.topic(&parted), "PGC-P03", 3),
         (format!("{}/no/such/topic", pulsar.url()), "PGC-P05", 3),
         (format!("pulsar://127.0.0.1:{port}/t"), "PGC-P01", 3),
-        (format!("http://127.0.0.1:{port}/t"), "PGC-N12", 2),
+        (format!("http://127.0.0.1:{port}/t"), "PGC-P01", 3),
+        (format!("kafka://127.0.0.1:{port}/t"), "PGC-N12", 2),
     ] {
         let add = format!("source add shop --url $URL --log {log} # {exit}: {code}");
         world.node.run(&add).await?;
