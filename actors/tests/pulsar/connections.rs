@@ -45,7 +45,7 @@ async fn a_proxy_reaches_both_brokers_with_and_without_tls() {
             assert!(!look(&options).await.unwrap().exists);
             round_trip(&options).await;
         }
-        for token in [pulsar.bad_token(), pulsar.token_of("nobody")] {
+        for token in [pulsar.bad_token(), pulsar.token_of("unauthorized")] {
             let url = format!("{proxy}/{}", name());
             let refused = look(&options_as(pulsar, &url, Login::Token(token))).await;
             let error = refused.unwrap_err();

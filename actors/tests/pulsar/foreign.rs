@@ -20,7 +20,7 @@ use super::broker::{follow, name, open, options, shared, stored, until_shown};
 use crate::log::rows::{append_all, checkpoints, collect, commit_lsn, read, transaction};
 
 /// A producer of the crate `pulsar`, which knows nothing of ours.
-pub(crate) async fn stranger(
+pub(crate) async fn other_producer(
     pulsar: &Pulsar,
     topic: &str,
     options: ProducerOptions,
@@ -32,13 +32,13 @@ pub(crate) async fn stranger(
 }
 
 /// Writes transactions in the form of the Go program.
-pub(crate) async fn write_as_stranger(
+pub(crate) async fn write_in_go_format(
     pulsar: &Pulsar,
     topic: &str,
     numbers: RangeInclusive<u64>,
     options: ProducerOptions,
 ) {
-    let mut producer = stranger(pulsar, topic, options).await;
+    let mut producer = other_producer(pulsar, topic, options).await;
     for number in numbers {
         let mut sent = Vec::new();
         for entry in &transaction(number, 2) {
@@ -65,7 +65,7 @@ fn code(error: Option<LogError>) -> &'static str {
 async fn a_topic_that_is_no_log_is_refused_and_left_as_it_is() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
-    let mut producer = stranger(pulsar, &topic, ProducerOptions::default()).await;
+    let mut producer = other_producer(pulsar, &topic, ProducerOptions::default()).await;
     producer
         .send_non_blocking("hello")
         .await
@@ -103,7 +103,7 @@ async fn a_strange_producer_is_not_thrown_out() {
             access_mode: Some(access_mode),
             ..ProducerOptions::default()
         };
-        let mut producer = stranger(pulsar, &topic, options).await;
+        let mut producer = other_producer(pulsar, &topic, options).await;
         let refused = log.open_writer(Epoch(1)).await.err();
         assert_eq!(code(refused), "PGC-P04", "{access_mode}");
         assert_eq!(
@@ -130,7 +130,7 @@ async fn a_writer_that_a_stranger_throws_out_waits_until_he_is_gone() {
         access_mode: Some(3),
         ..ProducerOptions::default()
     };
-    let mut producer = stranger(pulsar, &topic, fencing).await;
+    let mut producer = other_producer(pulsar, &topic, fencing).await;
     let written = async {
         writer.append(transaction(4, 1)).await?;
         writer.flush().await
@@ -149,8 +149,8 @@ async fn a_writer_that_a_stranger_throws_out_waits_until_he_is_gone() {
 async fn a_broken_message_is_never_passed_over() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
-    write_as_stranger(pulsar, &topic, 1..=2, ProducerOptions::default()).await;
-    let mut producer = stranger(pulsar, &topic, ProducerOptions::default()).await;
+    write_in_go_format(pulsar, &topic, 1..=2, ProducerOptions::default()).await;
+    let mut producer = other_producer(pulsar, &topic, ProducerOptions::default()).await;
     let broken = Message {
         payload: vec![0x1A, 0xFF, 0x01],
         partition_key: Some(Checkpoint::new(commit_lsn(3), 0).to_string()),
@@ -164,7 +164,7 @@ async fn a_broken_message_is_never_passed_over() {
         "PGC-P06",
         "nobody knows what follows it"
     );
-    write_as_stranger(pulsar, &topic, 4..=5, ProducerOptions::default()).await;
+    write_in_go_format(pulsar, &topic, 4..=5, ProducerOptions::default()).await;
     let log = open(&pulsar.topic(&topic)).await;
     let mut reader = log.open_reader(Start::Earliest).await.unwrap();
     let mut seen = Vec::new();
@@ -183,7 +183,7 @@ async fn a_broken_message_is_never_passed_over() {
 async fn a_log_that_another_program_began_is_gone_on_with() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
-    write_as_stranger(pulsar, &topic, 1..=3, ProducerOptions::default()).await;
+    write_in_go_format(pulsar, &topic, 1..=3, ProducerOptions::default()).await;
     let url = pulsar.topic(&topic);
     let log = open(&url).await;
     let tail = *log.tail().borrow();

@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use super::{
     broker::{name, open, options, shared},
-    foreign::{stranger, write_as_stranger},
+    foreign::{other_producer, write_in_go_format},
 };
 use crate::log::rows::{append_all, checkpoints, collect, commit_lsn, transaction};
 
@@ -61,7 +61,7 @@ const fn begin(number: u64) -> Checkpoint {
 }
 
 async fn write_as_go(pulsar: &Pulsar, topic: &str, numbers: RangeInclusive<u64>) {
-    write_as_stranger(pulsar, topic, numbers, ProducerOptions::default()).await;
+    write_in_go_format(pulsar, topic, numbers, ProducerOptions::default()).await;
 }
 
 /// Follows a topic without a cache, so that every read goes to the broker.
@@ -111,7 +111,7 @@ async fn losses_in_a_go_topic_are_reported_while_running_and_after_a_restart() {
 async fn a_go_topic_that_begins_inside_a_transaction_is_a_loss_without_notes() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
-    let mut producer = stranger(pulsar, &topic, ProducerOptions::default()).await;
+    let mut producer = other_producer(pulsar, &topic, ProducerOptions::default()).await;
     for entry in transaction(4, 2).iter().skip(2) {
         let entry = entry.unwrap();
         let message = Message {
@@ -165,7 +165,7 @@ async fn a_hole_in_the_middle_of_a_topic_names_the_position_after_it() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
     write_as_go(pulsar, &topic, 1..=2).await;
-    let mut producer = stranger(pulsar, &topic, ProducerOptions::default()).await;
+    let mut producer = other_producer(pulsar, &topic, ProducerOptions::default()).await;
     let mut after = Checkpoint::new(commit_lsn(3), 3);
     for entry in &transaction(4, 2) {
         let entry = entry.unwrap();

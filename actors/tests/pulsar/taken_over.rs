@@ -21,7 +21,7 @@ use serde_json::Value;
 
 use super::{
     broker::{name, options, shared, until_shown},
-    foreign::write_as_stranger,
+    foreign::write_in_go_format,
     kept::Readers,
 };
 use crate::log::rows::{commit_lsn, read};
@@ -70,7 +70,7 @@ async fn written(pulsar: &Pulsar, count: u64) -> String {
         batch_size: Some(MESSAGES),
         ..ProducerOptions::default()
     };
-    write_as_stranger(pulsar, &name, 1..=count, options).await;
+    write_in_go_format(pulsar, &name, 1..=count, options).await;
     name
 }
 

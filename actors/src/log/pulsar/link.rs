@@ -1,7 +1,7 @@
 //! One connection to a broker: sends commands, takes frames, answers what the broker asks by itself.
 //!
-//! Has no I/O task: whoever owns it drives it, so that bytes which nobody takes stay in the socket and the broker
-//! sends no more. A link that is not driven for a minute is closed by the broker.
+//! A link has no I/O task. Its owner drives it, so unread bytes stay in the socket and apply back-pressure to the
+//! broker. A link that is not driven for a minute is closed by the broker.
 //!
 //! # Invariants
 //!

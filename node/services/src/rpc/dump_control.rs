@@ -2,8 +2,8 @@
 //!
 //! A scheduler hands in ranges of pages; a foreign gateway pulls them one by one, reads them from an
 //! agent of its own, and says for each whether it is done. Both meet our own sessions at the same
-//! controller: a range is handed out once, to whoever asks first. `pgcapture controller` also accepts uris that name no
-//! stream of the node, and relays their ranges from memory.
+//! controller, which hands each range to the first gateway that requests one. `pgcapture controller` also accepts uris
+//! that name no stream of the node, and relays their ranges from memory.
 
 mod relay;
 

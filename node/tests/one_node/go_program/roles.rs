@@ -138,14 +138,14 @@ async fn a_source_without_a_replica_does_not_stop_the_dumps_of_another() -> Resu
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_configured_uri_is_never_unknown() -> Result<()> {
-    let (mut shell, nobody, port) = (Shell::new(PROGRAM)?, Port::reserve()?, Port::reserve()?);
-    let uris = serde_json::json!({URI: {"PulsarURL": format!("pulsar://{}", nobody.address()), "PulsarTopic": "shop"}});
+    let (mut shell, unused_port, port) = (Shell::new(PROGRAM)?, Port::reserve()?, Port::reserve()?);
+    let uris = serde_json::json!({URI: {"PulsarURL": format!("pulsar://{}", unused_port.address()), "PulsarTopic": "shop"}});
     shell.set("URIS", &uris.to_string());
     // One source is added shortly after the start, the other one never.
     let _gateway = shell.start(&format!(
         "gateway --ListenAddr {} --ResolverConfig \"$URIS\" --data-dir $FOLDER/data --set source.down.url=postgres://me@{}/db",
         port.address(),
-        nobody.address()
+        unused_port.address()
     ))?;
     let channel = channel(&port.address())?;
     let code = async |uri| {
