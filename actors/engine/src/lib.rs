@@ -115,6 +115,7 @@ pub mod subscription;
 pub mod capture_frame;
 
 pub mod backoff;
+pub mod duty_cycle;
 
 pub mod follow;
 

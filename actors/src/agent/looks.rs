@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use pgcapture_engine::duty_cycle::DutyCycle;
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -71,8 +72,17 @@ struct Look {
     began: Instant,
     /// `None`: it failed.
     found: Option<Arc<Watched>>,
-    /// The mark of the tables, and from when on it is asked for again.
-    tables: Option<(Arc<str>, Instant)>,
+    tables: Option<TablesMark>,
+}
+
+/// The last fingerprint of a database's tables.
+#[derive(Clone, Debug)]
+struct TablesMark {
+    value: Arc<str>,
+    read_at: Instant,
+    /// From `read_at` until it may be read again.
+    pause: Duration,
+    duty_cycle: DutyCycle,
 }
 
 impl Looks {
@@ -186,19 +196,25 @@ impl Drop for Turn<'_> {
     }
 }
 
-async fn look_at(
-    config: &Config,
-    tables: &mut Option<(Arc<str>, Instant)>,
-) -> Result<Watched, PgError> {
+async fn look_at(config: &Config, tables: &mut Option<TablesMark>) -> Result<Watched, PgError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
     let mut watched = catalog::watched(&mut connection).await?;
     let began = Instant::now();
-    if tables.as_ref().is_none_or(|(_, due)| began >= *due) {
-        let mark = catalog::tables_mark(&mut connection).await?;
-        let pause = TABLES_PAUSE_MAX.min(began.elapsed() * TABLES_PART);
-        *tables = Some((mark.into(), began + pause));
+    let last = tables.as_ref();
+    if last.is_none_or(|it| began >= it.read_at + it.pause) {
+        let value = catalog::tables_mark(&mut connection).await?.into();
+        let fresh = DutyCycle::new(TABLES_PART, TABLES_PAUSE_MAX);
+        let mut duty_cycle = last.map_or(fresh, |it| it.duty_cycle);
+        let interval = last.map_or(Duration::ZERO, |it| began - it.read_at);
+        let pause = duty_cycle.record(interval, began.elapsed());
+        *tables = Some(TablesMark {
+            value,
+            read_at: began,
+            pause,
+            duty_cycle,
+        });
     }
-    watched.tables_mark = tables.as_ref().map(|(mark, _)| Arc::clone(mark));
+    watched.tables_mark = tables.as_ref().map(|it| Arc::clone(&it.value));
     Ok(watched)
 }
 

@@ -253,13 +253,7 @@ fn table_look(parts: &Arc<PipelineParts>, began: &Began) -> TableLook {
         let mut tables = parts.tables.lock().unwrap_or_else(PoisonError::into_inner);
         tables.begin_new();
     }
-    TableLook {
-        parts: Arc::clone(parts),
-        config: began.config.clone(),
-        looks: parts.host.looks().of(&began.config),
-        compared: None,
-        due: Instant::now(),
-    }
+    TableLook::new(Arc::clone(parts), began.config.clone())
 }
 
 fn build_reader(

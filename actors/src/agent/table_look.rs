@@ -14,6 +14,7 @@ use pgcapture_engine::{
     codes::source as codes,
     coverage::{Coverage, Missing, Publication, Table, Why, judge},
     dump::TableName,
+    duty_cycle::DutyCycle,
     table_watch::{Found, Outcome, Partial, TableWatch, add_statement},
 };
 use tokio::{
@@ -68,16 +69,31 @@ const CODES: [&str; 4] = [
 /// See the module.
 #[derive(Debug)]
 pub(super) struct TableLook {
-    pub(super) parts: Arc<PipelineParts>,
-    pub(super) config: Config,
-    pub(super) looks: Arc<ServerLooks>,
+    parts: Arc<PipelineParts>,
+    config: Config,
+    looks: Arc<ServerLooks>,
     /// What was compared last.
-    pub(super) compared: Option<(Arc<str>, Wanted)>,
-    /// Not before.
-    pub(super) due: Instant,
+    compared: Option<(Arc<str>, Wanted)>,
+    /// When the last comparison began.
+    began: Instant,
+    /// From `began` until the next comparison may begin.
+    pause: Duration,
+    duty_cycle: DutyCycle,
 }
 
 impl TableLook {
+    pub(super) fn new(parts: Arc<PipelineParts>, config: Config) -> Self {
+        Self {
+            looks: parts.host.looks().of(&config),
+            parts,
+            config,
+            compared: None,
+            began: Instant::now(),
+            pause: Duration::ZERO,
+            duty_cycle: DutyCycle::new(COMPARE_PART, PAUSE_MAX),
+        }
+    }
+
     /// Compares whenever the mark of the tables is another one, or something else is wanted; for ever.
     pub(super) async fn run(mut self, mut marks: watch::Receiver<Option<Arc<str>>>) {
         while marks.changed().await.is_ok() {
@@ -91,8 +107,8 @@ impl TableLook {
     }
 
     async fn look(&mut self, now: (Arc<str>, Wanted)) {
-        let is_old = self.due.elapsed() > ANEW_AFTER;
-        if (self.compared.as_ref() == Some(&now) && !is_old) || Instant::now() < self.due {
+        let age = self.began.elapsed();
+        if (self.compared.as_ref() == Some(&now) && age <= ANEW_AFTER) || age < self.pause {
             return;
         }
         let source = self.parts.spec.source.as_str();
@@ -105,7 +121,8 @@ impl TableLook {
             Ok(Err(error)) => debug!(source, %error, "the tables were not compared"),
             Err(_) => debug!(source, "the tables were not compared in {COMPARE_MAX:?}"),
         }
-        self.due = began + PAUSE_MAX.min(began.elapsed() * COMPARE_PART);
+        self.pause = self.duty_cycle.record(began - self.began, began.elapsed());
+        self.began = began;
     }
 
     /// Tells whether everything is settled.

@@ -24,7 +24,7 @@ use super::Upgrades;
 use crate::sources::{SourceError, SourcePlan};
 
 /// The agent looks for new tables at least this often.
-const NEW_TABLES_WAIT_MAX: Duration = Duration::from_secs(45);
+pub(super) const NEW_TABLES_WAIT_MAX: Duration = Duration::from_secs(45);
 const NEW_TABLES_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The options of `upgrade plan` and `upgrade start`.

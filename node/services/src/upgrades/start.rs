@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     Upgrades,
-    checks::{StartOptions, keyless_tables},
+    checks::{NEW_TABLES_WAIT_MAX, StartOptions, keyless_tables},
     failure,
     opening::tidily,
 };
@@ -26,9 +26,6 @@ use crate::{
 
 /// So much of a source's name leaves room for the rest of its replica's.
 const NAME_CHARS_MAX: usize = 55;
-
-/// Time for the source's agent to publish the tables that have got a replica identity.
-const PUBLISH_MAX: Duration = Duration::from_secs(20);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -155,7 +152,7 @@ impl Upgrades {
             if waiting.is_empty() {
                 return Ok(());
             }
-            if began.elapsed() > PUBLISH_MAX {
+            if began.elapsed() > NEW_TABLES_WAIT_MAX {
                 let text = format!("the source has not begun to capture {}", listed(&waiting));
                 return Err(failure(&LEFT_BEHIND, text));
             }
