@@ -12,7 +12,6 @@ use anyhow::{Context as _, Result};
 use clap::{Args, ValueEnum};
 use pgcapture_world::{Node, Port, Pulsar, SOURCE, Server};
 use rand::{Rng as _, rngs::StdRng};
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -245,12 +244,12 @@ impl AroundTopic {
                 agent.start_again().await?;
             }
             Fault::KillAgentInFlight => {
-                pulsar.signal_bookie(Signal::STOP)?;
+                pulsar.freeze_bookie().await?;
                 sleep(STALLED).await;
                 agent.kill().await?;
                 agent.launch()?;
                 sleep(STALLED).await;
-                pulsar.signal_bookie(Signal::CONT)?;
+                pulsar.resume_bookie()?;
             }
             Fault::KillAgent => return Plain::KillNode.strike(server, agent, rng).await,
             Fault::KillAgentStarting => {

@@ -14,7 +14,6 @@ use pgcapture_actors::log::{
 use pgcapture_engine::checkpoint::Epoch;
 use pgcapture_world::{Disk, Pulsar, judge_topic, until};
 use pulsar::{ProducerOptions, TokioExecutor, producer::Message};
-use rustix::process::Signal;
 use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
 
@@ -96,7 +95,7 @@ async fn send_to_stopped_bookie(pulsar: &Pulsar, topic: &str) -> Runtime {
         earlier.with_name(format!("{OWNER}/1")).build().await
     });
     let mut earlier = connect.await.unwrap().unwrap();
-    pulsar.signal_bookie(Signal::STOP).unwrap();
+    pulsar.freeze_bookie().await.unwrap();
     runtime.spawn(async move {
         for entry in &transaction(1, 1) {
             let entry = entry.unwrap();
@@ -117,7 +116,7 @@ async fn send_to_stopped_bookie(pulsar: &Pulsar, topic: &str) -> Runtime {
 async fn take_over(pulsar: &Pulsar, log: &PulsarLog, topic: &str) -> Box<dyn LogWriter> {
     let resume = async {
         on_their_way(pulsar, &format!("{topic}-pgcapture-state"), 1).await;
-        pulsar.signal_bookie(Signal::CONT).unwrap();
+        pulsar.resume_bookie().unwrap();
     };
     tokio::join!(log.open_writer(Epoch(2)), resume).0.unwrap()
 }
@@ -160,7 +159,7 @@ async fn finds_late_entries_behind_an_abandoned_claim(pulsar: &Pulsar) {
         () = on_their_way(pulsar, topic, 4) => (),
     }
     earlier.shutdown_background();
-    pulsar.signal_bookie(Signal::CONT).unwrap();
+    pulsar.resume_bookie().unwrap();
     on_their_way(pulsar, topic, 0).await;
     write(&*open(&url).await, Epoch(3), 1..=3).await;
     holds(pulsar, topic, 3).await;

@@ -9,9 +9,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
-use crate::{folder::Folder, wait::until_within};
+use crate::{
+    folder::Folder,
+    wait::{until, until_within},
+};
 
 /// Lines of a log that an error shows.
 const LINES_SHOWN: usize = 25;
@@ -65,6 +68,19 @@ impl Process {
         let id = i32::try_from(self.id()).ok().and_then(Pid::from_raw);
         let id = id.context("a process has an id")?;
         kill_process(id, signal).with_context(|| format!("send {signal:?} to {}", self.name))
+    }
+
+    /// Stops the process and waits until all its threads have stopped: on a busy machine they run on after the signal.
+    pub(crate) async fn freeze(&self) -> Result<()> {
+        self.signal(Signal::STOP)?;
+        let what = format!("{} to stop", self.name);
+        until(&what, async || {
+            let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+            let stopped = waitid(WaitId::Pid(Pid::from_child(&self.child)), options);
+            let stopped = stopped.map_err(|error| error.to_string())?;
+            stopped.map(drop).ok_or_else(|| "it still runs".to_owned())
+        })
+        .await
     }
 
     /// How it ended; `None` while it runs.

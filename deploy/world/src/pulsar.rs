@@ -645,14 +645,25 @@ impl Pulsar {
         rate()
     }
 
-    /// Sends the bookie a signal, such as those that freeze it and let it go on.
+    /// Stops the bookie: it stores no entry that is sent after this returns.
     ///
     /// # Errors
     ///
     /// When it does not run.
-    pub fn signal_bookie(&self, signal: Signal) -> Result<()> {
+    pub async fn freeze_bookie(&self) -> Result<()> {
         let process = self.bookie.process.as_ref();
-        process.context("the bookie does not run")?.signal(signal)
+        process.context("the bookie does not run")?.freeze().await
+    }
+
+    /// Continues a frozen bookie.
+    ///
+    /// # Errors
+    ///
+    /// When it does not run.
+    pub fn resume_bookie(&self) -> Result<()> {
+        let process = self.bookie.process.as_ref();
+        let process = process.context("the bookie does not run")?;
+        process.signal(Signal::CONT)
     }
 
     /// Ends a broker as a crash does; the others miss it when its session with ZooKeeper is over, after 5 s.
