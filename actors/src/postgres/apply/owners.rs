@@ -24,7 +24,8 @@ impl Session {
     pub(crate) async fn reassign(&mut self, effects: &Effects) -> Result<(), PgError> {
         let sql = format!(
             "SELECT keyword, (pg_identify_object(classid, objid, 0)).identity, rolname FROM (\n{OWNED}\n) owned \
-             JOIN pg_roles r ON r.oid = owner_id WHERE rolname = ANY ({}) ORDER BY keyword <> 'SCHEMA'",
+             JOIN pg_roles r ON r.oid = owner_id WHERE is_alterable AND rolname = ANY ({}) \
+             ORDER BY keyword <> 'SCHEMA'",
             array_sql(&effects.former_owners)
         );
         let rows = self.wire.query(&sql).await?;

@@ -1,11 +1,14 @@
 -- The objects that have an owner of their own, each with its keyword in `ALTER … OWNER TO` and the transaction that wrote
 -- it last. Indexes, row types, array types and the sequences of columns follow another object and are left out.
+-- A multirange type follows its range type only from PostgreSQL 17 on. It is listed there too, for older replicas.
 SELECT
     o.classid,
     o.objid,
     o.keyword,
     o.owner_id,
-    o.written
+    o.written,
+    o.keyword <> 'TYPE' OR current_setting('server_version_num')::int < 170000
+    OR o.objid NOT IN (SELECT r.rngmultitypid FROM pg_range AS r) AS is_alterable
 FROM (
     SELECT
         tableoid AS classid, oid AS objid, relowner AS owner_id, xmin AS written,
@@ -55,4 +58,5 @@ WHERE
             AND (
                 d.deptype = 'i' AND o.keyword IN ('TYPE', 'SEQUENCE') OR d.deptype = 'a' AND o.keyword = 'SEQUENCE'
             )
+            AND (o.keyword <> 'TYPE' OR o.objid NOT IN (SELECT r.rngmultitypid FROM pg_range AS r))
     )

@@ -36,7 +36,7 @@ pub(in crate::postgres) async fn hand_over_statements(
            AND NOT EXISTS (SELECT FROM stand_in s WHERE has_schema_privilege(s.oid, n.oid, privilege)) \
           UNION ALL SELECT 3, format('ALTER %s %s OWNER TO {STAND_IN}', keyword, i.identity) \
            FROM (\n{OWNED}\n) o, pg_identify_object(classid, objid, 0) i \
-           WHERE pg_get_userbyid(owner_id) = current_user AND (classid, objid) IN (TABLE needed) \
+           WHERE is_alterable AND pg_get_userbyid(owner_id) = current_user AND (classid, objid) IN (TABLE needed) \
            AND keyword NOT IN ('LANGUAGE', 'FOREIGN DATA WRAPPER', 'SERVER') \
            AND coalesce(i.schema, '') <> 'pgcapture' AND i.identity NOT IN ('public', 'pgcapture') \
            AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = o.classid AND d.objid = o.objid \

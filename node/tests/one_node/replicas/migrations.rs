@@ -109,6 +109,28 @@ async fn owners_follow_a_reassignment_among_concurrent_transactions() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_multirange_type_follows_a_reassignment_on_each_major() -> Result<()> {
+    let roles = "CREATE ROLE leaver; CREATE ROLE heir";
+    let schema = format!(
+        "{roles}; CREATE TABLE done (id int PRIMARY KEY); GRANT CREATE ON SCHEMA public TO leaver"
+    );
+    let pair = Pair::of(&schema, "").await?;
+    pair.replica.sql(roles).await?;
+    pair.follow("--whole-schema").await?;
+    for statement in [
+        "SET ROLE leaver; CREATE TYPE span AS RANGE (subtype = float8)",
+        "REASSIGN OWNED BY leaver TO heir",
+        "DROP OWNED BY leaver",
+    ] {
+        pair.world.server.sql(statement).await?;
+    }
+    pair.until_applied().await?;
+    let owner = "SELECT typowner::regrole FROM pg_type WHERE typname = 'span_multirange'";
+    assert_eq!(pair.replica.value(owner).await?, "heir");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_statement_with_another_outcome_halts_the_replica_before_it() -> Result<()> {
     let schema =
         "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v int)";
