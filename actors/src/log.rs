@@ -31,6 +31,7 @@ mod view;
 use std::{fmt::Debug, io, path::PathBuf};
 
 use async_trait::async_trait;
+use futures_util::future::{BoxFuture, pending};
 use pgcapture_engine::{
     batch::Batch,
     checkpoint::{Checkpoint, Epoch},
@@ -113,6 +114,12 @@ pub trait LogWriter: Send {
     ///
     /// As for [`Self::append`]; [`LogError::OutOfOrder`] when `origin` lies before the log's end.
     async fn reset(&mut self, origin: Origin) -> Result<Tail, LogError>;
+
+    /// Completes when the writer has died between calls. Accepted batches may then never become durable, and a caller
+    /// that only watches the tail would wait forever.
+    fn failure(&self) -> BoxFuture<'static, LogError> {
+        Box::pin(pending())
+    }
 }
 
 /// A position in a log that moves forward.

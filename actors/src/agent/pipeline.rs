@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use pgcapture_engine::{
     asked_form::AskedForm,
     batch::Batch,
@@ -25,10 +26,7 @@ use pgcapture_engine::{
     synchronous::SyncPart,
     wal_guard::WalOutlook,
 };
-use tokio::{
-    sync::{oneshot, watch},
-    time::Instant,
-};
+use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
@@ -59,7 +57,7 @@ use crate::{
 /// Runs one life. `Ok` means drained: everything decoded is durable and confirmed.
 pub(super) async fn run(parts: &Arc<PipelineParts>) -> Result<(), AgentError> {
     let spec = &parts.spec;
-    let (publisher, publisher_gone, mut began) = tokio::select! {
+    let (publisher, publisher_failure, mut began) = tokio::select! {
         biased;
         () = spec.lease.lost() => return Err(AgentError::LeaseLost(spec.epoch)),
         () = parts.drain.cancelled() => return Ok(()),
@@ -71,7 +69,7 @@ pub(super) async fn run(parts: &Arc<PipelineParts>) -> Result<(), AgentError> {
     );
     parts.status.send_modify(|status| status.trouble = None);
     lost::show_counters(&spec.source);
-    match read(parts, &publisher, publisher_gone, &mut began).await {
+    match read(parts, &publisher, publisher_failure, &mut began).await {
         Ok(Ended::Drained) => Ok(()),
         Ok(Ended::Lost(lost)) => Err(lost::declare_open(parts, &publisher, lost).await),
         Ok(Ended::GuardReached(outlook)) => {
@@ -91,7 +89,7 @@ pub(super) async fn run(parts: &Arc<PipelineParts>) -> Result<(), AgentError> {
 /// changes nothing, and a take-over is short.
 async fn begin(
     parts: &PipelineParts,
-) -> Result<(PublisherHandle, oneshot::Receiver<()>, Began), AgentError> {
+) -> Result<(PublisherHandle, PublisherFailure, Began), AgentError> {
     let since = Instant::now();
     let config = parts.host.connection().await?;
     // An address that leads to a standby for a moment must not look like a server without the slot.
@@ -101,16 +99,24 @@ async fn begin(
     let fence = async {
         let writer = parts.log.open_writer(parts.spec.epoch).await?;
         let (alive, gone) = Alive::pair();
+        let failure = writer.failure();
+        let failure: PublisherFailure = Box::pin(async move {
+            tokio::select! {
+                biased;
+                _ = gone => AgentError::ActorGone("publisher"),
+                error = failure => error.into(),
+            }
+        });
         let lease = parts.spec.lease.clone();
         let publisher = Publisher::start(&parts.arbiter, writer, lease, alive);
         let agreed = (parts.host.attested().await?, parts.host.behind().await?);
         let tail = cross(&publisher, agreed.1.seam).await?;
         let known = (parts.host.publication().await?, parts.host.history().await?);
-        Ok::<_, AgentError>((publisher, gone, tail, agreed, known))
+        Ok::<_, AgentError>((publisher, failure, tail, agreed, known))
     };
     let connect = Connection::connect(&config, Replication::Off);
     let (fenced, connection) = tokio::join!(fence, connect);
-    let (publisher, publisher_gone, tail, (attested, behind), (publication, history)) = fenced?;
+    let (publisher, publisher_failure, tail, (attested, behind), (publication, history)) = fenced?;
     let connection = connection?;
     let take_over = TakeOver {
         parts,
@@ -140,7 +146,7 @@ async fn begin(
         taken,
         since,
     };
-    Ok((publisher, publisher_gone, began))
+    Ok((publisher, publisher_failure, began))
 }
 
 /// Returns the end of the log: at the slot of the new database, once it has everything of the one that was left.
@@ -153,6 +159,9 @@ async fn cross(publisher: &PublisherHandle, seam: Option<Seam>) -> Result<Tail, 
     publisher.publish(progress).await?;
     Ok(publisher.flush().await?)
 }
+
+/// Completes when the publisher or its writer has ended.
+type PublisherFailure = BoxFuture<'static, AgentError>;
 
 /// How a life has begun.
 struct Began {
@@ -176,7 +185,7 @@ enum Ended {
 async fn read(
     parts: &Arc<PipelineParts>,
     publisher: &PublisherHandle,
-    publisher_gone: oneshot::Receiver<()>,
+    publisher_failure: PublisherFailure,
     began: &mut Began,
 ) -> Result<Ended, AgentError> {
     let source = parts.spec.source.as_str();
@@ -232,7 +241,7 @@ async fn read(
             Ok(result) => result.map(|()| Ended::Drained),
             Err(_) => Err(AgentError::ActorGone("decoder")),
         },
-        _ = publisher_gone => Err(AgentError::ActorGone("publisher")),
+        error = publisher_failure => Err(error),
         () = parts.spec.lease.lost() => Err(AgentError::LeaseLost(parts.spec.epoch)),
         told = confirmer.join() => Err(match told {
             Ok(error) => error,

@@ -43,6 +43,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use pgcapture_engine::{
     batch::Batch,
     checkpoint::{Checkpoint, Epoch},
@@ -385,5 +386,16 @@ impl LogWriter for EmbeddedWriter {
         check_origin(origin, &self.flush().await?)?;
         let answer = self.shared.queue.reset(self.right, origin)?;
         answer.await.map_err(|_| self.shared.queue.why_closed())
+    }
+
+    fn failure(&self) -> BoxFuture<'static, LogError> {
+        let shared = Arc::clone(&self.shared);
+        Box::pin(async move {
+            let mut health = shared.health.subscribe();
+            let is_failed = |health: &LogHealth| matches!(health, LogHealth::Failed { .. });
+            // `shared` holds the sender, so this wait cannot fail.
+            drop(health.wait_for(is_failed).await);
+            shared.queue.why_closed()
+        })
     }
 }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use pgcapture_engine::{
     batch::Batch,
     checkpoint::{Checkpoint, Epoch},
@@ -146,5 +147,14 @@ impl LogWriter for TopicWriter {
         self.order(Work::Reset(origin), 0).await?;
         self.last_accepted = origin.previous;
         self.flush().await
+    }
+
+    fn failure(&self) -> BoxFuture<'static, LogError> {
+        let mut done = self.done.clone();
+        Box::pin(async move {
+            let done = done.wait_for(|done| done.ended.is_some()).await;
+            let reason = done.ok().and_then(|done| done.ended.clone());
+            closed(reason.as_deref().unwrap_or("its task has ended"))
+        })
     }
 }

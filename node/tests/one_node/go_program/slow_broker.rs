@@ -1,0 +1,44 @@
+//! A writer that fails after it has accepted every change: nothing but its failure can restart the capture.
+
+use pgcapture_world::{Consumer, Result, SOURCE, until};
+use serde_json::{Value, json};
+
+use super::old;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queued_changes_are_captured_again_after_the_topic_has_moved() -> Result<()> {
+    let Some(old) = old().await? else {
+        return Ok(());
+    };
+    let table = "CREATE TABLE t (id int PRIMARY KEY, v text)";
+    old.server.sql(table).await?;
+    let running = old.capture().await?;
+    running.until_said("reading the slot").await?;
+    let reader = old.reader().await?;
+    let consumer = Consumer::of(SOURCE).open(&[&reader]).await?;
+    let topic = format!("/admin/v2/{}", old.topic.replace("://", "/"));
+    let rate = format!("{topic}/publishRate");
+    let slow = json!({"publishThrottlingRateInMsg": -1, "publishThrottlingRateInByte": 100_000});
+    old.pulsar.post(&rate, slow).await?;
+    let until_shown = async |path: &str, is_so: fn(&Value) -> bool| {
+        until(path, async || {
+            let shown = old.pulsar.get(path).await.map_err(|it| it.to_string())?;
+            is_so(&shown).then_some(()).ok_or(shown.to_string())
+        })
+        .await
+    };
+    until_shown(&rate, Value::is_object).await?;
+
+    let rows = "INSERT INTO t SELECT i, (SELECT string_agg(md5(i || '.' || j), '') FROM generate_series(1, 200) j) \
+                FROM generate_series(1, 500) i";
+    old.server.sql(rows).await?;
+    let stats = format!("{topic}/internalStats");
+    until_shown(&stats, |it| it["totalSize"].as_u64() > Some(200_000)).await?;
+    let unload = format!("{topic}/unload");
+    old.pulsar.put(&unload, Value::Null).await?;
+    running.until_said("building it again").await?;
+    old.pulsar.delete(&rate).await?;
+    consumer.caught_up(&old.server).await?;
+    assert_eq!(consumer.rows("t").len(), 500);
+    Ok(())
+}
