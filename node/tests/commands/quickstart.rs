@@ -52,7 +52,12 @@ fn processes_that_name(place: &Path) -> Vec<String> {
 /// The words of `env` that forget what cargo sets for a test: a user's shell has none of it, and with it some
 /// build scripts would run again, and the whole build after them.
 fn forget_cargo() -> String {
-    let keep = ["CARGO_HOME", "CARGO_TARGET_DIR"];
+    let keep = [
+        "CARGO_HOME",
+        "CARGO_TARGET_DIR",
+        "CARGO_INCREMENTAL",
+        "CARGO_PROFILE_DEV_DEBUG",
+    ];
     let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
     let names = names.filter(|name| name.starts_with("CARGO") && !keep.contains(&name.as_str()));
     names.map(|name| format!("-u {name} ")).collect()
