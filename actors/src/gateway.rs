@@ -63,7 +63,7 @@ use self::{
 pub use self::{
     error::{CaptureError, EndReason, GatewayError, RequestError},
     limits::GatewayLimits,
-    resolve::{ResolveError, Resolved, SourceResolver},
+    resolve::{ResolveError, Resolved, UriResolver},
     session::{Deliveries, RequestSource, Requested},
     writer::Chunk,
 };
@@ -88,7 +88,7 @@ impl GatewayHandle {
     /// Outside an actix `System` on a tokio runtime.
     #[must_use]
     pub fn start(
-        resolver: Arc<dyn SourceResolver>,
+        resolver: Arc<dyn UriResolver>,
         cursors: Arc<dyn CursorStore>,
         ranges: Arc<dyn RangeSource>,
         limits: GatewayLimits,

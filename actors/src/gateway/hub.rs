@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     error::{CaptureError, EndReason, GatewayError},
     limits::GatewayLimits,
-    resolve::{Resolved, SourceResolver},
+    resolve::{Resolved, UriResolver},
     subscription::SharedSubscription,
     too_long::TooLong,
 };
@@ -40,7 +40,7 @@ const LOOKS_TOGETHER_MAX: usize = 256;
 /// The shared state of a gateway.
 #[derive(Debug)]
 pub(super) struct Hub {
-    pub(super) resolver: Arc<dyn SourceResolver>,
+    pub(super) resolver: Arc<dyn UriResolver>,
     pub(super) cursors: Arc<dyn CursorStore>,
     pub(super) ranges: Arc<dyn RangeSource>,
     /// Whether there will ever be any.
@@ -87,7 +87,7 @@ struct Seated {
 
 impl Hub {
     pub(super) fn new(
-        resolver: Arc<dyn SourceResolver>,
+        resolver: Arc<dyn UriResolver>,
         cursors: Arc<dyn CursorStore>,
         ranges: Arc<dyn RangeSource>,
         limits: GatewayLimits,

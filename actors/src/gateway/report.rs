@@ -106,7 +106,7 @@ mod tests {
     use crate::{
         cursors::{Cursor, CursorError, CursorStore},
         dump::NoRanges,
-        gateway::{GatewayLimits, ResolveError, Resolved, SourceResolver},
+        gateway::{GatewayLimits, ResolveError, Resolved, UriResolver},
         log::memory::{MemoryLog, MemoryLogOptions},
     };
 
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[async_trait]
-    impl SourceResolver for Half {
+    impl UriResolver for Half {
         async fn resolve(&self, uri: &str) -> Result<Resolved, ResolveError> {
             self.asked.lock().unwrap().push(uri.to_owned());
             if uri != "shop" {

@@ -11,7 +11,7 @@ use crate::{
 
 /// Finds the subscription and the change log of a uri in the form `stream[/consumer]`.
 #[async_trait]
-pub trait SourceResolver: Debug + Send + Sync {
+pub trait UriResolver: Debug + Send + Sync {
     /// Resolves a uri.
     ///
     /// # Errors

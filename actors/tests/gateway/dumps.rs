@@ -13,7 +13,7 @@ use pgcapture_actors::{
     },
     gateway::{
         Deliveries, GatewayHandle, GatewayLimits, RequestError, RequestSource, Requested,
-        ResolveError, Resolved, SourceResolver,
+        ResolveError, Resolved, UriResolver,
     },
     log::{
         ChangeLog as _, LogWriter,
@@ -45,7 +45,7 @@ const BATCH_ROWS: usize = 100;
 struct Shop(Arc<MemoryLog>);
 
 #[async_trait]
-impl SourceResolver for Shop {
+impl UriResolver for Shop {
     async fn resolve(&self, _: &str) -> Result<Resolved, ResolveError> {
         let log: Arc<MemoryLog> = Arc::clone(&self.0);
         Ok(Resolved {

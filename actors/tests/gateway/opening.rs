@@ -9,7 +9,7 @@ use pgcapture_actors::{
     dump::NoRanges,
     gateway::{
         CaptureError, Deliveries, EndReason, GatewayHandle, GatewayLimits, RequestError,
-        RequestSource, Requested, ResolveError, Resolved, SourceResolver,
+        RequestSource, Requested, ResolveError, Resolved, UriResolver,
     },
     log::routed::{Place, RoutedLog},
     supervise::{TaskKind, spawn},
@@ -73,7 +73,7 @@ impl Lost {
 }
 
 #[async_trait]
-impl SourceResolver for Lost {
+impl UriResolver for Lost {
     async fn resolve(&self, _: &str) -> Result<Resolved, ResolveError> {
         let log: Arc<RoutedLog> = Arc::clone(&self.log);
         Ok(Resolved {

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 use pgcapture_actors::{
     cursors::{Cursor, SubscriptionId},
-    gateway::{ResolveError, Resolved, SourceResolver},
+    gateway::{ResolveError, Resolved, UriResolver},
     log::{
         ChangeLog, LogError,
         pulsar::{PulsarLog, SubscriptionLease},
@@ -83,7 +83,7 @@ pub fn uri_of(id: &SubscriptionId) -> String {
 }
 
 #[async_trait]
-impl SourceResolver for StreamResolver {
+impl UriResolver for StreamResolver {
     async fn resolve(&self, uri: &str) -> Result<Resolved, ResolveError> {
         let subscription = subscription_of(uri);
         let state = Arc::clone(&self.state.borrow());

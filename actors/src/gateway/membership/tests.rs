@@ -8,7 +8,7 @@ use super::*;
 use crate::{
     cursors::{CursorError, CursorStore, SubscriptionId},
     dump::{Delivered, DumpError, GivenUp, NoRanges, OpenedRange, RangeSource, RangeTicket},
-    gateway::{GatewayLimits, ResolveError, Resolved, SourceResolver},
+    gateway::{GatewayLimits, ResolveError, Resolved, UriResolver},
     log::memory::{MemoryLog, MemoryLogOptions},
 };
 
@@ -23,7 +23,7 @@ struct Nothing {
 }
 
 #[async_trait]
-impl SourceResolver for Nothing {
+impl UriResolver for Nothing {
     async fn resolve(&self, _: &str) -> Result<Resolved, ResolveError> {
         std::future::pending().await
     }

@@ -16,7 +16,7 @@ use super::*;
 use crate::{
     cursors::{NoCursors, SubscriptionId},
     dump::NoRanges,
-    gateway::{GatewayLimits, ResolveError, Resolved, SourceResolver},
+    gateway::{GatewayLimits, ResolveError, Resolved, UriResolver},
     log::memory::{MemoryLog, MemoryLogOptions},
 };
 
@@ -39,7 +39,7 @@ enum Goodbye {
 struct Shop(Arc<MemoryLog>);
 
 #[async_trait]
-impl SourceResolver for Shop {
+impl UriResolver for Shop {
     async fn resolve(&self, _: &str) -> Result<Resolved, ResolveError> {
         let name = || "shop".to_owned();
         Ok(Resolved {

@@ -13,7 +13,7 @@ use pgcapture_actors::{
     agent::{self, AgentHandle, AgentLimits, AgentSpec, AgentState, Durability, Lease},
     consensus::Consensus as _,
     dump::NoRanges,
-    gateway::{GatewayHandle, GatewayLimits, ResolveError, Resolved, SourceResolver},
+    gateway::{GatewayHandle, GatewayLimits, ResolveError, Resolved, UriResolver},
     log::{
         ChangeLog,
         embedded::{EmbeddedLog, EmbeddedLogOptions},
@@ -348,7 +348,7 @@ impl Served {
 struct OneStream(Arc<dyn ChangeLog>);
 
 #[async_trait]
-impl SourceResolver for OneStream {
+impl UriResolver for OneStream {
     async fn resolve(&self, uri: &str) -> Result<Resolved, ResolveError> {
         Ok(Resolved {
             subscription: subscription_of(uri),

@@ -14,7 +14,7 @@ use pgcapture_actors::{
     cursors::{Cursor, CursorError, CursorStore, SubscriptionId},
     dump::{NoRanges, RangeSource},
     gateway::{
-        GatewayHandle, GatewayLimits, ResolveError, Resolved, SourceResolver, SubscriptionStatus,
+        GatewayHandle, GatewayLimits, ResolveError, Resolved, SubscriptionStatus, UriResolver,
     },
     log::{
         ChangeLog as _, LogWriter,
@@ -111,7 +111,7 @@ impl CursorStore for MemoryCursors {
 pub(crate) struct Shop(pub(crate) Arc<MemoryLog>);
 
 #[async_trait]
-impl SourceResolver for Shop {
+impl UriResolver for Shop {
     async fn resolve(&self, uri: &str) -> Result<Resolved, ResolveError> {
         let (stream, consumer) = uri.split_once('/').unwrap_or((uri, uri));
         if stream != "shop" {
