@@ -68,6 +68,7 @@ pub mod log_place;
 
 pub mod uris;
 
+pub mod entry_limit;
 pub mod topic_continuity;
 pub mod topic_policy;
 

@@ -4,12 +4,32 @@
 
 use std::{fmt, time::Duration};
 
+use serde_json::Value;
+
 /// The lifetime assumed when the issuer reports none.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The minimum time between a request and the next one that a rejection or a failure causes. Issuers limit or bill
 /// requests, and a broker may reject every token.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Returns a token's lifetime from the issuer's `expires_in`, or else from the `exp` of its JWT `claims`.
+#[must_use]
+pub fn lifetime(
+    expires_in: &Value,
+    claims: Option<&Value>,
+    unix_now: Duration,
+) -> Option<Duration> {
+    let seconds = |value: &Value| {
+        let number = value.as_f64().or_else(|| value.as_str()?.parse().ok())?;
+        Duration::try_from_secs_f64(number).ok()
+    };
+    seconds(expires_in).or_else(|| {
+        let left = seconds(claims?.get("exp")?)?.saturating_sub(unix_now);
+        // A clock that is ahead of the issuer's must not cause a request for every connection.
+        Some(left.max(RETRY_INTERVAL))
+    })
+}
 
 /// An access token and its schedule. `Debug` does not show the token.
 #[derive(Clone, PartialEq, Eq)]
@@ -72,6 +92,23 @@ mod tests {
 
     fn token(lifetime: Option<u64>) -> CachedToken {
         CachedToken::new("canary".to_owned(), at(1_000), lifetime.map(at))
+    }
+
+    #[test]
+    fn the_lifetime_comes_from_the_response_or_the_claims() {
+        let claims = serde_json::json!({"exp": 1_060});
+        for (expires_in, now, wanted) in [
+            (Value::from(15), 1_000, 15),
+            (Value::from(15.0), 1_000, 15),
+            (Value::from("15"), 1_000, 15),
+            (Value::from(-1), 1_000, 60),
+            (Value::Null, 1_000, 60),
+            (Value::Null, 2_000, 10),
+        ] {
+            let found = lifetime(&expires_in, Some(&claims), at(now));
+            assert_eq!(found, Some(at(wanted)), "{expires_in}");
+        }
+        assert_eq!(lifetime(&Value::Null, None, at(0)), None);
     }
 
     #[test]

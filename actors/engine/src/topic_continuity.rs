@@ -59,11 +59,24 @@ impl LedgerEnds {
     }
 
     /// Returns the newest known entry of the ledgers before `ledger`, whose first entry is `entry`.
-    #[must_use]
-    pub fn predecessor(&self, ledger: u64, entry: &EntrySummary) -> Option<&EntrySummary> {
+    fn predecessor(&self, ledger: u64, entry: &EntrySummary) -> Option<&EntrySummary> {
         let (_, newest) = self.0.range(..ledger).next_back()?;
         // Otherwise the record belongs to a deleted topic of the same name.
         (newest.last < entry.last).then_some(newest)
+    }
+
+    /// Returns the newest checkpoint that is known to be gone from a topic that begins with `entry`, in `ledger`.
+    ///
+    /// `saved_last` is the end that our writer has recorded before the Go program took the topic over.
+    #[must_use]
+    pub fn last_removed(
+        &self,
+        ledger: u64,
+        entry: &EntrySummary,
+        saved_last: Option<Checkpoint>,
+    ) -> Option<Checkpoint> {
+        let seen = self.predecessor(ledger, entry).map(|it| it.last);
+        seen.max(saved_last.filter(|last| *last < entry.first))
     }
 
     /// Judges `entry`, the first entry of `ledger`, for a reader that has everything through `position`.

@@ -45,16 +45,19 @@ mod state_topic;
 mod subscription;
 mod taken_over;
 mod takeover;
+mod token_response;
 mod transport;
 mod writer;
 
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use pgcapture_engine::{checkpoint::Epoch, codes::Explanation, log_place::PulsarTopic, lsn::Lsn};
+use pgcapture_engine::{
+    backoff::Backoff, checkpoint::Epoch, codes::Explanation, log_place::PulsarTopic, lsn::Lsn,
+};
 use tokio::{
     sync::{Mutex, watch},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 pub use self::{
@@ -67,6 +70,7 @@ pub use self::{
     taken_over::{remove_subscription, taken_over},
 };
 use self::{
+    cursor::Place,
     follower::follow,
     holder::Holder,
     reader::TopicReader,
@@ -81,6 +85,30 @@ use super::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Sta
 
 /// How long closing waits for the broker.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Retries of opening a topic that is moving to another broker: 6 to 12 seconds in all.
+const OPEN_RETRIES_MAX: u32 = 9;
+const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+
+/// Reads where the topic begins and ends. Returns the place of its last entry.
+async fn read_extent(shared: &Shared) -> Result<Option<Place>, PulsarError> {
+    let mut backoff = OPEN_BACKOFF;
+    loop {
+        let read = async {
+            let end = shared.read_end().await?;
+            let place = end.place;
+            shared.take_end(end);
+            shared.look_at_beginning().await?;
+            Ok::<_, PulsarError>(place)
+        };
+        match read.await {
+            Err(error) if error.is_moving() && backoff.failure_count() < OPEN_RETRIES_MAX => {
+                sleep(backoff.next_delay(rand::random())).await;
+            }
+            read => return read,
+        }
+    }
+}
 
 /// See the module.
 #[derive(Debug)]
@@ -106,10 +134,7 @@ impl PulsarLog {
             ..Service::new(&options)
         };
         let shared = Arc::new(Shared::new(service, options).await);
-        let end = shared.read_end().await?;
-        let place = end.place;
-        shared.take_end(end);
-        shared.look_at_beginning().await?;
+        let place = read_extent(&shared).await?;
         let topic = shared.service.topic.full_name();
         let following = shared.options.is_followed.then(|| {
             let follow = follow(Arc::clone(&shared), place);

@@ -159,6 +159,24 @@ async fn our_topic_keeps_its_end_when_every_message_is_removed() {
     assert_eq!(read_after(&log, 3).await, Ok(checkpoints([4], 2)));
 }
 
+#[tokio::test]
+async fn the_state_topic_proves_a_loss_after_the_go_program_has_taken_over() {
+    let Some(pulsar) = shared().await else { return };
+    let topic = name();
+    let url = pulsar.topic(&topic);
+    let log = open(&url).await;
+    let mut writer = log.open_writer(Epoch(1)).await.unwrap();
+    append_all(&mut writer, 1..=3, 2).await;
+    writer.flush().await.unwrap();
+    drop(writer);
+    log.close().await;
+    remove_all(pulsar, &topic).await;
+    write_as_go(pulsar, &topic, 4..=5).await;
+    let log = follow(&url, None).await;
+    assert_eq!(read_after(&log, 2).await, Err(begin(4)));
+    assert_eq!(read_after(&log, 3).await, Ok(checkpoints(4..=5, 2)));
+}
+
 /// Release 0.2 could leave such a hole after the broker had refused an entry.
 #[tokio::test]
 async fn a_hole_in_the_middle_of_a_topic_names_the_position_after_it() {

@@ -22,6 +22,9 @@ use super::{
     start::start_telemetry,
 };
 
+const AFTER_LOSS: &str = "the database lacks the removed changes: copy its tables from the source again, delete the \
+     topic's row from pgcapture.sources, and run with --on-conflict overwrite until it has caught up";
+
 /// Arguments of `pulsar2pg`.
 #[derive(Args, Debug)]
 pub struct Pulsar2PgArgs {
@@ -129,6 +132,10 @@ pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Fail
     tell(global, &applier.status().borrow());
     match ended {
         Ok(Ok(())) => Ok(()),
+        Ok(Err(error)) if error.explanation().code == codes::log::REMOVED.code => Err(Failure {
+            next: AFTER_LOSS.to_owned(),
+            ..failed(error.explanation(), &error)
+        }),
         Ok(Err(error)) => Err(failed(error.explanation(), &error)),
         Err(end) => Err(failed(&codes::node::STORE_FAILED, &end)),
     }

@@ -2,6 +2,7 @@
 
 mod fresh_database;
 mod roles;
+mod slow_broker;
 
 use std::collections::BTreeMap;
 
@@ -187,7 +188,13 @@ async fn an_agent_is_told_what_to_capture_and_never_says_a_password() -> Result<
         .await?;
     let secret = old.server.url("postgres").replacen("@", ":canary@", 1);
     old.shell.set("DB", &secret);
-    let told = old.shell.run(&format!("{say} pg2pulsar")).await?;
+    let path = format!("/admin/v2/{}", old.topic.replace("://", "/"));
+    let tracker = format!("{path}/subscription/pulsar-subscription-tracker-consumer");
+    old.pulsar.put(&tracker, serde_json::Value::Null).await?;
+    let capture = format!("{say} pg2pulsar --PulsarTracker pulsarSub");
+    let told = old.shell.run(&capture).await?;
+    let subscriptions = old.pulsar.get(&format!("{path}/subscriptions")).await?;
+    assert!(!subscriptions.to_string().contains("tracker"));
     assert!(
         told.data.contains("SourceTxCounter") && !told.data.contains("canary"),
         "{told:?}"

@@ -130,8 +130,9 @@ pub const UNVERIFIED: Explanation = Explanation {
     code: "PGC-P13",
     title: "a reader cannot verify that no change was removed",
     text: "The broker has removed the last message that a reader had processed. This is normal without retention. The \
-           Go program's messages do not name their predecessor, and this node has not seen the removed messages, so \
-           it cannot tell whether unread messages were removed too. The reader continues, as the Go program's does.",
+           first remaining message does not name its predecessor: the Go program wrote it, or its writer found an \
+           empty topic and no record of earlier messages. This node has not seen the removed messages, so it cannot \
+           tell whether unread messages were removed too. The reader continues, as the Go program's does.",
     next: "if a message TTL, a backlog quota or missing retention can have removed messages while the reader was \
            stopped, compare its data with the source; keep the data directory across restarts, or give the \
            namespace a retention longer than any downtime",

@@ -145,6 +145,18 @@ impl PulsarError {
         }
     }
 
+    /// Tells whether the broker is unloading or loading the topic.
+    pub(super) const fn is_moving(&self) -> bool {
+        matches!(
+            self,
+            Self::Closed { .. }
+                | Self::Refused {
+                    error: ServerError::ServiceNotReady,
+                    ..
+                }
+        )
+    }
+
     /// Tells whether there is no such topic.
     pub(super) const fn is_missing(&self) -> bool {
         matches!(

@@ -8,8 +8,11 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use hyper::{Request, StatusCode};
 use oauth2::{
     AsyncHttpClient, AuthType, ClientId, ClientSecret, HttpRequest, HttpResponse,
-    RequestTokenError, Scope, TokenResponse as _, TokenUrl,
-    basic::{BasicClient, BasicErrorResponseType, BasicRequestTokenError},
+    RequestTokenError, Scope, StandardRevocableToken, TokenResponse as _, TokenUrl,
+    basic::{
+        BasicErrorResponse, BasicErrorResponseType, BasicRequestTokenError,
+        BasicRevocationErrorResponse, BasicTokenIntrospectionResponse,
+    },
 };
 use pgcapture_engine::token_cache::CachedToken;
 use serde::Deserialize;
@@ -22,7 +25,16 @@ use super::{
     access::{Access, OAuth2Client},
     error::PulsarError,
     http,
+    token_response::TokenResponse,
 };
+
+type Client = oauth2::Client<
+    BasicErrorResponse,
+    TokenResponse,
+    BasicTokenIntrospectionResponse,
+    StandardRevocableToken,
+    BasicRevocationErrorResponse,
+>;
 
 /// Covers discovery and the token request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -137,11 +149,11 @@ async fn request_token(
 ) -> Result<(String, Option<Duration>), Failure> {
     let http = IssuerHttp(access.clone());
     let request = async {
-        let oauth2 = BasicClient::new(ClientId::new(client.id.clone()))
+        let discovery = discover(&client.issuer, &http).await?;
+        let oauth2 = Client::new(ClientId::new(client.id.clone()))
             .set_client_secret(ClientSecret::new(client.secret.clone()))
-            // As Pulsar's own clients do.
-            .set_auth_type(AuthType::RequestBody)
-            .set_token_uri(token_endpoint(&client.issuer, &http).await?);
+            .set_auth_type(discovery.auth_type())
+            .set_token_uri(discovery.token_endpoint);
         let scope = client.scope.clone().map(Scope::new);
         let mut request = oauth2.exchange_client_credentials().add_scopes(scope);
         if let Some(audience) = &client.audience {
@@ -171,27 +183,42 @@ fn token_failure(error: BasicRequestTokenError<Failure>) -> Failure {
     }
 }
 
-/// Reads the token endpoint from the issuer's OpenID Connect discovery document.
-async fn token_endpoint(issuer: &str, http: &IssuerHttp) -> Result<TokenUrl, Failure> {
-    #[derive(Deserialize)]
-    struct Discovery {
-        token_endpoint: TokenUrl,
+/// The issuer's OpenID Connect discovery document.
+#[derive(Deserialize)]
+struct Discovery {
+    token_endpoint: TokenUrl,
+    token_endpoint_auth_methods_supported: Option<Vec<String>>,
+}
+
+impl Discovery {
+    /// Prefers the request body, as Pulsar's own clients do.
+    fn auth_type(&self) -> AuthType {
+        let methods = self.token_endpoint_auth_methods_supported.as_deref();
+        let supports = |method: &str| methods.unwrap_or_default().iter().any(|it| it == method);
+        if supports("client_secret_basic") && !supports("client_secret_post") {
+            AuthType::BasicAuth
+        } else {
+            AuthType::RequestBody
+        }
     }
+}
+
+async fn discover(issuer: &str, http: &IssuerHttp) -> Result<Discovery, Failure> {
     let base = issuer.trim_end_matches('/');
     let url = format!("{base}/.well-known/openid-configuration");
     let request = Request::get(&url).body(Vec::new());
     let request = request.map_err(|error| Failure::permanent(error.to_string()))?;
     let response = http.call(request).await?;
-    let Ok(Discovery { token_endpoint }) = serde_json::from_slice(response.body()) else {
+    let Ok(discovery) = serde_json::from_slice::<Discovery>(response.body()) else {
         let status = response.status();
         let what = format!("{url} returns {status} without a token_endpoint");
         return Err(Failure::permanent(what));
     };
-    if issuer.starts_with("https://") && token_endpoint.url().scheme() != "https" {
+    if issuer.starts_with("https://") && discovery.token_endpoint.url().scheme() != "https" {
         let what = "its token_endpoint does not use https, so the client secret was not sent";
         return Err(Failure::permanent(what));
     }
-    Ok(token_endpoint)
+    Ok(discovery)
 }
 
 /// The HTTP client for the `oauth2` crate. It follows no redirect, which would forward the client secret.
@@ -224,6 +251,29 @@ fn transport_failure(error: PulsarError) -> Failure {
         Failure {
             what: error.to_string(),
             is_temporary: error.is_temporary(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn basic_authentication_is_used_only_where_the_issuer_requires_it() {
+        for (methods, is_basic) in [
+            (json!(null), false),
+            (json!(["client_secret_basic", "client_secret_post"]), false),
+            (json!(["client_secret_basic"]), true),
+        ] {
+            let document = json!({"token_endpoint": "https://example.com/token", "token_endpoint_auth_methods_supported": methods});
+            let discovery: Discovery = serde_json::from_value(document).unwrap();
+            assert_eq!(
+                matches!(discovery.auth_type(), AuthType::BasicAuth),
+                is_basic
+            );
         }
     }
 }

@@ -156,10 +156,8 @@ impl Producer {
         let sequence_id = self.next;
         let count = metadata.num_messages_in_batch;
         let highest = sequence_id + u64::from(count.unwrap_or(1).unsigned_abs()) - 1;
-        let is_last = metadata.chunk_id() + 1 >= metadata.num_chunks_from_msg();
-        if is_last {
-            self.next = highest + 1;
-        }
+        // Each chunk has its own id: with deduplication, Pulsar 2.10 drops a chunk that repeats the previous one's.
+        self.next = highest + 1;
         let publish_time = now().unix_micros() / 1_000;
         let metadata = MessageMetadata {
             producer_name: self.name.clone(),

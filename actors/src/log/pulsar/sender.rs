@@ -10,6 +10,7 @@ use pgcapture_engine::{
     batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch},
     checkpoint::Checkpoint,
     confirm::Origin,
+    entry_limit::EntryLimit,
     lsn::PgTime,
 };
 use pulsar::proto::MessageMetadata;
@@ -35,12 +36,6 @@ use crate::{
 /// Pause after the queue was emptied. Broker and bookie work per entry, so thousands of small transactions a second
 /// become about 200 entries. A change that arrives after an idle moment does not wait.
 const LINGER: Duration = Duration::from_millis(4);
-
-/// The share of the broker's message size limit that is reserved for the frame around an entry.
-const FRAME_BYTES: usize = 16 << 10;
-
-/// A refused entry is sent again in smaller pieces, down to this size.
-const MESSAGE_BYTES_MIN: usize = 512;
 
 /// Work that the writer has accepted.
 pub(super) struct Order {
@@ -75,10 +70,7 @@ pub(super) struct Sender {
     done: watch::Sender<Done>,
     tail: Tail,
     floor: Option<(Checkpoint, PgTime)>,
-    /// The limit that the broker has announced.
-    broker_bytes_max: usize,
-    /// A topic policy may be lower, which only a refusal reveals. Grows again, because the policy may be lifted.
-    message_bytes_max: usize,
+    limit: EntryLimit,
     durable_lsn: Gauge,
     append_seconds: Histogram,
 }
@@ -95,13 +87,10 @@ impl Sender {
         let source = [("source", shared.options.source.clone())];
         let durable_lsn = gauge!("pgcapture_log_durable_lsn_bytes", &source);
         durable_lsn.set(tail.last.unwrap_or_default().lsn.0 as f64);
-        let limit = producers.data.link.message_bytes_max;
-        let limit = limit.saturating_sub(FRAME_BYTES).max(limit / 2);
         Ok(Self {
             durable_lsn,
             append_seconds: histogram!("pgcapture_log_append_duration_seconds", &source),
-            broker_bytes_max: limit,
-            message_bytes_max: limit,
+            limit: EntryLimit::new(producers.data.link.message_bytes_max),
             producers,
             encoder: Encoder::new()?,
             shared,
@@ -138,7 +127,7 @@ impl Sender {
                 biased;
                 error = self.producers.failure() => return Err(error),
                 _ = refresh.tick() => {
-                    self.message_bytes_max = (2 * self.message_bytes_max).min(self.broker_bytes_max);
+                    self.limit.grow();
                     self.producers.refresh(&self.tail, self.floor).await?;
                 }
                 order = self.orders.recv() => match order {
@@ -217,7 +206,8 @@ impl Sender {
         self.producers.pass_barrier().await?;
         let label = label(tail, self.tail.last, self.floor);
         let (metadata, payload) = self.encoder.batch(batch, &label)?;
-        let size = payload.len().min(self.message_bytes_max);
+        let size = payload.len().min(self.limit.bytes());
+        let was_reduced = self.limit.is_reduced();
         let stored = if payload.len() == size {
             let producer = &mut self.producers.data;
             producer.store(metadata, &payload, Form::Whole).await
@@ -234,12 +224,11 @@ impl Sender {
                 self.durable_lsn.set(last.lsn.0 as f64);
                 Ok(true)
             }
-            Err(error) if error.is_not_allowed() && size / 2 >= MESSAGE_BYTES_MIN => {
-                if self.message_bytes_max == self.broker_bytes_max {
+            Err(error) if error.is_not_allowed() && self.limit.shrink(size) => {
+                if !was_reduced {
                     let topic = &self.shared.service.topic;
                     tracing::info!(%topic, size, %error, "an entry was refused; sending smaller ones");
                 }
-                self.message_bytes_max = size / 2;
                 Ok(false)
             }
             Err(error) => Err(error),
@@ -252,7 +241,7 @@ impl Sender {
         metadata: &MessageMetadata,
         payload: &[u8],
     ) -> Result<Place, PulsarError> {
-        let chunks = payload.chunks(self.message_bytes_max);
+        let chunks = payload.chunks(self.limit.bytes());
         let count = chunks.len();
         let uuid = format!("{:032x}", rand::random::<u128>());
         let as_i32 = |number: usize| i32::try_from(number).unwrap_or(i32::MAX);

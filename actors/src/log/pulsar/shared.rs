@@ -74,6 +74,8 @@ pub(super) struct State {
     places: BTreeMap<Checkpoint, Place>,
     /// The last entry that the state topic covers. `None` without a state topic.
     pub(super) recorded: Option<Checkpoint>,
+    /// The last entry that the state topic named when it was read. The Go program may have written more since.
+    saved_last: Option<Checkpoint>,
     /// The Go program has written messages before this time that the broker has removed.
     removed_before: Option<PgTime>,
     ledgers: LedgerEnds,
@@ -102,6 +104,7 @@ impl Shared {
             published: PgTime::default(),
             places: BTreeMap::new(),
             recorded: None,
+            saved_last: None,
             removed_before: None,
             ledgers: notes.ledgers.clone(),
             served_elsewhere: notes.served_elsewhere.clone(),
@@ -134,6 +137,7 @@ impl Shared {
         let (service, owner) = (&self.service, &self.options.owner);
         // In this order: a record that is newer than the topic's end would look like a removal.
         let saved = state_topic::read(service, owner).await?;
+        self.lock().saved_last = saved.tail.last;
         let noted = self.lock().notes.end();
         let known = End {
             tail: *self.tail.borrow(),
@@ -418,7 +422,7 @@ impl State {
         let time = PgTime(first.batch.commit_time.0.saturating_sub(1));
         let mut removed = first.label.and_then(|label| label.after);
         if let (None, Some(summary)) = (first.label, &first.summary) {
-            removed = self.ledgers.predecessor(ledger, summary).map(|it| it.last);
+            removed = self.ledgers.last_removed(ledger, summary, self.saved_last);
             self.removed_before = (summary.sequence_id > 0).then_some(time);
         }
         self.raise_floor(removed.map(|last| (last, time)));

@@ -30,8 +30,11 @@ use crate::{
     topic_apply::TopicApply,
 };
 
-/// How the source was tracked that an agent left behind a subscription for.
+/// The ways in which the Go agent finds the end of its topic. We always read the topic's last message.
 const TRACKERS: [&str; 3] = ["", "pulsar", "pulsarSub"];
+
+/// The subscription of the tracker `pulsarSub`. Left in place, it would make the broker retain every message.
+const TRACKER_SUBSCRIPTION: &str = "pulsar-subscription-tracker-consumer";
 
 /// Transactions that are applied together when nothing is said.
 const BATCH_SIZE: u32 = 100;
@@ -148,11 +151,22 @@ impl Configurer {
             Ok::<_, SourceError>(())
         })
         .await?;
+        if text(&parameters, "PulsarTracker") == "pulsarSub" {
+            self.remove_tracker(&source).await;
+        }
         let parameters = without_passwords(parameters);
         Ok(Configured {
             work: Work::Capture(source),
             parameters,
         })
+    }
+
+    async fn remove_tracker(&self, source: &str) {
+        let records = self.sources.records();
+        let record = records.iter().find(|record| record.name == source);
+        if let Some(topic) = record.and_then(|record| record.log.topic()) {
+            Box::pin(self.logs.remove_subscription(topic, TRACKER_SUBSCRIPTION)).await;
+        }
     }
 
     /// Begins to apply a topic to a database.
@@ -273,13 +287,6 @@ fn read(parameters: &Struct) -> Result<TopicCapture, Status> {
     let tracker = text(parameters, "PulsarTracker");
     if !TRACKERS.contains(&tracker) {
         return Err(bad("\"PulsarTracker\" is pulsar or pulsarSub".to_owned()));
-    }
-    if tracker == "pulsarSub" {
-        tracing::warn!(
-            topic = capture.topic,
-            "the end of the topic says where to go on: nobody needs the subscription \
-             pulsar-subscription-tracker-consumer any more, and the topic keeps everything for it until it is removed"
-        );
     }
     if !text(parameters, "StartLSN").is_empty() {
         tracing::warn!(
