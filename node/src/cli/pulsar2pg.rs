@@ -22,8 +22,8 @@ use super::{
     start::start_telemetry,
 };
 
-const AFTER_LOSS: &str = "the database lacks the removed changes: copy its tables from the source again, delete the \
-     topic's row from pgcapture.sources, and run with --on-conflict overwrite until it has caught up";
+const AFTER_LOSS: &str = "the database lacks the removed changes: copy its tables from the source again, and set its \
+     position in pgcapture.sources as \"Restart pulsar2pg after a loss\" in docs/go-program.md describes";
 
 /// Arguments of `pulsar2pg`.
 #[derive(Args, Debug)]
