@@ -9,7 +9,7 @@
 //! - The rest is copied under an epoch that no agent has. An agent that starts needs the next one, and then the
 //!   command is refused: the slot is never confirmed beyond what the new log holds.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pgcapture_actors::{
     agent::AgentState,
@@ -26,7 +26,10 @@ use pgcapture_engine::{
     codes,
     log_place::LogPlace,
 };
-use tokio::sync::OwnedMutexGuard;
+use tokio::{
+    sync::OwnedMutexGuard,
+    time::{Instant, sleep},
+};
 
 use super::{SourceError, Sources};
 
@@ -35,6 +38,11 @@ const REST_BYTES_MAX: u64 = 4 << 20;
 
 /// Or after so many rounds, where the source writes as fast as is copied.
 const ROUNDS_MAX: usize = 10;
+
+/// How long a move waits for a source that is retrying, for example after it has briefly lost its lease.
+const RETRY_WAIT_MAX: Duration = Duration::from_secs(20);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The logs of a move.
 struct Move<'a> {
@@ -143,6 +151,7 @@ impl Sources {
     async fn captured(&self, name: &str) -> Result<Source, SourceError> {
         if !self.get(name)?.paused {
             self.wait_for_first_status(name).await;
+            self.wait_while_retrying(name).await?;
         }
         let source = self.get(name)?;
         let (word, status) = self.status(&source);
@@ -157,6 +166,18 @@ impl Sources {
             )));
         }
         Ok(source)
+    }
+
+    async fn wait_while_retrying(&self, name: &str) -> Result<(), SourceError> {
+        let deadline = Instant::now() + RETRY_WAIT_MAX;
+        while Instant::now() < deadline && !self.leaving.is_cancelled() {
+            let (_, status) = self.status(&self.get(name)?);
+            if !matches!(status.state, AgentState::Retrying | AgentState::Starting) {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Copies a log and has its new place agreed on; returns what keeps the agent from starting again.
