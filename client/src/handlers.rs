@@ -15,7 +15,7 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
     pin::Pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -255,14 +255,19 @@ async fn truncate(
         return Ok(());
     };
     lanes.barrier().await?;
+    let requeue_reason = Arc::new(OnceLock::new());
     for call in first {
         // Only the last handler's answer is sent: a cut between them repeats them all.
         let copy = RawEvent {
             message: event.message.clone(),
-            ticket: event.ticket.silent(),
+            ticket: event.ticket.deferred(&requeue_reason),
             commit_micros: event.commit_micros,
         };
         run_alone(call, copy, lanes).await?;
+        lanes.barrier().await?;
+        if let Some(reason) = requeue_reason.get() {
+            return event.ticket.nack(reason).await;
+        }
     }
     run_alone(last, event, lanes).await?;
     lanes.barrier().await

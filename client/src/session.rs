@@ -92,8 +92,8 @@ pub(crate) struct Ticket {
     place: Place,
     /// In which round of the stream it was shown.
     round: u64,
-    /// Answers nothing: another ticket of the same change does.
-    is_silent: bool,
+    /// If set, the ticket sends nothing, and stores the reason of a negative acknowledgement here.
+    deferred: Option<Arc<OnceLock<String>>>,
 }
 
 impl Session {
@@ -138,7 +138,7 @@ impl Session {
             checkpoint,
             place: Place { index, ends_batch },
             round,
-            is_silent: false,
+            deferred: None,
         };
         (ticket, is_repeated)
     }
@@ -181,10 +181,11 @@ impl Ticket {
         &self.checkpoint
     }
 
-    /// A ticket of the same change whose answers go nowhere.
-    pub(crate) fn silent(&self) -> Self {
+    /// Returns a ticket for the same change that sends nothing. A negative acknowledgement stores
+    /// its reason in `requeue_reason`.
+    pub(crate) fn deferred(&self, requeue_reason: &Arc<OnceLock<String>>) -> Self {
         Self {
-            is_silent: true,
+            deferred: Some(Arc::clone(requeue_reason)),
             ..self.clone()
         }
     }
@@ -201,7 +202,8 @@ impl Ticket {
     }
 
     pub(crate) async fn nack(self, reason: &str) -> Result<(), Error> {
-        if self.is_silent {
+        if let Some(deferred) = &self.deferred {
+            deferred.get_or_init(|| reason.to_owned());
             return Ok(());
         }
         if let Some(request) = self.session.flush() {
@@ -227,7 +229,7 @@ impl Ticket {
 
     /// The requests that an acknowledgement causes now: none, one or two. For a caller that queues them itself.
     pub(crate) fn requests(&self) -> [Option<CaptureRequest>; 2] {
-        if self.is_silent {
+        if self.deferred.is_some() {
             return [None, None];
         }
         if let Some(mut known) = self.session.shared.acknowledged() {

@@ -143,3 +143,26 @@ async fn a_panicking_handler_ends_the_run_and_its_change_stays_unanswered() {
     assert!(matches!(within(run).await, Err(Error::HandlerPanicked)));
     assert_eq!(gateway.acked(), 0);
 }
+
+#[tokio::test]
+async fn a_truncate_is_requeued_when_the_first_of_its_handlers_fails() {
+    let gateway = Gateway::start().await;
+    gateway
+        .truncate(&["public.orders", "public.items"])
+        .commit();
+    let has_failed = Arc::new(Mutex::new(false));
+    let run = client(&gateway)
+        .consumer("c")
+        .stream("orders")
+        .truncates()
+        .on(move |_: Event<Order>| {
+            let first = !std::mem::replace(&mut *has_failed.lock().unwrap(), true);
+            async move { if first { Err("index is down") } else { Ok(Ack) } }
+        })
+        .on(|_: Event<Item>| async { Ok::<_, Infallible>(Ack) })
+        .run_until(gateway.wait_for_acks(1));
+    within(run).await.unwrap();
+    let answers = gateway.answers().into_iter();
+    let reasons: Vec<_> = answers.map(|answer| answer.requeue_reason).collect();
+    assert_eq!(reasons, ["index is down", ""]);
+}
