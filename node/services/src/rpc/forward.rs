@@ -265,7 +265,7 @@ pub(super) fn is_marked<T>(request: &Request<T>) -> bool {
 fn passed_on<T>(request: Request<T>, node: &str) -> Request<T> {
     let left = deadline::of(request.metadata()).unwrap_or(FORWARD_MAX);
     let mut passed = Request::new(request.into_inner());
-    passed.set_timeout(left.min(FORWARD_MAX));
+    passed.set_timeout(left);
     let mark = MetadataValue::try_from(node);
     let mark = mark.unwrap_or_else(|_| MetadataValue::from_static("a node"));
     passed.metadata_mut().insert(MARK, mark);

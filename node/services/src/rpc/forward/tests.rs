@@ -57,6 +57,10 @@ async fn the_deadline_goes_along_and_nothing_else_of_the_caller() {
     assert!(passed.metadata().get("authorization").is_none());
     let endless = passed_on(Request::new(()), "n1");
     assert_eq!(deadline::of(endless.metadata()), Some(FORWARD_MAX));
+    let mut patient = Request::new(());
+    patient.set_timeout(4 * FORWARD_MAX);
+    let passed = passed_on(patient, "n1");
+    assert_eq!(deadline::of(passed.metadata()), Some(4 * FORWARD_MAX));
 }
 
 #[tokio::test]
