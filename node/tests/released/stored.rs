@@ -159,7 +159,14 @@ impl Kept {
         rows.sort_unstable();
         let shop = self.server.session("shop").await?;
         let total: i64 = shop.value("SELECT count(*) FROM big").await?.parse()?;
-        assert!(rows.into_iter().eq(1..=total), "each row once");
+        let missing = (1..=total).filter(|id| rows.binary_search(id).is_err());
+        let repeated = rows.windows(2).filter(|pair| pair[0] == pair[1]);
+        assert!(
+            rows.iter().copied().eq(1..=total),
+            "expected each row once: {} missing, {} repeated",
+            missing.count(),
+            repeated.count()
+        );
         let paused = self.expected["dumps"].as_object().into_iter().flatten();
         let paused = paused.into_iter().find(|(_, state)| **state == "paused");
         let (paused, _) = paused.expect("one");
