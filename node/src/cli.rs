@@ -1,8 +1,8 @@
-//! The command line: `pgcapture <noun> <verb>`.
+//! The CLI: `pgcapture <noun> <verb>`.
 //!
-//! Data goes to stdout, talk to stderr. Commands that ask a node speak `pgcapture.admin.v1` and
-//! `pgcapture`; only `start` and `dev` run one. Every failure ends with a next step and an exit code
-//! of the table in [`pgcapture_commands::failure`].
+//! Data goes to stdout and messages to stderr. Commands that call a node use `pgcapture.admin.v1`
+//! and `pgcapture`; only `start` and `dev` run a node. Every failure prints a next step and exits
+//! with a code from the table in [`pgcapture_commands::failure`].
 
 mod bench;
 mod cluster;
@@ -40,10 +40,10 @@ pub use self::embedded::{block_on_node, run_node};
     after_help = "Start here:  pgcapture dev --load orders:500/s   then   pgcapture tail orders"
 )]
 pub struct Cli {
-    /// What every command takes.
+    /// Options shared by all commands.
     #[command(flatten)]
     pub global: Global,
-    /// The command.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -51,52 +51,53 @@ pub struct Cli {
 /// All commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a throw-away PostgreSQL, a node and a sample shop; everything is gone on exit.
+    /// Run a temporary PostgreSQL server, a node and a sample shop, all removed on exit.
     Dev(dev::DevArgs),
     /// Run a node.
     Start(start::StartArgs),
-    /// Capture a database into a topic of Apache Pulsar, as the Go program does.
+    /// Capture a database into an Apache Pulsar topic (compatible with the Go implementation).
     #[command(name = "pg2pulsar", args_override_self = true)]
     Pg2Pulsar(pg2pulsar::Pg2PulsarArgs),
-    /// Apply a topic of Apache Pulsar to a database, as the Go program does.
+    /// Apply an Apache Pulsar topic to a database (compatible with the Go implementation).
     #[command(name = "pulsar2pg", args_override_self = true)]
     Pulsar2Pg(pulsar2pg::Pulsar2PgArgs),
-    /// Run a node that takes its work from `configure`, as the agent of the Go program does.
+    /// Run a node that is controlled by `configure`, like the Go implementation's agent.
     #[command(args_override_self = true)]
     Agent(old_roles::AgentArgs),
-    /// Run a node for schedulers of dumps that know the controller of the Go program.
+    /// Run a node for dump schedulers that expect the Go implementation's controller.
     #[command(args_override_self = true)]
     Controller(old_roles::ControllerArgs),
-    /// Run a node for consumers that know the gateway of the Go program.
+    /// Run a node for consumers that expect the Go implementation's gateway.
     #[command(args_override_self = true)]
     Gateway(old_roles::GatewayArgs),
-    /// Say to an agent what it shall do, every five seconds, as the Go program does.
+    /// Send an agent its configuration every five seconds (compatible with the Go implementation).
     #[command(args_override_self = true)]
     Configure(configure::ConfigureArgs),
-    /// Print the version, as the Go program does.
+    /// Print the version (compatible with the Go implementation).
     Version,
-    /// What is asked of a node that runs.
+    /// Commands that call a running node.
     #[command(flatten)]
     Ask(AskCommand),
-    /// The nodes: who leads, who lives, who owns what.
+    /// Inspect and manage the cluster: leader, node health and ownership.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Certificates for TLS between nodes and clients.
+    /// Manage TLS certificates for nodes and clients.
     #[command(subcommand)]
     Cert(cert::CertCommand),
-    /// Measure this machine beside PostgreSQL's own tools.
+    /// Benchmark this machine and compare with PostgreSQL's own tools.
     Bench(bench::BenchArgs),
     /// Check and show the configuration.
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Print the completion script of a shell.
+    /// Print a shell completion script.
     Completion(completion::CompletionArgs),
     /// Explain an error code.
     Explain(explain::ExplainArgs),
 }
 
 impl Command {
-    /// Tells whether the command needs the runtime of a node: it runs one, or reads a log as one.
+    /// Returns whether the command needs a node's runtime, to run a node or to read a change log as
+    /// a node does.
     #[must_use]
     pub const fn runs_node(&self) -> bool {
         match self {
@@ -119,16 +120,17 @@ impl Command {
         }
     }
 
-    /// Tells whether the command asks a node that runs already, whichever of a cluster.
+    /// Returns whether the command calls a running node, which may be any node of a cluster.
     const fn asks_a_node(&self) -> bool {
         matches!(self, Self::Ask(_) | Self::Cluster(_))
     }
 }
 
-/// Runs a command and returns its exit code; errors are printed here.
+/// Runs a command, prints any error and returns the exit code.
 #[must_use]
 pub fn run(cli: Cli) -> LocalBoxFuture<'static, ExitCode> {
-    // Boxed, the commands are compiled with this crate, beside the others, and not once more after all of them.
+    // Boxing compiles the commands with this crate, in parallel with other crates, instead of again
+    // at the end of the build.
     Box::pin(run_command(cli))
 }
 

@@ -1,10 +1,12 @@
-//! The program `pgcapture`: its command line, and what runs a node by itself to try it or to measure it.
+//! The `pgcapture` binary's library: the CLI, including the commands that run nodes for trials and
+//! benchmarks.
 //!
-//! The node is made of crates beside this one; what tests of the whole drive of them stands here under one name.
+//! The node itself is implemented in sibling crates. The parts that integration tests use are
+//! re-exported here.
 
 pub mod cli;
 
-/// Everything that a program needs to run a node with its own resolver; see `docs/resolver.md`.
+/// Everything that a program needs to embed a node with its own resolver. See `docs/resolver.md`.
 pub mod embed {
     pub use async_trait::async_trait;
     pub use pgcapture_services::resolver::{

@@ -1,6 +1,6 @@
-//! The binary `pgcapture`: builds the runtime and runs one command.
+//! The `pgcapture` binary: builds the runtime and runs one command.
 //!
-//! A command that runs no node gets a small runtime, so that it starts in milliseconds.
+//! Commands that run no node use a single-threaded runtime, so that they start in milliseconds.
 
 use std::process::ExitCode;
 
@@ -10,9 +10,9 @@ use pgcapture_node::cli::{self, Cli};
 use pgcapture_settings::version;
 
 fn main() -> anyhow::Result<ExitCode> {
-    // A build without the repository can name its commit in this variable.
+    // A build outside the Git repository can set its commit in this variable.
     version::set_commit(option_env!("PGCAPTURE_COMMIT").unwrap_or(pgcapture_commit::commit!()));
-    // Two TLS libraries could be linked in; say which one before anybody asks.
+    // Two crypto providers may be linked in, so select one before its first use.
     let installed = rustls::crypto::ring::default_provider().install_default();
     debug_assert!(installed.is_ok(), "nothing has installed a provider before");
     let cli = Cli::parse();

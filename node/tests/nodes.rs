@@ -1,5 +1,7 @@
-//! The program against real PostgreSQL. Every test has its own world and talks to it only as a user or an old client
-//! can: the command line, gRPC, HTTP, SQL, signals.
+//! Integration tests of the binary against real PostgreSQL.
+//!
+//! Every test has its own harness and uses only the interfaces of a user or a legacy client: the
+//! CLI, gRPC, HTTP, SQL and signals.
 
 #![expect(
     clippy::indexing_slicing,
@@ -7,8 +9,8 @@
     reason = "helpers of tests: a panic is a failure, a measured figure is printed"
 )]
 
-/// Three nodes as three processes: whoever dies, leaves, joins or has a bad disk, a consumer on another node gets
-/// every row once and in order.
+/// Tests with three node processes. Whichever node dies, leaves, joins or has a bad disk, a
+/// consumer on another node receives every row once and in order.
 mod cluster {
     mod doors;
     mod dump_roles;
@@ -33,7 +35,7 @@ mod cluster {
     mod work;
 }
 
-/// One node: what a user sees, and what happens when things break or change.
+/// Tests with one node: user-visible behavior, failures and changes to the environment.
 mod one_node {
     mod bad_dumps;
     mod bad_sources;
@@ -72,10 +74,12 @@ mod one_node {
     mod watch;
 }
 
-/// Data that released versions stored still opens, and programs written against them still work.
+/// Compatibility with released versions: their stored data still opens, and programs written
+/// against them still work.
 ///
-/// `fixtures/released` has a folder for each release: data directories that its binary wrote, and its surface as lists.
-/// A new release adds a folder and a line in `RELEASES`. Existing files never change.
+/// `fixtures/released` has a directory for each release, with data directories that its binary
+/// wrote and lists of its public interfaces. A new release adds a directory and an entry in
+/// `RELEASES`. Existing files never change.
 mod released {
     mod kept;
     mod lists;
@@ -94,8 +98,8 @@ mod support {
     pub(crate) mod worlds;
 }
 
-/// The program under test.
+/// The binary under test.
 const PROGRAM: &str = env!("CARGO_BIN_EXE_pgcapture");
 
-/// The table of most tests.
+/// The table that most tests use.
 const T: &str = "CREATE TABLE t (id bigint PRIMARY KEY, v text)";

@@ -1,8 +1,9 @@
-//! The wire contract: what old and new consumers, the CLI and the console speak.
+//! The protobuf and gRPC wire contract used by legacy and current consumers, the CLI and the
+//! console.
 //!
-//! Everything here is generated from `proto/*.proto`; names and numbers of the package
-//! `pgcapture` are facts of interoperation and never change. The generated gRPC clients are
-//! behind the feature `client`, the servers behind `server`.
+//! The types are generated from `proto/*.proto`. Existing clients depend on the names and field
+//! numbers in the `pgcapture` package, so these never change. The `client` feature enables the
+//! generated gRPC clients, and the `server` feature enables the servers.
 
 #[cfg(feature = "tonic")]
 pub mod status;
@@ -21,12 +22,12 @@ pub use self::generated::{admin, peer, pgcapture};
     reason = "generated code"
 )]
 mod generated {
-    /// The data contract with consumers: package `pgcapture`.
+    /// The data API for consumers: package `pgcapture`.
     pub mod pgcapture {
         include!(concat!(env!("OUT_DIR"), "/pgcapture.rs"));
     }
 
-    /// The administration contract: package `pgcapture.admin.v1`.
+    /// The admin API: package `pgcapture.admin.v1`.
     pub mod admin {
         /// Version 1.
         pub mod v1 {
@@ -34,7 +35,7 @@ mod generated {
         }
     }
 
-    /// The contract between the nodes of one cluster: package `pgcapture.peer.v1`.
+    /// The API between the nodes of a cluster: package `pgcapture.peer.v1`.
     pub mod peer {
         /// Version 1.
         pub mod v1 {

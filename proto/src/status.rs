@@ -1,49 +1,49 @@
-//! The one table: stable error code to gRPC status.
+//! Maps pgcapture's stable error codes to gRPC status codes.
 //!
-//! Services turn a domain error into its code, its text and its next step; what a client of any
-//! language sees of it is decided here and nowhere else. A code that is not in the table is a defect
-//! of ours and becomes INTERNAL.
+//! Services convert a domain error into an error code, a message and a next step. This module alone
+//! decides how that appears to clients in any language. An unmapped error code is a bug and becomes
+//! INTERNAL.
 
 use std::fmt::Display;
 
 use tonic::{Code, Status, metadata::MetadataValue};
 
-/// Metadata key under which a status carries the stable code.
+/// The status metadata key that holds the stable error code.
 pub const CODE_KEY: &str = "pgcapture-code";
 
-/// Every code that may reach a client.
+/// The error codes that may reach a client, other than those covered by `PREFIXES`.
 const TABLE: &[(&str, Code)] = &[
-    // An unknown uri.
+    // Unknown URI.
     ("PGC-G01", Code::NotFound),
-    // No init, a second init, a bad parameter, an unknown checkpoint.
+    // Missing init, duplicate init, invalid parameter, unknown checkpoint.
     ("PGC-G02", Code::InvalidArgument),
     ("PGC-G03", Code::InvalidArgument),
     ("PGC-G04", Code::InvalidArgument),
     ("PGC-G05", Code::InvalidArgument),
-    // A position that retention has removed.
+    // The position has been deleted by retention.
     ("PGC-G06", Code::OutOfRange),
-    // A request or a number that exceeds a limit.
+    // A request or a count exceeds a limit.
     ("PGC-G07", Code::ResourceExhausted),
     ("PGC-G08", Code::ResourceExhausted),
-    // Draining, or a log that cannot be read now: try again.
+    // The node is draining, or the change log is temporarily unreadable: retry.
     ("PGC-G09", Code::Unavailable),
     ("PGC-G10", Code::Unavailable),
-    // Moved or removed by an operator: reconnect.
+    // An operator moved or removed the subscription: reconnect.
     ("PGC-G11", Code::Aborted),
-    // Damaged data, a store that fails, a defect.
+    // Corrupt data, a store failure, a bug.
     ("PGC-G12", Code::DataLoss),
     ("PGC-G13", Code::Unavailable),
     ("PGC-G14", Code::Internal),
-    // Malformed bytes.
+    // Malformed message.
     ("PGC-G15", Code::InvalidArgument),
-    // A mode that the other sessions do not have.
+    // The mode differs from that of the subscription's other sessions.
     ("PGC-G16", Code::FailedPrecondition),
-    // Rows of a dump; it is read again.
+    // Reading a dump range failed; the range is read again.
     ("PGC-G17", Code::Unavailable),
-    // The books of the subscription are on another node, or were: reconnect.
+    // Another node owns or owned the subscription: reconnect.
     ("PGC-G18", Code::Unavailable),
     ("PGC-G19", Code::Unavailable),
-    // The node: its disk, a token, names and requests.
+    // Node errors: disk, token, names and requests.
     ("PGC-N01", Code::Unavailable),
     ("PGC-N04", Code::Unavailable),
     ("PGC-N08", Code::Unauthenticated),
@@ -51,17 +51,17 @@ const TABLE: &[(&str, Code)] = &[
     ("PGC-N11", Code::AlreadyExists),
     ("PGC-N12", Code::InvalidArgument),
     ("PGC-N15", Code::DataLoss),
-    // The node that has to answer is away: try again.
+    // The node that must handle the request is unreachable: retry.
     ("PGC-N18", Code::Unavailable),
-    // The cluster: nobody to agree with, too large, a name that is taken, a change that cannot be.
+    // Cluster errors: no quorum, size limit exceeded, name already taken, invalid change.
     ("PGC-R01", Code::Unavailable),
     ("PGC-R02", Code::ResourceExhausted),
     ("PGC-R05", Code::AlreadyExists),
     ("PGC-R08", Code::FailedPrecondition),
-    // It starts: another node answers, or this one soon.
+    // The node is starting: use another node, or retry shortly.
     ("PGC-R09", Code::Unavailable),
     ("PGC-R18", Code::ResourceExhausted),
-    // Dumps: requests that cannot be, what is in the way, what is not there.
+    // Dump errors: invalid requests, conflicts and missing objects.
     ("PGC-E02", Code::InvalidArgument),
     ("PGC-E03", Code::InvalidArgument),
     ("PGC-E04", Code::AlreadyExists),
@@ -73,39 +73,40 @@ const TABLE: &[(&str, Code)] = &[
     ("PGC-E25", Code::NotFound),
     ("PGC-E37", Code::InvalidArgument),
     ("PGC-E38", Code::InvalidArgument),
-    // The controller, the store or the replica is away: try again.
+    // The controller, the store or the dump source is unavailable: retry.
     ("PGC-E11", Code::Unavailable),
     ("PGC-E12", Code::Unavailable),
     ("PGC-E13", Code::Internal),
     ("PGC-E20", Code::Unavailable),
     ("PGC-E30", Code::Unavailable),
     ("PGC-E31", Code::Unavailable),
-    // Another gateway reads the subscription: try again once it has stopped.
+    // Another gateway is reading the subscription: retry after it has stopped.
     ("PGC-P09", Code::Unavailable),
-    // A replica that is being verified already; a table that it does not follow.
+    // The replica is already being verified, or does not replicate the table.
     ("PGC-V03", Code::Aborted),
     ("PGC-V04", Code::NotFound),
-    // No upgrade, one at another step, a database or a pooler that is not as it must be.
+    // No upgrade exists, the upgrade is at another step, or a database or pooler fails a
+    // precondition.
     ("PGC-U01", Code::NotFound),
     ("PGC-U02", Code::Aborted),
     ("PGC-U06", Code::FailedPrecondition),
     ("PGC-U09", Code::FailedPrecondition),
-    // A log that stays where it is.
+    // The change log cannot be moved.
     ("PGC-L11", Code::FailedPrecondition),
-    // A secret that cannot be read.
+    // A secret cannot be read.
     ("PGC-C007", Code::FailedPrecondition),
-    // A secret that a command may not name.
+    // A secret is not in the allowlist for commands.
     ("PGC-C010", Code::PermissionDenied),
-    // A call without TLS at a node that has it; a role that is missing.
+    // A plaintext call to a node that requires TLS, or a missing role.
     ("PGC-C011", Code::Unauthenticated),
     ("PGC-C013", Code::PermissionDenied),
 ];
 
-/// Prefixes of the codes of sources, dumps, topics and comparisons: PostgreSQL or Pulsar is not as it must be, and an
-/// operator mends it there.
+/// Prefixes of the error codes for sources, dumps, topics and verification. They default to
+/// FAILED_PRECONDITION, because an operator must fix the problem in PostgreSQL or Pulsar.
 const PREFIXES: [&str; 4] = ["PGC-S", "PGC-E", "PGC-P", "PGC-V"];
 
-/// Returns the gRPC code of a stable code.
+/// Returns the gRPC status code for a stable error code.
 #[must_use]
 pub fn grpc_code(code: &str) -> Code {
     TABLE
@@ -122,7 +123,7 @@ fn family_code(code: &str) -> Code {
     }
 }
 
-/// Makes the status of an error: `PGC-G01: what happened; next: what to do`.
+/// Builds the status for an error, with the message `PGC-G01: what happened; next: what to do`.
 #[must_use]
 pub fn status(code: &'static str, what: impl Display, next: &str) -> Status {
     let mut status = Status::new(grpc_code(code), format!("{code}: {what}; next: {next}"));

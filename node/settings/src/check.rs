@@ -1,24 +1,23 @@
-//! One thing that was looked at, how it stands, and what to do: the form of every check, whoever makes it.
+//! The common result type of all checks: the subject, a severity, the finding and the next step.
 
 use std::{borrow::Cow, fmt};
 
 use pgcapture_engine::codes::Explanation;
 
-/// How something stands.
+/// The severity of a check result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// As it should be.
     Ok,
-    /// Nothing is wrong, but it is worth knowing.
+    /// Informational: nothing is wrong.
     Note,
-    /// It should be mended; all works in spite of it.
+    /// Should be fixed, but everything still works.
     Warning,
-    /// It must be mended.
+    /// Must be fixed.
     Error,
 }
 
 impl Verdict {
-    /// Returns the stable word.
+    /// Returns the stable name used in output.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -30,23 +29,21 @@ impl Verdict {
     }
 }
 
-/// What a look has found.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
-    /// What was looked at; empty where that is clear from the question.
+    /// The subject of the check. Empty if the context makes it clear.
     pub name: String,
-    /// How it stands.
     pub verdict: Verdict,
-    /// The code of what is wrong; empty when it has none.
+    /// The error code, or empty.
     pub code: Cow<'static, str>,
-    /// What was found; empty where the name says it.
+    /// The finding. Empty if `name` already describes it.
     pub text: String,
-    /// What to do; empty when nothing.
+    /// The suggested next step, or empty.
     pub next: String,
 }
 
 impl Check {
-    /// Something is as it should be.
     #[must_use]
     pub fn passed(text: impl Into<String>) -> Self {
         Self {
@@ -58,7 +55,7 @@ impl Check {
         }
     }
 
-    /// Something is wrong in a known way, which says what to do.
+    /// Creates a result for a known problem. The error code supplies the next step.
     #[must_use]
     pub fn found(verdict: Verdict, problem: &'static Explanation, text: impl Into<String>) -> Self {
         Self {
@@ -69,7 +66,7 @@ impl Check {
         }
     }
 
-    /// The name alone says what is wrong.
+    /// Creates a result whose name alone describes the problem.
     #[must_use]
     pub fn named(verdict: Verdict, name: impl Into<String>) -> Self {
         Self {
@@ -79,27 +76,26 @@ impl Check {
         }
     }
 
-    /// Says what was looked at.
+    /// Sets the subject of the check.
     #[must_use]
     pub fn of(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();
         self
     }
 
-    /// Replaces what to do.
+    /// Replaces the suggested next step.
     #[must_use]
     pub fn next(mut self, next: impl Into<String>) -> Self {
         self.next = next.into();
         self
     }
 
-    /// Tells whether it must be mended.
     #[must_use]
     pub fn is_error(&self) -> bool {
         self.verdict == Verdict::Error
     }
 
-    /// Returns what was found, without what to do.
+    /// Formats the result without the next step.
     #[must_use]
     pub fn finding(&self) -> String {
         let found = [&*self.code, &self.text].into_iter();

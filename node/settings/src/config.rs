@@ -1,8 +1,8 @@
-//! What the user says about one node: files, environment variables, flags.
+//! Node configuration, loaded from files, environment variables and flags.
 //!
-//! Precedence: flag, then `PGCAPTURE__SECTION__KEY`, then files (the later wins), then default.
-//! Every problem of all layers is reported at once, with its place. Reading changes nothing and
-//! resolves no secret.
+//! Precedence, highest first: flags, `PGCAPTURE__SECTION__KEY` variables, files (a later file
+//! wins), defaults. Problems in all layers are reported together, each with its location. Loading
+//! has no side effects and does not resolve secrets.
 
 mod check;
 mod document;
@@ -34,24 +34,20 @@ pub use self::{
 };
 use self::{document::Document, reader::Reader};
 
-/// A flag that sets a key: the flag as typed, the path, the value.
+/// A flag that sets a key: the flag as typed, the key's dotted path, and the value.
 pub type FlagSetting = (String, String, String);
 
 impl Config {
-    /// Reads files, the process's environment and flags.
+    /// Loads the configuration from files, the process environment and flags.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] with everything that is wrong.
+    /// Returns a [`ConfigError`] that lists every problem found.
     pub fn load(files: &[PathBuf], flags: &[FlagSetting]) -> Result<Self, ConfigError> {
         Self::load_from(files, std::env::vars(), flags)
     }
 
-    /// The same over `defaults`, which count less than everything that is said.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::load`].
+    /// Like [`Self::load`], with `defaults` as the layer of lowest precedence.
     pub fn load_over(
         defaults: &[FlagSetting],
         files: &[PathBuf],
@@ -62,11 +58,7 @@ impl Config {
         Self::load_onto(document, files, std::env::vars(), flags)
     }
 
-    /// As [`Self::load`], with the environment given.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::load`].
+    /// Like [`Self::load`], with explicit environment variables.
     pub fn load_from(
         files: &[PathBuf],
         variables: impl Iterator<Item = (String, String)>,
@@ -99,11 +91,7 @@ impl Config {
         Self::read(Reader::new(document))
     }
 
-    /// Reads one text as a file.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::load`].
+    /// Parses `text` as the contents of a configuration file called `name`.
     pub fn from_text(name: &str, text: &str) -> Result<Self, ConfigError> {
         let mut document = Document::default();
         if let Err(problem) = document.add_text(name.to_owned(), text.to_owned()) {
@@ -113,11 +101,12 @@ impl Config {
         Self::read(Reader::new(document))
     }
 
-    /// Returns the JSON Schema of the file, for editors: every key may be left out, and there is no other.
+    /// Returns the JSON Schema of the configuration file, for editors. Every key is optional and
+    /// unknown keys are rejected.
     #[must_use]
     pub fn schema() -> Schema {
         let mut schema = schemars::schema_for!(Self);
-        // It is derived from what is in force, where every key is set.
+        // The schema is derived from the effective configuration, in which every key is set.
         let as_written = |schema: &mut Schema| {
             schema.remove("required");
             if schema.get("properties").is_some() {

@@ -1,6 +1,6 @@
-//! What a process of pgcapture is told, and what it says of itself: configuration, certificates, logs.
+//! Process-level setup: configuration, TLS certificates and logging.
 //!
-//! Everything else reads it; nothing in it runs.
+//! The other crates depend on this one. It runs no tasks of its own.
 
 pub mod units;
 

@@ -1,4 +1,4 @@
-//! What the operating system says of this process: memory, processor time, open files.
+//! Resource usage and limits of this process: memory, CPU time and open files.
 
 use std::fs;
 
@@ -7,18 +7,19 @@ use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit, umask},
 };
 
-/// Ticks of `/proc` a second; fixed in Linux' interface.
+/// Clock ticks per second in `/proc`, fixed by the Linux ABI.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Bytes of a page on every platform that we are built for.
+/// Page size on every supported platform.
 const PAGE_BYTES: f64 = 4_096.0;
 
-/// Has whatever this process makes from now on be its user's alone.
+/// Sets the umask so that only the owner can access the files this process creates from now on.
 pub fn keep_files_private() {
     umask(Mode::RWXG | Mode::RWXO);
 }
 
-/// Lets this process have as many open files as it may: every connection is one, and systems begin with 1,024.
+/// Raises the soft limit on open files to the hard limit. Every connection needs a descriptor, and
+/// the usual default is only 1,024.
 pub fn raise_open_files() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -32,12 +33,12 @@ pub fn raise_open_files() {
     }
 }
 
-/// How many open files it may have.
+/// Returns the soft limit on open files.
 pub fn open_files_max() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Sets the standard `process_*` gauges; does nothing where there is no `/proc`.
+/// Sets the standard `process_*` gauges. Does nothing on systems without `/proc`.
 pub fn report_metrics() {
     if let Some(resident) = resident_pages() {
         metrics::gauge!("process_resident_memory_bytes").set(resident * PAGE_BYTES);
@@ -56,7 +57,8 @@ fn resident_pages() -> Option<f64> {
     text.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// User and system time: the 14th and 15th field, counted after the name, which may hold spaces.
+/// Returns user plus system time, fields 14 and 15 of `stat`. Parsing starts after the process
+/// name, which may contain spaces.
 fn cpu_ticks() -> Option<f64> {
     let text = fs::read_to_string("/proc/self/stat").ok()?;
     let mut fields = text.rsplit_once(')')?.1.split_whitespace().skip(11);

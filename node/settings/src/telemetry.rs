@@ -1,18 +1,18 @@
-//! Logs of the process: text on a terminal, JSON elsewhere, always to stderr.
+//! Logging setup. Logs always go to stderr, as text on a terminal and as JSON otherwise.
 //!
-//! stdout belongs to data. `PGCAPTURE_LOG` filters as `tracing` does: `info,pgcapture_actors=debug`. Without
-//! it our own crates say what the flags ask for, and the libraries only what is wrong: what openraft warns of
-//! again and again while a node is away, the node says once.
+//! stdout is reserved for data. `PGCAPTURE_LOG` takes a `tracing` filter, such as
+//! `info,pgcapture_actors=debug`. Without it, our crates log at the level set by the flags and
+//! libraries log only problems. openraft's warnings are suppressed because it repeats them while a
+//! node is down; the node reports that once itself.
 
 use std::io::{self, IsTerminal as _};
 
 use tracing_subscriber::{EnvFilter, fmt::format::FmtSpan};
 
-/// Environment variable of the filter.
 const FILTER_VARIABLE: &str = "PGCAPTURE_LOG";
 
-/// Starts logging; `level` is how much is said of our own when the environment names no filter. The second
-/// call does nothing.
+/// Initializes logging. `level` applies to our own crates if `PGCAPTURE_LOG` is not set. Later
+/// calls do nothing.
 pub fn start(level: &str, is_plain: bool) {
     let filter = std::env::var(FILTER_VARIABLE)
         .ok()
@@ -29,11 +29,11 @@ pub fn start(level: &str, is_plain: bool) {
     } else {
         builder.json().flatten_event(true).try_init()
     };
-    // An error means that logging runs already, which is what was asked for.
+    // An error only means that logging is already initialized.
     drop(started);
 }
 
-/// The names of our crates begin with `pgcapture`.
+/// Builds the default filter. The `pgcapture` prefix matches all of our crates.
 fn of_level(level: &str) -> String {
     let others = if level == "error" { "error" } else { "warn" };
     format!("{others},openraft=error,pgcapture={level}")

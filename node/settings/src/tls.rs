@@ -1,9 +1,10 @@
-//! TLS of a node, as `[tls]` says: what it shows to whom, and whom it trusts.
+//! A node's TLS configuration from `[tls]`: its certificate and the CAs it trusts.
 //!
-//! With `client_ca` trust is mutual: whoever connects shows a certificate of that authority, and this
-//! node, which reaches its peers by the same files, trusts no other. New files are taken up while the node
-//! runs, for every connection that is made from then on; files that do not fit together leave what was.
-//! Nothing here connects.
+//! With `client_ca`, TLS is mutual. Clients must present a certificate from that CA. The node uses
+//! the same files to connect to its peers and trusts no other CA.
+//!
+//! Changed files are reloaded at run time and apply to new connections. If they are inconsistent,
+//! the previous configuration stays in use. This module opens no connections.
 
 pub mod certificate;
 
@@ -31,58 +32,58 @@ use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use self::certificate::Validity;
 use crate::config::{Config, Tls as Files};
 
-/// What rustls says when it or the other side does not take a certificate. The text is all that HTTP/2
-/// keeps of the error.
+/// rustls messages for a certificate rejected by either side. HTTP/2 preserves only the text of the
+/// error.
 const DISTRUST: [&str; 2] = ["invalid peer certificate", "received fatal alert"];
 
-/// What rustls says to an answer that is no TLS.
+/// rustls message for a response that is not TLS.
 const NO_TLS: &str = "InvalidContentType";
 
-/// Seconds between two lines about a certificate that ends soon.
+/// Seconds between warnings about an expiring certificate.
 const TOLD_EVERY: i64 = 86_400;
 
-/// What the files of a node say now. Cheap to clone; the default is a node without TLS.
+/// Handle to the node's current TLS configuration. Cheap to clone. The default has TLS disabled.
 #[derive(Clone, Debug, Default)]
 pub struct Tls {
     files: Arc<Files>,
-    /// Roles are named: a token may stand for a certificate.
+    /// A roles file is configured, so a client may present a token instead of a certificate.
     has_roles: bool,
     now: watch::Sender<Arc<Now>>,
-    /// When it was told last that one ends soon.
+    /// Time of the last expiry warning for each certificate.
     told: Arc<Mutex<BTreeMap<&'static str, i64>>>,
 }
 
-/// What the files said at one time.
+/// A snapshot of the TLS files.
 #[derive(Debug, Default)]
 pub struct Now {
-    /// Tells what was read from what is read later.
+    /// Hash of the file contents, used to detect changes.
     pub hash: [u8; 32],
     /// `None` without TLS.
     pub secure: Option<Secure>,
 }
 
-/// What is shown and trusted.
+/// The server and client configurations built from the TLS files.
 #[derive(Debug)]
 pub struct Secure {
-    /// Towards those who call: with an authority, who shows no certificate of it ends no handshake, unless roles
-    /// are named.
+    /// For incoming gRPC connections. With a CA, the handshake fails without a client certificate
+    /// from that CA, unless a roles file is configured.
     pub grpc: Arc<ServerConfig>,
-    /// Towards those who read metrics and health, who may show a certificate.
+    /// For the metrics and health listener. A client certificate is optional.
     pub web: Arc<ServerConfig>,
-    /// Towards other nodes.
+    /// For connections to other nodes.
     pub client: ClientTlsConfig,
-    /// Whose certificates are trusted; `None` when nobody must show one.
+    /// The trusted CAs. `None` if client certificates are not required.
     pub authority: Option<Arc<RootCertStore>>,
-    /// How long the node's certificate is good, and that of the authority.
+    /// Validity periods of the node certificate and the CA certificate.
     pub validity: Vec<(&'static str, Validity)>,
 }
 
 impl Tls {
-    /// Reads the files.
+    /// Loads the TLS files.
     ///
     /// # Errors
     ///
-    /// When one cannot be read, or they do not belong together.
+    /// Fails if a file is unreadable or the files do not match each other.
     pub fn read(config: &Config) -> anyhow::Result<Self> {
         let has_roles = config.auth.roles.is_some();
         let now = Now::read(&config.tls, has_roles)?;
@@ -94,16 +95,16 @@ impl Tls {
         })
     }
 
-    /// Returns what holds for a connection that is made now.
+    /// Returns the configuration to use for a new connection.
     pub fn now(&self) -> Arc<Now> {
         Arc::clone(&self.now.borrow())
     }
 
-    /// Takes up what the files hold now; tells whether that is new. Blocking.
+    /// Reloads the files and returns whether they changed. Blocking.
     ///
     /// # Errors
     ///
-    /// As [`Self::read`]; what was read before goes on to hold.
+    /// As for [`Self::read`]. The previous configuration stays in use.
     pub(crate) fn refresh(&self) -> anyhow::Result<bool> {
         let read = Now::read(&self.files, self.has_roles)?;
         let is_new = read.hash != self.now.borrow().hash;
@@ -115,11 +116,12 @@ impl Tls {
 }
 
 impl Tls {
-    /// Takes up new files and says so, and how long what is in use is good. Blocking.
+    /// Reloads the files, logs any change, and reports when the certificates in use expire.
+    /// Blocking.
     ///
     /// # Errors
     ///
-    /// As [`Self::read`]; what was read before goes on to hold.
+    /// As for [`Self::read`]. The previous configuration stays in use.
     pub fn take_up(&self) -> anyhow::Result<()> {
         let refreshed = self.refresh();
         let now = self.now();
@@ -148,7 +150,8 @@ impl Tls {
         refreshed.map(drop)
     }
 
-    /// Once a day is enough to be seen, and not so often that it is filtered out.
+    /// Limits expiry warnings to one a day: often enough to be noticed, but not so often that they
+    /// get filtered out.
     fn may_tell(&self, whose: &'static str, time: i64) -> bool {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let may = told.get(whose).is_none_or(|last| time - last >= TOLD_EVERY);
@@ -195,7 +198,8 @@ impl Secure {
         if let Some(ca) = ca {
             client = client.ca_certificate(Certificate::from_pem(ca));
             let ends = CertificateDer::pem_slice_iter(ca).map(|it| Validity::of(&it?));
-            // Of several the one that ends last: others are there until all certificates are replaced.
+            // Of several CAs, report the one that expires last. The others remain only until all
+            // certificates have been rotated.
             let ends = ends.collect::<anyhow::Result<Vec<_>>>()?;
             let last = ends.into_iter().max_by_key(|it| it.until);
             validity.extend(last.map(|last| ("authority", last)));
@@ -249,7 +253,7 @@ fn roots(ca: &[u8]) -> anyhow::Result<RootCertStore> {
     Ok(roots)
 }
 
-/// Returns what one side says of the other's certificate, when that is why a call has failed.
+/// Returns the reason if a call failed because either side rejected the other's certificate.
 pub fn distrust(error: &(dyn Error + 'static)) -> Option<String> {
     let mut cause = Some(error);
     while let Some(error) = cause {
@@ -266,7 +270,7 @@ pub fn distrust(error: &(dyn Error + 'static)) -> Option<String> {
     None
 }
 
-/// Tells whether a call has failed because the other side speaks no TLS.
+/// Returns whether a call failed because the peer does not use TLS.
 pub fn speaks_none(error: &(dyn Error + 'static)) -> bool {
     let mut cause = Some(error);
     while let Some(error) = cause {

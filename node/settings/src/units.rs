@@ -1,6 +1,6 @@
-//! Sizes and durations as people write them: `8GiB`, `30s`.
+//! Human-readable sizes and durations, such as `8GiB` and `30s`.
 //!
-//! Used by the configuration, by command line flags and by output; prints what it parses.
+//! Used for configuration, CLI flags and output. Formatted values can be parsed again.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -29,7 +29,7 @@ const TIMES: [(&str, u64); 6] = [
 #[schemars(with = "String")]
 pub struct Size(pub u64);
 
-/// Bytes a second.
+/// A rate in bytes per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, JsonSchema)]
 #[schemars(with = "String")]
 pub struct Rate(pub u64);
@@ -48,7 +48,7 @@ impl FromStr for Rate {
     }
 }
 
-/// A part of a whole, 1 to 100 percent.
+/// A percentage from 1% to 100%.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, JsonSchema)]
 #[schemars(with = "String")]
 pub struct Percent(pub u8);
@@ -81,27 +81,26 @@ impl Serialize for Percent {
 }
 
 impl Size {
-    /// Returns the bytes as a length in memory.
+    /// Converts to `usize`, saturating.
     #[must_use]
     pub fn as_len(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }
 }
 
-/// A length of time.
+/// A duration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, JsonSchema)]
 #[schemars(with = "String")]
 pub struct Span(pub Duration);
 
 impl Span {
-    /// Makes a span of whole seconds.
     #[must_use]
     pub const fn from_secs(seconds: u64) -> Self {
         Self(Duration::from_secs(seconds))
     }
 }
 
-/// The text is no size or duration.
+/// The text is not a valid size or duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{text}\" is not a {what}; write it like {example}")]
 pub struct ParseUnitError {
@@ -114,7 +113,7 @@ impl FromStr for Size {
     type Err = ParseUnitError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        // `8G` and `8GB` mean what most people mean by them: powers of 1,024.
+        // `8G` and `8GB` are powers of 1,024, because most users mean that.
         let known = |unit: &str| {
             let unit = unit.to_ascii_lowercase();
             let is_unit = |name: &str| {
@@ -215,7 +214,7 @@ impl Serialize for Span {
     }
 }
 
-/// Prints bytes for people: `412 MiB`, three digits at most.
+/// Formats bytes for display, with at most three digits: `412 MiB`.
 #[must_use]
 pub fn human_bytes(bytes: u64) -> String {
     let unit = SIZES.iter().find(|(_, factor)| bytes >= *factor);
@@ -230,7 +229,7 @@ pub fn human_bytes(bytes: u64) -> String {
     }
 }
 
-/// Prints a count for people, in few digits: `1.32 M`, `164 k`.
+/// Formats a count compactly for display: `1.32 M`, `164 k`.
 #[must_use]
 pub fn human_count(count: u64) -> String {
     let units = [(1_000_000_000, "G"), (1_000_000, "M")];
@@ -244,7 +243,7 @@ pub fn human_count(count: u64) -> String {
     format!("{}.{:02} {name}", hundredths / 100, hundredths % 100)
 }
 
-/// Prints a length of time for people: `40ms`, `2m10s`.
+/// Formats a duration for display: `40ms`, `2m10s`.
 #[must_use]
 pub fn human_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();

@@ -1,13 +1,13 @@
-//! `pgcapture bench`: how fast this machine is, measured beside what it is compared with.
+//! `pgcapture bench`: benchmarks pgcapture on this machine against baseline tools.
 //!
-//! Needs no arguments: it starts its own PostgreSQL, works in a temporary folder and leaves
-//! nothing. The parts of the node are the same as in `pgcapture start`. Consumers and writers are
-//! processes of their own, so that the node's processor time is the node's. No figure is typed in
-//! anywhere: everything printed was measured in this run.
+//! No arguments are needed: it starts its own PostgreSQL, works in a temporary directory and cleans
+//! up afterwards. It uses the same node components as `pgcapture start`. Consumers and writers run
+//! as separate processes so that their CPU time is not counted as the node's. No result is
+//! hard-coded: everything printed was measured in this run.
 //!
-//! A measurement is made of a `database`, a node in this process (`node_side`) or `nodes` beside it, a
-//! `writer` and a `consumer`; it takes its times by `measure` and tells them in a `report`. A new one is
-//! a variant of `BenchCommand`.
+//! A benchmark consists of a `database`, an in-process node (`node_side`) or separate `nodes`, a
+//! `writer` and a `consumer`. It takes timings with `measure` and prints a `report`. To add a
+//! benchmark, add a variant to `BenchCommand`.
 
 mod capture;
 mod child;
@@ -42,7 +42,7 @@ use pgcapture_commands::{Failure, Global, interrupt::Interrupt, show::output};
 use self::{context::Bench, database::NoServer, report::Report};
 use super::start::start_telemetry;
 
-/// Magic number of tmpfs: a log there shows nothing of a disk.
+/// Filesystem magic number of tmpfs. A change log on tmpfs does not measure a disk.
 const TMPFS: i64 = 0x0102_1994;
 
 /// Arguments of `bench`.
@@ -50,50 +50,53 @@ const TMPFS: i64 = 0x0102_1994;
 pub struct BenchArgs {
     #[command(subcommand)]
     command: BenchCommand,
-    /// Directory on the disk to measure; everything in it is removed again.
+    /// Directory on the disk to benchmark; the benchmark's files are removed afterwards.
     #[arg(long, global = true, value_name = "DIR")]
     data: Option<PathBuf>,
 }
 
-/// What to measure.
+/// The available benchmarks.
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
-    /// From the slot to the durable log or to a consumer, beside pg_recvlogical.
+    /// Measure throughput from the slot to the durable change log or a consumer, compared with
+    /// pg_recvlogical.
     Capture(capture::CaptureArgs),
-    /// From the commit to a consumer.
+    /// Measure latency from commit to consumer.
     Latency(latency::LatencyArgs),
-    /// Many idle consumers.
+    /// Measure the cost of many idle consumers.
     Sessions(sessions::SessionsArgs),
-    /// Consumers that read nothing while the log grows.
+    /// Measure the cost of stalled consumers while the change log grows.
     Stuck(sessions::StuckArgs),
-    /// From the log to consumers.
+    /// Measure throughput from the change log to consumers.
     Log {
         #[command(flatten)]
         args: log::LogArgs,
         #[command(flatten)]
         place: node_side::LogPlaceArgs,
     },
-    /// To consumers on another node than the agent, beside the same on the agent's node.
+    /// Compare delivery to consumers on a remote node with delivery on the agent's node.
     Remote(log::LogArgs),
-    /// Existing rows from a standby to one consumer, beside COPY.
+    /// Measure a dump from a standby to one consumer, compared with COPY.
     Dump(dump::DumpArgs),
-    /// From the slot into a replica, beside a subscription of PostgreSQL.
+    /// Measure throughput from the slot into a logical replica, compared with a PostgreSQL
+    /// subscription.
     Apply(replica::ApplyArgs),
-    /// The first copy of a replica, beside pg_dump with pg_restore, and a subscription.
+    /// Measure the initial copy of a logical replica, compared with pg_dump plus pg_restore and
+    /// with a subscription.
     Copy(replica::CopyArgs),
-    /// From the death of the node that reads a source to the next change at a consumer.
+    /// Measure the time from killing a source's node until a consumer receives the next change.
     Failover(failover::FailoverArgs),
-    /// What three nodes cost, idle, with many sources and under load.
+    /// Measure the resource usage of three nodes when idle, with many sources and under load.
     Cluster(cluster::ClusterArgs),
-    /// Two builds of this program in pairs of runs: whether a figure differs beyond the noise.
+    /// Compare two builds in paired runs, to see whether a result differs by more than noise.
     Compare(compare::CompareArgs),
-    /// Work in a process of its own; for the other commands.
+    /// Run a worker process for another benchmark.
     #[command(hide = true)]
     Child,
 }
 
 impl BenchArgs {
-    /// Tells whether the command runs parts of a node.
+    /// Returns whether the command runs node components.
     pub(super) const fn runs_node(&self) -> bool {
         !matches!(self.command, BenchCommand::Child)
     }
@@ -120,7 +123,7 @@ pub(super) async fn run(global: &Global, args: BenchArgs) -> Result<(), Failure>
     printed.map_err(|error| failure(&error))
 }
 
-/// Takes `bench` along, so that its line is gone from the terminal before anything is printed.
+/// Takes `bench` by value so that its progress line is cleared before the report is printed.
 async fn measure(command: BenchCommand, bench: Bench) -> anyhow::Result<Report> {
     match command {
         BenchCommand::Capture(args) => capture::run(&args, &bench).await,
@@ -139,7 +142,7 @@ async fn measure(command: BenchCommand, bench: Bench) -> anyhow::Result<Report> 
     }
 }
 
-/// Does what the parent of this process orders.
+/// Runs the task that the parent process sends.
 async fn work() -> anyhow::Result<()> {
     let child::Task { kind, order } = child::task()?;
     match kind.as_str() {
@@ -148,7 +151,7 @@ async fn work() -> anyhow::Result<()> {
         hold::KIND => hold::run(&serde_json::from_value(order)?).await?,
         other => anyhow::bail!("no work is called {other}"),
     }
-    // The parent decides when our connections end.
+    // Keep the connections open until the parent closes stdin.
     child::parent_ended().await
 }
 

@@ -1,8 +1,8 @@
-//! `pgcapture cluster recover`: the last resort when the disks of a majority are lost.
+//! `pgcapture cluster recover`: the last resort after losing the disks of a majority of nodes.
 //!
-//! Asks no node and reaches none: it works on the data directory of a survivor that is stopped. It says
-//! what it would do, and does it with `--yes`. It looks whether a node that it would drop still takes
-//! connections: then the majority may be alive, and there is nothing to recover.
+//! It calls no node and works on the data directory of a stopped survivor. It prints the plan and
+//! executes it only with `--yes`. It also probes the nodes that it would drop: if one still accepts
+//! connections, the quorum may be intact and there is nothing to recover.
 
 use std::time::Duration;
 
@@ -17,16 +17,17 @@ use tokio::net::TcpStream;
 
 use super::config::{FileArgs, cannot_start};
 
-/// A node that is alive takes a connection within this time.
+/// Timeout of the TCP probe for a running node.
 const LOOK_MAX: Duration = Duration::from_millis(500);
 
-/// Commands about the nodes.
+/// Cluster commands.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// What is asked of nodes that run.
+    /// Commands that call running nodes.
     #[command(flatten)]
     Ask(cluster::ClusterCommand),
-    /// Let a stopped node go on alone after a majority lost its disks; needs --yes.
+    /// Turn a stopped node into a single-node cluster after a majority lost their disks (requires
+    /// --yes).
     Recover(RecoverArgs),
 }
 
@@ -35,13 +36,13 @@ pub enum ClusterCommand {
 pub struct RecoverArgs {
     #[command(flatten)]
     files: FileArgs,
-    /// Do it.
+    /// Confirm the recovery.
     #[arg(long)]
     yes: bool,
-    /// Only say what would happen.
+    /// Print the plan without changing anything.
     #[arg(long)]
     dry_run: bool,
-    /// Do it even though something listens at the address of a node that is dropped.
+    /// Proceed even if something is listening at the address of a node that will be dropped.
     #[arg(long)]
     force: bool,
 }
@@ -120,7 +121,7 @@ fn lines(plan: &Recovery) -> Vec<String> {
     ]
 }
 
-/// Says who of those that would be dropped still takes connections.
+/// Returns a warning for each node to be dropped that still accepts connections.
 async fn look_for(plan: &Recovery) -> Vec<String> {
     let looks = plan.dropped.iter().map(|node| async {
         let connected = TcpStream::connect(&node.address);

@@ -6,11 +6,11 @@ use pgcapture_commands::{Failure, show::output};
 /// Arguments of `completion`.
 #[derive(Args, Debug)]
 pub struct CompletionArgs {
-    /// The shell.
+    /// Shell to generate the script for.
     shell: clap_complete::Shell,
 }
 
-/// Writes the script for a command line.
+/// Prints the completion script for the command tree `line`.
 pub(super) fn run(args: &CompletionArgs, mut line: Command) -> Result<(), Failure> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut line, "pgcapture", &mut script);

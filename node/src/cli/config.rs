@@ -9,30 +9,31 @@ use pgcapture_engine::codes::{self, Explanation};
 use pgcapture_services::app;
 use pgcapture_settings::config::{Config, ConfigError, FlagSetting};
 
-/// Commands about the configuration.
+/// Configuration commands.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Check files, environment and flags; exit code 2 when something is wrong.
+    /// Validate the configuration from files, environment and flags; exit with code 2 if it is
+    /// invalid.
     Check(FileArgs),
-    /// Print the JSON Schema of the file, for editors.
+    /// Print the JSON Schema of the configuration file, for editors.
     Schema,
-    /// Print the configuration in force; secrets appear as references only.
+    /// Print the effective configuration, with secrets shown only as references.
     Show(FileArgs),
 }
 
-/// Where the configuration comes from.
+/// Options that select the configuration.
 #[derive(Args, Clone, Debug, Default)]
 pub struct FileArgs {
-    /// Configuration file; may be given several times, the later wins.
+    /// Configuration file (repeatable; later files override earlier ones).
     #[arg(short, long = "config", value_name = "FILE", env = "PGCAPTURE_CONFIG")]
     pub config: Vec<PathBuf>,
-    /// Set one key: --set limits.sessions=100
+    /// Override one configuration key, such as --set limits.sessions=100
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub settings: Vec<String>,
 }
 
 impl FileArgs {
-    /// Says which files are read, in their order.
+    /// Describes which files are read, in order.
     fn told(&self) -> String {
         let named = self.config.iter().map(|file| {
             let whole = std::path::absolute(file);
@@ -45,12 +46,11 @@ impl FileArgs {
         named
     }
 
-    /// Reads the configuration.
     pub(super) fn load(&self, more: &[FlagSetting]) -> Result<Config, Failure> {
         self.load_over(&[], more)
     }
 
-    /// Reads it over defaults of a command's own.
+    /// Loads the configuration on top of a command's own defaults.
     pub(super) fn load_over(
         &self,
         defaults: &[FlagSetting],
@@ -72,7 +72,7 @@ impl FileArgs {
     }
 }
 
-/// Finds everything else that the start of a node would refuse.
+/// Runs the remaining checks that a node would perform at startup.
 pub(super) fn check(config: &Config) -> Result<(), Failure> {
     app::check(config).map_err(|error| Failure {
         exit: 2,
@@ -80,7 +80,7 @@ pub(super) fn check(config: &Config) -> Result<(), Failure> {
     })
 }
 
-/// Prints what is wrong; the text carries codes and next steps itself.
+/// Prints configuration errors. Their text already includes codes and next steps.
 fn refused(error: &ConfigError) -> Failure {
     output::talk(&format!("{error}\n"));
     Failure::silent(2)
@@ -123,7 +123,8 @@ pub(super) fn run(global: &Global, command: ConfigCommand) -> Result<(), Failure
     }
 }
 
-/// Turns a failed start into code and next step: the error's own when it has one.
+/// Converts a startup error to a `Failure`, using the error's own code and next step if it has
+/// them.
 pub(super) fn cannot_start(error: &anyhow::Error) -> Failure {
     let text = format!("{error:#}");
     let explanation: Option<&Explanation> = match error.downcast_ref::<RaftError>() {

@@ -1,9 +1,10 @@
-//! `pgcapture dev`: a throw-away PostgreSQL, a sample shop, a load, and one node in this process or
-//! several that are processes of their own.
+//! `pgcapture dev`: a temporary PostgreSQL, a sample shop, a write load, and either one in-process
+//! node or several node processes.
 //!
-//! Everything lies in temporary folders and is gone on exit, however it is asked to end. With
-//! `--pg URL` a running server is used: its slot, publication and sample schema are dropped again.
-//! Nodes are asked over gRPC, as users do; other commands reach a cluster over its socket (`control`).
+//! All data is in temporary directories and is removed on exit, however the exit is requested. With
+//! `--pg URL` an existing server is used, and the slot, publication and sample schema are dropped
+//! on exit. Nodes are called over gRPC, as a user would. Other commands control a cluster through
+//! its Unix socket (see `control`).
 
 mod cluster;
 mod commands;
@@ -37,16 +38,17 @@ use self::{
 };
 use super::{config::cannot_start, orders, start::start_telemetry};
 
-/// Name of the source and of its stream.
+/// Name of the source and its stream.
 const STREAM: &str = "orders";
 
-/// Name of a node that is alone.
+/// Name of the node in single-node mode.
 const NAME: &str = "dev";
 
-/// Slot and publication in a server that is not ours: not the names that a real source would have.
+/// Slot and publication name on a user-supplied server, chosen not to collide with a real source's
+/// names.
 const FOREIGN_NAME: &str = "pgcapture_dev";
 
-/// Rights of the folder: its user's alone.
+/// Only the owner may access the directory.
 const FOLDER_MODE: u32 = 0o700;
 
 /// Arguments of `dev`.
@@ -55,63 +57,69 @@ const FOLDER_MODE: u32 = 0o700;
 pub struct DevArgs {
     #[command(subcommand)]
     pub(super) command: Option<DevCommand>,
-    /// Nodes; more than one are processes of their own and form a cluster.
+    /// Number of nodes; more than one run as separate processes and form a cluster.
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
     nodes: u8,
-    /// Write to a table at a rate: orders:500/s
+    /// Generate writes to a table at a fixed rate, such as orders:500/s
     #[arg(long, value_name = "TABLE:RATE")]
     load: Option<Load>,
-    /// Use a running PostgreSQL; slot, publication and sample schema are dropped on exit. What the URL does
-    /// not say comes from PGPASSWORD and the others, and ~/.pgpass, as for psql.
+    /// Use an existing PostgreSQL server; the slot, publication and sample schema are dropped on
+    /// exit.
+    ///
+    /// Settings missing from the URL come from PGPASSWORD, the other PG environment variables and
+    /// ~/.pgpass, as in psql.
     #[arg(long, value_name = "URL", conflicts_with = "pg_bin")]
     pg: Option<String>,
-    /// Directory of initdb and postgres.
+    /// Directory that contains initdb and postgres.
     #[arg(long, value_name = "DIR")]
     pg_bin: Option<PathBuf>,
     #[command(flatten)]
     servers: ServersArgs,
-    /// Keep the log in Apache Pulsar: in a topic, or in a namespace, pulsar://BROKER:6650/TENANT/NAMESPACE.
+    /// Store the change log in Apache Pulsar, given a topic or a namespace
+    /// (pulsar://BROKER:6650/TENANT/NAMESPACE).
     #[arg(long, value_name = "PLACE")]
     log: Option<String>,
-    /// Keep the log in a throw-away Apache Pulsar, from the distribution that PGCAPTURE_PULSAR_HOME names.
+    /// Store the change log in a temporary Apache Pulsar, started from the distribution in
+    /// PGCAPTURE_PULSAR_HOME.
     #[arg(long, conflicts_with = "log")]
     pulsar: bool,
-    /// Keep the node's files here instead of in a temporary folder.
+    /// Put the node's files under this directory instead of the system's temporary directory.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Port for clients, and the following ones for more nodes; metrics are 90 above. 0 takes free
-    /// ones.
+    /// Client port of the first node; 0 selects free ports.
+    ///
+    /// Further nodes use the following ports. Each node's metrics port is its client port plus 90.
     #[arg(long, default_value_t = pgcapture_settings::config::DEFAULT_PORT)]
     port: u16,
-    /// For scripts: accepted and without effect while there is no console.
+    /// Accepted for scripts; has no effect because there is no console.
     #[arg(long)]
     headless: bool,
 }
 
-/// What runs the source.
+/// The nodes that run the source.
 #[derive(Debug)]
 enum Nodes {
-    /// One, in this process.
+    /// One node in this process.
     One(Box<app::Node>),
-    /// Several processes.
+    /// A cluster of node processes.
     Several(Box<Cluster>),
 }
 
-/// What `dev` runs.
+/// Everything that `dev` has started.
 #[derive(Debug)]
 struct Dev {
-    /// Takes orders for a cluster once everything runs.
+    /// The control socket. Set only for a cluster, once everything is running.
     control: Option<control::Server>,
     nodes: Nodes,
-    /// `None` until it is made.
+    /// `None` until the shop is created.
     shop: Option<Shop>,
     servers: Servers,
-    /// `None` when the user named a server.
+    /// `None` for a user-supplied server.
     source: Option<Server>,
-    /// Has the log, when it was asked for.
+    /// The temporary Pulsar, with `--pulsar`.
     pulsar: Option<Pulsar>,
-    // Held so that the folder is removed last.
+    // Declared last so that the directory is removed last.
     _folder: Folder,
 }
 
@@ -153,14 +161,14 @@ impl Dev {
             (Err(failure), _) | (_, Err(failure)) => Err(failure),
         };
         if let Err(failure) = prepared {
-            // The failure that is shown is the first one.
+            // Report the original failure, not one from the cleanup.
             drop(dev.stop().await);
             return Err(failure);
         }
         Ok(dev)
     }
 
-    /// Makes the sample shop, captures it, registers where its rows are read from, and begins to take orders.
+    /// Creates the sample shop, adds the source and its dump sources, and opens the control socket.
     async fn prepare(&mut self, args: &DevArgs) -> Result<(), Failure> {
         let (url, name) = match (&self.source, &args.pg) {
             (Some(server), _) => (server.url("postgres"), ""),
@@ -181,7 +189,7 @@ impl Dev {
             log: self.log(args),
             ..SourceDefinition::default()
         };
-        // No event triggers in a server that is not ours.
+        // Do not install event triggers on a user-supplied server.
         let ddl = if self.source.is_some() { "auto" } else { "off" };
         orders::add_source_with_ddl(&first, definition, ddl).await?;
         let (source, own) = ((first.as_str(), STREAM, url), self.source.as_ref());
@@ -194,17 +202,17 @@ impl Dev {
         Ok(())
     }
 
-    /// Where the first node listens.
+    /// Returns the first node's address.
     fn first(&self) -> String {
         let first = self.nodes.view().into_iter().next();
         first.map(|node| node.endpoint).unwrap_or_default()
     }
 
-    /// Prints the addresses and writes the load until it is told to stop.
+    /// Prints the addresses and generates the load until interrupted.
     async fn serve(&mut self, args: &DevArgs, began: Instant, interrupt: &mut Interrupt) {
         let Some(shop) = &self.shop else { return };
-        // The block is what the command is asked for: to stdout, where scripts find it. A stdout that
-        // is gone is no reason to end.
+        // The address block is this command's data, so it goes to stdout for scripts. A closed
+        // stdout is not a reason to exit.
         if let Err(error) = output::data(&self.block(shop, began)) {
             output::talk(&format!("cannot print the addresses: {error}\n"));
         }
@@ -230,7 +238,7 @@ impl Dev {
         }
     }
 
-    /// Where the log is kept; empty for the node's disk.
+    /// Returns the change log's topic, or an empty string for the node's disk.
     fn log(&self, args: &DevArgs) -> String {
         let started = self.pulsar.as_ref().map(|pulsar| pulsar.topic(STREAM));
         let named = || args.log.as_deref().map(topic);
@@ -298,7 +306,8 @@ impl Dev {
         )
     }
 
-    /// Stops in order: orders, what we made in a foreign server, the nodes, our own servers.
+    /// Shuts down in this order: the control socket, our objects on a user-supplied server, the
+    /// nodes, our own servers.
     async fn stop(mut self) -> Result<(), Failure> {
         self.control = None;
         let cleaned = match &self.shop {
@@ -314,7 +323,7 @@ impl Dev {
         cleaned.and(stopped)
     }
 
-    /// Drops what we made in a server that is not ours, through any node that lives.
+    /// Drops the objects created on a user-supplied server, through any running node.
     async fn leave_foreign_server(&self, shop: &Shop) -> Result<(), Failure> {
         let removed = match self.nodes.view().into_iter().find(NodeView::is_running) {
             Some(node) => orders::remove_source(&node.endpoint, STREAM).await,
@@ -383,7 +392,8 @@ async fn start_nodes(global: &Global, args: &DevArgs, folder: &Path) -> Result<N
         .map_err(|error| cannot_start(&error))
 }
 
-/// Names a topic in a namespace; leaves everything else as it is, right or wrong.
+/// Appends the topic name if `place` is a namespace. Any other value is returned unchanged and
+/// unvalidated.
 fn topic(place: &str) -> String {
     let path = place.split_once("://").map(|(_, path)| path);
     match path.map(|path| path.trim_end_matches('/').split('/').count()) {
@@ -392,7 +402,7 @@ fn topic(place: &str) -> String {
     }
 }
 
-/// Starts the source, unless the user named one.
+/// Starts the source server, unless the user supplied one.
 async fn start_source(args: &DevArgs) -> Result<Option<Server>, Failure> {
     if args.pg.is_some() {
         return Ok(None);
@@ -404,7 +414,7 @@ async fn start_source(args: &DevArgs) -> Result<Option<Server>, Failure> {
     setup.start().await.map(Some).map_err(no_server)
 }
 
-/// Starts what has the log, when it was asked for.
+/// Starts a temporary Pulsar if `--pulsar` is set.
 async fn start_pulsar(args: &DevArgs) -> Result<Option<Pulsar>, Failure> {
     let none = |text: String| Failure::new(1, &codes::node::NO_PULSAR, text);
     if !args.pulsar {
@@ -417,7 +427,8 @@ async fn start_pulsar(args: &DevArgs) -> Result<Option<Pulsar>, Failure> {
     started.map_err(|error| none(format!("{error:#}")))
 }
 
-/// Makes the folder of everything that the nodes keep. Passwords and rows lie in it: nobody else may look.
+/// Creates the nodes' data directory. It is private to the owner because it contains passwords and
+/// rows.
 fn make_folder(args: &DevArgs) -> Result<Folder, Failure> {
     let make = || {
         let parent = args.data.as_deref();

@@ -1,4 +1,4 @@
-//! The `main` of a program that embeds a node, and the runtime that every node needs.
+//! The entry point for programs that embed a node, and the runtime that every node needs.
 
 use std::{process::ExitCode, sync::Arc};
 
@@ -19,12 +19,14 @@ struct Embedded {
     start: StartArgs,
 }
 
-/// Runs a node with a resolver until SIGTERM or SIGINT. The process takes the arguments of `pgcapture start`, and
-/// reports errors as that command does. Call it from `main`, outside any async runtime.
+/// Runs a node with a resolver until SIGTERM or SIGINT.
+///
+/// The process accepts the arguments of `pgcapture start` and reports errors as that command does.
+/// Call this from `main`, outside any async runtime.
 ///
 /// # Errors
 ///
-/// When the runtime cannot be built.
+/// Fails if the runtime cannot be built.
 pub fn run_node(resolver: impl SourceResolver + 'static) -> anyhow::Result<ExitCode> {
     if rustls::crypto::ring::default_provider()
         .install_default()
@@ -46,12 +48,12 @@ pub fn run_node(resolver: impl SourceResolver + 'static) -> anyhow::Result<ExitC
     })
 }
 
-/// Runs a future under an actix `System` on a multi-thread tokio runtime: actors live on the calling thread,
-/// everything else on the workers.
+/// Runs a future under an actix `System` on a multi-thread tokio runtime. Actors run on the calling
+/// thread and everything else on the worker threads.
 ///
 /// # Errors
 ///
-/// When the runtime cannot be built.
+/// Fails if the runtime cannot be built.
 pub fn block_on_node(work: impl Future<Output = ExitCode>) -> anyhow::Result<ExitCode> {
     // Built here, because the closure below cannot report an error.
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -1,7 +1,9 @@
-//! `pgcapture agent`, `controller` and `gateway`: a node with the flags of the Go program.
+//! `pgcapture agent`, `controller` and `gateway`: a node that accepts the flags of the Go
+//! implementation.
 //!
-//! Each command runs a whole node, and works with the other two roles of either program. Their
-//! clients know neither TLS nor tokens: they have a listener of their own, which serves nothing else.
+//! Each command runs a complete node and interoperates with the other two roles from either
+//! implementation. Their clients support neither TLS nor tokens, so they get a dedicated listener
+//! that serves nothing else.
 
 use std::{
     collections::BTreeMap,
@@ -33,10 +35,10 @@ use super::{
 /// Arguments of `agent`.
 #[derive(Args, Debug)]
 pub struct AgentArgs {
-    /// Address for clients, in plain text: host:port, or :port for all addresses.
+    /// Plaintext listen address for clients: host:port, or :port for all interfaces.
     #[arg(long = "ListenAddr", value_name = "ADDRESS", default_value = ":10000", value_parser = address)]
     clients: SocketAddr,
-    /// Taken and ignored: no process gets another priority.
+    /// Accepted for compatibility and ignored; process priorities are not changed.
     #[arg(
         long = "Renice",
         value_name = "NUMBER",
@@ -44,7 +46,7 @@ pub struct AgentArgs {
         hide = true
     )]
     renice: Option<i64>,
-    /// Serve metrics on --PrometheusAddr to whoever reaches it.
+    /// Serve metrics on --PrometheusAddr without authentication.
     #[arg(
         long = "ExportPrometheus",
         value_name = "BOOL",
@@ -55,7 +57,7 @@ pub struct AgentArgs {
         action = ArgAction::Set
     )]
     exports_metrics: bool,
-    /// Address for metrics.
+    /// Listen address for metrics.
     #[arg(long = "PrometheusAddr", value_name = "ADDRESS", default_value = ":2112", value_parser = address)]
     prometheus: SocketAddr,
     #[command(flatten)]
@@ -65,7 +67,7 @@ pub struct AgentArgs {
 /// Arguments of `controller`.
 #[derive(Args, Debug)]
 pub struct ControllerArgs {
-    /// Address for clients, in plain text: host:port, or :port for all addresses.
+    /// Plaintext listen address for clients: host:port, or :port for all interfaces.
     #[arg(long = "ListenAddr", value_name = "ADDRESS", default_value = ":10000", value_parser = address)]
     clients: SocketAddr,
     #[command(flatten)]
@@ -75,18 +77,20 @@ pub struct ControllerArgs {
 /// Arguments of `gateway`.
 #[derive(Args, Debug)]
 pub struct GatewayArgs {
-    /// Address for clients, in plain text: host:port, or :port for all addresses.
+    /// Plaintext listen address for clients: host:port, or :port for all interfaces.
     #[arg(long = "ListenAddr", value_name = "ADDRESS", default_value = ":10001", value_parser = address)]
     clients: SocketAddr,
-    /// The controller that hands out the dumps of uris with an AgentURL: host:port.
+    /// Address (host:port) of the controller that assigns dumps for URIs that have an AgentURL.
     #[arg(
         long = "ControllerAddr",
         value_name = "ADDRESS",
         default_value = "127.0.0.1:10000"
     )]
     controller: String,
-    /// What each uri stands for, JSON: {"URI": {"PulsarURL": …, "PulsarTopic": …, "PulsarSubscription": …, "AgentURL":
-    /// …}}. The topics are read and never written; dumps are read from the agent.
+    /// JSON mapping from each URI to its topic, subscription and agent.
+    ///
+    /// Format: {"URI": {"PulsarURL": …, "PulsarTopic": …, "PulsarSubscription": …, "AgentURL": …}}.
+    /// The topics are only read, never written. Dumps are read from the agent.
     #[arg(long = "ResolverConfig", value_name = "JSON", value_parser = resolver_config)]
     uris: ResolverConfig,
     #[command(flatten)]
@@ -97,11 +101,12 @@ pub struct GatewayArgs {
 #[derive(Clone, Debug)]
 struct ResolverConfig {
     followed: Followed,
-    /// `AgentURL` by uri, where it is set.
+    /// `AgentURL` by URI, for the URIs that set it.
     agents: BTreeMap<String, String>,
 }
 
-/// Names the controller and the agents of each subscription. Changes need no resolver: their uris are aliases.
+/// Resolves the controller and agents for each subscription's dumps. Changes need no resolver
+/// because their URIs are aliases.
 #[derive(Debug)]
 struct AgentResolver(BTreeMap<SubscriptionId, Vec<ExternalDumps>>);
 
@@ -185,7 +190,8 @@ async fn run(global: &Global, config: &Config, options: Options) -> Result<(), F
     .await
 }
 
-/// Several of one role run on one machine, on different ports.
+/// The node's name includes the port, because several nodes of one role may run on the same
+/// machine.
 fn config(
     node: &OwnNode,
     (role, listen): (&str, SocketAddr),
@@ -199,12 +205,12 @@ fn setting(key: &str, value: String) -> FlagSetting {
     ("a flag".to_owned(), format!("node.{key}"), value)
 }
 
-/// Reads an address as Go does: without a host it is all of them.
+/// Parses a listen address as Go does: an empty host means all interfaces.
 fn address(text: &str) -> Result<SocketAddr, String> {
     let Some(port) = text.strip_prefix(':') else {
         let found = text.to_socket_addrs().map_err(|error| error.to_string())?;
         let mut found: Vec<_> = found.collect();
-        // Both families of one name: clients find the older one in any case.
+        // If the name has both address families, prefer IPv4, which every client can reach.
         found.sort_by_key(SocketAddr::is_ipv6);
         return found
             .first()
@@ -214,7 +220,7 @@ fn address(text: &str) -> Result<SocketAddr, String> {
     let port: u16 = port
         .parse()
         .map_err(|_| "write host:port or :port".to_owned())?;
-    // A socket of the newer family takes both, where the system has it.
+    // An IPv6 socket accepts both families, if the system supports IPv6.
     let has_v6 = TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
     Ok(match has_v6 {
         true => (Ipv6Addr::UNSPECIFIED, port).into(),
@@ -222,7 +228,8 @@ fn address(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-/// Reads `--ResolverConfig`. Go takes the names of fields in any case, and passes over those that it does not know.
+/// Parses `--ResolverConfig`. As in Go, field names are case-insensitive and unknown fields are
+/// ignored.
 fn resolver_config(text: &str) -> Result<ResolverConfig, String> {
     let entries: BTreeMap<String, BTreeMap<String, Value>> =
         serde_json::from_str(text).map_err(|error| error.to_string())?;

@@ -1,4 +1,4 @@
-//! Orders to nodes that `dev` and `bench` have started, over gRPC, as every user gives them.
+//! Admin calls to the nodes started by `dev` and `bench`, over the same gRPC API that users call.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// A call on loopback that takes longer is made again.
+/// Timeout of one call over loopback. A call that times out is retried.
 const CALL_MAX: Duration = Duration::from_secs(10);
 
-/// Pause before an order is given again: nothing announces that a leader is elected.
+/// Retry delay. There is no notification when a leader has been elected.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
 
-/// A cluster that has just begun elects a leader within this time; orders are repeated until then.
+/// Total time for retries, which is enough for a new cluster to elect a leader.
 const ORDER_MAX: Duration = Duration::from_secs(30);
 
 async fn connect(address: &str) -> Result<Channel, Failure> {
@@ -32,12 +32,13 @@ async fn connect(address: &str) -> Result<Channel, Failure> {
     endpoint.connect().await.map_err(unreachable)
 }
 
-/// Captures a database whose slot has a name for us alone: nobody reads what an earlier life has left of it.
+/// Adds a source without DDL capture. An existing slot is taken over: its name is reserved for us,
+/// so no other client reads a slot left by an earlier run.
 pub(super) async fn add_source(address: &str, definition: SourceDefinition) -> Result<(), Failure> {
     add_source_with_ddl(address, definition, "off").await
 }
 
-/// The same with a word of `source add --ddl`.
+/// Like `add_source`, with a value of `source add --ddl`.
 pub(super) async fn add_source_with_ddl(
     address: &str,
     definition: SourceDefinition,
@@ -69,7 +70,7 @@ pub(super) async fn remove_source(address: &str, name: &str) -> Result<(), Failu
     .await
 }
 
-/// Registers where existing rows are read from.
+/// Adds a replica, from which dumps read.
 pub(super) async fn add_replica(
     address: &str,
     definition: ReplicaDefinition,
@@ -95,7 +96,7 @@ pub(super) async fn add_replica(
     }
 }
 
-/// Gives an order again while the cluster cannot take it yet.
+/// Retries a call while the cluster is unavailable.
 async fn insist<T>(mut order: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Failure> {
     let deadline = tokio::time::Instant::now() + ORDER_MAX;
     loop {

@@ -1,7 +1,8 @@
-//! A node that a command of the Go program has for itself.
+//! The embedded node of a Go-compatible command.
 //!
-//! That program keeps nothing on disk and needs no directory; here a node does. So each of its commands has a
-//! directory of its own by default, and what is not for its clients listens on loopback, on any free port.
+//! The Go implementation stores nothing on disk, but a node needs a data directory. Each of these
+//! commands therefore gets its own directory by default. Listeners that are not meant for its
+//! clients bind to a free loopback port.
 
 use std::{env, path::PathBuf};
 
@@ -12,21 +13,21 @@ use pgcapture_settings::config::{Config, FlagSetting};
 
 use super::{config::FileArgs, start::NodeFlags};
 
-/// What may be said of it beside the flags of the Go program.
+/// Node options accepted in addition to the Go implementation's flags.
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct OwnNode {
     #[command(flatten)]
     files: FileArgs,
     #[command(flatten)]
     node: NodeFlags,
-    /// Taken and ignored: there is no profiler.
+    /// Accepted for compatibility and ignored; there is no profiler.
     #[arg(long = "ProfilerListenAddr", value_name = "ADDRESS", hide = true)]
     profiler: Option<String>,
 }
 
 impl OwnNode {
-    /// Reads the configuration; `name` tells the directories of several commands apart, `more` is what their other
-    /// flags say.
+    /// Loads the configuration. `name` distinguishes the data directories of different commands.
+    /// `more` holds the settings from the command's other flags.
     pub(super) fn config(&self, name: &str, more: Vec<FlagSetting>) -> Result<Config, Failure> {
         if self.profiler.is_some() {
             ignored("--ProfilerListenAddr", "there is no profiler");
@@ -51,7 +52,7 @@ pub(super) fn state_directory() -> Option<PathBuf> {
         .map(PathBuf::from)
 }
 
-/// What holds when nobody says otherwise.
+/// Returns the defaults for these commands.
 fn defaults(name: &str) -> [FlagSetting; 3] {
     let folder = state_directory().unwrap_or_else(|| PathBuf::from("pgcapture-data"));
     let data_dir = folder.join(name).display().to_string();
@@ -64,7 +65,7 @@ fn defaults(name: &str) -> [FlagSetting; 3] {
     .map(|(key, value)| ("default".to_owned(), key.to_owned(), value))
 }
 
-/// Says that a flag of the Go program has no effect, and why.
+/// Warns that a flag of the Go implementation has no effect, and why.
 pub(super) fn ignored(flag: &str, why: &str) {
     output::talk(&format!("warning: {flag} has no effect: {why}\n"));
 }

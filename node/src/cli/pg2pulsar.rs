@@ -1,7 +1,9 @@
-//! `pgcapture pg2pulsar`: captures a database into a topic of Apache Pulsar, with the flags of the Go program.
+//! `pgcapture pg2pulsar`: captures a database into an Apache Pulsar topic, with the flags of the Go
+//! implementation.
 //!
-//! Runs a node of its own for that one source, whose slot and publication have the names that the Go program gives
-//! them: either program goes on where the other one has ended. What the node keeps beside that may be lost.
+//! Runs a dedicated node for that one source. The slot and publication have the same names as in
+//! the Go implementation, so either implementation can resume where the other stopped. The node's
+//! other state may safely be lost.
 
 use clap::Args;
 use pgcapture_commands::{Failure, Global, address};
@@ -23,27 +25,31 @@ use super::{
 /// Arguments of `pg2pulsar`.
 #[derive(Args, Debug)]
 pub struct Pg2PulsarArgs {
-    /// Where PostgreSQL is: postgres://user@host/database. What is missing is taken from PGHOST and the others, and
-    /// ~/.pgpass.
+    /// PostgreSQL connection URL, such as postgres://user@host/database.
+    ///
+    /// Missing settings come from PGHOST, the other PG environment variables and ~/.pgpass.
     #[arg(long = "PGConnURL", value_name = "URL")]
     url: String,
-    /// The same for replication; used where the first address does not serve for that.
+    /// PostgreSQL connection URL for replication, used if --PGConnURL does not allow replication.
     #[arg(long = "PGReplURL", value_name = "URL")]
     replication_url: String,
-    /// Where Pulsar is: pulsar://host:6650. How to log in stands in the section [pulsar] of the configuration.
+    /// Pulsar service URL, such as pulsar://host:6650.
+    ///
+    /// Set the credentials in the `[pulsar]` section of the configuration.
     #[arg(long = "PulsarURL", value_name = "URL")]
     service: String,
-    /// The topic; slot and publication are named after it.
+    /// Topic to write to; the slot and publication are named after it.
     #[arg(long = "PulsarTopic", value_name = "TOPIC")]
     topic: String,
-    /// The output plugin of the slot: pgoutput or pglogical_output.
+    /// Output plugin of the slot: pgoutput or pglogical_output.
     #[arg(long = "DecodePlugin", value_name = "PLUGIN", default_value = PLUGIN)]
     plugin: String,
-    /// Tables to capture: public.users,orders; default: what the publication holds where it is there already, else
-    /// all tables.
+    /// Tables to capture, such as public.users,orders.
+    ///
+    /// Default: the publication's tables if the publication already exists, otherwise all tables.
     #[arg(long = "Tables", value_name = "TABLES", value_delimiter = ',')]
     tables: Vec<String>,
-    /// What happens when changes are lost: end with an error, or go on behind them.
+    /// Action when changes are lost: exit with an error (halt) or resume after the gap (continue).
     #[arg(long, value_name = "ACTION", default_value = "halt", value_parser = on_gap)]
     on_gap: OnGap,
     #[command(flatten)]
@@ -96,7 +102,7 @@ pub(super) async fn run(global: &Global, args: Pg2PulsarArgs) -> Result<(), Fail
     .await
 }
 
-/// Whoever supervises the Go program knows two exit codes.
+/// Sets exit code 1: supervisors of the Go implementation expect only 0 or 1.
 fn as_ever(failure: Failure) -> Failure {
     Failure { exit: 1, ..failure }
 }

@@ -1,7 +1,8 @@
-//! `pgcapture pulsar2pg`: applies a topic of Apache Pulsar to a database, with the flags of the Go program.
+//! `pgcapture pulsar2pg`: applies an Apache Pulsar topic to a database, with the flags of the Go
+//! implementation.
 //!
-//! Keeps nothing but its position, in the database, where the Go program keeps its own: either program goes on where the
-//! other one has ended.
+//! Its only state is its position, which it stores in the database in the same place as the Go
+//! implementation. Either implementation can resume where the other stopped.
 
 use std::path::PathBuf;
 
@@ -28,27 +29,32 @@ const AFTER_LOSS: &str = "the database lacks the removed changes: copy its table
 /// Arguments of `pulsar2pg`.
 #[derive(Args, Debug)]
 pub struct Pulsar2PgArgs {
-    /// Where the database is: postgres://user@host/database. What is missing is taken from PGHOST and the others, and
-    /// ~/.pgpass.
+    /// Connection URL of the target database, such as postgres://user@host/database.
+    ///
+    /// Missing settings come from PGHOST, the other PG environment variables and ~/.pgpass.
     #[arg(long = "PGConnURL", value_name = "URL")]
     url: String,
-    /// Where Pulsar is: pulsar://host:6650. How to log in stands in the section [pulsar] of the configuration.
+    /// Pulsar service URL, such as pulsar://host:6650.
+    ///
+    /// Set the credentials in the `[pulsar]` section of the configuration.
     #[arg(long = "PulsarURL", value_name = "URL")]
     service: String,
-    /// The topic.
+    /// Topic to read from.
     #[arg(long = "PulsarTopic", value_name = "TOPIC")]
     topic: String,
-    /// The log of a PostgreSQL that was a physical standby and is promoted: it says what the database has already.
+    /// Server log of a promoted physical standby, used to determine which changes the database
+    /// already has.
     #[arg(long = "PGLogPath", value_name = "FILE")]
     server_log: Option<PathBuf>,
-    /// Transactions that are committed together, at most.
+    /// Maximum number of source transactions committed together.
     #[arg(long = "BatchTxSize", value_name = "NUMBER", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     transactions_max: u32,
-    /// Starts the name of the reader's subscription, for brokers with subscriptionAuthMode=Prefix. Overrides
-    /// pulsar.subscription_prefix.
+    /// Prefix for the reader's subscription name, for brokers with subscriptionAuthMode=Prefix.
+    ///
+    /// Overrides pulsar.subscription_prefix.
     #[arg(long = "ReaderPrefix", value_name = "PREFIX")]
     reader_prefix: Option<String>,
-    /// Taken and ignored: no process gets another priority.
+    /// Accepted for compatibility and ignored; process priorities are not changed.
     #[arg(
         long = "Renice",
         value_name = "NUMBER",
@@ -56,15 +62,17 @@ pub struct Pulsar2PgArgs {
         hide = true
     )]
     renice: Option<i64>,
-    /// Taken and ignored: there is no profiler.
+    /// Accepted for compatibility and ignored; there is no profiler.
     #[arg(long = "ProfilerListenAddr", value_name = "ADDRESS", hide = true)]
     profiler: Option<String>,
-    /// What happens to a change that does not fit the database: end with an error (halt), leave it out (skip), or write
-    /// what the source has (overwrite).
+    /// Action when a change conflicts with the database: exit with an error (halt), drop the change
+    /// (skip), or write the source's version (overwrite).
     #[arg(long, value_name = "ACTION", default_value = "halt", value_parser = on_conflict)]
     on_conflict: OnConflict,
-    /// A directory for notes about the topic, which reveal after a restart whether the broker has removed changes
-    /// that the Go program wrote; default: the one in `$STATE_DIRECTORY`, else none.
+    /// Directory for topic metadata, used after a restart to detect whether the broker has deleted
+    /// changes written by the Go implementation.
+    ///
+    /// Default: the directory in `$STATE_DIRECTORY`, otherwise none.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -150,7 +158,7 @@ fn tell(global: &Global, status: &ApplyStatus) {
     }
 }
 
-/// Whoever supervises the Go program knows two exit codes.
+/// Always uses exit code 1: supervisors of the Go implementation expect only 0 or 1.
 fn failed(explanation: &Explanation, error: &dyn std::error::Error) -> Failure {
     Failure::new(1, explanation, with_causes(error))
 }

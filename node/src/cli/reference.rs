@@ -1,6 +1,6 @@
-//! The pages of `docs/reference`, made from what the program knows of itself.
+//! Generates the Markdown pages of `docs/reference` from the binary's own definitions.
 //!
-//! `just reference` writes them; a test compares them. Each page is plain Markdown for whoever looks something up.
+//! `just reference` writes the pages, and a test checks that they are up to date.
 
 use std::fmt::Write as _;
 
@@ -10,17 +10,17 @@ use pgcapture_engine::{codes, metrics};
 use pgcapture_settings::config::Config;
 use serde_json::Value;
 
-/// Columns of a command's help.
+/// Width of the help text, in columns.
 const HELP_WIDTH: usize = 100;
 
-/// What must be written about a source and a replica; everything else has a default.
+/// The required keys of a source and a replica, with example values. All other keys have defaults.
 const NEEDED: [(&str, &str); 3] = [
     ("source.NAME.url", "postgres://host/shop"),
     ("replica.NAME.source", "NAME"),
     ("replica.NAME.url", "postgres://host/shop"),
 ];
 
-/// What the letter of an error code stands for.
+/// The meaning of each error code's letter.
 const FAMILIES: [(&str, &str); 12] = [
     ("C", "configuration and connections"),
     ("R", "nodes that agree with each other"),
@@ -36,7 +36,7 @@ const FAMILIES: [(&str, &str); 12] = [
     ("N", "the node and its commands"),
 ];
 
-/// Prints a page; `line` is the whole command line.
+/// Prints a page. `line` is the root of the command tree.
 pub(super) fn print(page: Page, line: Command) -> Result<(), Failure> {
     Ok(output::data(&text(page, line))?)
 }
@@ -50,7 +50,7 @@ fn text(page: Page, line: Command) -> String {
     }
 }
 
-/// Adds a line. Writing to a `String` does not fail.
+/// Appends a line. Writing to a `String` cannot fail.
 macro_rules! add {
     ($page:expr, $($text:tt)*) => {
         writeln!($page, $($text)*).expect("a String takes everything")
@@ -75,7 +75,7 @@ fn config() -> String {
     page
 }
 
-/// Writes the keys of a section, then the sections in it.
+/// Writes a section's keys, then its subsections.
 fn section(page: &mut String, root: &Value, (path, schema): (&str, &Value), defaults: &Value) {
     let mut inner = Vec::new();
     let mut rows = String::new();
@@ -115,7 +115,8 @@ fn section(page: &mut String, root: &Value, (path, schema): (&str, &Value), defa
     }
 }
 
-/// What holds when nothing is written; the text says it where that depends on something.
+/// Returns the text of the default column. It is empty if the description states the default, as it
+/// does when the default depends on something else.
 fn default_text(path: &str, about: &str, default: &Value) -> String {
     let is_nothing = default.is_null() || default.as_array().is_some_and(Vec::is_empty);
     if NEEDED.iter().any(|(key, _)| *key == path) {
@@ -131,14 +132,14 @@ fn at<'a>(value: &'a Value, name: &str) -> &'a Value {
     value.get(name).unwrap_or(&Value::Null)
 }
 
-/// Follows a reference to the definition that it names.
+/// Resolves a `$ref` to its definition.
 fn resolved<'a>(root: &'a Value, schema: &'a Value) -> &'a Value {
     let name = at(schema, "$ref").as_str();
     let name = name.and_then(|path| path.rsplit('/').next());
     name.map_or(schema, |name| at(at(root, "$defs"), name))
 }
 
-/// The description of a key on one line of a table.
+/// Returns a key's description, formatted for a table cell.
 fn about(key: &Value) -> String {
     let text = at(key, "description").as_str().unwrap_or_default();
     let words: Vec<_> = text.split_whitespace().collect();
@@ -161,7 +162,7 @@ fn cli(line: Command) -> String {
     page
 }
 
-/// Writes the help of a command, then of those in it.
+/// Writes the help of a command, then of its subcommands.
 fn help(page: &mut String, command: &Command, name: &str) {
     let is_first = command.get_bin_name().is_none_or(|it| !it.contains(' '));
     let mut shown = command.clone().mut_args(|arg| {
@@ -172,7 +173,7 @@ fn help(page: &mut String, command: &Command, name: &str) {
     });
     let text = shown.render_long_help().to_string();
     let lines: Vec<_> = text.trim_end().lines().map(str::trim_end).collect();
-    // Options stand closer than on a terminal.
+    // Remove the blank lines that separate options on a terminal.
     let text = lines.join("\n").replace("\n\n  ", "\n  ");
     add!(page, "\n## {name}\n\n```text\n{text}\n```");
     for inner in command.get_subcommands() {

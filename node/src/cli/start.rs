@@ -23,36 +23,36 @@ pub struct StartArgs {
     files: FileArgs,
     #[command(flatten)]
     node: NodeFlags,
-    /// Only check the configuration.
+    /// Validate the configuration and exit.
     #[arg(long)]
     check: bool,
-    /// End at once when stdin does; for the nodes of `dev`.
+    /// Exit immediately when stdin closes (used for the nodes of `dev`).
     #[arg(long, hide = true)]
     end_with_stdin: bool,
 }
 
-/// What is said of the node on the command line.
+/// Command-line options for the node.
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct NodeFlags {
-    /// Listen beyond loopback without TLS and token.
+    /// Allow listening on non-loopback addresses without TLS and a token.
     #[arg(long)]
     pub(super) insecure: bool,
     /// Name of the node.
     #[arg(long)]
     name: Option<String>,
-    /// Where logs, cursors and state lie.
+    /// Directory for change logs, committed positions and cluster state.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Address for clients.
+    /// Listen address for clients.
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<SocketAddr>,
-    /// Address for metrics and health.
+    /// Listen address for metrics and health checks.
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<SocketAddr>,
 }
 
 impl NodeFlags {
-    /// Returns the keys that they set.
+    /// Returns the configuration keys that these flags set.
     pub(super) fn settings(&self) -> Vec<FlagSetting> {
         let address = |address: Option<SocketAddr>| address.map(|it| it.to_string());
         let data_dir = self.data_dir.as_ref();
@@ -95,7 +95,7 @@ pub(super) async fn run(global: &Global, args: StartArgs, options: Options) -> R
     .await
 }
 
-/// Runs a node until it is told to end, or until what is done on it has failed for good.
+/// Runs a node until it is signalled to stop or `work` fails permanently.
 pub(super) async fn serve(
     global: &Global,
     (config, options): (&Config, Options),
@@ -124,10 +124,10 @@ pub(super) async fn serve(
     }
     let failed = tokio::select! {
         () = interrupt.heard() => None,
-        // Whatever was to be saved is thrown away with the parent's folder.
+        // No need to drain: the data is deleted with the parent's directory.
         () = parent.gone() => return Err(Failure::interrupted()),
-        // What the disk holds is not known any more: nothing that a drain would save could be
-        // trusted. The next start finds out.
+        // The state on disk is unknown, so nothing that a drain saves could be trusted. The next
+        // start determines the state.
         reason = node.failed() => {
             return Err(Failure::new(1, &codes::node::STORE_FAILED, reason));
         }
@@ -144,7 +144,7 @@ pub(super) async fn serve(
     }
 }
 
-/// Starts logging as the flags say; `default` is the level without `-v`.
+/// Initializes logging from the flags. `default` is the level without `-v`.
 pub(super) fn start_telemetry(global: &Global, default: &str) {
     let filter = match global.verbose {
         0 if global.quiet => "error",

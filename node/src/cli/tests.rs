@@ -1,4 +1,4 @@
-//! Every command that an error or a page of the documentation names can be typed.
+//! Checks that every command mentioned in an error message or the documentation parses.
 
 mod texts;
 
@@ -9,8 +9,8 @@ use pgcapture_engine::{codes, metrics};
 
 use super::*;
 
-/// Returns the command lines in a text: what stands between backticks, and in plain text what follows
-/// the program's name up to the end of the clause. Prose about pgcapture itself is none.
+/// Extracts the command lines from a text: spans in backticks and, in plain text, the words from
+/// the binary's name to the end of the clause. Prose about pgcapture itself is skipped.
 fn commands(text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (number, part) in text.split('`').enumerate() {
@@ -31,7 +31,7 @@ fn commands(text: &str) -> Vec<String> {
     found
 }
 
-/// Tells whether a line only names a command, without anything that is said to it.
+/// Returns whether a line only names a command, with no arguments.
 fn is_name(line: &str) -> bool {
     let mut command = Cli::command();
     line.split_whitespace().all(|word| {
@@ -40,7 +40,8 @@ fn is_name(line: &str) -> bool {
     })
 }
 
-/// Returns what is wrong with a command line. Placeholders stand for themselves, but for numbers.
+/// Returns the parse error of a command line, if any. Placeholders are parsed literally, except for
+/// those that need a typed value.
 fn mistake(line: &str) -> Option<String> {
     let words = line.split_whitespace();
     let words = words.map(|word| match word {
@@ -93,7 +94,8 @@ fn the_commands_of_the_pages_can_be_typed() {
     }
 }
 
-/// Puts a value where a text gets one when it is said. What follows a word at once is a colour.
+/// Replaces format placeholders with a sample value. A placeholder directly after a word is a
+/// colour code and is dropped.
 fn filled(text: &str) -> String {
     let mut out = String::new();
     for (number, part) in text.split(['{', '}']).enumerate() {
@@ -134,7 +136,7 @@ fn every_metric_that_is_counted_is_explained() {
     assert_eq!(counted, known);
 }
 
-/// How statements begin that somebody is told to run.
+/// Prefixes of the SQL statements that messages ask the user to run.
 const STATEMENTS: [&str; 7] = [
     "ALTER ",
     "COMMENT ON ",
@@ -145,7 +147,7 @@ const STATEMENTS: [&str; 7] = [
     "SELECT pg_",
 ];
 
-/// Returns a statement without its end: psql would wait for more of it.
+/// Returns the first statement that lacks its semicolon, for which psql would wait.
 fn open_statement(text: &str) -> Option<String> {
     let starts = STATEMENTS
         .iter()

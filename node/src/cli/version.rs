@@ -1,9 +1,10 @@
-//! `pgcapture version`: what the Go program prints, for scripts that read it. People have `--version`.
+//! `pgcapture version`: prints the version in the Go implementation's format, for existing scripts.
+//! Interactive users have `--version`.
 
 use pgcapture_commands::{Failure, show::output};
 use pgcapture_settings::version;
 
-/// Prints version and commit, without an end of line.
+/// Prints the version and commit with no trailing newline.
 pub(super) fn print() -> Result<(), Failure> {
     let line = format!("version: {}", version::with_commit());
     Ok(output::data(&line)?)

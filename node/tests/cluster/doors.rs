@@ -1,5 +1,5 @@
-//! Who gets in at a node that runs: with and without TLS, by roles, by new certificates, and what strangers
-//! learn over HTTP.
+//! Authentication and authorization on a running node: with and without TLS, roles, certificate
+//! rotation, and the HTTP responses to unauthenticated clients.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::PathBuf, sync::Arc};
 
@@ -32,7 +32,7 @@ async fn who_speaks_otherwise_than_the_node_is_told_so() -> Result<()> {
         )
         .await?;
 
-    // Its directory was made by a version that left it open.
+    // Simulate a world-readable data directory created by an older version.
     let mut plain = Node::setup(PROGRAM).make()?;
     let data = plain.data();
     fs::create_dir(&data)?;
@@ -46,7 +46,7 @@ async fn who_speaks_otherwise_than_the_node_is_told_so() -> Result<()> {
         .run("cluster status $OPERATOR # 5: PGC-C011 … speaks no TLS")
         .await?;
 
-    // Not an address of loopback by its name, and yet none of another machine.
+    // 0.0.0.0 is not a loopback address, but it still reaches only this machine.
     fs::write(plain.file("token"), "secret")?;
     let port = plain.address().replace("127.0.0.1", "0.0.0.0");
     plain.set("PGCAPTURE_ENDPOINT", &port);
@@ -79,9 +79,10 @@ async fn roles_hold_and_end_while_the_node_runs() -> Result<()> {
     node.set("OPERATOR", &flags(&certs, "operator", &certs));
     node.set("SEARCH", &flags(&certs, "search", &certs));
     node.set("NOBODY", &ca);
-    // A token needs no certificate beside it then, and nobody else comes in.
+    // With a roles file, a token works without a client certificate. Clients with neither are
+    // rejected.
     node.set("TOKEN", &format!("{ca} --token-file {}", token.display()));
-    // Of other streams nobody learns whether they are there.
+    // A client cannot learn whether streams outside its grant exist.
     node.run(
         "source ls $OPERATOR
          source ls $SEARCH # 5: PGC-C013 … read
@@ -127,7 +128,7 @@ async fn strangers_learn_only_whether_the_node_is_ready() -> Result<()> {
     let auth = format!("{block}[auth]\ntoken = \"file:$FOLDER/token\"");
     let mut node = Node::setup(PROGRAM).config(&auth).make()?;
     fs::write(node.file("token"), "secret")?;
-    // As other machines see it.
+    // Listen on a non-loopback address, as for clients on other machines.
     let open = node.metrics().replace("127.0.0.1", "0.0.0.0");
     let open = format!("metrics = \"{open}\"");
     let closed = format!("metrics = \"{}\"", node.metrics());

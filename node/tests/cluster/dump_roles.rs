@@ -16,7 +16,7 @@ use tonic::{Code, Request, Status};
 
 use crate::PROGRAM;
 
-/// Name, which is also the secret, and grant of each token.
+/// The name and grant of each token. The name is also the secret.
 const TOKENS: [(&str, &str); 3] = [
     ("node", "roles = ['node']"),
     ("shop", "roles = ['dump']\nstreams = ['shop/search']"),

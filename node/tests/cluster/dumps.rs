@@ -1,5 +1,5 @@
-//! A dump on a cluster of real processes and servers: every node reads its part, and whichever dies, what was
-//! finished never runs again and every row arrives.
+//! Dumps on a cluster of real processes and servers. Every node reads a share. Whichever node is
+//! killed, finished ranges are not read again and every row arrives.
 
 use pgcapture_world::{Node, Result};
 
@@ -41,7 +41,7 @@ async fn a_dump_goes_on_at_the_next_leader() -> Result<()> {
     let (next, _) = work.cluster.leader(work.home).await?;
     assert_ne!(next, leader);
     let ended = work.take_all().await?;
-    // Those that were delivered and opened when the leader died.
+    // Only the ranges that were open and being delivered when the leader died may be started again.
     work.check(&ended, PARALLEL);
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The owner of a source dies, stops or is told to let go: whoever reads at another node goes on.
+//! Failover tests: a source's owner is killed, stops or hands the source over, and consumers on
+//! other nodes continue.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +59,7 @@ async fn a_cluster_that_loses_the_node_with_the_source_loses_and_doubles_nothing
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_that_goes_to_another_node_is_added_as_soon_as_that_node_reads_it() -> Result<()> {
-    // The command waits five seconds for the owner to read.
+    // The command waits only five seconds for the owner to start reading.
     let memory = memory()?;
     let cluster = three_within(&memory).await?;
     let mut owners = BTreeSet::new();
@@ -67,16 +68,18 @@ async fn a_source_that_goes_to_another_node_is_added_as_soon_as_that_node_reads_
         cluster.server.sql(&table).await?;
         let add = format!("source add s{number} --url $URL --tables public.t{number}");
         let added = cluster.node(0).json(&add).await?;
-        // What the node that was asked knows by itself of another one's source is "starting".
+        // From its local state alone, the node that received the command would report "starting"
+        // for another node's source.
         assert_eq!(added["state"], "following", "{added}");
         owners.extend(added["owner"].as_str().map(str::to_owned));
     }
     assert_eq!(owners.len(), 3, "each node has one: {owners:?}");
 
-    // Whoever is asked passes these orders on to the leader.
+    // Any node forwards these commands to the leader.
     let (leader, term) = cluster.leader(0).await?;
     let (heir, asked) = ((leader + 1) % 3, cluster.node((leader + 2) % 3));
-    // A node that stands still for a moment loses its sources and is given none: then the moves are others.
+    // A node that stalls briefly loses its sources and is assigned none, which changes the planned
+    // moves. Retry in that case.
     until("two of three sources to leave n1", async || {
         let spread = gather_and_spread(asked).await;
         spread.map_err(|error| format!("{error:#}"))
@@ -93,7 +96,7 @@ async fn a_source_that_goes_to_another_node_is_added_as_soon_as_that_node_reads_
     Ok(())
 }
 
-/// Gives all three sources to the first node, and has them spread again as a dry run has said.
+/// Moves all three sources to the first node, then checks that a rebalance matches its dry run.
 async fn gather_and_spread(node: &Node) -> Result<()> {
     node.run("slot move s1 n1\nslot move s2 n1\nslot move s3 n1")
         .await?;
@@ -123,7 +126,7 @@ async fn a_consumer_can_be_shown_moved_and_removed_when_the_node_that_kept_it_is
         consumers.push(consumer);
     }
     cluster.nodes[home].kill().await?;
-    // The sessions were on that node, and end with it.
+    // The sessions were on that node and ended with it.
     drop(consumers);
     let asked = cluster.node(asked);
     let shown = asked.json("consumer show shop/moved").await?;
@@ -155,7 +158,7 @@ async fn a_source_leaves_a_node_that_stops_before_the_node_is_gone() -> Result<(
     take_in_order(&mut consumer, written + 1, last).await
 }
 
-/// Ends the owner for good: its log is gone with it.
+/// Removes the owner permanently, along with its change log.
 async fn lose(cluster: &mut Cluster, owner: usize, asked: usize) -> Result<()> {
     cluster.nodes[owner].kill().await?;
     cluster.owner_after(owner).await?;
@@ -173,7 +176,7 @@ async fn a_consumer_that_went_back_halts_no_next_owner_and_is_told_what_is_left(
         cluster.server.sql(&row).await?;
     }
     take_in_order(&mut consumer, 1, 9).await?;
-    // The slot lets go of everything that is committed now.
+    // Make the slot advance past everything committed so far.
     let end = "SELECT pg_current_wal_insert_lsn()";
     let end = cluster.server.value(end).await?;
     let more = "SELECT pg_logical_emit_message(true, 'mark', repeat('x', 2000000))";
@@ -191,7 +194,7 @@ async fn a_consumer_that_went_back_halts_no_next_owner_and_is_told_what_is_left(
     consumer.close().await?;
     let seek = "consumer seek shop --to earliest --yes";
     until_runs(cluster.node(reader), seek).await?;
-    // The log of the owner still has it all.
+    // The owner's change log still has every change.
     let mut consumer = cluster.node(reader).capture("shop", &[]).await?;
     assert_eq!(id(&consumer.next().await?), 1);
     drop(consumer);
@@ -200,7 +203,7 @@ async fn a_consumer_that_went_back_halts_no_next_owner_and_is_told_what_is_left(
     let told = consumer.end().await?;
     assert_eq!(told.code(), Code::OutOfRange, "{told}");
     assert!(told.message().starts_with("PGC-G06"), "{told}");
-    // Others are not held up.
+    // Other consumers are not blocked.
     let start = [("Start", "earliest".into())];
     let mut other = cluster.node(reader).capture("shop/other", &start).await?;
     cluster.server.sql("INSERT INTO t VALUES (10)").await?;
@@ -208,10 +211,10 @@ async fn a_consumer_that_went_back_halts_no_next_owner_and_is_told_what_is_left(
     Ok(())
 }
 
-/// How a source lets its slot go though a consumer is slow.
+/// Source options that advance the slot even though a consumer is slow.
 pub(crate) const SPILLS: &str = "--wal-budget 8MiB --wal-alert 25% --wal-policy spill";
 
-/// Whether all but the newest of what was written may go.
+/// Tests whether the slot has advanced past all but the most recent WAL.
 pub(crate) const IS_FREE: &str =
     "SELECT confirmed_flush_lsn >= pg_current_wal_lsn() - 4000000 FROM pg_replication_slots";
 
@@ -227,7 +230,7 @@ async fn a_budget_that_spills_frees_the_source_and_a_slow_consumer_is_told_of_it
         let insert =
             format!("INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series({rows}) i");
         cluster.server.sql(&insert).await?;
-        // Nobody has read it, and yet it may go.
+        // The slot advances even though no consumer has read these changes.
         cluster.server.until(IS_FREE, "t").await?;
     }
     lose(&mut cluster, owner, reader).await?;
@@ -235,7 +238,7 @@ async fn a_budget_that_spills_frees_the_source_and_a_slow_consumer_is_told_of_it
     let gap = slow.take().await?.gap.expect("a gap, not rows");
     assert_eq!(gap.reason, "wal_guard");
     assert!(gap.to_lsn > gap.from_lsn, "{gap:?}");
-    // Nothing has halted.
+    // The source has not halted.
     cluster.server.sql("INSERT INTO t VALUES (20000)").await?;
     let after = slow.take_until(20_000).await?;
     assert!(!after.contains(&2), "{}", after.len());

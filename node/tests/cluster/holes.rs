@@ -1,5 +1,5 @@
-//! What lies on the disk of one node alone is not lost when the source moves: whoever has not read it gets it
-//! when that node is back.
+//! Missing ranges: changes stored only on one node's disk survive a move of the source. A consumer
+//! that has not read them receives them when that node returns.
 
 use pgcapture_engine::formats;
 use pgcapture_world::{Cluster, Node, Result};
@@ -11,8 +11,8 @@ use super::{
 };
 use crate::support::{clusters::captured, facts::speaks};
 
-/// A cluster with a source, and a consumer that has read the first row and is away; then the owner of the
-/// source, and the node that is asked.
+/// Starts a cluster with a source and a consumer that has read the first row and disconnected.
+/// Returns the cluster, the source's owner and the node to call.
 async fn left_behind(options: &str) -> Result<(Cluster, usize, usize)> {
     let (cluster, owner, asked) = captured(options).await?;
     let node = cluster.node(asked);
@@ -24,7 +24,7 @@ async fn left_behind(options: &str) -> Result<(Cluster, usize, usize)> {
     Ok((cluster, owner, asked))
 }
 
-/// Loses the slot and accepts the gap: row 100 is written in between.
+/// Drops the slot, writes row 100 while there is no slot, and accepts the gap.
 async fn accept_gap(cluster: &Cluster, node: &Node) -> Result<()> {
     node.run("source pause shop").await?;
     let is_free = "SELECT count(*) FROM pg_replication_slots WHERE NOT active";

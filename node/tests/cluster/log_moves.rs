@@ -1,4 +1,5 @@
-//! `source set --log`: a log moves to a topic and back, and no consumer misses a change or gets one twice.
+//! `source set --log`: a change log moves to a topic and back, and no consumer misses a change or
+//! receives a duplicate.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::{
 
 const SLOW: &str = "shop/slow";
 
-/// Has a consumer that comes now and then take the next rows, and leave.
+/// Connects the intermittent consumer, reads rows `from` to `last` and disconnects.
 async fn visit(node: &Node, from: i64, last: i64) -> Result<()> {
     let mut consumer = node.join(SLOW, &[("Start", "earliest".into())]).await?;
     take_in_order(&mut consumer, from, last).await?;
@@ -87,7 +88,7 @@ async fn a_node_that_is_killed_while_it_moves_a_log_loses_nothing() -> Result<()
     let mut world = World::of(PROGRAM, T).await?;
     let mut numbers = Numbers::start(&world.server.url("postgres"));
     let (topic, mut next) = (topic(pulsar), 1);
-    // Each is logged at the beginning of a step.
+    // Each of these messages is logged at the start of a step.
     let (copying, switching) = ("copying the log", "draining the agent");
     for (log, step) in [
         (&*topic, switching),
@@ -105,7 +106,7 @@ async fn a_node_that_is_killed_while_it_moves_a_log_loses_nothing() -> Result<()
     visit(&world.node, next, numbers.stop().await?).await
 }
 
-/// Starts the command at the owner, and returns once that has logged a step.
+/// Starts the move on the owner and returns once the owner has logged `step`.
 async fn begin_move(owner: &Node, log: &str, step: &str) -> Result<Running> {
     let count = || owner.log().matches(step).count();
     let before = count();
@@ -143,7 +144,8 @@ async fn a_consumer_that_is_behind_outlives_moves_and_their_owners() -> Result<(
         move_to(third, log).await?;
         numbers.more().await?;
     }
-    // The slot has not waited for the slow one: what it lacks is on the disk of the owner before.
+    // The slot has not waited for the slow consumer. The changes that it lacks are on the previous
+    // owner's disk.
     cluster.move_source(second, first).await?;
     cluster.node(first).until_state(SOURCE, "following").await?;
     visit(third, 3, 4).await?;

@@ -1,4 +1,4 @@
-//! What nodes say of each other: a line when one dies and one when it is back.
+//! Logging of peer liveness: one line when a peer goes down and one when it comes back.
 
 use pgcapture_engine::formats;
 use pgcapture_world::{Node, Result, until};
@@ -8,7 +8,8 @@ use crate::support::{clusters::three, facts::speaks};
 const GONE: &str = "a node is gone";
 const BACK: &str = "a node is back";
 
-/// Whether a line tells of a life: any node that stands still for a moment is gone and back, also as it starts.
+/// Returns whether a line reports a liveness change. Any node that stalls briefly, even during
+/// startup, is reported as down and up again.
 fn is_of_life(line: &str) -> bool {
     line.contains(GONE) || line.contains(BACK)
 }
@@ -16,7 +17,7 @@ fn is_of_life(line: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_neighbour_costs_two_lines() -> Result<()> {
     let mut cluster = three().await?;
-    // What is said once in the life of a cluster was said then.
+    // After this, the messages that a cluster logs only once have been logged.
     speaks(cluster.node(0), formats::PROTOCOL).await?;
     let (leader, _) = cluster.leader(0).await?;
     let (dead, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -24,7 +25,8 @@ async fn a_dead_neighbour_costs_two_lines() -> Result<()> {
     let others = before.lines().filter(|line| !is_of_life(line));
     assert!(others.count() < 20, "{before}");
     let name = format!("\"node\":\"n{}\"", dead + 1);
-    // What the leader has said since, without the lives of the other two, once these words are among it.
+    // Waits until the leader logs `words`. Returns its new lines, without the liveness lines about
+    // the other two nodes.
     let said = async |node: &Node, words: &str| {
         until(words, async || {
             let new = node.log().split_off(before.len());
@@ -38,7 +40,7 @@ async fn a_dead_neighbour_costs_two_lines() -> Result<()> {
     };
     cluster.nodes[dead].kill().await?;
     said(cluster.node(leader), GONE).await?;
-    // Its neighbours go on, and ask for it ten times a second.
+    // The other nodes keep running and try to reach the killed node ten times a second.
     for _ in 0..10 {
         cluster.leader(other).await?;
     }

@@ -1,12 +1,12 @@
-//! A publication is made again while its source moves from one node to another: neither of them sees it
-//! happen, and PostgreSQL 18 says nothing of what was written in between.
+//! A publication is recreated while its source moves between nodes. Neither node observes this, and
+//! PostgreSQL 18 silently omits the changes written in between.
 
 use pgcapture_world::{Node, Result, id};
 use serde_json::Value;
 
 use crate::support::{clusters::captured, facts::speaks};
 
-/// Waits until the source is in a state, as `source show` says; returns all of it.
+/// Waits until `source show` reports `state`, and returns its output.
 pub(crate) async fn shows(node: &Node, state: &str) -> Result<Value> {
     let is_so = |shown: &Value| shown["state"] == state;
     node.until("source show shop", is_so).await
@@ -20,7 +20,8 @@ async fn a_publication_remade_while_its_source_moves_is_a_declared_gap() -> Resu
     let parameters = [("Gaps", true.into()), ("Start", "earliest".into())];
     let mut watcher = asked.join("shop/watcher", &parameters).await?;
     speaks(asked, 2).await?;
-    // From then on every owner has it agreed on before it reads.
+    // From this protocol version on, every owner records the publication in the cluster state
+    // before it reads.
     cluster.move_source(third, first).await?;
     cluster.move_source(third, second).await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
@@ -28,7 +29,7 @@ async fn a_publication_remade_while_its_source_moves_is_a_declared_gap() -> Resu
     asked.run("source pause shop").await?;
     let readers = "SELECT count(*) FROM pg_replication_slots WHERE active";
     server.until(readers, "0").await?;
-    // Row 2 is written while there is no publication and nobody reads the slot.
+    // Row 2 is written while there is no publication and the slot has no reader.
     for statement in [
         "DROP PUBLICATION pgcapture_shop",
         "INSERT INTO t VALUES (2)",
@@ -54,7 +55,7 @@ async fn a_publication_remade_while_its_source_moves_is_a_declared_gap() -> Resu
     };
     let closed = ("publication_dropped".to_owned(), true);
     assert_eq!((row, gaps.last()), (9, Some(&closed)), "{gaps:?}");
-    // It was passed once and for all.
+    // The accepted gap must not halt the next owner.
     cluster.move_source(third, second).await?;
     server.sql("INSERT INTO t VALUES (10)").await?;
     assert_eq!(watcher.take_until(10).await?, [10]);

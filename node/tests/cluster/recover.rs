@@ -1,5 +1,7 @@
-//! A cluster that lost the disks of a majority: one survivor goes on by `pgcapture cluster recover`, with
-//! its sources and positions; new nodes join it, and one that comes back with its old data is refused.
+//! `pgcapture cluster recover` after a majority of nodes lost their disks.
+//!
+//! One survivor continues with its sources and committed positions. New nodes can join it, and a
+//! node that returns with its old data is rejected.
 
 use pgcapture_world::{Capture, Node, Numbers, Result, id};
 use serde_json::{Value, json};
@@ -9,8 +11,8 @@ use crate::{
     support::{clusters::captured, facts::until_runs},
 };
 
-/// Takes and acknowledges rows until `last`. What was acknowledged just before a node died may come
-/// again; nowhere is there a hole.
+/// Reads and acknowledges rows up to `last`. Rows acknowledged just before a node died may be
+/// redelivered, but none may be missing.
 async fn take(consumer: &mut Capture, seen: &mut i64, last: i64) -> Result<()> {
     while *seen < last {
         let id = id(&consumer.take().await?);
@@ -20,7 +22,7 @@ async fn take(consumer: &mut Capture, seen: &mut i64, last: i64) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a node knows its source and its consumer.
+/// Checks that a node lists the source and the consumer.
 async fn knows_all(node: &Node) -> Result<()> {
     let (sources, consumers) = (
         node.json("source ls").await?,
@@ -37,7 +39,7 @@ const HEALTHY: &str = "cluster health --until healthy --timeout 50s";
 async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
     let (mut cluster, ..) = captured("").await?;
     cluster.node(2).run(HEALTHY).await?;
-    // The survivor has had the source before: its log ends there.
+    // The survivor owned the source earlier, so its change log ends at that point.
     cluster.move_source(0, 2).await?;
     cluster.move_source(0, 1).await?;
     let mut consumer = cluster.node(2).join("shop/index", &[]).await?;
@@ -54,7 +56,7 @@ async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
         .run("cluster recover -c $CONFIG --yes # 7: PGC-N01")
         .await?;
     survivor.kill().await?;
-    // The others live: nothing to recover, and nothing is done.
+    // The other nodes are up, so recovery is rejected and nothing changes.
     let refused = "cluster recover -c $CONFIG --yes # 7: PGC-R17 … is n1 alive?";
     survivor.run(refused).await?;
     first.kill().await?;
@@ -84,19 +86,20 @@ async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
     let mut consumer = survivor.capture("shop/index", &[]).await?;
     take(&mut consumer, &mut seen, last).await?;
 
-    // One with its old data says why it cannot come back; an empty one joins under a name that is free.
+    // A node with its old data reports why it cannot rejoin. A node with an empty directory joins
+    // under an unused name.
     second.run("start -c $CONFIG # 1: PGC-R15").await?;
     std::fs::remove_dir_all(second.data())?;
     first.start_again().await?;
     second.start_again().await?;
     first.run(HEALTHY).await?;
-    // They join as learners and vote once they have everything.
+    // They join as learners and become voters once they have caught up.
     let all_vote = |members: &Value| {
         let members = members.as_array().into_iter().flatten();
         members.filter(|it| it["role"] == "voter").count() == 3
     };
     second.until("cluster members", all_vote).await?;
-    // Three again: they agree without the survivor.
+    // With three voters again, the cluster has a quorum without the survivor.
     consumer.close().await?;
     survivor.kill().await?;
     until_runs(first, "source pause shop").await

@@ -1,5 +1,5 @@
-//! A consumer that opens its uri at the next node while its home stops: at whichever moment, rows come
-//! soon, or a status that says to come again.
+//! A consumer reconnects to another node while its subscription owner shuts down. Whatever the
+//! timing, it soon receives rows or a retryable status.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use tonic::Code;
 
 use crate::support::clusters::captured;
 
-/// A uri that brings nothing for this long while rows are written hangs.
+/// A stream that delivers nothing for this long while rows are being written is considered hung.
 const SILENT_MAX: Duration = Duration::from_secs(20);
 
-/// Times that a home is stopped.
+/// Number of times that a subscription owner is stopped.
 const ROUNDS: usize = 6;
 
-/// The next consumer comes so many rows later after the stop than the one before: a row takes about a
-/// millisecond, a stop some hundred.
+/// Each round delays the reconnect by this many more rows. A row takes about a millisecond, and a
+/// shutdown a few hundred milliseconds.
 const ROWS_LATER: i64 = 60;
 
-/// Takes and acknowledges rows until the stream ends with a status; returns the last one.
+/// Reads and acknowledges rows until the stream ends with a status. Returns the last row's id.
 async fn take_all(mut consumer: Capture) -> i64 {
     let mut last = 0;
     while let Ok(message) = consumer.try_next().await {
@@ -31,7 +31,7 @@ async fn take_all(mut consumer: Capture) -> i64 {
     last
 }
 
-/// Opens the uri again and again until a row comes, which must be soon.
+/// Reopens the URI until a row arrives, which must happen within `SILENT_MAX`.
 async fn reopen(node: &Node, uri: &str) -> Result<i64> {
     let first = async {
         loop {
@@ -67,7 +67,8 @@ async fn a_consumer_that_reopens_while_its_home_stops_is_served_soon() -> Result
         let later = *rows.borrow() + ROWS_LATER * i64::try_from(round)?;
         let [home, next] = cluster.nodes.get_disjoint_mut([home, next])?;
         let reopened = async {
-            // Some leave when they are told to, others before.
+            // In even rounds the consumer stays until the node closes the session. In odd rounds it
+            // leaves earlier.
             let last = if round % 2 == 0 {
                 take_all(consumer).await
             } else {

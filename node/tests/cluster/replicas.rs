@@ -1,4 +1,5 @@
-//! A replica that follows a source of a cluster: the node that takes the source over goes on where the replica is.
+//! A logical replica of a source in a cluster: the source's next owner resumes from the replica's
+//! position.
 
 use pgcapture_world::{Numbers, Result, Server};
 

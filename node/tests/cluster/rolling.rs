@@ -1,5 +1,5 @@
-//! Three nodes are restarted one after the other, as an upgrade does it, while rows are written: each
-//! hands its source over before it is gone, and consumers get every row once and in order.
+//! Rolling restart of three nodes under write load, as in an upgrade. Each node hands over its
+//! source before it exits, and consumers receive every row once and in order.
 
 use futures_util::future::try_join_all;
 use pgcapture_world::{Capture, Node, Numbers, Result, until};
@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use crate::support::clusters::{captured_within, memory, take_in_order};
 
-/// From the assignment to the first reading: some tenths of a second, but for a machine that is busy
-/// with other tests. That it was handed over, not taken from a dead node,
-/// is told by the order of things.
+/// Limit on the time from assignment to the first read. It normally takes a few tenths of a second,
+/// but the machine may be busy with other tests. The order of events, not this limit, proves that
+/// the source was handed over.
 const TAKEN_OVER_SECONDS_MAX: f64 = 20.0;
 
 fn time(value: &Value) -> jiff::Timestamp {
@@ -17,7 +17,8 @@ fn time(value: &Value) -> jiff::Timestamp {
     text.parse().expect("a moment")
 }
 
-/// Checks by its log and by what the others remember that a node handed over before it was gone.
+/// Checks the node's log and the cluster events to verify that the node handed over before it
+/// exited.
 async fn handed_over(log: &str, name: &str, witness: &Node) -> Result<()> {
     assert!(!log.contains("no other node takes the sources"), "{log}");
     let lines = log.lines().map(serde_json::from_str::<Value>);
@@ -49,7 +50,7 @@ async fn handed_over(log: &str, name: &str, witness: &Node) -> Result<()> {
     Ok(())
 }
 
-/// A consumer with a subscription of its own, which is at home on its node.
+/// A consumer with its own subscription, owned by the node that it connects to.
 struct Reader {
     index: usize,
     consumer: Capture,
@@ -66,7 +67,7 @@ impl Reader {
         })
     }
 
-    /// Takes every row up to `last`: each once, in order.
+    /// Reads every row up to `last`, each exactly once and in order.
     async fn read_to(&mut self, last: i64) -> Result<()> {
         take_in_order(&mut self.consumer, self.seen + 1, last).await?;
         self.seen = last;
@@ -82,7 +83,7 @@ async fn all_read_to(readers: &mut [Reader], last: i64) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_restarted_one_by_one_lose_nothing_and_double_nothing() -> Result<()> {
-    // A node that stops waits three seconds for another one to be given its source.
+    // A stopping node waits only three seconds for its source to be reassigned.
     let memory = memory()?;
     let (mut cluster, ..) = captured_within(&memory).await?;
     let mut readers = Vec::new();
@@ -92,11 +93,11 @@ async fn nodes_restarted_one_by_one_lose_nothing_and_double_nothing() -> Result<
     let mut writer = Numbers::start(&cluster.server.url("postgres"));
     for index in 0..3 {
         let witness = (index + 1) % 3;
-        // So that its agent has to be handed over.
+        // Move the source to this node so that it has an agent to hand over.
         cluster.move_source(witness, index).await?;
         let written = writer.more().await?;
         all_read_to(&mut readers, written).await?;
-        // One leaves in time; the streams of the others go on.
+        // This node's consumer disconnects first. The other consumers' streams continue.
         let place = readers.iter().position(|reader| reader.index == index);
         let Reader { consumer, seen, .. } = readers.swap_remove(place.expect("its reader"));
         consumer.close().await?;

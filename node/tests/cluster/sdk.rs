@@ -1,5 +1,6 @@
-//! Consumers with the crate `pgcapture`, and `tail`, against three processes and real PostgreSQL: the node
-//! that they are connected to dies or drains, and the stream goes on from another one without a hole.
+//! Tests the `pgcapture` client crate and `tail` against three node processes and a real
+//! PostgreSQL. When their node is killed or drains, the stream resumes on another node with no
+//! missing rows.
 
 use pgcapture::{Client, RawEvents, RawMessage};
 use pgcapture_world::{Cluster, Numbers, PATIENCE, Result};
@@ -7,8 +8,8 @@ use tokio::time::timeout;
 
 use crate::support::clusters::captured;
 
-/// Takes and acknowledges rows until `last`. Every row comes in order; one that was taken before may come
-/// again where a connection was lost, and nowhere is there a hole.
+/// Reads and acknowledges rows in order up to `last`. Rows may be redelivered after a lost
+/// connection, but none may be missing.
 async fn take(events: &mut RawEvents, seen: &mut i64, last: i64) -> Result<()> {
     while *seen < last {
         let event = timeout(PATIENCE, events.next()).await?;
@@ -24,8 +25,8 @@ async fn take(events: &mut RawEvents, seen: &mut i64, last: i64) -> Result<()> {
     Ok(())
 }
 
-/// A cluster with a source, and a consumer that is connected to this node and has learned from it where the
-/// others are.
+/// Starts a cluster with a source, and a consumer that is connected to node `index` and has
+/// discovered the other nodes from it.
 async fn connected_to(index: usize) -> Result<(Cluster, RawEvents)> {
     let (cluster, ..) = captured("").await?;
     let node = cluster.node(index);
@@ -60,7 +61,7 @@ async fn a_consumer_follows_when_its_node_drains() -> Result<()> {
     let mut seen = 0;
     let written = writer.more().await?;
     take(&mut events, &mut seen, written).await?;
-    // It takes changes all the while: a node that drains waits for nobody.
+    // Keep consuming during the shutdown: a draining node does not wait for consumers.
     let log = tokio::select! {
         log = cluster.nodes[0].stop() => log?,
         ended = take(&mut events, &mut seen, i64::MAX) => return ended,

@@ -1,4 +1,4 @@
-//! A node whose disk takes long for every sync stays what it is: the others do not vote because of it.
+//! Slow disk syncs on a node must not trigger Raft elections.
 
 use std::fs;
 
@@ -6,20 +6,20 @@ use pgcapture_world::{Cluster, Node, Result, Server, Syncs};
 
 use crate::{PROGRAM, T, support::clusters::memory};
 
-/// A sync of a bad disk; longer than the time after which followers look for a new leader.
+/// Sync latency of a bad disk. It is longer than the election timeout.
 const SLOW_MS: &str = "700";
 
-/// Changes that are agreed on under it, one after the other.
+/// Cluster state changes that are committed in sequence while the disk is slow.
 const CHANGES: &str = "source pause shop\nsource resume shop\n";
 const TIMES: usize = 6;
 
-/// More elections than this are a storm.
+/// More elections than this count as an election storm.
 const ELECTIONS_MAX: u64 = 2;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_disk_of_the_leader_causes_no_storm_of_elections() -> Result<()> {
     let syncs = [Syncs::new()?, Syncs::new()?, Syncs::new()?];
-    // Syncs take as long as is ordered here, and no longer.
+    // Use an in-memory directory so that syncs take only the injected delay.
     let memory = memory()?;
     let node = Node::setup(PROGRAM).within(memory.path());
     let nodes = syncs.iter().map(|syncs| syncs.of(node.clone()));
@@ -33,7 +33,7 @@ async fn a_slow_disk_of_the_leader_causes_no_storm_of_elections() -> Result<()> 
     assert!(syncs[leading].order("was_slow").exists());
     let terms = after - before;
     assert!(terms <= ELECTIONS_MAX, "{terms} terms with a slow leader");
-    // Nor when every disk is.
+    // The same holds when every disk is slow.
     for syncs in &syncs {
         fs::write(syncs.order("slow"), "150")?;
     }

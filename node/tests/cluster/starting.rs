@@ -1,4 +1,4 @@
-//! A node on its way to its cluster says so to everybody, whatever is asked.
+//! A node that is still waiting for its cluster reports that in response to every request.
 
 use pgcapture_world::{Capture, Result};
 use tonic::Code;
@@ -14,7 +14,7 @@ async fn a_node_without_its_cluster_says_what_it_waits_for() -> Result<()> {
         let told = format!("{command} # 6: PGC-R09 … {waits}");
         node.run(&told).await?;
     }
-    // To consumers it is no last word.
+    // Consumers get a retryable status.
     let refused = Capture::open(node.channel()?, "shop", &[]).await;
     let end = refused.map(drop).unwrap_err();
     assert_eq!(end.code(), Code::Unavailable, "{end}");

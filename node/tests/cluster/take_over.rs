@@ -1,8 +1,10 @@
-//! A take-over of a topic that goes wrong at each of its steps.
+//! Fault injection at each step of taking over a topic.
 //!
-//! The owner is killed or frozen; its heir stops at a failpoint, as if frozen; the first one comes back, and the source
-//! goes on without the heir, who was killed there, or wakes after its lease. A run gives each step one of the four
-//! cases; with `PGCAPTURE_EVERY_CASE=1` all of them.
+//! The owner is killed or paused. Its successor stops at a failpoint, as if paused. The first owner
+//! then returns and the source continues without the successor, which is either killed at the
+//! failpoint or resumes after its lease has expired.
+//!
+//! A normal run tests one of the four cases per step. `PGCAPTURE_EVERY_CASE=1` tests all of them.
 
 use std::{env, fs, path::Path, time::Duration};
 
@@ -22,7 +24,7 @@ enum Fate {
     Frozen,
 }
 
-/// The failpoints in their order, with what usually becomes of the owner and of its heir.
+/// The failpoints in order, each with the default fault for the owner and for its successor.
 const STEPS: [(&str, (Fate, Fate)); 6] = [
     ("epoch-checked", (Killed, Frozen)),
     ("topic-fenced", (Frozen, Killed)),
@@ -69,7 +71,8 @@ async fn a_topic_has_everything_once_wherever_a_take_over_stops() -> Result<()> 
     let messages = pulsar.messages("take-over").await?;
     assert_eq!(judge_topic(&messages), []);
     let epochs = messages.chunk_by(|one, next| one.epoch == next.epoch);
-    // Each step ends with a change in a new epoch. The first owner may be stopped before it has written one.
+    // Each step ends with a change in a new epoch. The first owner may be stopped before it has
+    // written any.
     assert!(epochs.count() >= STEPS.len());
     Ok(())
 }
@@ -105,7 +108,7 @@ async fn stop_at(
     );
     cluster.server.until(&readers, "1").await?;
     bring_back(&mut cluster.nodes[heir], fates.1).await?;
-    // All three have come to terms with it when a change reaches a consumer of the heir.
+    // All three nodes have recovered once a change reaches a consumer on the successor.
     let late =
         Consumer::of(&format!("shop/late-{}", rand::random::<u32>())).parameter("Start", "latest");
     let late = late.open(&[cluster.node(heir)]).await?;

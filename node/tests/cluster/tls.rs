@@ -1,5 +1,5 @@
-//! Certificates as `pgcapture cert` makes them: three nodes that show them to each other and ask them of
-//! every client. Who has none, or one of another authority, is refused and told why.
+//! Mutual TLS with certificates from `pgcapture cert`, between three nodes and their clients. A
+//! client with no certificate, or one from another CA, is rejected with an explanation.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
@@ -14,7 +14,7 @@ use tonic::{
 
 use crate::PROGRAM;
 
-/// Makes an authority and the certificate of an operator; all files are in its folder.
+/// Creates a CA and an operator certificate. All files are in the returned shell's directory.
 pub(crate) async fn authority() -> Result<Shell> {
     let certs = Shell::new(PROGRAM)?;
     certs
@@ -26,13 +26,14 @@ pub(crate) async fn authority() -> Result<Shell> {
     Ok(certs)
 }
 
-/// Makes the certificate of a node and returns what to paste into its configuration.
+/// Issues a node certificate and returns the configuration block for it.
 pub(crate) async fn issue(certs: &Shell, name: &str) -> Result<String> {
     let issue = format!("cert issue {name} --host localhost --dir $FOLDER");
     Ok(certs.run(&issue).await?.data)
 }
 
-/// The flags of a command that shows a certificate of one authority and trusts another.
+/// Returns CLI flags that present a certificate from the CA in `shows` and trust the CA in
+/// `trusts`.
 pub(crate) fn flags(shows: &Shell, name: &str, trusts: &Shell) -> String {
     let ca = trusts.file("ca.crt");
     let own = shows.file(name);
@@ -40,7 +41,8 @@ pub(crate) fn flags(shows: &Shell, name: &str, trusts: &Shell) -> String {
     format!("--ca {ca} --cert {own}.crt --key {own}.key")
 }
 
-/// Opens a stream with the crate, showing the operator's certificate of one authority and trusting another.
+/// Opens a stream with the client crate, presenting the operator certificate from `shows` and
+/// trusting the CA in `trusts`.
 async fn subscribe(node: &Node, shows: &Shell, trusts: &Shell) -> Result<RawEvents, Error> {
     let client = Client::builder(format!("https://{}", node.address()))
         .ca_file(trusts.file("ca.crt"))
@@ -50,7 +52,7 @@ async fn subscribe(node: &Node, shows: &Shell, trusts: &Shell) -> Result<RawEven
     consumer.stream("shop").subscribe_raw().await
 }
 
-/// Asks a node what only nodes may ask, with a certificate of this name; returns how it refuses.
+/// Calls a node-only RPC with the certificate `name`. Returns the error status, if any.
 async fn identify(node: &Node, certs: &Shell, name: &str) -> Result<Option<Status>> {
     let read = |file: &str| fs::read(certs.file(file));
     let identity = Identity::from_pem(read(&format!("{name}.crt"))?, read(&format!("{name}.key"))?);
@@ -100,7 +102,7 @@ async fn files_are_made_as_they_must_be_and_never_replaced_by_accident() -> Resu
     Ok(())
 }
 
-/// A row arrives through every node.
+/// Checks that a row can be consumed through every node.
 async fn captures(cluster: &Cluster) -> Result<()> {
     cluster
         .server
@@ -136,7 +138,8 @@ async fn nodes_and_clients_know_each_other_by_their_authority() -> Result<()> {
     }
     captures(&cluster).await?;
 
-    // A client of another authority, one that shows nothing, and one that trusts another authority.
+    // A client with a certificate from another CA, a client with no certificate, and a client that
+    // trusts another CA.
     let node = cluster.node(1);
     node.run(
         "cluster status $FOREIGN # 5: PGC-C009 … pgcapture cert issue
@@ -145,7 +148,7 @@ async fn nodes_and_clients_know_each_other_by_their_authority() -> Result<()> {
     )
     .await?;
 
-    // Consumers in Rust are told the same.
+    // The Rust client reports the same errors.
     for (shows, trusts, said) in [
         (&others, &certs, "this client's certificate"),
         (&certs, &others, "certificate of the node"),
@@ -158,13 +161,13 @@ async fn nodes_and_clients_know_each_other_by_their_authority() -> Result<()> {
         assert!(is_told, "{error}");
     }
 
-    // What nodes ask of each other is not for clients.
+    // Clients may not call the peer API.
     for (name, code) in [("operator", Some(Code::Unauthenticated)), ("n1", None)] {
         let refused = identify(node, &certs, name).await?;
         assert_eq!(refused.map(|status| status.code()), code, "{name}");
     }
 
-    // A node of another authority is not let in, and says why.
+    // A node with a certificate from another CA is rejected and logs the reason.
     let tls = issue(&others, "n4").await?;
     let mut stranger = Node::setup(PROGRAM).config(&tls).make()?;
     let peers = cluster.nodes.iter().map(|node| node.address());
@@ -178,7 +181,7 @@ async fn nodes_and_clients_know_each_other_by_their_authority() -> Result<()> {
     assert!(!members.data.contains("n4"), "{members:?}");
     stranger.kill().await?;
 
-    // A stream that connects again shows what its files hold now.
+    // A stream rereads its certificate files when it reconnects.
     let mut stream = subscribe(node, &certs, &certs).await?;
     for file in ["operator.crt", "operator.key"] {
         fs::copy(others.file(file), certs.file(file))?;

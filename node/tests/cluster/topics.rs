@@ -1,4 +1,4 @@
-//! Sources whose log is in a topic of a real Apache Pulsar.
+//! Sources whose change log is stored in a topic of a real Apache Pulsar.
 
 use std::time::Duration;
 
@@ -18,26 +18,28 @@ use crate::{
     },
 };
 
-/// A topic that no other test has.
+/// Returns a topic that is unique to this test.
 pub(crate) fn topic(pulsar: &Pulsar) -> String {
     pulsar.topic(&topic_name())
 }
 
-/// Three nodes that capture the writer's tables into a topic.
+/// Starts three nodes that capture the writer's tables into `topic`.
 async fn captured(topic: &str) -> Result<Cluster> {
     let cluster = three().await?;
     capture_into(&cluster, topic).await?;
     Ok(cluster)
 }
 
-/// Logs in topics are known to nodes that have agreed on the fifth version of their protocol, which takes them a moment.
+/// Change logs in topics require cluster protocol version 5, which new nodes take a moment to
+/// commit.
 pub(crate) async fn capture_into(cluster: &Cluster, topic: &str) -> Result<()> {
     Writer::make_tables(&cluster.server).await?;
     speaks(cluster.node(0), 5).await?;
     cluster.captures("", &format!("--log {topic}")).await
 }
 
-/// Reads everything that a writer has written at all nodes in turn, while `fault` happens.
+/// Runs `fault` under write load, and checks that a consumer that rotates through all nodes
+/// receives every change.
 async fn survives(
     cluster: &mut Cluster,
     fault: impl AsyncFnOnce(&mut Cluster) -> Result<()>,
@@ -64,7 +66,7 @@ async fn a_topic_outlives_the_nodes_that_write_it() -> Result<()> {
         cluster.nodes[owner].kill().await?;
         let next = cluster.owner_after(owner).await?;
         cluster.nodes[owner].start_again().await?;
-        // Told to leave, this one hands over.
+        // This time the owner hands over gracefully.
         cluster.move_source(next, owner).await
     })
     .await
@@ -83,7 +85,8 @@ async fn a_broker_that_dies_costs_a_pause() -> Result<()> {
     .await
 }
 
-/// What was undone stays in the topic, and is declared behind it in a kind of message that old readers do not know.
+/// Changes lost in the failover stay in the topic. A later message declares them rolled back, using
+/// a message type that old readers do not know.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failover_of_postgresql_is_declared_in_the_topic() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
@@ -161,7 +164,7 @@ async fn a_dry_run_tells_of_policies_that_lose_and_of_another_writer() -> Result
     world.caught_up().await
 }
 
-/// A node that asks the REST API of administration too.
+/// Returns the setup for a node that also uses Pulsar's admin REST API.
 fn asking(pulsar: &Pulsar) -> NodeSetup {
     let admin = pulsar.admin();
     Node::setup(PROGRAM).config(&format!(
@@ -169,7 +172,7 @@ fn asking(pulsar: &Pulsar) -> NodeSetup {
     ))
 }
 
-/// Rows that are there already come from a replica, whatever keeps the log.
+/// Dumps read from a dump source regardless of the change log backend.
 #[tokio::test(flavor = "multi_thread")]
 async fn existing_rows_join_a_stream_from_a_topic() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
@@ -253,7 +256,8 @@ async fn a_source_that_is_removed_lets_go_of_its_topic() -> Result<()> {
     holds(0).await
 }
 
-/// Whoever keeps the token renews it sooner or later; until then PostgreSQL keeps what is not in the topic.
+/// The token is eventually renewed. Until then, PostgreSQL retains the changes that are not in the
+/// topic.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_that_ends_costs_a_pause() -> Result<()> {
     let Some(pulsar) = Pulsar::setup().token_auth().start().await? else {
@@ -272,13 +276,13 @@ async fn a_token_that_ends_costs_a_pause() -> Result<()> {
     let log = format!("--log {}", topic(&pulsar));
     world.captures(schema, &log).await?;
     let consumer = world.consumer().await?;
-    // The connections of before are let in with a token that ends soon.
+    // Make the node reconnect with a token that expires soon.
     std::fs::write(&token, pulsar.token_for(Duration::from_secs(8)))?;
     world
         .node
         .run("source pause shop\nsource resume shop")
         .await?;
-    // Where that takes long, the token has ended before the source follows.
+    // On a slow machine the token may expire before the source reaches `following`.
     world
         .node
         .until_source("shop", "an agent with the short token", |status| {
@@ -312,7 +316,7 @@ async fn a_source_finds_its_topic_at_brokers_that_have_moved() -> Result<()> {
     consumer.caught_up(&world.server).await?;
     is_asked_about_topics_of_both(&pulsar).await?;
     pulsar.kill_broker(0).await?;
-    // The topic may have been at the other one all the time.
+    // The other broker may have served the topic all along, so force a reconnect.
     world
         .node
         .run("source pause shop\nsource resume shop")
@@ -320,7 +324,7 @@ async fn a_source_finds_its_topic_at_brokers_that_have_moved() -> Result<()> {
     world.node.until_trouble("shop", "PGC-P01").await?;
     world.server.sql("INSERT INTO t VALUES (2)").await?;
     let set = format!("source set shop {}", log(brokers[1]));
-    // That one takes the dead one's topics over a few seconds later.
+    // The surviving broker takes over the dead broker's topics after a few seconds.
     until_runs(&world.node, &set).await?;
     world.node.until_state("shop", "following").await?;
     consumer.caught_up(&world.server).await?;
@@ -328,7 +332,8 @@ async fn a_source_finds_its_topic_at_brokers_that_have_moved() -> Result<()> {
     Ok(())
 }
 
-/// A broker sends questions about a topic on to the one that serves it; a namespace is spread over both.
+/// Checks admin requests for topics on both brokers. A namespace is spread over both, and a broker
+/// redirects a request to the topic's owner.
 async fn is_asked_about_topics_of_both(pulsar: &Pulsar) -> Result<()> {
     let node = asking(pulsar).start().await?;
     for name in ["a", "b", "c", "d", "e", "f"] {

@@ -1,4 +1,5 @@
-//! An upgrade in a cluster: another node takes the fence away, and consumers go on from the new database.
+//! An upgrade in a cluster: another node lifts the fence, and consumers continue from the new
+//! database.
 
 use pgcapture_world::{Result, Server};
 
@@ -14,7 +15,7 @@ async fn a_cutover_survives_its_node_and_a_consumer_that_is_behind() -> Result<(
     away.close().await?;
     let mut consumer = cluster.node(other).join("shop", &[]).await?;
 
-    // The new slot waits for this transaction, behind the fence.
+    // Creating the new slot blocks on this transaction while the source is fenced.
     let holder = new.session("template1").await?;
     holder.sql("BEGIN; SELECT pg_current_xact_id()").await?;
     let cutover = "upgrade cutover shop --max-downtime 60s";
@@ -33,7 +34,7 @@ async fn a_cutover_survives_its_node_and_a_consumer_that_is_behind() -> Result<(
         .await?;
     let old = std::mem::replace(&mut cluster.server, new);
     cluster.server.sql("INSERT INTO t VALUES (2)").await?;
-    // Its log ends in the old database.
+    // This node's change log ends before the cutover, in the old database.
     cluster.move_source(other, owner).await?;
     cluster.server.sql("INSERT INTO t VALUES (3)").await?;
     take_in_order(&mut consumer, 1, 3).await?;

@@ -1,7 +1,8 @@
-//! Three nodes, tables of large rows, a standby to read them from, and a consumer that says when it goes on.
+//! Fixture for cluster dump tests: three nodes, tables with large rows, a standby to dump from, and
+//! a consumer that the test advances explicitly.
 //!
-//! A range is larger than all that may be under way, so that its reader stands still while the consumer
-//! does: who reads what can be looked at for as long as it takes.
+//! A range is larger than the in-flight limit, so its reader blocks whenever the consumer pauses. A
+//! test can therefore take as long as it needs to inspect which node reads which range.
 
 use std::collections::BTreeMap;
 
@@ -11,20 +12,20 @@ use serde_json::Value;
 
 use crate::PROGRAM;
 
-/// Tables, each one range.
+/// Number of tables. Each table is one range.
 pub(crate) const TABLE_COUNT: usize = 16;
 
-/// Rows of a table, of 256 KiB each; the server keeps them compressed.
+/// Rows per table. Each row has 256 KiB, which the server stores compressed.
 const ROW_COUNT: i64 = 48;
 const ROW_BYTES: usize = 256 << 10;
 
-/// Ranges that are read at once.
+/// Number of ranges read concurrently.
 pub(crate) const PARALLEL: usize = 4;
 
-/// Less than a range by far: the consumer holds the reader up.
+/// An in-flight limit far below the size of a range, so that the consumer blocks the reader.
 pub(crate) const LIMITS: &str = "[limits]\nin_flight = \"1MiB\"";
 
-/// A delivery of the rows of one range.
+/// One delivery of a range's rows.
 #[derive(Debug)]
 struct Delivery {
     table: String,
@@ -33,12 +34,12 @@ struct Delivery {
     is_complete: bool,
 }
 
-/// A dump of all tables, under way.
+/// A running dump of all tables.
 pub(crate) struct Work {
     pub(crate) cluster: Cluster,
-    /// Who leads when it begins.
+    /// Index of the Raft leader at the start.
     pub(crate) leader: usize,
-    /// Where the consumer is.
+    /// Index of the node that the consumer is connected to.
     pub(crate) home: usize,
     consumer: Capture,
     /// The command that shows the dump.
@@ -51,7 +52,7 @@ fn names() -> impl Iterator<Item = String> {
     (1..=TABLE_COUNT).map(|number| format!("t{number:02}"))
 }
 
-/// What row `id` of a table holds.
+/// Returns the expected body of row `id`.
 fn body(id: i64) -> Vec<u8> {
     let letter = b'a' + u8::try_from(id % 26).expect("a letter");
     vec![letter; ROW_BYTES]
@@ -97,23 +98,23 @@ impl Work {
         Ok(work)
     }
 
-    /// Waits until the dump is as wanted, as the node of the consumer tells it.
+    /// Waits until the dump's status on the consumer's node satisfies `is_wanted`.
     async fn dump_when(&self, is_wanted: impl Fn(&Value) -> bool) -> Result<Value> {
         let node = self.cluster.node(self.home);
         node.until(&self.show, is_wanted).await
     }
 
-    /// Takes ranges until a node is in the middle of reading one.
+    /// Consumes ranges until node `index` is in the middle of reading one.
     pub(crate) async fn until_read_by(&mut self, index: usize) -> Result<()> {
         let name = format!("n{}", index + 1);
-        // Of ranges that stand still.
+        // The nodes of the ranges that are blocked on the consumer.
         let readers = |dump: &Value| {
             let reading = dump["reading"].as_array().into_iter().flatten();
             let reading = reading.filter(|range| range["is_read"] == false);
             let nodes = reading.map(|range| range["node"].clone());
             nodes.collect::<Vec<_>>()
         };
-        // Each node has its turn.
+        // Enough rounds for every node to be assigned a range.
         for _ in 0..4 {
             let all_stand = |dump: &Value| readers(dump).len() == PARALLEL;
             let dump = self.dump_when(all_stand).await?;
@@ -125,7 +126,7 @@ impl Work {
         panic!("{name} has read nothing");
     }
 
-    /// Takes and acknowledges rows until so many ranges more were delivered whole.
+    /// Reads and acknowledges rows until `count` more ranges have been delivered completely.
     pub(crate) async fn take_some(&mut self, count: usize) -> Result<()> {
         let mut left = count;
         while left > 0 {
@@ -136,14 +137,14 @@ impl Work {
         Ok(())
     }
 
-    /// Takes the rest; returns the dump.
+    /// Consumes the remaining ranges and returns the finished dump's status.
     pub(crate) async fn take_all(&mut self) -> Result<Value> {
         let left = names().filter(|name| self.complete(name) == 0).count();
         self.take_some(left).await?;
         self.dump_when(|dump| dump["state"] == "finished").await
     }
 
-    /// Waits until every range that was delivered whole is agreed on to be finished.
+    /// Waits until the cluster state records every completely delivered range as finished.
     pub(crate) async fn until_recorded(&self) -> Result<()> {
         let whole = self.deliveries.iter().filter(|it| it.is_complete).count();
         let is_recorded = |dump: &Value| dump["ranges_finished"] == whole;
@@ -151,7 +152,7 @@ impl Work {
         Ok(())
     }
 
-    /// Notes a row; returns whether it was the last of its range.
+    /// Records a row and returns whether it was the last of its range.
     fn note(&mut self, message: &CaptureMessage) -> bool {
         let checkpoint = message.checkpoint.clone().unwrap_or_default();
         assert_eq!(checkpoint.lsn, 0, "an existing row: {checkpoint:?}");
@@ -178,14 +179,14 @@ impl Work {
         is_last
     }
 
-    /// How often a table was delivered whole.
+    /// Returns how many times a table was delivered completely.
     fn complete(&self, table: &str) -> usize {
         let all = self.deliveries.iter();
         all.filter(|it| it.is_complete && it.table == table).count()
     }
 
-    /// Checks that every table came whole exactly once, each row once and as it is, and that at most so many
-    /// ranges were begun in vain.
+    /// Checks that every table was delivered completely exactly once, with each row once and
+    /// intact, and that at most `in_flight` deliveries were abandoned.
     pub(crate) fn check(&self, ended: &Value, in_flight: usize) {
         let all = &self.deliveries;
         for whole in all.iter().filter(|it| it.is_complete) {
@@ -204,7 +205,7 @@ impl Work {
         assert_eq!(ended["rows"], rows, "{ended}");
     }
 
-    /// Waits until the leader knows of so many nodes that may read.
+    /// Waits until the leader knows of `count` nodes that can read from the standby.
     pub(crate) async fn until_nodes(&self, count: usize) -> Result<()> {
         let wanted = format!("pgcapture_replica_nodes{{replica=\"r1\"}} {count}");
         until("nodes that read", async || {

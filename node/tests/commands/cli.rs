@@ -1,4 +1,4 @@
-//! The command line against a real `pgcapture dev`: outputs, exit codes, a clean end.
+//! CLI tests against a real `pgcapture dev`: output, exit codes and cleanup on exit.
 
 use std::{fs, net::TcpStream};
 

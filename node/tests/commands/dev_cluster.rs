@@ -1,4 +1,5 @@
-//! `pgcapture dev --nodes 3` as its user sees it: real nodes, broken and mended by other commands.
+//! Tests `pgcapture dev --nodes 3` from the user's side: real nodes, with faults injected and
+//! repaired by other commands.
 
 use std::{fs, path::Path};
 
@@ -9,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::{DEV, entries, serve, shell};
 
-/// Starts a cluster, whose socket is in the shell's folder for what is temporary.
+/// Starts a cluster whose control socket is in the shell's temporary directory.
 async fn start(options: &str) -> Result<(Shell, Running)> {
     let mut shell = shell()?;
     let line = format!("dev --nodes 3 --port 0 {options}");
@@ -18,7 +19,7 @@ async fn start(options: &str) -> Result<(Shell, Running)> {
     Ok((shell, dev))
 }
 
-/// What `dev status` says of all nodes under this name.
+/// Returns the field `name` of every node in `dev status`.
 async fn nodes(shell: &Shell, name: &str) -> Result<Value> {
     let status = shell.json("dev status").await?;
     let nodes = status["nodes"].as_array().into_iter().flatten();
@@ -30,7 +31,7 @@ async fn processes(shell: &Shell) -> Result<Vec<Pid>> {
     Ok(pids.into_iter().filter_map(Pid::from_raw).collect())
 }
 
-/// Whether a process does anything yet: one that is dead and not waited for does not.
+/// Returns whether a process is running. A zombie does not count.
 fn lives(pid: Pid) -> bool {
     let status = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
     let is_dead = status.is_ok_and(|text| text.contains(") Z "));
@@ -77,7 +78,7 @@ async fn nodes_are_broken_and_mended_and_leave_nothing_behind() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_dev_takes_its_nodes_along_even_a_frozen_one() -> Result<()> {
-    // Data on another file system than everything temporary, where there is one.
+    // If possible, put the data on a different file system from the temporary directory.
     let memory = Path::new("/dev/shm");
     let data = if memory.is_dir() {
         TempDir::new_in(memory)?
@@ -101,12 +102,13 @@ async fn a_killed_dev_takes_its_nodes_along_even_a_frozen_one() -> Result<()> {
 async fn a_dev_that_cannot_be_given_orders_leaves_nothing_on_a_server_of_others() -> Result<()> {
     let server = Server::start().await?;
     let mut shell = shell()?;
-    // All of its nodes listen beside that one: below the ports that the system gives to connections.
+    // The nodes listen on consecutive ports from this one, so choose it below the ephemeral port
+    // range.
     let is_free = |port| std::net::TcpListener::bind(("127.0.0.1", port)).is_ok();
     let port = (20_000..30_000)
         .find(|port| (*port..port + 8).all(is_free))
         .expect("free ports");
-    // Something else is where its socket belongs.
+    // Occupy the control socket's path.
     let taken = format!("pgcapture-dev-{port}.sock");
     fs::create_dir(shell.temporary().join(&taken))?;
     shell.set("URL", &server.url("postgres"));
@@ -120,7 +122,7 @@ async fn a_dev_that_cannot_be_given_orders_leaves_nothing_on_a_server_of_others(
     Ok(())
 }
 
-/// Numbers of the orders whose insertion was shown, in the order of the lines.
+/// Returns the ids of the inserted orders in `tail` output, in output order.
 fn inserted(seen: &str) -> Vec<u64> {
     let lines = seen.lines();
     let ids = lines.filter_map(|line| {
@@ -130,7 +132,7 @@ fn inserted(seen: &str) -> Vec<u64> {
     ids.collect()
 }
 
-/// Waits until a tail has shown some more orders.
+/// Waits until `tail` has printed 20 more orders.
 async fn goes_on(tail: &Running) -> Result<()> {
     let wanted = inserted(&tail.said()).len() + 20;
     until("more orders", async || {
@@ -161,7 +163,8 @@ async fn a_stream_goes_on_on_another_node_while_its_owner_dies() -> Result<()> {
     let has_moved = |slots: &Value| slots[0]["owner"] != "n1" && slots[0]["state"] == "following";
     shell.until("slot ls $THIRD", has_moved).await?;
     goes_on(&tail).await?;
-    // Who names the first node, as commands do by default, asks the next one, if `dev` says in time who runs.
+    // A command that names the first node, as is the default, uses the next node, provided that
+    // `dev` lists its running nodes in time.
     let is_listed = |slots: &Value| slots[0]["source"] == "orders";
     shell.until("slot ls", is_listed).await?;
     shell.until("cluster status", Value::is_object).await?;
@@ -173,7 +176,7 @@ async fn a_stream_goes_on_on_another_node_while_its_owner_dies() -> Result<()> {
         .await?;
     goes_on(&tail).await?;
     assert_eq!(tail.end(Signal::INT).await?, Some(130));
-    // The load inserts one order after another: a hole or a double is seen.
+    // The load inserts consecutive ids, so a missing or duplicate row is visible.
     let ids = inserted(&tail.said());
     let is_next = |pair: &[u64]| pair[0] + 1 == pair[1];
     assert!(ids.windows(2).all(is_next), "{ids:?}");

@@ -1,4 +1,5 @@
-//! The user's story of existing rows: `pgcapture dev --replicas 1`, a consumer, `dump start`.
+//! End-to-end test of a dump as a user runs it: `pgcapture dev --replicas 1`, a consumer and
+//! `dump start`.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +9,11 @@ use tonic::transport::Endpoint;
 
 use crate::{DEV, serve, shell};
 
-/// The last order that the sample shop has before anything is captured.
+/// The last order that exists in the sample shop before capture starts.
 const LAST_OLD_ORDER: i64 = 5_000;
 
-/// Consumes `orders` as an old client until all orders from before have come, between the changes;
-/// returns the stream, which stays open until the dump was seen to end.
+/// Consumes `orders` as a legacy client until all existing orders have arrived, interleaved with
+/// changes. Returns the stream, which must stay open until the dump is reported as finished.
 async fn consume(endpoint: &str) -> Result<Capture> {
     let channel = Endpoint::from_shared(format!("http://{endpoint}"))?;
     let mut stream = Capture::open(channel.connect().await?, "orders/search", &[]).await?;
@@ -27,7 +28,7 @@ async fn consume(endpoint: &str) -> Result<Capture> {
             has_changes = true;
         }
     }
-    // The load adds orders at one end and takes the oldest away: a snapshot has no hole.
+    // The load appends new orders and deletes the oldest, so the ids in a snapshot are contiguous.
     let (first, last) = (*rows.first().expect("rows"), *rows.last().expect("rows"));
     let has_old = first < LAST_OLD_ORDER && LAST_OLD_ORDER <= last;
     assert!(has_old, "{first} to {last}");

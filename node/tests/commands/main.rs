@@ -1,5 +1,7 @@
-//! Commands as the README and `--help` have them, without a node of their own or with one that they start:
-//! outputs, exit codes, a clean end. Apart from the other tests: some of them measure.
+//! Tests the commands shown in the README and `--help`: output, exit codes and cleanup on exit.
+//!
+//! The commands either need no node or start their own. This is a separate test binary because some
+//! of them run benchmarks.
 
 #![expect(
     clippy::indexing_slicing,
@@ -17,13 +19,13 @@ use std::{fs, path::Path};
 use pgcapture_world::{Result, Running, Shell};
 use serde_json::Value;
 
-/// The program under test.
+/// The binary under test.
 const PROGRAM: &str = env!("CARGO_BIN_EXE_pgcapture");
 
-/// What `dev` says once everything runs.
+/// Text that `dev` prints once everything is running.
 const DEV: &str = "NOT FOR PRODUCTION";
 
-/// A shell with an empty folder `$DATA`.
+/// Returns a shell in which `$DATA` is an empty directory.
 fn shell() -> Result<Shell> {
     let mut shell = Shell::new(PROGRAM)?;
     let data = shell.file("data");
@@ -32,7 +34,8 @@ fn shell() -> Result<Shell> {
     Ok(shell)
 }
 
-/// Starts what serves until it is ended, and waits for these words; commands find it from then on.
+/// Starts a long-running command, waits until it prints `words`, and points later commands at its
+/// address.
 async fn serve(shell: &mut Shell, line: &str, words: &str) -> Result<Running> {
     let running = shell.start(line)?;
     let said = running.until_said(words).await?;
@@ -49,7 +52,7 @@ fn address(said: &str) -> Option<String> {
     addresses.find(is_one).map(str::to_owned)
 }
 
-/// Runs a measurement to its end, however long that takes, and reads its report.
+/// Runs a benchmark to completion, with no timeout, and parses its report.
 async fn measure(shell: &Shell, line: &str) -> Result<Value> {
     let line = format!("bench {line} --data $DATA -o json");
     let output = shell.command(&line).output().await?;
@@ -59,7 +62,7 @@ async fn measure(shell: &Shell, line: &str) -> Result<Value> {
     Ok(report)
 }
 
-/// What is in a folder.
+/// Lists the names in a directory.
 fn entries(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name());

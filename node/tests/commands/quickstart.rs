@@ -1,9 +1,9 @@
-//! The README's own command, as a new user runs it: `deploy/quickstart run`, changes arriving in a
-//! second terminal, Ctrl-C, nothing left behind.
+//! Runs the README's quickstart as a new user would: `deploy/quickstart run`, changes arriving in a
+//! second terminal, Ctrl-C, and nothing left behind.
 //!
-//! Runs the program that it builds, and looks from outside only: output, exit codes, processes, the temporary
-//! directory. The test's name begins with `quickstart_`, by which `deploy/quickstart test --fast` leaves it
-//! out.
+//! The test runs the binary that the script builds and observes it only from outside: output, exit
+//! codes, processes and the temporary directory. `deploy/quickstart test --fast` skips it by the
+//! `quickstart_` prefix of its name.
 
 use std::{
     env, fs,
@@ -17,20 +17,20 @@ use rustix::process::Signal;
 
 use crate::{address, entries};
 
-/// A release build from nothing on two cores that something else uses as well.
+/// Allows for a clean release build on two shared cores.
 const BUILD_MAX: Duration = Duration::from_secs(1_200);
 
-/// From the end of the build to changes: what the README promises.
+/// Time from the end of the build until changes appear, as promised in the README.
 const VISIBLE_MAX: Duration = Duration::from_secs(60);
 
-/// Changes that must arrive before we believe that they flow.
+/// Number of changes that must arrive to show that the stream works.
 const CHANGES: usize = 20;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("")
 }
 
-/// Returns the processes, apart from this one, whose command line or environment names `place`.
+/// Returns the other processes whose command line or environment contains `place`.
 fn processes_that_name(place: &Path) -> Vec<String> {
     let (place, own) = (place.display().to_string(), std::process::id().to_string());
     let mut found = Vec::new();
@@ -38,7 +38,7 @@ fn processes_that_name(place: &Path) -> Vec<String> {
         if !pid.bytes().all(|byte| byte.is_ascii_digit()) || pid == own {
             continue;
         }
-        // A process that ended meanwhile has nothing to read.
+        // A process that has exited in the meantime has no files to read.
         let read = |name: &str| fs::read(format!("/proc/{pid}/{name}")).unwrap_or_default();
         let command = String::from_utf8_lossy(&read("cmdline")).replace('\0', " ");
         let environment = read("environ");
@@ -49,8 +49,8 @@ fn processes_that_name(place: &Path) -> Vec<String> {
     found
 }
 
-/// The words of `env` that forget what cargo sets for a test: a user's shell has none of it, and with it some
-/// build scripts would run again, and the whole build after them.
+/// Returns `env` arguments that unset the variables cargo sets for a test. A user's shell does not
+/// have them, and they would rerun some build scripts and so trigger a full rebuild.
 fn forget_cargo() -> String {
     let keep = [
         "CARGO_HOME",
@@ -66,7 +66,8 @@ fn forget_cargo() -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn quickstart_shows_changes_to_a_new_user_and_leaves_nothing_behind() -> Result<()> {
     let terminal = Shell::new("/usr/bin/env")?;
-    // Everything temporary goes here, where the user of the servers may enter, and only there.
+    // All temporary files go into this directory, which the servers' OS user must be able to
+    // access.
     let temporary = terminal.temporary();
     fs::set_permissions(&temporary, fs::Permissions::from_mode(0o777))?;
     let quickstart = root().join("deploy/quickstart");
@@ -94,7 +95,8 @@ async fn quickstart_shows_changes_to_a_new_user_and_leaves_nothing_behind() -> R
         program.display()
     );
     let mut tail = terminal.start(&tail)?;
-    // A shop takes orders, but may change many at once.
+    // The shop inserts orders, but one statement may change many rows, so wait for an insert
+    // explicitly.
     until_within(
         "changes and an INSERT among them",
         VISIBLE_MAX,

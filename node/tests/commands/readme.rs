@@ -1,5 +1,5 @@
-//! The commands that the documentation and `--help` print, run as they stand there: against servers of the test,
-//! and small where they measure.
+//! Runs the commands printed in the documentation and `--help` verbatim, against test servers.
+//! Benchmarks are scaled down.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use crate::{DEV, PROGRAM, entries, measure, serve, shell};
 
-/// The pages with commands for somebody with a database of his own, in the order in which they are read.
+/// The pages with commands for users who have their own database, in reading order.
 const PAGES: [&str; 4] = [
     include_str!("../../../README.md"),
     include_str!("../../../docs/operations.md"),
@@ -19,7 +19,7 @@ const PAGES: [&str; 4] = [
 
 const FIGURES: &str = include_str!("../../../docs/figures.md");
 
-/// The options that make a measurement small, by its name. They replace those in the text.
+/// Options that scale down each benchmark, by name. They replace the options in the documentation.
 const SMALL: &[(&str, &str)] = &[
     ("capture", "--rows 2000 --runs 1 --seconds 1"),
     ("latency", "--rate 100 --seconds 1 --runs 1"),
@@ -37,13 +37,14 @@ const SMALL: &[(&str, &str)] = &[
     ),
 ];
 
-/// These run whatever the figures name: they have consumers, whose subscriptions the agreed state must take.
+/// These benchmarks run even if the figures page omits them: they have consumers, whose
+/// subscriptions the cluster state must accept.
 const WITH_CONSUMERS: [&str; 4] = ["capture --mode end-to-end", "latency", "log", "sessions"];
 
-/// Measurements that run at the same time.
+/// Number of benchmarks run concurrently.
 const AT_ONCE: usize = 4;
 
-/// Lines of the fenced blocks, without what is said beside them.
+/// Returns the lines of the fenced shell blocks, without trailing comments.
 fn lines() -> Vec<&'static str> {
     let blocks = PAGES
         .into_iter()
@@ -55,7 +56,7 @@ fn lines() -> Vec<&'static str> {
     lines.filter(|line| !line.is_empty()).collect()
 }
 
-/// Measurements: the first cells of the tables.
+/// Returns the benchmark commands in the first column of the figures tables, scaled down.
 fn measurements() -> BTreeSet<String> {
     let tables = FIGURES.split("\n\n");
     let measured = tables.filter(|table| table.starts_with("| `pgcapture bench …`"));
@@ -65,7 +66,7 @@ fn measurements() -> BTreeSet<String> {
     lines.map(small).collect()
 }
 
-/// The same measurement with little to do.
+/// Scales down a benchmark command.
 fn small(line: &str) -> String {
     let mut words = line.split(' ').peekable();
     let kind = words.next().unwrap_or_default();
@@ -88,7 +89,7 @@ async fn every_measurement_of_the_figures_runs() -> Result<()> {
     assert!(measurements.len() > 10, "{measurements:?}");
     measurements.extend(WITH_CONSUMERS.map(small));
     let shell = shell()?;
-    // Most of their time they wait for servers and nodes.
+    // They spend most of their time waiting for servers and nodes.
     let running = stream::iter(&measurements).map(|line| measure(&shell, line));
     running
         .buffer_unordered(AT_ONCE)
@@ -98,15 +99,15 @@ async fn every_measurement_of_the_figures_runs() -> Result<()> {
     Ok(())
 }
 
-/// Where whole lines are typed, by somebody who has installed the program.
+/// A shell that runs complete command lines, with the binary on `PATH`.
 struct Terminal {
     shell: Shell,
-    /// What stands in the pages, and what is there in its place.
+    /// Substitutions: text in the documentation, and its replacement in the test.
     places: Vec<(&'static str, String)>,
 }
 
 impl Terminal {
-    /// Types a line, in the shell's folder; returns what runs it.
+    /// Prepares a line to run in the shell's directory. Returns the `sh` arguments that run it.
     fn line(&mut self, line: &str) -> &'static str {
         let places = self.places.iter();
         let line = places.fold(line.to_owned(), |line, (from, to)| line.replace(from, to));
@@ -114,20 +115,20 @@ impl Terminal {
         "-c \"$LINE\""
     }
 
-    /// Runs a line to its end, which must be good.
+    /// Runs a line to completion and requires it to succeed.
     async fn run(&mut self, line: &str) -> Result<Ended> {
         let line = self.line(line);
         self.shell.run(line).await
     }
 
-    /// Starts what runs until it is ended, and waits for a word of it.
+    /// Starts a long-running command and waits until it prints `word`.
     async fn start(&mut self, line: &str, word: &str) -> Result<Running> {
         let line = self.line(&format!("exec {line}"));
         serve(&mut self.shell, line, word).await
     }
 }
 
-/// A server with a standby, both with the table of the pages.
+/// Starts a server and a standby with the table that the documentation uses.
 async fn servers() -> Result<(Server, Server)> {
     let server = Server::start().await?;
     let table = "CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO orders VALUES (1)";
@@ -156,7 +157,7 @@ async fn every_line_of_the_pages_does_what_it_says() -> Result<()> {
     for line in lines() {
         let words: Vec<_> = line.split_whitespace().collect();
         match words[..] {
-            // Tests of their own, and CI.
+            // These are covered by their own tests and by CI.
             ["deploy/quickstart", "run" | "test" | "package", ..] | ["cargo", "install", ..] => {}
             ["target/release/pgcapture", "tail", "orders"] => {}
             ["pgcapture", "start", ..] => {
@@ -176,11 +177,12 @@ async fn every_line_of_the_pages_does_what_it_says() -> Result<()> {
                 let seen = terminal.run(&tail).await?.data;
                 assert!(seen.contains(" public."), "{line}: {seen}");
             }
-            // It waits for its consumer, and goes on without whoever looks.
+            // The dump would wait for a consumer, so detach. It continues without a watcher.
             ["pgcapture", "dump", "start", ..] => {
                 terminal.run(&format!("{line} --detach")).await?;
             }
-            // With the first node dead they find another one only if `dev` says in time who runs.
+            // With the first node down, these commands find another node only if `dev` lists its
+            // running nodes in time.
             ["pgcapture", "cluster", "status"] | ["pgcapture", "slot", "ls"] => {
                 until(line, async || {
                     let ended = terminal.run(line).await;

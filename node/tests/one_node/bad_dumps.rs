@@ -1,4 +1,4 @@
-//! What cannot be dumped, and servers that are no replica: exit code, code, next step.
+//! Rejected dumps and invalid dump sources: exit code, error code and next step.
 
 use pgcapture_world::{Port, Result, Server, Stop, World, id};
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ async fn what_cannot_be_dumped_says_why_and_what_next() -> Result<()> {
     let world = World::of(PROGRAM, schema).await?;
     let World { server, node, .. } = &world;
     let standby = super::dumps::replica(&world).await?;
-    // With a key the node would take it into the publication at its next look.
+    // If the table had a key, the node would add it to the publication on its next poll.
     let late = "CREATE TABLE uncaptured (id bigint)";
     server.sql(late).await?;
     standby.caught_up(server).await?;
@@ -112,7 +112,7 @@ async fn only_a_replica_of_the_source_is_taken() -> Result<()> {
     .await?;
     assert_eq!(node.json("replica ls").await?, json!([]), "none was taken");
 
-    // A good one is taken once.
+    // A valid replica is added only once.
     node.run(
         "replica add bad --source shop --url $STANDBY --dry-run # 0 errors
          replica add r1 --source shop --url $STANDBY --max-ranges 3 --max-lag 10s
@@ -124,7 +124,7 @@ async fn only_a_replica_of_the_source_is_taken() -> Result<()> {
     let shown = (&shown["state"], &shown["max_ranges"]);
     assert_eq!(shown, (&json!("ready"), &json!(3)));
 
-    // And removed.
+    // Remove it again.
     node.run(
         "replica rm r1 # 7: still there
          replica rm r1 --dry-run # leave source shop without a replica
@@ -157,7 +157,7 @@ async fn a_promoted_or_lost_standby_is_told() -> Result<()> {
     Ok(())
 }
 
-/// Kills the node at a step of a dump; the dump must be in this state afterwards, with so many rows.
+/// Kills and restarts the node, then checks the dump's state and row count.
 async fn crash(world: &mut World, dump: &str, state: &str, rows: i64) -> Result<()> {
     world.node.crash().await?;
     let told = world.node.json(&format!("dump show {dump}")).await?;
@@ -172,7 +172,7 @@ async fn a_node_that_is_killed_at_any_step_goes_on_with_the_dump_as_it_was() -> 
     let dump = start_dump(&world, "--table public.t").await?;
     crash(&mut world, &dump, "active", 0).await?;
 
-    // Delivered in part, answered in part.
+    // Some rows delivered and acknowledged.
     let mut consumer = world.node.join("shop", &[]).await?;
     for _ in 0..100 {
         consumer.take().await?;
@@ -183,7 +183,7 @@ async fn a_node_that_is_killed_at_any_step_goes_on_with_the_dump_as_it_was() -> 
     crash(&mut world, &dump, "paused", 0).await?;
     world.node.run(&format!("dump resume {dump}")).await?;
 
-    // Everything delivered, nothing answered: all of it comes again.
+    // All rows delivered and none acknowledged: all are delivered again.
     let mut consumer = world.node.join("shop", &[]).await?;
     for _ in 0..500 {
         consumer.next().await?;
@@ -198,7 +198,7 @@ async fn a_node_that_is_killed_at_any_step_goes_on_with_the_dump_as_it_was() -> 
     crash(&mut world, &dump, "finished", 500).await?;
     drop(consumer);
 
-    // Nothing of it comes again, and what is cancelled stays so.
+    // A finished dump is not delivered again, and a cancelled dump stays cancelled.
     let mut consumer = world.node.join("shop", &[]).await?;
     let insert = "INSERT INTO t VALUES (1001, 'after')";
     world.server.sql(insert).await?;

@@ -1,5 +1,5 @@
-//! Databases that cannot be captured as they are: refused with code and next step, nothing left
-//! behind, and captured once they are mended.
+//! Databases that cannot be captured as configured. They are rejected with an error code and a next
+//! step, nothing is left behind, and capture works once the problem is fixed.
 
 use pgcapture_world::{Node, Port, Result, Server, World};
 use tokio::{
@@ -11,7 +11,7 @@ use crate::{PROGRAM, T, support::worlds::with_tables};
 
 const ADD: &str = "source add shop --url $URL";
 
-/// A server with these settings and the table, and a node that knows nothing of it.
+/// Starts a server with one extra setting and the test table, and a node with no source.
 async fn with_setting(name: &str, value: &str) -> Result<World> {
     let server = Server::setup().setting(name, value);
     let world = World::bare(server, Node::setup(PROGRAM)).await?;
@@ -19,7 +19,7 @@ async fn with_setting(name: &str, value: &str) -> Result<World> {
     Ok(world)
 }
 
-/// Neither publication nor slot of ours is on the server, and the node knows no source.
+/// Checks that the server has no publication or slot of ours, and that the node has no source.
 async fn nothing_was_made(world: &World) -> Result<()> {
     let left = "SELECT 1 FROM pg_publication UNION ALL \
                 SELECT 2 FROM pg_replication_slots WHERE slot_name = 'shop_pgcapture' \
@@ -32,7 +32,8 @@ async fn nothing_was_made(world: &World) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_level_replica_is_refused() -> Result<()> {
     let world = with_setting("wal_level", "replica").await?;
-    // From 19 on the server raises it by itself with the first logical slot.
+    // PostgreSQL 19 and later raise the WAL level automatically when the first logical slot is
+    // created.
     if world.server.major() >= 19 {
         world.node.run(ADD).await?;
         return Ok(());
@@ -89,7 +90,7 @@ async fn slots_that_are_not_ours_are_refused() -> Result<()> {
     nothing_was_made(&world).await
 }
 
-/// A client of somebody else that PostgreSQL sends WAL to, once it has given this command.
+/// Opens a replication connection as an unrelated client and sends `command`, unless it is empty.
 async fn somebody(server: &Server, command: &str) -> Result<TcpStream> {
     let ready = [b'Z', 0, 0, 0, 5, b'I'];
     let mut stream = TcpStream::connect(("127.0.0.1", server.port())).await?;

@@ -1,4 +1,5 @@
-//! Consumers that break the rules, never read or never acknowledge, against the built node.
+//! Misbehaving consumers against the real binary: they violate the protocol, never read, or never
+//! acknowledge.
 
 use pgcapture_proto::pgcapture::{
     CaptureAck, CaptureInit, CaptureRequest, Checkpoint, capture_request::Type,
@@ -98,7 +99,8 @@ async fn consumers_that_never_read_or_never_acknowledge_hold_up_nobody_and_no_me
     Ok(())
 }
 
-/// What a library does that was told nothing of long messages. Neither side knows more than its half.
+/// A gRPC library with its default message size limit behaves like this. Neither the client nor the
+/// node sees the whole problem.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_that_cannot_get_past_a_long_row_is_named() -> Result<()> {
     let world = World::of(PROGRAM, T).await?;

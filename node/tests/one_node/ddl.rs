@@ -1,5 +1,5 @@
-//! Statements that change the schema come in their transaction, word for word, and make the same schema
-//! elsewhere.
+//! DDL capture: statements arrive verbatim in their transaction, and replaying them produces the
+//! same schema.
 
 use std::process::Command;
 
@@ -12,14 +12,14 @@ use crate::{
     support::worlds::{strangers, with_tables},
 };
 
-/// Messages, and what is recorded of them.
+/// Query messages, each with the statements expected to be recorded for it.
 const STATEMENTS: &str = include_str!("ddl/statements.sql");
 
-/// What is there for a consumer, of those that were recorded since.
+/// Selects the recorded statements that a consumer would receive.
 const RECORDED: &str =
     "SELECT query, search_path, role FROM pgcapture.ddl_logs WHERE tags <> '{NOTICE}' ORDER BY id";
 
-/// Returns each message with the statements that are recorded of it.
+/// Returns each query message with the statements expected to be recorded for it.
 fn messages() -> impl Iterator<Item = (&'static str, Vec<&'static str>)> {
     STATEMENTS.split("\n====\n").skip(1).map(|block| {
         let mut parts = block.trim_end().split("\n--> ");
@@ -33,7 +33,8 @@ fn messages() -> impl Iterator<Item = (&'static str, Vec<&'static str>)> {
     })
 }
 
-/// Sends one statement by the extended protocol, which takes no more than one at once.
+/// Sends a message with the extended protocol. That protocol allows only one statement, so a
+/// multi-statement message falls back to the simple protocol.
 async fn send_extended(session: &Session, message: &str) -> Result<()> {
     match session.client.execute(message, &[]).await {
         Err(error) if error.code() == Some(&SqlState::SYNTAX_ERROR) => {
@@ -44,7 +45,8 @@ async fn send_extended(session: &Session, message: &str) -> Result<()> {
     Ok(())
 }
 
-/// A source whose DDL is captured, and databases that record theirs by the same SQL.
+/// Starts a source with DDL capture, and creates databases that record DDL with the same
+/// installation script.
 async fn recording(databases: &[&str]) -> Result<(World, Vec<Session>)> {
     let world = with_tables(T).await?;
     let install = "source add shop --url $URL --ddl off
@@ -68,7 +70,8 @@ async fn recording(databases: &[&str]) -> Result<(World, Vec<Session>)> {
     Ok((world, sessions))
 }
 
-/// Returns the schema as `pg_dump` writes it; `None` where a server came without that program.
+/// Returns the schema as dumped by `pg_dump`, or `None` if the server's distribution lacks that
+/// binary.
 fn schema(server: &Server, database: &str) -> Result<Option<String>> {
     let program = server.programs().join("pg_dump");
     if !program.exists() {
@@ -82,7 +85,7 @@ fn schema(server: &Server, database: &str) -> Result<Option<String>> {
         String::from_utf8_lossy(&dump.stderr)
     );
     let text = String::from_utf8(dump.stdout)?;
-    // A key that is made anew each time.
+    // Skip the psql meta-commands, which contain a key that differs on every run.
     let lines = text.lines().filter(|line| !line.starts_with('\\'));
     Ok(Some(lines.collect::<Vec<_>>().join("\n")))
 }
@@ -139,7 +142,8 @@ async fn statements_are_recorded_word_for_word_and_make_the_same_schema() -> Res
     Ok(())
 }
 
-/// Between the rows of its transaction, for whoever asks, and for nobody else.
+/// A statement is delivered between the rows of its transaction, and only to consumers that request
+/// DDL.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_statement_stands_at_its_place_in_the_stream() -> Result<()> {
     let World { server, node, .. } = &strangers().await?;
@@ -174,7 +178,8 @@ async fn a_statement_stands_at_its_place_in_the_stream() -> Result<()> {
     Ok(())
 }
 
-/// Who may not make event triggers captures rows all the same, and is told what an administrator can do.
+/// A role that may not create event triggers still captures rows, and the error explains what an
+/// administrator can do.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_administrator_installs_what_the_source_may_not() -> Result<()> {
     let mut world = strangers().await?;
@@ -203,7 +208,7 @@ async fn an_administrator_installs_what_the_source_may_not() -> Result<()> {
     assert!(tail.contains(r#""role":"plain""#), "{tail}");
     node.until_source("shop", "who records its DDL", is_recorded)
         .await?;
-    // It is his, and stays.
+    // The administrator installed the triggers, so removing the source leaves them in place.
     node.run("source rm shop --yes").await?;
     let there = "SELECT count(*) FROM pg_event_trigger";
     assert_eq!(server.value(there).await?, "9");

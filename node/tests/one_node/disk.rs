@@ -1,4 +1,4 @@
-//! The node's own place: its configuration, its directory, its disk.
+//! Problems with a node's local environment: its configuration, data directory and disk.
 
 use std::{fs, path::Path};
 
@@ -6,7 +6,7 @@ use pgcapture_world::{Disk, Node, Port, Result, Server, World};
 
 use crate::{PROGRAM, T, support::facts::until_runs};
 
-/// A node on a disk of its own, whose log soon begins a new segment, and its server.
+/// Starts a server and a node that has a dedicated small disk and small segments.
 pub(crate) async fn world_on_disk() -> Result<(World, Disk)> {
     let node = Node::setup(PROGRAM).config("[log]\nsegment = \"1MiB\"\nqueue = \"1MiB\"");
     let mut node = node.make()?;
@@ -23,7 +23,7 @@ async fn a_full_disk_blocks_the_source_and_loses_nothing() -> Result<()> {
     let World { server, node, .. } = &world;
     server.sql("INSERT INTO t VALUES (1)").await?;
     world.caught_up().await?;
-    // Without anybody who lacks them the log would let rows go early.
+    // Without a consumer that still needs the rows, the change log would delete them early.
     let _lacking = node.join("shop", &[]).await?;
     disk.fill()?;
     let insert = "INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series(2, 8000) i";
@@ -69,7 +69,7 @@ async fn a_directory_has_one_node_and_one_version() -> Result<()> {
     Ok(())
 }
 
-/// Marks the store as one of a newer version.
+/// Overwrites the store's format version, to simulate a newer release.
 fn set_format(file: &Path, version: u32) -> Result<()> {
     let database = redb::Database::create(file)?;
     let transaction = database.begin_write()?;

@@ -1,5 +1,5 @@
-//! Dumps at the limits: a range far larger than memory may grow, a full disk, a source that must not
-//! notice.
+//! Dumps at their limits: a range far larger than the allowed memory growth, a full disk, and no
+//! load on the source.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,15 +13,15 @@ use super::{
 };
 use crate::{PROGRAM, T, support::worlds::strangers};
 
-/// Rows of a mebibyte each: together one gibibyte.
+/// Rows of 1 MiB each, 1 GiB in total.
 const WIDE_ROWS: i64 = 1_024;
 const WIDE_BYTES: usize = 1 << 20;
 
-/// How much a node may grow while it reads them: what may be in flight to a consumer, and as much
-/// again in buffers. The set is sixteen times as large.
+/// Allowed memory growth while the node reads them: a consumer's in-flight limit, plus the same
+/// amount in buffers. The data is sixteen times as large.
 const GROWTH_MAX: u64 = 64 << 20;
 
-/// The second column of a row, unless it is NULL.
+/// Returns the second column of a row, which must not be NULL.
 fn body(message: &CaptureMessage) -> &[u8] {
     let change = message.change.as_ref().expect("a change");
     let Some(field::Value::Binary(bytes)) = &change.new[1].value else {
@@ -33,7 +33,7 @@ fn body(message: &CaptureMessage) -> &[u8] {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gibibyte_in_one_range_flows_whole_through_flat_memory() -> Result<()> {
     let world = strangers().await?;
-    // The server compresses them: a gibibyte on the wire, a few megabytes on the disk.
+    // The server compresses the rows: 1 GiB on the wire but only a few megabytes on disk.
     let schema = format!(
         "CREATE TABLE wide (id bigint PRIMARY KEY, body bytea); \
          INSERT INTO wide SELECT n, convert_to(repeat(chr(97 + n % 26), {WIDE_BYTES}), 'UTF8') \
@@ -67,10 +67,10 @@ async fn a_gibibyte_in_one_range_flows_whole_through_flat_memory() -> Result<()>
     Ok(())
 }
 
-/// What a consumer has that takes everything.
+/// Everything that a consumer has received.
 #[derive(Debug, Default)]
 struct Taken {
-    /// Existing rows by table, each with how often it came.
+    /// Delivery count of each dumped row, by table and id.
     rows: BTreeMap<String, BTreeMap<i64, u32>>,
     changes: BTreeSet<i64>,
 }
@@ -93,8 +93,8 @@ impl Taken {
     }
 }
 
-/// Orders dumps for other consumers until the store has no page left; each is refused with a code then,
-/// and nothing of it is left.
+/// Starts dumps for other consumers until the store has no free page. The next dump must then be
+/// rejected with an error code and leave nothing behind.
 async fn refused_by_the_full_disk(node: &Node) -> Result<()> {
     until("a refusal", async || {
         let refused = async {
@@ -139,7 +139,7 @@ async fn a_dump_waits_while_the_disk_is_full_and_goes_on_by_itself() -> Result<(
     while taken.row_count() < 80 || taken.changes.len() < 8_000 {
         taken.take(&mut consumer).await?;
     }
-    // A range whose end could not be stored comes once more.
+    // A range whose completion could not be stored is delivered again.
     let ended = {
         let mut finished = std::pin::pin!(finished(&world, &dump, 80));
         loop {
@@ -159,14 +159,14 @@ async fn a_dump_waits_while_the_disk_is_full_and_goes_on_by_itself() -> Result<(
     let came_once = |rows: &BTreeMap<i64, u32>| rows.values().all(|count| *count == 1);
     let is_kept = taken.rows.values().any(came_once);
     assert!(is_kept, "what was finished before does not run again");
-    // The store takes orders again, without a restart.
+    // The store accepts commands again without a restart.
     start_dump(&world, "--table public.a --consumer later").await?;
     consumer.close().await?;
     world.node.stop().await?;
     Ok(())
 }
 
-/// The statements in a server's log, each with the name of its session.
+/// Returns the statements in a server log, each with its session's application name.
 fn statements(log: &str) -> Vec<(&str, &str)> {
     log.lines()
         .filter_map(|line| {
@@ -182,7 +182,7 @@ fn statements(log: &str) -> Vec<(&str, &str)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_source_executes_no_statement_of_a_dump_that_reads_a_standby() -> Result<()> {
-    // The log says everything, each session's name at the head of its lines.
+    // Log every statement, prefixed with the application name.
     let server = Server::setup()
         .setting("log_statement", "all")
         .setting("log_replication_commands", "on")
@@ -203,7 +203,7 @@ async fn the_source_executes_no_statement_of_a_dump_that_reads_a_standby() -> Re
     while taken.row_count() <= 10 {
         taken.take(&mut consumer).await?;
     }
-    // The sweep has something to bring.
+    // Move some rows so that the sweep has something to deliver.
     let update = "/* by hand */ UPDATE watched SET id = id + 1000 WHERE id <= 5";
     world.server.sql(update).await?;
     let is_finished = |dump: &Value| dump["state"] == "finished";
@@ -242,7 +242,7 @@ async fn a_declared_replica_has_the_rate_of_the_file() -> Result<()> {
     for (line, wanted) in [
         ("rate = \"20MiB/s\"\n", 20 << 20),
         ("rate = \"1MiB/s\"\n", 1 << 20),
-        // What was said once holds until something else is said.
+        // Removing the key keeps the previously configured rate.
         ("", 1 << 20),
     ] {
         world.node.configure(&format!("{declared}{line}"))?;

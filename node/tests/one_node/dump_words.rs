@@ -1,4 +1,4 @@
-//! What a dump says of itself: its events in the node's log, its numbers, its bar on a terminal.
+//! Observability of dumps: log events, metrics and the progress bar on a terminal.
 
 use pgcapture_world::{Capture, Ended, Node, Result, World};
 use serde_json::json;
@@ -9,7 +9,7 @@ use super::dumps::{
 };
 use crate::PROGRAM;
 
-/// Takes everything; the first row is sent back once.
+/// Consumes everything, requeueing the first row once.
 async fn take_all(consumer: &mut Capture) -> Result<()> {
     let first = consumer.next().await?;
     assert!(is_dump_row(&first));
@@ -72,7 +72,8 @@ async fn the_log_and_the_metrics_tell_the_life_of_a_dump() -> Result<()> {
     .await
 }
 
-/// What a terminal of so many columns got, piece by piece between the movements of its cursor.
+/// Runs a command on a terminal that is `columns` wide. Returns the raw output, and its text split
+/// at carriage returns and newlines.
 async fn on_a_terminal(columns: usize, node: &Node, line: &str) -> Result<(String, Vec<String>)> {
     let line = format!("stty cols {columns} rows 24 && exec {PROGRAM} {line}");
     let mut terminal = Command::new("script");
@@ -89,7 +90,7 @@ async fn on_a_terminal(columns: usize, node: &Node, line: &str) -> Result<(Strin
     Ok((ended.data, pieces))
 }
 
-/// The text between escape sequences.
+/// Strips escape sequences.
 fn without_escapes(text: &str) -> String {
     let mut pieces = text.split('\u{1b}');
     let mut plain = pieces.next().unwrap_or_default().to_owned();
@@ -121,7 +122,7 @@ async fn on_a_terminal_a_bar_shows_rows_rate_time_left_and_retries() -> Result<(
             let is_shown = bars.iter().any(|bar| bar.contains(word));
             assert!(is_shown, "no {word}: {pieces:#?}");
         }
-        // Nothing of the bar is left behind: its line is cleared, then the result stands alone.
+        // The progress bar's line is cleared, leaving only the result.
         let last = pieces.last().map_or("", String::as_str);
         assert!(last.contains(" finished in "), "{raw:?}");
         let after = raw.rsplit('%').next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Existing rows on the real binary, read from a real standby.
+//! Dumps with the real binary, read from a real standby.
 
 use std::process::Stdio;
 
@@ -12,13 +12,13 @@ use tokio::{
 
 use crate::{PROGRAM, T};
 
-/// Rows of `t` before anything is captured.
+/// Number of rows in `t` before capture starts.
 const ROW_COUNT: i64 = 500;
 
-/// Tables of 20 rows, each a range of its own.
+/// Tables with 20 rows each. Each table is one range.
 pub(crate) const RANGES: [&str; 4] = ["a", "b", "c", "d"];
 
-/// What it takes to make these tables with their rows.
+/// Returns SQL that creates and fills these tables.
 pub(crate) fn ranges(tables: &[&str]) -> String {
     let tables = tables.iter().map(|table| {
         format!(
@@ -29,10 +29,10 @@ pub(crate) fn ranges(tables: &[&str]) -> String {
     tables.collect()
 }
 
-/// Makes a standby that has everything, and registers it as replica `r1`.
+/// Creates a standby, waits until it has caught up, and registers it as replica `r1`.
 pub(crate) async fn replica(world: &World) -> Result<Server> {
     let standby = world.server.standby().await?;
-    // One that has not replayed the rows yet would bring them once more in the sweep.
+    // A standby that has not replayed the rows yet would deliver them again in the sweep.
     standby.caught_up(&world.server).await?;
     let url = standby.url("postgres");
     let add = format!("replica add r1 --source shop --url {url}");
@@ -42,7 +42,7 @@ pub(crate) async fn replica(world: &World) -> Result<Server> {
     Ok(standby)
 }
 
-/// Table `t` with rows, captured, and a standby as replica `r1`.
+/// Starts a harness that captures a filled table `t`, with a standby as replica `r1`.
 pub(crate) async fn world_with_rows() -> Result<(World, Server)> {
     let rows = format!("{T}; INSERT INTO t SELECT n, 'old' FROM generate_series(1, {ROW_COUNT}) n");
     let world = World::of(PROGRAM, &format!("{rows}; ANALYZE t")).await?;
@@ -57,7 +57,7 @@ pub(crate) async fn start_dump(world: &World, options: &str) -> Result<String> {
     Ok(started["id"].as_str().unwrap_or_default().to_owned())
 }
 
-/// Waits until a dump is as wanted.
+/// Waits until the dump's status satisfies `is_wanted`.
 pub(crate) async fn dump_when(
     world: &World,
     id: &str,
@@ -69,14 +69,15 @@ pub(crate) async fn dump_when(
         .await
 }
 
-/// Waits until a dump has finished, with so many rows.
+/// Waits until a dump has finished and checks its row count.
 pub(crate) async fn finished(world: &World, id: &str, rows: i64) -> Result<Value> {
     let ended = dump_when(world, id, |dump| dump["state"] == "finished").await?;
     assert_eq!(ended["rows"], rows, "{ended}");
     Ok(ended)
 }
 
-/// Waits until the page of metrics has all of these: the gauges of dumps follow what a command or the log says.
+/// Waits until `/metrics` contains all of `wanted`. Dump gauges are updated later than command
+/// output and log lines.
 pub(crate) async fn until_metrics(node: &Node, wanted: &[&str]) -> Result<()> {
     until("the metrics of dumps", async || {
         let page = node.page("/metrics").await;
@@ -87,7 +88,7 @@ pub(crate) async fn until_metrics(node: &Node, wanted: &[&str]) -> Result<()> {
     .await
 }
 
-/// Whether a message is an existing row, as `pgcapture.proto` has it.
+/// Returns whether a message is a dumped row, as defined in `pgcapture.proto`.
 pub(crate) fn is_dump_row(message: &CaptureMessage) -> bool {
     let checkpoint = message.checkpoint.as_ref().expect("every message has one");
     let change = message.change.as_ref().expect("a change");
@@ -99,7 +100,7 @@ pub(crate) fn is_dump_row(message: &CaptureMessage) -> bool {
     true
 }
 
-/// Takes and acknowledges existing rows up to the last of a range; returns their ids in order.
+/// Reads and acknowledges dumped rows through the end of a range. Returns their ids, sorted.
 async fn take_range(consumer: &mut Capture) -> Result<Vec<i64>> {
     let mut ids = Vec::new();
     loop {
@@ -113,7 +114,7 @@ async fn take_range(consumer: &mut Capture) -> Result<Vec<i64>> {
     }
 }
 
-/// Writes a row and takes it as a change.
+/// Inserts a row and checks that it is the next message, delivered as a change.
 async fn a_change_comes(world: &World, consumer: &mut Capture, number: i64) -> Result<()> {
     let insert = format!("INSERT INTO t VALUES ({number}, 'new')");
     world.server.sql(&insert).await?;
@@ -203,7 +204,7 @@ async fn a_dump_rests_goes_on_and_is_given_up() -> Result<()> {
     let paused = node.json(&format!("dump pause {dump}")).await?;
     assert_eq!(paused["state"], "paused");
     let mut consumer = node.join("shop", &[]).await?;
-    // Nothing else comes while it rests.
+    // No dumped rows arrive while the dump is paused.
     a_change_comes(&world, &mut consumer, 1_001).await?;
     node.run(&format!("dump resume {dump}")).await?;
     assert!(is_dump_row(&consumer.next().await?));
@@ -286,7 +287,8 @@ async fn a_followed_dump_is_shown_to_its_end() -> Result<()> {
         .stderr(Stdio::piped())
         .spawn()?;
     let mut talk = BufReader::new(child.stderr.take().expect("it is piped"));
-    // No row is taken before the heading: a dump that has ended at the first look gets none.
+    // Consume no rows until the heading is printed: a dump that has already finished at the first
+    // poll gets no heading.
     let mut said = String::new();
     while !said.contains("dump d-1  shop") {
         let count = timeout(PATIENCE, talk.read_line(&mut said)).await??;

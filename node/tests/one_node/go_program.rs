@@ -1,4 +1,5 @@
-//! Units, scripts and clients that were written for the Go program: its commands and flags, its names, its listener.
+//! Compatibility with systemd units, scripts and clients written for the Go implementation: its
+//! commands, flags, names and listener.
 
 mod fresh_database;
 mod roles;
@@ -24,18 +25,18 @@ use tonic::transport::Endpoint;
 use super::pglogical;
 use crate::{PROGRAM, T};
 
-/// Everything that such an installation consists of.
+/// An installation set up as for the Go implementation.
 struct Old {
     pulsar: &'static Pulsar,
     server: Server,
     shell: Shell,
-    /// As it is typed.
+    /// The topic as written on the command line.
     topic: String,
-    /// What slot, publication and source are called.
+    /// The name shared by the slot, publication and source.
     name: String,
 }
 
-/// Makes one; `None` without Pulsar.
+/// Creates the installation. Returns `None` if Pulsar is not available.
 async fn old() -> Result<Option<Old>> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(None);
@@ -67,14 +68,14 @@ const CAPTURE: &str =
     "pg2pulsar --PGConnURL $DB --PGReplURL=$REPL --PulsarURL=$PULSAR --PulsarTopic $TOPIC";
 
 impl Old {
-    /// Starts the capture as a unit does.
+    /// Starts `pg2pulsar` as a systemd unit would.
     async fn capture(&self) -> Result<Running> {
         let running = self.shell.start(CAPTURE)?;
         running.until_said("starting the agent").await?;
         Ok(running)
     }
 
-    /// A node that only reads the topic, as stream `shop`.
+    /// Starts a node that only reads the topic, as stream `shop`.
     async fn reader(&self) -> Result<Node> {
         let node = Node::start(PROGRAM).await?;
         let log = format!(
@@ -94,7 +95,8 @@ async fn a_slot_of_the_go_program_is_gone_on_with() -> Result<()> {
         return Ok(());
     };
     Writer::make_tables(&old.server).await?;
-    // As that program leaves them: a table without a key is in the publication, and the slot was read.
+    // Recreate the state that the Go implementation leaves: the publication includes a table
+    // without a key, and the slot has been read.
     let (server, name) = (&old.server, &old.name);
     server.sql("CREATE TABLE keyless (v text)").await?;
     let publication = format!("CREATE PUBLICATION {name} FOR ALL TABLES");
@@ -208,7 +210,7 @@ async fn an_agent_is_told_what_to_capture_and_never_says_a_password() -> Result<
     });
     counted.await?;
 
-    // The same brokers have another address.
+    // Use another address for the same brokers.
     let moved = old.pulsar.url().replace("127.0.0.1", "localhost");
     old.shell.set("PULSAR", &moved);
     let told = old.shell.run(&format!("{say} pg2pulsar")).await?;
@@ -220,14 +222,14 @@ async fn an_agent_is_told_what_to_capture_and_never_says_a_password() -> Result<
             .is_some_and(|count| count > 0.0)
     });
     counted.await?;
-    // Neither the administration nor what nodes ask is served there.
+    // This listener serves neither the admin API nor the peer API.
     let endpoint = format!("http://{}", port.address());
     let mut admin = AdminClient::connect(endpoint.clone()).await?;
     let refused = admin.list_sources(ListSourcesRequest::default()).await;
     assert_eq!(refused.unwrap_err().code(), tonic::Code::Unimplemented);
     assert_eq!(agent.end(Signal::TERM).await?, Some(0));
 
-    // A node of another command takes no such orders.
+    // A node started by another command rejects `Configure` calls.
     let line = format!("controller --ListenAddr {}", port.address());
     let controller = old.shell.start(&line)?;
     controller.until_said("is ready").await?;
@@ -237,7 +239,7 @@ async fn an_agent_is_told_what_to_capture_and_never_says_a_password() -> Result<
     Ok(())
 }
 
-/// Starts a gateway as a unit does, with a uri for each subscription.
+/// Starts a gateway as a systemd unit would, with one URI per subscription.
 async fn gateway(old: &mut Old, subscriptions: &[&str]) -> Result<(Running, Port)> {
     let entry = |subscription: &str| serde_json::json!({"PulsarURL": old.pulsar.url(), "PulsarTopic": old.topic, "PulsarSubscription": subscription});
     let entries = subscriptions.iter();
@@ -252,7 +254,7 @@ async fn gateway(old: &mut Old, subscriptions: &[&str]) -> Result<(Running, Port
     Ok((gateway, port))
 }
 
-/// Waits until a table that is new is captured.
+/// Creates a table and waits until it is captured.
 async fn captured_table(old: &Old) -> Result<()> {
     let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 't'";
     old.server
@@ -261,7 +263,8 @@ async fn captured_table(old: &Old) -> Result<()> {
     old.server.until(published, "1").await
 }
 
-/// Opens a stream, which is there a moment after the node, and takes its first message.
+/// Opens a stream and reads its first message. Retries, because the stream becomes available
+/// shortly after the node.
 async fn first(port: &Port, uri: &str, start: Option<&str>) -> Result<(Capture, CaptureMessage)> {
     let endpoint = Endpoint::from_shared(format!("http://{}", port.address()))?;
     let channel = endpoint.connect().await?;
@@ -282,7 +285,7 @@ async fn a_consumer_goes_on_with_the_subscription_of_its_old_gateway() -> Result
     };
     let _running = old.capture().await?;
     captured_table(&old).await?;
-    // As an old gateway leaves it: with messages that were not acknowledged.
+    // Recreate a subscription left by a Go gateway, with unacknowledged messages.
     let topic = old.topic.replacen("://", "/", 1);
     let subscription = format!("/admin/v2/{topic}/subscription/search");
     let earliest = serde_json::json!({"ledgerId": -1, "entryId": -1, "partitionIndex": -1});
@@ -299,7 +302,7 @@ async fn a_consumer_goes_on_with_the_subscription_of_its_old_gateway() -> Result
     assert_eq!(id(&seen), 1);
     old.server.sql("INSERT INTO t VALUES (2)").await?;
     assert_eq!(id(&consumer.take().await?), 2);
-    // An old gateway that comes back finds nothing of that.
+    // A Go gateway that took over again would find no backlog.
     let stats = format!("/admin/v2/{topic}/stats");
     until("the subscription to follow", async || {
         let stats = old.pulsar.get(&stats).await;
@@ -310,7 +313,8 @@ async fn a_consumer_goes_on_with_the_subscription_of_its_old_gateway() -> Result
     .await
 }
 
-/// Each database has an agent of its own there: the address says which one is meant.
+/// In the Go implementation each database has its own agent, so the dialed address identifies the
+/// source.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_host_that_an_old_gateway_dials_names_the_source() -> Result<()> {
     let node = Node::start(PROGRAM).await?;
@@ -408,7 +412,8 @@ async fn a_topic_is_applied_to_a_database_from_where_either_program_has_ended() 
         });
         same.await?;
         assert_eq!(applier.end(Signal::TERM).await?, Some(0));
-        // The columns that the Go program writes, as it writes them: the place of a message instead of a moment.
+        // Write the position as the Go implementation does: with a message id instead of a
+        // timestamp.
         let noted =
             "UPDATE pgcapture.sources SET mid = '\\x08041002180020023003' WHERE commit IS NOT NULL";
         replica.sql(noted).await?;
@@ -422,7 +427,7 @@ async fn a_topic_is_applied_to_a_database_from_where_either_program_has_ended() 
     is_dumped_from(&old).await
 }
 
-/// A node that knows only the topic reads the 60 rows of the replica.
+/// Checks that a node that knows only the topic can dump the replica's 60 rows.
 async fn is_dumped_from(old: &Old) -> Result<()> {
     let node = old.reader().await?;
     let [other, replica] = ["postgres", "replica"].map(|name| old.server.url(name));
@@ -450,7 +455,8 @@ async fn a_slot_of_pglogical_is_gone_on_with_though_it_has_no_publication() -> R
         return Ok(());
     }
     let (server, name) = (&old.server, &old.name);
-    // The Go program's build of the plugin sends every table; the one that is distributed needs a set for that.
+    // The Go project's build of the plugin sends every table. The standard build needs a
+    // replication set for that.
     let set = pgcapture_engine::plugin::replication_set(name);
     let sends = format!(
         "{}; {T}; SELECT pglogical.create_replication_set('{set}'); \
@@ -512,7 +518,7 @@ async fn an_agent_is_told_what_to_apply() -> Result<()> {
         .until(say, |report| lag(report) >= Some(0.0))
         .await?;
 
-    // What halts it is told once, and the next call begins anew.
+    // The error that halted the applier is reported once, and the next call restarts it.
     replica
         .sql("INSERT INTO t VALUES (2, 'in the way')")
         .await?;

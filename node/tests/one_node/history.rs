@@ -1,18 +1,18 @@
-//! The server is not the one that it was: promoted, restored or made anew. Every row of the history that
-//! it has now arrives, once, and what was undone is declared.
+//! The source server is promoted, restored or recreated. Every row of its new history arrives once,
+//! and rolled-back changes are declared.
 
 use pgcapture_proto::admin::v1::SourceStatus;
 use pgcapture_world::{Message, Node, Result, SOURCE, Server, Stop, World, Writer};
 
 use crate::PROGRAM;
 
-/// From here on a slot can be there after a failover.
+/// The first major version in which a slot can survive a failover.
 const FAILOVER_SLOTS_SINCE: u32 = 17;
 
-/// Where the positions of a source's second history begin.
+/// The first position in a source's second history.
 const SECOND_HISTORY: u64 = 1 << 52;
 
-/// The transactions that the declared gaps say were undone.
+/// Returns the number of rolled-back transactions that each declared gap reports.
 fn undone(messages: &[Message]) -> Vec<u64> {
     let gaps = messages.iter().filter_map(|it| it.message.gap.as_ref());
     let diverged = gaps.filter(|gap| gap.reason == "history_diverged");
@@ -118,7 +118,8 @@ async fn a_server_that_was_made_anew_is_read_once_that_was_accepted() -> Result<
     Ok(())
 }
 
-/// The old primary's other standby still follows it: what that has replayed since is not the source's.
+/// A standby that still follows the old primary has replayed changes that are not in the source's
+/// history.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_of_the_history_that_was_left_is_not_read() -> Result<()> {
     let mut world = World::start(PROGRAM).await?;

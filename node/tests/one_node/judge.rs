@@ -1,5 +1,5 @@
-//! Before the other tests are trusted: rows that are missing on the way, and rows that come twice, are
-//! found by the same comparison.
+//! Self-test of the checker that the other tests rely on: it must detect both lost and duplicated
+//! rows.
 
 use pgcapture_world::{Result, World};
 
@@ -10,22 +10,23 @@ async fn a_planted_loss_and_a_planted_double_are_found() -> Result<()> {
     let world = World::start(PROGRAM).await?;
     let consumer = world.consumer().await?;
     let mut writer = world.writer().await?;
-    // The least that a transaction brings is two changes.
+    // Every transaction produces at least two changes.
     writer.commits(20).await?;
     writer.stop().await?;
     let good = consumer.compare(&writer, &world.server).await?;
     assert!(good.arrived > 50, "{good}");
 
-    // The same value once more: a change that nobody counts, so it looks like one that came twice.
+    // Write the same value again. The writer does not record this change, so it looks like a
+    // duplicate.
     let again = "UPDATE world_rows SET txn = txn WHERE id = (SELECT min(id) FROM world_rows)";
     world.server.sql(again).await?;
     let found = consumer.compare(&writer, &world.server).await.unwrap_err();
     assert!(found.to_string().contains("1 doubled"), "{found:#}");
 
-    // What is not published never comes, and the stream goes on.
+    // Changes to an unpublished table never arrive, while the stream continues.
     let publication = "SELECT pubname FROM pg_publication";
     let publication = world.server.value(publication).await?;
-    // Without an identity: the first look of the node would publish it again.
+    // Also remove the replica identity, or the node's next poll would publish the table again.
     let unpublish = format!(
         "ALTER PUBLICATION {publication} DROP TABLE world_commits; \
          ALTER TABLE world_commits REPLICA IDENTITY NOTHING"

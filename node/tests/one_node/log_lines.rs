@@ -1,10 +1,10 @@
-//! What a node says of itself: little.
+//! A node logs only a few lines.
 
 use pgcapture_world::{Node, Result};
 
 use crate::PROGRAM;
 
-/// Lines of a first start.
+/// Maximum number of log lines on the first start.
 const FIRST_START_MAX: usize = 5;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,5 @@
-//! Existing rows from replicas that follow. Under load and faults: `pgcapture-chaos dump --followers`.
+//! Dumps from logical replicas. For tests under load and faults, see
+//! `pgcapture-chaos dump --followers`.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use serde_json::{Value, json};
 use super::dumps::{dump_when, finished, is_dump_row, start_dump};
 use crate::PROGRAM;
 
-/// Types whose OIDs differ on every replica, also inside of values; a partition of enough pages to be shared.
+/// Has types whose OIDs differ on every replica, including OIDs embedded in values, and a partition
+/// with enough pages to be split between replicas.
 const TABLES: &str = "CREATE TYPE mood AS ENUM ('sad', 'glad'); CREATE TYPE pair AS (m mood, n int); \
      CREATE TABLE t (id bigint, name text, m mood, pairs pair[], filler char(500) DEFAULT '', \
        twice bigint GENERATED ALWAYS AS (id * 2) STORED, PRIMARY KEY (id, name)) PARTITION BY RANGE (id); \
@@ -17,7 +19,7 @@ const TABLES: &str = "CREATE TYPE mood AS ENUM ('sad', 'glad'); CREATE TYPE pair
 
 const ROWS: i64 = 300;
 
-/// Takes a message for every row; returns table and values by id.
+/// Reads one message per row. Returns each row's table and values by id.
 async fn take(
     consumer: &mut Capture,
     are_existing: bool,
@@ -52,7 +54,7 @@ async fn followers_share_a_table_while_the_source_is_down() -> Result<()> {
         let add = format!("replica add {name} --source shop --follow --url {url} {tables}");
         world.node.run(&add).await?;
     }
-    // Only one has all tables.
+    // Only `r2` has all tables.
     let all = world
         .node
         .json("dump start shop --table public.* --consumer all --detach")
@@ -77,7 +79,8 @@ async fn followers_share_a_table_while_the_source_is_down() -> Result<()> {
         "{ended}"
     );
 
-    // The share of a replica that is gone is read elsewhere; pages mean nothing after a restart.
+    // A removed replica's share is read from another replica. Page numbers are meaningless after a
+    // restart.
     let dump = start_dump(&world, "--table t --consumer late").await?;
     world
         .node

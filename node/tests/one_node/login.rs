@@ -1,4 +1,5 @@
-//! The address of a source: where it leads, and what a person leaves out of it.
+//! Source URLs: a URL that temporarily points to a standby, and connection settings that the user
+//! omits.
 
 use pgcapture_world::{Consumer, Node, Result, SOURCE, Server, World, Writer};
 

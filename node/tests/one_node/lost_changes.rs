@@ -1,4 +1,5 @@
-//! What PostgreSQL cannot give any more: declared to operators and consumers, never passed over.
+//! Changes that PostgreSQL can no longer provide are declared as a gap to operators and consumers,
+//! never silently skipped.
 
 use pgcapture_proto::pgcapture::Gap;
 use pgcapture_world::{Capture, Node, Pulsar, Result, Server, World, id, until};
@@ -23,7 +24,7 @@ async fn next_gap(consumer: &mut Capture) -> Result<Gap> {
         .unwrap_or_else(|| panic!("a gap, not {message:?}")))
 }
 
-/// Drops the slot under its reader, who may be quick to take it again.
+/// Drops the slot while it is being read. Retries, because the reader may reacquire it first.
 async fn drop_slot(world: &World) -> Result<()> {
     let drop_it = "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots \
                    WHERE active; SELECT pg_drop_replication_slot('shop_pgcapture')";
@@ -34,14 +35,14 @@ async fn drop_slot(world: &World) -> Result<()> {
     .await
 }
 
-/// The number of a position that a command shows.
+/// Parses an LSN from command output.
 fn lsn(shown: &Value) -> Option<u64> {
     let (high, low) = shown.as_str()?.split_once('/')?;
     let part = |digits| u64::from_str_radix(digits, 16).ok();
     Some(part(high)? << 32 | part(low)?)
 }
 
-/// The gaps of `source show`: from, to and reason.
+/// Returns the gaps in `source show` as (from, to, reason).
 async fn shown_gaps(world: &World) -> Result<Vec<(Option<u64>, Option<u64>, String)>> {
     let shown = world.node.json("source show shop").await?;
     let gaps = shown["gaps"].as_array().into_iter().flatten();
@@ -52,7 +53,7 @@ async fn shown_gaps(world: &World) -> Result<Vec<(Option<u64>, Option<u64>, Stri
     Ok(gaps.collect())
 }
 
-/// Row 1 is captured before and row 9 after a loss that `lose` brings about.
+/// Captures row 1, causes a loss with `lose`, accepts the gap and captures row 9.
 async fn lost_and_accepted(
     mut world: World,
     lose: impl AsyncFn(&World) -> Result<()>,
@@ -64,7 +65,7 @@ async fn lost_and_accepted(
     let mut watcher = world.node.capture("shop/watcher", &parameters).await?;
     world.server.sql("INSERT INTO t VALUES (1)").await?;
     assert_eq!(watcher.take_until(1).await?, [1]);
-    // The counter is there before, so that the first gap is an increase.
+    // The counter exists beforehand, so that the first gap shows up as an increase.
     let counted = format!("pgcapture_gaps_total{{source=\"shop\",reason=\"{reason}\"}}");
     has_metrics(&world.node, &[&format!("{counted} 0\n")]).await?;
     lose(&world).await?;
@@ -82,7 +83,7 @@ async fn lost_and_accepted(
     let open = (from, None, reason.to_owned());
     assert_eq!(shown_gaps(&world).await?, [open]);
 
-    // A plain resume is no decision: the source stays halted.
+    // A plain resume does not accept the gap, so the source stays halted.
     world.node.run("source resume shop").await?;
     world.node.until_state("shop", "halted").await?;
     world.node.run(ACCEPT).await?;
@@ -97,7 +98,8 @@ async fn lost_and_accepted(
     seen.dedup();
     assert_eq!(seen, [1, 9], "old consumers go on without knowing of gaps");
 
-    // It was accepted once: the next loss halts again, and a restart of the node does not accept it.
+    // Acceptance applies to one gap only. The next loss halts the source again, and a node restart
+    // does not accept it.
     world.node.crash().await?;
     world.node.until_state("shop", "following").await?;
     assert_eq!(shown_gaps(&world).await?, std::slice::from_ref(&closed));
@@ -139,10 +141,10 @@ async fn a_slot_invalidated_while_running_halts_until_the_gap_is_accepted() -> R
     let server = Server::setup().setting("max_slot_wal_keep_size", "1MB");
     let world = World::bare(server, Node::setup(PROGRAM)).await?;
     world.captures(T, "").await?;
-    // A node that is stopped confirms nothing while its slot's WAL grows.
+    // A paused node confirms nothing while the WAL retained by its slot grows.
     let lose = async |world: &World| {
         world.node.signal(Signal::STOP)?;
-        // Nothing of this is captured: the walsender has nothing to send and can be ended.
+        // None of this is captured, so the walsender has nothing to send and can be terminated.
         for number in 0..4 {
             let table = format!("CREATE TABLE other_{number} ()");
             world.server.sql(&table).await?;
@@ -178,7 +180,8 @@ async fn a_slot_read_by_somebody_else_halts_until_the_gap_is_accepted() -> Resul
     Ok(())
 }
 
-/// The slot has lost nothing, so capture continues. Only a consumer that needed the deleted messages is refused.
+/// The slot has lost nothing, so capture continues. Only a consumer that needed the deleted
+/// messages is rejected.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_that_is_deleted_while_running_is_a_loss_for_lagging_consumers() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {

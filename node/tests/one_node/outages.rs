@@ -1,5 +1,5 @@
-//! PostgreSQL, its processes and the way to it break under load: a consumer gets every row at least once, the
-//! log holds every row once.
+//! Failures of PostgreSQL, its processes and the network under load. A consumer receives every row
+//! at least once, and the change log holds every row exactly once.
 
 use std::sync::{
     Arc,
@@ -44,7 +44,7 @@ async fn nothing_is_lost_or_doubled_whatever_happens_to_the_server() -> Result<(
         world.server.restart(stop).await?;
         rebuilds = mended(&world, &mut writer, rebuilds).await?;
     }
-    // The server goes through crash recovery then.
+    // Killing a backend makes the server run crash recovery.
     let walsender = "SELECT pid FROM pg_stat_replication";
     let walsender = Pid::from_raw(world.server.value(walsender).await?.parse()?);
     kill_process(walsender.expect("a walsender"), Signal::KILL)?;
@@ -67,8 +67,9 @@ async fn nothing_is_lost_or_doubled_whatever_happens_to_the_server() -> Result<(
     Ok(())
 }
 
-/// Waits until a fault has ended a pipeline, the source is read and rows are written. Takes and returns the
-/// count of rebuilds: one fault may cost several.
+/// Waits until a fault has restarted the pipeline, the source is being read again and more rows are
+/// written. Takes the previous rebuild count and returns the new one, because one fault may cause
+/// several rebuilds.
 async fn mended(world: &World, writer: &mut Numbers, before: u64) -> Result<u64> {
     let is_mended =
         |status: &SourceStatus| status.rebuild_count > before && status.state == "following";
@@ -78,14 +79,15 @@ async fn mended(world: &World, writer: &mut Numbers, before: u64) -> Result<u64>
     Ok(status.rebuild_count)
 }
 
-/// Passes connections on and cuts one each time so many bytes have come from the server in all.
+/// A TCP proxy that cuts a connection whenever the total bytes received from the server reach one
+/// of `CUTS`.
 struct CuttingProxy {
     port: u16,
     cut_count: Arc<AtomicUsize>,
     _passing: JoinSet<()>,
 }
 
-/// Where to cut: in small messages, in large ones, early and late.
+/// Byte offsets that fall in small and large messages, both early and late.
 const CUTS: [usize; 5] = [100_003, 1_000_007, 2_500_001, 2_600_500, 6_000_013];
 
 impl CuttingProxy {

@@ -1,4 +1,5 @@
-//! Passwords: used for their own server, told by nobody, found again when they change.
+//! Password handling: a password is sent only to its own server, is never disclosed, and is
+//! reloaded when it changes.
 
 use std::fs;
 
@@ -6,14 +7,15 @@ use pgcapture_world::{Node, Result, Server, World, id};
 
 use crate::{PROGRAM, T};
 
-/// A part of every password here: nothing but its file may hold it.
+/// A substring of every password in these tests. It must appear nowhere but in the password's file.
 const CANARY: &str = "canary-5d1e88";
 
-/// A server that asks `reader` for a password, and a node that may read files of its folder.
+/// Starts a server that requires a password for `reader`, and a node whose secrets allowlist
+/// contains its directory.
 async fn world() -> Result<World> {
     let server = Server::setup().hba("host all,replication reader all scram-sha-256");
     let node = Node::setup(PROGRAM).config("secrets = [\"$FOLDER\"]");
-    // Everything that it ever says.
+    // Log at the most verbose level.
     let node = node.environment("PGCAPTURE_LOG", "warn,pgcapture=trace");
     let mut world = World::bare(server, node).await?;
     world.server.sql(T).await?;
@@ -25,7 +27,7 @@ async fn world() -> Result<World> {
     Ok(world)
 }
 
-/// Every file of the node's data that holds the canary.
+/// Returns every file in the node's data directory that contains the canary.
 fn files_with_canary(node: &Node) -> Result<Vec<String>> {
     let (mut found, mut folders) = (Vec::new(), vec![node.data()]);
     while let Some(folder) = folders.pop() {
@@ -62,7 +64,7 @@ async fn a_password_that_stops_working_is_told_without_being_told() -> Result<()
     let trouble = node.until_trouble("shop", "PGC-S03").await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
     fs::write(node.file("password"), format!("{CANARY}-2\n"))?;
-    // The running agent keeps the password it was started with: say so to the node.
+    // A running agent keeps the password that it started with, so restart it.
     node.run("source pause shop\nsource resume shop").await?;
     assert_eq!(id(&consumer.next().await?), 1, "nothing was lost");
     let said = [
@@ -143,7 +145,8 @@ async fn a_command_brings_no_file_of_the_node_and_no_password_of_others_to_a_ser
         }
     }
 
-    // A password of a source goes to its servers; another one must show that it knows it.
+    // A source's password is sent only to its own servers. Any other server must prove that it
+    // already knows the password.
     let add = format!("source add shop --url $URL {FILE}");
     node.run(&format!("{add}\n{add}")).await?;
     for command in [
@@ -170,7 +173,7 @@ async fn the_password_of_a_follower_goes_to_no_other_server() -> Result<()> {
     Ok(())
 }
 
-/// A password that came in by a URL is in one file, readable by the node only, and nowhere else.
+/// A password given in a URL is stored in one file that only the node can read, and nowhere else.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_password_reaches_no_state_log_error_or_answer() -> Result<()> {
     let mut world = world().await?;

@@ -1,4 +1,5 @@
-//! Slots of `pglogical_output`: the same changes as with pgoutput, and what the plugin cannot do said beforehand.
+//! Slots that use `pglogical_output` yield the same changes as pgoutput, and the plugin's
+//! limitations are reported up front.
 
 use pgcapture_proto::pgcapture::CaptureMessage;
 use pgcapture_world::{Consumer, Node, Result, Server, Stop, World, skip};
@@ -10,7 +11,7 @@ const ADD: &str = "source add other --url $URL --plugin pglogical_output";
 pub(crate) const NODE: &str =
     "CREATE EXTENSION pglogical; SELECT pglogical.create_node('provider', 'dbname=postgres')";
 
-/// Has a server load pglogical; `false` where it is not installed.
+/// Makes a server preload pglogical. Returns `false` if it is not installed.
 pub(crate) async fn preload(server: &mut Server) -> Result<bool> {
     let installed = "SELECT count(*) FROM pg_available_extensions WHERE name = 'pglogical'";
     if server.value(installed).await? == "0" {
@@ -50,7 +51,7 @@ const SCHEMA: &str = r#"
     CREATE SCHEMA unseen; CREATE TABLE unseen.rows (v text);
     SELECT pg_replication_origin_create('elsewhere')"#;
 
-/// One transaction a line; it leaves the tables empty.
+/// One transaction per line. The workload leaves the tables empty.
 const WORKLOAD: &str = r#"
     INSERT INTO zoo VALUES (1, 1.50, 'NaN', true, now(), gen_random_uuid(), '{"a": [1]}', '{ä,NULL}', '[1,5)', 'glad', 7, '=r/postgres', repeat('x', 9000)::bytea)
     INSERT INTO zoo (id) VALUES (2); UPDATE zoo SET n = 2; UPDATE zoo SET id = 3 WHERE id = 1; DELETE FROM zoo
@@ -62,7 +63,8 @@ const WORKLOAD: &str = r#"
     SELECT pg_replication_origin_session_setup('elsewhere'); INSERT INTO zoo (id) VALUES (5); DELETE FROM zoo
     SELECT pg_replication_origin_session_reset()"#;
 
-/// Returns what a consumer has got before a row of `t`. The plugin sends no logical message to wait for.
+/// Returns the messages that a consumer received before row `id` of `t`. A row serves as the marker
+/// because the plugin sends no logical messages.
 async fn before_row(consumer: &Consumer, id: u32) -> Result<Vec<CaptureMessage>> {
     let id = Some(id.to_string());
     let found = consumer.until("a row of t", |all| {
@@ -92,7 +94,7 @@ async fn both_plugins_give_the_same_log() -> Result<()> {
     };
     let (usual, other) = (open("shop").await?, open("other").await?);
     let session = server.session("postgres").await?;
-    // By walsender, then as a backlog.
+    // The first round is read through a walsender, the second as a backlog.
     for round in 1..=2 {
         for transaction in WORKLOAD.lines().skip(1) {
             session.sql(transaction).await?;
@@ -157,7 +159,7 @@ async fn the_replication_set_follows_the_source_and_what_it_lacks_is_said() -> R
     node.until_logged("does not take them: public.whole")
         .await?;
 
-    // The catalog no longer has what a change was made with.
+    // The catalog no longer has the column that a change was written with.
     node.run("source pause other").await?;
     server
         .sql("INSERT INTO t VALUES (1, 'kept'); ALTER TABLE t DROP v; INSERT INTO t VALUES (2)")
@@ -177,7 +179,7 @@ async fn the_replication_set_follows_the_source_and_what_it_lacks_is_said() -> R
     node.until_logged("values go without their type").await?;
 
     node.run("source rm other --yes").await?;
-    // Nothing of pglogical holds on to it.
+    // No pglogical object still depends on the table.
     server.sql("DROP TABLE t").await?;
     Ok(())
 }

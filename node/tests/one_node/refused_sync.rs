@@ -1,5 +1,5 @@
-//! A disk that refuses one fsync, beneath the real binary: the source stops with a clear word, nothing
-//! that was promised is lost, nothing comes twice, and it goes on when it is told to.
+//! One failed fsync under the real binary. The source halts with a clear error, nothing that was
+//! confirmed is lost, nothing is duplicated, and the source continues when resumed.
 
 use std::fs;
 
@@ -7,13 +7,13 @@ use pgcapture_world::{Node, Result, Syncs, World};
 
 use crate::{PROGRAM, support::worlds::captured_by};
 
-/// Small segments, so that the log begins a new one soon.
+/// Uses small segments so that the change log soon starts a new one.
 async fn world(syncs: &Syncs) -> Result<World> {
     let node = Node::setup(PROGRAM).config("[log]\nsegment = \"1MiB\"");
     captured_by(syncs.of(node)).await
 }
 
-/// Rows of a kilobyte each.
+/// Inserts rows of 1 KB each.
 async fn insert(world: &World, first: i64, last: i64) -> Result<()> {
     let rows = format!("generate_series({first}, {last}) i");
     let insert = format!("INSERT INTO t SELECT i, repeat('x', 1000) FROM {rows}");
@@ -21,8 +21,8 @@ async fn insert(world: &World, first: i64, last: i64) -> Result<()> {
     Ok(())
 }
 
-/// Lets a sync fail while `first` to `last` are written, and checks how the node stands then. The log
-/// holds everything before `first`.
+/// Fails one sync while rows `first` to `last` are written, then checks the node's state. The
+/// change log must already contain all rows before `first`.
 async fn refuse(world: &World, syncs: &Syncs, call: &str, first: i64, last: i64) -> Result<()> {
     let World { server, node, .. } = world;
     world.caught_up().await?;
@@ -40,7 +40,8 @@ async fn refuse(world: &World, syncs: &Syncs, call: &str, first: i64, last: i64)
     assert_eq!(shown.talk.matches("PGC-L02").count(), 1, "{shown:?}");
     let log = node.log();
     assert!(log.contains("the log has failed"), "{log}");
-    // The kernel says that all is well now, and what was written can be read: neither counts.
+    // Later syncs would succeed and the written data is readable, but neither proves that it is
+    // durable.
     insert(world, last + 1, last + 1).await?;
     let held = world.tail().await?;
     let held = held.iter().filter(|line| line["op"] == "INSERT");
@@ -61,15 +62,15 @@ async fn a_refused_sync_stops_the_source_and_loses_and_doubles_nothing() -> Resu
     let mut world = world(&syncs).await?;
     insert(&world, 1, 50).await?;
     refuse(&world, &syncs, "fdatasync", 51, 100).await?;
-    // As the message says: the log is opened again, and checked.
+    // Follow the error's advice, which reopens and verifies the change log.
     let again = "source pause shop\nsource resume shop";
     world.node.run(again).await?;
     assert!(world.logged_ids().await?.into_iter().eq(1..=101));
-    // A segment whose name may not be durable.
+    // Fail the sync that makes a new segment's file name durable.
     refuse(&world, &syncs, "fsync", 102, 3_000).await?;
     world.node.run(again).await?;
     assert!(world.logged_ids().await?.into_iter().eq(1..=3_001));
-    // Or by a restart.
+    // A restart also recovers.
     refuse(&world, &syncs, "fdatasync", 3_002, 3_010).await?;
     world.node.crash().await?;
     assert!(world.logged_ids().await?.into_iter().eq(1..=3_011));

@@ -1,4 +1,5 @@
-//! A replica that follows, as its page says: every row and every change, whatever becomes of the node.
+//! Logical replicas behave as documented: they receive every row and every change, whatever happens
+//! to the node.
 
 mod bad_input;
 mod messages;
@@ -13,7 +14,7 @@ use pgcapture_world::{Result, Server, World};
 
 use crate::PROGRAM;
 
-/// Everything in the tables of the writer.
+/// A hash of all rows in the writer's tables.
 const ALL: &str = "SELECT md5(concat(\
      (SELECT string_agg(t::text, ',' ORDER BY t::text) FROM world_rows t), \
      (SELECT string_agg(t::text, ',' ORDER BY t::text) FROM world_commits t)))";

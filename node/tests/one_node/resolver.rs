@@ -1,4 +1,4 @@
-//! The example of `docs/resolver.md`, run as its own program.
+//! Runs the example from `docs/resolver.md` as a separate program.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,8 @@ use tonic::{Code, transport::Endpoint};
 use super::dumps::is_dump_row;
 use crate::{PROGRAM, T};
 
-/// `cargo test` builds examples, unless it is limited to one test target.
+/// Builds the example if necessary: `cargo test` skips examples when it is limited to one test
+/// target.
 async fn example() -> Result<PathBuf> {
     let path = Path::new(PROGRAM).with_file_name("examples/tenants");
     if !path.exists() {
@@ -56,7 +57,7 @@ async fn each_tenant_gets_the_changes_and_dumps_of_its_own_database() -> Result<
                 page_end: 9,
             }],
         };
-        // UNAVAILABLE if adding the source takes long.
+        // The call returns UNAVAILABLE if adding the source takes a long time.
         until("the schedule", async || {
             let mut controller = DbLogControllerClient::new(channel.clone());
             let scheduled = controller.schedule(request.clone()).await;

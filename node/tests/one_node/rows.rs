@@ -1,4 +1,4 @@
-//! Rows of every kind on their way from SQL to `tail` and to consumers.
+//! End-to-end delivery of all kinds of rows, from SQL to `tail` and to consumers.
 
 use pgcapture_proto::pgcapture::{CaptureMessage, field::Value};
 use pgcapture_world::{Node, Result, World, id};
@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::{PROGRAM, T, support::worlds::captured_by};
 
-/// A row for the limit of the test; compression must not help.
+/// A row that exceeds the test's size limit and does not compress.
 const LARGE_ROW: &str = "INSERT INTO t SELECT 2, string_agg(md5(i::text), '') \
                          FROM generate_series(1, 60000) i";
 
@@ -79,7 +79,7 @@ async fn a_type_without_binary_form_comes_as_text_alone() -> Result<()> {
     assert_eq!(value(&message, 2), text);
     assert!(node.log().contains("PGC-S20"), "{}", node.log());
 
-    // The same for a column that comes while the source is read.
+    // The same applies to a column added while the source is being read.
     let less = "ALTER TABLE t DROP COLUMN acl, DROP COLUMN more";
     server.sql(less).await?;
     node.run("source pause shop\nsource resume shop").await?;

@@ -1,10 +1,11 @@
-//! A role that may create objects in `public` never gets them run by a session of the node.
+//! The node's sessions never execute objects that another role has planted in `public`.
 
 use pgcapture_world::{Consumer, Node, Result, SOURCE, Server, World};
 
 use crate::PROGRAM;
 
-/// The application's objects. Built-in functions and operators get a copy in `public` that logs its caller.
+/// The application's objects, including shadows of built-in functions and operators in `public`
+/// that log each call.
 const SCHEMA: &str = "CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; SET ROLE app;
     CREATE TABLE t (id bigint PRIMARY KEY, v text, link regclass);
     INSERT INTO t VALUES (1, 'old', 't');

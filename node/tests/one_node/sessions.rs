@@ -1,7 +1,7 @@
 //! Ten thousand idle consumers on one node.
 //!
-//! Each has a uri of its own, so each makes a durable cursor; then ten workers of one service share
-//! a subscription.
+//! Each has its own URI and therefore its own durable committed position. In addition, ten workers
+//! of one service share a subscription.
 
 use futures_util::future::{join_all, select_all, try_join_all};
 use pgcapture_proto::admin::v1::{ListConsumersRequest, admin_client::AdminClient};
@@ -13,36 +13,37 @@ use crate::{PROGRAM, T};
 
 const SESSIONS: usize = 10_000;
 
-/// Streams of one connection; HTTP/2 allows some hundreds.
+/// Streams per connection. HTTP/2 allows a few hundred.
 const STREAMS: usize = 200;
 
-/// Sessions that open at the same time. A debug build on a busy machine may take longer over all at once than its
-/// store waits for a write.
+/// Sessions opened concurrently. Opening all at once could exceed the store's write timeout in a
+/// debug build on a busy machine.
 const WAVE: usize = 2_000;
 
 /// Sessions that share one subscription.
 const SHARING: usize = 10;
 
-/// What one idle session may cost, its subscription included: 25 KiB, so that 10,000 stay below
+/// Memory limit per idle session, including its subscription. At 25 KiB, 10,000 sessions stay below
 /// 250 MiB.
 const BYTES_PER_SESSION_MAX: u64 = 25 << 10;
 
-/// Consumers that work at the same time.
+/// Number of concurrently active consumers.
 const WORKING: usize = 500;
 
-/// Rows that each of them takes, and how long one is.
+/// Rows that each active consumer reads, and the size of a row.
 const ROWS: i64 = 100;
 const ROW_BYTES: usize = 8_000;
 
-/// What may stay once they are gone: what the log keeps in memory, code that has run, and pages that are partly used.
-/// At work they take 25 to 65 MiB.
+/// Memory that may remain after they disconnect: the change log's in-memory data, code pages and
+/// partially used heap pages. While active they use 25 to 65 MiB.
 const LEFT_BYTES_MAX: u64 = 16 << 20;
 
-/// Opens streams and waits until the node holds them all.
+/// Opens the streams and waits until the node has registered all of them.
 async fn open_all(node: &Node, uris: Vec<String>) -> Result<Vec<Capture>> {
     let mut opened = Vec::new();
     for wave in uris.chunks(WAVE) {
-        // One connection after the other: a node ends a call whose first message a busy client sends too late.
+        // Open one connection at a time, because a node cancels a call if a busy client sends the
+        // first message too late.
         for uris in wave.chunks(STREAMS) {
             let channel = node.channel()?;
             let opening = uris
@@ -55,7 +56,7 @@ async fn open_all(node: &Node, uris: Vec<String>) -> Result<Vec<Capture>> {
     Ok(opened)
 }
 
-/// Waits until so many sessions have their subscription.
+/// Waits until `wanted` sessions have joined their subscriptions.
 async fn until_held(node: &Node, wanted: usize) -> Result<()> {
     let mut admin = AdminClient::new(node.channel()?);
     until("all sessions", async || {
@@ -140,7 +141,8 @@ async fn a_consumer_that_hangs_holds_up_no_stop() -> Result<()> {
     let address = format!("http://{}", world.node.address());
     let (opened, is_open) = tokio::sync::oneshot::channel();
     let (_thaw, thawed) = std::sync::mpsc::channel::<()>();
-    // As a frozen process: the system keeps its connection, and nobody reads or answers.
+    // Simulate a paused process: the kernel keeps the connection open, but nothing reads or
+    // responds.
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -159,7 +161,7 @@ async fn a_consumer_that_hangs_holds_up_no_stop() -> Result<()> {
     world.node.until_joined("shop").await?;
     world.server.sql("INSERT INTO t VALUES (1)").await?;
     is_open.await?;
-    // A stop that waits for it runs into `drain_timeout`, and ends with a failure.
+    // A shutdown that waited for this consumer would exceed `drain_timeout` and fail.
     world.node.stop().await?;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! A source that has to change: its server moved, its password is another one, its publication is kept by
-//! somebody else, its slot is wanted by two, its database is gone.
+//! Changes to an existing source: a moved server, a new password, an externally managed
+//! publication, a slot claimed by two installations, and a dropped database.
 
 use pgcapture_world::{Node, Port, Result, SOURCE, Server, Stop, World};
 
@@ -56,7 +56,7 @@ async fn what_changes_in_the_configuration_is_applied_once() -> Result<()> {
     node.start_again().await?;
     server.until(published, "b").await?;
     node.until_logged("a source was changed … public.b").await?;
-    // What a command has changed since stays, until the file changes.
+    // A change made by a command persists until the configuration file changes.
     node.run("source set shop --tables public.*").await?;
     assert_eq!(server.value(published).await?, "a,b");
     node.stop().await?;
@@ -81,7 +81,8 @@ async fn two_installations_never_share_a_slot() -> Result<()> {
     writer.stop().await?;
     consumer.compare(&writer, &world.server).await?;
 
-    // Said aloud, it is taken; the first one stands aside, also while the second one is down.
+    // With `--take-slot` the slot is taken over. The first installation does not reclaim it, even
+    // while the second is not reading.
     world.node.stop().await?;
     staging
         .run("source add shop --url $URL --take-slot")

@@ -1,4 +1,4 @@
-//! What the README promises to somebody with a database of his own.
+//! The behavior that the README promises to users who have their own database.
 
 use pgcapture_proto::pgcapture::change::Operation;
 use pgcapture_world::{Capture, Result, World, id, until};
@@ -12,7 +12,7 @@ use tonic_reflection::pb::v1::{
 
 use crate::{PROGRAM, T, support::worlds::with_tables};
 
-/// What a source leaves on its server.
+/// Lists the objects that a source creates on its server.
 const LEFT: &str = "SELECT 1 FROM pg_replication_slots UNION ALL SELECT 2 FROM pg_publication";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,7 +111,7 @@ async fn every_command_shows_it(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the page says that the consumer is behind, or that it is not.
+/// Waits until `/metrics` shows that the consumer lags, or that it does not.
 async fn falls_behind(world: &World, is_behind: bool) -> Result<()> {
     let gauge = "pgcapture_consumer_lag_bytes{stream=\"shop\",consumer=\"search\"} ";
     until("the lag", async || {
@@ -166,7 +166,8 @@ async fn after_a_restart_a_consumer_goes_on_where_its_acknowledgements_ended() -
     let mut consumer = world.node.capture("shop", &[]).await?;
     assert!(consumer.take_until(100).await?.into_iter().eq(61..=100));
 
-    // The end of a stream is told once what was acknowledged is durable: nothing of it comes again.
+    // A stream closes only after its acknowledgements are durable, so no acknowledged change is
+    // redelivered.
     consumer.close().await?;
     world.node.crash().await?;
     world.server.sql("INSERT INTO t VALUES (101)").await?;
@@ -183,7 +184,7 @@ async fn sigterm_ends_a_busy_node_within_seconds() -> Result<()> {
     let insert = "INSERT INTO t SELECT i FROM generate_series(1, 200000) i";
     world.server.sql(insert).await?;
     consumer.next().await?;
-    // A stop that outlasts `drain_timeout` ends with a failure.
+    // A shutdown that exceeds `drain_timeout` fails.
     let log = world.node.stop().await?;
     assert!(!log.contains("did not drain in time"), "{log}");
     assert_eq!(consumer.end().await?.code(), Code::Unavailable);

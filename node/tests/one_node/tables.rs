@@ -1,11 +1,12 @@
-//! Which tables are captured, and under which names; whatever is planned, the application goes on working.
+//! Which tables are captured and under which names. The application keeps working whatever the
+//! capture plan is.
 
 use pgcapture_world::{Consumer, Result, World};
 
 use crate::support::worlds::with_tables;
 
-/// Rows of a partitioned table have its name and its columns, as changes and as existing rows, whatever
-/// partition holds them and whenever that was made.
+/// Changes and dumped rows of a partitioned table use the parent's name and columns, whichever
+/// partition holds them and whenever it was created.
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_of_partitions_come_under_the_name_that_was_asked_for() -> Result<()> {
     let tables = "CREATE TABLE orders (id int PRIMARY KEY, v text) PARTITION BY RANGE (id); \
@@ -37,7 +38,7 @@ async fn rows_of_partitions_come_under_the_name_that_was_asked_for() -> Result<(
     Ok(())
 }
 
-/// A publication that others keep is theirs: what it holds is captured, and nothing is added to it.
+/// An externally managed publication is not modified. Its tables are captured and none are added.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_publication_of_others_is_used_as_it_is() -> Result<()> {
     let tables = "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int PRIMARY KEY); \
@@ -50,7 +51,7 @@ async fn a_publication_of_others_is_used_as_it_is() -> Result<()> {
         node.run(add).await?;
         assert_eq!(server.value(held).await?, "a");
     }
-    // The table without key is told, and no reason to refuse the others.
+    // The table without a key is reported, but does not prevent capturing the others.
     let all = "source add all --publication everything --url $URL # \"bare\"";
     node.run(all).await?;
     let some = Consumer::of("some").open(&[node]).await?;
@@ -61,15 +62,15 @@ async fn a_publication_of_others_is_used_as_it_is() -> Result<()> {
     all.caught_up(server).await?;
     let counts = |of: &Consumer| ["a", "b", "bare"].map(|table| of.rows(table).len());
     assert_eq!((counts(&some), counts(&all)), ([1, 0, 0], [1, 1, 1]));
-    // Who names tables means it.
+    // Tables that are named explicitly are added.
     node.run(&format!("source rm some --yes\n{add} --tables b"))
         .await?;
     assert_eq!(server.value(held).await?, "a b");
     Ok(())
 }
 
-/// Each statement that `source add` advises can be pasted as it stands; with the same command again the table
-/// is captured.
+/// Every statement that `source add` suggests can be pasted verbatim. Running the command again
+/// then captures the table.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_source_add_advises_works_when_it_is_pasted() -> Result<()> {
     let tables = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE bare (id int); \
@@ -105,7 +106,7 @@ async fn what_source_add_advises_works_when_it_is_pasted() -> Result<()> {
     Ok(())
 }
 
-/// The names that the program prints can be typed, with quotes and without.
+/// Table names in the binary's output are accepted as input, with or without quotes.
 #[tokio::test(flavor = "multi_thread")]
 async fn names_with_dots_are_found() -> Result<()> {
     let tables = "CREATE SCHEMA \"my.app\"; CREATE TABLE \"my.app\".\"a*b\" (id int PRIMARY KEY); \

@@ -1,4 +1,5 @@
-//! `tail` shows one line a change whatever the database holds, and ends when it is told to, whoever reads it.
+//! `tail` prints one line per change whatever the data contains, and exits when asked to regardless
+//! of what its reader does.
 
 use std::process::Stdio;
 
@@ -12,10 +13,10 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// A name that clears the screen, ends the line and turns what follows.
+/// A table name that contains a clear-screen sequence, a newline and a right-to-left override.
 const EVIL: &str = "U&\"a\\001b[2J\\000ab\\202e\"";
 
-/// A node that captures a table with some rows, and an empty one with that name.
+/// Starts a node that captures a table with `rows` and an empty table named `EVIL`.
 async fn captured(rows: &str) -> Result<World> {
     let tables = format!(
         "CREATE TABLE t (id int PRIMARY KEY, note text); CREATE TABLE {EVIL} (id int PRIMARY KEY)"
@@ -25,7 +26,7 @@ async fn captured(rows: &str) -> Result<World> {
     Ok(world)
 }
 
-/// A `tail` of which one line was read.
+/// Starts `tail` and reads its first line.
 async fn begun(node: &Node) -> Result<(Child, BufReader<ChildStdout>)> {
     let mut command = node.command("tail shop --from earliest");
     let mut tail = command.stdout(Stdio::piped()).spawn()?;

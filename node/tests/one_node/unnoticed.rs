@@ -1,4 +1,5 @@
-//! A statement that works without pgcapture works with it, and waits for nothing that it would not wait for otherwise.
+//! pgcapture is transparent to the application: a statement that works without it also works with
+//! it, and waits for no additional locks.
 
 use pgcapture_world::{Ended, Result, Server, World};
 use tokio::process::Command;
@@ -127,7 +128,7 @@ async fn new_tables_come_from_their_first_row_and_wait_for_no_other() -> Result<
     };
     let open = server.session("postgres").await?;
     open.sql(&format!("BEGIN; {}", seeded("first"))).await?;
-    // Waiting for the open transaction would last until the time limit.
+    // If this waited for the open transaction, it would hit the statement timeout.
     let second = format!("SET statement_timeout = '20s'; {}", seeded("second"));
     server.sql(&second).await?;
     open.sql("COMMIT").await?;
@@ -244,7 +245,8 @@ async fn recording_a_statement_waits_for_no_table_that_it_does_not_lock_on_each_
     let world = captured_with(tables, "").await?;
     let open = world.server.session("postgres").await?;
     open.sql("BEGIN; LOCK t").await?;
-    // A wait would end at the time limit, and the statement would not be recorded.
+    // If recording waited for the lock, it would hit the lock timeout and the statement would not
+    // be recorded.
     let statements = "SET lock_timeout = '1s'; ALTER VIEW v RENAME TO w; ALTER INDEX i RENAME TO j; ALTER TABLE u ADD n int";
     world.server.sql(statements).await?;
     let numbers = "SELECT string_agg(statement::text, ' ' ORDER BY id) FROM pgcapture.ddl_logs";

@@ -1,4 +1,5 @@
-//! An upgrade as its page says: there and back under load, and whatever stands in its way or cuts it off.
+//! Upgrades behave as documented: cutover and rollback under load, and every kind of obstacle or
+//! interruption.
 
 mod complete;
 
@@ -14,12 +15,12 @@ const SCHEMA: &str = "CREATE TYPE mood AS ENUM ('good', 'bad'); \
 
 const TICKET: &str = "INSERT INTO tickets DEFAULT VALUES RETURNING id";
 
-/// A busy machine must not make a switchover give up.
+/// Keeps a switchover from being aborted on a busy machine.
 const PATIENT: &str = "--max-downtime 60s";
 
 const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE NOT temporary";
 
-/// A source whose upgrade has been started, and the new server.
+/// Returns a source whose upgrade has been started, and the new server.
 async fn upgraded() -> Result<(World, Server)> {
     let (mut world, new) = tokio::try_join!(strangers(), Server::setup().newer().start())?;
     Writer::make_tables(&world.server).await?;
@@ -32,7 +33,7 @@ async fn upgraded() -> Result<(World, Server)> {
     Ok((world, new))
 }
 
-/// Also for drivers that ask for a transaction that writes.
+/// Checks that writes are rejected, even if a driver explicitly requests a read-write transaction.
 async fn assert_fenced(server: &Server) {
     for write in [TICKET, "BEGIN READ WRITE; DELETE FROM all_tickets; COMMIT"] {
         let said = format!("{:#}", server.sql(write).await.expect_err(write));
@@ -43,7 +44,8 @@ async fn assert_fenced(server: &Server) {
     }
 }
 
-/// A new slot waits for a transaction that writes anywhere on its server: a switchover stays behind its fence.
+/// Holds a switchover in its fenced phase: creating a slot waits for any writing transaction on the
+/// server.
 async fn hold_up(server: &Server) -> Result<Session> {
     let session = server.session("template1").await?;
     session.sql("BEGIN; SELECT pg_current_xact_id()").await?;

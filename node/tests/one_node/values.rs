@@ -1,4 +1,4 @@
-//! Whatever a database holds is delivered, and reads in `tail` as it does in the table.
+//! Every value that a database can hold is delivered, and `tail` displays it as PostgreSQL does.
 
 use pgcapture_world::{Node, Result, Server, World};
 use serde_json::json;
@@ -23,7 +23,7 @@ async fn a_database_without_encoding_is_captured_from_byte_to_byte() -> Result<(
     Ok(())
 }
 
-/// Columns of every kind that a table can have, with what is written to them.
+/// Every kind of column type, each with a sample value.
 const COLUMNS: &[(&str, &str)] = &[
     ("price", "19.99"),
     ("code", "1633837924"),
@@ -107,7 +107,7 @@ const COLUMNS: &[(&str, &str)] = &[
     ("text[]", "{\"a b\",null,\"null\"}"),
 ];
 
-/// A day or a moment as ISO 8601 has it, which counts a year 0.
+/// Converts a date or timestamp to ISO 8601, which has a year 0.
 fn iso(text: &str) -> String {
     let (moment, is_before) = match text.strip_suffix(" BC") {
         Some(moment) => (moment, true),
@@ -123,7 +123,7 @@ fn iso(text: &str) -> String {
     }
 }
 
-/// What JSON should have for a value that PostgreSQL writes so.
+/// Returns the expected JSON for a value that PostgreSQL prints as `text`.
 fn json_of(name: &str, text: &str, as_json: &str) -> String {
     let is_finite = text.starts_with(|first: char| first == '-' || first.is_ascii_digit());
     let is_exact = match name {
@@ -174,7 +174,8 @@ async fn tail_shows_what_the_table_shows() -> Result<()> {
     let mut wrong = Vec::new();
     for (at, (name, _)) in columns {
         let ask = async |what: &str| session.value(&format!("SELECT {what} FROM kinds")).await;
-        // `format` writes a value as psql shows it; a cast of `inet` or `char(5)` would change it.
+        // `format` prints a value as psql does. A cast to text would change `inet` and `char(5)`
+        // values.
         let text = ask(&format!("format('%s', c{at})")).await?;
         let as_json = ask(&format!("to_json(c{at})::text")).await?;
         let wanted = format!("\"c{at}\":{}", json_of(name, &text, &as_json));

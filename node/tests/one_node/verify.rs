@@ -1,4 +1,5 @@
-//! `replica verify`, as its page says: no false alarm, every difference, and their repair.
+//! `replica verify` behaves as documented: it reports no false positives, finds every difference
+//! and repairs them.
 
 use std::time::Duration;
 
@@ -33,13 +34,14 @@ const DAMAGE: &str = r#"DELETE FROM kinds WHERE id = 7; UPDATE kinds SET code = 
     DELETE FROM parts WHERE id > 1000; UPDATE parts SET name = 'other' WHERE id = 1;
     DELETE FROM world_commits WHERE id = (SELECT min(id) FROM world_commits)"#;
 
-/// Compares without the product.
+/// A hash of all rows, for comparing the databases independently of pgcapture.
 const ALL: &str = r#"SELECT md5(string_agg(t, ',' ORDER BY t COLLATE "C")) FROM (
     SELECT (id, code, note, extract(epoch FROM at), moods, j, twice)::text FROM kinds
     UNION ALL SELECT t::text FROM "no ""key'" t UNION ALL SELECT t::text FROM parts t
     UNION ALL SELECT t::text FROM world_rows t UNION ALL SELECT t::text FROM world_commits t) rows (t)"#;
 
-/// Missing, extra and changed rows of the tables whose names begin so.
+/// Returns the counts of missing, extra and changed rows in the tables whose names start with
+/// `name`.
 fn counts(report: &Value, name: &str) -> [u64; 3] {
     ["missing", "extra", "changed"].map(|kind| {
         let tables = report["tables"].as_array().into_iter().flatten();
@@ -145,7 +147,7 @@ async fn another_encoding_and_a_table_that_is_emptied_meanwhile_are_no_differenc
     assert_eq!(report["tables"][1]["replica_rows"], 2, "{report}");
     assert_ne!(report["tables"][1]["lsn"], report["lsn"]);
 
-    // One that gives up lets the replica go on.
+    // A verification that times out lets the replica resume.
     locker.sql("BEGIN; LOCK a; UPDATE a SET v = 'é'").await?;
     server.sql("INSERT INTO a VALUES ('b')").await?;
     node.run("replica verify r1 --wait 100ms # 3: PGC-V02 … has not reached")

@@ -1,4 +1,4 @@
-//! The binary names its version and its commit.
+//! The binary reports its version and commit.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use pgcapture_world::{Node, Result};
 
 use crate::PROGRAM;
 
-/// The commit that the build had to find.
+/// Returns the commit that the build should have detected.
 fn expected_commit() -> String {
     let git = |arguments: &[&str]| {
         let mut git = Command::new("git");

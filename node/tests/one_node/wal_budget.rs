@@ -1,5 +1,5 @@
-//! How much WAL PostgreSQL may keep for a source: said, foreseen, told, and dealt with as the policy
-//! says.
+//! The limit on a source's retained WAL: its configuration, forecast and alerts, and the action of
+//! each policy.
 
 use pgcapture_proto::admin::v1::{SourceStatus, WalOutlook};
 use pgcapture_world::{Node, Result, Session, World};
@@ -12,21 +12,21 @@ use crate::{
     },
 };
 
-/// A transaction that stays open keeps the WAL of every slot from its beginning on.
+/// An open transaction makes every slot retain WAL from the transaction's start.
 async fn open_transaction(world: &World) -> Result<Session> {
     let open = world.server.session("postgres").await?;
     open.sql("BEGIN; INSERT INTO t VALUES (0)").await?;
     Ok(open)
 }
 
-/// 12 MB of WAL that bring nothing to the stream.
+/// Writes 12 MB of WAL that produces no changes in the stream.
 async fn fill(world: &World) -> Result<()> {
     let fill = "SELECT pg_logical_emit_message(false, 'fill', repeat('x', 12000000))";
     world.server.sql(fill).await?;
     Ok(())
 }
 
-/// Waits until the budget of the source is as wanted.
+/// Waits until the source's WAL budget satisfies `is_wanted`.
 async fn until_budget(
     world: &World,
     is_wanted: impl Fn(Option<&WalOutlook>) -> bool,
@@ -62,12 +62,12 @@ async fn a_budget_that_is_reached_is_told_everywhere_and_can_be_changed() -> Res
     assert_eq!(kept, 1, "{page}");
     let told = "cluster events # keeps as much WAL as it may: 8 MiB";
     until_runs(node, told).await?;
-    // Told and nothing else: the stream goes on.
+    // The policy only alerts, so the stream continues.
     node.until_state("shop", "following").await?;
     open.sql("ROLLBACK").await?;
     server.sql("INSERT INTO t VALUES (2)").await?;
     assert_eq!(world.logged_ids().await?, [1, 2]);
-    // The same source again, with another limit.
+    // Add the same source again with another limit.
     let add = "source add shop --url $URL --wal-budget";
     node.run(&format!("{add} 1GiB")).await?;
     let is_larger = |wal: Option<&WalOutlook>| {
@@ -94,7 +94,7 @@ async fn a_budget_that_protects_the_source_lets_the_slot_go_with_a_gap() -> Resu
     let trouble = node.until_trouble("shop", "PGC-S51").await?;
     let command = "pgcapture source resume shop --accept-gap";
     assert!(trouble.next.contains(command), "{trouble:?}");
-    // The source's disk is free of it, and the consumer is told.
+    // The slot is dropped, which frees the source's disk, and the consumer receives a gap.
     let slots = "SELECT count(*) FROM pg_replication_slots";
     server.until(slots, "0").await?;
     let gap = watcher.next().await?.gap.expect("a gap");

@@ -1,5 +1,5 @@
-//! What becomes of tables, publication and commits while a source is read: what can be mended by itself is,
-//! the rest is shown with a statement that mends it.
+//! Changes to tables, the publication and synchronous replication while a source is being read. The
+//! node repairs what it can automatically, and reports the rest with a statement that fixes it.
 
 use std::time::{Duration, Instant};
 
@@ -8,14 +8,14 @@ use pgcapture_world::{Node, Result, SOURCE, Server, World, until};
 
 use crate::PROGRAM;
 
-/// The statements that make a commit wait for every client that reads WAL.
+/// Makes every WAL-streaming client eligible as a synchronous standby.
 const EVERYBODY: &str = "ALTER SYSTEM SET synchronous_standby_names = '*'";
 
-/// Who PostgreSQL takes for a synchronous standby, ours and others.
+/// Lists the clients that PostgreSQL treats as synchronous standbys, labelled as ours or not.
 const SYNCHRONOUS: &str = "SELECT string_agg(CASE WHEN application_name LIKE 'pgcapture/%' \
      THEN 'ours' ELSE 'standby' END, ',') FROM pg_stat_replication WHERE sync_state <> 'async'";
 
-/// Returns how often these tables stand in the source's publication.
+/// Returns a query that counts these tables in the source's publication.
 fn published(tables: &[&str]) -> String {
     let names: Vec<_> = tables.iter().map(|name| format!("'{name}'")).collect();
     let names = names.join(", ");
@@ -26,7 +26,7 @@ fn warning<'a>(status: &'a SourceStatus, code: &str) -> Option<&'a Trouble> {
     status.warnings.iter().find(|warning| warning.code == code)
 }
 
-/// Waits for an event whose text has these words.
+/// Waits for an event whose text contains `words`.
 async fn until_told(node: &Node, words: &str) -> Result<()> {
     until(&format!("an event with \"{words}\""), async || {
         let events = node.events().await.map_err(|error| format!("{error:#}"))?;
@@ -36,7 +36,7 @@ async fn until_told(node: &Node, words: &str) -> Result<()> {
     .await
 }
 
-/// Waits until commits that wait for us are warned of, or are not any more.
+/// Waits until the warning that commits may wait for pgcapture appears or disappears.
 async fn until_warned(world: &World, is_warned: bool) -> Result<SourceStatus> {
     let is_so = |status: &SourceStatus| warning(status, "PGC-S82").is_some() == is_warned;
     let what = format!("PGC-S82: {is_warned}");
@@ -51,7 +51,7 @@ async fn reload(server: &Server) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn tables_that_a_migration_puts_in_place_are_captured_by_themselves() -> Result<()> {
     let world = World::start(PROGRAM).await?;
-    // Event triggers would publish them before the node does.
+    // Event triggers would publish the tables before the node does.
     world.node.run("source ddl remove shop").await?;
     let (server, consumer) = (&world.server, world.consumer().await?);
     let both = published(&["orders", "users"]);
@@ -63,7 +63,7 @@ async fn tables_that_a_migration_puts_in_place_are_captured_by_themselves() -> R
     let advice = "pgcapture dump start shop --table 'public.orders'";
     until_told(&world.node, advice).await?;
     server.sql("INSERT INTO orders VALUES (1)").await?;
-    // One is made anew, one is swapped by renames.
+    // One table is recreated and the other is swapped in by renames.
     for migration in [
         "DROP TABLE orders; CREATE TABLE orders (id int PRIMARY KEY)",
         "CREATE TABLE _users_gho (id int PRIMARY KEY); ALTER TABLE users RENAME TO _users_del; \
@@ -88,7 +88,8 @@ async fn what_leaves_the_publication_is_shown_until_the_statement_mends_it() -> 
     let world = World::start(PROGRAM).await?;
     let server = &world.server;
     server.sql("CREATE TABLE c (id int PRIMARY KEY)").await?;
-    // Only of a table that it has seen captured does the node know that somebody took it out.
+    // The node detects that a table was removed from the publication only if it has seen that table
+    // captured.
     let has_c = |status: &SourceStatus| {
         let mut captured = status.tables.iter().flat_map(|tables| &tables.captured);
         captured.any(|table| table == "public.c")
@@ -114,7 +115,7 @@ async fn what_leaves_the_publication_is_shown_until_the_statement_mends_it() -> 
     };
     let what = "warnings of c, keyless, publish and the names of partitions";
     let status = world.node.until_source(SOURCE, what, is_told).await?;
-    // Nobody added it again, nor what would refuse its UPDATE.
+    // The node has not re-added `c`, nor added `keyless`, whose UPDATEs would then fail.
     server.until(&published(&["c", "keyless"]), "0").await?;
     for warning in &status.warnings {
         server.sql(&warning.next).await?;
@@ -141,7 +142,7 @@ async fn no_commit_waits_for_us_while_a_standby_is_there() -> Result<()> {
     reload(server).await?;
     server.until(SYNCHRONOUS, "standby").await?;
     let status = until_warned(&world, true).await?;
-    // The slot moves all the same.
+    // The slot still advances.
     let stands = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_type = 'logical'";
     let before = server.value(stands).await?;
     let table = "CREATE TABLE big (id int PRIMARY KEY, v text)";
@@ -170,8 +171,9 @@ async fn commits_that_have_nobody_else_to_wait_for_are_answered_at_once() -> Res
     until_warned(&world, true).await?;
     let session = server.session("postgres").await?;
     let insert = "INSERT INTO t SELECT count(*) FROM t";
-    // A position is reported twice a second otherwise: then no ten in a row are as quick. Each waits for a sync
-    // of the log, so some may be slow all the same.
+    // Otherwise the position would be reported only twice a second, and ten consecutive commits
+    // could never be this fast. Each commit waits for a sync of the change log, so some attempts
+    // may still be slow.
     until("ten commits in a row within three seconds", async || {
         let began = Instant::now();
         for _ in 0..10 {

@@ -1,4 +1,5 @@
-//! A stopped PostgreSQL and its nodes, as the released version has left them.
+//! Fixture that starts a PostgreSQL server and nodes from the data that a released version left
+//! behind.
 
 use std::{
     env,
@@ -13,10 +14,10 @@ use tokio::sync::{Mutex, MutexGuard};
 use super::releases::Release;
 use crate::PROGRAM;
 
-/// Where its clients know the server.
+/// The server port recorded in the stored state.
 const SERVER: u16 = 24_110;
 
-/// A node that is alone, with its ports for clients and for metrics.
+/// The standalone node: name, client port and metrics port.
 pub(crate) const ONE: [(&str, u16, u16); 1] = [("solo", 24_111, 24_112)];
 
 /// The nodes of a cluster.
@@ -26,19 +27,19 @@ pub(crate) const THREE: [(&str, u16, u16); 3] = [
     ("n3", 24_125, 24_126),
 ];
 
-/// The ports stand in what is stored: one test at a time.
+/// The ports are fixed by the stored state, so only one test can run at a time.
 static PORTS: Mutex<()> = Mutex::const_new(());
 
-/// All of it, running.
+/// The running server and nodes of one fixture.
 pub(crate) struct Kept {
     pub(crate) nodes: Vec<Node>,
     pub(crate) server: Server,
-    /// What was true when it was stopped.
+    /// What the release reported before it was stopped.
     pub(crate) expected: Value,
     _ports: MutexGuard<'static, ()>,
 }
 
-/// The directory of PostgreSQL 15: another major does not open its data.
+/// Returns the binary directory of PostgreSQL 15. No other major version can open the stored data.
 fn programs() -> Option<PathBuf> {
     let named = env::var_os("PGCAPTURE_PG_BIN").map(PathBuf::from);
     let usual = PathBuf::from("/usr/lib/postgresql/15/bin");
@@ -49,7 +50,8 @@ fn programs() -> Option<PathBuf> {
     named.into_iter().chain([usual]).find(is_it)
 }
 
-/// Describes a server that can open the stored data. Skips the test and returns `None` without PostgreSQL 15.
+/// Returns the setup for a server that can open the stored data. Without PostgreSQL 15, skips the
+/// test and returns `None`.
 pub(crate) fn server_setup() -> Result<Option<ServerSetup>> {
     let Some(programs) = programs() else {
         skip("the stored data needs PostgreSQL 15, which is not installed")?;
@@ -58,7 +60,7 @@ pub(crate) fn server_setup() -> Result<Option<ServerSetup>> {
     Ok(Some(Server::setup().programs(&programs)))
 }
 
-/// Starts today's program on the stored nodes of an archive.
+/// Starts the current binary on the node data in an archive.
 pub(crate) async fn start_nodes(archive: &Path, nodes: &[(&str, u16, u16)]) -> Result<Vec<Node>> {
     let setup = Node::setup(PROGRAM).environment("COMPAT_PASSWORD", "hunter2");
     // The stored changes get older every day, and the default retention would delete them after a week.
@@ -74,7 +76,7 @@ pub(crate) fn expected(archive: &Path) -> Result<Value> {
 }
 
 impl Kept {
-    /// Starts a set of a release: `one` or `three`. `None` when the test is skipped.
+    /// Starts a release's `one` or `three` fixture. Returns `None` if the test is skipped.
     pub(crate) async fn start(
         release: Release,
         set: &str,
@@ -99,7 +101,7 @@ impl Kept {
         &self.nodes[0]
     }
 
-    /// Waits until a dump has come to its end.
+    /// Waits until a dump has finished.
     pub(crate) async fn finished(&self, dump: &str) -> Result<()> {
         let is_done = |shown: &Value| shown["state"] == "finished";
         let show = format!("dump show {dump}");
@@ -107,7 +109,7 @@ impl Kept {
         Ok(())
     }
 
-    /// Waits until sources have captured everything.
+    /// Waits until the named sources have no lag.
     pub(crate) async fn caught_up(&self, names: &[&str]) -> Result<()> {
         let have_all = |rows: &Value| {
             names.iter().all(|name| {
@@ -121,12 +123,12 @@ impl Kept {
     }
 }
 
-/// Tells whether a value says all that another one said; it may say more.
+/// Returns whether `now` contains everything in `before`. Additional fields are allowed.
 pub(crate) fn holds(now: &Value, before: &Value) -> bool {
     match (now, before) {
         (Value::Object(now), Value::Object(before)) => before.iter().all(|(key, value)| {
             now.get(key).is_some_and(|it| match (it, value) {
-                // A node that took a source over has declared more.
+                // A node that took over a source may have declared additional gaps.
                 (Value::Array(now), Value::Array(before)) if key == "gaps" => before
                     .iter()
                     .all(|gap| now.iter().any(|now| holds(now, gap))),
@@ -136,7 +138,7 @@ pub(crate) fn holds(now: &Value, before: &Value) -> bool {
         (Value::Array(now), Value::Array(before)) => {
             now.len() == before.len() && now.iter().zip(before).all(|(now, it)| holds(now, it))
         }
-        // `1.0` has become `1`, as PostgreSQL prints it.
+        // Older releases print `1.0` where the current one prints `1`, as PostgreSQL does.
         (Value::Number(now), Value::Number(before)) if now.is_f64() != before.is_f64() => {
             now.as_f64() == before.as_f64()
         }

@@ -1,11 +1,11 @@
-//! Reads the lists of the released surface, and checks that what they name is kept.
+//! Reads the lists of a release's public interfaces, and checks that every entry still exists.
 
 use std::collections::BTreeMap;
 
-/// Things and how they are, one a line.
+/// Maps each item to its properties. The files have one item per line.
 pub(crate) type List = BTreeMap<String, String>;
 
-/// Reads a list of the released version.
+/// Parses a release's list.
 pub(crate) fn list(text: &str) -> List {
     let lines = text.lines().map(|line| line.split_once('\t'));
     let lines = lines.zip(text.lines());
@@ -17,7 +17,7 @@ pub(crate) fn list(text: &str) -> List {
         .collect()
 }
 
-/// Fails when something of the released version is gone or another one now; what is new does not matter.
+/// Fails if an item of the release is missing or has changed. New items are allowed.
 #[track_caller]
 pub(crate) fn assert_kept(released: &str, now: &List) {
     let gone: Vec<String> = list(released)

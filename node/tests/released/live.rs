@@ -1,4 +1,5 @@
-//! What only a running node tells: metrics, paths of HTTP, the keys of answers in JSON.
+//! Compatibility of the interfaces that need a running node: metrics, HTTP paths and the keys of
+//! JSON output.
 
 use futures_util::future::try_join_all;
 use pgcapture_world::{Consumer, Result, until};
@@ -10,7 +11,7 @@ use super::{
     releases::{RELEASES, V0_2},
 };
 
-/// Every command that prints rows of its own.
+/// Every command that has its own output format.
 const COMMANDS: [&str; 20] = [
     "source ls",
     "source show shop",
@@ -34,7 +35,7 @@ const COMMANDS: [&str; 20] = [
     "tail lost --from earliest --exit-at-end",
 ];
 
-/// Each metric with its kind and the names of its labels.
+/// Returns each metric with its type and label names.
 fn metrics(text: &str) -> List {
     let kinds = text.lines().filter_map(|line| {
         let (name, kind) = line.strip_prefix("# TYPE ")?.split_once(' ')?;
@@ -63,7 +64,8 @@ fn metrics(text: &str) -> List {
         .collect()
 }
 
-/// The keys of a value with their types; those of rows of tables are the users' own.
+/// Collects the keys of a JSON value with their types. Skips the keys of table rows, which are
+/// user-defined.
 pub(super) fn keys(path: &str, value: &Value, now: &mut List) {
     let kind = match value {
         Value::Object(map) => {
@@ -100,7 +102,7 @@ async fn answers_keep_their_keys_and_metrics_their_names() -> Result<()> {
     kept.server.session("shop").await?.sql(row).await?;
     let row = "INSERT INTO crate (content) VALUES ('new')";
     kept.server.session("depot").await?.sql(row).await?;
-    // One that is behind, with a dump that was half done.
+    // One consumer lags and has a half-finished dump.
     let consumers = ["shopping/dumped", "shopping"].map(|uri| async {
         let consumer = Consumer::of(uri).old().open(&[kept.node()]).await?;
         let change = consumer.until("a change", |got| (!got.is_empty()).then_some(()));
@@ -149,7 +151,8 @@ async fn answers_keep_their_keys_and_metrics_their_names() -> Result<()> {
     .await
 }
 
-/// Returns the released metrics that are gone, or have lost their kind or a label. New labels are allowed.
+/// Returns the released metrics that are missing, have changed type or have lost a label. New
+/// labels are allowed.
 fn missing_metrics(now: &List) -> Vec<String> {
     let released = RELEASES.map(|release| list(&release.surface("metrics.txt")));
     let is_kept = |name: &str, before: &str| {

@@ -21,13 +21,13 @@ impl Release {
         package.join("fixtures/released").join(self.0).join(name)
     }
 
-    /// Reads one list of its surface, such as `cli.txt`.
+    /// Reads one of the release's interface lists, such as `cli.txt`.
     pub(crate) fn surface(self, name: &str) -> String {
         fs::read_to_string(self.file(name)).expect("every release has this list")
     }
 }
 
-/// `deploy/quickstart rolling` builds the last release of this file.
+/// `deploy/quickstart rolling` builds the last release listed in that file.
 #[test]
 fn every_listed_release_is_tested() {
     let lines = include_str!("../../fixtures/released/RELEASES").lines();

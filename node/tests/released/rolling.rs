@@ -1,4 +1,4 @@
-//! Three nodes are replaced by today's program one by one, while rows are written and read.
+//! Rolling upgrade of three nodes to the current binary, while rows are written and consumed.
 
 use std::{env, path::Path};
 
@@ -12,14 +12,14 @@ use crate::PROGRAM;
 /// Transactions between two steps.
 const COMMITS: usize = 50;
 
-/// Waits until all nodes have agreed on the newest version of their protocol.
+/// Waits until the cluster has committed the newest protocol version.
 pub(crate) async fn speaks_newest(node: &Node) -> Result<()> {
     let is_newest = |status: &Value| status["protocol"] == formats::PROTOCOL;
     node.until("cluster status", is_newest).await?;
     Ok(())
 }
 
-/// No upgrade: both programs are today's.
+/// A rolling restart: the old and new binaries are both the current one.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_of_the_same_version_are_restarted_one_by_one() -> Result<()> {
     replace_nodes(Path::new(PROGRAM)).await
@@ -49,7 +49,7 @@ async fn replace_nodes(old: &Path) -> Result<()> {
         node.replace_program(PROGRAM);
         writer.commits(COMMITS).await?;
         node.start_again().await?;
-        // As an operator does before the next node.
+        // Wait for a healthy cluster before the next node, as an operator would.
         node.run("cluster health --until healthy --timeout 50s")
             .await?;
         writer.commits(COMMITS).await?;

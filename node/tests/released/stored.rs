@@ -1,4 +1,5 @@
-//! What the released versions stored: sources, logs, positions, dumps, whole and going on.
+//! Data stored by released versions is intact and usable: sources, change logs, committed positions
+//! and dumps.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +13,10 @@ use super::{
     rolling::speaks_newest,
 };
 
-/// What is listed, and where it was noted.
+/// The command to list, and its key in `expected.json`.
 const LISTS: [(&str, &str); 2] = [("source", "sources"), ("replica", "replicas")];
 
-/// The id of the row that a message is about; `None` for a gap.
+/// Returns the id of the changed row, or `None` for a gap.
 fn id(message: &Message) -> Option<i64> {
     let change = message.message.change.as_ref()?;
     let rows = [&change.new, &change.old];
@@ -27,7 +28,7 @@ fn ids(messages: &[Message]) -> Vec<i64> {
     messages.iter().filter_map(id).collect()
 }
 
-/// Where a message stands; zeros for a row of a dump.
+/// Returns a message's checkpoint. The LSN is 0 for a dumped row.
 fn place(message: &Message) -> (u64, u32) {
     let checkpoint = message.message.checkpoint.clone().unwrap_or_default();
     (checkpoint.lsn, checkpoint.seq)
@@ -37,13 +38,13 @@ fn is_dumped(message: &Message) -> bool {
     place(message).0 == 0
 }
 
-/// Places as they were noted.
+/// Parses checkpoints from `expected.json`.
 fn places(noted: &Value) -> Vec<(u64, u32)> {
     serde_json::from_value(noted.clone()).expect("pairs of numbers")
 }
 
 impl Kept {
-    /// A consumer as old ones are: it asks for its uri and nothing else.
+    /// Opens a legacy consumer, which sends only its URI and no parameters.
     async fn old(&self, uri: &str) -> Result<Consumer> {
         let nodes: Vec<&Node> = self.nodes.iter().collect();
         Consumer::of(uri).old().open(&nodes).await
@@ -77,7 +78,8 @@ impl Kept {
         Ok(())
     }
 
-    /// The log of a node that took a source over begins later: there the end of the stream counts.
+    /// On a node that took over a source, the change log starts later, so only the end of the
+    /// stream is compared.
     async fn keeps_its_streams(&self) -> Result<()> {
         let is_alone = self.nodes.len() == 1;
         for (stream, before) in self.expected["streams"].as_object().expect("streams") {
@@ -89,7 +91,7 @@ impl Kept {
             assert!(is_cut || rows.len() == before.len(), "{stream}: {rows:?}");
             for (now, before) in rows.iter().zip(&before[from..]) {
                 let mut before = before.clone();
-                // Ranges are printed as PostgreSQL does it since.
+                // The format of range values has since changed to match PostgreSQL's.
                 if let Some(row) = before.get_mut("new").and_then(Value::as_object_mut) {
                     row.remove("span");
                 }
@@ -99,7 +101,8 @@ impl Kept {
         Ok(())
     }
 
-    /// Rows of two sources from now on, and what was accepted and acknowledged before.
+    /// Checks that two sources deliver new rows, and that accepted gaps and acknowledgements from
+    /// before the upgrade still apply.
     async fn goes_on(&self) -> Result<()> {
         let behind = self.old("shopping/behind").await?;
         let never = self.old("shopping/never").await?;
@@ -137,12 +140,12 @@ impl Kept {
             .iter()
             .map(|message| id(message).map_or_else(|| json!("gap"), |id| json!(id)))
             .collect();
-        // A gap's beginning and its end.
+        // A gap produces two messages, for its start and its end.
         words.dedup();
         let mut wanted = self.expected["lost"].as_array().expect("words").clone();
         wanted.push(json!(300));
         assert_eq!(words, wanted, "a gap stands where it was accepted");
-        // What a consumer has got it may not have acknowledged yet.
+        // The consumer may not have acknowledged everything that it has received yet.
         let is_done = |shown: &Value| shown["unacked"] == 0;
         self.node().until("consumer show shopping", is_done).await?;
         Ok(())
@@ -175,7 +178,7 @@ impl Kept {
         self.dumps_pages("bank/scheduled", 0, 1).await
     }
 
-    /// Waits until a consumer has the rows of these pages of a table, each once.
+    /// Waits until a consumer has received each row on these pages exactly once.
     async fn dumps_pages(&self, uri: &str, first: u32, last: u32) -> Result<()> {
         let consumer = Consumer::of(uri).old();
         let consumer = if uri.ends_with("ledger") {
@@ -205,7 +208,8 @@ impl Kept {
         Ok(())
     }
 
-    /// `near` was up to date. `far` was paused before rows and DDL that only the log has.
+    /// `near` was up to date. `far` was paused before some rows and DDL, which exist only in the
+    /// change log.
     async fn keeps_its_logical_replicas(&self) -> Result<()> {
         let rows = async |database: &str| {
             let session = self.server.session(database).await?;
@@ -245,7 +249,7 @@ impl Kept {
 
     async fn check(mut self) -> Result<()> {
         self.caught_up(&["shop", "bank", "lost"]).await?;
-        // Until then a node that took a source over knows only its own log.
+        // Until then, a node that took over a source knows only its own change log.
         speaks_newest(self.node()).await?;
         self.keeps_what_was_set_up().await?;
         self.keeps_its_streams().await?;

@@ -1,4 +1,4 @@
-//! What the program offers without running: commands, configuration, codes, gRPC.
+//! Compatibility of the static interfaces: commands, configuration, error codes and gRPC.
 
 use std::{iter, process::Command};
 
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::PROGRAM;
 
-/// Finds a command by its words behind `pgcapture`, and what follows them.
+/// Finds the subcommand named by the words after `pgcapture`. Also returns the remaining words.
 fn find<'a, 'b>(mut noun: &'a Noun, words: &'b [&'b str]) -> (&'a Noun, &'b [&'b str]) {
     let mut rest = words;
     while let [word, more @ ..] = rest
@@ -28,7 +28,7 @@ fn find<'a, 'b>(mut noun: &'a Noun, words: &'b [&'b str]) -> (&'a Noun, &'b [&'b
     (noun, rest)
 }
 
-/// Finds a flag by its long or short name, or an argument by its place's name.
+/// Finds a flag by its long name, or a positional argument by its value name.
 fn argument<'a>(noun: &'a Noun, name: &str) -> Option<&'a Arg> {
     let is_it = |arg: &&Arg| {
         let long = arg.get_long_and_visible_aliases().unwrap_or_default();
@@ -41,7 +41,7 @@ fn argument<'a>(noun: &'a Noun, name: &str) -> Option<&'a Arg> {
     noun.get_arguments().find(is_it)
 }
 
-/// Tells what a flag does not do any more that it did.
+/// Returns the released properties that a flag no longer has.
 fn missing(arg: &Arg, how: &str) -> Vec<String> {
     let words: Vec<&str> = how.split_whitespace().collect();
     let values = arg.get_possible_values();
@@ -67,7 +67,7 @@ fn missing(arg: &Arg, how: &str) -> Vec<String> {
             }
             "default" => {
                 let is_part = |word: &&str| !["value", "possible"].contains(word);
-                // The list of 0.1 repeats the word before each of several values.
+                // The list for 0.1 repeats `default` before each of several values.
                 let parts = iter::from_fn(|| words.next_if(is_part));
                 let parts: Vec<&str> = parts.filter(|word| *word != "default").collect();
                 parts.join(" ").trim_matches('"') == defaults
@@ -124,7 +124,7 @@ fn every_code_is_explained() {
     }
 }
 
-/// The keys of a schema, with what they take.
+/// Collects the keys of a JSON Schema with their types.
 fn keys(schema: &Value, path: &str, node: &Value, now: &mut List) {
     if let Some(name) = node["$ref"].as_str() {
         let target = schema.pointer(name.trim_start_matches('#'));

@@ -10,7 +10,7 @@ use super::{
     releases::V0_2,
 };
 
-/// The ports that the stored state names.
+/// The ports recorded in the stored state.
 const SERVER: u16 = 24_140;
 const NODE: [(&str, u16, u16); 1] = [("solo", 24_141, 24_142)];
 const BROKER: u16 = 24_143;

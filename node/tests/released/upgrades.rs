@@ -1,6 +1,7 @@
-//! Upgrades of PostgreSQL that 0.2 had under way: `shop` before its cutover, `bank` after it.
+//! PostgreSQL upgrades that 0.2 had in progress: `shop` before its cutover and `bank` after it.
 //!
-//! Each source has a table `item` with rows 1 and 2. Row 3 was committed after the node had stopped.
+//! Each source has a table `item` with rows 1 and 2. Row 3 was committed after the node had
+//! stopped.
 
 use pgcapture_world::{Result, Server};
 use serde_json::Value;
@@ -12,12 +13,12 @@ use super::{
     releases::V0_2,
 };
 
-/// The ports that the stored state names.
+/// The ports recorded in the stored state.
 const OLD_SERVER: u16 = 24_130;
 const NEW_SERVER: u16 = 24_131;
 const NODE: [(&str, u16, u16); 1] = [("solo", 24_132, 24_133)];
 
-/// A busy machine must not make a switchover give up.
+/// Keeps a switchover from being aborted on a busy machine.
 const PATIENT: &str = "--max-downtime 60s";
 
 const INSERT: &str = "INSERT INTO item DEFAULT VALUES RETURNING id";
@@ -44,7 +45,7 @@ async fn upgrades_that_0_2_started_are_cut_over_rolled_back_and_finished() -> Re
         let shown = node.json(&status).await?;
         assert!(holds(&shown, &expected["settings"][source]), "{shown}");
     }
-    // The status of `bank` had every field: it was taken after a switchover.
+    // The status of `bank` has every field, because it was recorded after a switchover.
     let mut released = List::new();
     keys("", &expected["status"]["bank"], &mut released);
     let has_released_fields = |shown: &Value| {

@@ -1,7 +1,7 @@
-//! Capture streams over real gRPC on a free port: what old clients rely on, what new ones may ask
-//! for, and what goes wrong.
+//! Capture streams over real gRPC: the contract with legacy clients, the options for new clients,
+//! and error handling.
 //!
-//! The log lies in memory; everything from the session to the socket is the product's own.
+//! The change log is in memory. Everything from the session to the socket is production code.
 
 mod contract;
 mod dump_faults;

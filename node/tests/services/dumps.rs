@@ -1,5 +1,5 @@
-//! The services of dumps with a real controller and a scripted replica: the administration, existing
-//! gateways and schedulers, existing callers of agents.
+//! The dump services with a real controller and a scripted dump source: the admin API, and the APIs
+//! used by legacy gateways, schedulers and agent clients.
 
 mod admin;
 mod agent;

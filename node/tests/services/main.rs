@@ -1,5 +1,5 @@
-//! Services of the node in this process, without the program: over real gRPC on free ports, on logs in memory,
-//! scripted replicas and an agreed state in the test's hand.
+//! In-process tests of the node's services, without the binary. They use real gRPC on free ports,
+//! in-memory change logs, scripted dump sources and a cluster state that the test controls.
 
 #![expect(
     clippy::unwrap_used,

@@ -1,4 +1,5 @@
-//! Logs of sources read from another node: over real connections, through every change of owner.
+//! Reading a source's change log from another node, over real connections and across every kind of
+//! owner change.
 
 #[path = "../../../actors/tests/log/apart.rs"]
 mod apart;

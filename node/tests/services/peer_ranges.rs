@@ -1,5 +1,5 @@
-//! Ranges of dumps from the leader's controller, for the sessions of another node; the rows come from the node
-//! that the ticket names.
+//! Dump ranges that the leader's controller assigns to sessions on another node. The rows come from
+//! the node named in the ticket.
 
 mod forms;
 mod harness;
@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::wait::soon;
 
-/// A node that leads and has a range to read, and a member of its cluster.
+/// Returns a leader with one scheduled range, and a member of its cluster.
 async fn led() -> (watch::Sender<Option<String>>, Leader, PeerRanges) {
     let (leading, _) = watch::channel(None);
     let mut leader = Leader::start(&leading).await;
@@ -108,7 +108,7 @@ async fn the_leaders_death_ends_the_rows_and_the_next_one_serves() {
     assert!(is_broken, "no end was said: {last:?}");
     leading.send_replace(Some(second.address.to_string()));
     second.schedule();
-    // The same number at the other controller is another range.
+    // The same range number on another controller is a different range.
     let other = pull(&ranges).await;
     assert_ne!(other.number, ticket.number);
     let refused = ranges.finish(ticket.clone(), Delivered::default()).await;
@@ -149,7 +149,7 @@ async fn a_consumer_that_reads_nothing_stops_the_reading() {
     let (mut range, rows) = leader.opens(&ranges, &ticket, Lsn(1)).await;
     let length = 256 << 10;
     let (mut sent, most) = (0, usize::try_from(READ_WINDOW_BYTES).unwrap() / length + 16);
-    // A place that does not come in a second does not come.
+    // If the channel has no capacity for a second, the reader is blocked.
     while let Ok(sending) = tokio::time::timeout(Duration::from_secs(1), rows.reserve()).await {
         sending.unwrap().send(batch(length));
         sent += 1;
@@ -179,7 +179,7 @@ async fn a_node_that_leads_asks_itself() {
     ranges.finish(ticket, Delivered::default()).await.unwrap();
     let ended = soon("the end", own.ended()).await;
     assert!(matches!(ended, Some(Ended::Finished(..))));
-    // Who does not lead lets nobody in.
+    // A node that is not the leader accepts no members.
     let leader = Leader::start(&leading).await;
     let (wrong, _) = watch::channel(Some(leader.address.to_string()));
     let stranger = member(&wrong, "c:1");
@@ -234,7 +234,7 @@ async fn rows_come_straight_from_the_node_that_reads() {
     assert!(matches!(leader.ended().await, Ended::Finished(..)));
 }
 
-/// A node that leads, and another one that reads.
+/// Returns a leader and a second node that reads the rows.
 async fn leader_and_worker() -> (watch::Sender<Option<String>>, Leader, Leader) {
     let (leading, _) = watch::channel(None);
     let leader = Leader::start(&leading).await;
@@ -243,7 +243,7 @@ async fn leader_and_worker() -> (watch::Sender<Option<String>>, Leader, Leader) 
     (leading, leader, worker)
 }
 
-/// Has a range read by the worker until its first rows are there.
+/// Has the worker read a range until its first rows arrive.
 async fn read_at(
     leader: &mut Leader,
     worker: &mut Leader,
@@ -258,7 +258,7 @@ async fn read_at(
     (ticket, range, rows)
 }
 
-/// What is told of a range whose node went.
+/// Checks the error for a range whose reading node has failed.
 fn assert_lost(error: &DumpError) {
     let told = (error.explanation.code, error.remedy);
     assert_eq!(told, ("PGC-E18", RangeRemedy::Elsewhere), "{error}");
@@ -276,7 +276,7 @@ async fn a_node_that_dies_while_it_reads_is_at_fault_and_not_the_range() {
     }
     ranges.give_up(ticket, GivenUp::Disconnected).await;
     assert!(matches!(leader.ended().await, Ended::GivenUp(..)));
-    // Nobody listens there at all.
+    // Nothing listens at the worker's address.
     let nobody = Port::reserve().unwrap();
     leader.script.schedule_on(&id(), "w", &nobody.address());
     let ticket = pull(&ranges).await;

@@ -1,5 +1,5 @@
-//! Several nodes agree with each other: they find each other, survive the death of any of them, and never do
-//! a thing twice.
+//! Raft tests with several nodes: they discover each other, survive the loss of any node, and never
+//! apply a command twice.
 
 mod agreement;
 mod damage;

@@ -1,4 +1,4 @@
-//! What the tests of all services share.
+//! Helpers shared by all service tests.
 
 use pgcapture_actors::supervise::{Task, TaskKind, spawn};
 use pgcapture_engine::{
@@ -12,7 +12,7 @@ use tonic::transport::{
     server::{Router, TcpIncoming},
 };
 
-/// Serves gRPC; returns the way there, and what serves until it is dropped.
+/// Serves gRPC. Returns a channel to the server, and the server task, which stops on drop.
 pub(crate) async fn serve_on(listener: TcpListener, services: Router) -> (Channel, Task<()>) {
     let address = format!("http://{}", listener.local_addr().unwrap());
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
@@ -23,12 +23,12 @@ pub(crate) async fn serve_on(listener: TcpListener, services: Router) -> (Channe
     (channel.unwrap(), server)
 }
 
-/// Listens at a free port.
+/// Listens on a free port.
 pub(crate) async fn listen() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.unwrap()
 }
 
-/// A source that is captured whole.
+/// Returns a source that captures all of `public`.
 pub(crate) fn source(name: &str) -> Source {
     Source {
         name: name.to_owned(),

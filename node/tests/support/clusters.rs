@@ -1,4 +1,4 @@
-//! Three nodes, and rows that pass them.
+//! Helpers that start three-node clusters and consume rows from them.
 
 use std::path::Path;
 
@@ -7,11 +7,11 @@ use rustix::fs::statvfs;
 
 use crate::{PROGRAM, T};
 
-/// With less room than this, nodes might take their disk for a full one.
+/// With less free space than this, nodes might consider their disk full.
 const MEMORY_BYTES_MIN: u64 = 4 << 30;
 
-/// A folder for the nodes of a test that holds them to a time: in memory, where the system has room there,
-/// since one sync of a disk may take longer than that. It must be dropped after them.
+/// Returns a directory for the nodes of a timing-sensitive test. It is in memory if there is room,
+/// because a single disk sync could exceed the test's time limit. Drop it after the nodes.
 pub(crate) fn memory() -> Result<Folder> {
     let memory = Path::new("/dev/shm");
     let free = statvfs(memory).map(|it| it.f_bavail.saturating_mul(it.f_frsize));
@@ -19,12 +19,12 @@ pub(crate) fn memory() -> Result<Folder> {
     Folder::new(has_room.then_some(memory))
 }
 
-/// A server and three nodes that know nothing of each other's work.
+/// Starts a server and three nodes, with no source.
 pub(crate) async fn three() -> Result<Cluster> {
     three_of(Node::setup(PROGRAM)).await
 }
 
-/// The same with the nodes' files in a folder.
+/// Like `three`, with the nodes' files in `folder`.
 pub(crate) async fn three_within(folder: &Folder) -> Result<Cluster> {
     three_of(Node::setup(PROGRAM).within(folder.path())).await
 }
@@ -33,13 +33,13 @@ async fn three_of(node: NodeSetup) -> Result<Cluster> {
     Cluster::start(Server::setup(), vec![node; 3]).await
 }
 
-/// Three nodes with table `t` captured, with more options of `source add`; then the node that owns the source,
-/// and another one.
+/// Starts three nodes that capture table `t`, passing `options` to `source add`. Returns the
+/// cluster, the source's owner and another node.
 pub(crate) async fn captured(options: &str) -> Result<(Cluster, usize, usize)> {
     capturing(three().await?, options).await
 }
 
-/// The same without options, and with the nodes' files in a folder.
+/// Like `captured`, with no options and with the nodes' files in `folder`.
 pub(crate) async fn captured_within(folder: &Folder) -> Result<(Cluster, usize, usize)> {
     capturing(three_within(folder).await?, "").await
 }
@@ -50,7 +50,7 @@ async fn capturing(cluster: Cluster, options: &str) -> Result<(Cluster, usize, u
     Ok((cluster, owner, (owner + 1) % 3))
 }
 
-/// A node on its way to a cluster whose other peer is not there.
+/// Launches a node whose only peer never starts.
 pub(crate) fn lonely() -> Result<(Node, Port)> {
     let (mut node, other) = (Node::setup(PROGRAM).make()?, Port::reserve()?);
     let peers = [node.address(), other.address()];
@@ -59,7 +59,8 @@ pub(crate) fn lonely() -> Result<(Node, Port)> {
     Ok((node, other))
 }
 
-/// Takes rows until `last`, acknowledging each; every row once, in order.
+/// Reads and acknowledges rows `from` to `last`, checking that each arrives exactly once and in
+/// order.
 pub(crate) async fn take_in_order(consumer: &mut Capture, from: i64, last: i64) -> Result<()> {
     for wanted in from..=last {
         let number = id(&consumer.take().await?);

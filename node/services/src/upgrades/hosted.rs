@@ -1,4 +1,5 @@
-//! Runs the switchovers of this node's sources, and ends those that another node, or an earlier life, has left.
+//! Runs the switchovers of this node's sources, and ends those left unfinished by another node or
+//! an earlier process.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,11 +13,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Run, Upgrades, journal::Journal, remark};
 
-/// The task of each switchover, by its source and its beginning.
+/// One task per switchover, keyed by source name and start time.
 type Running = BTreeMap<(String, PgTime), Task<()>>;
 
 impl Upgrades {
-    /// Serves until `stop`, and then until no source of this node is fenced.
+    /// Runs until `stop` is cancelled and no source of this node is still fenced.
     #[must_use]
     pub fn serve(self: &Arc<Self>, stop: CancellationToken) -> Task<()> {
         let upgrades = Arc::clone(self);
@@ -87,7 +88,7 @@ impl Run {
         Box::pin(self.open(why, false)).await;
     }
 
-    /// Waits until somebody else has given the switchover up.
+    /// Waits until another caller has aborted the switchover.
     async fn cancelled(&self) {
         let is_given_up = |it: &Switchover| it.phase == Phase::Opening && it.failure.is_some();
         let mut state = self.upgrades.consensus.state();
@@ -97,7 +98,7 @@ impl Run {
                 .and_then(|it| it.under_way())
                 .is_none_or(is_given_up)
         });
-        // A state that has ended gives it up as well.
+        // A closed cluster state channel also aborts the switchover.
         drop(given_up.await);
     }
 }

@@ -1,4 +1,4 @@
-//! What only the node of a switchover knows of it: how it was asked for, and its steps.
+//! The options and step history of a switchover, held in memory only on the node that runs it.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -8,27 +8,24 @@ use std::{
 use pgcapture_engine::{cluster::Remark, lsn::PgTime};
 use tokio::time::Instant;
 
-/// How a switchover is done.
 #[derive(Clone, Copy, Debug)]
 pub struct SwitchoverOptions {
-    /// It is given up when writes were refused for so long.
+    /// The switchover is aborted once writes have been blocked for this long.
     pub downtime_max: Duration,
-    /// The rows of both databases are compared first.
+    /// Compare the rows of both databases first.
     pub verifies: bool,
-    /// Differences between the schemas are warnings.
+    /// Treat schema differences as warnings.
     pub accepts_differences: bool,
 }
 
-/// How far a switchover is.
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
-    /// Its steps so far, each with its time once it is done.
+    /// The steps started so far. A finished step has its duration.
     pub steps: Vec<(&'static str, Option<Duration>)>,
-    /// What keeps it from its end.
+    /// The error that currently prevents the switchover from ending.
     pub trouble: Option<Remark>,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Journal {
     pub(super) began_at: PgTime,
@@ -47,7 +44,8 @@ impl Journal {
         }
     }
 
-    /// Returns them once, and only where it was asked for: no switchover begins again when nobody expects it.
+    /// Returns the options once, and only on the node that received the request, so that a
+    /// switchover never restarts unexpectedly.
     pub(super) fn take_options(&self) -> Option<SwitchoverOptions> {
         locked(&self.options).take()
     }
@@ -56,7 +54,7 @@ impl Journal {
         locked(&self.progress).clone()
     }
 
-    /// Notes a warning for the end of the switchover, unless it is noted already.
+    /// Records a warning to report when the switchover ends. Duplicates are ignored.
     pub(super) fn warn(&self, warning: Remark) {
         let mut warnings = locked(&self.warnings);
         if !warnings.contains(&warning) {
@@ -68,19 +66,19 @@ impl Journal {
         locked(&self.warnings).clone()
     }
 
-    /// Returns the name of the newest step.
+    /// Returns the name of the latest step.
     pub(super) fn current(&self) -> &'static str {
         let progress = locked(&self.progress);
         progress.steps.last().map_or("", |(name, _)| *name)
     }
 
-    /// Tells whether that is news.
+    /// Returns whether the value changed.
     pub(super) fn set_trouble(&self, trouble: Option<Remark>) -> bool {
         let mut progress = locked(&self.progress);
         std::mem::replace(&mut progress.trouble, trouble) != progress.trouble
     }
 
-    /// Takes a step; one that is tried again stands once.
+    /// Runs and times a step. A retried step is listed once.
     pub(super) async fn step<T, E>(
         &self,
         name: &'static str,
@@ -98,7 +96,7 @@ impl Journal {
     }
 }
 
-/// A panic under the lock leaves the value as it was: go on.
+/// Ignores lock poisoning: a panic under the lock leaves the value intact.
 fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
     value.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,6 +1,7 @@
-//! The end of every switchover, whatever became of it: the database that is the source now takes writes.
+//! The last phase of every switchover, successful or not: re-enables writes on the database that is
+//! now the source.
 //!
-//! All of it may be done twice, by this node or by the next one that runs the source.
+//! Every step is idempotent and may be repeated by this node or by the source's next owner.
 
 use std::time::Duration;
 
@@ -15,18 +16,20 @@ use tokio::time::{sleep, timeout};
 use super::{Pair, Run, Upgrades, failure, remark};
 use crate::sources::SourceError;
 
-/// First pause after a step has failed.
+/// Initial back-off after a failed step.
 const RETRY_FIRST: Duration = Duration::from_millis(20);
-/// Longest pause: the application waits.
+/// Maximum back-off. It is short because the application is waiting.
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// A server that is silent for so long is asked again on a new connection.
+/// Timeout of one attempt. The next attempt uses a new connection.
 const TRY_MAX: Duration = Duration::from_secs(15);
-/// Time for PgBouncer to answer, and for each thing that is tidied up; then it is left to the operator.
+/// Timeout for PgBouncer and for each cleanup step. After it, the step is left to the operator.
 const EXTRA_MAX: Duration = Duration::from_secs(30);
 
 impl Run {
-    /// Opens the source and ends the switchover. `why` it stays where it is counts unless that is decided already;
-    /// one that `was_cut_off` may have been opened halfway.
+    /// Re-enables writes on the source and ends the switchover.
+    ///
+    /// `why` is the reason for keeping the current source. It is ignored if the outcome is already
+    /// decided. If `was_cut_off`, an earlier run may have lifted the fence partially.
     pub(super) async fn open(&self, why: Option<Remark>, was_cut_off: bool) {
         let stay = || self.advance(SwitchoverStep::Stay(why.clone()));
         self.insist(stay).await;
@@ -66,7 +69,8 @@ impl Run {
         self.insist(|| self.advance(end.clone())).await;
     }
 
-    /// Tries for as long as the switchover is this node's: giving up would leave the application without a database.
+    /// Retries for as long as this node owns the switchover: giving up would leave the application
+    /// without a database.
     async fn insist<T, F>(&self, mut work: impl FnMut() -> F) -> T
     where
         F: Future<Output = Result<T, SourceError>>,
@@ -97,7 +101,8 @@ impl Run {
         let pair = self.upgrades.pair(&self.name)?;
         let config = self.upgrades.sources.connection_of(&pair.source)?;
         let mut source = Database::take(&config).await?;
-        // With the session in hand: this node may have been frozen while a later switchover fenced the database.
+        // Check the cluster state only after acquiring the session: this node may have been paused
+        // while a later switchover fenced the database.
         self.advance(SwitchoverStep::Stay(None)).await?;
         source.stop_following(&pair.replica.log_id()).await?;
         if was_cut_off || source.is_fenced().await? {
@@ -106,7 +111,8 @@ impl Run {
         Ok(())
     }
 
-    /// Lets the queries go on, and tells when they go to the wrong database.
+    /// Resumes PgBouncer. Returns a warning if it routes to the wrong database or may still be
+    /// paused.
     async fn resume(&self, pooler: &Pooler, has_moved: bool) -> Option<Remark> {
         let resume = || async {
             let mut console = self.upgrades.console(&self.name, pooler).await?;
@@ -128,7 +134,7 @@ impl Run {
 }
 
 impl Upgrades {
-    /// Removes what only a switchover needs, and returns what is left of it.
+    /// Removes the objects that only a switchover needs. Returns a warning for each failed removal.
     pub(super) async fn tidy(&self, pair: &Pair) -> Vec<Remark> {
         let Pair {
             source, replica, ..
@@ -164,8 +170,8 @@ impl Upgrades {
         left.into_iter().flatten().collect()
     }
 
-    /// Has the nodes confirm that the switchover is still the one under way: after a later one the slot of the
-    /// other database would be the source's.
+    /// Confirms through Raft that this switchover is still the current one. After a later
+    /// switchover, the other database's slot would be the source's slot.
     async fn check_unchanged(&self, pair: &Pair) -> Result<(), SourceError> {
         let Some(switchover) = pair.upgrade.under_way() else {
             return Ok(());
@@ -175,7 +181,7 @@ impl Upgrades {
     }
 }
 
-/// Tries once to remove something; says so when it is left.
+/// Tries a removal once and returns a warning if it fails.
 pub(super) async fn tidily(
     what: &str,
     work: impl Future<Output = Result<(), SourceError>>,

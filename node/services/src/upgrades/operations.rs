@@ -15,11 +15,11 @@ use super::{
 use crate::sources::{SourceError, connection, is_same_address, split_password, word};
 
 impl Upgrades {
-    /// Returns the upgrade of a source; `url` is its new database, or empty.
+    /// Returns the upgrade of a source. `url` is the URL of the new database, or empty.
     ///
     /// # Errors
     ///
-    /// When there is none, or it leads to another database.
+    /// Fails if the source has no upgrade, or if the upgrade targets another database.
     pub fn find(&self, name: &str, url: &str) -> Result<Pair, SourceError> {
         let pair = self.pair(name)?;
         let (_, new) = pair.urls();
@@ -30,11 +30,12 @@ impl Upgrades {
         Err(failure(&codes::NOT_NOW, text))
     }
 
-    /// Begins a switchover; `pooler` is the address of a PgBouncer and where its password is, or empty.
+    /// Begins a switchover. `pooler` is a PgBouncer's URL and password reference; an empty URL
+    /// means no pooler.
     ///
     /// # Errors
     ///
-    /// When it cannot be now, or PgBouncer does not let us in.
+    /// Fails if the upgrade's state does not allow a switchover, or if the PgBouncer login fails.
     pub async fn begin(
         &self,
         name: &str,
@@ -59,7 +60,8 @@ impl Upgrades {
         self.agree(name, begin).await
     }
 
-    /// Tries a PgBouncer, and keeps what it takes to let its queries go on after a crash.
+    /// Tests the connection to PgBouncer, and stores the credentials needed to resume it after a
+    /// crash.
     async fn pooler(&self, name: &str, url: &str, password: &str) -> Result<Pooler, SourceError> {
         let (url, inline) = split_password(url)?;
         let mut password: Option<SecretRef> = word(password)?;
@@ -79,11 +81,11 @@ impl Upgrades {
         })
     }
 
-    /// Gives up the switchover that is under way, unless it is decided already.
+    /// Aborts the switchover in progress, unless its outcome is already decided.
     ///
     /// # Errors
     ///
-    /// When the nodes do not agree.
+    /// Fails if the change cannot be committed to the cluster state.
     pub async fn cancel(&self, pair: &Pair) -> Result<(), SourceError> {
         let Some(switchover) = pair.upgrade.under_way() else {
             return Ok(());

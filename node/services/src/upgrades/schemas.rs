@@ -19,7 +19,7 @@ impl Sides {
     }
 
     async fn differences(&mut self) -> Result<Vec<Difference>, PgError> {
-        // Both reads must end, also when one fails: the sessions are used again.
+        // Both reads must finish even if one fails, because the sessions are reused.
         let (source, replica) = tokio::join!(
             schema::read(self.from.connection(), Scope::Whole),
             schema::read(self.to.connection(), Scope::Whole)
@@ -29,9 +29,11 @@ impl Sides {
 }
 
 impl Run {
-    /// Compares the schemas, unless neither catalog has changed since the last time. The replica must have every
-    /// change up to the source's fingerprint `before`, or up to now without one. Returns false when a migration prevents
-    /// an answer.
+    /// Compares the schemas, unless neither catalog has changed since the last comparison.
+    ///
+    /// The replica must have applied every change up to the source fingerprint `before`, or up to
+    /// now if `before` is `None`. Returns false if a concurrent migration makes the comparison
+    /// inconclusive.
     pub(super) async fn compare_schemas(
         &self,
         sides: &mut Sides,
@@ -53,11 +55,11 @@ impl Run {
         if !differences.is_empty() {
             if sides.source_fingerprint().await? != fingerprints.0 && differences != sides.differed
             {
-                // The replica may only lag. A difference that is found twice is real.
+                // The replica may just be lagging. A difference found twice in a row is real.
                 sides.differed = differences;
                 return Ok(false);
             }
-            // `plan` has said that labels stay behind, and `--partial` has accepted that.
+            // `plan` reported that security labels are not copied, and `--partial` accepted that.
             let is_partial = sides.pair.upgrade.is_partial;
             let is_agreed =
                 |it: &Difference| is_partial && it.key.aspect.starts_with("security label");

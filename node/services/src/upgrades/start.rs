@@ -24,18 +24,19 @@ use crate::{
     sources::{SourceError, SourcePlan, split_password},
 };
 
-/// So much of a source's name leaves room for the rest of its replica's.
+/// The source name is truncated to this length, to leave room for the suffix of the replica name.
 const NAME_CHARS_MAX: usize = 55;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Upgrades {
-    /// Checks both databases, and has the new one follow unless a check failed or `dry_run`. For an upgrade that
-    /// runs already it applies the options again.
+    /// Checks both databases, then makes the new one a logical replica unless a check failed or
+    /// `dry_run` is set. If the upgrade is already running, applies the options again.
     ///
     /// # Errors
     ///
-    /// When a database cannot be asked or the nodes do not agree; what would not work is part of the answer.
+    /// Fails if a database cannot be queried or the cluster state cannot be updated. Failed checks
+    /// are returned in the plan, not as errors.
     pub async fn start(
         &self,
         name: &str,
@@ -64,9 +65,9 @@ impl Upgrades {
         if password.is_empty() && split_password(url)?.1.is_some() {
             self.sources.refuse_own_secret()?;
         }
-        // First: it refuses a secret that a command may not name.
+        // Run this first, because it rejects a secret that is not in the node's allowlist.
         let mut copy = self.followers.add(wish.clone(), true).await?;
-        // The upgrade compares the owners and grants of the databases itself, and may copy them.
+        // The upgrade compares database owners and grants itself, and may copy them.
         copy.checks
             .retain(|check| check.code != DATABASE_RIGHTS.code);
         let other = wish.connection()?;
@@ -108,7 +109,8 @@ impl Upgrades {
         self.followers.add(wish, false).await
     }
 
-    /// Without an upgrade there is no `finish` that would lift the fence or restore the replica identities.
+    /// Undoes a failed start. No upgrade was recorded, so `finish` cannot lift the fence or restore
+    /// the replica identities.
     async fn undo_start(&self, source: &Source, other: &Config) {
         let unfence = async {
             let mut database = Database::take(other).await?;
@@ -125,7 +127,7 @@ impl Upgrades {
         }
     }
 
-    /// Copies roles and settings, and has the source capture its tables without a key.
+    /// Copies roles and settings, and makes the source capture its tables that have no key.
     async fn apply_options(
         &self,
         source: &Source,

@@ -1,4 +1,4 @@
-//! Relations between values: each may be fine alone and wrong beside another.
+//! Cross-field validation: finds values that are valid alone but conflict with each other.
 
 use std::time::Duration;
 
@@ -17,19 +17,21 @@ use super::{
 };
 use crate::units::{Size, Span};
 
-/// The smallest segment: below, the header and the index of a file weigh more than its rows.
+/// Minimum segment size. In a smaller file, the header and index take more space than the rows.
 const SEGMENT_MIN: Size = Size(64 * 1024);
 
-/// Heartbeats below cost more than they tell.
+/// Minimum heartbeat interval. More frequent heartbeats cost more than they gain.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
 
-/// Lost heartbeats that must not look like a lost leader.
+/// Minimum election timeout, in heartbeats, so that a few lost heartbeats do not trigger an
+/// election.
 const HEARTBEATS_MIN: u32 = 3;
 
-/// The largest gRPC message, so the largest row: the protocol ends at 2 GiB, PostgreSQL's rows at 1.
+/// Upper bound for `limits.max_row`. A gRPC message is limited to 2 GiB and a PostgreSQL row to 1
+/// GiB.
 const ROW_MAX: Size = Size(1 << 30);
 
-/// Reports what cannot work.
+/// Validates `config` and adds any problems to `reader`.
 pub(super) fn relations(config: &Config, reader: &mut Reader) {
     let mut checker = Checker { reader };
     checker.agent(config);
@@ -411,7 +413,7 @@ impl Checker<'_> {
         }
     }
 
-    /// A url that must be there and hold no password.
+    /// Checks that a URL is set and contains no password.
     fn url(&mut self, section: &str, name: &str, url: &str) {
         let path = format!("{section}.{name}.url");
         self.report(
@@ -423,8 +425,8 @@ impl Checker<'_> {
                 "url = \"postgres://user@host/db\"".to_owned(),
             ),
         );
-        // What cannot be read is told when it is used: a node starts with one bad source all the same. Only
-        // a password is never left where it is.
+        // A malformed URL is reported when it is used, so that one bad source does not stop the
+        // node from starting. Only an embedded password is rejected here.
         let has_password = match postgres::Config::split_password(url) {
             Ok((_, password)) => password.is_some(),
             Err(ConfigError::BareAt | ConfigError::Encoding("password")) => true,
@@ -441,7 +443,6 @@ impl Checker<'_> {
     }
 }
 
-/// Reads the kind of a replica.
 pub fn parse_kind(text: &str) -> Option<ReplicaKind> {
     let kinds = [
         ReplicaKind::Standby,

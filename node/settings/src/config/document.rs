@@ -1,7 +1,7 @@
-//! Settings as they were written, each with where it was written.
+//! The raw configuration values, each with its origin.
 //!
-//! Flattens TOML files, environment variables and flags into one map from dotted path to value; a
-//! later layer wins. Knows nothing of which keys exist.
+//! Flattens TOML files, environment variables and flags into one map from dotted path to value. A
+//! later layer wins. This module does not know which keys are valid.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -13,35 +13,34 @@ use pgcapture_engine::codes;
 /// Prefix of the environment variables that set a key: `PGCAPTURE__LIMITS__SESSIONS`.
 const ENV_PREFIX: &str = "PGCAPTURE__";
 
-/// All settings by path.
 #[derive(Debug, Default)]
 pub(super) struct Document {
-    /// Path such as `log.retention.time` to its value.
+    /// Values by dotted path, such as `log.retention.time`.
     pub(super) leaves: BTreeMap<String, Leaf>,
-    /// The files, for messages.
+    /// The file contents, for error messages.
     pub(super) files: Vec<SourceText>,
 }
 
-/// One value and where it stands.
+/// A value and its origin.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Leaf {
     pub(super) value: Value,
     pub(super) origin: Origin,
 }
 
-/// A value before its kind is known.
+/// A value before conversion to its key's type.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Value {
     Text(String),
     Integer(i64),
     Bool(bool),
     List(Vec<Value>),
-    /// A float or a date: no key takes one.
+    /// A float or a date. No key accepts these.
     Other(String),
 }
 
 impl Document {
-    /// Adds a file on top.
+    /// Adds a file, overriding earlier layers.
     pub(super) fn add_file(&mut self, path: &Path) -> Result<(), Box<Problem>> {
         let text = std::fs::read_to_string(path).map_err(|error| {
             Box::new(Problem::new(
@@ -52,7 +51,7 @@ impl Document {
         self.add_text(path.display().to_string(), text)
     }
 
-    /// Adds the text of a file on top.
+    /// Adds a file's contents, overriding earlier layers.
     pub(super) fn add_text(&mut self, name: String, text: String) -> Result<(), Box<Problem>> {
         let file = self.files.len();
         self.files.push(SourceText {
@@ -92,7 +91,7 @@ impl Document {
         }
     }
 
-    /// Adds environment variables on top; those without our prefix are passed over.
+    /// Adds the environment variables that start with `ENV_PREFIX`, overriding earlier layers.
     pub(super) fn add_env(&mut self, variables: impl Iterator<Item = (String, String)>) {
         for (name, value) in variables {
             let Some(rest) = name.strip_prefix(ENV_PREFIX) else {
@@ -107,7 +106,7 @@ impl Document {
         }
     }
 
-    /// Adds flags on top: path and value.
+    /// Adds flags as `(flag, path, value)`, overriding earlier layers.
     pub(super) fn add_flags(&mut self, flags: &[(String, String, String)]) {
         for (flag, path, value) in flags {
             let leaf = Leaf {

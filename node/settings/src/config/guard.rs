@@ -1,8 +1,7 @@
-//! What is written about the WAL that a source may keep: `wal_guard = { limit, alert, policy }`.
+//! Configuration of the limit on retained WAL: `wal_guard = { limit, alert, policy }`.
 //!
-//! Under `[agent]` it is the node's word for every source, under `[source.NAME]` that of one. Each
-//! part stands by itself: what a source does not say, the node says; what the node does not say is in
-//! [`DEFAULT_GUARD`].
+//! Under `[agent]` it applies to every source of the node. Under `[source.NAME]` it applies to that
+//! source. Each key falls back independently: from the source to the node to [`DEFAULT_GUARD`].
 
 use pgcapture_engine::wal_guard::{WalGuard, WalPolicy, WalWish};
 use schemars::JsonSchema;
@@ -14,31 +13,31 @@ use super::{
 };
 use crate::units::{Percent, Size};
 
-/// Told and nothing else, from half of what a small disk has to spare.
+/// Only alerts. The threshold is half of the space that a small disk can spare.
 const DEFAULT_GUARD: WalGuard = WalGuard {
     limit_bytes: 8 << 30,
     alert_percent: 50,
     policy: WalPolicy::Alert,
 };
 
-/// Words that look at least this much like a policy are taken for it in a suggestion.
+/// Minimum similarity for suggesting a policy in place of a misspelled one.
 const SIMILARITY_MIN: f64 = 0.6;
 
-/// How much WAL a source may keep for its slot.
+/// Limit on the WAL that a source retains for its replication slot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct WalGuardSection {
-    /// What may be kept; default: `8GiB`; `0B`: no limit.
+    /// Maximum retained WAL, where `0B` means no limit; default: `8GiB`.
     pub limit: Option<Size>,
-    /// From this part of the limit on it is told; default: `50%`.
+    /// Percentage of the limit at which an alert is raised; default: `50%`.
     pub alert: Option<Percent>,
-    /// What happens at the limit: `alert` (default), `spill` or `drop_with_gap`.
+    /// Action when the limit is reached: `alert` (default), `spill` or `drop_with_gap`.
     #[serde(serialize_with = "word")]
     #[schemars(with = "Option<String>")]
     pub policy: Option<WalPolicy>,
 }
 
 impl WalGuardSection {
-    /// Reads the keys under a section.
+    /// Reads the `wal_guard` keys under `section`.
     pub(super) fn take(reader: &mut Reader, section: &str) -> Self {
         let key = |key: &str| format!("{section}.wal_guard.{key}");
         Self {
@@ -48,7 +47,7 @@ impl WalGuardSection {
         }
     }
 
-    /// Returns what is said.
+    /// Returns the explicitly configured values, without defaults.
     #[must_use]
     pub fn wish(&self) -> WalWish {
         WalWish {
@@ -58,7 +57,8 @@ impl WalGuardSection {
         }
     }
 
-    /// Fills in the defaults of the program, as the node's word for every source; a limit of 0 is none.
+    /// Returns the node-wide guard, with built-in defaults for unset keys. A limit of 0 means no
+    /// limit.
     #[must_use]
     pub fn of_node(&self) -> WalGuard {
         let wish = self.wish();
@@ -87,7 +87,7 @@ impl FromValue for WalPolicy {
     }
 }
 
-/// Returns the policy that a word most likely meant.
+/// Returns the policy name most similar to `text`, if any is close enough.
 pub fn nearest_policy(text: &str) -> Option<&'static str> {
     let likeness = |policy: WalPolicy| {
         let word = policy.as_str();

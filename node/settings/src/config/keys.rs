@@ -1,6 +1,8 @@
-//! Every key of the configuration: its meaning, its kind and its default.
+//! All configuration keys, with their types and defaults.
 //!
-//! What the fields say here is also what the JSON Schema and the reference say.
+//! The doc comments on the fields are also the text of the JSON Schema and the configuration
+//! reference. If a comment contains `default:` in lowercase, the reference omits the computed
+//! default.
 
 use std::{
     collections::BTreeMap,
@@ -20,233 +22,251 @@ use serde::Serialize;
 use super::{guard::WalGuardSection, printed::printed, pulsar::PulsarAccess, reader::Reader};
 use crate::units::{Percent, Rate, Size, Span};
 
-/// The port of clients when none is given.
+/// Default port for clients.
 pub const DEFAULT_PORT: u16 = 7700;
 
-/// The port of metrics and health over HTTP when none is given.
+/// Default HTTP port for metrics and health checks.
 pub const DEFAULT_METRICS_PORT: u16 = 7790;
 
-/// Everything a node is told.
+/// The configuration of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Config {
-    /// This node.
+    /// Identity, storage and network addresses of this node.
     pub node: Node,
-    /// TLS of the gRPC listener.
+    /// TLS for the gRPC listener.
     pub tls: Tls,
-    /// Who may use the API.
+    /// Authentication and authorization for the API.
     pub auth: Auth,
-    /// How fast nodes notice that one is gone.
+    /// Raft timing, which determines how quickly a node failure is detected.
     pub raft: Raft,
-    /// Every queue and every bound.
+    /// Limits on sessions, queues and row size.
     pub limits: Limits,
-    /// The embedded log.
+    /// The embedded change log.
     pub log: Log,
-    /// The brokers of logs in Apache Pulsar.
+    /// Access to the Apache Pulsar brokers that store change logs.
     pub pulsar: PulsarAccess,
-    /// The agents that read slots.
+    /// The agents that read replication slots.
     pub agent: Agent,
-    /// More names for the uris of consumers, any text: `"database|subscription" = "STREAM/CONSUMER"`. On every node that
-    /// consumers reach; default: none.
+    /// Aliases for consumer URIs; default: none. An alias can be any text:
+    /// `"database|subscription" = "STREAM/CONSUMER"`. Set them on every node that consumers connect
+    /// to.
     pub uris: BTreeMap<String, String>,
-    /// Sources as code: added at the start when they are not there yet.
+    /// Declared sources. Each is added at startup if it does not exist yet.
     pub source: BTreeMap<String, SourceSection>,
-    /// Replicas as code: added at the start when they are not there yet.
+    /// Declared dump sources. Each is added at startup if it does not exist yet.
     pub replica: BTreeMap<String, ReplicaSection>,
 }
 
-/// This node.
+/// Identity, storage and network addresses of this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Node {
-    /// Its name; default: the host name.
+    /// Name of the node; default: the host name.
     pub name: String,
-    /// Where logs, cursors and state lie; default: /var/lib/pgcapture.
+    /// Directory for change logs, committed positions and cluster state; default:
+    /// /var/lib/pgcapture.
     pub data_dir: PathBuf,
-    /// Clients, health, reflection: one port.
+    /// Address of the gRPC listener, which serves clients, health checks and reflection on one
+    /// port.
     #[schemars(with = "String")]
     pub listen: SocketAddr,
-    /// A second listener, in plain text, for clients of the Go program, which know neither TLS nor tokens: it serves
-    /// consumers, schedulers and gateways, and neither commands nor other nodes. Whoever reaches it reads every
-    /// captured row. Default: none.
+    /// Address of a second, plaintext listener for clients of the Go implementation, which support
+    /// neither TLS nor tokens; default: none. It serves consumers, schedulers and gateways, but not
+    /// CLI commands or other nodes. Anyone who can reach it can read every captured row.
     #[schemars(with = "Option<String>")]
     pub plain_listen: Option<SocketAddr>,
-    /// Callers of that listener may also say what is captured (`Agent.Configure`), as `pgcapture configure` does.
+    /// Also allow clients of `plain_listen` to change what is captured (`Agent.Configure`), as
+    /// `pgcapture configure` does.
     pub plain_configure: bool,
-    /// Metrics and health over HTTP. Beyond loopback strangers learn only whether the node is ready; metrics are
-    /// for those who come over TLS with a token or a certificate.
+    /// Address for metrics and health checks over HTTP. On a non-loopback address, unauthenticated
+    /// clients see only readiness; metrics require TLS and a token or a client certificate.
     #[schemars(with = "String")]
     pub metrics: SocketAddr,
-    /// Metrics are for whoever reaches their address, also without TLS.
+    /// Serve metrics to any client that can reach the metrics address, even without TLS.
     pub metrics_open: bool,
-    /// Where other nodes and clients reach this one, `host:port`; default: the address of listen.
+    /// Address at which other nodes and clients reach this node, as `host:port`; default: the
+    /// `listen` address.
     pub advertise: Option<String>,
-    /// Nodes of the cluster, `host:port`; default: none, the node is alone. The first one begins the
-    /// cluster once all have answered; a node with data does not ask.
+    /// Addresses of the cluster's nodes, as `host:port`; default: none (a single node). The first
+    /// node bootstraps the cluster once all nodes have responded. A node that already has data
+    /// skips this step.
     pub peers: Vec<String>,
-    /// How long a stop may take before what is left is cut off.
+    /// Time allowed for graceful shutdown before the remaining work is aborted.
     pub drain_timeout: Span,
-    /// Passwords, keys and certificates that commands may name (`source add --password`): files and folders, `*` for
-    /// a part of a name, and `env:NAME`; default: none. Never the node's own.
+    /// Allowlist of the passwords, keys and certificates that commands may reference
+    /// (`source add --password`); default: none. Entries are files, directories or `env:NAME`, and
+    /// `*` matches part of a name. The node's own secrets are never allowed.
     pub secrets: Vec<String>,
 }
 
-/// How fast nodes notice that one is gone. Equal on all nodes.
+/// Raft timing, which determines how quickly a node failure is detected. Use the same values on all
+/// nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Raft {
-    /// How often the leader shows that it lives.
+    /// Interval between the leader's heartbeats.
     pub heartbeat: Span,
-    /// A node that hears nothing for this long looks for a new leader.
+    /// Election timeout: a node that receives no heartbeat for this long starts an election.
     pub election: Span,
 }
 
-/// TLS of the gRPC listener.
+/// TLS for the gRPC listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Tls {
-    /// Certificate chain, PEM.
+    /// Certificate chain (PEM file).
     pub cert: Option<PathBuf>,
-    /// Private key, PEM.
+    /// Private key (PEM file).
     pub key: Option<PathBuf>,
-    /// Clients must show a certificate of this authority, PEM.
+    /// CA certificate (PEM file). Clients must present a certificate issued by this CA.
     pub client_ca: Option<PathBuf>,
 }
 
-/// Who may use the API.
+/// Authentication and authorization for the API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Auth {
-    /// Where the token is that every call must carry: `env:NAME` or `file:/path`.
+    /// Reference to the token that every call must carry: `env:NAME` or `file:/path`.
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
     pub token: Option<SecretRef>,
-    /// A file that says who may do what, TOML; read again when it changes. With it only those are let in whom it
-    /// names, and nodes by their certificates.
+    /// TOML file that assigns roles to clients; reloaded when it changes. If set, only the clients
+    /// listed in it are accepted, plus nodes that authenticate by certificate.
     pub roles: Option<PathBuf>,
 }
 
-/// Every queue and every bound.
+/// Limits on sessions, queues and row size.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Limits {
-    /// Consumers connected at once.
+    /// Maximum number of concurrently connected consumers.
     pub sessions: u32,
-    /// Subscriptions, connected or not.
+    /// Maximum number of subscriptions, whether connected or not.
     pub subscriptions: u32,
-    /// Bytes of rows that all sessions together hold unacknowledged.
+    /// Maximum total size of unacknowledged rows across all sessions.
     pub in_flight: Size,
-    /// Messages that one session may hold unacknowledged.
+    /// Maximum number of unacknowledged messages per session.
     pub max_unacked: u32,
-    /// After this long without an acknowledgement a message is delivered again; default: never
-    /// while its session lives.
+    /// Time after which an unacknowledged message is redelivered; default: never, as long as its
+    /// session is connected.
     pub ack_timeout: Option<Span>,
-    /// A larger row halts its source with a clear error.
+    /// Maximum row size. A larger row halts its source with an error.
     pub max_row: Size,
 }
 
-/// The embedded log.
+/// The embedded change log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Log {
-    /// Size of one segment file; the first ones of a log are smaller, from 1 MiB on.
+    /// Size of a segment file. The first segments of a change log are smaller, starting at 1 MiB.
     pub segment: Size,
-    /// Bytes accepted and not yet durable before the publisher waits.
+    /// Maximum bytes accepted but not yet durable. At this limit the publisher waits.
     pub queue: Size,
-    /// How long and how much is kept.
+    /// Retention by age and size.
     pub retention: Retention,
 }
 
-/// How long and how much of a log is kept; whichever is reached first.
+/// Retention of a change log by age and size. The limit that is reached first applies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Retention {
-    /// Older segments are removed.
+    /// Segments older than this are deleted.
     pub time: Span,
-    /// Segments are removed from the oldest beyond this size, per source.
+    /// Maximum size of each source's change log. Above it, the oldest segments are deleted.
     pub size: Size,
-    /// With less than this free on the disk, what all consumers have acknowledged is removed earlier.
+    /// Free disk space below which changes that all consumers have acknowledged are deleted early.
     pub free: Percent,
 }
 
-/// The agents that read slots.
+/// The agents that read replication slots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Agent {
-    /// Who decodes, where a source does not say: `slot` (PostgreSQL), `log` (this node, from the write-ahead log
-    /// itself), or `auto`: the log while the slot would fall behind.
+    /// Where changes are decoded, unless the source overrides it: `slot` (in PostgreSQL), `log` (on
+    /// this node, by the WAL reader), or `auto` (by the WAL reader whenever the slot would fall
+    /// behind).
     #[serde(serialize_with = "reader_word")]
     #[schemars(with = "String")]
     pub reader: ReaderWish,
-    /// Backlog of WAL from which `auto` takes the log reader.
+    /// WAL backlog at which `auto` switches to the WAL reader.
     pub read_log_above: Size,
-    /// Whether a standby of the source (`replica add`) sends that log, while it keeps up.
+    /// Stream WAL to the WAL reader from a standby of the source (`replica add`), as long as the
+    /// standby keeps up.
     pub read_log_from_standby: bool,
-    /// So often a sample of the log reader is compared with what PostgreSQL decodes; default: never.
+    /// Interval at which a sample of the WAL reader's output is compared with PostgreSQL's
+    /// decoding; default: never.
     pub verify_reader: Option<Span>,
-    /// Backlog of WAL from which the slot is read by COPY; earlier, when it would be reached within 30 s.
+    /// WAL backlog at which the slot is read with COPY. The switch happens earlier if the backlog
+    /// would reach this size within 30 s.
     pub catch_up_above: Size,
-    /// Backlog below which the slot is followed by walsender again.
+    /// WAL backlog below which the agent returns to streaming from a walsender.
     pub follow_below: Size,
-    /// WAL distance of one COPY call; bounds the temporary space on the source.
+    /// Amount of WAL read by one COPY call. Bounds the temporary space used on the source.
     pub catch_up_chunk: Size,
-    /// How much WAL a source may keep for its slot, where the source does not say otherwise.
+    /// Limit on the WAL that a source retains for its slot, unless the source overrides it.
     pub wal_guard: WalGuardSection,
 }
 
-/// A source as code.
+/// A source declared in the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct SourceSection {
-    /// Where PostgreSQL is; without a password.
+    /// PostgreSQL connection URL, without a password.
     pub url: String,
-    /// Where the password is: `env:NAME` or `file:/path`.
+    /// Reference to the password: `env:NAME` or `file:/path`.
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
     pub password: Option<SecretRef>,
-    /// Name of the stream; default: as the source.
+    /// Name of the stream; default: the source's name.
     pub stream: String,
-    /// Replication slot; default: `NAME_pgcapture`.
+    /// Name of the replication slot; default: `NAME_pgcapture`.
     pub slot: String,
-    /// Publication; default: `pgcapture_NAME`.
+    /// Name of the publication; default: `pgcapture_NAME`.
     pub publication: String,
-    /// Patterns of captured tables: `shop.orders`, `"my.app".*`; default: `public.*`, or what the publication
-    /// holds where it is there already.
+    /// Patterns of the tables to capture, such as `shop.orders` or `"my.app".*`; default:
+    /// `public.*`, or the publication's tables if the publication already exists.
     pub tables: Vec<String>,
-    /// Patterns of tables left out.
+    /// Patterns of the tables to exclude.
     pub exclude: Vec<String>,
-    /// Where its log is: `embedded`, on the node that runs it, or `pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC`;
-    /// default: `embedded`, or what `source add` said.
+    /// Where the change log is stored: `embedded` (on the node that runs the source) or
+    /// `pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC`; default: `embedded`, or the value given to
+    /// `source add`.
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
     pub log: Option<LogPlace>,
-    /// What happens when changes are lost: `halt` until somebody accepts it, or `continue`; default: `halt`, or
-    /// what `source set` said.
+    /// Action when changes are lost: `halt` until an operator accepts the gap, or `continue`;
+    /// default: `halt`, or the value given to `source set`.
     #[serde(serialize_with = "word")]
     #[schemars(with = "Option<String>")]
     pub on_gap: Option<OnGap>,
-    /// Who decodes it: `auto`, `log` or `slot`; default: as `[agent]` says, or what `source set` said.
+    /// Where this source's changes are decoded: `auto`, `log` or `slot`; default: the value in
+    /// `[agent]`, or the value given to `source set`.
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
     pub reader: Option<ReaderWish>,
-    /// How much WAL it may keep for the slot; default: as `[agent]` says.
+    /// Limit on the WAL that this source retains for its slot; default: the value in `[agent]`.
     pub wal_guard: WalGuardSection,
 }
 
-/// A replica as code: where existing rows of a source are read from.
+/// A dump source declared in the configuration: a server from which dumps read a source's existing
+/// rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ReplicaSection {
-    /// The source whose rows it holds.
+    /// Name of the source whose rows this server holds.
     pub source: String,
-    /// Where PostgreSQL is; without a password.
+    /// PostgreSQL connection URL, without a password.
     pub url: String,
-    /// Where the password is: `env:NAME` or `file:/path`.
+    /// Reference to the password: `env:NAME` or `file:/path`.
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
     pub password: Option<SecretRef>,
-    /// `standby` (a physical standby), `source` (the source itself) or `logical` (written by `pulsar2pg`).
+    /// Kind of server: `standby` (a physical standby), `source` (the source itself) or `logical`
+    /// (written by `pulsar2pg`).
     pub kind: String,
-    /// Ranges that are read from it at a time.
+    /// Maximum number of ranges read from this server concurrently.
     pub max_ranges: u32,
-    /// No range is begun while it is further behind the source than this, or than `5s`.
+    /// No new range is started while this server lags the source by more than this, or by more than
+    /// `5s`.
     pub max_lag: Span,
-    /// No more bytes of rows than this a second are read from it, all dumps together (`50MiB/s`); set
-    /// again whenever a node starts. Left out: as `pgcapture replica add --rate` says.
+    /// Maximum rate at which all dumps together read rows from this server, such as `50MiB/s`;
+    /// default: the value given to `pgcapture replica add --rate`. Reapplied whenever a node
+    /// starts.
     pub rate: Option<Rate>,
 }
 
 impl Config {
-    /// Reads every key; what is written wrongly stays with the reader.
+    /// Reads every key. Invalid values are recorded as problems in `reader`.
     pub(super) fn take(reader: &mut Reader) -> Self {
         let raft = Raft {
             heartbeat: reader.get("raft.heartbeat", Span(Duration::from_millis(100))),
@@ -369,13 +389,13 @@ impl ReplicaSection {
     }
 }
 
-/// Returns the slot of a source that names none. PostgreSQL takes lower case, digits and `_`.
+/// Returns a source's default slot name. PostgreSQL allows only lowercase letters, digits and `_`.
 #[must_use]
 pub fn default_slot(source: &str) -> String {
     format!("{}_pgcapture", plain(source))
 }
 
-/// Returns the publication of a source that names none.
+/// Returns a source's default publication name.
 #[must_use]
 pub fn default_publication(source: &str) -> String {
     format!("pgcapture_{}", plain(source))

@@ -1,4 +1,4 @@
-//! Writes a value of the configuration as it is printed, which is how a file says it.
+//! Serializes a configuration value through `Display`, which matches its syntax in the file.
 
 use std::fmt::Display;
 

@@ -1,7 +1,8 @@
-//! What a node needs to reach logs in topics of Apache Pulsar.
+//! The `[pulsar]` section: credentials and TLS settings for change logs stored in Apache Pulsar.
 //!
-//! Where each source has its log is agreed on between nodes; how to log in stands here, on each of them. Whoever
-//! adds a source names the brokers of its log, so the login says itself for which brokers it is.
+//! The location of each change log is in the cluster state, while credentials are configured on
+//! each node. The user who adds a source chooses its brokers, so this section lists the brokers
+//! that may receive the credentials.
 
 use std::path::PathBuf;
 
@@ -17,20 +18,20 @@ use super::{
     secret::{SecretError, read_secret},
 };
 
-/// How this node reaches the brokers of Apache Pulsar that hold logs of sources (`source add --log`). Holds where a
-/// secret is, never the secret.
+/// Access to the Apache Pulsar brokers that store change logs (`source add --log`). Contains
+/// references to secrets, never the secrets themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct PulsarAccess {
-    /// The brokers that get the token or the password: `HOST` or `HOST:PORT`, as `--log` names them. Others are
-    /// reached without a login.
+    /// Brokers that may receive the token or password: `HOST` or `HOST:PORT`, as written in
+    /// `--log`. Connections to other brokers send no credentials.
     pub brokers: Vec<String>,
-    /// Where the token (JWT) is: `env:NAME` or `file:/path`.
+    /// Reference to the token (JWT): `env:NAME` or `file:/path`.
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
     pub token: Option<SecretRef>,
-    /// The user, where brokers ask for a name and a password.
+    /// User name, for brokers that use basic authentication.
     pub user: Option<String>,
-    /// Where the user's password is: `env:NAME` or `file:/path`.
+    /// Reference to the user's password: `env:NAME` or `file:/path`.
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
     pub password: Option<SecretRef>,
@@ -38,7 +39,7 @@ pub struct PulsarAccess {
     pub oauth2_issuer: Option<String>,
     /// The OAuth2 client id.
     pub oauth2_client_id: Option<String>,
-    /// Where the OAuth2 client secret is: `env:NAME` or `file:/path`.
+    /// Reference to the OAuth2 client secret: `env:NAME` or `file:/path`.
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
     pub oauth2_client_secret: Option<SecretRef>,
@@ -46,35 +47,33 @@ pub struct PulsarAccess {
     pub oauth2_audience: Option<String>,
     /// The scopes of the token request, separated by spaces.
     pub oauth2_scope: Option<String>,
-    /// Authorities whose certificates brokers may show, PEM; default: those of the system.
+    /// CA certificates used to verify brokers (PEM file); default: the system's CAs.
     pub tls_ca: Option<PathBuf>,
-    /// Certificate chain that this node shows to brokers, PEM.
+    /// Client certificate chain that this node presents to brokers (PEM file).
     pub tls_cert: Option<PathBuf>,
-    /// Its private key, PEM.
+    /// Private key for `tls_cert` (PEM file).
     pub tls_key: Option<PathBuf>,
-    /// Address of the REST API of administration, `https://HOST:PORT`; default: none, it is not asked.
+    /// URL of the admin REST API, as `https://HOST:PORT`; default: none, and the API is not used.
     pub admin: Option<String>,
-    /// The entry of the brokers' `advertisedListeners` that this node connects to; default: the brokers choose.
+    /// The entry of the brokers' `advertisedListeners` that this node connects to; default: chosen
+    /// by the brokers.
     pub listener_name: Option<String>,
-    /// Starts the names of pgcapture's own subscriptions. Set it to the node's role if the namespace has
-    /// `subscriptionAuthMode=Prefix`.
+    /// Prefix for the names of pgcapture's own Pulsar subscriptions. Set it to the node's role if
+    /// the namespace has `subscriptionAuthMode=Prefix`.
     pub subscription_prefix: Option<String>,
 }
 
-/// The section names a file that cannot be used.
+/// A secret or file referenced by `[pulsar]` is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum PulsarAccessError {
-    /// There is no secret.
     #[error(transparent)]
     Secret(#[from] SecretError),
-    /// A file of TLS is not what it must be.
+    /// A certificate or key file is unreadable or invalid.
     #[error("{}: [pulsar] {key}: {} cannot be used: {reason}", codes::config::TLS.code, path.display())]
     Tls {
-        /// The key of the section.
+        /// The configuration key that references the file.
         key: &'static str,
-        /// The file.
         path: PathBuf,
-        /// What is wrong with it.
         reason: String,
     },
 }
@@ -100,12 +99,13 @@ impl PulsarAccess {
         }
     }
 
-    /// Reads what the brokers of a topic are sent to log in, as it is now: a renewed token counts from the next
-    /// connection on. Blocking, for as long as a small file takes.
+    /// Returns the credentials for a topic's brokers. Blocks to read a small file.
+    ///
+    /// Secrets are read on every call, so a rotated token takes effect on the next connection.
     ///
     /// # Errors
     ///
-    /// [`SecretError`], which names the place and not the secret.
+    /// A [`SecretError`] contains the reference, never the secret.
     pub fn login(&self, topic: &PulsarTopic) -> Result<Login, SecretError> {
         if topic.brokers.iter().all(|broker| self.knows(broker)) {
             self.read_login()
@@ -145,7 +145,7 @@ impl PulsarAccess {
         })
     }
 
-    /// Returns where its secrets are: no command may name them.
+    /// Returns the references to this section's secrets. Commands must not be allowed to use them.
     pub fn secrets(&self) -> impl Iterator<Item = SecretRef> {
         let file = |path: &PathBuf| SecretRef::File(path.display().to_string());
         let references = [
@@ -157,11 +157,8 @@ impl PulsarAccess {
         references.into_iter().chain([key]).flatten()
     }
 
-    /// Reads everything that the section names. Blocking.
-    ///
-    /// # Errors
-    ///
-    /// The first thing that cannot be used.
+    /// Checks that every referenced secret and file is usable, and returns the first failure.
+    /// Blocking.
     pub fn check(&self) -> Result<(), PulsarAccessError> {
         self.read_login()?;
         for (key, path) in [("tls_ca", &self.tls_ca), ("tls_cert", &self.tls_cert)] {

@@ -1,7 +1,7 @@
-//! Takes typed values out of a document and remembers which keys were asked for.
+//! Reads typed values from a document and tracks which keys were read.
 //!
-//! Whatever was written but never asked for is an unknown key: there is no second list of keys
-//! that could disagree. Problems are collected, so that one run shows all of them.
+//! A key that is set but never read is unknown, so there is no separate key list to keep in sync.
+//! Problems are collected so that one run reports all of them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,10 +22,9 @@ use super::{
 };
 use crate::units::{Rate, Size, Span};
 
-/// Keys that look at least this much alike are suggested.
+/// Minimum similarity for suggesting a key in place of an unknown one.
 const SIMILARITY_MIN: f64 = 0.6;
 
-/// Reads one document.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) document: Document,
@@ -33,15 +32,15 @@ pub(super) struct Reader {
     asked: BTreeSet<String>,
 }
 
-/// A kind of value.
+/// A type that a configuration key can have.
 pub(super) trait FromValue: Sized {
-    /// What to write, for messages.
+    /// Describes the expected syntax, for error messages.
     const EXPECTED: &'static str;
-    /// Whether a bad value may be repeated in a message.
+    /// Whether an error message may include an invalid value.
     const IS_PUBLIC: bool = true;
-    /// Converts, or tells nothing: the message is made from the expectation.
+    /// Returns `None` for an invalid value. The error message is built from `EXPECTED`.
     fn from_value(value: &Value) -> Option<Self>;
-    /// What was meant by a value that cannot be converted, as a help for the writer.
+    /// Returns a hint for correcting an invalid value.
     fn suggest(_: &Value) -> Option<String> {
         None
     }
@@ -61,7 +60,7 @@ impl Reader {
         self.find(path).unwrap_or(default)
     }
 
-    /// Returns the value at `path`, if it is written and good.
+    /// Returns the value at `path` if it is set and valid. Records a problem if it is invalid.
     pub(super) fn find<T: FromValue>(&mut self, path: &str) -> Option<T> {
         self.asked.insert(path.to_owned());
         let Leaf { value, origin } = self.document.leaves.get(path)?;
@@ -86,7 +85,6 @@ impl Reader {
         converted
     }
 
-    /// Returns where `path` was written.
     pub(super) fn origin(&self, path: &str) -> Origin {
         let leaf = self.document.leaves.get(path);
         leaf.map_or(Origin::Default, |leaf| leaf.origin.clone())
@@ -102,7 +100,7 @@ impl Reader {
         names.into_iter().collect()
     }
 
-    /// Returns every key under `prefix`, which may be any text, with its value.
+    /// Returns every key under `prefix` with its value. The keys may be arbitrary text.
     pub(super) fn texts(&mut self, prefix: &str) -> BTreeMap<String, String> {
         let under = |path: &String| Some(path.strip_prefix(prefix)?.strip_prefix('.')?.to_owned());
         let names: Vec<_> = self.document.leaves.keys().filter_map(under).collect();
@@ -113,7 +111,7 @@ impl Reader {
         texts.collect()
     }
 
-    /// Reports every key that nobody asked for.
+    /// Reports every key that is set but was never read.
     pub(super) fn report_unknown(&mut self) {
         for (path, leaf) in &self.document.leaves {
             if self.asked.contains(path) {
@@ -132,14 +130,14 @@ impl Reader {
         }
     }
 
-    /// Every key that was asked for.
+    /// Returns every key that was read.
     #[cfg(test)]
     pub(super) fn asked(&self) -> &BTreeSet<String> {
         &self.asked
     }
 }
 
-/// Finds the key that `path` most likely meant: the same section first, then any.
+/// Finds the known key most similar to `path`, preferring keys in the same section.
 fn nearest<'a>(path: &str, asked: &'a BTreeSet<String>) -> Option<&'a str> {
     let likeness = |known: &str| {
         let section = |path: &str| path.rsplit_once('.').map(|(head, _)| head.to_owned());
@@ -221,7 +219,7 @@ impl FromValue for Rate {
 impl FromValue for LogPlace {
     const EXPECTED: &'static str =
         "a place for a log: \"embedded\" or \"pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC\"";
-    // Somebody may have written a password into it.
+    // The URL may contain a password.
     const IS_PUBLIC: bool = false;
     fn from_value(value: &Value) -> Option<Self> {
         value.text()?.parse().ok()

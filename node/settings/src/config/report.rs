@@ -1,7 +1,7 @@
-//! What is wrong with a configuration, shown with the line it stands on.
+//! Configuration errors, rendered with the offending line.
 //!
-//! A problem carries a stable code, the place, what is wrong there and what to write instead.
-//! Values of secrets never get here: their reader leaves them out.
+//! A problem has a stable code, a location, a description and a suggested fix. Problems never
+//! contain secret values, because the reader omits them.
 
 use std::{borrow::Cow, fmt::Write as _, ops::Range};
 
@@ -9,30 +9,27 @@ use pgcapture_engine::codes::Explanation;
 
 use crate::check::{Check, Verdict};
 
-/// The text of a configuration file.
 #[derive(Clone, Debug)]
 pub struct SourceText {
-    /// Its path as it was given.
+    /// The file's path as the user gave it.
     pub name: String,
-    /// Its contents.
     pub text: String,
 }
 
-/// One thing that is wrong.
+/// One configuration error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// What it is, and what to write instead.
+    /// The error code, description and suggested fix.
     pub check: Check,
-    /// What stands at the marked place.
+    /// The text shown next to the marked location.
     pub label: String,
-    /// Where.
     pub origin: Origin,
-    /// Whether the key is meant and not the value.
+    /// Whether to mark the key instead of the value.
     pub is_about_key: bool,
 }
 
 impl Problem {
-    /// Makes a problem without a place.
+    /// Creates a problem without a location.
     #[must_use]
     pub fn new(explanation: &'static Explanation, title: impl Into<String>) -> Self {
         Self {
@@ -43,14 +40,13 @@ impl Problem {
         }
     }
 
-    /// Says where.
     #[must_use]
     pub fn at(mut self, origin: Origin) -> Self {
         self.origin = origin;
         self
     }
 
-    /// Says where: at the key.
+    /// Sets the location and marks the key instead of the value.
     #[must_use]
     pub fn at_key(self, origin: Origin) -> Self {
         Self {
@@ -59,14 +55,13 @@ impl Problem {
         }
     }
 
-    /// Says what stands at the place.
     #[must_use]
     pub fn label(mut self, label: impl Into<String>) -> Self {
         self.label = label.into();
         self
     }
 
-    /// Says what to write instead.
+    /// Sets the suggested fix.
     #[must_use]
     pub fn help(mut self, help: impl Into<String>) -> Self {
         self.check.next = help.into();
@@ -74,17 +69,15 @@ impl Problem {
     }
 }
 
-/// Everything that is wrong, with the texts that the places point into.
+/// All problems of a configuration, with the files that their locations refer to.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{}", render(problems, files))]
 pub struct ConfigError {
-    /// At least one.
+    /// Never empty.
     pub problems: Vec<Problem>,
-    /// The files.
     pub files: Vec<SourceText>,
 }
 
-/// Writes all problems for people.
 fn render(problems: &[Problem], files: &[SourceText]) -> String {
     let mut out = String::new();
     for problem in problems {
@@ -166,7 +159,8 @@ fn render_place(
     writeln!(out, "{gutter} ╰────")
 }
 
-/// Hides what may be a secret: a mistake on one line must not print the password beside it.
+/// Redacts possible secrets, so that an error does not print a password on the same or an adjacent
+/// line.
 fn masked(line: &str) -> Cow<'_, str> {
     let lower = line.to_ascii_lowercase();
     let names_secret = ["password", "token", "client_secret"]
@@ -190,22 +184,21 @@ fn floor_boundary(text: &str, mut at: usize) -> usize {
     at
 }
 
-/// Where a value was written.
+/// Where a value was set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// In a file, at these bytes.
     File {
-        /// Index of the file.
+        /// Index into the list of files.
         file: usize,
-        /// Where the key stands.
+        /// Byte range of the key.
         key: Range<usize>,
-        /// Where the value stands.
+        /// Byte range of the value.
         value: Range<usize>,
     },
-    /// In an environment variable.
+    /// The name of the environment variable.
     Env(String),
-    /// In a flag.
+    /// The flag as typed.
     Flag(String),
-    /// Nowhere: the default.
+    /// The value was not set.
     Default,
 }

@@ -1,29 +1,27 @@
-//! Reads a secret from where its reference points, at the moment it is used.
+//! Resolves a secret reference at the time of use.
 //!
-//! Never keeps, prints or logs what it read; errors name the reference only.
+//! Secret values are never cached, printed or logged. Errors contain only the reference.
 
 use std::io::{self, Read as _};
 
 use pgcapture_engine::{cluster::SecretRef, codes};
 
-/// A secret file is at most this long: a path to something else is noticed.
+/// Maximum size of a secret file. Catches a path that points to the wrong file.
 const SECRET_BYTES_MAX: u64 = 64 * 1024;
 
-/// A reference leads nowhere.
+/// A secret reference cannot be resolved.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: no secret at {reference}: {reason}", codes::config::SECRET.code)]
 pub struct SecretError {
-    /// Where it should be.
     pub reference: SecretRef,
-    /// Why it is not.
     pub reason: String,
 }
 
-/// Reads a secret; a trailing line end is not part of it.
+/// Reads a secret and strips trailing line breaks.
 ///
 /// # Errors
 ///
-/// [`SecretError`] when there is none or it is empty.
+/// Fails if the secret is missing or empty.
 pub fn read_secret(reference: &SecretRef) -> Result<String, SecretError> {
     let read = match reference {
         SecretRef::Env(name) => std::env::var(name).map_err(|error| error.to_string()),
@@ -44,7 +42,7 @@ pub fn read_secret(reference: &SecretRef) -> Result<String, SecretError> {
 fn read_file(path: &str) -> io::Result<String> {
     let mut text = String::new();
     let file = std::fs::File::open(path)?;
-    // Some files have no length, and no end.
+    // Bound the read: some special files report no length and never end.
     file.take(SECRET_BYTES_MAX + 1).read_to_string(&mut text)?;
     if text.len() as u64 > SECRET_BYTES_MAX {
         let text = format!("more than {SECRET_BYTES_MAX} bytes are too many for a secret");

@@ -1,4 +1,5 @@
-//! Every mistake is told with its place and what to write instead; layers win in their order.
+//! Tests of configuration loading: layer precedence, and the location and suggested fix of every
+//! error.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! What a certificate says: whose it is, what it is for, and how long it is good.
+//! X.509 certificate inspection: subject, purpose and validity period.
 
 use std::net::IpAddr;
 
@@ -13,28 +13,22 @@ use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude
 
 const DAY: i64 = 86_400;
 
-/// A certificate that is good for years is near its end from here on.
+/// A long-lived certificate counts as expiring once this much time remains.
 const NEAR_END_MAX: i64 = 30 * DAY;
 
-/// One that is good for less, in the last of so many parts of its time: whoever renews by himself has done so
-/// before.
+/// A short-lived certificate counts as expiring in the last 1/N of its lifetime. Automatic renewal
+/// happens before that.
 const NEAR_END_PART: i64 = 5;
 
-/// When a certificate is good, in seconds since 1970.
+/// The validity period of a certificate, in Unix seconds. Both ends are inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// Its first second.
     pub from: i64,
-    /// Its last second.
     pub until: i64,
 }
 
 impl Validity {
-    /// Reads it.
-    ///
-    /// # Errors
-    ///
-    /// When it is no certificate.
+    /// Parses the validity period. Fails if the input is not a certificate.
     pub fn of(certificate: &CertificateDer<'_>) -> anyhow::Result<Self> {
         let (_, parsed) = X509Certificate::from_der(certificate).context("no certificate")?;
         let validity = parsed.validity();
@@ -44,13 +38,13 @@ impl Validity {
         })
     }
 
-    /// Tells whether it must be renewed.
+    /// Returns whether the certificate is due for renewal.
     pub fn is_near_end(self, now: i64) -> bool {
         let part = (self.until - self.from) / NEAR_END_PART;
         self.until - now < part.min(NEAR_END_MAX)
     }
 
-    /// Says when it ends, and that it did.
+    /// Describes when the certificate expires or expired.
     pub fn end(self, now: i64) -> String {
         match (self.until - now).div_euclid(DAY) {
             ..0 => format!("has expired {}", date(self.until)),
@@ -60,23 +54,22 @@ impl Validity {
     }
 }
 
-/// The day of a time.
+/// Formats Unix seconds as a date.
 pub fn date(seconds: i64) -> String {
     let time = jiff::Timestamp::from_second(seconds).unwrap_or_default();
     time.strftime("%Y-%m-%d").to_string()
 }
 
-/// What a certificate is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Serving: a node's.
+    /// Valid for server authentication.
     Node,
-    /// Not serving: a client's.
+    /// Not valid for server authentication.
     Client,
 }
 
-/// Returns what a certificate is for; `None` when it is good for nothing now, as one that has expired since
-/// the handshake.
+/// Returns the purpose of a certificate, or `None` if it is invalid now, for example because it
+/// expired after the handshake.
 pub fn purpose(chain: &[CertificateDer<'_>], authority: &RootCertStore) -> Option<Purpose> {
     let (end, between) = chain.split_first()?;
     let parsed = ParsedCertificate::try_from(end).ok()?;
@@ -97,20 +90,18 @@ pub fn purpose(chain: &[CertificateDer<'_>], authority: &RootCertStore) -> Optio
     }
 }
 
-/// Whose a certificate is, as far as it says so.
+/// The identity and usage that a certificate declares.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Named {
     /// The common name.
     pub name: String,
-    /// Hosts and addresses.
+    /// Subject alternative names: host names and IP addresses.
     pub hosts: Vec<String>,
-    /// It signs others.
     pub is_authority: bool,
-    /// It may serve.
+    /// Valid for server authentication.
     pub is_node: bool,
 }
 
-/// Reads whose it is.
 pub fn named(certificate: &CertificateDer<'_>) -> anyhow::Result<Named> {
     let (_, parsed) = X509Certificate::from_der(certificate).context("no certificate")?;
     let mut names = parsed.subject().iter_common_name();

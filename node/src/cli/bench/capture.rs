@@ -1,8 +1,9 @@
-//! `bench capture`: from the slot to the durable log, or to a consumer in another process.
+//! `bench capture`: throughput from the slot to the durable change log, or to a consumer in another
+//! process.
 //!
-//! Every round reads the same WAL twice, first by `pg_recvlogical`, then by us, each from a fresh
-//! copy of one slot. Our clock starts with the agent and stops when the row that marks the end is
-//! durable in the log, or acknowledged by the consumer.
+//! Every round reads the same WAL twice, first with `pg_recvlogical` and then with pgcapture, each
+//! from a fresh copy of one slot. Our timing starts with the agent and stops when the end marker
+//! row is durable in the change log or acknowledged by the consumer.
 
 use std::time::Duration;
 
@@ -23,45 +24,48 @@ use super::{
     workload::Table,
 };
 
-/// Between two questions whether the slot was moved: PostgreSQL tells nobody.
+/// Interval for polling whether the slot has advanced. PostgreSQL sends no notification.
 const MOVE_LOOK: Duration = Duration::from_millis(200);
 
-/// What is measured.
+/// The capture path to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Mode {
-    /// Slot to durable log, by walsender.
+    /// From the slot to the durable change log, through a walsender.
     Follow,
-    /// Slot to durable log with 1 GiB of WAL behind, by COPY.
+    /// From the slot to the durable change log, through COPY, with a backlog of 1 GiB of WAL.
     CatchUp,
-    /// Slot to a consumer in another process that acknowledges every message.
+    /// From the slot to a consumer in another process that acknowledges every message.
     EndToEnd,
-    /// The highest rate of inserts at which the durable log lags less than a second, beside other readers.
+    /// The highest insert rate at which the durable change log lags less than a second, compared
+    /// with other readers.
     Sustained,
 }
 
 /// Arguments of `bench capture`.
 #[derive(Args, Debug)]
 pub(super) struct CaptureArgs {
-    /// What to measure.
+    /// The capture path to measure.
     #[arg(long, value_enum, default_value_t = Mode::Follow)]
     mode: Mode,
-    /// Who decodes: slot, log (the write-ahead log itself, in whichever mode) or auto. Without it the slot; in sustained
-    /// the log, then the slot.
+    /// Where changes are decoded: slot, log (the WAL reader, in any mode) or auto.
+    ///
+    /// Default: slot. In sustained mode the default is to measure log, then slot.
     #[arg(long)]
     reader: Option<ReaderWish>,
-    /// Which table.
+    /// Table layout to use.
     #[arg(long, value_enum, default_value_t = Table::Narrow)]
     table: Table,
-    /// Rows of a transaction.
+    /// Rows per transaction.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..))]
     tx_rows: u64,
-    /// Changes of a run; half inserts, half updates. In sustained the most inserts of a trial.
+    /// Changes per run, half inserts and half updates (in sustained mode, the maximum inserts per
+    /// trial).
     #[arg(long, value_parser = clap::value_parser!(u64).range(2..))]
     rows: Option<u64>,
-    /// Rounds; the result is their median. Not for sustained.
+    /// Number of rounds, of which the median is reported (ignored in sustained mode).
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
-    /// What the consumer of end-to-end is made of.
+    /// Client implementation of the consumer in end-to-end mode.
     #[arg(long, value_enum, default_value_t = ClientKind::Generated)]
     client: ClientKind,
     #[command(flatten)]
@@ -100,18 +104,18 @@ pub(super) async fn run(args: &CaptureArgs, bench: &Bench) -> anyhow::Result<Rep
     measured
 }
 
-/// What all rounds read.
+/// The workload that every round reads.
 #[derive(Debug)]
 struct Load<'a> {
     args: &'a CaptureArgs,
     database: &'a Database,
     bench: &'a Bench,
     reader: ReaderWish,
-    /// Changes, the one that marks the end included.
+    /// Number of changes, including the end marker.
     changes: u64,
-    /// A position between the last change and the mark.
+    /// An LSN between the last change and the end marker.
     end: Lsn,
-    /// WAL from the slot to the end.
+    /// Bytes of WAL from the slot's position to `end`.
     wal_bytes: u64,
 }
 
@@ -191,7 +195,7 @@ impl<'a> Load<'a> {
         Ok(self.database.tell(report, args.runs).figures(&figures))
     }
 
-    /// The peer's half of a round.
+    /// Runs the baseline's half of a round.
     async fn theirs(&self, figures: &mut Figures) -> anyhow::Result<()> {
         let (changes, server) = (self.changes, self.database.meter());
         let cost = peer::receive(self.database, self.end).await?;
@@ -205,7 +209,7 @@ impl<'a> Load<'a> {
         Ok(())
     }
 
-    /// Our half of a round.
+    /// Runs pgcapture's half of a round.
     async fn ours(&self, keeper: &Keeper, figures: &mut Figures) -> anyhow::Result<()> {
         let (changes, node) = (self.changes, keeper.open(self.bench).await?);
         let pulsar = keeper.own.as_ref();
@@ -236,7 +240,8 @@ impl<'a> Load<'a> {
         self.bench.result(&line);
     }
 
-    /// Reads a fresh copy of the slot into an empty log; returns the bytes of that log as well.
+    /// Reads a fresh copy of the slot into an empty change log. Also returns the change log's size
+    /// in bytes.
     async fn read(&self, node: NodeSide) -> anyhow::Result<(Cost, u64)> {
         self.database.copy_slot().await?;
         let cost = if self.args.mode == Mode::EndToEnd {
@@ -257,7 +262,8 @@ impl<'a> Load<'a> {
         Ok((cost, log_bytes))
     }
 
-    /// Runs an agent until the consumer has everything, or without one the log; then drains it, which is not measured.
+    /// Runs an agent until all changes have reached the consumer, or the change log if there is no
+    /// consumer. The drain that follows is not timed.
     async fn capture(&self, node: &NodeSide, consumer: Option<&mut Child>) -> anyhow::Result<Cost> {
         let mut limits = limits(self.reader);
         if self.args.mode != Mode::CatchUp {
@@ -280,7 +286,8 @@ impl<'a> Load<'a> {
         let cost = meter.read();
         check_reader(&agent, self.reader)?;
         if agent.status().borrow().reader.name == ReaderWish::Log.as_str() {
-            // Moving the slot is part of what the log reader costs the server, and a drain does not wait for it.
+            // Advancing the slot is part of the WAL reader's cost on the server, and a drain does
+            // not wait for it.
             let end = node.log.tail().borrow().resume_lsn;
             let moved = format!(
                 "SELECT confirmed_flush_lsn >= '{end}' FROM pg_replication_slots WHERE slot_name = '{RUN_SLOT}'"

@@ -1,7 +1,8 @@
-//! Work that is done in a process of its own, so that its processor time is not the node's.
+//! Benchmark worker processes, which keep their CPU time separate from the node's.
 //!
-//! The parent starts this program again with a hidden subcommand, gives it a task as one JSON line on stdin
-//! and reads answers as JSON lines from stdout. A child ends when its stdin does.
+//! The parent runs this binary again with a hidden subcommand. It writes the task to the child's
+//! stdin as one JSON line and reads responses as JSON lines from its stdout. A child exits when its
+//! stdin closes.
 
 use std::{io::Write as _, process::Stdio};
 
@@ -13,16 +14,14 @@ use tokio::{
     process::{Child as Process, ChildStdin, ChildStdout, Command},
 };
 
-/// What a child does.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Task {
-    /// Which kind of work.
     pub(super) kind: String,
-    /// The rest, as that kind understands it.
+    /// Parameters, whose format depends on `kind`.
     pub(super) order: Value,
 }
 
-/// A running child; killed when dropped.
+/// A running child process. It is killed on drop.
 #[derive(Debug)]
 pub(super) struct Child {
     process: Process,
@@ -31,7 +30,6 @@ pub(super) struct Child {
 }
 
 impl Child {
-    /// Starts a child with its task.
     pub(super) async fn start(kind: &str, order: Value) -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("find this program")?;
         let mut command = Command::new(program);
@@ -52,14 +50,14 @@ impl Child {
         })
     }
 
-    /// Waits for the next answer.
+    /// Waits for the child's next response.
     pub(super) async fn answer<T: DeserializeOwned>(&mut self) -> anyhow::Result<T> {
         let line = self.output.next_line().await?;
         let line = line.context("a child process ended without an answer; its error is above")?;
         serde_json::from_str(&line).with_context(|| format!("a child answered {line}"))
     }
 
-    /// Lets the child end and waits for it.
+    /// Closes the child's stdin and waits for it to exit.
     pub(super) async fn end(mut self) -> anyhow::Result<()> {
         drop(self.input);
         let status = self.process.wait().await?;
@@ -68,7 +66,7 @@ impl Child {
     }
 }
 
-/// Reads the task of this process.
+/// Reads this process's task from stdin.
 pub(super) fn task() -> anyhow::Result<Task> {
     let mut line = String::new();
     let read = std::io::stdin().read_line(&mut line);
@@ -76,13 +74,13 @@ pub(super) fn task() -> anyhow::Result<Task> {
     serde_json::from_str(&line).context("read the task")
 }
 
-/// Waits until the parent has no more to say: then this process ends.
+/// Waits until the parent closes stdin, which is the signal to exit.
 pub(super) async fn parent_ended() -> anyhow::Result<()> {
     let ended = tokio::task::spawn_blocking(|| std::io::stdin().lines().for_each(drop));
     ended.await.context("wait for the parent")
 }
 
-/// Sends an answer to the parent.
+/// Sends a response to the parent.
 pub(super) fn answer(value: &impl Serialize) -> anyhow::Result<()> {
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(&line(value)?)?;

@@ -1,9 +1,11 @@
-//! `bench cluster`: what three nodes cost, and how they do with many sources.
+//! `bench cluster`: resource usage of three nodes, and their behavior with many sources.
 //!
-//! Three real nodes and one PostgreSQL, in three parts that can be run alone: idle without and with one
-//! source; many sources with many subscriptions, until one node is killed; proposals of the Raft group
-//! while more and more changes are written. The figures of a node are what the system says of its
-//! process.
+//! Uses three real nodes and one PostgreSQL server. Per-node figures are the operating system's
+//! statistics for the process. There are three parts, each of which can run alone:
+//!
+//! - Idle, with no source and with one source.
+//! - Many sources with many subscriptions, ending with one node being killed.
+//! - The Raft proposal rate under increasing write load.
 
 mod costs;
 
@@ -35,77 +37,79 @@ use super::{
 };
 use crate::cli::orders;
 
-/// Nodes: one may die.
+/// Three nodes tolerate one failure.
 const NODES: usize = 3;
 
-/// Begins the names of slots and publications.
+/// Prefix of slot and publication names.
 const PREFIX: &str = "pgcapture_bench_s";
 
-/// Connections beside the walsenders: agents look at their slots, 16 of each node start at once, and
-/// a catch-up has its own.
+/// Connections needed in addition to the walsenders. Agents poll their slots, each node starts 16
+/// agents at once, and a catch-up uses its own connection.
 const CONNECTIONS_MORE: u32 = 400;
 
-/// Slots beside those of the sources: temporary copies of a catch-up.
+/// Extra slots for the temporary copies used during catch-up.
 const SLOTS_MORE: u32 = 16;
 
-/// Tables that one statement makes.
+/// Tables created per query.
 const TABLES_TOGETHER: usize = 100;
 
-/// What starts costs for some seconds: first connections, first pages.
+/// Time for startup costs, such as the first connections and pages, to subside.
 const SETTLE_IDLE: Duration = Duration::from_secs(5);
 
-/// Sources that are added side by side.
+/// Maximum number of sources added concurrently.
 const ADDS_MAX: usize = 16;
 
-/// Every slot must be read within this time after it was added, and after the death of its reader.
+/// Time within which every slot must have a reader, after it is added or its reader is killed.
 const READ_MAX: Duration = Duration::from_secs(120);
 
-/// How often the server is asked who reads what; the answer takes a millisecond.
+/// Interval for polling which node reads which slot. The query takes a millisecond.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Cursors are saved, homes given back and caches filled within this time.
+/// Time for committed positions to be saved, subscription ownership to be released and caches to
+/// fill.
 const SETTLE_MANY: Duration = Duration::from_secs(10);
 
-/// Sessions that are opened side by side: each waits until its home is agreed on.
+/// Maximum number of sessions opened concurrently. Each waits until its subscription owner is
+/// committed.
 const OPENS_MAX: usize = 256;
 
-/// How often a session is opened before the measurement gives up.
+/// Attempts to open a session before the benchmark fails.
 const OPEN_TRIES_MAX: u32 = 10;
 
-/// The source of the part `load`, and its stream.
+/// Name of the source and stream in the `load` part.
 const STREAM: &str = "pgcapture_bench_sload";
 
-/// Transactions a second, at every rate.
+/// Transactions per second, the same at every change rate.
 const TRANSACTIONS_A_SECOND: u32 = 100;
 
-/// Changes in a message to the consumer.
+/// Changes per message to the consumer.
 const BATCH: u32 = 1_024;
 
-/// A consumer that has not got everything this long after the last commit is too slow to count.
+/// The benchmark fails if the consumer has not received everything this long after the last commit.
 const CATCH_UP_MAX: Duration = Duration::from_secs(120);
 
 /// Arguments of `bench cluster`.
 #[derive(Args, Debug)]
 pub(super) struct ClusterArgs {
-    /// What to measure; without, all of it.
+    /// Parts to run (default: all).
     #[arg(long = "part", value_enum, value_delimiter = ',')]
     parts: Vec<Part>,
-    /// Sources of the part `sources`: one table and one slot each.
+    /// Number of sources in the `sources` part, each with one table and one slot.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(3..=1_000))]
     sources: u32,
-    /// Subscriptions of all sources together, each with a cursor.
+    /// Total number of subscriptions across all sources, each with a committed position.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(0..=50_000))]
     subscriptions: u32,
-    /// Subscriptions that keep an idle session; half of them when not said.
+    /// Number of subscriptions that keep an idle session open (default: half).
     #[arg(long)]
     sessions: Option<u32>,
-    /// The node that is killed leads the Raft group as well; without, it never does.
+    /// Kill the node that is the Raft leader (by default, the killed node is never the leader).
     #[arg(long)]
     with_raft_leader: bool,
-    /// Seconds of every idle time and of every load.
+    /// Duration of each idle period and each load period, in seconds.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
-    /// Changes a second of the part `load`, one after the other.
+    /// Write rates for the `load` part in changes per second, run in sequence.
     #[arg(long, value_delimiter = ',', default_values_t = [1_000, 10_000, 100_000],
           value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
     rates: Vec<u32>,
@@ -113,14 +117,14 @@ pub(super) struct ClusterArgs {
     database: DatabaseArgs,
 }
 
-/// A part of the measurement.
+/// A part of the benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// Memory and processor time of idle nodes, without a source and with one.
+    /// Memory and CPU time of idle nodes, with no source and with one source.
     Idle,
-    /// Many sources and subscriptions, and the death of a node.
+    /// Many sources and subscriptions, followed by a node failure.
     Sources,
-    /// Proposals a second while changes are written.
+    /// Raft proposals per second under write load.
     Load,
 }
 
@@ -129,7 +133,7 @@ impl ClusterArgs {
         self.parts.is_empty() || self.parts.contains(&part)
     }
 
-    /// Subscriptions that keep a session.
+    /// Returns the number of subscriptions that keep a session open.
     fn sessions(&self) -> u32 {
         let wanted = self.sessions.unwrap_or(self.subscriptions / 2);
         wanted.min(self.subscriptions)
@@ -152,7 +156,7 @@ pub(super) async fn run(args: &ClusterArgs, bench: &Bench) -> anyhow::Result<Rep
         report,
     };
     let measured = site.measure().await;
-    // No node runs any more: what they made in a server of the user can go.
+    // All nodes have stopped, so the objects they created on a user-supplied server can be dropped.
     match (measured, clean(site.database).await) {
         (Err(error), Err(left)) => {
             Err(error.context(format!("and the server could not be cleaned: {left:#}")))
@@ -161,8 +165,8 @@ pub(super) async fn run(args: &ClusterArgs, bench: &Bench) -> anyhow::Result<Rep
     }
 }
 
-/// What the parts work with. One database holds a table, a publication and a slot for each source: what is measured
-/// are the nodes.
+/// State shared by the parts. A single database holds a table, publication and slot for each
+/// source, because the benchmark measures the nodes.
 struct Site<'a> {
     args: &'a ClusterArgs,
     bench: &'a Bench,
@@ -192,7 +196,7 @@ impl Site<'_> {
         Nodes::start(self.bench, Some(NODES)).await
     }
 
-    /// Defines a source of one table; `ending` makes the names of slot and publication.
+    /// Defines a source with one table. `ending` is the suffix of the slot and publication names.
     fn source(&self, name: &str, ending: &str, table: &str) -> SourceDefinition {
         SourceDefinition {
             slot: format!("{PREFIX}{ending}"),
@@ -201,7 +205,7 @@ impl Site<'_> {
         }
     }
 
-    /// Adds the source of this number through a node; returns how long that took.
+    /// Adds source `number` through `node` and returns the elapsed time.
     async fn add_source(&self, node: &Node, number: u32) -> anyhow::Result<Duration> {
         let (name, began) = (source_name(number), Instant::now());
         let source = self.source(&name, &number.to_string(), &name);
@@ -209,7 +213,7 @@ impl Site<'_> {
         Ok(began.elapsed())
     }
 
-    /// Makes an empty table for each source.
+    /// Creates an empty table for each source.
     async fn make_tables(&self, count: u32) -> anyhow::Result<()> {
         let make = |number| {
             let name = source_name(number);
@@ -225,7 +229,7 @@ impl Site<'_> {
         self.database.run(&statements).await
     }
 
-    /// Idle nodes: without a source, and with one.
+    /// Measures idle nodes with no source and with one source.
     async fn idle(&mut self) -> anyhow::Result<Vec<Value>> {
         self.make_tables(1).await?;
         let nodes = self.start_nodes().await?;
@@ -252,9 +256,10 @@ impl Site<'_> {
         Ok(measured)
     }
 
-    /// Many sources with many subscriptions: adding them, letting them rest, and the death of a node.
+    /// Measures many sources with many subscriptions: adding them, idling, and a node failure.
     ///
-    /// Every subscription has acknowledged a change and so has a cursor; some keep an idle session.
+    /// Every subscription acknowledges one change, so it has a committed position. Some keep an
+    /// idle session open.
     async fn many(&mut self) -> anyhow::Result<Value> {
         let (args, bench) = (self.args, self.bench);
         let (sources, subscriptions) = (args.sources, args.subscriptions);
@@ -308,8 +313,8 @@ impl Site<'_> {
         Ok(fields)
     }
 
-    /// Adds all sources, through all nodes in turn; returns how long each took and all together, until
-    /// every slot is read.
+    /// Adds all sources, round-robin across the nodes. Returns the time per source, and the total
+    /// time until every slot has a reader.
     async fn add_all(&self, nodes: &Nodes) -> anyhow::Result<(Spans, f64)> {
         let (began, count) = (Instant::now(), self.args.sources);
         let adds = (1..=count).zip(nodes.all.iter().cycle());
@@ -328,14 +333,15 @@ impl Site<'_> {
         Ok((Spans::of(adds), began.elapsed().as_secs_f64()))
     }
 
-    /// Gives every subscription a cursor; the kept sessions live as long as what is returned.
+    /// Gives every subscription a committed position. The idle sessions stay open until the
+    /// returned child is dropped.
     async fn subscribe(&self, nodes: &Nodes) -> anyhow::Result<Option<Child>> {
         let (args, bench) = (self.args, self.bench);
         if args.subscriptions == 0 {
             return Ok(None);
         }
         bench.step(format!("opening {} sessions", args.subscriptions));
-        // Each source has as many subscriptions as any other, or one less.
+        // Spread the subscriptions evenly across the sources.
         let source = |number: u32| source_name(number % args.sources + 1);
         let uris = (0..args.subscriptions).map(|number| format!("{}/c{number}", source(number)));
         let order = hold::Order {
@@ -347,8 +353,8 @@ impl Site<'_> {
         };
         let (mut child, _) = order.start().await?;
         bench.step("one change to each");
-        // All in one query, and so in one transaction: every walsender decodes every commit of the database, so that
-        // as many commits would cost the square of that.
+        // Use one query, and so one transaction. Every walsender decodes every commit in the
+        // database, so one commit per source would have quadratic cost.
         let insert = |number| format!("INSERT INTO {SCHEMA}.{} VALUES (1)", source_name(number));
         let inserts: Vec<String> = (1..=args.sources).map(insert).collect();
         self.database.run(&[inserts.join("; ")]).await?;
@@ -356,18 +362,19 @@ impl Site<'_> {
         Ok(Some(child))
     }
 
-    /// Kills a node and waits until others read all of its slots.
+    /// Kills a node and waits until other nodes read all of its slots.
     ///
-    /// The clock starts just before `kill -9` and stops, for each slot of the dead node, when the server says that
-    /// another node reads it; when the nodes have agreed on that one they remember themselves. Consumers that lost
-    /// their session do not come back.
+    /// Timing starts just before `kill -9`. For each slot it stops when the server shows another
+    /// node reading that slot. The time at which the new owner was committed comes from the nodes'
+    /// own events. Disconnected consumers do not reconnect.
     async fn kill(&mut self, nodes: &mut Nodes) -> anyhow::Result<Value> {
         let with_raft_leader = self.args.with_raft_leader;
         let mut cluster = ClusterClient::new(nodes.first()?.questions()?);
         let status = cluster.get_cluster(GetClusterRequest {}).await?;
         let leader = status.into_inner().leader;
         let mut connection = self.database.connect().await?;
-        // One that was given up meanwhile has none: slots do not go back by themselves.
+        // A node that was declared down in the meantime reads no slots, because slots do not move
+        // back automatically.
         let mut missing: BTreeMap<String, String> = readers(&mut connection).await?;
         let slots = |name: &str| missing.values().filter(|node| *node == name).count();
         let victims = (0..).map(nodes::name).zip(&mut nodes.all);
@@ -397,7 +404,7 @@ impl Site<'_> {
             });
             sleep(LOOK_EVERY).await;
         }
-        // As those that live remember it.
+        // Take the reassignment times from a surviving node's events.
         let alive = nodes.all.iter().find(|node| node.process().is_some());
         let events = alive.context("a node that lives")?.events().await?;
         let events = events.into_iter();
@@ -420,8 +427,8 @@ impl Site<'_> {
         }))
     }
 
-    /// Proposals of the Raft group while changes are written at several rates and a consumer acknowledges
-    /// all of them: the data path itself asks the group for nothing, so that they should not grow.
+    /// Measures the Raft proposal rate at several write rates, while a consumer acknowledges every
+    /// change. The data path makes no proposals itself, so the rate should stay flat.
     async fn load(&mut self) -> anyhow::Result<Vec<Value>> {
         self.database.run(&Table::Narrow.setup()).await?;
         let nodes = self.start_nodes().await?;
@@ -472,12 +479,12 @@ impl Site<'_> {
     }
 }
 
-/// Name of a source, of its stream and of its table.
+/// Returns the name shared by a source, its stream and its table.
 fn source_name(number: u32) -> String {
     format!("s{number}")
 }
 
-/// Starts a server with room for so many slots, or looks whether the user's has it.
+/// Starts a server with capacity for `slots` slots, or checks that the user-supplied server has it.
 async fn open(args: &DatabaseArgs, slots: u32) -> anyhow::Result<Database> {
     let slots = slots + SLOTS_MORE;
     let (walsenders, connections) = (slots.to_string(), (slots + CONNECTIONS_MORE).to_string());
@@ -498,7 +505,7 @@ async fn open(args: &DatabaseArgs, slots: u32) -> anyhow::Result<Database> {
     Ok(database)
 }
 
-/// Drops what was made in a server of the user; an own server is just ended.
+/// Drops the objects created on a user-supplied server. A server that we started is simply stopped.
 async fn clean(database: Database) -> anyhow::Result<()> {
     if database.server.is_none() {
         let mut connection = database.connect().await?;
@@ -507,7 +514,7 @@ async fn clean(database: Database) -> anyhow::Result<()> {
         };
         let slots = ours("slot_name", "pg_replication_slots");
         for name in connection.query(&slots).await?.iter().flatten().flatten() {
-            // A walsender of a killed node may not have noticed yet.
+            // The walsender of a killed node may still be running.
             database.drop_slot(name).await?;
         }
         let publications = connection.query(&ours("pubname", "pg_publication")).await?;
@@ -519,7 +526,7 @@ async fn clean(database: Database) -> anyhow::Result<()> {
     database.clean().await
 }
 
-/// Returns the node of every slot that is read now: only the server knows when a slot is read again.
+/// Returns the reading node of every active slot. Only the server knows when reading has resumed.
 async fn readers(connection: &mut Connection) -> anyhow::Result<BTreeMap<String, String>> {
     let sql = format!(
         "SELECT s.slot_name, split_part(a.application_name, '/', 2) \

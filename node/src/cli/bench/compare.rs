@@ -1,7 +1,8 @@
-//! `bench compare`: tells two builds apart on a noisy machine.
+//! `bench compare`: detects a performance difference between two builds on a noisy machine.
 //!
-//! Both run the same measurement in pairs, in alternating order, so that what drifts hits both alike. The ratios of the
-//! pairs give a median and an interval for it, by their order alone: one disturbed run moves neither far.
+//! Both builds run the same benchmark in pairs, in alternating order, so that drift affects them
+//! equally. The median of the pairs' ratios and its confidence interval depend only on ranks, so
+//! one outlier barely moves either.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,25 +16,25 @@ use tokio::process::Command;
 
 use super::{context::Bench, measure::Spread, report::Report};
 
-/// The chance that the true ratio lies below the interval, and above it, at most.
+/// Maximum probability, for each side, that the true ratio is outside the interval.
 const MISS: f64 = 0.025;
 
 /// Arguments of `bench compare`.
 #[derive(Args, Debug)]
 pub(super) struct CompareArgs {
-    /// The program of before.
+    /// The baseline binary.
     #[arg(value_name = "FILE")]
     old: PathBuf,
-    /// The program that is compared with it.
+    /// The binary to compare with the baseline.
     #[arg(value_name = "FILE")]
     new: PathBuf,
-    /// Pairs of runs; fewer than 6 prove nothing.
+    /// Number of paired runs; at least 6 are needed for a significant result.
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(6..=1_000))]
     pairs: u32,
-    /// The field of the measurement's JSON that is compared.
+    /// Field of the benchmark's JSON output to compare.
     #[arg(long, default_value = "rate")]
     figure: String,
-    /// The measurement with its options.
+    /// The benchmark to run, with its options.
     #[arg(last = true, default_values = ["capture", "--runs", "1"])]
     measurement: Vec<String>,
 }
@@ -97,7 +98,8 @@ async fn figure(args: &CompareArgs, program: &Path, data: &Path) -> anyhow::Resu
     found.with_context(|| format!("--figure {} is no positive number in {report}", args.figure))
 }
 
-/// Leaves out at each end as many values as the sign test allows.
+/// Returns the median's confidence interval, by dropping as many values at each end as the sign
+/// test allows.
 fn interval(mut values: Vec<f64>) -> Option<Spread> {
     values.sort_by(f64::total_cmp);
     let count = values.len();

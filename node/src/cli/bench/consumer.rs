@@ -1,7 +1,7 @@
-//! The measuring consumer: Capture streams in a process of their own, every message acknowledged by itself
-//! as old clients do, or by the batch.
+//! The benchmark consumer: reads Capture streams in a separate process.
 //!
-//! Checks that positions only grow, so that a figure is never one of messages lost or doubled.
+//! It acknowledges each message individually, as legacy clients do, or once per batch. It checks
+//! that checkpoints strictly increase, so that lost or duplicated messages cannot distort a result.
 
 use std::{
     any::Any,
@@ -33,38 +33,39 @@ use super::{
     measure::{self, Cost},
 };
 
-/// Work of a child.
+/// The `kind` of this child process's task.
 pub(super) const KIND: &str = "consume";
 
-/// Acknowledgements in one place of their queue at most: those of some 40 KB of narrow rows.
+/// Maximum acknowledgements per queue entry. This covers about 40 KB of narrow rows.
 const ACKS_TOGETHER_MAX: usize = 256;
 
-/// Largest message that the generated client takes.
+/// Maximum message size that the generated client accepts.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// 2000-01-01 in seconds since 1970: where PostgreSQL's time begins.
+/// The PostgreSQL epoch, 2000-01-01, as Unix time.
 const POSTGRES_EPOCH: Duration = Duration::from_secs(946_684_800);
 
-/// Largest latency that is told apart, in microseconds.
+/// Upper bound of the latency histogram, in microseconds.
 const LATENCY_MAX: u64 = 60_000_000;
 
-/// What a slow consumer takes for a change.
+/// Time that a slow consumer spends on each change.
 const SLOW_PAUSE: Duration = Duration::from_millis(10);
 
-/// Streams that are being opened at once: a node ends a session that waits too long for its turn.
+/// Maximum number of streams opened concurrently. A node closes a session that waits too long to be
+/// admitted.
 const OPENING_MAX: usize = 25;
 
-/// The consumers of one process, each with a connection of its own.
+/// The consumers in one process. Each has its own connection.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Crowd {
-    /// They read as fast as they can; the answer is one [`Done`] for all.
+    /// Read as fast as possible. The process responds with one [`Done`] for all consumers.
     Fast(Vec<Order>),
-    /// They take their time over each change, until they are ended.
+    /// Pause after each change, until the process is stopped.
     Slow(Vec<Order>),
 }
 
 impl Crowd {
-    /// Starts their process and waits until all streams are open.
+    /// Starts the consumer process and waits until all streams are open.
     pub(super) async fn start(&self) -> anyhow::Result<Child> {
         let mut child = Child::start(KIND, serde_json::to_value(self)?).await?;
         let (Self::Fast(orders) | Self::Slow(orders)) = self;
@@ -75,13 +76,13 @@ impl Crowd {
     }
 }
 
-/// Lets the consumers of a crowd open a few at a time, and then begin together.
+/// Lets consumers open their streams a few at a time and then start reading together.
 struct Gate {
     opening: Semaphore,
     all: Barrier,
 }
 
-/// A consumer's way through the [`Gate`].
+/// One consumer's permit from the [`Gate`].
 struct Turn<'a> {
     place: Option<SemaphorePermit<'a>>,
     all: &'a Barrier,
@@ -97,7 +98,8 @@ impl Gate {
 }
 
 impl Turn<'_> {
-    /// Something has come, so the session is open; the first time, waits for the others.
+    /// Call after receiving data, which proves that the session is open. The first call waits for
+    /// the other consumers.
     async fn received(&mut self) {
         if let Some(place) = self.place.take() {
             drop(place);
@@ -106,27 +108,24 @@ impl Turn<'_> {
     }
 }
 
-/// What to consume.
+/// Parameters of one consumer.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Order {
-    /// Address of the node.
     pub(super) address: String,
-    /// What to subscribe to.
     pub(super) uri: String,
-    /// Changes to receive.
+    /// Number of changes to receive.
     pub(super) changes: u64,
-    /// Changes in a message; 0 takes them one by one.
+    /// Changes per message; 0 disables batching.
     pub(super) batch: u32,
-    /// What the consumer is made of.
     pub(super) client: ClientKind,
-    /// Measure how old each row's first timestamp is, from this change on.
+    /// If set, measure latency from each row's first timestamp, starting at this change number.
     pub(super) latency_from: Option<u64>,
-    /// Which messages.
     pub(super) wants: Wants,
 }
 
 impl Order {
-    /// So many changes from the begin of the log, one by one, by the generated client.
+    /// Reads `changes` changes from the start of the change log, unbatched, with the generated
+    /// client.
     pub(super) fn new(address: &str, uri: &str, changes: u64) -> Self {
         Self {
             address: address.to_owned(),
@@ -139,25 +138,26 @@ impl Order {
         }
     }
 
-    /// Starts a consumer whose stream is open; it answers with [`Done`].
+    /// Starts a consumer and waits until its stream is open. It responds with [`Done`] when
+    /// finished.
     pub(super) async fn start(self) -> anyhow::Result<Child> {
         Crowd::Fast(vec![self]).start().await
     }
 }
 
-/// Which messages a consumer wants.
+/// The messages that a consumer subscribes to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Wants {
-    /// Every change in the log.
+    /// Every change in the change log.
     Log,
-    /// The changes of this table from now on.
+    /// New changes to this table.
     Live(String),
-    /// The existing rows of this table, which have no position of their own.
+    /// Dumped rows of this table, which have no checkpoint of their own.
     Rows(String),
 }
 
 impl Wants {
-    /// Parameters of the stream.
+    /// Returns the parameters of the Capture stream.
     pub(super) fn parameters(&self) -> Vec<(&'static str, Value)> {
         match self {
             Self::Log => vec![("Start", "earliest".to_owned().into())],
@@ -173,25 +173,26 @@ impl Wants {
     }
 }
 
-/// What a measuring consumer is made of.
+/// The client implementation of the benchmark consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 pub(super) enum ClientKind {
-    /// The generated tonic client: every change is decoded, every acknowledgement is a message.
+    /// The generated tonic client, which decodes every change and sends each acknowledgement as a
+    /// message.
     Generated,
-    /// Frames read by hand, only the checkpoint is looked at: the cost of the node alone.
+    /// A minimal frame parser that reads only the checkpoint, to isolate the node's cost.
     Raw,
 }
 
-/// Everything is received and acknowledged.
+/// The response sent once everything has been received and acknowledged.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Done {
-    /// From the request to the last acknowledgement, and the processor time of this process.
+    /// Time from the request to the last acknowledgement, and this process's CPU time.
     pub(super) cost: Cost,
-    /// Latencies in milliseconds: p50, p99 and the largest.
+    /// Latencies in milliseconds: p50, p99 and maximum.
     pub(super) latency: Option<[f64; 3]>,
 }
 
-/// Consumes as ordered: the work of the child.
+/// Entry point of the consumer process.
 pub(super) async fn run(crowd: &Crowd) -> anyhow::Result<()> {
     let (Crowd::Fast(orders) | Crowd::Slow(orders)) = crowd;
     let gate = Gate {
@@ -202,7 +203,8 @@ pub(super) async fn run(crowd: &Crowd) -> anyhow::Result<()> {
         return tokio::select! {
             read = try_join_all(orders.iter().map(|order| slow(order, &gate))) => match read {
                 Ok(_) => Ok(()),
-                // The runtime would wait for the thread that listens to the parent, and the parent for an answer.
+                // Respond even on failure, to avoid a deadlock: the runtime waits for the thread
+                // that reads stdin, and the parent waits for a response.
                 Err(error) => child::answer(&format!("{error:#}")).and(Err(error)),
             },
             ended = child::parent_ended() => ended,
@@ -212,7 +214,8 @@ pub(super) async fn run(crowd: &Crowd) -> anyhow::Result<()> {
     let reading = try_join_all(orders.iter().map(|order| fast(order, &gate)));
     let read = match orders.len() {
         1 => reading.await?,
-        // They share a task, whose budget the first few would use up at every turn.
+        // The consumers share one task, and the first few would exhaust its cooperative budget on
+        // every poll.
         _ => unconstrained(reading).await?,
     };
     let cost = Cost {
@@ -221,13 +224,14 @@ pub(super) async fn run(crowd: &Crowd) -> anyhow::Result<()> {
     };
     let latency = read.first().and_then(|(tally, _)| tally.latency());
     child::answer(&Done { cost, latency })?;
-    // The last acknowledgements are still under way; a dump ends only when they have arrived.
+    // Keep the streams open: the last acknowledgements are still in flight, and a dump finishes
+    // only when they arrive.
     child::parent_ended().await?;
     drop(read);
     Ok(())
 }
 
-/// Reads everything; returns what keeps the stream open as well.
+/// Reads all expected changes. Also returns a value that keeps the stream open.
 async fn fast(order: &Order, gate: &Gate) -> anyhow::Result<(Tally, Box<dyn Any>)> {
     let turn = gate.turn().await?;
     let channel = frames::connect(&order.address).await?;
@@ -242,7 +246,8 @@ async fn fast(order: &Order, gate: &Gate) -> anyhow::Result<(Tally, Box<dyn Any>
     Ok((tally, open))
 }
 
-/// Takes changes one by one, so that each acknowledgement makes room for one more: the dearest way for a node.
+/// Consumes changes one at a time, so that each acknowledgement frees room for one more. This is
+/// the most expensive pattern for a node.
 async fn slow(order: &Order, gate: &Gate) -> anyhow::Result<()> {
     let mut turn = gate.turn().await?;
     let init = frames::init(&order.uri, order.wants.parameters());
@@ -301,8 +306,8 @@ async fn generated(
         let message = timeout(SILENCE_MAX, stream.message()).await;
         let mut received = message.context("the stream is silent")??;
         turn.received().await;
-        // Each message has its own acknowledgement; those of messages that came together cross
-        // the threads of this process together.
+        // Each message gets its own acknowledgement, but those of messages that arrived together
+        // are passed between threads together.
         let mut acks = Vec::new();
         loop {
             acks.push(take(received.context("the stream ended")?, tally)?);
@@ -319,7 +324,7 @@ async fn generated(
     Ok((requests, stream))
 }
 
-/// Counts what a message brought and returns its acknowledgement.
+/// Counts the changes in a message and returns its acknowledgement.
 fn take(mut message: CaptureMessage, tally: &mut Tally) -> anyhow::Result<CaptureRequest> {
     let batch = message.batch.take();
     let changes = batch.as_ref().map_or(1, |batch| batch.messages.len());
@@ -341,7 +346,7 @@ fn take(mut message: CaptureMessage, tally: &mut Tally) -> anyhow::Result<Captur
     })
 }
 
-/// What was received so far.
+/// Counters for the changes received so far.
 #[derive(Debug)]
 struct Tally {
     wanted: u64,
@@ -384,7 +389,7 @@ impl Tally {
         Ok(())
     }
 
-    /// Records how old a change is, if that is asked for.
+    /// Records the latency of a change, if latency is being measured.
     fn record(&mut self, change: Option<&Change>) -> anyhow::Result<()> {
         if let Some(latencies) = &mut self.latencies {
             let change = change.context("no change in the message")?;
@@ -405,7 +410,7 @@ impl Tally {
     }
 }
 
-/// When a row of the measured table was written, since 1970: its `changed_at`.
+/// Returns the `changed_at` column of a benchmark row as Unix time.
 pub(super) fn written_at(change: &Change) -> anyhow::Result<Duration> {
     let mut fields = change.new.iter();
     let written = fields.find(|field| field.name == "changed_at");

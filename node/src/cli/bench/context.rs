@@ -1,6 +1,6 @@
-//! What every measurement is given: the directory that is measured, and a way to say what runs.
+//! Context shared by all benchmarks: the data directory and progress output.
 //!
-//! That is a line that changes on a terminal, plain lines elsewhere. All of it on stderr.
+//! Progress goes to stderr, as a spinner line on a terminal and as plain lines otherwise.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -12,20 +12,19 @@ use indicatif::ProgressBar;
 use pgcapture_commands::{Global, show::output};
 use pgcapture_world::Folder;
 
-/// How often the line on a terminal moves.
+/// Refresh interval of the spinner.
 const TICK: Duration = Duration::from_millis(100);
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Bench {
-    /// On the disk that is measured.
+    /// A directory on the disk being measured.
     pub(super) data: PathBuf,
     bar: Option<ProgressBar>,
     is_quiet: bool,
 }
 
 impl Bench {
-    /// Starts; says nothing when the user asked for silence.
+    /// Creates the context. With `--quiet` it prints nothing.
     pub(super) fn new(global: &Global, data: PathBuf) -> Self {
         let is_terminal = io::stderr().is_terminal() && !global.quiet;
         let bar = is_terminal.then(ProgressBar::new_spinner);
@@ -39,12 +38,12 @@ impl Bench {
         }
     }
 
-    /// Makes a folder on the disk that is measured.
+    /// Creates a temporary directory on the disk being measured.
     pub(super) fn folder(&self) -> anyhow::Result<Folder> {
         Folder::new(Some(&self.data))
     }
 
-    /// What runs now.
+    /// Shows the current step.
     pub(super) fn step(&self, text: impl Into<String>) {
         let text = text.into();
         match &self.bar {
@@ -53,7 +52,7 @@ impl Bench {
         }
     }
 
-    /// A result, which stays on the screen.
+    /// Prints a result, which stays on the screen.
     pub(super) fn result(&self, text: &str) {
         match &self.bar {
             Some(bar) => bar.println(text),
@@ -76,7 +75,7 @@ impl Drop for Bench {
     }
 }
 
-/// Numbers the rounds, and names them for people.
+/// Yields each round's number and display name.
 pub(super) fn rounds(count: u32) -> impl Iterator<Item = (u32, String)> {
     (1..=count).map(move |number| (number, format!("round {number} of {count}")))
 }

@@ -1,7 +1,8 @@
-//! The PostgreSQL that is measured: an own throw-away server, or one that the user named.
+//! The PostgreSQL server under benchmark: a temporary server or one supplied by the user.
 //!
-//! Owns what a measurement makes in it: a schema, a publication, slots. The base slot is created
-//! before the load and never read; every run reads a fresh copy, so that all runs read the same.
+//! Owns the objects that a benchmark creates: a schema, a publication and slots. The base slot is
+//! created before the workload and never read. Every run reads a fresh copy of it, so all runs see
+//! the same changes.
 
 use std::{
     fmt,
@@ -26,22 +27,22 @@ use super::{
     workload::{PUBLICATION, SCHEMA, Table},
 };
 
-/// The slot that is created before the load.
+/// The slot created before the workload is written.
 const BASE_SLOT: &str = "pgcapture_bench_base";
 
-/// The copy that one run reads.
+/// The copy of the base slot that a run reads.
 pub(super) const RUN_SLOT: &str = "pgcapture_bench_run";
 
-/// SQLSTATE of a slot that somebody still reads.
+/// SQLSTATE for a slot that is still active.
 const OBJECT_IN_USE: &str = "55006";
 
-/// SQLSTATE of a slot that is not there.
+/// SQLSTATE for a slot that does not exist.
 const UNDEFINED_OBJECT: &str = "42704";
 
-/// Pause before a slot is tried again whose reader was just cut: there is nothing to await.
+/// Retry delay for a slot whose reader has just disconnected. There is no event to wait for.
 const RELEASE_PAUSE: Duration = Duration::from_millis(20);
 
-/// A measurement must not wait for a checkpoint or for a vacuum in the middle of a run.
+/// Keeps checkpoints and vacuum from interrupting a run.
 const SETTINGS: [(&str, &str); 4] = [
     ("max_wal_size", "16GB"),
     ("checkpoint_timeout", "1h"),
@@ -49,31 +50,31 @@ const SETTINGS: [(&str, &str); 4] = [
     ("shared_buffers", "256MB"),
 ];
 
-/// How a client reaches the server.
+/// The socket type used to connect to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Socket {
     /// Loopback TCP.
     Tcp,
-    /// A unix socket.
+    /// A Unix domain socket.
     Unix,
 }
 
-/// Which PostgreSQL.
+/// Options that select the PostgreSQL server.
 #[derive(Args, Clone, Debug)]
 pub(super) struct DatabaseArgs {
-    /// Measure this server instead of an own one; a schema, a publication and slots named
-    /// pgcapture_bench are made and dropped in it.
+    /// Use this server instead of a temporary one; a schema, a publication and slots named
+    /// pgcapture_bench are created in it and dropped afterwards.
     #[arg(long, value_name = "URL")]
     url: Option<String>,
-    /// Directory of initdb, postgres and pg_recvlogical.
+    /// Directory that contains initdb, postgres and pg_recvlogical.
     #[arg(long, value_name = "DIR")]
     pg_bin: Option<PathBuf>,
-    /// How the own server is reached.
+    /// Socket type for connecting to the temporary server.
     #[arg(long, value_enum, default_value_t = Socket::Tcp, conflicts_with = "url")]
     socket: Socket,
 }
 
-/// There is no throw-away server.
+/// The temporary server could not be started.
 #[derive(Debug)]
 pub(super) struct NoServer(pub(super) &'static Explanation);
 
@@ -83,7 +84,7 @@ impl fmt::Display for NoServer {
     }
 }
 
-/// Starts a throw-away server with more settings.
+/// Starts a temporary server with the extra settings in `more`.
 pub(super) async fn start_server(
     programs: Option<&Path>,
     more: &[(&str, &str)],
@@ -102,27 +103,25 @@ pub(super) async fn start_server(
     })
 }
 
-/// A server to measure.
 #[derive(Debug)]
 pub(super) struct Database {
-    /// How to connect.
     pub(super) config: Config,
-    /// `server_version` as it says it.
+    /// The server's `server_version` setting.
     pub(super) version: String,
-    /// `tcp` or `unix`, or `url` for a server that the user named.
+    /// `tcp` or `unix`, or `url` for a user-supplied server.
     socket: &'static str,
-    /// The same without a password.
+    /// The connection URL without the password.
     pub(super) url: String,
-    /// The password, for programs beside this one.
+    /// The password, for external programs.
     pub(super) password: Option<Secret>,
-    /// Where PostgreSQL's own programs are, as far as that is known.
+    /// Directory of the PostgreSQL binaries, if known.
     programs: Option<PathBuf>,
-    /// An own one; ends with this value.
+    /// The temporary server, which stops on drop. `None` for a user-supplied server.
     pub(super) server: Option<Server>,
 }
 
 impl Database {
-    /// Starts an own server with more settings, for a measurement that takes no other.
+    /// Starts a temporary server with extra settings, for benchmarks that do not accept `--url`.
     pub(super) async fn start(
         programs: Option<&Path>,
         more: &[(&str, &str)],
@@ -135,7 +134,7 @@ impl Database {
         Self::open(&args, more).await
     }
 
-    /// Starts the own server, with more settings, or connects to the user's.
+    /// Starts a temporary server with extra settings, or connects to the user-supplied one.
     pub(super) async fn open(args: &DatabaseArgs, more: &[(&str, &str)]) -> anyhow::Result<Self> {
         let (server, socket, url) = if let Some(url) = &args.url {
             let url = address::complete(url)?;
@@ -165,25 +164,25 @@ impl Database {
         Ok(database)
     }
 
-    /// The server, where it is an own one.
+    /// Returns the temporary server. Fails for a user-supplied server.
     pub(super) fn own(&self) -> anyhow::Result<&Server> {
         self.server.as_ref().context("the server is not ours")
     }
 
-    /// Ends what a report tells of what was run: on which server, and how often.
+    /// Adds the last parameters to a report: the server and the number of runs.
     pub(super) fn tell(&self, report: Report, runs: u32) -> Report {
         let report = report.what("socket", self.socket);
         let report = report.what("server_version", self.version.as_str());
         report.runs(runs)
     }
 
-    /// Begins to count the processor time of an own server.
+    /// Starts measuring the CPU time of a temporary server.
     pub(super) fn meter(&self) -> Option<Meter> {
         let process = self.server.as_ref()?.process()?;
         Some(Whose::Servers(vec![process]).meter())
     }
 
-    /// Defines a source of some tables of the schema.
+    /// Defines a source for the given tables of the benchmark schema.
     pub(super) fn source(&self, name: &str, tables: &[&str]) -> SourceDefinition {
         SourceDefinition {
             name: name.to_owned(),
@@ -193,7 +192,8 @@ impl Database {
         }
     }
 
-    /// One of PostgreSQL's programs: beside `postgres`, behind a link to it as well, else on the path.
+    /// Locates a PostgreSQL binary: next to `postgres`, next to its symlink target, or else on
+    /// `PATH`.
     pub(super) fn program(&self, name: &str) -> PathBuf {
         let given = self.programs.as_deref();
         let linked = given.and_then(|folder| folder.join("postgres").canonicalize().ok());
@@ -203,13 +203,12 @@ impl Database {
         found.unwrap_or_else(|| name.into())
     }
 
-    /// Opens a session for SQL.
     pub(super) async fn connect(&self) -> Result<Connection, PgError> {
         let config = self.config.clone().with_default_search_path();
         Connection::connect(&config, Replication::Off).await
     }
 
-    /// Runs statements in a session, one after the other.
+    /// Runs the statements in order in one session.
     pub(super) async fn run(&self, statements: &[String]) -> anyhow::Result<()> {
         let mut connection = self.connect().await?;
         for statement in statements {
@@ -218,14 +217,14 @@ impl Database {
         Ok(())
     }
 
-    /// The only value of an answer.
+    /// Runs a query that returns a single value.
     pub(super) async fn value(&self, query: &str) -> anyhow::Result<String> {
         let rows = self.connect().await?.query(query).await?;
         let value = rows.into_iter().flatten().next().flatten();
         value.context("PostgreSQL returned no value")
     }
 
-    /// Makes the table, the publication and the base slot.
+    /// Creates the table, the publication and the base slot.
     pub(super) async fn prepare(&self, table: Table) -> anyhow::Result<()> {
         self.drop_slot(RUN_SLOT).await?;
         self.drop_slot(BASE_SLOT).await?;
@@ -233,29 +232,28 @@ impl Database {
         self.make_slot(BASE_SLOT).await
     }
 
-    /// Makes a slot at the end of WAL.
+    /// Creates a slot at the current end of WAL.
     pub(super) async fn make_slot(&self, name: &str) -> anyhow::Result<()> {
         let sql = format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')");
         self.run(&[sql]).await
     }
 
-    /// Position of the end of WAL.
     pub(super) async fn wal_end(&self) -> anyhow::Result<Lsn> {
         let end = self.value("SELECT pg_current_wal_insert_lsn()").await?;
         Ok(end.parse()?)
     }
 
-    /// Makes the slot that one run reads.
+    /// Copies the base slot for one run.
     pub(super) async fn copy_slot(&self) -> anyhow::Result<()> {
         let sql = format!("SELECT pg_copy_logical_replication_slot('{BASE_SLOT}', '{RUN_SLOT}')");
         self.run(&[sql]).await
     }
 
-    /// Drops a slot once nobody reads it, or does nothing when there is none.
+    /// Drops a slot once it is inactive. Does nothing if it does not exist.
     pub(super) async fn drop_slot(&self, name: &str) -> anyhow::Result<()> {
         let mut connection = self.connect().await?;
         let sql = format!("SELECT pg_drop_replication_slot('{name}')");
-        // The walsender of a stream that was just cut needs a moment to notice.
+        // A walsender takes a moment to notice that its client has disconnected.
         while let Err(error) = connection.query(&sql).await {
             if error.has_sqlstate(UNDEFINED_OBJECT) {
                 return Ok(());
@@ -268,7 +266,7 @@ impl Database {
         Ok(())
     }
 
-    /// Drops what was made in a server of the user; an own server is just ended.
+    /// Drops the objects created on a user-supplied server. A temporary server is simply stopped.
     pub(super) async fn clean(self) -> anyhow::Result<()> {
         if self.server.is_some() {
             return Ok(());

@@ -1,10 +1,12 @@
-//! `bench dump`: the existing rows of a table from a standby to one consumer in another process,
-//! beside `COPY (SELECT * …) TO STDOUT (FORMAT binary)` of the same rows to `/dev/null`.
+//! `bench dump`: dumps a table from a standby to one consumer in another process.
 //!
-//! Our time is taken from the order until the consumer has the last row and has sent its
-//! answer: planning, the snapshots and the splice are in it. With `--instances` the workers are processes, the
-//! servers several, and consumers and COPYs as many as workers. With `--latency` it measures instead how old the changes of
-//! another consumer are when they arrive, without a dump and beside one.
+//! The baseline is `COPY (SELECT * …) TO STDOUT (FORMAT binary)` of the same rows to `/dev/null`.
+//! Our timing runs from the request until the consumer has received the last row and responded. It
+//! includes planning, snapshots and the splice.
+//!
+//! With `--instances`, the workers are processes, there are several servers, and each worker has
+//! one consumer and one baseline COPY. With `--latency`, the benchmark instead measures another
+//! consumer's change latency with and without a concurrent dump.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -35,56 +37,59 @@ use super::{
 };
 use crate::cli::orders;
 
-/// Name of the peer in the results.
+/// Name of the baseline in the results.
 const PEER: &str = "COPY";
 
-/// Each is a process with some 40 MiB.
+/// Each node is a process that uses about 40 MiB.
 const NODES_MAX: usize = 9;
 
-/// Time for the first copy of a follower.
+/// Timeout for the initial copy of a logical replica.
 const COPY_MAX: Duration = Duration::from_secs(1_800);
 
-/// Rows of a transaction while the table is filled.
+/// Rows per transaction while filling the table.
 const FILL_ROWS: u64 = 100_000;
 
-/// A disk that writes the zeros of a new WAL segment, of the standby's as well, must not have everybody wait
-/// for a sync.
+/// Zero-filling a new WAL segment, on the primary or the standby, would stall every sync on the
+/// disk.
 const SETTINGS: [(&str, &str); 1] = [("wal_init_zero", "off")];
 
-/// Longest that a dump may take to end once its rows are acknowledged: the last sweep reads the table.
+/// Timeout for a dump to finish after its rows are acknowledged. The final sweep still has to read
+/// the table.
 const END_WITHIN: Duration = Duration::from_secs(120);
 
-/// Where rows are read from.
+/// The kind of dump source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum ReadFrom {
     /// A physical standby.
     Standby,
     /// The source itself.
     Source,
-    /// Replicas that follow.
+    /// Logical replicas written by pgcapture.
     Follower,
 }
 
 /// Arguments of `bench dump`.
 #[derive(Args, Debug)]
 pub(super) struct DumpArgs {
-    /// How the consumer gets its rows.
+    /// How rows are delivered to the consumer.
     #[arg(long, value_enum, default_value_t = Delivery::Batch)]
     delivery: Delivery,
-    /// What the consumer is made of.
+    /// Client implementation of the consumer.
     #[arg(long, value_enum, default_value_t = ClientKind::Raw)]
     client: ClientKind,
-    /// The table.
+    /// Table layout to use.
     #[arg(long, value_enum, default_value_t = Table::Narrow)]
     table: Table,
-    /// Rows of the table; near 600 MiB when not given.
+    /// Number of rows in the table (default: about 600 MiB of rows).
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     rows: Option<u64>,
-    /// Ranges that are read at a time; with --instances, worker processes.
+    /// Number of ranges read concurrently, or of worker processes with --instances.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     workers: u32,
-    /// Measure worker processes: as many nodes of one cluster as --workers says read from so many standbys, and
-    /// each has a consumer that gets the whole table. The peer is as many COPYs at once.
+    /// Measure worker processes that read from N standbys.
+    ///
+    /// Starts a cluster of --workers nodes, each with a consumer that receives the whole table. The
+    /// baseline is the same number of concurrent COPYs.
     #[arg(
         long,
         value_name = "N",
@@ -92,28 +97,30 @@ pub(super) struct DumpArgs {
         value_parser = clap::value_parser!(u32).range(1..=16)
     )]
     instances: Option<u32>,
-    /// Where rows are read from.
+    /// Kind of server that rows are read from.
     #[arg(long, value_enum, default_value_t = ReadFrom::Standby)]
     from: ReadFrom,
-    /// With --from follower: so many share the table; give as many --workers. The peer is one COPY from one of them.
+    /// With --from follower, the number of logical replicas that share the dump.
+    ///
+    /// Set --workers to the same number. The baseline is one COPY from one of the replicas.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=8))]
     followers: Option<u32>,
-    /// Rounds; the result is their median.
+    /// Number of rounds, of which the median is reported.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
-    /// Measure the latency of another consumer, without a dump and beside one.
+    /// Measure the latency of another consumer with and without a concurrent dump.
     #[arg(long)]
     latency: bool,
-    /// With --latency: one-row transactions a second.
+    /// With --latency, the number of single-row transactions per second.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rate: u32,
-    /// With --latency: seconds that are measured, after 2 seconds that are not.
+    /// With --latency, the seconds to measure after a 2-second warm-up.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Read no faster than so many MiB a second; 0 for as fast as it goes.
+    /// Read rate limit in MiB per second; 0 means unlimited.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..1 << 20))]
     limit_mib: u64,
-    /// Directory of initdb, postgres and psql.
+    /// Directory that contains initdb, postgres and psql.
     #[arg(long, value_name = "DIR")]
     pg_bin: Option<PathBuf>,
 }
@@ -123,7 +130,7 @@ impl DumpArgs {
         self.rows.unwrap_or_else(|| self.table.rows_of_a_gibibyte())
     }
 
-    /// Ranges that a dump reads at once; 0 for as many as when nothing is said.
+    /// Returns the number of ranges that a dump reads concurrently; 0 selects the default.
     const fn parallel(&self) -> u32 {
         if self.instances.is_some() {
             0
@@ -138,7 +145,7 @@ fn dumped() -> String {
     format!("{SCHEMA}.rows")
 }
 
-/// The table that the paced writer writes to; empty in the beginning.
+/// The table that the rate-limited writer writes to. It starts empty.
 fn live() -> String {
     format!("{SCHEMA}.t")
 }
@@ -147,7 +154,7 @@ pub(super) async fn run(args: &DumpArgs, bench: &Bench) -> anyhow::Result<Report
     bench.step(format!("writing {} rows", args.rows()));
     let mut site = Site::start(args, bench).await?;
     site.register().await?;
-    // The consumer of each node gets the whole table.
+    // Each node's consumer receives the whole table.
     let rows = args.rows().saturating_mul(site.nodes.all.len() as u64);
     let (benchmark, figures) = if args.latency {
         ("dump latency", site.latencies().await?)
@@ -172,32 +179,32 @@ pub(super) async fn run(args: &DumpArgs, bench: &Bench) -> anyhow::Result<Report
     Ok(site.source.tell(report, args.runs).figures(&figures))
 }
 
-/// What a dump is measured in: a throw-away server, its standbys, and nodes that are processes of their own.
+/// The environment of the dump benchmark: a temporary server, its standbys, and node processes.
 ///
-/// One node reads so many ranges at a time as there are workers. With `--instances` the workers are the nodes
-/// of a cluster: each has a consumer with a dump of the whole table, a range is read by the node of its
-/// consumer, or another one when that has much to read, from whichever standby is read least, and its rows go
-/// straight to the consumer's node.
+/// By default a single node reads `--workers` ranges at a time. With `--instances`, each worker is
+/// a cluster node with a consumer that dumps the whole table. A range is read by its consumer's
+/// node, or by another node if that one is busy, from the least loaded standby. The rows go
+/// directly to the consumer's node.
 #[derive(Debug)]
 struct Site<'a> {
     args: &'a DumpArgs,
     bench: &'a Bench,
-    // End before the servers that they read.
+    // Declared first so that the nodes stop before the servers they read from.
     nodes: Nodes,
     replicas: Vec<Server>,
     source: Database,
 }
 
-/// What a dump cost.
+/// The resource usage of one dump.
 #[derive(Debug)]
 struct Dumped {
     nodes: Cost,
     consumers: Cost,
-    /// Those that are read.
+    /// The dump sources.
     servers: Cost,
-    /// Memory of the largest node before.
+    /// Resident memory of the largest node before the dump.
     rss_before_mib: f64,
-    /// The most that one had meanwhile.
+    /// Peak resident memory of any node during the dump.
     rss_mib: f64,
 }
 
@@ -217,12 +224,12 @@ impl<'a> Site<'a> {
         let (rows, dumped, live) = (args.rows(), dumped(), live());
         let mut statements = args.table.setup();
         statements.extend([
-            // The node makes one of its own.
+            // The node creates its own publication.
             format!("DROP PUBLICATION {PUBLICATION}"),
             format!("CALL {SCHEMA}.load(0, {rows}, {FILL_ROWS}, false)"),
             format!("ALTER TABLE {live} RENAME TO rows"),
             format!("CREATE TABLE {live} (LIKE {dumped} INCLUDING ALL)"),
-            // Otherwise the first reader pays for all others.
+            // Without this, the first reader would do extra work that benefits all later readers.
             format!("VACUUM (ANALYZE) {dumped}"),
             "CHECKPOINT".to_owned(),
         ]);
@@ -251,7 +258,7 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// Declares source and replicas, as an operator would.
+    /// Adds the source and the replicas, as an operator would.
     async fn register(&self) -> anyhow::Result<()> {
         let (args, node) = (self.args, self.nodes.first()?);
         let first = node.address();
@@ -262,7 +269,7 @@ impl<'a> Site<'a> {
                 source: STREAM.to_owned(),
                 url: server.url("postgres"),
                 kind: word(args.from),
-                // With several nodes it shall not be what bounds anything.
+                // With several nodes, this limit must not be the bottleneck.
                 max_ranges: match args.parallel() {
                     0 => args.workers * DumpOptions::DEFAULT_PARALLEL,
                     ranges => ranges,
@@ -286,7 +293,7 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Those that rows are read from.
+    /// Returns the dump sources.
     fn servers(&self) -> Vec<&Server> {
         match &self.replicas[..] {
             [] => self.source.server.iter().collect(),
@@ -299,11 +306,12 @@ impl<'a> Site<'a> {
         Whose::Servers(servers.filter_map(Server::process).collect()).meter()
     }
 
-    /// The peer and we, in alternation; each brings so many rows.
+    /// Runs the baseline and pgcapture alternately. Each run transfers `rows` rows.
     async fn rates(&self, rows: u64) -> anyhow::Result<Figures> {
         let bench = self.bench;
         if self.args.instances.is_some() {
-            // Every node has to know of every server, and the servers of the table.
+            // Warm up, so that every node has seen every server and the servers have read the
+            // table.
             bench.step("warming up");
             self.dump("rows-0").await?;
         }
@@ -338,8 +346,11 @@ impl<'a> Site<'a> {
         Ok(figures)
     }
 
-    /// The peer: `COPY (SELECT * …) TO STDOUT (FORMAT binary)` of the whole table through psql, as many at once as
-    /// there are nodes, from the same servers through the same kind of socket. Returns what clients and servers took.
+    /// Runs the baseline: `COPY (SELECT * …) TO STDOUT (FORMAT binary)` of the whole table through
+    /// psql.
+    ///
+    /// Runs one concurrent COPY per node, against the same servers and over the same socket type.
+    /// Returns the cost of the clients and of the servers.
     async fn copy(&self) -> anyhow::Result<(Cost, Cost)> {
         let copy = format!(
             "COPY (SELECT * FROM {}) TO STDOUT (FORMAT binary)",
@@ -358,7 +369,7 @@ impl<'a> Site<'a> {
         Ok((clients, clients.with_cpu(servers.read().cpu_seconds)))
     }
 
-    /// Ours, to a fresh consumer at each node.
+    /// Runs a pgcapture dump to a new consumer on each node.
     async fn dump(&self, name: &str) -> anyhow::Result<Dumped> {
         let mut takers = Vec::new();
         for (number, node) in (1..).zip(&self.nodes.all) {
@@ -383,11 +394,12 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// How old changes are when they reach another consumer, without a dump and beside one.
+    /// Measures another consumer's change latency with and without a concurrent dump.
     ///
-    /// A round is three measurements: without, beside, without. What the machine does to the figures shows
-    /// in the two without a dump: their ratio is the noise that the ratio of interest has to be read with.
-    /// The same processes at the same priority in all three, but for the dump and its consumer.
+    /// A round has three measurements: without, with, without. The ratio of the two measurements
+    /// without a dump shows the machine's noise, against which the with/without ratio must be
+    /// judged. Apart from the dump and its consumer, all three run the same processes at the same
+    /// priority.
     async fn latencies(&self) -> anyhow::Result<Figures> {
         let (bench, mut figures) = (self.bench, Figures::default());
         for (number, round) in rounds(self.args.runs) {
@@ -419,7 +431,7 @@ impl<'a> Site<'a> {
         Ok(figures)
     }
 
-    /// Dumps to one consumer after the other; returns only when one fails.
+    /// Runs dumps back to back. Returns only when one fails.
     async fn dump_for_ever(&self, round: u32) -> anyhow::Error {
         for number in 1_u32.. {
             let name = format!("rows-{round}-{number}");
@@ -430,7 +442,7 @@ impl<'a> Site<'a> {
         anyhow::anyhow!("more dumps than numbers")
     }
 
-    /// One paced writer and a fresh consumer of its changes.
+    /// Measures latency with one rate-limited writer and a new consumer.
     async fn latency(&self, name: &str, round: u32) -> anyhow::Result<Latency> {
         self.source.run(&[format!("TRUNCATE {}", live())]).await?;
         let uri = format!("{STREAM}/{name}-{round}");
@@ -440,18 +452,18 @@ impl<'a> Site<'a> {
     }
 }
 
-/// One consumer of a dump, in a process of its own, and the dump that it gets.
+/// A consumer process and the dump that it receives.
 #[derive(Debug)]
 struct Taker {
     child: Child,
     dumps: DumpsClient<Channel>,
     request: StartDumpRequest,
-    /// Of the dump, once it was started.
+    /// The dump's id, set once the dump has started.
     id: String,
 }
 
 impl Taker {
-    /// Connects a fresh consumer of this name to a node.
+    /// Connects a new consumer called `name` to a node.
     async fn start(args: &DumpArgs, node: &Node, name: &str) -> anyhow::Result<Self> {
         let uri = format!("{STREAM}/{name}");
         let order = Order {
@@ -482,7 +494,8 @@ impl Taker {
         self.child.answer().await
     }
 
-    /// Waits for the end of the dump, which the next one must not meet, and checks what it counted.
+    /// Waits for the dump to finish, so that it cannot overlap with the next one, and checks its
+    /// row count.
     async fn end(mut self, rows: u64) -> anyhow::Result<()> {
         let id = self.id;
         let watch = self.dumps.watch_dump(WatchDumpRequest { id }).await?;

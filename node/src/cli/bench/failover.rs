@@ -1,9 +1,9 @@
-//! `bench failover`: how long a consumer waits when the node that reads its source dies.
+//! `bench failover`: how long a consumer waits when the node that reads its source fails.
 //!
-//! Three real nodes and one PostgreSQL; a writer of one-row transactions; a consumer on another node
-//! than the agent. Measured from just before the signal to the arrival of the first change that was
-//! written after it. At the end every row of the table must have come, and none may stand twice in
-//! the log.
+//! Uses three real nodes, one PostgreSQL server, a writer of single-row transactions, and a
+//! consumer on a different node from the agent. Timing runs from just before the signal until the
+//! first change written after it arrives. At the end, every row of the table must have been
+//! delivered, and no row may appear twice in the change log.
 
 use std::{
     collections::HashMap,
@@ -34,64 +34,66 @@ use super::{
 };
 use crate::cli::orders;
 
-/// Name of the source, of its stream, and of the consumer.
+/// Name of the source, its stream and the consumer.
 const STREAM: &str = "failover";
 
-/// Nodes: one may die.
+/// Three nodes tolerate one failure.
 const NODES: usize = 3;
 
-/// Rows that must have come before the first failure: connections, caches, first segments.
+/// Seconds' worth of rows to receive before the first failure, to warm up connections, caches and
+/// the first segments.
 const WARM_UP_SECONDS: u32 = 2;
 
-/// The writer never ends by itself: a day's worth.
+/// One day, so that the writer never finishes on its own.
 const WRITER_SECONDS: u64 = 86_400;
 
-/// Longest wait that is told apart, in microseconds: a minute.
+/// Upper bound of the wait histogram: one minute.
 const WAIT_MAX_MICROS: u64 = 60_000_000;
 
-/// The version of their protocol that new nodes must have agreed on before a log can be in a topic.
+/// The cluster protocol version that new nodes must commit before a change log can be stored in a
+/// topic.
 const TOPICS_SINCE: u64 = 5;
 
-/// Holes that an error names.
+/// Number of missing rows listed in an error.
 const HOLES_SHOWN: usize = 5;
 
 /// Arguments of `bench failover`.
 #[derive(Args, Debug)]
 pub(super) struct FailoverArgs {
-    /// Failures to measure.
+    /// Number of failures to measure.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     kills: u32,
-    /// What happens to the node that reads the source.
+    /// Kind of failure to inject on the node that reads the source.
     #[arg(long, value_enum, default_value_t = How::Kill)]
     how: How,
-    /// The node leads the Raft group as well; without, it never does.
+    /// Make the failing node the Raft leader (by default it is never the leader).
     #[arg(long)]
     with_raft_leader: bool,
-    /// One-row transactions a second.
+    /// Single-row transactions per second.
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rate: u32,
-    /// Directory of initdb and postgres.
+    /// Directory that contains initdb and postgres.
     #[arg(long, value_name = "DIR")]
     pg_bin: Option<PathBuf>,
     #[command(flatten)]
     log: LogPlaceArgs,
 }
 
-/// What happens to a node.
+/// The kind of failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum How {
-    /// `kill -9`.
+    /// Kill the node with `kill -9`.
     Kill,
-    /// An ordered stop.
+    /// Shut the node down gracefully.
     Stop,
-    /// Nothing: its source is given to another one.
+    /// Leave the node running and move its source to another node.
     Move,
-    /// The others do not reach it any more, nor it them.
+    /// Cut the node off from the other nodes in both directions.
     Partition,
 }
 
 impl How {
-    /// Whether the old owner hands over, and goes on until it does.
+    /// Returns whether the old owner keeps running until it has handed the source over.
     const fn is_orderly(self) -> bool {
         matches!(self, Self::Stop | Self::Move)
     }
@@ -129,7 +131,7 @@ pub(super) async fn run(args: &FailoverArgs, bench: &Bench) -> Result<Report> {
     };
     let (consumer, waits) = rounds.run(consumer, bench).await?;
     bench.step("looking for holes and doubles");
-    // Killed by its drop: a row that it is writing is committed, or not.
+    // Dropping kills the writer. Its last row may or may not be committed.
     drop(writer);
     let server = database.own()?;
     let table = settled_ids(server).await?;
@@ -154,16 +156,17 @@ pub(super) async fn run(args: &FailoverArgs, bench: &Bench) -> Result<Report> {
         .histogram(&waits))
 }
 
-/// The keys of all rows, once the writer's sessions are gone: what they commit last counts.
+/// Returns the keys of all rows, after waiting for the writer's sessions to end so that their last
+/// commits are included.
 async fn settled_ids(server: &Server) -> Result<Vec<i64>> {
-    // A lock that conflicts with every writer: it is given when the last one has ended.
+    // This lock conflicts with every writer, so it is granted only after the last one has finished.
     let sql =
         format!("BEGIN; LOCK TABLE {SCHEMA}.t IN SHARE MODE; SELECT id FROM {SCHEMA}.t; COMMIT");
     let ids = server.sql(&sql).await?.into_iter().flatten().flatten();
     ids.map(|id| Ok(id.parse()?)).collect()
 }
 
-/// One failure after another: make sure that all is well, do it, measure, make it well again.
+/// Runs the failures in sequence: wait for a healthy cluster, inject the failure, measure, recover.
 #[derive(Debug)]
 struct Rounds<'a> {
     args: &'a FailoverArgs,
@@ -171,18 +174,18 @@ struct Rounds<'a> {
     ledger: Ledger,
 }
 
-/// Who does what before a failure.
+/// The role of each node before a failure, as node indexes.
 #[derive(Clone, Copy, Debug)]
 struct Roles {
     owner: usize,
-    /// Who takes the source in a move.
+    /// The node that receives the source in a move.
     heir: usize,
-    /// Where the consumer is: not the owner.
+    /// The node that the consumer connects to. Never the owner.
     consumer: usize,
 }
 
 impl Rounds<'_> {
-    /// Runs them all; returns the last consumer and how long they waited.
+    /// Runs all rounds. Returns the last consumer and a histogram of the waits.
     async fn run(
         &mut self,
         mut consumer: Consumer,
@@ -220,14 +223,14 @@ impl Rounds<'_> {
         self.network.nodes.get(index).context("a node")
     }
 
-    /// Lets a node fail and mends it; returns how long the consumer waited: after the signal, or, where the
-    /// old owner goes on for a while in good order, at most.
+    /// Injects a failure and recovers from it. Returns the consumer's wait after the signal or, for
+    /// a graceful handover, its longest pause.
     async fn fail(&mut self, roles: Roles, consumer: &Consumer) -> Result<Duration> {
-        // It consumes there when something new has come.
+        // Receiving a new change proves that the consumer's session works.
         let settled = next_change(consumer).await;
         settled.context("before the failure")?;
         let began = Instant::now();
-        // The change may come before the order has been answered.
+        // The change may arrive before the command returns.
         let (failed, arrived) = tokio::join!(self.hit(roles), next_change(consumer));
         failed?;
         let mut waited = arrived?.saturating_duration_since(began);
@@ -279,7 +282,7 @@ impl Rounds<'_> {
         .await
     }
 
-    /// Says who does what when all is well, with the leader where it shall be.
+    /// Returns the roles if the cluster is healthy and the intended node is the Raft leader.
     async fn roles(&self) -> Result<Roles> {
         let first = self.node(0)?;
         let source = first.source(STREAM).await?;
@@ -314,7 +317,7 @@ impl Rounds<'_> {
     }
 }
 
-/// Waits for the first change that is written from now on; returns when it came.
+/// Waits for the first change written after this call and returns its arrival time.
 async fn next_change(consumer: &Consumer) -> Result<Instant> {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
     let is_newer = |message: &&Message| {
@@ -330,7 +333,7 @@ async fn next_change(consumer: &Consumer) -> Result<Instant> {
     consumer.until("the next change", find).await
 }
 
-/// The longest time between two messages since a moment.
+/// Returns the longest interval between two consecutive messages after `since`.
 fn longest_pause(messages: &[Message], since: Instant) -> Duration {
     let times = messages.iter().map(|message| message.at);
     let times: Vec<Instant> = times.filter(|at| *at >= since).collect();
@@ -339,15 +342,16 @@ fn longest_pause(messages: &[Message], since: Instant) -> Duration {
     longest.unwrap_or_default()
 }
 
-/// What the consumers received through all failures, and whether that is everything, once.
+/// Records the changes received across all failures, to check that each row is in the change log
+/// exactly once.
 ///
-/// A change that was delivered and not acknowledged when its node died comes again, with the same position:
-/// that is a redelivery, and allowed. The same row under two positions would stand twice in the log: that is
-/// a double, and never allowed.
+/// A change that was delivered but not acknowledged when its node failed is redelivered with the
+/// same checkpoint, which is allowed. The same row at two checkpoints is a duplicate in the change
+/// log, which is never allowed.
 #[derive(Debug, Default)]
 struct Ledger {
     seen: HashMap<i64, (u64, u32)>,
-    /// Changes that came more than once under their position.
+    /// Number of changes received again with the same checkpoint.
     redelivered: u64,
 }
 

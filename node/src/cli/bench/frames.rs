@@ -1,7 +1,7 @@
-//! A Capture stream whose gRPC frames are read and written by hand.
+//! A minimal Capture client that parses and builds gRPC frames directly.
 //!
-//! A measuring consumer must cost less than what it measures: it looks at the few bytes that an
-//! acknowledgement needs and builds no protobuf values.
+//! The benchmark consumer must be cheaper than the node that it measures. It reads only the bytes
+//! needed for an acknowledgement and builds no protobuf values.
 
 use std::time::Duration;
 
@@ -21,20 +21,21 @@ use tonic::{
 };
 use tower::{Service as _, ServiceExt as _};
 
-/// Windows of a client that expects much.
+/// HTTP/2 flow-control windows sized for high throughput.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Frames of HTTP/2 as large as a batch, as our client crate asks for.
+/// Allows HTTP/2 frames as large as a batch, as our client crate does.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 
-/// Acknowledgements on their way to the connection; each place holds what one read brought.
+/// Capacity of the outgoing acknowledgement queue. Each entry holds the acknowledgements for one
+/// read.
 pub(super) const ACKS_QUEUE_MAX: usize = 64;
 
-/// A stream that is silent for this long will not bring the rest.
+/// A stream that delivers nothing for this long is considered stalled.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(120);
 
-/// Compressed flag and length.
+/// The gRPC frame header: compression flag and length.
 const HEADER_BYTES: usize = 5;
 
 /// `CaptureMessage.checkpoint`, `CaptureBatch.messages`, `CaptureAck.checkpoint`.
@@ -49,7 +50,6 @@ const ACK: u8 = 0x12;
 /// `CaptureAck.cumulative` and its value.
 const CUMULATIVE: [u8; 2] = [0x18, 1];
 
-/// Opens a connection to a node.
 pub(super) async fn connect(address: &str) -> anyhow::Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     let endpoint = endpoint
@@ -69,7 +69,6 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// Opens a stream.
     pub(super) async fn open(mut channel: Channel, init: &CaptureRequest) -> anyhow::Result<Self> {
         let (requests, outbound) = mpsc::channel(ACKS_QUEUE_MAX);
         requests.send(request(init)).await?;
@@ -90,7 +89,7 @@ impl Stream {
         })
     }
 
-    /// Receives more; [`Self::next`] has messages then, perhaps.
+    /// Reads more data, after which [`Self::next`] may return messages.
     pub(super) async fn receive(&mut self) -> anyhow::Result<()> {
         let frame = timeout(SILENCE_MAX, self.body.frame()).await;
         let frame = frame.context("the stream is silent")?;
@@ -105,7 +104,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Takes the next message that was received.
+    /// Returns the next buffered message, if it is complete.
     pub(super) fn next(&mut self) -> Option<Bytes> {
         next_message(&mut self.received)
     }
@@ -120,7 +119,7 @@ impl Stream {
         }
     }
 
-    /// Acknowledges one message by itself.
+    /// Acknowledges a single message.
     pub(super) async fn acknowledge(&mut self, delivered: Delivered<'_>) -> anyhow::Result<()> {
         let mut ack = BytesMut::new();
         delivered.acknowledge(&mut ack);
@@ -136,11 +135,10 @@ impl Stream {
 /// A delivered message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Delivered<'a> {
-    /// Encoded checkpoint of the message, or of the last one of a batch.
+    /// The encoded checkpoint of the message, or of the last message in a batch.
     pub(super) checkpoint: &'a [u8],
-    /// Changes in it.
+    /// Number of changes in the message.
     pub(super) changes: u64,
-    /// Whether it is a batch.
     pub(super) is_batch: bool,
 }
 
@@ -172,7 +170,7 @@ impl Delivered<'_> {
     }
 }
 
-/// Takes the next whole message out of what was received.
+/// Removes the next complete message from the buffer.
 fn next_message(received: &mut BytesMut) -> Option<Bytes> {
     let mut header = received.get(1..HEADER_BYTES)?;
     let length = usize::try_from(header.get_u32()).ok()?;
@@ -183,7 +181,7 @@ fn next_message(received: &mut BytesMut) -> Option<Bytes> {
     Some(received.split_to(length).freeze())
 }
 
-/// Looks into a `CaptureMessage`.
+/// Extracts the checkpoint and change count from an encoded `CaptureMessage`.
 pub(super) fn look(message: &[u8]) -> anyhow::Result<Delivered<'_>> {
     match message.split_first() {
         Some((&FIELD_1, mut rest)) => Ok(Delivered {
@@ -232,7 +230,7 @@ pub(super) fn init(uri: &str, parameters: Vec<(&'static str, Value)>) -> Capture
     }
 }
 
-/// Returns the frame of a request.
+/// Encodes a request as a gRPC frame.
 fn request(request: &CaptureRequest) -> Bytes {
     let mut out = BytesMut::new();
     out.put_u8(0);

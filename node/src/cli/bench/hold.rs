@@ -1,6 +1,8 @@
-//! Many subscriptions: opens a session of each, has one change acknowledged, and keeps some of the sessions.
+//! Benchmark worker for many subscriptions: opens a session for each, acknowledges one change, and
+//! keeps some sessions open.
 //!
-//! Runs in a process of its own. Sessions go to the nodes in turn, as consumers behind a load balancer do.
+//! Runs in a separate process. Sessions are spread round-robin across the nodes, like consumers
+//! behind a load balancer.
 
 use std::time::{Duration, Instant};
 
@@ -16,34 +18,34 @@ use super::{
     frames::{self, Stream},
 };
 
-/// Work of a child.
+/// The `kind` of this child process's task.
 pub(super) const KIND: &str = "hold";
 
-/// Streams on one connection; gRPC servers and proxies commonly allow 100 to 250.
+/// Streams per connection. gRPC servers and proxies commonly allow 100 to 250.
 const STREAMS_OF_A_CONNECTION: usize = 200;
 
-/// Pause before a session is opened again.
+/// Delay before reopening a session.
 const OPEN_PAUSE: Duration = Duration::from_millis(200);
 
-/// What to hold.
+/// Parameters of the worker.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Order {
     /// Addresses of the nodes.
     pub(super) nodes: Vec<String>,
-    /// What to subscribe to.
     pub(super) uris: Vec<String>,
-    /// Sessions that are opened side by side.
+    /// Number of sessions opened concurrently.
     pub(super) at_once: usize,
-    /// How often a session that ends is opened before the measurement gives up.
+    /// Attempts to open a session before the benchmark fails.
     pub(super) tries: u32,
-    /// Sessions that stay open; `None` for all, of which nothing is ever read.
+    /// Number of sessions to keep open. `None` keeps all of them and never reads from them.
     pub(super) kept: Option<usize>,
 }
 
 impl Order {
-    /// Starts the process and waits until all sessions are open; returns the seconds that this took.
+    /// Starts the process and waits until all sessions are open. Returns the elapsed seconds.
     ///
-    /// Its next answer is the number of sessions that have acknowledged a change; all but the kept ones are closed then.
+    /// The child's next response is the number of sessions that acknowledged a change. By then only
+    /// the kept sessions are open.
     pub(super) async fn start(&self) -> anyhow::Result<(Child, f64)> {
         let mut child = Child::start(KIND, serde_json::to_value(self)?).await?;
         let seconds = child.answer().await?;
@@ -51,7 +53,7 @@ impl Order {
     }
 }
 
-/// Does as ordered; the kept sessions end with this process.
+/// Entry point of the worker process. The kept sessions stay open until it exits.
 pub(super) async fn run(order: &Order) -> anyhow::Result<()> {
     let (began, total) = (Instant::now(), order.uris.len());
     let mut consumers = Vec::new();
@@ -86,7 +88,7 @@ pub(super) async fn run(order: &Order) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Spreads those that are kept evenly, so that every node and every source has some.
+/// Spreads the kept sessions evenly, so that every node and every source has some.
 const fn is_kept(number: usize, kept: usize, all: usize) -> bool {
     (number + 1) * kept / all > number * kept / all
 }
@@ -106,8 +108,8 @@ impl Consumer<'_> {
         opened.with_context(|| format!("open {}", self.uri))
     }
 
-    /// Receives and acknowledges a change. On a machine that is too busy nodes lose their leader, and
-    /// sessions end: they are opened again, as every consumer does, but not for ever.
+    /// Receives and acknowledges one change. On an overloaded machine the nodes can lose their
+    /// leader and close sessions, so this reconnects a limited number of times.
     async fn one_change(&self, mut stream: Stream) -> anyhow::Result<Stream> {
         let mut tries = 1;
         loop {

@@ -1,8 +1,8 @@
-//! `bench latency`: from the insertion of a row to its arrival at a consumer.
+//! `bench latency`: time from inserting a row until a consumer receives it.
 //!
-//! Writers and consumer are processes of their own. A row carries the server's clock as it is read
-//! while the row is inserted, just before its commit; the consumer reads the same machine's clock.
-//! So the commit itself is part of every figure.
+//! The writer and the consumer are separate processes. Each row carries the server's clock at
+//! insert time, just before the commit, and the consumer reads the same machine's clock. Every
+//! result therefore includes the commit.
 
 use anyhow::Context as _;
 use clap::Args;
@@ -20,22 +20,22 @@ use super::{
     writer,
 };
 
-/// Seconds at the begin that are not measured: connections, caches, first segments.
+/// Unmeasured seconds at the start, to warm up connections, caches and the first segments.
 const WARM_UP_SECONDS: u64 = 2;
 
 /// Arguments of `bench latency`.
 #[derive(Args, Debug)]
 pub(super) struct LatencyArgs {
-    /// One-row transactions a second.
+    /// Single-row transactions per second.
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rate: u32,
-    /// Seconds that are measured, after 2 seconds that are not.
+    /// Seconds to measure after a 2-second warm-up.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Rounds; the result is their median.
+    /// Number of rounds, of which the median is reported.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
-    /// Who decodes: slot, log (the write-ahead log itself) or auto.
+    /// Where changes are decoded: slot, log (the WAL reader) or auto.
     #[arg(long, default_value_t = ReaderWish::Slot)]
     reader: ReaderWish,
     #[command(flatten)]
@@ -44,18 +44,19 @@ pub(super) struct LatencyArgs {
     database: DatabaseArgs,
 }
 
-/// What the consumer saw.
+/// The latency observed by the consumer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Latency {
-    /// p50, p99 and the largest, in milliseconds.
+    /// p50, p99 and maximum, in milliseconds.
     pub(super) ms: [f64; 3],
-    /// Transactions.
+    /// Number of transactions.
     count: u64,
-    /// Transactions a second as they were written.
+    /// The achieved rate, in transactions per second.
     written_rate: f64,
 }
 
-/// Writes one-row transactions at a rate, for seconds that are measured, to a consumer that is ordered to take them.
+/// Writes single-row transactions at `rate` per second, and measures their latency for `seconds` at
+/// the consumer that `order` describes.
 pub(super) async fn paced(
     database: &Database,
     mut order: Order,

@@ -1,7 +1,9 @@
-//! `bench log` and `bench remote`: from a full log to consumers in another process. No PostgreSQL is needed.
+//! `bench log` and `bench remote`: throughput from a prefilled change log to consumers in another
+//! process. No PostgreSQL is needed.
 //!
-//! In `remote` they are on another node than the one that has the log, beside the same on that node. Both nodes run
-//! in this process, with a real connection between them: what the peer API costs shows in full, a network does not.
+//! `remote` compares consumers on another node with consumers on the node that stores the change
+//! log. Both nodes run in this process and use a real connection, so the result includes the full
+//! cost of the peer API but not that of a network.
 
 mod program;
 
@@ -39,38 +41,39 @@ use super::{
     report::{Figures, Report, word},
 };
 
-/// Changes of a transaction in the log.
+/// Changes per transaction in the change log.
 pub(super) const TRANSACTION_CHANGES: u64 = 1_000;
 
-/// WAL between two transactions.
+/// LSN distance between two transactions.
 const TRANSACTION_WAL_BYTES: u64 = 256 << 10;
 
-/// Changes in a message of batched delivery.
+/// Changes per message in batched delivery.
 const BATCH_SIZE: u32 = 1_000;
 
-/// Consumers of a kind at most: each has a connection, and leaves a subscription every round.
+/// Maximum number of fast or slow consumers. Each needs a connection and leaves a subscription
+/// behind in every round.
 const CONSUMERS_MAX: i64 = 2_000;
 
-/// The node that has the log.
+/// The node that stores the change log.
 const OWNER: &str = "owner";
 
 /// The node that the consumer is connected to.
 const OTHER: &str = "other";
 
-/// The other node finds the log within this time.
+/// Timeout for the other node to locate the change log.
 const FOUND_WITHIN: Duration = Duration::from_secs(10);
 
-/// How the consumer gets its changes.
+/// How changes are delivered to the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Delivery {
-    /// A message a change, acknowledged one by one, as old clients do.
+    /// One change per message, acknowledged individually, as legacy clients do.
     Single,
-    /// Many changes in a message, acknowledged together.
+    /// Many changes per message, acknowledged together.
     Batch,
 }
 
 impl Delivery {
-    /// Changes in a message; 0 for one by one.
+    /// Returns the changes per message; 0 disables batching.
     pub(super) const fn batch(self) -> u32 {
         match self {
             Self::Single => 0,
@@ -82,44 +85,47 @@ impl Delivery {
 /// Arguments of `bench log` and `bench remote`.
 #[derive(Args, Debug)]
 pub(super) struct LogArgs {
-    /// How the consumer gets its changes.
+    /// How changes are delivered to the consumer.
     #[arg(long, value_enum, default_value_t = Delivery::Single)]
     delivery: Delivery,
-    /// What the consumer is made of.
+    /// Client implementation of the consumer.
     #[arg(long, value_enum, default_value_t = ClientKind::Generated)]
     client: ClientKind,
-    /// Consumers at once, each of which reads all changes; the rate is their sum.
+    /// Number of concurrent consumers, each reading all changes; the reported rate is their sum.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=CONSUMERS_MAX))]
     consumers: u32,
-    /// Consumers beside them that take 10 ms for a change.
+    /// Number of additional slow consumers, which take 10 ms per change.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=CONSUMERS_MAX))]
     slow: u32,
-    /// A program to measure, such as "python3 consumer.py": it is given ADDRESS STREAM/NAME and prints a line a change.
+    /// External consumer to measure, such as "python3 consumer.py".
+    ///
+    /// It receives the arguments ADDRESS STREAM/NAME and must print one line per change.
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["delivery", "client", "consumers"])]
     consumer: Option<String>,
-    /// Changes of a run.
+    /// Changes per run.
     #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     rows: u64,
-    /// Rounds; the result is their median.
+    /// Number of rounds, of which the median is reported.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
 }
 
-/// What it took to read the log once.
+/// The result of reading the change log once.
 #[derive(Debug)]
 struct Read {
-    /// Changes a second.
+    /// Changes per second.
     rate: f64,
-    /// Processor seconds of this process for a million.
+    /// CPU seconds of this process per million changes.
     cpu: f64,
-    /// The same of the consumers.
+    /// CPU seconds of the consumers per million changes.
     consumer_cpu: f64,
-    /// The most memory that this process had.
+    /// Peak resident memory of this process.
     peak_mib: f64,
 }
 
 impl LogArgs {
-    /// Lets the consumers of a round read everything, beside so many slow ones.
+    /// Runs one round, in which the consumers read the whole change log alongside `slow` slow
+    /// consumers.
     async fn read(
         &self,
         served: &Served,
@@ -129,7 +135,7 @@ impl LogArgs {
     ) -> anyhow::Result<Read> {
         raise_open_files();
         let order = |number| {
-            // A subscription of its own, which starts at the begin.
+            // A new subscription, which starts at the beginning of the change log.
             let uri = format!("{STREAM}/{}-{slow}-{number}", round - 1);
             Order {
                 batch: self.delivery.batch(),
@@ -167,7 +173,7 @@ impl LogArgs {
         })
     }
 
-    /// What both measurements tell of what they run.
+    /// Starts a report with the parameters that both benchmarks share.
     fn report(&self, benchmark: &str) -> Report {
         let is_ours = self.consumer.is_none();
         let client = self.consumer.clone().unwrap_or_else(|| word(self.client));
@@ -248,7 +254,7 @@ pub(super) async fn remote(args: &LogArgs, bench: &Bench) -> anyhow::Result<Repo
     Ok(args.report("remote").figures(&figures))
 }
 
-/// Writes inserts of six columns, some 150 bytes.
+/// Appends `count` inserts, each with six columns and about 150 bytes.
 pub(super) async fn fill(log: &dyn ChangeLog, count: u64) -> anyhow::Result<()> {
     let mut writer = log.open_writer(Epoch(1)).await?;
     let field = |name: &str, oid, value: &[u8]| Field {
@@ -288,7 +294,7 @@ pub(super) async fn fill(log: &dyn ChangeLog, count: u64) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Two nodes that agree on who has the log.
+/// Two in-process nodes that share a cluster state.
 struct Pair {
     logs: Arc<Logs>,
     state: watch::Sender<Arc<State>>,
@@ -324,7 +330,7 @@ impl Pair {
         })
     }
 
-    /// A gateway on one of the nodes.
+    /// Starts a gateway on one of the nodes.
     async fn served(&self, node: &str, directory: &Path) -> anyhow::Result<Served> {
         let routes = Routes::new(Known {
             node: node.to_owned(),
@@ -342,7 +348,7 @@ impl Pair {
     }
 }
 
-/// What they agree on; both are at one address.
+/// Builds the shared cluster state. Both nodes have the same address.
 fn agreed(address: &str) -> anyhow::Result<State> {
     let mut state = State::default();
     state.apply(source())?;

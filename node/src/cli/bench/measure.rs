@@ -1,7 +1,6 @@
-//! What a run costs: processor time and memory of this process and of a server, medians with their
-//! spread.
+//! CPU time and memory measurement for benchmarks, and summary statistics.
 //!
-//! Reads clocks and `/proc`; decides nothing. Linux only, as the figures are.
+//! Reads clocks and `/proc`, so it works only on Linux.
 
 use std::{
     cell::Cell,
@@ -13,20 +12,18 @@ use anyhow::bail;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// Ticks of `/proc` a second; fixed in Linux' interface.
+/// Clock ticks per second in `/proc`, fixed by the Linux ABI.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// How often memory is looked at.
+/// Interval for sampling memory usage.
 const MEMORY_EVERY: Duration = Duration::from_millis(20);
 
-/// A median and how far the runs lie from it.
+/// Median, minimum and maximum of several runs.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(super) struct Spread {
-    /// The middle one; of an even number the mean of the two middle ones.
+    /// For an even number of values, the mean of the two middle ones.
     pub(super) median: f64,
-    /// The smallest.
     pub(super) min: f64,
-    /// The largest.
     pub(super) max: f64,
 }
 
@@ -45,21 +42,21 @@ impl Spread {
     }
 }
 
-/// Whose processor time is counted.
+/// The processes whose CPU time is measured.
 #[derive(Debug)]
 pub(super) enum Whose {
-    /// That of this process.
+    /// This process.
     Own,
-    /// That of its children that end meanwhile.
+    /// Children of this process that exit during the measurement.
     Children,
-    /// That of other processes.
+    /// Other processes, by PID.
     Processes(Vec<u32>),
-    /// That of servers, by their first processes.
+    /// Servers including their child processes, by the PID of the main process.
     Servers(Vec<u32>),
 }
 
 impl Whose {
-    /// Begins to count.
+    /// Starts measuring.
     pub(super) fn meter(self) -> Meter {
         Meter {
             cpu: self.cpu(),
@@ -78,7 +75,7 @@ impl Whose {
     }
 }
 
-/// Counts time, by the clock and of processors.
+/// Measures wall-clock time and CPU time.
 #[derive(Debug)]
 pub(super) struct Meter {
     whose: Whose,
@@ -87,7 +84,7 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    /// What it has counted so far.
+    /// Returns the time used since the meter started.
     pub(super) fn read(&self) -> Cost {
         Cost {
             seconds: self.began.elapsed().as_secs_f64(),
@@ -96,17 +93,16 @@ impl Meter {
     }
 }
 
-/// What something took.
+/// The wall-clock and CPU time of an operation.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Cost {
-    /// By the clock.
+    /// Wall-clock time.
     pub(super) seconds: f64,
-    /// Processor time.
     pub(super) cpu_seconds: f64,
 }
 
 impl Cost {
-    /// What somebody else took of processors in the same time.
+    /// Returns the same wall-clock time with another process's CPU time.
     pub(super) const fn with_cpu(self, cpu_seconds: f64) -> Self {
         Self {
             cpu_seconds,
@@ -114,54 +110,53 @@ impl Cost {
         }
     }
 
-    /// Changes a second, when it was for so many.
+    /// Returns changes per second.
     pub(super) fn rate(self, changes: u64) -> f64 {
         changes as f64 / self.seconds
     }
 
-    /// Processor seconds for a million, when it was for so many changes.
+    /// Returns CPU seconds per million changes.
     pub(super) fn per_million(self, changes: u64) -> f64 {
         self.cpu_seconds / (changes as f64 / 1e6)
     }
 
-    /// How many processors were busy, on average.
+    /// Returns the average number of busy CPUs.
     pub(super) fn busy(self) -> f64 {
         self.cpu_seconds / self.seconds
     }
 }
 
-/// Microseconds as people read them.
 pub(super) fn micros_as_ms(micros: u64) -> f64 {
     Duration::from_micros(micros).as_secs_f64() * 1e3
 }
 
-/// Processor time of this process, all threads, those that ended too.
+/// Returns the CPU time of all threads of this process, including finished ones.
 pub(super) fn own_cpu() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
     Duration::from_secs(seconds) + Duration::from_nanos(time.tv_nsec.unsigned_abs())
 }
 
-/// Processor time of the children that ended and were waited for; in steps of 10 ms.
+/// Returns the CPU time of reaped child processes, at 10 ms resolution.
 fn children_cpu() -> Duration {
     let ticks = proc_stat("self").map_or(0.0, |stat| stat.ended_ticks);
     Duration::from_secs_f64(ticks / TICKS_PER_SECOND)
 }
 
-/// What `/proc` tells of a process.
+/// Fields of `/proc/PID/stat`.
 struct ProcStat {
     parent: u32,
-    /// Its processor time.
+    /// CPU time of the process itself.
     ticks: f64,
-    /// That of its children that ended and were waited for.
+    /// CPU time of its reaped children.
     ended_ticks: f64,
 }
 
 /// Returns `None` when there is no such process.
 fn proc_stat(process: &str) -> Option<ProcStat> {
     let text = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    // Counted after the name, which may hold spaces: state, parent, and from the 12th on user and
-    // system time, of the process and of its children.
+    // Parse after the process name, which may contain spaces. The fields are state and parent PID,
+    // then from the 12th on the user and system time of the process and of its children.
     let mut fields = text.rsplit_once(')')?.1.split_whitespace().skip(1);
     let parent = fields.next()?.parse().ok()?;
     let times = fields.skip(9).take(4).map(|field| field.parse().ok());
@@ -174,8 +169,7 @@ fn proc_stat(process: &str) -> Option<ProcStat> {
     })
 }
 
-/// Processor time of a server: of the process, of its children, and of those that have ended; in steps
-/// of 10 ms.
+/// Returns the CPU time of a process plus its running and reaped children, at 10 ms resolution.
 pub(super) fn server_cpu(pid: u32) -> Duration {
     let own = proc_stat(&pid.to_string());
     let own = own.map_or(0.0, |stat| stat.ticks + stat.ended_ticks);
@@ -191,18 +185,19 @@ pub(super) fn server_cpu(pid: u32) -> Duration {
     Duration::from_secs_f64(ticks / TICKS_PER_SECOND)
 }
 
-/// Processor time of another process, all threads, in steps of 10 ms; zero when there is none.
+/// Returns the CPU time of all threads of a process, at 10 ms resolution. Zero if the process does
+/// not exist.
 fn process_cpu(pid: u32) -> Duration {
     let ticks = proc_stat(&pid.to_string()).map_or(0.0, |stat| stat.ticks);
     Duration::from_secs_f64(ticks / TICKS_PER_SECOND)
 }
 
-/// Resident memory of this process in MiB; 0 where there is no `/proc`.
+/// Returns this process's resident memory in MiB, or 0 without `/proc`.
 pub(super) fn resident_mib() -> f64 {
     resident("self")
 }
 
-/// Resident memory of a process in MiB; 0 when there is none.
+/// Returns a process's resident memory in MiB, or 0 if it does not exist.
 pub(super) fn process_resident_mib(pid: u32) -> f64 {
     resident(&pid.to_string())
 }
@@ -214,7 +209,7 @@ fn resident(process: &str) -> f64 {
     kib.unwrap_or_default() / 1024.0
 }
 
-/// Waits for something and returns the most memory, in MiB, that was seen meanwhile as well.
+/// Runs `work` and also returns the peak of `memory`, in MiB, sampled while it ran.
 pub(super) async fn with_memory<T>(
     memory: impl Fn() -> f64,
     work: impl Future<Output = anyhow::Result<T>>,
@@ -233,7 +228,7 @@ pub(super) async fn with_memory<T>(
     Ok((done, peak.get()))
 }
 
-/// Processors that this process may use.
+/// Returns the number of CPUs available to this process.
 pub(super) fn processors() -> usize {
     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
 }

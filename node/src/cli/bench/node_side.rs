@@ -1,7 +1,8 @@
-//! The node's side of a measurement, in this process: a log, an agent, a gateway.
+//! The in-process node components of a benchmark: a change log, an agent and a gateway.
 //!
-//! The same parts as in `pgcapture start`, without HTTP and the administration. The log is kept on the disk, or in
-//! Apache Pulsar, one of its own or one that is there.
+//! These are the components of `pgcapture start`, without HTTP and the admin API. The change log is
+//! stored on disk or in Apache Pulsar, which is either started for the benchmark or already
+//! running.
 
 use std::{path::Path, str::FromStr, sync::Arc};
 
@@ -43,19 +44,21 @@ use tonic::transport::{
 
 use super::{context::Bench, database::RUN_SLOT, workload::PUBLICATION};
 
-/// The stream of every measurement.
+/// The stream name used by every benchmark.
 pub(super) const STREAM: &str = "bench";
 
-/// Topics that are written at once, and entries in each, before anything is measured. A JVM compiles a method well after
-/// some 15,000 calls, and a round is a few thousand entries: else its compilers would take a processor in every round.
+/// Pulsar warm-up: the number of topics written concurrently, and the entries per topic.
+///
+/// The JVM fully optimizes a method after about 15,000 calls, and a round has only a few thousand
+/// entries. Without a warm-up, the JIT compilers would occupy a CPU in every round.
 const WARM_UP: (usize, u64) = (24, 1_500);
 
-/// Which log is measured.
+/// The value of `--log`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Wanted {
-    /// On the disk, or in topics whose names begin so.
+    /// On disk, or in topics whose names start with the given topic's name.
     At(LogPlace),
-    /// In a Pulsar that is started for it.
+    /// In a Pulsar started for the benchmark.
     OwnPulsar,
 }
 
@@ -70,20 +73,20 @@ impl FromStr for Wanted {
     }
 }
 
-/// Arguments about the log.
+/// Options that select the change log backend.
 #[derive(Args, Debug)]
 pub(super) struct LogPlaceArgs {
-    /// Where the log is kept: embedded, pulsar (a broker is started for it), or a topic, pulsar://BROKER:6650/…,
-    /// whose name each run makes longer.
+    /// Where the change log is stored: embedded, pulsar (starts a broker), or a topic such as
+    /// pulsar://BROKER:6650/…, to whose name each run appends a suffix.
     #[arg(long = "log", value_name = "PLACE", default_value = "embedded")]
     place: Wanted,
 }
 
-/// Makes logs where they are wanted.
+/// Creates change logs on the selected backend.
 #[derive(Debug)]
 pub(super) struct Keeper {
     place: LogPlace,
-    /// The Pulsar that was started for this; ends with this value.
+    /// The Pulsar started for the benchmark, which stops on drop.
     pub(super) own: Option<Pulsar>,
 }
 
@@ -101,7 +104,7 @@ impl Keeper {
             "Apache Pulsar is not installed: run `deploy/quickstart install --test`, or name a running one with \
              --log pulsar://BROKER:6650/public/default/bench",
         )?;
-        // No subscription holds what is read later.
+        // Entries are read later, and no subscription retains them until then.
         pulsar.keep_everything("public/default").await?;
         let keeper = Self {
             place: pulsar.topic("bench").parse()?,
@@ -113,7 +116,7 @@ impl Keeper {
         Ok(keeper)
     }
 
-    /// Names a topic that is not there yet; `None` for a log on the disk.
+    /// Returns a new, unique topic name, or `None` for an on-disk change log.
     pub(super) fn new_topic(&self) -> Option<PulsarTopic> {
         let topic = self.place.topic()?;
         Some(PulsarTopic {
@@ -122,7 +125,7 @@ impl Keeper {
         })
     }
 
-    /// Opens an empty log.
+    /// Opens an empty change log.
     pub(super) async fn open(&self, bench: &Bench) -> anyhow::Result<NodeSide> {
         let Some(topic) = self.new_topic() else {
             return NodeSide::open(bench);
@@ -134,7 +137,7 @@ impl Keeper {
         })
     }
 
-    /// The word for reports.
+    /// Returns the backend's name for reports.
     pub(super) const fn as_str(&self) -> &'static str {
         match self.place.topic() {
             None => "embedded",
@@ -159,7 +162,8 @@ async fn warm_up(topic: PulsarTopic) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What makes the stream known to the agreed state, which keeps cursors of known streams alone.
+/// Returns the command that adds the stream to the cluster state, which stores committed positions
+/// only for known streams.
 pub(super) fn source() -> Command {
     Command::AddSource(Box::new(Source {
         name: STREAM.to_owned(),
@@ -179,22 +183,22 @@ pub(super) fn source() -> Command {
     }))
 }
 
-/// A log on the disk that is measured, whose files are gone with this value, or in a topic.
+/// A change log in a topic or on the disk being measured. Its files are deleted on drop.
 #[derive(Debug)]
 pub(super) struct NodeSide {
     pub(super) log: Arc<dyn ChangeLog>,
-    /// The same, where it is on this disk.
+    /// The same change log as `log`, if it is on disk.
     files: Option<Arc<EmbeddedLog>>,
     folder: Folder,
 }
 
 impl NodeSide {
-    /// Opens an empty log.
+    /// Opens an empty on-disk change log.
     pub(super) fn open(bench: &Bench) -> anyhow::Result<Self> {
         Self::open_keeping(bench, EmbeddedLogOptions::default().retention_bytes)
     }
 
-    /// The same for one that keeps no more than this.
+    /// Opens an empty on-disk change log with the given retention limit.
     pub(super) fn open_keeping(
         bench: &Bench,
         retention_bytes: Option<u64>,
@@ -213,14 +217,14 @@ impl NodeSide {
         })
     }
 
-    /// Ends the log; what was accepted is durable then.
+    /// Closes the change log, which makes all accepted entries durable.
     pub(super) async fn close(self) {
         if let Some(files) = &self.files {
             files.close().await;
         }
     }
 
-    /// Reads the slot of a run into the log.
+    /// Starts an agent that reads the run's slot into the change log.
     pub(super) fn capture(&self, config: Config, limits: AgentLimits) -> AgentHandle {
         let spec = AgentSpec {
             source: STREAM.to_owned(),
@@ -240,13 +244,13 @@ impl NodeSide {
         agent::start(spec, Arc::new(config), Arc::clone(&self.log))
     }
 
-    /// Serves the log to consumers.
+    /// Serves the change log to consumers.
     pub(super) async fn serve(&self) -> anyhow::Result<Served> {
         Served::start(Arc::clone(&self.log), &self.folder.path().join("node")).await
     }
 }
 
-/// The usual limits of an agent that has this reader.
+/// Returns the default agent limits with the given reader.
 pub(super) fn limits(reader: ReaderWish) -> AgentLimits {
     AgentLimits {
         reader,
@@ -254,7 +258,7 @@ pub(super) fn limits(reader: ReaderWish) -> AgentLimits {
     }
 }
 
-/// A figure of the log reader counts only when the slot has done none of its work.
+/// Fails if the WAL reader fell back to the slot, which would invalidate its result.
 pub(super) fn check_reader(agent: &AgentHandle, wish: ReaderWish) -> anyhow::Result<()> {
     let reader = agent.status().borrow().reader.clone();
     let is_alone = wish != ReaderWish::Log || reader.handover_count == 0;
@@ -262,7 +266,7 @@ pub(super) fn check_reader(agent: &AgentHandle, wish: ReaderWish) -> anyhow::Res
     Ok(())
 }
 
-/// Waits until an agent has failed: a measurement does not go on after that.
+/// Waits until the agent fails and returns the error, which aborts the benchmark.
 pub(super) async fn trouble(agent: &AgentHandle) -> anyhow::Error {
     let mut status = agent.status();
     let failed = status.wait_for(|status| status.trouble.is_some()).await;
@@ -282,7 +286,7 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Serves what is made of the address, and of what tells that it stops.
+    /// Serves the router that `make` builds from the bound address and the shutdown token.
     pub(super) async fn start(
         make: impl FnOnce(&str, &CancellationToken) -> anyhow::Result<Router>,
     ) -> anyhow::Result<Self> {
@@ -304,14 +308,13 @@ impl Listener {
         })
     }
 
-    /// Ends it.
     pub(super) async fn stop(mut self) -> anyhow::Result<()> {
         self.stop.cancel();
         self.task.join().await.context("the gRPC listener ended")
     }
 }
 
-/// A gateway over one log.
+/// A gateway that serves one change log.
 #[derive(Debug)]
 pub(super) struct Served {
     gateway: GatewayHandle,
@@ -319,7 +322,7 @@ pub(super) struct Served {
 }
 
 impl Served {
-    /// Starts serving; cursors are kept in `directory`.
+    /// Starts serving. Committed positions are stored in `directory`.
     pub(super) async fn start(log: Arc<dyn ChangeLog>, directory: &Path) -> anyhow::Result<Self> {
         let cursors = Arc::new(RaftConsensus::alone(directory, STREAM).await?);
         cursors.propose(source()).await?;
@@ -331,19 +334,18 @@ impl Served {
         Ok(Self { gateway, listener })
     }
 
-    /// Where it listens.
     pub(super) fn address(&self) -> &str {
         &self.listener.address
     }
 
-    /// Ends the sessions and the listener.
+    /// Closes the sessions and stops the listener.
     pub(super) async fn stop(self) -> anyhow::Result<()> {
         self.gateway.drain().await?;
         self.listener.stop().await
     }
 }
 
-/// One log under one name.
+/// Resolves every URI to the same change log.
 #[derive(Debug)]
 struct OneStream(Arc<dyn ChangeLog>);
 

@@ -1,4 +1,4 @@
-//! Nodes that are processes of their own, on empty disks in the directory that is measured.
+//! Node processes for benchmarks, with empty data directories on the disk being measured.
 
 use anyhow::Context as _;
 use pgcapture_world::{Folder, Node, NodeSetup};
@@ -8,7 +8,7 @@ use super::{
     measure::{Meter, Whose, process_resident_mib},
 };
 
-/// They are killed and their folder is removed when this is dropped.
+/// On drop, the nodes are killed and their directory is removed.
 #[derive(Debug)]
 pub(super) struct Nodes {
     pub(super) all: Vec<Node>,
@@ -16,7 +16,7 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    /// Starts a cluster of so many; for `None` a node that is alone.
+    /// Starts a cluster of the given size, or a standalone node for `None`.
     pub(super) async fn start(bench: &Bench, cluster: Option<usize>) -> anyhow::Result<Self> {
         let folder = bench.folder()?;
         let all = match cluster {
@@ -33,24 +33,24 @@ impl Nodes {
         self.all.first().context("the first node")
     }
 
-    /// Begins to count the processor time of all together.
+    /// Starts measuring the total CPU time of all nodes.
     pub(super) fn meter(&self) -> Meter {
         Whose::Processes(self.all.iter().filter_map(Node::process).collect()).meter()
     }
 
-    /// Resident memory of the largest, in MiB.
+    /// Returns the resident memory of the largest node, in MiB.
     pub(super) fn memory(&self) -> f64 {
         let processes = self.all.iter().filter_map(Node::process);
         processes.map(process_resident_mib).fold(0.0, f64::max)
     }
 }
 
-/// Describes a node of this program in a folder.
+/// Returns the setup for a node that runs this binary in `folder`.
 pub(super) fn setup(folder: &Folder) -> anyhow::Result<NodeSetup> {
     Ok(Node::setup(std::env::current_exe()?).within(folder.path()))
 }
 
-/// What a cluster calls a node, counted from 0.
+/// Returns the name of the node at a zero-based index.
 pub(super) fn name(index: usize) -> String {
     format!("n{}", index + 1)
 }

@@ -1,4 +1,5 @@
-//! The peers: PostgreSQL's own programs, which write what they read to `/dev/null`, and the bare disk.
+//! Benchmark baselines: PostgreSQL's own tools, with their output sent to `/dev/null`, and raw disk
+//! writes.
 
 use std::{
     io::{self, Write as _},
@@ -17,19 +18,20 @@ use super::{
     workload::PUBLICATION,
 };
 
-/// Reads a slot.
+/// The baseline tool for reading a slot.
 pub(super) const RECEIVER: &str = "pg_recvlogical";
 
-/// The bare disk is synced after so much, as the log is when it cannot keep up.
+/// Bytes written between syncs in the raw disk baseline, matching the change log when it is
+/// saturated.
 const SYNC_BYTES: u64 = 16 << 20;
 
-/// Runs a program to its end.
+/// Runs a program to completion.
 pub(super) async fn run(mut command: Command) -> anyhow::Result<()> {
     command.stdin(Stdio::null()).stdout(Stdio::null());
     command.stderr(Stdio::piped()).kill_on_drop(true);
-    // Only its name: its environment may hold a password.
+    // Report only the program name, because the command's environment may contain a password.
     let program = command.as_std().get_program().display().to_string();
-    // `output` would put a pipe in the place of `/dev/null`, and keep all that comes through it.
+    // `output` would replace `/dev/null` with a pipe and buffer everything written to it.
     let output = async { command.spawn()?.wait_with_output().await }.await;
     let output = output.with_context(|| format!("run {program}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
@@ -41,14 +43,15 @@ pub(super) async fn run(mut command: Command) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tells whether the receiver can be run.
+/// Returns whether `pg_recvlogical` can be run.
 pub(super) async fn is_there(database: &Database) -> bool {
     let mut command = Command::new(database.program(RECEIVER));
     command.arg("--version");
     run(command).await.is_ok()
 }
 
-/// The receiver on the slot of a run, with the options that we use.
+/// Returns the `pg_recvlogical` command for the run's slot, with the same options that pgcapture
+/// uses.
 pub(super) fn receiver(database: &Database) -> Command {
     let mut command = Command::new(database.program(RECEIVER));
     command.args(["-d", &database.url, "--slot", RUN_SLOT, "--start"]);
@@ -62,10 +65,10 @@ pub(super) fn receiver(database: &Database) -> Command {
     command
 }
 
-/// Has the receiver read a fresh copy of the slot.
+/// Runs `pg_recvlogical` on a fresh copy of the slot.
 ///
-/// It ends when a message beyond its end position arrives: the row that marks the end of the load is written
-/// after that position, so it ends with its last byte and not with a keepalive later.
+/// It exits when a message after its end position arrives. The end marker row is written after that
+/// position, so it exits right after the last byte instead of waiting for a keepalive.
 pub(super) async fn receive(database: &Database, end: Lsn) -> anyhow::Result<Cost> {
     database.copy_slot().await?;
     let mut command = receiver(database);
@@ -77,7 +80,7 @@ pub(super) async fn receive(database: &Database, end: Lsn) -> anyhow::Result<Cos
     Ok(cost)
 }
 
-/// Writes so many bytes durably, and does nothing else; returns the seconds.
+/// Writes and syncs `bytes` bytes with no other work. Returns the elapsed seconds.
 pub(super) async fn write_bare(data: &Path, mut bytes: u64) -> anyhow::Result<f64> {
     let (mut file, piece) = (
         tempfile::tempfile_in(data)?,

@@ -1,12 +1,17 @@
-//! `bench apply` and `bench copy`: a replica on a second throw-away server, beside PostgreSQL's own subscription.
+//! `bench apply` and `bench copy`: a logical replica on a second temporary server, compared with a
+//! native PostgreSQL subscription.
 //!
-//! `apply`: changes from the slot through the durable log into a replica. Each load is written while nobody reads;
-//! then one after the other catches up. Our time begins before the agent and the applier connect. The subscription's
-//! begins when its first row is there: the wait for its worker says nothing about its speed.
+//! `apply` measures changes from the slot through the durable change log into a replica. Each
+//! workload is written while no reader runs, and then the readers catch up one after the other. Our
+//! timing starts before the agent and the applier connect. The subscription's timing starts when
+//! its first row arrives, because the wait for its worker says nothing about its speed.
 //!
-//! `copy`: the first copy, from an empty database to tables with rows and indexes. Beside it, with as many sessions at
-//! once: `pg_dump -j` into a directory without compression, then `pg_restore -j`, which reads no pipe; and the table
-//! synchronization of a subscription, until its last row is there.
+//! `copy` measures the initial copy, from an empty database to tables with rows and indexes. Two
+//! baselines use the same number of concurrent sessions:
+//!
+//! - `pg_dump -j` to an uncompressed directory, followed by `pg_restore -j`, which cannot read from
+//!   a pipe.
+//! - A subscription's table synchronization, until its last row has arrived.
 
 use std::{
     path::{Path, PathBuf},
@@ -39,21 +44,22 @@ use super::{
     workload::PUBLICATION,
 };
 
-/// Name of the peer in the results.
+/// Name of the baseline in the results.
 pub(super) const SUBSCRIPTION: &str = "subscription";
 
 const SETTINGS: [(&str, &str); 4] = [
-    // Else a worker of a subscription waits for its start.
+    // Otherwise the start of a subscription worker is delayed.
     ("wal_retrieve_retry_interval", "10ms"),
-    // As many tables at once as a copy of ours has streams.
+    // Synchronize as many tables at once as our initial copy has streams.
     ("max_sync_workers_per_subscription", "4"),
     ("max_logical_replication_workers", "8"),
     ("max_worker_processes", "16"),
 ];
 
-/// Between two questions whether a replica has everything: often enough for the clock, and little work for the server.
+/// Interval for polling whether a replica has caught up. Short enough for accurate timing, yet
+/// cheap for the server.
 const ASK_EVERY: Duration = Duration::from_millis(5);
-/// One round takes no longer.
+/// Timeout of one round.
 const ROUND_MAX: Duration = Duration::from_secs(1_800);
 
 /// The tables of `apply`; `$N` is the number of rows.
@@ -65,7 +71,8 @@ const TABLES: &str = "CREATE TABLE account (id int PRIMARY KEY, balance int, fil
 const ALL: &str =
     "SELECT sum(hashtext(t::text)) FROM account t; SELECT sum(hashtext(t::text)) FROM history t";
 
-/// A name, the changes of a transaction, and transaction number `i`. Together they leave `history` empty.
+/// The workloads: name, changes per transaction, and the SQL of transaction `i`. Running all of
+/// them leaves `history` empty.
 const LOADS: [(&str, u32, &str); 7] = [
     (
         "insert_1000",
@@ -111,7 +118,7 @@ const TABLE: &str = "CREATE TABLE $T (id bigint PRIMARY KEY, account int, total 
 /// Arguments of `bench apply`.
 #[derive(Args, Debug)]
 pub(super) struct ApplyArgs {
-    /// Changes of each load.
+    /// Changes per workload.
     #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u32).range(1_000..=100_000_000))]
     rows: u32,
     #[command(flatten)]
@@ -121,10 +128,10 @@ pub(super) struct ApplyArgs {
 /// Arguments of `bench copy`.
 #[derive(Args, Debug)]
 pub(super) struct CopyArgs {
-    /// Rows of all tables together.
+    /// Total number of rows across all tables.
     #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u32).range(1_000..))]
     rows: u32,
-    /// Tables that share them.
+    /// Number of tables that the rows are spread over.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     tables: u32,
     #[command(flatten)]
@@ -140,13 +147,13 @@ impl CopyArgs {
     }
 }
 
-/// What both measurements are told.
+/// Options shared by both benchmarks.
 #[derive(Args, Debug)]
 struct ServersArgs {
-    /// Rounds of each, in alternation.
+    /// Number of rounds, alternating between pgcapture and the baselines.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
-    /// Directory of PostgreSQL's programs.
+    /// Directory that contains the PostgreSQL binaries.
     #[arg(long, value_name = "DIR")]
     pg_bin: Option<PathBuf>,
 }
@@ -193,7 +200,7 @@ pub(super) async fn apply(args: &ApplyArgs, bench: &Bench) -> anyhow::Result<Rep
     Ok(report)
 }
 
-/// Writes a row, and returns the question whether a replica has it.
+/// Inserts a marker row and returns a query that tests whether a replica has it.
 async fn mark(source: &Session) -> anyhow::Result<String> {
     let id = source
         .value("INSERT INTO marker DEFAULT VALUES RETURNING id")
@@ -201,7 +208,7 @@ async fn mark(source: &Session) -> anyhow::Result<String> {
     Ok(format!("SELECT true FROM marker WHERE id = {id}"))
 }
 
-/// Returns the seconds that the subscription takes.
+/// Lets the subscription catch up and returns the elapsed seconds.
 async fn let_subscription_apply(
     replica: &Session,
     has_begun: &str,
@@ -269,7 +276,7 @@ struct Servers {
 }
 
 impl Servers {
-    /// Starts both; the source has these tables and publishes them.
+    /// Starts both servers, then creates `tables` on the source and publishes them.
     async fn start(args: &ServersArgs, tables: &str) -> anyhow::Result<Self> {
         let start = || Database::start(args.pg_bin.as_deref(), &SETTINGS);
         let (source, target) = tokio::try_join!(start(), start())?;
@@ -279,13 +286,12 @@ impl Servers {
         Ok(Self { target, source })
     }
 
-    /// Begins a report.
     fn report(&self, benchmark: &str, rows: u32) -> Report {
         let report = Report::new(benchmark).what("rows", rows);
         report.what("server_version", self.source.version.as_str())
     }
 
-    /// Makes an empty database for a replica, anew.
+    /// Drops and recreates a database for a replica.
     async fn database(&self, name: &str) -> anyhow::Result<Session> {
         let drop = format!("DROP DATABASE IF EXISTS {name} (FORCE)");
         let create = format!("CREATE DATABASE {name}");
@@ -293,7 +299,7 @@ impl Servers {
         self.target.own()?.session(name).await
     }
 
-    /// Makes the subscription `native`.
+    /// Creates the subscription `native`.
     async fn subscribe(&self, replica: &Session, options: &str) -> anyhow::Result<()> {
         let url = &self.source.url;
         let sql = format!(
@@ -302,7 +308,7 @@ impl Servers {
         replica.sql(&sql).await.map(drop)
     }
 
-    /// Returns the seconds that we take for what is in the slot.
+    /// Applies the slot's backlog with pgcapture and returns the elapsed seconds.
     async fn apply(
         &self,
         side: &NodeSide,
@@ -330,7 +336,7 @@ impl Servers {
         Ok(seconds)
     }
 
-    /// Our first copy.
+    /// Runs pgcapture's initial copy.
     async fn copy(&self) -> anyhow::Result<()> {
         let options = CopyOptions {
             source: self.source.config.clone(),
@@ -348,7 +354,7 @@ impl Servers {
         Ok(())
     }
 
-    /// The same by `pg_dump` and `pg_restore`, through a directory.
+    /// Copies the database with `pg_dump` and `pg_restore`, through `directory`.
     async fn restore(&self, directory: &Path) -> anyhow::Result<()> {
         let command = |program: &str, url: String, options: &[&str]| {
             let mut command = Command::new(self.source.program(program));
@@ -362,7 +368,8 @@ impl Servers {
         peer::run(command("pg_restore", target, &["--no-publications"])).await
     }
 
-    /// A figure counts only when the replica answers this as the source does.
+    /// Fails unless `query` returns the same result on the replica and the source. Otherwise the
+    /// measurement is invalid.
     async fn compare(&self, replica: &Session, query: &str) -> anyhow::Result<()> {
         ensure!(
             replica.sql(query).await? == self.source.own()?.sql(query).await?,
@@ -372,7 +379,7 @@ impl Servers {
     }
 }
 
-/// Waits until a query answers true.
+/// Polls until `query` returns true.
 async fn until_true(session: &Session, query: &str) -> anyhow::Result<()> {
     let asked = async {
         while session.value(query).await? != "t" {

@@ -1,7 +1,7 @@
-//! What a measurement found, as a table for people and as one JSON object.
+//! Benchmark results, printed as a table or as one JSON object.
 //!
-//! A program finds one number a figure: spreads of rates stand in the table only. What does not apply is
-//! left out. A figure that is noted in rounds needs a row in `FIGURES`.
+//! The JSON has one number per metric; the minimum and maximum of rates appear only in the table.
+//! Metrics that do not apply are omitted. A metric recorded per round needs an entry in `FIGURES`.
 
 use std::{io, ops::Range};
 
@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 
 use super::measure::{Spread, processors};
 
-/// Figures in the order in which they are told: the name for programs and the words for people.
+/// The metrics in output order, as JSON key and table label.
 const FIGURES: &[(&str, &str)] = &[
     ("ratio_interval", "now / before, 95 % interval"),
     ("bare_producer_rate", "pulsar-perf, per second"),
@@ -43,26 +43,28 @@ const FIGURES: &[(&str, &str)] = &[
     ("rss_mib", "RSS MiB"),
 ];
 
-/// Widths to choose from, in milliseconds: the first that needs no more than [`BUCKETS_MAX`].
+/// Candidate bucket widths in milliseconds. The first that needs at most [`BUCKETS_MAX`] buckets is
+/// used.
 const WIDTHS_MS: [u64; 12] = [1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 5_000, 15_000];
-/// Buckets between the shortest and the longest wait; wider ones hide the shape.
+/// Maximum number of buckets between the shortest and longest wait. Wider buckets would hide the
+/// distribution's shape.
 const BUCKETS_MAX: u64 = 12;
-/// The longest bar, in characters.
+/// Length of the longest bar, in characters.
 const BAR_MAX: u64 = 30;
 
-/// What the rounds of a measurement have found.
+/// The values recorded in the rounds of a benchmark.
 #[derive(Debug, Default)]
 pub(super) struct Figures {
-    /// Our rates, a second.
+    /// pgcapture's rate per second in each round.
     pub(super) ours: Vec<f64>,
-    /// Those of the peer in the same rounds; none when there was no peer.
+    /// The baseline's rate in the same rounds. Empty if there is no baseline.
     pub(super) theirs: Vec<f64>,
     peer: &'static str,
     noted: Vec<(&'static str, f64)>,
 }
 
 impl Figures {
-    /// None yet, of us and of this peer.
+    /// Creates an empty set for a comparison with the named baseline.
     pub(super) fn beside(peer: &'static str) -> Self {
         Self {
             peer,
@@ -70,7 +72,7 @@ impl Figures {
         }
     }
 
-    /// Notes what a round has found for one of [`FIGURES`].
+    /// Records one round's value for a metric in [`FIGURES`].
     pub(super) fn note(&mut self, name: &'static str, value: f64) {
         debug_assert!(FIGURES.iter().any(|figure| figure.0 == name), "{name}");
         self.noted.push((name, value));
@@ -82,22 +84,22 @@ impl Figures {
     }
 }
 
-/// The result of a measurement, filled in order: what was run, [`Self::runs`], the figures.
+/// A benchmark report. Fill it in this order: parameters, [`Self::runs`], metrics.
 #[derive(Debug)]
 pub(super) struct Report {
     fields: Map<String, Value>,
     headline: Vec<String>,
     lines: Vec<[String; 3]>,
-    /// What the third column has.
+    /// The kind of third column.
     pub(super) beside: u8,
 }
 
-/// What the third column may have.
+/// The kinds of third column.
 const SPREADS: u8 = 0;
 pub(super) const AIMS: u8 = 1;
 pub(super) const NOTES: u8 = 2;
 
-/// A line of the table, under the heads of one kind of third column.
+/// A table row. `BESIDE` selects the column headers.
 #[derive(Serialize)]
 struct Line<const BESIDE: u8>([String; 3]);
 
@@ -114,7 +116,6 @@ impl<const BESIDE: u8> View for Line<BESIDE> {
 }
 
 impl Report {
-    /// Begins the report of a measurement.
     pub(super) fn new(benchmark: &str) -> Self {
         Self {
             fields: Map::from_iter([("benchmark".to_owned(), benchmark.into())]),
@@ -124,7 +125,7 @@ impl Report {
         }
     }
 
-    /// Tells something of what was run.
+    /// Adds a benchmark parameter. Null values are omitted.
     pub(super) fn what(mut self, name: &str, value: impl Into<Value>) -> Self {
         let value = value.into();
         if !value.is_null() {
@@ -134,12 +135,13 @@ impl Report {
         self
     }
 
-    /// Tells how often it was run, and on what.
+    /// Adds the number of runs and of CPUs.
     pub(super) fn runs(self, runs: u32) -> Self {
         self.what("runs", runs).what("processors", processors())
     }
 
-    /// Adds what the rounds have found; a figure is their median, where nothing else is said here.
+    /// Adds the results of all rounds. Each metric is reported as its median, except for the cases
+    /// matched below.
     pub(super) fn figures(mut self, figures: &Figures) -> Self {
         self.rates(figures);
         for (name, _) in FIGURES {
@@ -156,7 +158,7 @@ impl Report {
         self
     }
 
-    /// Adds one number.
+    /// Adds a single value.
     pub(super) fn figure(mut self, name: &str, value: impl Into<Value>) -> Self {
         let value = value.into();
         if let Some(number) = value.as_f64() {
@@ -166,14 +168,14 @@ impl Report {
         self
     }
 
-    /// Adds a figure whose spread matters to programs as well.
+    /// Adds a metric whose minimum and maximum also appear in the JSON.
     pub(super) fn spread(mut self, name: &str, spread: Spread) -> Self {
         self.spread_line(words_of(name), spread, 2);
         self.part(name, json!(spread));
         self
     }
 
-    /// Adds our rates, those of the peer, and the ratios of the rounds.
+    /// Adds our rate, the baseline's rate and their per-round ratio.
     fn rates(&mut self, figures: &Figures) {
         let Figures { ours, theirs, .. } = figures;
         if let Some(rate) = Spread::of(ours.iter().copied()) {
@@ -190,7 +192,7 @@ impl Report {
         }
     }
 
-    /// Adds figures as one comparison of several, under a name of its own.
+    /// Adds one of several comparisons, nested under `name`.
     pub(super) fn comparison(mut self, name: &str, figures: &Figures) -> Self {
         let mut one = Self::new(name).figures(figures);
         one.fields.remove("benchmark");
@@ -201,7 +203,7 @@ impl Report {
         self
     }
 
-    /// Adds the waits themselves, in buckets of one width, few enough to be seen at a glance.
+    /// Adds a histogram of the waits, with a few equal-width buckets.
     pub(super) fn histogram(mut self, waits: &Histogram<u64>) -> Self {
         let buckets = Bucket::of(waits);
         let highest = buckets.iter().map(|bucket| bucket.count).max();
@@ -220,17 +222,16 @@ impl Report {
         self.line(what, format!("{median:.digits$}"), spread);
     }
 
-    /// Adds what programs find in another shape than people.
+    /// Adds a field to the JSON output only.
     pub(super) fn part(&mut self, name: &str, value: impl Into<Value>) {
         self.fields.insert(name.to_owned(), value.into());
     }
 
-    /// Adds a line for people alone.
+    /// Adds a row to the table output only.
     pub(super) fn line(&mut self, what: &str, median: String, spread: impl Into<String>) {
         self.lines.push([what.to_owned(), median, spread.into()]);
     }
 
-    /// Prints it.
     pub(super) fn print(mut self, global: &Global) -> io::Result<()> {
         if matches!(global.output, Format::Table | Format::Wide) {
             output::talk(&format!("{}\n", self.headline.join(", ")));
@@ -241,25 +242,25 @@ impl Report {
                 _ => output::list(global, &Vec::from_iter(lines.map(Line::<NOTES>))),
             };
         }
-        // The figures of a debug build mean nothing.
+        // Results from a debug build are meaningless.
         self.part("debug_build", cfg!(debug_assertions));
         output::value(global, &self.fields)
     }
 }
 
-/// How many waits fell between two bounds.
+/// One histogram bucket.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Bucket {
-    /// Milliseconds, this included.
+    /// Inclusive lower bound.
     from_ms: u64,
-    /// Milliseconds, this excluded.
+    /// Exclusive upper bound.
     below_ms: u64,
-    /// Waits.
     count: u64,
 }
 
 impl Bucket {
-    /// Sorts recorded microseconds into buckets, those in between that stayed empty included.
+    /// Groups the waits, recorded in microseconds, into buckets. Empty buckets in between are
+    /// included.
     fn of(waits: &Histogram<u64>) -> Vec<Self> {
         if waits.is_empty() {
             return Vec::new();
@@ -284,14 +285,15 @@ impl Bucket {
         span(width).map(bucket).collect()
     }
 
-    /// A bar as long as the count is beside the highest one; no wait is too few to be seen.
+    /// Returns a bar scaled relative to `highest`. Rounds up so that a non-empty bucket is always
+    /// visible.
     fn bar(&self, highest: u64) -> String {
         let length = (self.count * BAR_MAX).div_ceil(highest.max(1));
         "#".repeat(usize::try_from(length).unwrap_or_default())
     }
 }
 
-/// The word of the command line for a value.
+/// Returns the command-line spelling of a value.
 pub(super) fn word(value: impl ValueEnum) -> String {
     let value = value.to_possible_value();
     value.map(|it| it.get_name().to_owned()).unwrap_or_default()
@@ -302,7 +304,7 @@ fn words_of(figure: &str) -> &str {
     found.map_or(figure, |(_, words)| words)
 }
 
-/// How the headline tells what was run; nothing when that is a matter of course.
+/// Formats a parameter for the headline. Returns `None` for a parameter that is not worth showing.
 fn words(name: &str, value: &Value) -> Option<String> {
     let number = value.as_f64().unwrap_or_default();
     let mib = value.as_u64().unwrap_or_default() >> 20;

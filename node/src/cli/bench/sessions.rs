@@ -1,8 +1,10 @@
-//! `bench sessions` and `bench stuck`: what consumers that do nothing cost one node. No PostgreSQL is needed.
+//! `bench sessions` and `bench stuck`: the cost of inactive consumers on one node. No PostgreSQL is
+//! needed.
 //!
-//! Every session is a consumer of its own on the same stream. In `sessions` they are idle, and one change at the end
-//! must reach them all. In `stuck` they are open before the first change and never take one off their streams, nor
-//! acknowledge any. The log grows by many GiB meanwhile; the node must not grow with it.
+//! Every session is a separate consumer of the same stream. In `sessions` the consumers are idle,
+//! and one change at the end must reach all of them. In `stuck` they connect before the first
+//! change and never read or acknowledge anything. The change log then grows by many GiB, and the
+//! node's memory must not grow with it.
 
 use std::time::Duration;
 
@@ -19,10 +21,10 @@ use super::{
     report::{Figures, Report},
 };
 
-/// Time over which the cost of doing nothing is measured.
+/// Duration of the idle measurement.
 const IDLE: Duration = Duration::from_secs(5);
 
-/// What one change of the written log takes, near enough to know how many to write.
+/// Approximate size of one change in the change log, used to calculate how many to write.
 const CHANGE_BYTES: u64 = 228;
 
 const GIB: f64 = (1 << 30) as f64;
@@ -36,7 +38,7 @@ fn gib(text: &str) -> Result<f64, String> {
 /// Arguments of `bench sessions`.
 #[derive(Args, Debug)]
 pub(super) struct SessionsArgs {
-    /// Sessions.
+    /// Number of sessions.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
 }
@@ -44,15 +46,16 @@ pub(super) struct SessionsArgs {
 /// Arguments of `bench stuck`.
 #[derive(Args, Debug)]
 pub(super) struct StuckArgs {
-    /// GiB that the log grows by.
+    /// Amount to write to the change log, in GiB.
     #[arg(long, default_value_t = 10.0, value_parser = gib)]
     backlog_gib: f64,
-    /// Consumers that read nothing.
+    /// Number of stalled consumers.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
 }
 
-/// Opens so many sessions, one after the other, and returns the seconds; with `reads` they take what comes.
+/// Opens `count` sessions sequentially and returns the elapsed seconds. They read from their
+/// streams only if `reads` is set.
 async fn open(served: &Served, count: u64, reads: bool) -> anyhow::Result<(Child, f64)> {
     let uris = (0..count).map(|number| format!("{STREAM}/{number}"));
     let order = hold::Order {

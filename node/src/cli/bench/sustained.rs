@@ -1,7 +1,9 @@
-//! `bench capture --mode sustained`: the highest rate of committed changes at which a reader's lag stays below a second.
+//! `bench capture --mode sustained`: the highest rate of committed changes at which a reader's lag
+//! stays below a second.
 //!
-//! One reader after the other has the server to itself. A short probe estimates its rate; a rate counts when it has held
-//! for the whole time. First nobody reads, which shows what PostgreSQL can commit at all.
+//! The readers run one at a time. A short probe estimates each reader's rate. A rate counts only if
+//! it is sustained for the whole trial. The first measurement has no reader and shows how fast
+//! PostgreSQL can commit.
 
 mod backlog;
 mod load;
@@ -29,26 +31,30 @@ use super::{
     workload::{SCHEMA, Table},
 };
 
-/// A probe takes one part in so many of a trial's time.
+/// A probe lasts 1/N of a trial.
 const PROBE_PART: u32 = 8;
 
-/// A JVM is slow until it has compiled. So a program is probed again, for such a part of the time and so often at most,
-/// while it gets faster by this factor.
+/// A JVM is slow until its JIT has warmed up. An external program is therefore probed again, for
+/// 1/`WARM_UP_PART` of a trial and at most `WARM_UPS_MAX` times, as long as it speeds up by a
+/// factor of `WARM_UP_GAIN`.
 const WARM_UP_PART: u32 = 4;
 const WARM_UPS_MAX: u32 = 6;
 const WARM_UP_GAIN: f64 = 1.15;
 
-/// Arguments of this mode alone.
+/// Options for sustained mode only.
 #[derive(Args, Debug)]
 pub(super) struct SustainedArgs {
-    /// How long a rate of sustained must hold.
+    /// In sustained mode, the seconds for which a rate must hold.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
-    /// Another reader for sustained; may be repeated. It is run with a url, a slot and a publication, and prints
-    /// line by line how many changes it has.
+    /// In sustained mode, an external reader to measure as well (repeatable).
+    ///
+    /// The program is run with a URL, a slot and a publication as arguments. It must print its
+    /// running count of changes, one number per line.
     #[arg(long = "peer", value_name = "NAME=PROGRAM", value_parser = named_program)]
     peers: Vec<(String, PathBuf)>,
-    /// Only these readers of sustained: nobody, log, slot, pg_recvlogical, subscription, or those of --peer.
+    /// In sustained mode, measure only these readers: nobody, log, slot, pg_recvlogical,
+    /// subscription, or names given with --peer.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     only: Vec<String>,
 }
@@ -66,16 +72,16 @@ fn named_program(text: &str) -> Result<(String, PathBuf), &'static str> {
     Ok((name.to_owned(), program.into()))
 }
 
-/// What is measured.
+/// Parameters of the benchmark.
 #[derive(Debug)]
 pub(super) struct Plan<'a> {
     pub(super) args: &'a SustainedArgs,
     pub(super) database: &'a DatabaseArgs,
-    /// `None`: log and slot.
+    /// `None` measures both the WAL reader and the slot.
     pub(super) reader: Option<ReaderWish>,
     pub(super) table: Table,
     pub(super) transaction_rows: u64,
-    /// Changes of a trial.
+    /// Maximum changes per trial.
     pub(super) rows_max: Option<u64>,
 }
 
@@ -119,7 +125,7 @@ pub(super) async fn run(plan: &Plan<'_>, bench: &Bench) -> anyhow::Result<Report
         bench.result("the server's bursts of writes will hold up our syncs: set TMPDIR to another disk than --data");
     }
     let mut setup = plan.table.setup_appending(plan.transaction_rows);
-    // The Go pgcapture takes the slot's name for the publication's.
+    // The Go pgcapture expects the publication to have the slot's name.
     setup.push(format!(
         "CREATE PUBLICATION {RUN_SLOT} FOR TABLE {SCHEMA}.t WITH (publish = 'insert')"
     ));
@@ -131,7 +137,7 @@ pub(super) async fn run(plan: &Plan<'_>, bench: &Bench) -> anyhow::Result<Report
             continue;
         }
         let search = match Box::pin(search(plan, &stage, name, &who)).await {
-            // Somebody else's program must not cost the figures of all.
+            // A failing external program must not discard the other readers' results.
             Err(error) if matches!(who, Who::Program(_)) => Err(format!("{error:#}")),
             search => Ok(search.with_context(|| format!("measure {name}"))?),
         };
@@ -200,7 +206,7 @@ async fn search(
     Ok(search)
 }
 
-/// What became of one reader.
+/// The result for one reader.
 struct Found<'a> {
     name: &'a str,
     who: Who,
@@ -212,7 +218,7 @@ impl Found<'_> {
         Some(self.search.as_ref().ok()?.best()?.committed)
     }
 
-    /// The same for people and for programs.
+    /// Returns the table note and the JSON value.
     fn told(&self, peer_rate: Option<f64>) -> (String, Value) {
         let search = match &self.search {
             Ok(search) => search,
@@ -245,7 +251,7 @@ fn tell(mut report: Report, found: &[Found<'_>]) -> Report {
     report.beside = NOTES;
     let peer = found.iter().find(|one| one.who == Who::Receiver);
     let peer_rate = peer.and_then(Found::rate);
-    // The first of ours stands where programs find it in the other modes.
+    // Report the first pgcapture reader under the same JSON keys as the other modes use.
     let ours = found.iter().find(|one| matches!(one.who, Who::Ours(_)));
     if let Some((ours, rate)) = ours.zip(ours.and_then(Found::rate)) {
         report.part("reader", ours.name);

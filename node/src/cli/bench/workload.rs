@@ -1,33 +1,33 @@
-//! The tables that are measured and how they are filled.
+//! The benchmark tables and the SQL that fills them.
 //!
-//! `narrow` is like pgbench's: six columns, some 150 bytes. `wide` has 40 columns of mixed types,
-//! some 2 KB. Half of the changes are inserts, the other half updates of the same rows, all in
-//! transactions of one size.
+//! `narrow` resembles pgbench's table, with six columns and about 150 bytes per row. `wide` has 40
+//! columns of mixed types and about 2 KB per row. Half of the changes are inserts and half are
+//! updates of the same rows. All transactions have the same size.
 
 use clap::ValueEnum;
 
-/// Schema of everything that a measurement makes; dropped at the end.
+/// The schema that contains all benchmark objects. It is dropped at the end.
 pub(super) const SCHEMA: &str = "pgcapture_bench";
 
-/// Publication of the table.
 pub(super) const PUBLICATION: &str = "pgcapture_bench";
 
-/// WAL between two checkpoints while the table is filled. A checkpoint logs the running
-/// transactions, which a busy server does every 15 seconds; a backlog of a day is full of such
-/// records, and reading by COPY restarts at them.
+/// WAL between PostgreSQL checkpoints while the table is filled.
+///
+/// A checkpoint logs the running transactions, which a busy server does every 15 seconds. A real
+/// one-day backlog contains many such records, and reading with COPY restarts at them.
 const CHECKPOINT_WAL_BYTES: u64 = 64 << 20;
 
-/// The tables.
+/// The table layouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Table {
     /// Six columns, like pgbench.
     Narrow,
-    /// 40 columns of mixed types, some 2 KB.
+    /// 40 columns of mixed types, about 2 KB per row.
     Wide,
 }
 
 impl Table {
-    /// Rows whose WAL, inserted and updated once, is near 1 GiB.
+    /// Returns the row count that produces about 1 GiB of WAL when inserted and updated once.
     pub(super) const fn rows_of_a_gibibyte(self) -> u64 {
         match self {
             Self::Narrow => 4_000_000,
@@ -35,7 +35,7 @@ impl Table {
         }
     }
 
-    /// Rows of a run that is not about a backlog.
+    /// Returns the default row count for runs that do not measure a backlog.
     pub(super) const fn rows(self) -> u64 {
         match self {
             Self::Narrow => 1_000_000,
@@ -43,13 +43,13 @@ impl Table {
         }
     }
 
-    /// Changes between two checkpoints.
+    /// Returns the number of changes between PostgreSQL checkpoints.
     const fn checkpoint_rows(self) -> u64 {
         let of_a_gibibyte = self.rows_of_a_gibibyte();
         of_a_gibibyte / ((1 << 30) / CHECKPOINT_WAL_BYTES)
     }
 
-    /// Columns as SQL: definition and value, with `i` for the number of the row.
+    /// Returns each column's SQL definition and value expression, where `i` is the row number.
     fn columns(self) -> Vec<(String, &'static str)> {
         let narrow = [
             ("id bigint PRIMARY KEY", "i"),
@@ -78,8 +78,8 @@ impl Table {
         columns
     }
 
-    /// SQL that makes schema, table, publication and the procedures; replaces what is left of an
-    /// earlier run.
+    /// Returns SQL that creates the schema, table, publication and procedures, replacing any left
+    /// by an earlier run.
     pub(super) fn setup(self) -> Vec<String> {
         let columns = self.columns();
         let definitions: Vec<&str> = columns.iter().map(|(name, _)| name.as_str()).collect();
@@ -111,8 +111,9 @@ impl Table {
         ]
     }
 
-    /// The same for [`append`], the load that costs the server least, so that readers are measured and not writers:
-    /// inserts of ready-made rows, without an index.
+    /// Like `setup`, for the [`append`] workload: inserts of precomputed rows into a table with no
+    /// index. This is the cheapest load for the server, so the benchmark measures the readers and
+    /// not the writers.
     pub(super) fn setup_appending(self, transaction_rows: u64) -> Vec<String> {
         let mut statements = self.setup();
         statements.extend([
@@ -136,13 +137,13 @@ impl Table {
         statements
     }
 
-    /// SQL that writes `rows` changes, to be run one by one.
+    /// Returns statements that write `rows` changes. Run them one at a time.
     pub(super) fn fill(self, rows: u64, transaction_rows: u64) -> Vec<String> {
         let half = rows.div_ceil(2);
         let mut statements = Vec::new();
         for (count, is_update) in [(half, false), (rows - half, true)] {
             let mut from = 0;
-            // Whole transactions in every call.
+            // Each call covers whole transactions.
             let calls = self.checkpoint_rows().div_ceil(transaction_rows);
             let chunk = calls.saturating_mul(transaction_rows);
             while from < count {
@@ -157,13 +158,14 @@ impl Table {
         statements
     }
 
-    /// SQL of one more row, which marks the end.
+    /// Returns SQL that inserts the end marker row.
     pub(super) fn mark(self, rows: u64) -> String {
         format!("CALL {SCHEMA}.load({rows}, {rows} + 1, 1, false)")
     }
 }
 
-/// SQL that commits so many transactions, and answers with the end of WAL just before the last commit.
+/// Returns SQL that commits `transactions` transactions and yields the WAL insert position just
+/// before the last commit.
 pub(super) fn append(transactions: u64) -> String {
     format!("CALL {SCHEMA}.append({transactions}, NULL)")
 }

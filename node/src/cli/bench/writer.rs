@@ -1,4 +1,4 @@
-//! The paced writer: transactions at a rate, each row with the time of its insertion.
+//! The rate-limited benchmark writer. Each row carries its insertion time.
 
 use std::time::Duration;
 
@@ -14,17 +14,17 @@ use super::{
     workload::SCHEMA,
 };
 
-/// Work of a child.
+/// The `kind` of this child process's task.
 pub(super) const KIND: &str = "write";
 
-/// Sessions that write in turn: 16 of them commit 5,000 times a second when each takes 3 ms.
+/// Sessions that write round-robin. At 3 ms per commit, 16 sessions reach 5,000 commits per second.
 const SESSIONS: u32 = 16;
 
-/// Time for all sessions to connect before the first is due.
+/// Time for all sessions to connect before the first transaction is due.
 const LEAD: Duration = Duration::from_millis(500);
 
-/// Starts a process that writes so many one-row transactions, over several sessions. It answers with the seconds
-/// from the first to the last commit.
+/// Starts a process that writes `count` single-row transactions over several sessions. It responds
+/// with the seconds from the first commit to the last.
 pub(super) async fn start(database: &Database, rate: u32, count: u64) -> anyhow::Result<Child> {
     let order = Order {
         url: database.url.clone(),
@@ -35,34 +35,33 @@ pub(super) async fn start(database: &Database, rate: u32, count: u64) -> anyhow:
     Child::start(KIND, serde_json::to_value(order)?).await
 }
 
-/// What to write.
+/// Parameters of the writer process.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Order {
-    /// Where, without a password.
+    /// The connection URL without the password.
     url: String,
-    /// The password.
     password: Option<String>,
-    /// Transactions a second.
+    /// Transactions per second.
     rate: u32,
-    /// Transactions altogether.
+    /// Total number of transactions.
     count: u64,
 }
 
-/// Transactions of one size, at even distances.
+/// A schedule of equally sized, evenly spaced transactions.
 #[derive(Debug)]
 pub(super) struct Pace {
-    /// When the first is due.
+    /// When the first transaction is due.
     pub(super) began: Instant,
-    /// Transactions a second.
+    /// Transactions per second.
     pub(super) rate: u32,
-    /// Rows of each.
+    /// Rows per transaction.
     pub(super) rows: u64,
     /// Key of the first row.
     pub(super) first: u64,
 }
 
 impl Pace {
-    /// Commits the transaction of this number, once it is due.
+    /// Waits until transaction `number` is due and commits it.
     pub(super) async fn write(
         &self,
         connection: &mut Connection,
@@ -88,7 +87,7 @@ impl Pace {
     }
 }
 
-/// Writes as ordered: the work of the child.
+/// Entry point of the writer process.
 pub(super) async fn run(order: Order) -> anyhow::Result<()> {
     let mut config = Config::parse(&order.url)?;
     if let Some(password) = order.password {
@@ -100,7 +99,7 @@ pub(super) async fn run(order: Order) -> anyhow::Result<()> {
         rows: 1,
         first: 0,
     };
-    // Each writes the rows whose number is its own beyond a multiple of the number of sessions.
+    // Each session writes the ids that equal its own number modulo `SESSIONS`.
     let write = async |first: u32| {
         let mut connection = Connection::connect(&config, Replication::Off).await?;
         for id in (u64::from(first)..order.count).step_by(usize::try_from(SESSIONS)?) {

@@ -1,4 +1,4 @@
-//! The nodes of a `dev` cluster, each a process of its own, and what other commands do to them.
+//! The node processes of a `dev` cluster, and the control requests that act on them.
 
 use std::{collections::BTreeSet, io, path::Path, time::Duration};
 
@@ -11,34 +11,34 @@ use tokio::time::{sleep, timeout};
 
 use super::control::{Answer, NodeState, NodeView, Request, Server, serve};
 
-/// At most this many nodes; each is a process with some 40 MiB.
+/// Each node is a process that uses about 40 MiB.
 pub(super) const NODES_MAX: u8 = 9;
 
-/// The port of metrics is this far above the port of clients.
+/// A node's metrics port is its client port plus this offset.
 const METRICS_OFFSET: u16 = 90;
 
-/// Nodes may drain for this long; then they are killed, as nothing of them is kept.
+/// Time allowed for draining. After it the nodes are killed, since their data is discarded anyway.
 const STOP_MAX: Duration = Duration::from_secs(20);
 
-/// How often nodes are looked at, of which nobody asks anything: one may have ended by itself.
+/// Interval for checking, between requests, whether a node has exited.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Lines of a node's output that are shown when it has ended.
+/// Lines of a node's output to show when it exits.
 const TAIL_LINES: usize = 12;
 
-/// A running cluster. Its nodes are killed when it is dropped.
+/// A running cluster. Its nodes are killed on drop.
 #[derive(Debug)]
 pub(super) struct Cluster {
     network: Network,
     setup: NodeSetup,
-    /// Of the first node; 0 for free ones.
+    /// The first node's port; 0 selects free ports.
     port: u16,
-    /// Numbers of the nodes that are frozen.
+    /// Numbers of the paused nodes.
     paused: BTreeSet<u8>,
 }
 
 impl Cluster {
-    /// Starts nodes 1 to `count` with their files in a folder, and waits until all are ready.
+    /// Starts nodes 1 to `count` with their data in `folder`, and waits until all are ready.
     pub(super) async fn start(
         folder: &Path,
         count: u8,
@@ -64,7 +64,7 @@ impl Cluster {
         })
     }
 
-    /// Does what other commands ask for, and tells of nodes that have ended by themselves; never returns.
+    /// Handles control requests and reports nodes that exit unexpectedly. Never returns.
     pub(super) async fn serve(&mut self, control: &Server) {
         loop {
             tokio::select! {
@@ -84,12 +84,12 @@ impl Cluster {
         }
     }
 
-    /// Stops all nodes in order; what does not end in time is killed.
+    /// Shuts down all nodes gracefully, and kills any that exceed the timeout.
     pub(super) async fn stop(mut self) {
         let nodes = (1..).zip(&mut self.network.nodes);
         let running = nodes.filter(|(_, node)| node.process().is_some());
         let stops = running.map(|(number, node)| async move {
-            // One that is frozen hears nothing.
+            // A paused process must be resumed before it can handle the stop signal.
             drop(node.signal(Signal::CONT));
             if timeout(STOP_MAX, node.stop()).await.is_err() {
                 let said = format!("n{number} did not stop in time and was killed\n");
@@ -99,7 +99,7 @@ impl Cluster {
         join_all(stops).await;
     }
 
-    /// Does what is asked; returns that in words.
+    /// Executes a request and returns a description of the result.
     async fn obey(&mut self, request: Request) -> Result<String, Failure> {
         use NodeState::{Dead, Paused, Running};
         Ok(match request {
@@ -111,7 +111,7 @@ impl Cluster {
                 format!("killed n{number}")
             }
             Request::Stop(number) => {
-                // How it ended is not what was asked for.
+                // The request is only to stop the node, so ignore its exit status.
                 drop(self.node_in(number, &[Running])?.stop().await);
                 self.ended(number).await?;
                 format!("stopped n{number}")
@@ -144,7 +144,7 @@ impl Cluster {
         })
     }
 
-    /// Tells of nodes that have ended by themselves.
+    /// Reports nodes that have exited unexpectedly.
     async fn look(&mut self) {
         for (number, node) in (1..).zip(&mut self.network.nodes) {
             if let Ok(Some(status)) = node.status() {
@@ -165,7 +165,7 @@ impl Cluster {
         self.network.arrange().await.map_err(broken)
     }
 
-    /// Returns what is known of all nodes.
+    /// Returns the status of all nodes.
     pub(super) fn view(&self) -> Vec<NodeView> {
         let numbered = || (1_u8..).zip(0..self.network.nodes.len());
         let view = |((number, at), node): ((u8, usize), &Node)| {
@@ -191,7 +191,7 @@ impl Cluster {
         }
     }
 
-    /// Adds a node with the next number, which joins the others.
+    /// Starts a node with the next number and joins it to the cluster.
     async fn add(&mut self) -> Result<String, Failure> {
         let number = u8::try_from(self.network.nodes.len()).unwrap_or(NODES_MAX) + 1;
         if number > NODES_MAX {
@@ -208,7 +208,7 @@ impl Cluster {
         Ok(format!("n{number} has joined at {address}"))
     }
 
-    /// Cuts all ways between groups of nodes; those that no group names are one more.
+    /// Cuts all links between the groups. Nodes that are in no group form one additional group.
     async fn partition(&mut self, mut groups: Vec<BTreeSet<u8>>) -> Result<String, Failure> {
         let mut rest: BTreeSet<u8> = self.numbers().collect();
         for number in groups.iter().flatten() {
@@ -249,7 +249,7 @@ impl Cluster {
         Err(Failure::new(4, &codes::node::DEV_NODE, text))
     }
 
-    /// Returns a node that is in one of these states.
+    /// Returns the node if it is in one of the `wanted` states.
     fn node_in(&mut self, number: u8, wanted: &[NodeState]) -> Result<&mut Node, Failure> {
         self.known(number)?;
         let node = self.network.nodes.get(usize::from(number) - 1);
@@ -268,13 +268,13 @@ impl Cluster {
     }
 }
 
-/// The set-up of the node with this number.
+/// Returns `setup` with the ports of node `number`.
 fn at(setup: &NodeSetup, first: u16, number: u8) -> Result<NodeSetup, Failure> {
     let (listen, metrics) = ports(first, number)?;
     Ok(setup.clone().ports(listen, metrics))
 }
 
-/// The end of a log.
+/// Returns the last lines of a node's output.
 fn tail(log: &str) -> String {
     let lines: Vec<&str> = log.lines().collect();
     let first = lines.len().saturating_sub(TAIL_LINES);
@@ -286,7 +286,7 @@ fn refused(text: String) -> Failure {
     Failure::usage(text).next("pgcapture dev partition 1 2,3")
 }
 
-/// A node that cannot be started or ended, or whose port somebody has.
+/// Converts an error from starting or stopping a node, including a port that is already in use.
 fn broken(error: anyhow::Error) -> Failure {
     let text = format!("{error:#}");
     let mut causes = error
@@ -300,7 +300,8 @@ fn broken(error: anyhow::Error) -> Failure {
         .next("look at the lines of the node above; -v shows more of them")
 }
 
-/// Ports of a node for clients and for metrics, counted from 1; 0 for free ones.
+/// Returns the client and metrics ports of node `number`, counted from 1. Port 0 selects free
+/// ports.
 pub(super) fn ports(first: u16, number: u8) -> Result<(u16, u16), Failure> {
     if first == 0 {
         return Ok((0, 0));

@@ -1,4 +1,5 @@
-//! What other commands ask of a running `dev`: `dev kill 2` and its like, `dev status`, and which nodes run.
+//! Commands that control a running `dev`, such as `dev kill 2` and `dev status`, and discovery of
+//! its running nodes.
 
 use std::{collections::BTreeSet, net::SocketAddr, path::Path, str::FromStr, time::Duration};
 
@@ -12,42 +13,43 @@ use serde::Serialize;
 
 use super::control::{self, NodeView, Request};
 
-/// Who runs is in the memory of `dev`; one that is busy with a node is not waited for.
+/// Timeout for listing the running nodes. `dev` has the list in memory, so do not wait if it is
+/// busy with a node.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
-/// Commands about a running `dev`.
+/// Commands that control a running `dev`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum DevCommand {
-    /// Print addresses and state; `-o env` for a shell.
+    /// Print addresses and state; use `-o env` for shell variables.
     Status(Target),
     /// Kill a node, as `kill -9` does.
     Kill(NodeArgs),
-    /// Stop a node in order, as an init system does.
+    /// Shut a node down gracefully, as an init system does.
     Stop(NodeArgs),
-    /// Freeze a node: it lives and says nothing.
+    /// Pause a node, so that its process exists but does not respond.
     Pause(NodeArgs),
-    /// Let a frozen node go on.
+    /// Resume a paused node.
     Resume(NodeArgs),
-    /// Start a dead node again on its data.
+    /// Restart a stopped or killed node with its existing data.
     Start(NodeArgs),
-    /// Start one node more, which joins the cluster.
+    /// Start another node and join it to the cluster.
     Add(Target),
-    /// Cut the network between groups of nodes: `partition 1 2,3`.
+    /// Partition the network between groups of nodes, such as `partition 1 2,3`.
     Partition(PartitionArgs),
-    /// Make the network whole again.
+    /// Remove the network partition.
     Heal(Target),
 }
 
-/// Which `dev`.
+/// Selects the running `dev`.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Target {
-    /// Port of its first node; without, the one of --endpoint.
+    /// Port of the first node of the running `dev` (default: the port of --endpoint).
     #[arg(long)]
     port: Option<u16>,
 }
 
 impl Target {
-    /// Returns the port that a command means: `--port`, or the one of `--endpoint`.
+    /// Returns `--port`, or else the port of `--endpoint`.
     fn port(self, global: &Global) -> Result<u16, Failure> {
         let given = self.port.filter(|port| *port != 0);
         let port = given.or_else(|| first_port(&global.endpoint));
@@ -55,16 +57,16 @@ impl Target {
     }
 }
 
-/// The port of the first address of `--endpoint`.
+/// Returns the port of the first address in `--endpoint`.
 fn first_port(endpoint: &str) -> Option<u16> {
     let first = endpoint.split(',').next()?.trim().trim_end_matches('/');
     first.rsplit_once(':')?.1.parse().ok()
 }
 
-/// A node of it.
+/// Selects a node of the running `dev`.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct NodeArgs {
-    /// The node: 2, or n2.
+    /// Node number or name, such as 2 or n2.
     node: NodeNumber,
     #[command(flatten)]
     target: Target,
@@ -73,15 +75,16 @@ pub(crate) struct NodeArgs {
 /// Groups of nodes.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PartitionArgs {
-    /// Nodes that still reach each other, such as 2,3; those in no group are one more. In quotes, |
-    /// stands between groups as well.
+    /// A group of nodes that can still reach each other, such as 2,3.
+    ///
+    /// Unlisted nodes form one additional group. Within a quoted argument, | also separates groups.
     #[arg(required = true, value_name = "GROUP")]
     groups: Vec<Groups>,
     #[command(flatten)]
     target: Target,
 }
 
-/// A node's number as people write it.
+/// A node number, written as `2` or `n2`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct NodeNumber(u8);
 
@@ -97,7 +100,7 @@ impl FromStr for NodeNumber {
     }
 }
 
-/// One argument: one group, or several with `|` between.
+/// One argument: a group, or several groups separated by `|`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Groups(Vec<BTreeSet<u8>>);
 
@@ -144,7 +147,7 @@ pub(super) async fn run(global: &Global, command: DevCommand) -> Result<(), Fail
     Ok(output::list(global, &nodes)?)
 }
 
-/// The addresses of a running `dev`, for people and scripts.
+/// The output of `dev status`.
 #[derive(Debug, Serialize)]
 struct DevView {
     endpoint: String,
@@ -155,7 +158,7 @@ struct DevView {
     state: String,
     ready: bool,
     version: String,
-    /// Those of a cluster.
+    /// Empty unless `dev` runs a cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     nodes: Vec<NodeView>,
 }
@@ -199,7 +202,7 @@ async fn status(global: &Global, target: Target) -> Result<(), Failure> {
     if !nodes.is_empty() && global.output.is_for_people() {
         return Ok(output::list(&global, &nodes)?);
     }
-    // A cluster answers as long as one of its nodes does.
+    // Any running node can respond for the cluster.
     if let Some(node) = nodes.iter().find(|node| node.is_running()) {
         global.endpoint.clone_from(&node.endpoint);
     } else if target.port.is_some() {
@@ -226,10 +229,11 @@ async fn status(global: &Global, target: Target) -> Result<(), Failure> {
     Ok(output::one(global, &view)?)
 }
 
-/// Whom a command asks that names the first node of a running `dev`: all of its running nodes, in turn, as an endpoint.
+/// Expands the address of a `dev` cluster's first node into an endpoint that lists all of its
+/// running nodes.
 ///
-/// The socket of that `dev` tells who runs. Where there is none, or it does not answer, the address means
-/// what it says.
+/// The list comes from the control socket. Returns `None` if there is no socket or it does not
+/// respond, and the address is then used as given.
 pub(in crate::cli) async fn every_node(endpoint: &str) -> Option<String> {
     let path = control::path(local_port(endpoint)?);
     every_node_at(&path).await
@@ -244,7 +248,7 @@ async fn every_node_at(socket: &Path) -> Option<String> {
     running(&nodes)
 }
 
-/// The port of one address on this machine.
+/// Returns the port if `endpoint` is a single loopback address.
 fn local_port(endpoint: &str) -> Option<u16> {
     let address = endpoint.strip_prefix("http://").unwrap_or(endpoint);
     let address: SocketAddr = address.trim_end_matches('/').parse().ok()?;

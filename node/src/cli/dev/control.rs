@@ -1,8 +1,8 @@
-//! How `dev kill 2` and its like reach the running `dev`: one line of JSON each way over a unix
-//! socket that only its user may open.
+//! The control socket through which commands such as `dev kill 2` reach a running `dev`.
 //!
-//! The socket lies in the temporary folder and is named after the port of the first node. It is put
-//! there in one step, with its rights, and goes with the cluster.
+//! The protocol is one line of JSON in each direction, over a Unix socket that only its owner may
+//! open. The socket is in the temporary directory and is named after the first node's port. It
+//! appears atomically with its final permissions and is removed with the cluster.
 
 use std::{
     collections::BTreeSet,
@@ -24,61 +24,57 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-/// A longer line is none of ours.
+/// No valid message is longer than this.
 const LINE_BYTES_MAX: u64 = 64 << 10;
 
-/// Rights of the socket: its user's alone.
+/// Only the owner may open the socket.
 const MODE: u32 = 0o600;
 
-/// Rights of the folder that the socket is made in.
+/// Permissions of the staging directory in which the socket is created.
 const FOLDER_MODE: u32 = 0o700;
 
-/// A command that has connected says what it wants within this time.
+/// Timeout for a connected client to send its request.
 const REQUEST_MAX: Duration = Duration::from_secs(5);
 
-/// Pause after a connection that could not be taken, such as for want of file handles.
+/// Delay after a failed `accept`, for example when out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// What is asked of a running `dev`.
+/// A request to a running `dev`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Request {
-    /// How the nodes are.
     Status,
     /// `kill -9`.
     Kill(u8),
-    /// An ordered stop.
+    /// Graceful shutdown.
     Stop(u8),
-    /// Freeze.
+    /// `SIGSTOP`.
     Pause(u8),
-    /// Unfreeze.
+    /// `SIGCONT`.
     Resume(u8),
-    /// Start a dead node on its data.
+    /// Restart a stopped node with its existing data.
     Start(u8),
-    /// One node more.
+    /// Add a node.
     Add,
-    /// Groups that do not reach each other.
+    /// Cut the network between these groups.
     Partition(Vec<BTreeSet<u8>>),
-    /// Everybody reaches everybody.
+    /// Remove the partition.
     Heal,
 }
 
-/// What it answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Answer {
-    /// It is done.
     Done {
-        /// What, in words; empty for a question.
+        /// A description of the action. Empty for `Status`.
         said: String,
-        /// All nodes, after it.
+        /// The state of all nodes after the action.
         nodes: Vec<NodeView>,
     },
-    /// It is not.
     Refused(#[serde(with = "Refusal")] Failure),
 }
 
-/// A [`Failure`] on the socket.
+/// The wire format of a [`Failure`].
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Failure")]
 struct Refusal {
@@ -88,28 +84,28 @@ struct Refusal {
     next: String,
 }
 
-/// A node as it is shown.
+/// A node's status for display.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct NodeView {
-    /// What the commands of `dev` call it.
+    /// The number that `dev` commands use for the node.
     pub(super) node: u8,
-    /// What the cluster calls it.
+    /// The node's name in the cluster.
     pub(super) name: String,
     pub(super) state: NodeState,
     pub(super) endpoint: String,
     pub(super) metrics_url: String,
-    /// `None` while it is dead.
+    /// `None` if the process is not running.
     pub(super) pid: Option<u32>,
-    /// Numbers of the nodes to which it has no way.
+    /// Numbers of the nodes that this node cannot reach.
     pub(super) cut_off_from: Vec<u8>,
 }
 
-/// What a node's process does.
+/// The state of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum NodeState {
     Running,
-    /// Frozen by `dev pause`.
+    /// Paused by `dev pause`.
     Paused,
     Dead,
 }
@@ -125,7 +121,6 @@ impl NodeState {
 }
 
 impl NodeView {
-    /// Tells whether it can answer.
     pub(super) fn is_running(&self) -> bool {
         self.state == NodeState::Running
     }
@@ -158,7 +153,7 @@ impl View for NodeView {
     }
 }
 
-/// Returns where the socket of a cluster lies.
+/// Returns the socket path for the cluster whose first node uses `port`.
 pub(super) fn path(port: u16) -> PathBuf {
     path_in(&std::env::temp_dir(), port)
 }
@@ -167,7 +162,8 @@ fn path_in(folder: &Path, port: u16) -> PathBuf {
     folder.join(format!("pgcapture-dev-{port}.sock"))
 }
 
-/// Asks the `dev` whose socket is at `path`; returns what it said, and all nodes.
+/// Sends a request to the control socket at `path`. Returns the result's description and the state
+/// of all nodes.
 pub(super) async fn ask(
     path: &Path,
     request: &Request,
@@ -203,7 +199,7 @@ fn line<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     Ok(line)
 }
 
-/// Reads one line; `None` when there is none.
+/// Reads one line. Returns `None` at end of stream.
 async fn read_line(stream: &mut UnixStream) -> io::Result<Option<String>> {
     let mut line = String::new();
     let limited = stream.take(LINE_BYTES_MAX);
@@ -211,7 +207,8 @@ async fn read_line(stream: &mut UnixStream) -> io::Result<Option<String>> {
     Ok((length > 0).then_some(line))
 }
 
-/// The side of the running `dev`, which takes requests one after another. Gone when dropped, and when this process is killed.
+/// The server side of the control socket, which handles one request at a time. The socket file is
+/// removed on drop, and also if this process is killed.
 #[derive(Debug)]
 pub(super) struct Server {
     path: PathBuf,
@@ -220,7 +217,7 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Listens at a path. What a dead `dev` left there is replaced.
+    /// Listens at `path`, replacing any stale socket left by an earlier `dev`.
     pub(super) async fn start(path: PathBuf) -> Result<Self, Failure> {
         if UnixStream::connect(&path).await.is_ok() {
             let text = format!("a dev answers at {} already", path.display());
@@ -240,7 +237,7 @@ impl Server {
         })
     }
 
-    /// Waits for a command.
+    /// Accepts the next connection.
     pub(super) async fn next(&self) -> UnixStream {
         loop {
             match self.listener.accept().await {
@@ -262,9 +259,11 @@ impl Drop for Server {
     }
 }
 
-/// Makes the socket where nobody else can open it before it has its rights, then puts it in its place. It
-/// is made beside that place, since a file moves in one step within one file system only, and under a
-/// shorter name, since a socket's path is limited to 107 bytes.
+/// Binds the socket in a private directory, sets its permissions and renames it to `path`, so that
+/// no other user can open it in between.
+///
+/// The private directory is next to `path` because a rename is atomic only within one file system.
+/// Its name is short because a socket path is limited to 107 bytes.
 fn listen(path: &Path) -> io::Result<UnixListener> {
     let beside = path.parent().unwrap_or_else(|| Path::new("."));
     let folder = tempfile::Builder::new()
@@ -278,7 +277,7 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Hears what a command wants, has it done, and answers.
+/// Reads one request, passes it to the handler and writes the response.
 pub(super) async fn serve(
     mut stream: UnixStream,
     obey: impl AsyncFnOnce(Request) -> Result<Answer, Failure>,

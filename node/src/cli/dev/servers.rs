@@ -1,4 +1,4 @@
-//! The servers beside the source: standbys, replicas that follow, and an empty one to upgrade to.
+//! The additional servers of `dev`: standbys, logical replicas and an empty upgrade target.
 
 use std::path::PathBuf;
 
@@ -10,36 +10,39 @@ use pgcapture_world::{NoPrograms, Server};
 
 use crate::cli::orders;
 
-/// At most this many of a kind; each is a PostgreSQL of its own.
+/// Maximum number of servers of each kind. Each is a separate PostgreSQL instance.
 const REPLICAS_MAX: i64 = 4;
 
-/// Which of them are wanted.
+/// Options for the additional servers.
 #[derive(Args, Debug)]
 pub(super) struct ServersArgs {
-    /// Standbys beside the PostgreSQL, from which existing rows are read; without any they are read
-    /// from the PostgreSQL itself.
+    /// Number of standbys to start for dumps to read from; with none, dumps read from the source
+    /// itself.
     #[arg(long, value_name = "N", default_value_t = 0, conflicts_with = "pg",
           value_parser = clap::value_parser!(u8).range(0..=REPLICAS_MAX))]
     replicas: u8,
-    /// Replicas that follow: servers that get the shop and every change of it, and serve existing rows.
+    /// Number of logical replicas to start, which receive the shop and all its changes and also
+    /// serve dumps.
     #[arg(long, value_name = "N", default_value_t = 0, conflicts_with = "pg",
           value_parser = clap::value_parser!(u8).range(0..=REPLICAS_MAX))]
     followers: u8,
-    /// Start an empty server with the initdb and postgres of this directory, to try `pgcapture upgrade`.
+    /// Start an empty server from the initdb and postgres in this directory, for trying
+    /// `pgcapture upgrade`.
     #[arg(long, value_name = "DIR", conflicts_with = "pg")]
     upgrade_to: Option<PathBuf>,
 }
 
-/// Those that run.
+/// The running servers.
 #[derive(Debug, Default)]
 pub(super) struct Servers {
-    /// Each with its name and its kind.
+    /// Name, kind and server of each replica.
     replicas: Vec<(String, &'static str, Server)>,
     upgrade_to: Option<Server>,
 }
 
 impl Servers {
-    /// Starts them and tells the node at `address`. `own` is the server of the source, unless the user named one.
+    /// Starts the servers and registers them with the node at `address`. `own` is the source
+    /// server, or `None` if the user supplied it.
     pub(super) async fn start(
         &mut self,
         args: &ServersArgs,
@@ -80,7 +83,8 @@ impl Servers {
         Ok(())
     }
 
-    /// Says where they are; `source` ends a command that names the source.
+    /// Formats the servers' addresses. `source` is the argument text that selects the source in a
+    /// suggested command.
     pub(super) fn lines(&self, source: &str) -> String {
         let replicas = self.replicas.iter();
         let replicas =
@@ -104,7 +108,7 @@ impl Servers {
         replicas.chain(&mut self.upgrade_to)
     }
 
-    /// The address of the server to upgrade to.
+    /// Returns the URL of the upgrade target.
     pub(super) fn upgrade_url(&self) -> Option<String> {
         self.upgrade_to.as_ref().map(|it| it.url("postgres"))
     }

@@ -1,10 +1,10 @@
-//! The sample shop: tables with the types that make change capture interesting.
+//! The sample shop of `dev`: tables with the types that make change capture interesting.
 //!
-//! Some orders are there before anything is captured: only a dump brings them.
-//! A jsonb, a numeric, a timestamptz, an array, an enum, and a text that PostgreSQL stores out of
-//! line (TOAST), so that unchanged values are seen to be left out.
+//! The columns include jsonb, numeric, timestamptz, an array, an enum, and a TOASTed text that
+//! shows how unchanged values are omitted. Some orders exist before capture starts, so only a dump
+//! delivers them.
 //!
-//! Its load writes at a rate, as a shop does: many new orders, fewer changes, few deletions.
+//! The load generator writes at a fixed rate, with many new orders, fewer updates and few deletes.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -16,13 +16,15 @@ use pgcapture_commands::Failure;
 use rand::Rng as _;
 use tokio_util::sync::CancellationToken;
 
-/// Where the shop lies in a server that is not ours.
+/// The shop's schema on a user-supplied server.
 const FOREIGN_SCHEMA: &str = "pgcapture_dev";
 
-/// Not a name of ours: to the fence of an upgrade the shop is an application like any other.
+/// Deliberately not a pgcapture application name, so that an upgrade's fence treats the shop like
+/// any other application.
 const APPLICATION: &str = "sample shop";
 
-/// The tables, in the current schema. `EXTERNAL` keeps the manual out of line and uncompressed.
+/// The tables, created in the current schema. `EXTERNAL` storage keeps a long note out of line and
+/// uncompressed.
 const TABLES: &str = "
 CREATE TYPE order_status AS ENUM ('placed', 'paid', 'shipped', 'returned');
 CREATE TABLE customers (
@@ -60,33 +62,32 @@ FROM generate_series(1, 5000) AS n;
 INSERT INTO items SELECT id, 1, 'sku-' || id % 1000, 1, total FROM orders;
 ";
 
-/// Writes come in groups this often: smooth for the eye, few wake-ups.
+/// Interval between groups of writes: short enough to look smooth, with few wake-ups.
 const TICK: Duration = Duration::from_millis(20);
 
-/// Pause before the load connects again.
+/// Delay before the load generator reconnects.
 const AGAIN_AFTER: Duration = Duration::from_millis(250);
 
-/// How a database refuses writes that an upgrade has fenced.
+/// SQLSTATE with which a database fenced by an upgrade rejects writes.
 const READ_ONLY: &str = "25006";
 
-/// The highest rate: beyond it, measure with `pgcapture bench`.
+/// Maximum rate. Use `pgcapture bench` for higher rates.
 const RATE_MAX: u32 = 100_000;
 
-/// Length of a note that PostgreSQL stores out of line.
+/// A note of this length is TOASTed.
 const LONG_NOTE_BYTES: usize = 4_000;
 
-/// The shop and the way to it.
+/// Connection details of the sample shop.
 #[derive(Clone, Debug)]
 pub(super) struct Shop {
     config: Config,
-    /// Without a password.
+    /// The connection URL without the password.
     pub(super) url: String,
-    /// Of the tables.
     pub(super) schema: &'static str,
 }
 
 impl Shop {
-    /// Makes the tables; in a foreign server in a schema of their own.
+    /// Creates the tables. On a user-supplied server they get their own schema.
     pub(super) async fn create(url: &str, is_foreign: bool) -> Result<Self, Failure> {
         let bad = |error: ConfigError| Failure::new(2, error.explanation(), error.to_string());
         let config = Config::parse(url).map_err(bad)?;
@@ -101,7 +102,7 @@ impl Shop {
         Ok(shop)
     }
 
-    /// The same shop in another database; `None` for what is no address.
+    /// Returns the same shop in another database, or `None` if `url` is invalid.
     pub(super) fn at(&self, url: &str) -> Option<Self> {
         let config = Config::parse(url).ok()?.with_application_name(APPLICATION);
         Some(Self {
@@ -125,21 +126,21 @@ impl Shop {
         connection.query(&sql).await.map(drop)
     }
 
-    /// Drops the shop from a foreign server.
+    /// Drops the shop from a user-supplied server.
     pub(super) async fn drop(&self) -> Result<(), PgError> {
         let mut connection = self.connect().await?;
         let sql = format!("DROP SCHEMA IF EXISTS {} CASCADE", self.schema);
         connection.query(&sql).await.map(drop)
     }
 
-    /// Connects for ordinary SQL.
+    /// Opens a regular, non-replication connection.
     async fn connect(&self) -> Result<Connection, PgError> {
         let config = self.config.clone().with_default_search_path();
         Connection::connect(&config, Replication::Off).await
     }
 }
 
-/// A wanted load: row changes a second.
+/// The value of `--load`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Load {
     rows_per_second: u32,
@@ -167,7 +168,8 @@ impl fmt::Display for Load {
     }
 }
 
-/// Writes until `stop`, to whichever of the shops takes writes; a lost connection is made anew.
+/// Writes to whichever shop accepts writes until `stop` is cancelled. Reconnects after a lost
+/// connection.
 pub(super) fn start_load(load: Load, shops: Vec<Shop>, stop: CancellationToken) -> Task<()> {
     spawn(TaskKind::Tool, "load", async move {
         let mut shops = shops.iter().cycle().peekable();
@@ -212,8 +214,8 @@ async fn write_until(load: Load, shop: &Shop, stop: &CancellationToken) -> Resul
     }
 }
 
-/// Appends one statement and returns how many rows it changes, about; what is sent together is one
-/// transaction.
+/// Appends one statement and returns roughly how many rows it changes. Statements sent together
+/// form one transaction.
 fn push_statement(sql: &mut String) -> u32 {
     let mut random = rand::rng();
     let dice = random.random_range(0..100);
@@ -254,7 +256,7 @@ fn push_statement(sql: &mut String) -> u32 {
             1
         }
         _ => {
-            // The oldest order goes: the tables stay small however long the load runs.
+            // Delete the oldest orders so that the tables stay small however long the load runs.
             sql.push_str(
                 "DELETE FROM orders WHERE id IN (SELECT id FROM orders ORDER BY id LIMIT 12);\n",
             );

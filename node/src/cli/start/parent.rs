@@ -1,7 +1,7 @@
-//! Notices that the process which started this one is gone: for the nodes of `pgcapture dev`.
+//! Detects that the parent process has exited. Used by the nodes of `pgcapture dev`.
 //!
-//! The parent holds the other end of stdin and writes nothing. The system closes it with the parent,
-//! however that ends.
+//! The parent holds the other end of stdin and never writes to it. The kernel closes that end
+//! however the parent exits.
 
 use std::{
     io,
@@ -11,25 +11,25 @@ use std::{
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::{io::AsyncReadExt as _, net::unix::pipe};
 
-/// The parent's end of stdin.
+/// Watches the stdin pipe from the parent.
 #[derive(Debug)]
 pub(in crate::cli) struct Parent {
     pipe: Option<pipe::Receiver>,
 }
 
 impl Parent {
-    /// Of a process that goes on alone.
+    /// Returns a watcher that never fires, for a process that is independent of its parent.
     pub(in crate::cli) const fn nobody() -> Self {
         Self { pipe: None }
     }
 
-    /// Watches stdin if `is_wanted`; otherwise the parent does not matter.
+    /// Watches stdin if `is_wanted`; otherwise ignores the parent.
     pub(super) fn watch(is_wanted: bool) -> io::Result<Self> {
         if !is_wanted {
             return Ok(Self::nobody());
         }
-        // A process that `dev pause` has stopped would not notice that its stdin ends: then it goes
-        // on, and does.
+        // A process stopped by `dev pause` would not notice that stdin has closed, so have the
+        // kernel resume it when the parent exits.
         set_parent_process_death_signal(Some(Signal::CONT))?;
         let stdin: OwnedFd = io::stdin().as_fd().try_clone_to_owned()?;
         Ok(Self {
@@ -37,13 +37,13 @@ impl Parent {
         })
     }
 
-    /// Waits until the parent is gone.
+    /// Waits until the parent has exited.
     pub(super) async fn gone(&mut self) {
         let Some(pipe) = &mut self.pipe else {
             return std::future::pending().await;
         };
         let mut said = [0; 64];
-        // An error is an end as well.
+        // Treat a read error as end of file.
         while pipe.read(&mut said).await.is_ok_and(|length| length > 0) {}
     }
 }

@@ -1,11 +1,12 @@
-//! The texts that a program says, read from its own source: string literals outside of tests.
+//! Extracts the string literals from the source code, excluding tests, so that user-facing messages
+//! can be checked.
 
 use std::{
     fs,
     path::{Path, PathBuf},
 };
 
-/// A literal, and the code right before it.
+/// A string literal and the code that precedes it.
 #[derive(Debug)]
 pub(super) struct Literal {
     pub(super) text: String,
@@ -13,10 +14,10 @@ pub(super) struct Literal {
     pub(super) file: String,
 }
 
-/// So much of the code before a literal is kept: it says what the text is for.
+/// Amount of preceding code to keep, which shows what the literal is used for.
 const BEFORE_BYTES: usize = 80;
 
-/// Where the program's code is, from its own crate.
+/// The source directories, relative to this crate.
 const FOLDERS: [&str; 6] = [
     "src",
     "agreed/src",
@@ -26,7 +27,7 @@ const FOLDERS: [&str; 6] = [
     "../actors/src",
 ];
 
-/// Returns every literal of the crates' code.
+/// Returns every string literal in `FOLDERS`.
 pub(super) fn literals() -> Vec<Literal> {
     let node = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut folders = Vec::from(FOLDERS.map(|folder| node.join(folder)));
@@ -88,7 +89,7 @@ fn split(code: &str, file: &str) -> Vec<Literal> {
     found
 }
 
-/// Reads a literal up to its end; returns it and the length of its written form.
+/// Parses a string literal. Returns its value and its length in the source.
 fn literal(code: &str) -> (String, usize) {
     let mut text = String::new();
     let mut characters = code.char_indices().peekable();
@@ -96,7 +97,7 @@ fn literal(code: &str) -> (String, usize) {
         match character {
             '"' => return (text, at + 1),
             '\\' => match characters.next() {
-                // The line goes on after the indentation.
+                // A line continuation skips the next line's indentation.
                 Some((_, '\n')) => {
                     while characters
                         .next_if(|(_, next)| next.is_whitespace())

@@ -1,4 +1,4 @@
-//! `pg2pulsar` on a database that neither program has captured before.
+//! `pg2pulsar` on a database that neither implementation has captured before.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use super::{CAPTURE, Old, old};
 
-/// Returns the table of each of the first changes in the topic.
+/// Returns the tables of the first `count` changes in the topic.
 async fn first_tables(old: &Old, count: usize) -> Result<Vec<String>> {
     let reader = old.reader().await?;
     let start = [("Start", "earliest".into())];
@@ -28,7 +28,8 @@ async fn a_named_table_without_a_key_is_captured_with_a_warning() -> Result<()> 
     };
     let tables = "CREATE TABLE keyless (id bigint); CREATE TABLE other (id bigint)";
     old.server.sql(tables).await?;
-    // The second start has no state, so it finds the publication as the Go program would leave it.
+    // The second start has no state, so it finds the publication as the Go implementation would
+    // leave it.
     for folder in ["first", "second"] {
         let folder = old.shell.file(folder).display().to_string();
         old.shell.set("STATE_DIRECTORY", &folder);
@@ -60,7 +61,8 @@ async fn a_role_that_cannot_publish_all_tables_captures_its_own() -> Result<()> 
     Ok(())
 }
 
-/// The tables of the Go program's extension, and a trigger that records every DDL statement as it does.
+/// The tables of the Go implementation's extension, and a trigger that records DDL statements in
+/// the same way.
 const EXTENSION: &str = "
     CREATE TABLE pgcapture.ddl_logs (id serial PRIMARY KEY, query text, tags text[], activity jsonb);
     CREATE FUNCTION pgcapture.current_query() RETURNS text RETURN pg_catalog.current_query();
@@ -70,7 +72,7 @@ const EXTENSION: &str = "
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_extension_of_the_go_program_is_created_where_the_server_has_it() -> Result<()> {
-    // Older servers find extensions only in their installation.
+    // Older servers find extensions only in their installation directory.
     let (Some(setup), Some(mut old)) = (Server::setup().with_major(18..)?, old().await?) else {
         return Ok(());
     };
@@ -95,7 +97,7 @@ async fn the_extension_of_the_go_program_is_created_where_the_server_has_it() ->
         old.capture().await?.end(Signal::TERM).await?;
     }
     let session = old.server.session("postgres").await?;
-    // The first statement of the Go program.
+    // The first statement that the Go implementation runs.
     session
         .sql("CREATE EXTENSION IF NOT EXISTS pgcapture")
         .await?;
@@ -106,7 +108,7 @@ async fn the_extension_of_the_go_program_is_created_where_the_server_has_it() ->
         "our comments on the publication"
     );
 
-    // The extension records that statement too, and an applier must pass over it.
+    // The extension records that statement too, and an applier must skip it.
     let restart = "INSERT INTO pgcapture.ddl_logs (query) VALUES ('CREATE EXTENSION IF NOT EXISTS pgcapture')";
     session.sql(restart).await?;
     session.sql("CREATE TABLE t (id int PRIMARY KEY)").await?;

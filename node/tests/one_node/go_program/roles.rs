@@ -1,4 +1,5 @@
-//! Dumps with `controller`, `agent` and `gateway` as separate processes, started with the Go program's command lines.
+//! Dumps with `controller`, `agent` and `gateway` as separate processes, started with the Go
+//! implementation's command lines.
 
 use pgcapture_proto::pgcapture::{
     AgentDumpRequest, DumpInfoResponse, ScheduleRequest, agent_client::AgentClient,
@@ -99,7 +100,7 @@ async fn a_schedule_reaches_the_consumer_through_all_three_roles() -> Result<()>
     assert_eq!(dumped_ids(&mut consumer, 2).await?, [2, 3]);
     controlling.until_said("a schedule has ended").await?;
 
-    // The gateway reconnects to a controller, and a range that is sent back comes again.
+    // The gateway reconnects to a restarted controller, and a requeued range is delivered again.
     assert_eq!(controlling.end(Signal::TERM).await?, Some(0));
     let _controlling = start(shell, controller_line).await?;
     schedule(&controller, &["keyless"]).await??;
@@ -141,7 +142,7 @@ async fn a_configured_uri_is_never_unknown() -> Result<()> {
     let (mut shell, unused_port, port) = (Shell::new(PROGRAM)?, Port::reserve()?, Port::reserve()?);
     let uris = serde_json::json!({URI: {"PulsarURL": format!("pulsar://{}", unused_port.address()), "PulsarTopic": "shop"}});
     shell.set("URIS", &uris.to_string());
-    // One source is added shortly after the start, the other one never.
+    // One source is added shortly after startup. The other is never added.
     let _gateway = shell.start(&format!(
         "gateway --ListenAddr {} --ResolverConfig \"$URIS\" --data-dir $FOLDER/data --set source.down.url=postgres://me@{}/db",
         port.address(),

@@ -1,4 +1,5 @@
-//! A writer that fails after it has accepted every change: nothing but its failure can restart the capture.
+//! A topic writer that fails after it has accepted every change. Only that failure itself can
+//! trigger a restart of the capture.
 
 use pgcapture_world::{Consumer, Result, SOURCE, until};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! What goes wrong on a replica is said, and nothing is lost by it.
+//! Failures on a logical replica are reported and lose no data.
 
 use pgcapture_world::{Disk, Folder, Link, Result};
 
@@ -17,7 +17,8 @@ async fn what_the_replica_lacks_halts_it_until_it_is_there() -> Result<()> {
         "{ADD} --whole-schema # 3: PGC-I14 … public.t to public.apart"
     ))
     .await?;
-    // Both servers have the same files: only by another name can one lack an extension.
+    // Both servers use the same installation, so rename an extension to make it missing on the
+    // replica.
     source.sql("ALTER TABLE t DROP a; UPDATE pg_extension SET extname = 'rare' WHERE extname = 'citext'").await?;
     node.run(&format!("{ADD} --whole-schema # 3: PGC-I07 … rare"))
         .await?;
@@ -110,7 +111,7 @@ async fn a_skipped_change_leaves_one_record_and_a_foreign_position_halts() -> Re
         replica.value(records).await?,
         "PGC-A07 INSERT public.t id=1"
     );
-    // What is applied has an origin, by which a reader of the replica leaves it out.
+    // Applied changes carry a replication origin, so a reader of the replica can filter them out.
     for (only_local, count) in [(false, "2"), (true, "0")] {
         let changes = format!(
             "SELECT count(*) FROM pg_logical_slot_peek_changes('seen', NULL, NULL, \

@@ -1,4 +1,5 @@
-//! What a source without our event triggers sends to a replica gives no role more rights there.
+//! Messages from a source without our event triggers cannot escalate any role's privileges on the
+//! replica.
 
 use pgcapture_world::Result;
 
@@ -7,7 +8,7 @@ use super::pair::Pair;
 const SCHEMA: &str = "CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; CREATE TABLE done (id int PRIMARY KEY); \
      CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO app; INSERT INTO t VALUES (1)";
 
-/// The table of the Go program's extension.
+/// The table of the Go implementation's extension.
 const LOGS: &str = "CREATE SCHEMA pgcapture; \
      CREATE TABLE pgcapture.ddl_logs (id serial PRIMARY KEY, query text, tags text[], activity jsonb)";
 

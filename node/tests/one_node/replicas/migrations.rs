@@ -1,4 +1,5 @@
-//! A replica is equal to its source after a migration, or halts and says why.
+//! After a schema migration, a logical replica either equals its source or halts with an
+//! explanation.
 
 use pgcapture_world::Result;
 
@@ -45,7 +46,7 @@ async fn a_truncated_partition_is_copied_again() -> Result<()> {
     let source = &pair.world.server;
     pair.follow("--whole-schema").await?;
 
-    // Without a TRUNCATE, a key that is taken is a conflict.
+    // Without a TRUNCATE, a duplicate key is a conflict.
     pair.replica.sql("INSERT INTO t VALUES (1, 9)").await?;
     source.sql("INSERT INTO t VALUES (1, 0)").await?;
     pair.until("halted", "id=1").await?;

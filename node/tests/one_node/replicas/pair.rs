@@ -1,4 +1,5 @@
-//! A source, a server for its replica, and how both are compared.
+//! Fixture for replica tests: a source, a server for its logical replica, and helpers that compare
+//! them.
 
 use std::{collections::BTreeSet, env, path::Path};
 
@@ -8,10 +9,10 @@ use tokio::process::Command;
 
 use crate::PROGRAM;
 
-/// Adds the replica `r1`.
+/// The command that adds replica `r1`.
 pub(super) const ADD: &str = "replica add r1 --source shop --follow --url $REPLICA";
 
-/// Every table with the number and a hash of its rows.
+/// Lists every table with its row count and a hash of its rows.
 const ROWS: &str = "SELECT format('%s %s', oid::regclass, substring(query_to_xml(format(\
      'SELECT concat(count(*), '' rows '', sum(hashtext(ROW(r.*)::text))) AS a FROM ONLY %s r', oid::regclass), \
      false, true, '')::text FROM '<a>(.*)</a>')) FROM pg_class WHERE relkind = 'r' AND relpersistence = 'p' \
@@ -23,8 +24,8 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    /// Captures a schema with these options of `source add`.
-    /// `PGCAPTURE_REPLICA_PG_BIN` gives the replica another major than the source's.
+    /// Captures `schema`, passing `options` to `source add`. Set `PGCAPTURE_REPLICA_PG_BIN` to run
+    /// the replica on a different major version from the source.
     pub(super) async fn of(schema: &str, options: &str) -> Result<Self> {
         let mut replica = Server::setup();
         if let Some(bin) = env::var_os("PGCAPTURE_REPLICA_PG_BIN") {
@@ -45,7 +46,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Waits until the replica is in a state, with trouble that has these words.
+    /// Waits until the replica is in `state` with a diagnostic that contains `words`.
     pub(super) async fn until(&self, state: &str, words: &str) -> Result<()> {
         let shown = self.world.node.until("replica show r1", |it| {
             it["state"] == state && it["trouble"].to_string().contains(words)
@@ -53,7 +54,8 @@ impl Pair {
         shown.await.map(drop)
     }
 
-    /// Waits until the replica has everything that is committed now, and copies no table. Needs a table `done`.
+    /// Waits until the replica has applied everything committed so far and has no table left to
+    /// recopy. Requires a table `done`.
     pub(super) async fn until_applied(&self) -> Result<()> {
         let mark = "INSERT INTO done SELECT count(*) FROM done RETURNING id";
         let mark = self.world.server.value(mark).await?;
@@ -70,7 +72,7 @@ impl Pair {
         .await
     }
 
-    /// Returns the tables whose rows differ, as each side has them.
+    /// Returns the count and hash, from each side, of every table whose rows differ.
     pub(super) async fn other_rows(&self) -> Result<Vec<String>> {
         let rows = async |server: &Server| -> Result<BTreeSet<String>> {
             Ok(server
@@ -94,8 +96,8 @@ impl Pair {
         .await
     }
 
-    /// Returns the entries of `pg_dump` that one side has and the other has not. Majors print the same schema differently:
-    /// between two only names, kinds and owners count.
+    /// Returns the `pg_dump` entries that only one side has. Major versions print the same schema
+    /// differently, so across versions only names, kinds and owners are compared.
     pub(super) async fn other_schema(&self) -> Result<Vec<String>> {
         let (source, replica) = (&self.world.server, &self.replica);
         let newer = if replica.major() > source.major() {

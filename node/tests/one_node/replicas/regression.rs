@@ -1,5 +1,5 @@
-//! PostgreSQL's own regression SQL runs on a source, and a replica follows. Whatever does not fit on the way, or differs at
-//! the end, must be named in the docs.
+//! Runs PostgreSQL's own regression SQL on a source that has a logical replica. Every conflict
+//! during the run, and every difference at the end, must be listed in the documentation.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -10,16 +10,17 @@ use tokio::time::timeout;
 
 use super::pair::Pair;
 
-/// Files with many kinds of DDL and few rows.
+/// The default files, which have many kinds of DDL and few rows.
 const USUAL: &str = "enum typed_table select_into truncate";
 
-/// Where differences are explained.
+/// The page that documents the known differences.
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/replica-limits.md");
 
-/// For one file, and for the replica to catch up with all of them.
+/// Timeout for running one file, and for the replica to catch up with all of them.
 const STEP_MAX: Duration = Duration::from_secs(900);
 
-/// Roles and tablespaces belong to a server: they are made by its administrator.
+/// Creates the roles and the tablespace on the replica. They are server-wide objects, which an
+/// administrator must create.
 async fn prepare(replica: &Server, regression: &Regression) -> Result<()> {
     let mut sql = String::new();
     for name in &regression.names {
@@ -44,7 +45,7 @@ async fn prepare(replica: &Server, regression: &Regression) -> Result<()> {
         .map(drop)
 }
 
-/// Returns what differs once everything is applied, unless the page names it.
+/// Waits until everything is applied and returns the differences that the page does not list.
 async fn unexplained(pair: &Pair, page: &str) -> Result<Vec<String>> {
     pair.world
         .server
@@ -89,7 +90,7 @@ async fn a_replica_follows_the_regression_tests_of_postgres() -> Result<()> {
         ends.push(format!("('{name}', '{end}'::pg_lsn)"));
     }
     assert_eq!(source.value("SELECT count(*) FROM tenk1").await?, "10000");
-    // The node publishes some tables a moment after they were made.
+    // The node adds some tables to the publication shortly after they are created.
     source
         .sql(
             "CREATE TABLE harness.last (id int PRIMARY KEY DEFERRABLE) PARTITION BY LIST (id); \

@@ -1,4 +1,5 @@
-//! `replica skip`, `replica recopy` and `replica set` get a halted replica going again, also during an upgrade.
+//! `replica skip`, `replica recopy` and `replica set` recover a halted replica, including during an
+//! upgrade.
 
 use pgcapture_world::{Node, Result};
 

@@ -1,4 +1,4 @@
-//! No role of the source gains rights on a replica, or stops it.
+//! A role on the source can neither gain privileges on a logical replica nor halt it.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ const SCHEMA: &str = "CREATE ROLE app; CREATE ROLE guest; CREATE TABLE done (id 
      CREATE VIEW report AS SELECT 1; CREATE EXTENSION citext; \
      SET ROLE app; CREATE TABLE t (id citext PRIMARY KEY, v varchar UNIQUE); INSERT INTO t VALUES ('a'); RESET ROLE";
 
-/// A new column whose default tries to leave its role, and notes as whom it ends up.
+/// Adds a column whose default tries to escape its role and logs the role that it ends up with.
 const ESCAPE: &str = "SET SESSION AUTHORIZATION app; \
      CREATE FUNCTION who() RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN \
       BEGIN PERFORM set_config('role', 'none', true); EXCEPTION WHEN insufficient_privilege THEN NULL; END; \
@@ -25,7 +25,7 @@ async fn ddl_runs_as_its_author_in_a_context_that_it_cannot_leave() -> Result<()
     replica.sql("CREATE ROLE app; CREATE ROLE guest").await?;
     pair.follow("--whole-schema").await?;
     source.sql(ESCAPE).await?;
-    // A better match for the key than the operator of citext.
+    // Define an operator that matches the key's type better than citext's own.
     let operator = "SET ROLE app; CREATE DOMAIN code AS citext; \
          CREATE FUNCTION same(code, code) RETURNS boolean LANGUAGE plpgsql \
           AS $$ BEGIN RAISE WARNING 'the operator runs'; RETURN true; END $$; \
@@ -89,10 +89,10 @@ async fn without_owners_an_unprivileged_role_replays_and_guests_control_nothing(
     pair.until_equal().await
 }
 
-/// Tables with code of their owner `app` in every place.
+/// Tables with code owned by `app` in every place where a table can have code.
 const CODE: &str = include_str!("rights.sql");
 
-/// The places of [`CODE`] whose code runs when a row is inserted.
+/// The places in [`CODE`] whose code runs on insert.
 const PLACES: [&str; 11] = [
     "built-in",
     "check",
@@ -107,7 +107,7 @@ const PLACES: [&str; 11] = [
     "subtype_diff",
 ];
 
-/// Changes alone and in batches, with and without a new key.
+/// Single-row and batched changes, with and without a key change.
 const CHANGES: &str = "CALL for_each_table('INSERT INTO %s (id, v) SELECT n, n FROM generate_series(10, 19) n'); \
      CALL for_each_table('UPDATE %s SET v = v + 1 WHERE id BETWEEN 1 AND 6'); \
      CALL for_each_table('UPDATE %s SET id = 20 WHERE id = 1'); \
@@ -116,7 +116,7 @@ const CHANGES: &str = "CALL for_each_table('INSERT INTO %s (id, v) SELECT n, n F
      UPDATE computed SET serial = DEFAULT WHERE id = 2; \
      TRUNCATE filtered; INSERT INTO filtered VALUES (2, 2), (3, 3)";
 
-/// Returns who has run which code according to a server's log, after its first `from` bytes.
+/// Returns which code ran as which role, according to the server log after byte offset `from`.
 fn runs(server: &Server, from: usize) -> BTreeSet<String> {
     let log = server.log();
     let warnings = log[from..]
@@ -127,11 +127,13 @@ fn runs(server: &Server, from: usize) -> BTreeSet<String> {
     runs.filter(|text| text.contains(" runs as ")).collect()
 }
 
-/// Writes rows in every way, and expects each to run all code as `owner`, and to leave the replica equal.
+/// Writes rows through every path, and checks that each runs all code as `owner` and leaves the
+/// replica equal to the source.
 async fn every_path_runs_code_as(pair: &Pair, options: &str, owner: &str) -> Result<()> {
     let (source, replica, node) = (&pair.world.server, &pair.replica, &pair.world.node);
     let expected = BTreeSet::from(PLACES.map(|place| format!("{place} runs as {owner}")));
-    // The comparison runs code as the test's superuser, so the next step starts after it.
+    // The comparison runs code as the test's superuser, so the next step reads the log from after
+    // it.
     let check = async |step: &str, from: usize| -> Result<usize> {
         assert_eq!(runs(replica, from), expected, "{step}");
         assert_eq!(pair.other_rows().await?, [""; 0], "{step}");
@@ -180,7 +182,8 @@ async fn without_owners_code_in_a_table_runs_as_the_stand_in_on_each_major() -> 
     every_path_runs_code_as(&pair, "", "pgcapture_replay").await
 }
 
-/// A table whose check logs its role, and runs the statement in the row if the server is a replica.
+/// A table whose check constraint logs its role and, on a replica, executes the statement stored in
+/// the row.
 const OBEDIENT: &str = "CREATE ROLE app; CREATE ROLE heir; CREATE TABLE done (id int PRIMARY KEY); \
      GRANT CREATE ON SCHEMA public TO app, heir; SET ROLE app; \
      CREATE FUNCTION obey(place text, statement text) RETURNS text LANGUAGE plpgsql AS $$ BEGIN \
@@ -241,7 +244,7 @@ async fn a_default_that_the_replica_fills_in_runs_as_the_owner() -> Result<()> {
 async fn a_replica_role_that_is_no_superuser_acts_as_the_owner() -> Result<()> {
     let mut pair = Pair::of(&format!("{OBEDIENT}; INSERT INTO t VALUES (1)"), "").await?;
     if pair.replica.major() < 15 {
-        // Only a superuser may set session_replication_role there.
+        // Before PostgreSQL 15, only a superuser may set `session_replication_role`.
         return Ok(());
     }
     let role = "CREATE ROLE app; CREATE ROLE writer LOGIN IN ROLE app; \

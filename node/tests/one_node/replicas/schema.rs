@@ -1,4 +1,4 @@
-//! The schema on a replica: all of it at first, what migrations do to it, and values of every type.
+//! Schema replication: the initial schema, migrations, and values of every type.
 
 use pgcapture_actors::postgres::{Config, Connection, Replication, sequences::copy_sequences};
 use pgcapture_world::{Result, Server};
@@ -28,7 +28,7 @@ async fn the_whole_schema_comes_with_owners_and_sequences_follow() -> Result<()>
     replica
         .sql("CREATE ROLE app; CREATE ROLE \"the reader\"")
         .await?;
-    // As around a cutover: the replica records DDL itself.
+    // The replica records DDL itself, as it does around a cutover.
     replica
         .sql(&node.run("source ddl install shop --print").await?.data)
         .await?;
@@ -68,9 +68,9 @@ async fn the_whole_schema_comes_with_owners_and_sequences_follow() -> Result<()>
     Ok(())
 }
 
-/// Each is one transaction, of a role that the replica does not have.
+/// Each migration is one transaction, run by a role that the replica does not have.
 const MIGRATIONS: [&str; 9] = [
-    // The key holds only if the rows come in this very transaction.
+    // The foreign key is satisfied only if the rows are applied in this same transaction.
     "CREATE TABLE kinds (id int PRIMARY KEY); INSERT INTO kinds VALUES (1); \
      ALTER TABLE t ADD kind int DEFAULT 1 REFERENCES kinds",
     "CREATE TABLE late (id int, r float8); INSERT INTO late SELECT i, random() FROM generate_series(1, 99) i; \
@@ -139,7 +139,7 @@ async fn without_event_triggers_a_change_is_noticed_and_never_guessed() -> Resul
 async fn edge_values_of_every_type_are_copied_written_and_found_again() -> Result<()> {
     let pair = Pair::of(pgcapture_world::EDGE_VALUES, "").await?;
     let source = &pair.world.server;
-    // Types of indexes and of the planner take no input.
+    // Types internal to indexes and the planner accept no input.
     let untried = "SELECT string_agg(typname, ' ') FROM pg_type WHERE typtype IN ('b', 'r', 'm') AND typarray <> 0 \
                    AND typname !~ '^(gtsvector|ghstore|intbig_gkey|ltree_gist|moods_multirange)$' \
                    AND oid NOT IN (SELECT type::regtype FROM edges)";

@@ -1,4 +1,5 @@
-//! An upgrade brings everything or names what it leaves, and removes its own objects at the end.
+//! An upgrade either migrates everything or reports what it leaves behind, and removes its own
+//! objects at the end.
 
 use anyhow::ensure;
 use pgcapture_world::{Ended, Node, Result, Server, ServerSetup, World};
@@ -6,10 +7,10 @@ use tokio::process::Command;
 
 use crate::{PROGRAM, T};
 
-/// A busy machine must not make a switchover give up.
+/// Keeps a switchover from being aborted on a busy machine.
 const PATIENT: &str = "--max-downtime 60s";
 
-/// Everything of ours that a database or its server can have.
+/// Lists every pgcapture object in a database or on its server.
 const OURS: &str = "SELECT concat_ws(' ', (SELECT string_agg(nspname, ' ') FROM pg_namespace WHERE nspname ~ 'pgcapture'), \
      (SELECT string_agg(tgname, ' ') FROM pg_trigger WHERE tgname ~ 'pgcapture'), \
      (SELECT string_agg(evtname, ' ') FROM pg_event_trigger WHERE evtname ~ 'pgcapture'), \
@@ -111,7 +112,8 @@ async fn a_switchover_names_schema_differences_up_to_the_fence() -> Result<()> {
     world.captures(&schema, "").await?;
     world.node.run("upgrade start shop --to $NEW").await?;
 
-    // The fence waits for this transaction, so the mapping comes after every earlier comparison.
+    // The fence waits for this transaction, so the user mapping is created after all earlier
+    // comparisons.
     let holder = old.session("template1").await?;
     holder
         .sql("BEGIN; ALTER DATABASE postgres SET work_mem = '5MB'")
@@ -143,7 +145,8 @@ async fn a_switchover_names_schema_differences_up_to_the_fence() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_plan_names_the_rights_that_a_switchover_needs() -> Result<()> {
-    // 15 is the first major on which other roles than superusers may set session_replication_role.
+    // PostgreSQL 15 is the first version in which non-superusers may set
+    // `session_replication_role`.
     let Some(setup) = Server::setup().with_major(15..)? else {
         return Ok(());
     };
@@ -168,7 +171,7 @@ async fn the_plan_names_the_rights_that_a_switchover_needs() -> Result<()> {
         "DROP TABLE theirs; ALTER TABLE t NO FORCE ROW LEVEL SECURITY; DROP FUNCTION watch CASCADE";
     old.sql(fixed).await?;
 
-    // The role may not end these sessions.
+    // The role may not terminate these sessions.
     let (administrator, _other) = (
         old.session("postgres").await?,
         new.session("postgres").await?,
@@ -204,7 +207,8 @@ async fn a_switchover_waits_for_the_tables_of_a_migration() -> Result<()> {
     let migration = "CREATE TABLE late (id int) PARTITION BY LIST (id); CREATE TABLE late_all PARTITION OF late DEFAULT; \
          INSERT INTO late VALUES (7); ALTER TABLE late ADD PRIMARY KEY (id)";
     world.server.sql(migration).await?;
-    // The reader keeps the event trigger from restoring the partition's replica identity, which is left to the node.
+    // The reader's lock keeps the event trigger from restoring the partition's replica identity, so
+    // the node must do it.
     let rekeyed = "CREATE TABLE rekeyed (id int PRIMARY KEY) PARTITION BY LIST (id); \
          CREATE TABLE rekeyed_all PARTITION OF rekeyed DEFAULT; ALTER TABLE rekeyed DROP CONSTRAINT rekeyed_pkey";
     world.server.sql(rekeyed).await?;
@@ -230,7 +234,7 @@ async fn a_switchover_waits_for_the_tables_of_a_migration() -> Result<()> {
     assert_eq!(new.value("TABLE late").await?, "7");
     assert_eq!(new.value("TABLE keyless").await?, "1");
 
-    // Right after a cutover the event triggers of the new source are at work.
+    // The new source's event triggers are active immediately after a cutover.
     new.sql("ALTER TABLE t SET UNLOGGED; INSERT INTO t VALUES (8); ALTER TABLE t SET LOGGED")
         .await?;
     world

@@ -1,4 +1,4 @@
-//! What consumers of the Go gateway rely on.
+//! The behavior that consumers of the Go gateway rely on.
 
 use pgcapture_actors::gateway::GatewayLimits;
 
@@ -103,7 +103,8 @@ fn acknowledgements_survive_a_node_that_is_not_drained() {
         for _ in 0..4 {
             messages.push(consumer.next().await);
         }
-        // The floor moves with the last one: once it is durable, so is the other.
+        // The second acknowledgement advances the low watermark. Once that is durable, the first is
+        // durable too.
         for index in [2, 0] {
             consumer.ack(&messages[index]).await;
         }

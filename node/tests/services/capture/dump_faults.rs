@@ -1,4 +1,5 @@
-//! Ranges that do not end well: consumers that leave, refuse, say nothing or lie, readers that die.
+//! Dump ranges that fail: consumers that disconnect, requeue, stall or send invalid
+//! acknowledgements, and readers that die.
 
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ async fn given_up(script: &mut Script) -> GivenUp {
     }
 }
 
-/// A node whose stream `shop` has a change at 10, and a range that is due.
+/// Returns a node whose stream `shop` has a change at LSN 10 and a scheduled range.
 async fn due() -> (Node, Script) {
     let (mut node, mut script) = dumping().await;
     node.publish(10, &["a"]).await;
@@ -91,7 +92,7 @@ fn a_row_that_is_refused_brings_its_range_again_and_again() {
                 matches!(&reason, GivenUp::Requeued(why) if why == "poisoned"),
                 "{reason:?}"
             );
-            // A late answer disturbs nobody, and changes go on.
+            // A late acknowledgement is harmless, and changes continue.
             consumer.ack(&first).await;
             node.publish(at + 10, &["b"]).await;
             assert_eq!(consumer.positions(1).await, [(at + 10, 1)]);
@@ -153,7 +154,7 @@ fn a_consumer_that_never_answers_rows_pauses_at_its_limit_and_loses_them_in_time
         let parameters = [("AckTimeout", "1s".into())];
         let mut consumer = node.join("shop", &parameters).await;
         open_whole(&mut script, 11, &["t"; 2]).await;
-        // Numbers begin anew when nobody was left to keep them.
+        // Range numbers restart once a subscription has had no sessions.
         let rows = consumer.positions(2).await;
         assert!(rows.iter().all(|(lsn, _)| *lsn == 0), "{rows:?}");
         assert!(matches!(given_up(&mut script).await, GivenUp::Stalled));
@@ -217,7 +218,7 @@ fn a_consumer_that_does_not_read_keeps_no_reader_when_it_is_dropped() {
         let sender = opening(&mut script).await.at(Lsn(11));
         let wide = "t".repeat(100_000);
         let mut sent = 0;
-        // Until nobody takes any more.
+        // Send until back-pressure blocks the reader.
         while let Ok(permit) =
             tokio::time::timeout(Duration::from_millis(200), sender.reserve()).await
         {

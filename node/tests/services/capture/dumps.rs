@@ -1,4 +1,4 @@
-//! Rows of dumps on the stream: where they come, what they look like, how they are answered.
+//! Dumped rows in the stream: their position, their format and how they are acknowledged.
 
 use std::sync::atomic::Ordering;
 
@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use super::harness::{Consumer, Node, earliest, id, node_with_ranges, position};
 use crate::{runtime::on_node_runtime, wait::soon};
 
-/// A node with a scripted source of ranges.
+/// Returns a node with a scripted range source.
 pub(crate) async fn dumping() -> (Node, Script) {
     let script = script();
     let ranges = std::sync::Arc::clone(&script.ranges);
@@ -27,7 +27,7 @@ pub(crate) async fn dumping() -> (Node, Script) {
     (node, script)
 }
 
-/// The same, with a change at 10 and a consumer of what comes after it.
+/// Like `dumping`, with a change at LSN 10 and a consumer that starts after it.
 async fn joined(parameters: &[(&str, Value)]) -> (Node, Script, Consumer) {
     let (mut node, script) = dumping().await;
     node.publish(10, &["a"]).await;
@@ -35,7 +35,8 @@ async fn joined(parameters: &[(&str, Value)]) -> (Node, Script, Consumer) {
     (node, script, consumer)
 }
 
-/// The same, with a consumer in order that got the change and has not answered it.
+/// Like `dumping`, with an ordered consumer that has received the change at LSN 10 but not
+/// acknowledged it.
 async fn in_order() -> (Node, Script, Consumer, CaptureMessage) {
     let (mut node, script) = dumping().await;
     node.publish(10, &["a"]).await;
@@ -45,7 +46,7 @@ async fn in_order() -> (Node, Script, Consumer, CaptureMessage) {
     (node, script, consumer, change)
 }
 
-/// Encoded rows of these tables.
+/// Returns one encoded row for each of `tables`.
 pub(crate) fn rows(tables: &[&str]) -> RowEvent {
     let (mut bytes, mut rows) = (Vec::new(), Vec::new());
     for table in tables {
@@ -87,7 +88,7 @@ pub(crate) async fn finished(script: &mut Script) -> (u64, Delivered) {
     }
 }
 
-/// Opens the next range at `at` with all its rows there.
+/// Opens the next range with a snapshot at `at`, and sends all of its rows.
 pub(crate) async fn open_whole(script: &mut Script, at: u64, tables: &[&str]) {
     let sender = opening(script).await.at(Lsn(at));
     send(&sender, rows(tables)).await;
@@ -98,7 +99,7 @@ pub(crate) async fn send(sender: &mpsc::Sender<RowEvent>, event: RowEvent) {
     sender.send(event).await.unwrap();
 }
 
-/// Receives rows of range `number` and says what they are, the last one marked.
+/// Receives `count` rows and checks that they belong to range `number`.
 async fn receive_rows(consumer: &mut Consumer, number: u32, count: usize) -> Vec<CaptureMessage> {
     let mut received = Vec::new();
     for _ in 0..count {
@@ -196,7 +197,7 @@ fn ranges_follow_each_other_while_the_next_is_opened() {
         send(&first, rows(&["t"])).await;
         send(&first, RowEvent::End).await;
         assert_eq!(consumer.positions(2).await, [(0, 1), (0, 2)]);
-        // The third is opened before anything is answered.
+        // The third range is opened before anything is acknowledged.
         open_whole(&mut script, 11, &["v"]).await;
         assert_eq!(consumer.positions(1).await, [(0, 3)]);
         for number in 1..=3 {
@@ -226,7 +227,7 @@ fn in_batches_rows_carry_their_place_and_one_answer_covers_many() {
         }
         assert_eq!(places[9], [1]);
         consumer.answer(&messages[5], "", true).await;
-        // What came before the rows is answered too.
+        // The cumulative acknowledgement also covers the change before the rows.
         let status = node.status_when("shop", |status| status.unacked == 0);
         assert!(status.await.range_count == 1);
         consumer.answer(&messages[9], "", true).await;
@@ -234,7 +235,7 @@ fn in_batches_rows_carry_their_place_and_one_answer_covers_many() {
     });
 }
 
-/// As a consumer answers that works on several rows at a time.
+/// This is how a consumer that processes several rows concurrently acknowledges them.
 #[test]
 fn rows_answered_out_of_order_are_done_once_a_cumulative_answer_names_the_last() {
     on_node_runtime(async {
@@ -251,7 +252,7 @@ fn rows_answered_out_of_order_are_done_once_a_cumulative_answer_names_the_last()
         for (nth, is_cumulative) in [(2, false), (3, false), (0, true), (1, true)] {
             consumer.answer(&messages[nth], "", is_cumulative).await;
         }
-        // All before the last one have come: it is named again.
+        // All earlier rows are now acknowledged, so acknowledge the last row again, cumulatively.
         consumer.answer(&messages[3], "", true).await;
         assert_eq!(finished(&mut script).await.1.row_count, 4);
     });

@@ -1,4 +1,5 @@
-//! Bad input and failing parts: a clear status, nothing lost, nobody else affected.
+//! Bad input and component failures produce a clear status, lose nothing and affect no other
+//! session.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -243,7 +244,7 @@ fn a_log_that_fails_ends_its_sessions_with_unavailable() {
     });
 }
 
-/// Opens a stream and then has a defect.
+/// A request source that opens a stream and then panics.
 #[derive(Default)]
 struct Defective {
     is_open: bool,
@@ -291,7 +292,7 @@ fn what_another_node_keeps_is_not_told_durable() {
         let status = consumer.close().await;
         assert_status(&status, Code::Unavailable, "PGC-G18", "another node");
         node.cursors.refused.lock().unwrap().clear();
-        // Nor is it forgotten here that it was not.
+        // This node also remembers that the acknowledgement was not saved.
         let mut again = node.open("shop", &[earliest()]).await;
         assert_eq!(position(&again.next().await), position(&message));
     });
@@ -303,13 +304,14 @@ fn sessions_end_when_another_node_has_moved_their_cursor() {
         let (mut node, mut consumer) = consuming(&["t", "u"], &[]).await;
         let message = consumer.next().await;
         node.cursors.refuse_shop();
-        // What is refused is saved again and again; the session lives until the cursor has moved.
+        // A rejected save is retried, and the session stays open until the committed position has
+        // been moved.
         consumer.ack(&message).await;
         let moved = node.cursors.move_shop(Checkpoint::new(Lsn(1), 2));
         let status = consumer.end().await;
         assert_status(&status, Code::Unavailable, "PGC-G18", "another node");
         assert_eq!(node.cursors.of_shop(), moved);
-        // Who comes now goes on from there.
+        // A new session resumes from the moved position.
         node.cursors.refused.lock().unwrap().clear();
         node.publish(2, &["t"]).await;
         let mut again = node.open("shop", &[earliest()]).await;

@@ -1,4 +1,5 @@
-//! A gateway on a free port, a log in memory, and consumers that speak the generated client.
+//! Harness for Capture tests: a gateway on a free port, an in-memory change log, and consumers that
+//! use the generated client.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,27 +43,27 @@ use tonic::{
 
 use crate::support::{listen, serve_on};
 
-/// Cursors in memory, as durable as the value itself.
+/// An in-memory store of committed positions. It survives a simulated restart.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryCursors {
     pub(crate) cursors: Mutex<BTreeMap<SubscriptionId, Cursor>>,
     pub(crate) is_failing: AtomicBool,
-    /// Kept by another node.
+    /// Subscriptions owned by another node, whose saves are rejected.
     pub(crate) refused: Mutex<BTreeSet<SubscriptionId>>,
 }
 
 impl MemoryCursors {
-    /// The cursor of the uri `shop`.
+    /// Returns the committed position of the URI `shop`.
     pub(crate) fn of_shop(&self) -> Cursor {
         self.cursors.lock().unwrap()[&id("shop", "shop")].clone()
     }
 
-    /// Another node keeps it from now on.
+    /// Simulates another node taking ownership of `shop`.
     pub(crate) fn refuse_shop(&self) {
         self.refused.lock().unwrap().insert(id("shop", "shop"));
     }
 
-    /// Another node has moved it.
+    /// Simulates another node moving the committed position of `shop`.
     pub(crate) fn move_shop(&self, floor: Checkpoint) -> Cursor {
         let moved = Cursor {
             floor,
@@ -106,7 +107,7 @@ impl CursorStore for MemoryCursors {
     }
 }
 
-/// Knows the stream `shop`.
+/// A resolver that knows only the stream `shop`.
 #[derive(Debug)]
 pub(crate) struct Shop(pub(crate) Arc<MemoryLog>);
 
@@ -149,7 +150,8 @@ pub(crate) async fn node() -> Node {
     node_with(GatewayLimits::default()).await
 }
 
-/// A node whose log has one transaction, and a consumer of `shop` from its beginning.
+/// Returns a node whose change log has one transaction, and a consumer of `shop` that starts at the
+/// beginning.
 pub(crate) async fn consuming(tables: &[&str], more: &[(&str, Value)]) -> (Node, Consumer) {
     let mut node = node().await;
     node.publish(1, tables).await;
@@ -162,7 +164,7 @@ pub(crate) async fn node_with(limits: GatewayLimits) -> Node {
     start(log, Arc::default(), limits).await
 }
 
-/// A node with a source of ranges.
+/// Returns a node with the given range source.
 pub(crate) async fn node_with_ranges(ranges: Arc<dyn RangeSource>, limits: GatewayLimits) -> Node {
     let log = MemoryLog::new(MemoryLogOptions::default());
     start_with(log, Arc::default(), ranges, limits).await
@@ -206,14 +208,15 @@ pub(crate) async fn serve(
 }
 
 impl Node {
-    /// Another life of the node on the same log and the same store. The old one is not drained.
+    /// Restarts the node with the same change log and store, without draining it first.
     pub(crate) async fn restart(self, limits: GatewayLimits) -> Self {
         let (log, cursors) = (Arc::clone(&self.log), Arc::clone(&self.cursors));
         drop(self);
         start(log, cursors, limits).await
     }
 
-    /// Appends one transaction with a change of each table, committed `lsn` seconds after 2000.
+    /// Appends one transaction with one change per table. Its commit time is `lsn` seconds after
+    /// the PostgreSQL epoch.
     pub(crate) async fn publish(&mut self, lsn: u64, tables: &[&str]) {
         let changes = tables.iter().map(|table| {
             let (schema, table) = table.split_once('.').unwrap_or(("public", table));
@@ -227,14 +230,14 @@ impl Node {
         self.publish_messages(lsn, changes).await;
     }
 
-    /// Appends that nothing is missing up to `lsn`, as an idle source does.
+    /// Appends a progress marker at `lsn`, as an idle source does.
     pub(crate) async fn progress(&mut self, lsn: u64) {
         let batch = Batch::progress(Lsn(lsn), PgTime(0));
         self.writer.append(batch).await.unwrap();
         self.writer.flush().await.unwrap();
     }
 
-    /// Appends one transaction of `count` changes with names of `size` bytes.
+    /// Appends one transaction of `count` changes whose table names are `size` bytes long.
     pub(crate) async fn publish_large(&mut self, lsn: u64, count: usize, size: usize) {
         let table = "t".repeat(size);
         self.publish(lsn, &vec![table.as_str(); count]).await;
@@ -275,25 +278,24 @@ impl Node {
         self.writer.flush().await.unwrap();
     }
 
-    /// Opens a stream.
     pub(crate) async fn open(&self, uri: &str, parameters: &[(&str, Value)]) -> Consumer {
         let stream = Capture::open(self.channel.clone(), uri, parameters).await;
         Consumer(stream.unwrap())
     }
 
-    /// Opens a stream without init.
+    /// Opens a stream without sending the init message.
     pub(crate) async fn open_bare(&self) -> Consumer {
         let stream = Capture::without_init(self.channel.clone()).await;
         Consumer(stream.unwrap())
     }
 
-    /// Calls and says nothing; returns why the call is not taken.
+    /// Starts a call without sending anything, and returns the status that rejects it.
     pub(crate) async fn refuses(&self) -> Status {
         let refused = Capture::without_init(self.channel.clone()).await;
         refused.unwrap_err()
     }
 
-    /// Opens a stream and waits until it is part of its subscription.
+    /// Opens a stream and waits until its session has joined the subscription.
     pub(crate) async fn join(&self, uri: &str, parameters: &[(&str, Value)]) -> Consumer {
         let before = self.status(uri).await.map_or(0, |s| s.session_count);
         let consumer = self.open(uri, parameters).await;
@@ -309,12 +311,12 @@ impl Node {
         all.into_iter().find(|status| status.id == wanted)
     }
 
-    /// Waits until a uri has so many sessions.
+    /// Waits until a URI has `count` sessions.
     pub(crate) async fn until_sessions(&self, uri: &str, count: usize) {
         self.status_when(uri, |it| it.session_count == count).await;
     }
 
-    /// Waits for a status.
+    /// Waits until a subscription's status satisfies `is_wanted`.
     pub(crate) async fn status_when(
         &self,
         uri: &str,
@@ -332,7 +334,7 @@ impl Node {
     }
 }
 
-/// A consumer; each of its steps must succeed.
+/// A consumer that panics if any step fails.
 pub(crate) struct Consumer(pub(crate) Capture);
 
 impl Consumer {
@@ -389,17 +391,18 @@ impl Consumer {
             .await;
     }
 
-    /// Reads on until the stream ends and returns its status.
+    /// Reads until the stream ends and returns its status.
     pub(crate) async fn end(&mut self) -> Status {
         self.0.end().await.unwrap()
     }
 
-    /// Says that nothing more will come and returns what the node says to that.
+    /// Closes the request stream and returns the node's final status.
     pub(crate) async fn close(&mut self) -> Status {
         self.0.hang_up().await.unwrap()
     }
 
-    /// Tells whether nothing has come for a while that is long for this gateway.
+    /// Returns whether nothing arrives within 50 ms, which is a long time for this in-memory
+    /// gateway.
     pub(crate) async fn is_quiet(&mut self) -> bool {
         let moment = Duration::from_millis(50);
         tokio::time::timeout(moment, self.0.try_next())
@@ -418,7 +421,7 @@ pub(crate) fn list(texts: &[&str]) -> Value {
     values.collect::<Vec<_>>().into()
 }
 
-/// `Start` at the oldest entry.
+/// The `Start` parameter for the oldest entry.
 pub(crate) fn earliest() -> (&'static str, Value) {
     ("Start", "earliest".into())
 }

@@ -1,4 +1,4 @@
-//! Sessions of one subscription on several nodes: one ledger, at its home.
+//! Sessions of one subscription on several nodes share a single ledger on the subscription owner.
 
 use std::collections::BTreeSet;
 
@@ -30,8 +30,9 @@ async fn take(consumer: &mut Consumer, count: usize) -> BTreeSet<(u64, u32)> {
     seen
 }
 
-/// Publishes until the second consumer gets something; the first acknowledges what it gets, and that is saved:
-/// another home would deliver it again.
+/// Publishes until the second consumer receives a message. The first consumer acknowledges its
+/// messages, and this waits until they are saved, because a new owner would otherwise redeliver
+/// them.
 async fn second_gets(
     members: &mut Members,
     first: &mut Consumer,
@@ -86,7 +87,7 @@ fn sessions_on_two_nodes_share_one_ledger() {
         assert!(!here.is_empty() && !there.is_empty(), "both took part");
         let all_done = |status: &pgcapture_actors::gateway::SubscriptionStatus| status.unacked == 0;
         members.node("a").status_when("shop", all_done).await;
-        // What one sends back comes again, to either.
+        // A requeued message is redelivered to either session.
         let message = second_gets(&mut members, &mut first, &mut second).await;
         let wanted = position(&message);
         second.answer(&message, "busy", false).await;
@@ -109,12 +110,12 @@ fn a_forwarded_consumer_gets_what_a_local_one_gets() {
         members.writer().publish(1, &["t", "u"]).await;
         let seen = take(&mut consumer, 2).await;
         assert_eq!(seen, BTreeSet::from([(1, 1), (1, 2)]));
-        // The same errors.
+        // A forwarded session gets the same errors.
         consumer.ack_at((77, 7)).await;
         let status = consumer.end().await;
         assert_eq!(status.code(), Code::InvalidArgument, "{status}");
         assert_eq!(status.metadata().get(CODE_KEY).unwrap(), "PGC-G05");
-        // And the same good end, with everything that was acknowledged.
+        // It also closes cleanly in the same way, with all acknowledgements preserved.
         let mut consumer = members.node("b").open("shop/x", &[earliest()]).await;
         members.writer().publish(2, &["t"]).await;
         let seen = take(&mut consumer, 1).await;
@@ -124,7 +125,7 @@ fn a_forwarded_consumer_gets_what_a_local_one_gets() {
             "what was acknowledged counts"
         );
         assert_eq!(consumer.close().await.code(), Code::Ok);
-        // A mistake is refused by whoever it is made at.
+        // An invalid request is rejected by whichever node receives it.
         let bad = [("Mode", "both".into())];
         let status = members.node("b").open("shop/x", &bad).await.end().await;
         assert_eq!(status.metadata().get(CODE_KEY).unwrap(), "PGC-G04");
@@ -146,12 +147,13 @@ fn a_home_without_sessions_is_given_back_with_its_cursor() {
         assert!(members.node("a").cursors.of_shop().floor.lsn.0 >= 1);
         let status = members.node("a").status("shop").await;
         assert_eq!(status.map(|s| s.session_count), Some(0));
-        // The next one begins elsewhere, where this one ended.
+        // The next session opens on another node and resumes where this one ended.
         members.writer().publish(2, &["t"]).await;
         let mut consumer = members.node("b").open("shop", &[earliest()]).await;
         assert_eq!(take(&mut consumer, 1).await, BTreeSet::from([(2, 1)]));
         members.home_is(Some("b")).await;
-        // And back, though the first has served it before.
+        // Ownership moves back correctly, although the first node has served the subscription
+        // before.
         assert_eq!(consumer.close().await.code(), Code::Ok);
         members.home_is(None).await;
         members.writer().publish(3, &["t"]).await;
@@ -190,12 +192,12 @@ fn a_home_that_dies_after_it_delivered_ends_the_stream_with_a_next_step() {
         assert_eq!(status.code(), Code::Unavailable, "{status}");
         assert_eq!(status.metadata().get(CODE_KEY).unwrap(), "PGC-G19");
         assert!(status.message().contains("next: reconnect"), "{status}");
-        // The next attempt finds the home dead and takes it over.
+        // The next attempt finds the owner down and takes over.
         let mut again = members.node("b").open("shop", &[]).await;
         let message = again.next().await;
         assert_eq!(position(&message), position(&unanswered));
         members.home_is(Some("b")).await;
-        // The old one, which lives, gives its sessions up.
+        // The old owner, which is still running, closes its sessions.
         let status = home.end().await;
         assert_eq!(status.metadata().get(CODE_KEY).unwrap(), "PGC-G18");
         assert_eq!(status.code(), Code::Unavailable);
@@ -234,11 +236,12 @@ fn who_comes_while_its_home_stops_is_served_by_the_next_one() {
         members.homes["a"].stop().cancel();
         members.node("a").gateway.drain().await.unwrap();
         local.end().await;
-        // Who asks the node itself is refused, and makes it nobody's home.
+        // A consumer that connects to the stopping node is rejected and does not make it the owner.
         let mut late = members.node("a").open("shop", &[earliest()]).await;
         let status = late.end().await;
         assert_eq!(status.metadata().get(CODE_KEY).unwrap(), "PGC-G09");
-        // Who asks another one waits inside its stream until the home is given back.
+        // A consumer that connects to another node waits, with its stream open, until ownership is
+        // released.
         let mut consumer = members.node("b").open("shop", &[earliest()]).await;
         let (message, drained) = tokio::join!(consumer.next(), members.homes["a"].drain());
         drained.unwrap();
@@ -247,7 +250,8 @@ fn who_comes_while_its_home_stops_is_served_by_the_next_one() {
     });
 }
 
-/// As a node finds itself after it was frozen: the others took its home over, moved the cursor and went.
+/// Simulates a node that resumes after a pause: meanwhile another node took ownership, moved the
+/// committed position and released ownership.
 #[test]
 fn a_home_that_slept_goes_on_from_what_the_others_saved() {
     on_node_runtime(async {

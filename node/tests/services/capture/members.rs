@@ -1,7 +1,8 @@
-//! Members of a cluster that agree in memory: each has a gateway, all have one log and one set of cursors.
+//! An in-memory cluster for Capture tests. Each member has a gateway, and all share one change log
+//! and one store of committed positions.
 //!
-//! A member is reached through a link, so that it can die for the others as a process does: at once,
-//! with every connection, and new ones refused.
+//! Members are reached through links, so that a member can fail like a process: all of its
+//! connections close at once and new ones are refused.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +30,7 @@ use crate::{
     wait::soon,
 };
 
-/// The agreed state, in memory.
+/// The cluster state, in memory.
 #[derive(Debug)]
 pub(crate) struct Agreement {
     apply: Mutex<()>,
@@ -37,7 +38,7 @@ pub(crate) struct Agreement {
 }
 
 impl Agreement {
-    /// Applies all of them before anybody sees one.
+    /// Applies the commands atomically.
     pub(crate) fn agree_at_once(&self, commands: impl IntoIterator<Item = Command>) {
         let _one = self.apply.lock().unwrap();
         let mut state = State::clone(&self.state.borrow());
@@ -71,7 +72,6 @@ impl Consensus for Agreement {
     }
 }
 
-/// The members.
 pub(crate) struct Members {
     pub(crate) agreement: Arc<Agreement>,
     pub(crate) nodes: BTreeMap<&'static str, Node>,
@@ -140,18 +140,18 @@ impl Members {
         &self.nodes[name]
     }
 
-    /// The one whose writer is the newest.
+    /// Returns the member that opened the change log's writer last.
     pub(crate) fn writer(&mut self) -> &mut Node {
         let last = self.nodes.len() - 1;
         self.nodes.values_mut().nth(last).unwrap()
     }
 
-    /// Ends a member for the others; its own consumers see nothing of it.
+    /// Makes a member unreachable for the others. Its own consumers are unaffected.
     pub(crate) async fn cut_off(&self, name: &str) {
         self.links[name].refuse().await.unwrap();
     }
 
-    /// Waits until the state has this home for `shop`.
+    /// Waits until the cluster state has this owner for `shop`.
     pub(crate) async fn home_is(&self, home: Option<&str>) {
         let mut state = self.agreement.state();
         let is_so = |state: &Arc<State>| state.homes.values().next().map(String::as_str) == home;

@@ -1,4 +1,4 @@
-//! What consumers may ask for beyond the old contract.
+//! Consumer options beyond the legacy contract.
 
 use pgcapture_proto::pgcapture::{Gap, LogicalMessage, message};
 use prost_types::{Value, value::Kind};

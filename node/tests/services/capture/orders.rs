@@ -1,4 +1,4 @@
-//! What operators order: drain, move, remove.
+//! Operator commands on a gateway: drain, seek and remove.
 
 use std::time::Duration;
 

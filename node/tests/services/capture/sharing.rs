@@ -1,4 +1,4 @@
-//! Several consumers on one uri, slow ones beside fast ones, many at once.
+//! Concurrent consumers: several on one URI, slow ones next to fast ones, and many at once.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -99,7 +99,7 @@ fn unanswered_messages_come_again_after_the_time_out() {
         let (node, mut consumer) = consuming(&["a", "b"], &parameters).await;
         assert_eq!(consumer.positions(2).await, [(1, 1), (1, 2)]);
         consumer.ack_at((1, 1)).await;
-        // An acknowledgement that is late itself finds both delivered again.
+        // If the acknowledgement itself is late, both messages have already been redelivered.
         let acked = node.status_when("shop", |it| it.floor.seq >= 1).await;
         let before = usize::try_from(acked.redelivered_count).unwrap();
         assert!(before == 0 || began.elapsed() >= Duration::from_secs(2));

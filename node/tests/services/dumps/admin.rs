@@ -1,4 +1,4 @@
-//! The administration of dumps.
+//! The admin API for dumps.
 
 use pgcapture_engine::codes::existing_rows;
 use pgcapture_proto::admin::v1::{
@@ -11,7 +11,7 @@ use tonic::{Code, Status, Streaming};
 use super::harness::Node;
 use crate::runtime::on_node_runtime;
 
-/// A dump that is watched.
+/// A `WatchDump` stream.
 pub(crate) struct Watched(Streaming<Dump>);
 
 impl Watched {
@@ -20,7 +20,7 @@ impl Watched {
         told.expect("something is told")
     }
 
-    /// Waits until it is as wanted.
+    /// Waits until the dump satisfies `is_wanted`.
     async fn until(&mut self, is_wanted: impl Fn(&Dump) -> bool) -> Dump {
         loop {
             let dump = self.next().await.unwrap().expect("it has not ended");
@@ -30,7 +30,7 @@ impl Watched {
         }
     }
 
-    /// Waits for the last word.
+    /// Waits for the final status and checks that the stream then ends.
     pub(crate) async fn ended(&mut self) -> Dump {
         let ended = self.until(|dump| dump.ended_at > 0).await;
         assert!(
@@ -104,7 +104,7 @@ fn a_dump_is_listed_paused_resumed_and_cancelled() {
     });
 }
 
-/// Watches the dump that nobody consumes through every order it takes.
+/// Pauses, resumes and cancels a dump that has no consumer, while watching it.
 async fn it_obeys(node: &Node) {
     let mut watched = node.watch("d-1").await;
     watched
@@ -179,7 +179,7 @@ fn lists_are_filtered_and_the_newest_comes_first() {
     });
 }
 
-/// What is wrong, with its code and a word of the answer.
+/// Invalid requests, each with its expected gRPC code and a substring of the error message.
 fn bad_requests() -> Vec<(StartDumpRequest, Code, &'static str)> {
     let with = |tables: &[&str]| StartDumpRequest {
         tables: tables.iter().map(|table| (*table).to_owned()).collect(),

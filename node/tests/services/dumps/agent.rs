@@ -1,4 +1,4 @@
-//! Gateways that ask an agent for rows.
+//! The agent API from which gateways request dumped rows.
 
 use std::sync::atomic::Ordering;
 
@@ -101,7 +101,7 @@ fn each_refusal_has_its_old_status() {
     });
 }
 
-/// A refusal would cost an old gateway a pause of seconds.
+/// Readers are queued because a rejection would make a legacy gateway back off for seconds.
 #[test]
 fn readers_wait_in_line() {
     on_node_runtime(async {
@@ -127,7 +127,7 @@ fn a_node_of_several_sources_reads_the_one_that_has_the_table() {
         let node = Node::start().await;
         node.add_source("stock").await;
         assert!(!node.rows(ask("orders", 0, 9, 0)).await.unwrap().is_empty());
-        // The source without a replica may have it.
+        // The table might exist in the source that has no dump source.
         assert_eq!(node.refused(ask("nope", 0, 9, 0)).await, Code::Aborted);
         let named = |source: &str| {
             let mut request = Request::new(ask("orders", 0, 0, 0));

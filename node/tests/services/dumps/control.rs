@@ -1,4 +1,4 @@
-//! Existing schedulers and foreign gateways, as old clients speak.
+//! The controller API as used by legacy schedulers and external gateways.
 
 use std::sync::atomic::Ordering;
 
@@ -50,7 +50,7 @@ impl Node {
     }
 }
 
-/// A foreign gateway.
+/// An external gateway that pulls ranges.
 struct Puller {
     requests: mpsc::Sender<DumpInfoRequest>,
     ranges: Streaming<DumpInfoResponse>,
@@ -87,7 +87,7 @@ impl Puller {
         Ok((range.page_begin, range.page_end))
     }
 
-    /// Ends the range before: an empty reason is done.
+    /// Completes the previous range. An empty reason means success.
     async fn answer(&self, requeue_reason: &str) {
         let requeue_reason = requeue_reason.to_owned();
         let answer = DumpInfoRequest {
@@ -106,7 +106,7 @@ fn a_schedule_is_handed_out_exactly_as_given() {
         node.schedule("shop", ranges.clone()).await.unwrap();
         let refused = node.schedule("shop", ranges.clone()).await.unwrap_err();
         assert_eq!(refused.code(), Code::AlreadyExists);
-        // Another uri of the same stream has work of its own.
+        // Another URI of the same stream has its own schedule.
         node.schedule("shop/search", vec![info(1, 2)])
             .await
             .unwrap();
@@ -131,7 +131,7 @@ fn a_schedule_is_handed_out_exactly_as_given() {
     });
 }
 
-/// Existing gateways count pages in signed numbers, and some ask for each of them.
+/// Legacy gateways use signed page numbers, and some request every page individually.
 #[test]
 fn a_range_to_the_end_of_a_table_ends_behind_it() {
     on_node_runtime(async {
@@ -149,7 +149,7 @@ fn a_range_to_the_end_of_a_table_ends_behind_it() {
     });
 }
 
-/// The rows that have moved meanwhile come to its consumers as changes.
+/// There is no sweep: rows that moved in the meantime reach the gateway's consumers as changes.
 #[test]
 fn a_range_is_handed_out_once() {
     on_node_runtime(async {
@@ -169,7 +169,7 @@ fn a_range_is_handed_out_once() {
     });
 }
 
-/// Gateways of the Go program ask again without any pause when they are refused.
+/// Go gateways retry with no back-off when they are rejected.
 #[test]
 fn a_gateway_waits_for_a_stream_that_is_made_later() {
     on_node_runtime(async {
@@ -186,7 +186,7 @@ fn a_gateway_waits_for_a_stream_that_is_made_later() {
     });
 }
 
-/// The Go program's schedulers set one after each schedule.
+/// The Go implementation's schedulers set a cool-down after each schedule.
 #[test]
 fn a_cool_down_ends_with_its_schedule() {
     on_node_runtime(async {
@@ -214,10 +214,10 @@ fn one_range_at_a_time_comes_and_comes_again() {
         let mut first = Puller::open(&node, "shop").await;
         assert_eq!(first.next().await.unwrap(), (0, 9));
         let mut second = Puller::open(&node, "shop").await;
-        // A stream that ends gives its range back at once.
+        // A closed stream releases its range immediately.
         drop(first);
         assert_eq!(second.next().await.unwrap(), (0, 9));
-        // Sent back, it comes again after a pause.
+        // A requeued range is handed out again after a delay.
         second.answer("not now").await;
         assert_eq!(second.next().await.unwrap(), (0, 9));
         assert_eq!(node.dump("d-1").await.progress.unwrap().retry_count, 2);

@@ -1,4 +1,5 @@
-//! A node's services of dumps on a free port, over a store in a folder and a scripted replica.
+//! Harness for dump tests: a node's dump services on a free port, with a store in a temporary
+//! directory and a scripted dump source.
 
 use std::sync::Arc;
 
@@ -33,7 +34,7 @@ use tonic::transport::{Channel, Server};
 use super::reader::ScriptedReader;
 use crate::support::{listen, serve_on, source};
 
-/// A node with source `shop`; its stream has the same name.
+/// A node with a source and a stream that are both named `shop`.
 pub(crate) struct Node {
     pub(crate) store: Arc<RaftConsensus>,
     pub(crate) reader: Arc<ScriptedReader>,
@@ -44,7 +45,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// A node whose source has a replica.
+    /// Starts a node whose source has a dump source.
     pub(crate) async fn start() -> Self {
         let node = Self::without_replica().await;
         node.add_replica("r1", "shop").await;
@@ -134,7 +135,6 @@ impl Node {
         dump.unwrap().into_inner()
     }
 
-    /// The newest dump.
     pub(crate) async fn newest(&self) -> Dump {
         let all = self.admin().list_dumps(ListDumpsRequest::default()).await;
         all.unwrap().into_inner().dumps.swap_remove(0)

@@ -1,4 +1,4 @@
-//! A replica that says what the test wants.
+//! A scripted dump source whose responses the test controls.
 
 use std::sync::{
     Mutex,
@@ -19,24 +19,24 @@ use pgcapture_engine::{
 use pgcapture_proto::pgcapture::{Change, Field, Message, change::Operation, field, message};
 use prost::Message as _;
 
-/// Pages of the one table.
+/// Number of pages in the table.
 pub(crate) const PAGES: u32 = 100;
 
-/// Rows on each of them.
 pub(crate) const ROWS_A_PAGE: u32 = 2;
 
-/// Knows the table `public.orders`; a row's id is its place. `public.parts` leads to two leaves.
+/// Has the table `public.orders`, in which a row's id is its ordinal position. `public.parts`
+/// resolves to two leaf partitions.
 #[derive(Debug, Default)]
 pub(crate) struct ScriptedReader {
-    /// Where its snapshots are.
+    /// The LSN of its snapshots.
     pub(crate) at: AtomicU64,
-    /// What the next openings say, the first first.
+    /// Errors that the next `open` calls return, in order.
     pub(crate) failures: Mutex<Vec<&'static Explanation>>,
-    /// Whether its table has values out of line, so that a dump ends with a sweep.
+    /// Whether the table has TOASTed values, so that a dump ends with a sweep.
     pub(crate) has_toast: AtomicBool,
-    /// Sources that have no such table.
+    /// Sources that lack the `orders` table.
     pub(crate) without_orders: Mutex<Vec<String>>,
-    /// What was opened.
+    /// Records each `open` call.
     pub(crate) opened: Mutex<Vec<(Extent, Lsn)>>,
 }
 
@@ -142,7 +142,7 @@ impl RowSource for Rows {
     }
 }
 
-/// The rows of a page.
+/// Returns the rows of a page.
 fn batch(page: u32) -> RowBatch {
     let mut bytes = Vec::new();
     let mut rows = Vec::new();
@@ -172,7 +172,7 @@ fn batch(page: u32) -> RowBatch {
     }
 }
 
-/// The id of a change.
+/// Returns the `id` column of a change.
 pub(crate) fn id(change: &Change) -> i64 {
     let Some(field::Value::Binary(bytes)) = &change.new[0].value else {
         panic!("a binary id: {change:?}")

@@ -1,4 +1,5 @@
-//! Nodes in one process: each has logs and a listener; the agreed state is in the test's hand.
+//! Harness with several nodes in one process. Each has change logs and a listener, and the test
+//! controls the cluster state.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -30,13 +31,12 @@ pub(crate) const SOURCE: &str = "shop";
 
 pub(crate) const CLUSTER: &str = "c1";
 
-/// The cluster: what it agreed on, and its nodes.
+/// The cluster state and the nodes.
 pub(crate) struct Cluster {
     pub(crate) state: watch::Sender<Arc<State>>,
     pub(crate) nodes: BTreeMap<&'static str, TestNode>,
 }
 
-/// One node.
 pub(crate) struct TestNode {
     pub(crate) address: SocketAddr,
     pub(crate) logs: Arc<Logs>,
@@ -47,12 +47,12 @@ pub(crate) struct TestNode {
 }
 
 impl Cluster {
-    /// Starts nodes of these names; the first owns the source under epoch 1.
+    /// Starts nodes with these names. The first owns the source in epoch 1.
     pub(crate) async fn start(names: &[&'static str]) -> Self {
         Self::start_keeping(names, 1 << 30).await
     }
 
-    /// The same with logs that keep so many bytes.
+    /// Like `start`, with a retention limit in bytes.
     pub(crate) async fn start_keeping(names: &[&'static str], retention: u64) -> Self {
         let (state, _) = watch::channel(Arc::default());
         let mut cluster = Self {
@@ -80,7 +80,7 @@ impl Cluster {
         });
     }
 
-    /// Gives the source to a node under the next epoch.
+    /// Assigns the source to a node in the next epoch.
     pub(crate) fn assign(&self, node: &str) {
         let after = self.epoch();
         self.apply(Command::Assign {
@@ -98,23 +98,23 @@ impl Cluster {
         &self.nodes[name]
     }
 
-    /// Opens the node's log for writing, as the agent of the newest epoch does.
+    /// Opens the node's change log for writing in the current epoch, as an agent does.
     pub(crate) async fn writer(&self, name: &str) -> Box<dyn LogWriter> {
         let log = self.log(name);
         log.open_writer(self.epoch()).await.unwrap()
     }
 
-    /// The log of a node, opened on the first call.
+    /// Returns a node's change log, opening it on first use.
     pub(crate) fn log(&self, name: &str) -> Arc<dyn ChangeLog> {
         self.node(name).logs.open(SOURCE).unwrap()
     }
 
-    /// Ends a node's listener and every connection to it, as a killed process does.
+    /// Closes a node's listener and all its connections, as if the process were killed.
     pub(crate) fn kill(&mut self, name: &str) {
         self.nodes.get_mut(name).unwrap().server = None;
     }
 
-    /// The log of `owner` as `reader` reads it under `epoch`.
+    /// Connects `reader` to the change log of `owner` in `epoch`.
     pub(crate) async fn remote(
         &self,
         (reader, owner): (&str, &str),
@@ -173,7 +173,8 @@ impl TestNode {
     }
 }
 
-/// Serves in a runtime of its own: with the task every connection ends, as with a process.
+/// Serves on a dedicated runtime, so that dropping the task closes every connection, as when a
+/// process exits.
 fn serve(listener: TcpListener, service: PeerLogService) -> Task<()> {
     let listener = listener.into_std().unwrap();
     spawn(TaskKind::Server, "node", async move {

@@ -1,4 +1,5 @@
-//! The contract of a change log, read over the wire from the node that writes it.
+//! Runs the change log contract tests against a log that is read remotely from the node that writes
+//! it.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use super::{
     cluster::{Cluster, SOURCE},
 };
 
-/// Read through the log of a peer.
+/// Reads directly from a peer's change log.
 async fn remote() -> Option<(Log, Cluster)> {
     let cluster = Cluster::start(&["a", "b"]).await;
     let written = cluster.log("a");
@@ -16,7 +17,7 @@ async fn remote() -> Option<(Log, Cluster)> {
     Some((Arc::new(Apart { written, read }), cluster))
 }
 
-/// Read through the route, which leads to a peer.
+/// Reads through a route that leads to a peer.
 async fn routed() -> Option<(Log, Cluster)> {
     let cluster = Cluster::start(&["a", "b"]).await;
     let written = cluster.log("a");

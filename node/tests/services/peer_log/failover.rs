@@ -1,4 +1,5 @@
-//! The owner changes or dies: a reader elsewhere goes on with the next entry, at the new owner.
+//! When the owner changes or dies, a reader on another node continues with the next entry on the
+//! new owner.
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,7 +36,7 @@ async fn a_reader_follows_the_owner_through_every_kind_of_change() {
     let mut reader = routed.open_reader(Start::Earliest).await.unwrap();
     let mut seen = Vec::new();
     read_until(&mut reader, &mut seen, checkpoints(1..=20, 3).len()).await;
-    // Each owner decodes some of it again, and lies behind for a moment.
+    // Each new owner decodes some transactions again and briefly lags the reader.
     for (step, owner) in (1..).zip(["c", "b", "a", "b", "c"]) {
         let begin = seen.last().unwrap().lsn.0 / 100;
         cluster.assign(owner);
@@ -55,7 +56,7 @@ async fn an_owner_that_dies_in_a_transaction_is_a_pause() {
     let mut cluster = Cluster::start(&["a", "b", "c"]).await;
     let mut old = cluster.writer("a").await;
     append_all(&mut old, 1..=3, 3).await;
-    // Half of the fourth became durable.
+    // Only part of the fourth transaction becomes durable.
     let whole = transaction(4, 50);
     let mut half = BatchBuilder::default();
     for entry in whole.iter().map(Result::unwrap).take(20) {
@@ -98,7 +99,7 @@ async fn a_slow_reader_holds_up_no_other_on_the_same_connection() {
     for _ in 0..4 {
         slow.push(remote.open_reader(Start::Earliest).await.unwrap());
     }
-    // More than a reader's window, so that each of the slow ones has a full one.
+    // Write more than a reader's flow-control window, so that every slow reader's window is full.
     let numbers = 1..=200_u64;
     append_all(&mut writer, numbers.clone(), 100).await;
     let mut fast = remote.open_reader(Start::Earliest).await.unwrap();

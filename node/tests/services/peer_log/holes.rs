@@ -1,5 +1,5 @@
-//! The owner's log lacks what an earlier owner has: a reader gets it from there, and is told of a gap only when
-//! nobody has it any more.
+//! Missing ranges: the owner's change log lacks changes that an earlier owner has. A reader fetches
+//! them from there, and receives a gap only when no node has them any more.
 
 use std::time::Duration;
 
@@ -21,16 +21,16 @@ use super::{
 };
 use crate::wait::soon;
 
-/// Rows of a transaction.
+/// Rows per transaction.
 const ROWS: u32 = 3;
 
-/// The last entry of a transaction.
+/// Returns the checkpoint of a transaction's last entry.
 fn last_of(number: u64) -> Checkpoint {
     Checkpoint::new(commit_lsn(number), ROWS + 1)
 }
 
-/// `b` takes the source over from `a`, which has the transactions 1 to `slot` and one more. Its log begins
-/// after the third, lacks what comes before `slot`, and has all up to the twelfth.
+/// `b` takes the source over from `a`, which has transactions 1 to `slot + 1`. The change log of
+/// `b` starts after transaction 3, lacks those before `slot`, and has the rest up to 12.
 async fn taken_over(slot: u64, reason: Option<&str>) -> (Cluster, Box<dyn LogWriter>) {
     let cluster = Cluster::start(&["a", "b", "c"]).await;
     for to in 2..=formats::PROTOCOL {
@@ -89,13 +89,13 @@ async fn what_the_owner_lacks_comes_from_whoever_has_it() {
     let mut slow = reader(&cluster, 3).await;
     assert_eq!(read(&mut slow, wanted.len()).await, wanted);
     assert!(slow.try_next().await.unwrap().is_none());
-    // From the middle of it, and from behind it.
+    // Start in the middle of the missing range, and after it.
     for after in [5, 7, 8] {
         let wanted = checkpoints(after + 1..=12, ROWS);
         let mut reader = reader(&cluster, after).await;
         assert_eq!(read(&mut reader, wanted.len()).await, wanted, "{after}");
     }
-    // The source comes back to where all of it is.
+    // Move the source back to the node that has everything.
     cluster.assign("a");
     let mut writer = cluster.writer("a").await;
     append_all(&mut writer, 10..=14, ROWS).await;
@@ -111,7 +111,7 @@ async fn a_node_that_is_away_is_waited_for_until_it_is_removed() {
     let mut slow = reader(&cluster, 3).await;
     let waits = tokio::time::timeout(Duration::from_secs(1), slow.next()).await;
     assert!(waits.is_err(), "{waits:?}");
-    // Who lacks nothing does not wait.
+    // A reader that starts after the missing range does not wait.
     let mut other = reader(&cluster, 8).await;
     let wanted = checkpoints(9..=12, ROWS);
     assert_eq!(read(&mut other, wanted.len()).await, wanted);

@@ -1,4 +1,4 @@
-//! What a node answers that does not have the log, or not all of it.
+//! The responses of a node that does not have the requested change log, or has only part of it.
 
 use pgcapture_actors::log::{ChangeLog as _, LogError, Start};
 use pgcapture_engine::checkpoint::Checkpoint;
@@ -32,7 +32,7 @@ async fn who_is_not_the_owner_says_who_is() {
     cluster.assign("b");
     let told = refused(&cluster, "a", log_name(1)).await;
     assert!(told.contains("that is b under epoch 2"), "{told}");
-    // The owner under an older epoch is not the owner that was meant.
+    // A request for an older epoch is rejected even by the same owner.
     cluster.assign("a");
     let told = refused(&cluster, "a", log_name(2)).await;
     assert!(told.contains("epoch 3"), "{told}");
@@ -134,7 +134,7 @@ async fn no_more_is_sent_than_was_granted() {
     }
     let batch = answers.message().await.unwrap().unwrap().kind;
     assert!(matches!(batch, Some(read_log_answer::Kind::Batch(_))));
-    // One batch overdrew the credit: the next message is the end.
+    // One batch has exhausted the credit, so the next message is the final one.
     cluster.assign("b");
     while let Some(answer) = answers.message().await.unwrap() {
         kinds.push(answer.kind.unwrap());

@@ -1,4 +1,5 @@
-//! Rows between nodes of two versions: one of them writes and reads them by generated code.
+//! Wire compatibility of dumped rows between nodes of two versions, one of which uses the generated
+//! protobuf code.
 
 use std::sync::{Arc, Mutex};
 
@@ -24,7 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::harness::{Leader, id, member, pull};
 use crate::wait::soon;
 
-/// Batches of many rows, of one that is larger than a frame, of empty ones, and of none.
+/// Returns four batches: many rows, one row larger than a frame, empty rows, and no rows.
 fn batches() -> Vec<RowBatch> {
     let shapes: [&[u32]; 4] = [&[85; 1_024], &[700_000], &[0, 3, 0], &[]];
     let batches = shapes.iter().map(|lengths| {
@@ -41,7 +42,7 @@ fn batches() -> Vec<RowBatch> {
     batches.collect()
 }
 
-/// Sends all batches and the end.
+/// Sends all batches and the end marker.
 async fn read_all(rows: mpsc::Sender<RowEvent>) {
     for batch in batches() {
         rows.send(RowEvent::Rows(batch)).await.unwrap();
@@ -49,7 +50,7 @@ async fn read_all(rows: mpsc::Sender<RowEvent>) {
     rows.send(RowEvent::End).await.unwrap();
 }
 
-/// A controller that notes for which node it is asked.
+/// A controller that records the node for which each range is requested.
 #[derive(Debug)]
 struct Noting {
     ranges: Arc<ScriptedRanges>,

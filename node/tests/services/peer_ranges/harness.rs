@@ -1,4 +1,4 @@
-//! A node that leads, or reads, by a script, and a member of it.
+//! Harness with a scripted node that acts as leader or reader, and a member that calls it.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -34,7 +34,7 @@ pub(crate) fn id() -> SubscriptionId {
     }
 }
 
-/// A node with a controller and a reader, whose answers the test gives.
+/// A node with a controller and a reader whose responses the test scripts.
 pub(crate) struct Leader {
     pub(crate) script: Script,
     pub(crate) address: SocketAddr,
@@ -49,7 +49,7 @@ impl Leader {
         Self::start_with(leader, script, ranges).await
     }
 
-    /// A node that sends rows as the version before does.
+    /// Starts a node that sends rows as the previous version does.
     pub(crate) async fn start_old(leader: &watch::Sender<Option<String>>) -> Self {
         let script = script();
         let ranges = Arc::clone(&script.ranges) as Arc<dyn RangeSource>;
@@ -57,7 +57,7 @@ impl Leader {
         Self::serve(leader, script, ranges, routes).await
     }
 
-    /// The same with a controller of the test's own before the script.
+    /// Like `start`, with a custom controller in front of the script.
     pub(crate) async fn start_with(
         leader: &watch::Sender<Option<String>>,
         script: Script,
@@ -93,7 +93,7 @@ impl Leader {
         }
     }
 
-    /// Schedules a range for the subscription that this node reads itself.
+    /// Schedules a range that this node reads itself.
     pub(crate) fn schedule(&mut self) {
         let address = self.address.to_string();
         self.script.schedule_on(&id(), "a", &address);
@@ -105,14 +105,14 @@ impl Leader {
         self.script.schedule_on(&id(), "w", &address);
     }
 
-    /// Opens the next range that is to be read here.
+    /// Opens the next range assigned to this node, with a snapshot at `at`.
     pub(crate) async fn open(&mut self, at: u64) -> mpsc::Sender<RowEvent> {
         let opening = soon("opening", self.script.opening()).await;
         opening.unwrap().at(Lsn(at))
     }
 
-    /// Opens a range for a member that wants it no earlier than `at_least`; the controller says that it
-    /// is at 30.
+    /// Opens a range for a member that requires a snapshot at or after `at_least`. The controller
+    /// responds with LSN 30.
     pub(crate) async fn opens(
         &mut self,
         ranges: &PeerRanges,
@@ -164,7 +164,7 @@ pub(crate) fn member_knowing(
     })
 }
 
-/// Pulls until something is due.
+/// Pulls until a range is available.
 pub(crate) async fn pull(ranges: &PeerRanges) -> RangeTicket {
     let mut changes = ranges.changes();
     soon("a range", async {

@@ -1,4 +1,4 @@
-//! Orders whose answer is lost: nobody may hold a range for ever.
+//! Requests whose response is lost must not leave a range held forever.
 
 use std::sync::Arc;
 
@@ -16,16 +16,16 @@ use tokio::sync::watch;
 use super::harness::{Leader, id, member, pull};
 use crate::wait::soon;
 
-/// What becomes of a finish.
+/// How a `finish` call fails.
 #[derive(Clone, Copy, Debug)]
 enum Finish {
-    /// The answer never comes: what works on it dies.
+    /// The handler dies, so no response is sent.
     Unanswered,
-    /// It cannot be recorded.
+    /// The result cannot be stored.
     Refused,
 }
 
-/// A controller that does not say that a range is finished.
+/// A controller whose `finish` calls fail.
 #[derive(Debug)]
 struct Unfinished(Arc<ScriptedRanges>, Finish);
 
@@ -78,7 +78,7 @@ async fn a_finish_without_an_answer_frees_all_that_the_node_held() {
         let is_free = matches!(ended, Ended::GivenUp(_, GivenUp::Disconnected));
         assert!(is_free, "{ended:?}");
     }
-    // What it held under the old membership counts no more, and it takes part again.
+    // The ranges held under the old membership are no longer valid, and the member rejoins.
     for ticket in [first, second] {
         let late = ranges.finish(ticket, Delivered::default()).await;
         late.unwrap_err();
@@ -101,7 +101,8 @@ async fn a_finish_that_is_refused_leaves_nothing_behind() {
     let again = ranges.finish(first, Delivered::default()).await;
     let again = again.unwrap_err();
     assert!(again.what.contains("ended already"), "{again}");
-    // The membership goes on: the other range is still held, and nothing is given up with it but that.
+    // The membership continues: the other range is still held, and it is the only one released on
+    // disconnect.
     drop(ranges);
     match soon("the end", leader.script.ended()).await {
         Some(Ended::GivenUp(number, GivenUp::Disconnected)) => assert_eq!(number, second.number),

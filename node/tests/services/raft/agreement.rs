@@ -1,4 +1,4 @@
-//! What is agreed on is known everywhere, survives, and counts once.
+//! Committed commands reach every node, survive failures and are applied exactly once.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ async fn a_follower_has_what_it_proposed_when_it_is_answered() {
         assert_eq!(node.propose(add_source(&name)).await.unwrap(), Answer::Done);
         assert!(node.raft.state().borrow().sources.contains_key(&name));
     }
-    // A refusal comes back as what it is, from the leader or not.
+    // A rejection is returned unchanged, whether or not the node is the leader.
     for node in &nodes {
         let refused = node.propose(assign("nope", 0)).await;
         assert!(
@@ -36,7 +36,8 @@ async fn a_follower_has_what_it_proposed_when_it_is_answered() {
             "{refused:?}"
         );
     }
-    // It would be agreed on in between.
+    // Wait for the protocol version to be raised, which would otherwise be committed between the
+    // hash calls.
     for node in &nodes {
         node.wait("all speak the newest version", |status| {
             status.protocol == pgcapture_engine::formats::PROTOCOL
@@ -58,8 +59,8 @@ fn epoch_in(state: &State) -> Option<Epoch> {
     state.sources.get("shop").map(|source| source.epoch)
 }
 
-/// Proposes sixty epochs one after the other. They tell whether a proposal was applied twice: the
-/// second time would be refused.
+/// Proposes sixty consecutive epochs. A proposal applied twice would be rejected the second time,
+/// which reveals duplicates.
 async fn assign_sixty_times(node: &Node, first: u64) -> Task<u64> {
     let raft = node.raft.clone();
     node.run(move |_| {
@@ -85,7 +86,8 @@ async fn a_killed_leader_is_replaced_and_nothing_counts_twice_or_is_lost() {
     let mut epoch = 0;
     for _ in 0..3 {
         let leading = leader(&nodes).await;
-        // Its own term: should another one lead by the time it is killed, there is no further election.
+        // Use this node's own term: if another node already leads when it is killed, there is no
+        // further election.
         let term = nodes[leading].raft.leadership().borrow().term;
         let asked = (leading + 1) % nodes.len();
         let proposals = assign_sixty_times(&nodes[asked], epoch);
@@ -101,7 +103,7 @@ async fn a_killed_leader_is_replaced_and_nothing_counts_twice_or_is_lost() {
         };
         watch_for(leadership, is_new).await;
         epoch = soon("all proposals end", proposals.join()).await.unwrap();
-        // Comes back with its log, and learns what it missed.
+        // The node restarts with its Raft log and catches up.
         let place = places.iter().find(|place| place.name == name).unwrap();
         let node = place.start(&addresses(&places)).ready().await;
         watch_for(node.raft.state(), |it| epoch_in(it) == Some(Epoch(epoch))).await;

@@ -1,5 +1,5 @@
-//! Files of a node that are damaged: refused with what to do, or replaced by what others have; never
-//! applied.
+//! Damaged node files are never applied. They are rejected with a next step, or replaced with data
+//! from other nodes.
 
 use std::{
     fs,
@@ -10,7 +10,7 @@ use pgcapture_actors::consensus::Consensus as _;
 
 use super::harness::{Place, add_source, addresses, three_nodes, voters};
 
-/// The files of snapshots that a node has, in the order of their names.
+/// Returns a node's snapshot files, sorted by name.
 fn snapshots(place: &Place) -> Vec<PathBuf> {
     let folder = fs::read_dir(place.folder.path().join("snapshots")).unwrap();
     let mut files: Vec<_> = folder.map(|entry| entry.unwrap().path()).collect();
@@ -33,7 +33,7 @@ async fn a_store_that_was_damaged_is_refused_and_the_node_joins_anew() {
     let place = places.pop().unwrap();
     let store = place.folder.path().join("node.redb");
     let bytes = fs::read(&store).unwrap();
-    // The end is gone; then, other bytes of the same length.
+    // First a truncated file, then garbage of the original length.
     let peers = addresses(&places);
     for damaged in [
         bytes[..bytes.len() - 4_097].to_vec(),
@@ -47,7 +47,7 @@ async fn a_store_that_was_damaged_is_refused_and_the_node_joins_anew() {
         let next = error.explanation().next;
         assert!(next.contains("pgcapture cluster remove NAME"), "{next}");
     }
-    // As the message says.
+    // Follow the error's advice.
     nodes[1]
         .run(|raft| Box::pin(async move { raft.remove("n3").await }))
         .await
@@ -71,7 +71,7 @@ async fn a_node_whose_snapshots_are_damaged_still_brings_others_up() {
     let first = places[0].start(&peers);
     let second = places[1].start(&peers).ready().await;
     let first = first.ready().await;
-    // The second one learnt from a snapshot what is in no log.
+    // The second node received state that is in no Raft log through a snapshot.
     let files = snapshots(&places[0]);
     assert!(!files.is_empty());
     first.kill().await;
@@ -80,7 +80,7 @@ async fn a_node_whose_snapshots_are_damaged_still_brings_others_up() {
         for file in snapshots(place) {
             flip_in_the_middle(&file);
         }
-        // Newer by its name than any, and half of one.
+        // Add a truncated snapshot whose name makes it the newest.
         let newest = place
             .folder
             .path()

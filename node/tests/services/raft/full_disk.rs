@@ -1,4 +1,4 @@
-//! A leader that cannot write does not keep the others from agreeing.
+//! A leader whose disk is full does not prevent the other nodes from committing.
 
 use pgcapture_actors::consensus::Consensus as _;
 use pgcapture_engine::cluster::{Command, Source};
@@ -7,7 +7,7 @@ use pgcapture_world::Disk;
 use super::harness::{Place, add_source, leader, start_all};
 use crate::{support::source, wait::soon};
 
-/// A source that takes some space.
+/// Returns a command that adds a source with a large definition.
 fn large_source(name: &str) -> Command {
     Command::AddSource(Box::new(Source {
         tables: vec!["x".repeat(60_000)],
@@ -28,7 +28,8 @@ async fn a_leader_whose_disk_is_full_yields_and_catches_up_later() {
     disks[full].fill().unwrap();
     let mut number = 0;
     let yielded = async {
-        // What is proposed while it happens may fail; its disk still holds some of it.
+        // Proposals may fail during the handover. The leader's disk still has room for some of
+        // them.
         loop {
             let proposed = other.propose(large_source(&format!("s{number}"))).await;
             number += 1;
@@ -42,7 +43,7 @@ async fn a_leader_whose_disk_is_full_yields_and_catches_up_later() {
         }
     };
     soon("another one leads", yielded).await;
-    // The others agree on, and go on without it.
+    // The other nodes keep committing without it.
     other.agree(add_source("after")).await.unwrap();
     assert!(
         !nodes[full]

@@ -1,5 +1,6 @@
-//! Nodes in one process, each on a runtime of its own, so that one can be killed like a process: its
-//! tasks end where they are, its connections break, its address refuses.
+//! Harness with several Raft nodes in one process. Each has its own runtime so that it can be
+//! killed like a process: its tasks stop abruptly, its connections break and its port refuses new
+//! ones.
 
 use std::{future::Future, net::SocketAddr, path::Path};
 
@@ -28,25 +29,24 @@ use crate::{
     wait::{soon, watch_for},
 };
 
-/// Where a node is and where its data lies; what a restart needs.
+/// A node's address, data directory and settings, which outlive a restart.
 #[derive(Debug)]
 pub(crate) struct Place {
     pub(crate) name: String,
-    /// Where it listens.
     pub(crate) listen: SocketAddr,
-    /// Where the others reach it.
+    /// The address that the other nodes connect to.
     pub(crate) address: String,
     pub(crate) folder: TempDir,
-    /// The versions of the protocol that the node speaks which is started here.
+    /// The protocol versions that the node supports.
     pub(crate) spoken: Spoken,
-    /// How fast that node notices and decides.
+    /// The node's Raft timing.
     pub(crate) pace: Pace,
-    /// Nobody else gets it while the node is down.
+    /// Keeps the port reserved while the node is down.
     _port: Port,
 }
 
 impl Place {
-    /// A place on a free port.
+    /// Reserves a free port and a temporary directory.
     pub(crate) fn new(name: &str) -> Self {
         let port = Port::reserve().unwrap();
         Self {
@@ -60,7 +60,7 @@ impl Place {
         }
     }
 
-    /// A place of a node of another version.
+    /// Like `new`, for a node that supports other protocol versions.
     pub(crate) fn speaking(name: &str, oldest: u32, newest: u32) -> Self {
         Self {
             spoken: Spoken { oldest, newest },
@@ -68,8 +68,8 @@ impl Place {
         }
     }
 
-    /// A place of a node that takes no silence for a loss while a test waits: it keeps its lease when it leads,
-    /// and else neither stands for election nor lets another one.
+    /// Like `new`, with an election timeout longer than any wait in a test. As leader the node
+    /// keeps its lease. As follower it neither starts an election nor votes in one.
     pub(crate) fn steady(name: &str) -> Self {
         Self {
             pace: Pace {
@@ -80,13 +80,12 @@ impl Place {
         }
     }
 
-    /// Starts the node that lives here.
     pub(crate) fn start(&self, peers: &[String]) -> Starting {
         self.start_held(peers, watch::channel(false).1)
     }
 
-    /// The same, but a store that belongs to a cluster is not acted for while `is_held`: the node answers
-    /// others, and is not behind its door yet.
+    /// Like `start`, but delays starting Raft on a cluster's store while `is_held` is true. Until
+    /// then the node responds to peers but is not yet attached to its listener.
     pub(crate) fn start_held(&self, peers: &[String], is_held: watch::Receiver<bool>) -> Starting {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -108,10 +107,10 @@ impl Place {
     }
 }
 
-/// A member and what serves the others; dropping that ends it.
+/// A Raft member and its server task, which stops on drop.
 type Started = Result<(RaftConsensus, Task<Result<(), tonic::transport::Error>>), RaftError>;
 
-/// A node on its way.
+/// A node that is starting.
 #[derive(Debug)]
 pub(crate) struct Starting {
     runtime: Runtime,
@@ -119,7 +118,7 @@ pub(crate) struct Starting {
 }
 
 impl Starting {
-    /// Waits until it is a member.
+    /// Waits until the node is a member.
     pub(crate) async fn ready(self) -> Node {
         let (raft, server) = soon("a node starts", self.started).await.unwrap().unwrap();
         Node {
@@ -129,12 +128,12 @@ impl Starting {
         }
     }
 
-    /// Ends it on its way.
+    /// Aborts the startup.
     pub(crate) async fn stop(self) {
         end(self.runtime).await;
     }
 
-    /// Waits until it says why it cannot be one.
+    /// Waits until the startup fails and returns the error.
     pub(crate) async fn refused(self) -> RaftError {
         let ended = soon("a node is refused", self.started).await.unwrap();
         end(self.runtime).await;
@@ -151,15 +150,15 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Ends it as `kill -9` ends a process, and waits until its files are free.
+    /// Stops the node as `kill -9` would, and waits until its files are released.
     pub(crate) async fn kill(mut self) {
         if let Some(runtime) = self.runtime.take() {
             end(runtime).await;
         }
     }
 
-    /// Holds it as `kill -STOP` holds a process, until what is returned is dropped: its one thread does nothing, and
-    /// the system takes connections for it.
+    /// Pauses the node as `kill -STOP` would, until the returned value is dropped. Its only thread
+    /// blocks while the kernel still accepts connections.
     pub(crate) async fn freeze(&self) -> std::sync::mpsc::Sender<()> {
         let (thaw, thawed) = std::sync::mpsc::channel();
         let (tell, is_frozen) = tokio::sync::oneshot::channel();
@@ -171,7 +170,7 @@ impl Node {
         thaw
     }
 
-    /// Runs something on the node.
+    /// Runs `work` on the node's runtime.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(RaftConsensus) -> std::pin::Pin<Box<dyn Future<Output = T> + Send>>,
@@ -185,7 +184,8 @@ impl Node {
             .await
     }
 
-    /// Has a change agreed on. A busy machine may keep a majority away for longer than one proposal waits.
+    /// Proposes a command, retrying while there is no quorum. On a busy machine, quorum can be lost
+    /// for longer than one proposal waits.
     pub(crate) async fn agree(&self, command: Command) -> Result<Answer, ProposeError> {
         let asked = async || match self.propose(command.clone()).await {
             Err(ProposeError::Unavailable { reason }) => Err(reason),
@@ -194,7 +194,7 @@ impl Node {
         until("a majority", asked).await.unwrap()
     }
 
-    /// Has the node of this name lead, however many elections that takes.
+    /// Transfers leadership to `name`, retrying for as many elections as it takes.
     pub(crate) async fn hand_over_to(&self, name: &str) {
         let asked = async || {
             let name = name.to_owned();
@@ -215,7 +215,7 @@ impl Node {
         status
     }
 
-    /// Waits until its state has this source.
+    /// Waits until the node's cluster state has this source.
     pub(crate) async fn knows(&self, source: &str) {
         watch_for(self.raft.state(), |it| it.sources.contains_key(source)).await;
     }
@@ -237,7 +237,7 @@ impl Drop for Node {
     }
 }
 
-/// Ends everything on a runtime where it is, and waits for that.
+/// Aborts all tasks on a runtime and waits for it to shut down.
 pub(crate) async fn end(runtime: Runtime) {
     let ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(PATIENCE));
     ended.await.unwrap();
@@ -260,7 +260,7 @@ async fn run(
     let server = spawn(TaskKind::Server, "peers", serving);
     let peers = Peers::default();
     enter(&store, &wish, &peers, &door).await?;
-    // Whoever held it may be gone: go on.
+    // Continue even if the sender has been dropped.
     drop(is_held.wait_for(|is_held| !is_held).await);
     let raft = RaftConsensus::start_speaking(store, pace, peers, spoken).await?;
     door.open(raft.clone());
@@ -275,14 +275,14 @@ async fn open(folder: &Path) -> Result<Store, RaftError> {
     Ok(opened.unwrap()?)
 }
 
-/// Three nodes that have found each other and all vote.
+/// Starts a cluster of three voters.
 pub(crate) async fn three_nodes() -> (Vec<Place>, Vec<Node>) {
     let places: Vec<Place> = ["n1", "n2", "n3"].map(Place::new).into();
     let nodes = start_all(&places).await;
     (places, nodes)
 }
 
-/// The same at places that are there already.
+/// Like `three_nodes`, for existing `places`.
 pub(crate) async fn start_all(places: &[Place]) -> Vec<Node> {
     let peers = addresses(places);
     let starting: Vec<Starting> = places.iter().map(|place| place.start(&peers)).collect();
@@ -308,7 +308,7 @@ pub(crate) fn voters(status: &GroupStatus) -> usize {
         .count()
 }
 
-/// Index of the node that leads, once one does.
+/// Waits for a leader and returns its index.
 pub(crate) async fn leader(nodes: &[Node]) -> usize {
     let leads = |node: &Node| {
         let mut leadership = node.raft.leadership();

@@ -1,4 +1,4 @@
-//! Nodes join, leave and hand over.
+//! Membership changes: nodes join, leave and transfer leadership.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::wait::{soon, watch_for};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_alone_takes_others_in_with_all_it_had() {
     let first = Place::new("n1");
-    // Alone, without a thought of a cluster; what it has is in no log.
+    // Run standalone first. This state is in no Raft log.
     let alone = first.start(&[]).ready().await;
     let added = alone.propose(add_source("shop")).await;
     assert_eq!(added.unwrap(), Answer::Done);
@@ -43,7 +43,8 @@ async fn a_node_that_was_alone_takes_others_in_with_all_it_had() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_joins_while_another_hangs_gets_its_vote() {
-    // A leader begins no change once its lease is over, and the one that hangs does not renew it.
+    // A leader starts no membership change once its lease has expired, and the paused node does not
+    // renew it.
     let mut places = [Place::steady("n1"), Place::new("n2"), Place::new("n3")];
     let peers = addresses(&places);
     let alone = places[0].start(&[]).ready().await;
@@ -60,7 +61,7 @@ async fn a_node_that_joins_while_another_hangs_gets_its_vote() {
     let hanging = second.freeze().await;
     let is_begun = |status: &GroupStatus| status.last_log > status.committed || voters(status) == 3;
     first.wait("its vote is under way", is_begun).await;
-    // Whoever gave it is gone, and the other half of the change with him.
+    // Kill the leader that started the membership change, before it can complete the second half.
     first.kill().await;
     places[0].pace = Pace::default();
     let first = places[0].start(&peers);
@@ -96,7 +97,7 @@ async fn a_lost_node_comes_back_only_after_it_was_removed() {
     assert_eq!(id, 4, "a number is never given twice");
 }
 
-/// Asks the node at an address which cluster it belongs to, once it answers at all.
+/// Returns the cluster id reported by the node at `address`, retrying until it responds.
 async fn cluster_at(address: &str) -> Vec<u8> {
     let asked = async {
         loop {
@@ -119,7 +120,7 @@ async fn a_node_that_lost_its_data_begins_no_second_cluster_while_the_others_sta
     for node in nodes {
         node.kill().await;
     }
-    // The first of the list: the one that begins a cluster once all others wait.
+    // Wipe the first node in the list, which bootstraps a cluster once all the others are waiting.
     places[0].folder = tempfile::tempdir().unwrap();
     let peers = addresses(&places);
     let (hold, is_held) = watch::channel(true);
@@ -128,7 +129,8 @@ async fn a_node_that_lost_its_data_begins_no_second_cluster_while_the_others_sta
         assert_eq!(cluster_at(&place.address).await, cluster);
     }
     let wiped = places[0].start(&peers);
-    // It asks over and over while nobody can let it in; what it begins, it begins in its first round.
+    // The node keeps retrying while no peer can admit it. If it were to bootstrap a cluster, it
+    // would do so in its first round.
     assert_eq!(cluster_at(&places[0].address).await, Vec::<u8>::new());
     hold.send_replace(false);
     let mut back = Vec::new();
@@ -170,7 +172,8 @@ async fn leadership_is_handed_over_and_a_leader_can_be_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_gone_is_not_asked_to_lead() {
-    // A leader that has begun to hand over takes no proposals until the next election, and here is none.
+    // A leader that has started a transfer accepts no proposals until the next election, and these
+    // nodes hold none.
     let places = ["n1", "n2", "n3"].map(Place::steady);
     let mut nodes = start_all(&places).await;
     let leading = leader(&nodes).await;
@@ -225,7 +228,7 @@ async fn a_node_with_another_list_of_peers_is_told_what_differs() {
     let peers = Peers::default();
     let told = soon("all answer", compare_peers(&wish, &peers)).await;
     assert_eq!(told, []);
-    // The order matters only before there is a cluster.
+    // The order matters only before the cluster exists.
     wish.peers.reverse();
     let told = soon("all answer", compare_peers(&wish, &peers)).await;
     assert_eq!(told, []);
@@ -235,7 +238,7 @@ async fn a_node_with_another_list_of_peers_is_told_what_differs() {
     assert!(told.iter().all(|it| matches!(it, Difference::List { .. })));
 }
 
-/// Nodes that look for a cluster ask each other ten times in this time.
+/// Nodes that are looking for a cluster poll each other ten times in this period.
 const MANY_ROUNDS: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -245,7 +248,7 @@ async fn nodes_with_different_lists_begin_no_cluster() {
     let first = places[0].start(&peers);
     peers.reverse();
     let second = places[1].start(&peers);
-    // Each is the first of its own list: both would begin one.
+    // Each node is first in its own list, so both would bootstrap a cluster.
     let asking = Wish {
         name: "n9".to_owned(),
         address: "elsewhere:1".to_owned(),
@@ -261,7 +264,7 @@ async fn nodes_with_different_lists_begin_no_cluster() {
     let begun = tokio::time::timeout(MANY_ROUNDS, begun).await;
     assert!(begun.is_err(), "a cluster was begun");
     second.stop().await;
-    // With one list they do.
+    // With identical lists, they form a cluster.
     let second = places[1].start(&addresses(&places));
     let (first, second) = (first.ready().await, second.ready().await);
     assert_eq!(

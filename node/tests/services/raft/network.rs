@@ -1,4 +1,5 @@
-//! Strangers are refused, and a node that hears nobody harms nobody.
+//! Messages from another cluster or protocol version are rejected, and a node that receives nothing
+//! does not disrupt the others.
 
 use pgcapture_engine::cluster::Spoken;
 use pgcapture_proto::peer::v1::{Envelope, RaftMessage, raft_client::RaftClient};
@@ -43,16 +44,18 @@ async fn another_cluster_and_another_protocol_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_nobody_reaches_does_not_raise_the_term() {
-    // Only the third one is impatient: the first begins the cluster and leads it, and a new term is the third's.
+    // Only the third node has a short election timeout. The first bootstraps and leads the cluster,
+    // so any new term comes from the third.
     let mut places = [Place::steady("n1"), Place::steady("n2"), Place::new("n3")];
-    // What it is sent does not arrive while this is silent; what it sends by itself does.
+    // While this link is silenced, messages to the third node are dropped, but its own requests
+    // still get through.
     let link = Link::to(places[2].listen.port()).unwrap();
     places[2].address = format!("127.0.0.1:{}", link.port());
     let nodes = start_all(&places).await;
     let leading = leader(&nodes[..2]).await;
     let term = nodes[leading].raft.status().term;
     link.silence().await.unwrap();
-    // Longer than several elections, measured in what the others agree on meanwhile.
+    // Wait for several election timeouts, while the other nodes keep committing.
     for index in 0..8 {
         let other = &nodes[1 - leading];
         other.agree(add_source(&format!("s{index}"))).await.unwrap();

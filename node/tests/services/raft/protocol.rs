@@ -1,5 +1,5 @@
-//! Nodes of neighbouring versions in one cluster: what they agree on is the same, the next version is
-//! agreed on when all speak it, and whoever cannot take part is refused with a code.
+//! Nodes of adjacent protocol versions in one cluster. They have identical state, the next version
+//! is committed once all nodes support it, and an incompatible node is rejected with an error code.
 
 use std::sync::Arc;
 
@@ -31,8 +31,8 @@ async fn let_lead(node: &Node) {
     }
 }
 
-/// Has the next epoch assigned. A proposal that found no majority in time may count all the same; the next is refused
-/// then, and the epoch is there.
+/// Assigns the next epoch. A proposal that timed out waiting for a quorum may still commit. The
+/// retry is then rejected, but the epoch has been assigned.
 async fn assign_after(node: &Node, epoch: u64) {
     let next = Epoch(epoch + 1);
     match node.propose(assign("shop", epoch)).await {
@@ -45,7 +45,7 @@ async fn assign_after(node: &Node, epoch: u64) {
     }
 }
 
-/// All have agreed on the same.
+/// Checks that all nodes have the same cluster state.
 async fn assert_same(nodes: &[Node]) {
     let index = leader(nodes).await;
     let last = nodes[index].raft.status().last_log;
@@ -96,7 +96,7 @@ async fn a_cluster_is_upgraded_node_by_node() {
             assert!(nodes[2].propose(keep(epoch + 1, 7)).await.is_err());
             assert_same(&nodes).await;
         }
-        // Whoever leads.
+        // The result must not depend on which node leads.
         let_lead(&nodes[0]).await;
     }
     for node in &nodes {
@@ -105,20 +105,20 @@ async fn a_cluster_is_upgraded_node_by_node() {
     let kept = nodes[1].agree(keep(3, 7)).await;
     assert_eq!(kept.unwrap(), Answer::Done);
     assert_same(&nodes).await;
-    // Killed and back: it is still so.
+    // The raised version survives a kill and restart.
     nodes.remove(0).kill().await;
     nodes.push(places[0].start(&peers).ready().await);
     assert_eq!(protocol(&nodes[2]), 2);
     assert_same(&nodes).await;
     let state = Arc::clone(&nodes[2].raft.state().borrow());
     assert_eq!(state.added.publications.get("shop"), Some(&7));
-    // There is no way back to the older program.
+    // A downgrade to the older binary is rejected.
     nodes.pop().unwrap().kill().await;
     places[0].spoken.newest = 1;
     refused(&places[0], &peers).await;
 }
 
-/// A source whose log is a topic.
+/// Returns a command that adds a source whose change log is a topic.
 fn in_topic(name: &str) -> Command {
     Command::add(SourceRecord {
         source: source(name),
@@ -167,7 +167,8 @@ async fn a_log_is_in_a_topic_once_every_node_knows_of_topics() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_tells_who_keeps_it_from_the_next_version() {
-    // The old one begins the cluster: a newer one that is alone for a second agrees on its own version.
+    // The old node bootstraps the cluster, because a newer node that is alone for a second would
+    // commit its own version.
     let mut places = vec![
         Place::speaking("n1", 1, 1),
         Place::speaking("n2", 1, 2),
@@ -178,7 +179,7 @@ async fn the_leader_tells_who_keeps_it_from_the_next_version() {
     let_lead(&nodes[1]).await;
     let is_told = |status: &GroupStatus| status.holding_back == ["n1"];
     nodes[1].wait("the leader has asked", is_told).await;
-    // One that is away may come back as it was.
+    // A node that is down still blocks the upgrade, because it may return with its old version.
     let old = nodes.remove(0);
     old.kill().await;
     places[0].spoken.newest = 2;
@@ -202,7 +203,7 @@ async fn who_joins_must_speak_the_agreed_version() {
     second.wait("both vote", |status| voters(status) == 2).await;
     refused(&newest, &peers).await;
     assert_eq!((protocol(&first), protocol(&second)), (1, 1));
-    // The older program is replaced; from then on there is no way back, and no way in for it.
+    // Upgrade the old node. From then on, the old version can neither return nor join.
     first.kill().await;
     old.spoken = new.spoken;
     let first = old.start(&peers).ready().await;

@@ -1,4 +1,4 @@
-//! What the nodes of a cluster cost for a while, and how long things took.
+//! Resource usage of cluster nodes over a time window, and duration statistics.
 
 use std::time::Duration;
 
@@ -13,30 +13,27 @@ use crate::cli::bench::{
     report::Report,
 };
 
-/// What one node costs.
+/// Resource usage of one node.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct NodeCost {
-    /// Its name.
     pub(super) node: String,
-    /// Resident memory at the end.
+    /// Resident memory at the end of the window.
     pub(super) rss_mib: f64,
-    /// Processor time, in parts of one core.
+    /// CPU time as a percentage of one core.
     pub(super) cpu_percent: f64,
 }
 
-/// What happened while nothing was asked of the nodes.
+/// Resource usage of the cluster during a time window.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Window {
-    /// Each node.
     pub(super) nodes: Vec<NodeCost>,
-    /// Entries that the Raft group agreed on.
+    /// Rate of committed Raft entries.
     pub(super) proposals_per_second: f64,
-    /// Encoded size of the agreed state, without cursors and dumps.
+    /// Encoded size of the cluster state, excluding committed positions and dumps.
     pub(super) state_bytes: u64,
 }
 
 impl Window {
-    /// In words.
     pub(super) fn text(&self) -> String {
         let nodes = self.nodes.iter();
         let nodes =
@@ -49,7 +46,7 @@ impl Window {
         )
     }
 
-    /// Adds itself to a table.
+    /// Adds this window's rows to the report.
     pub(super) fn tell(&self, report: &mut Report, what: &str, aim: &str) {
         let proposals = format!("{:.2} proposals/s", self.proposals_per_second);
         report.line(what, proposals, "");
@@ -61,7 +58,7 @@ impl Window {
     }
 }
 
-/// Some times, in milliseconds.
+/// Minimum, median and maximum of a set of durations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub(super) struct Spans {
     first_ms: f64,
@@ -70,7 +67,7 @@ pub(super) struct Spans {
 }
 
 impl Spans {
-    /// Zeros when there are none.
+    /// Returns zeros if `spans` is empty.
     pub(super) fn of(mut spans: Vec<Duration>) -> Self {
         spans.sort();
         let ms = |span: Option<&Duration>| span.map_or(0.0, |span| span.as_secs_f64() * 1e3);
@@ -81,25 +78,23 @@ impl Spans {
         }
     }
 
-    /// In words.
     pub(super) fn text(&self) -> String {
         let (first, median, last) = (self.first_ms, self.median_ms, self.last_ms);
         format!("first {first:.0} ms, median {median:.0} ms, last {last:.0} ms")
     }
 }
 
-/// A moment from which on costs are counted.
+/// The start of a measurement window.
 #[derive(Debug)]
 pub(super) struct Mark {
     began: Instant,
-    /// The last entry that the Raft group has applied.
+    /// Index of the last applied Raft entry.
     applied: u64,
-    /// Of each node.
+    /// One per node.
     meters: Vec<Meter>,
 }
 
 impl Mark {
-    /// Begins to count.
     pub(super) async fn now(nodes: &Nodes) -> anyhow::Result<Self> {
         let each = nodes.all.iter().map(|node| Vec::from_iter(node.process()));
         Ok(Self {
@@ -109,7 +104,7 @@ impl Mark {
         })
     }
 
-    /// What it cost since then.
+    /// Returns the resource usage since this mark.
     pub(super) async fn window(&self, nodes: &Nodes) -> anyhow::Result<Window> {
         let seconds = self.began.elapsed().as_secs_f64();
         let each = nodes.all.iter().zip(&self.meters).enumerate();
@@ -128,14 +123,15 @@ impl Mark {
     }
 }
 
-/// Lets the nodes be for a while and returns what they cost.
+/// Leaves the nodes idle for `seconds` and returns their resource usage.
 pub(super) async fn rest(nodes: &Nodes, seconds: u64) -> anyhow::Result<Window> {
     let mark = Mark::now(nodes).await?;
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     mark.window(nodes).await
 }
 
-/// A metric of what was agreed on, which only grows here, from the node that knows most.
+/// Reads a cluster state metric from the most up-to-date node. The metric only grows here, so that
+/// is the maximum.
 async fn agreed(nodes: &Nodes, name: &str) -> anyhow::Result<u64> {
     let pages = nodes.all.iter().map(|node| node.page("/metrics"));
     let values = try_join_all(pages).await?;

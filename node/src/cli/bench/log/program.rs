@@ -1,6 +1,8 @@
-//! A consumer that is a program of its own and prints a line a change, as those of `docs/consumers.md` do.
+//! Runs an external consumer that prints one line per change, like the examples in
+//! `docs/consumers.md`.
 //!
-//! It prints to a file that is looked at now and then: a pipe would wake the node's process for every line.
+//! Its output goes to a file that is polled, because a pipe would wake the node's process for every
+//! line.
 
 use std::{
     fs::File,
@@ -21,10 +23,11 @@ use crate::cli::bench::{
     measure::{Cost, server_cpu},
 };
 
-/// How often its lines are counted.
+/// Interval for counting the output lines.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// The program and what it has started, as `go run` does; killed when dropped, or it would reconnect for ever.
+/// The consumer's process group, which includes children such as those of `go run`. Killed on drop,
+/// because it would otherwise reconnect forever.
 struct Group(Pid);
 
 impl Drop for Group {
@@ -35,7 +38,7 @@ impl Drop for Group {
     }
 }
 
-/// Runs `line` with address and uri until it has printed all changes.
+/// Runs the command `line` with the address and URI as arguments, until it has printed all changes.
 pub(super) async fn run(line: &str, order: &Order, data: &Path) -> anyhow::Result<Cost> {
     subscribe(order).await?;
     let printed = NamedTempFile::new_in(data)?;
@@ -54,7 +57,8 @@ pub(super) async fn run(line: &str, order: &Order, data: &Path) -> anyhow::Resul
     })
 }
 
-/// Leaves a subscription at the begin of the log: one that the program made would start at its end.
+/// Creates the subscription at the start of the change log. If the consumer created it, it would
+/// start at the end.
 async fn subscribe(order: &Order) -> anyhow::Result<()> {
     let mut parameters = Wants::Log.parameters();
     parameters.push(("MaxUnacked", 1.0.into()));
@@ -63,7 +67,8 @@ async fn subscribe(order: &Order) -> anyhow::Result<()> {
     Stream::open(channel, &init).await?.receive().await
 }
 
-/// Returns the time from the first line to the last: that of a compiler or an interpreter's start is not in it.
+/// Returns the time from the first line to the last, which excludes compiler or interpreter
+/// startup.
 async fn count(process: &mut Child, mut printed: File, wanted: u64) -> anyhow::Result<Duration> {
     let (mut began, mut heard) = (Instant::now(), Instant::now());
     let (mut lines, mut text) = (0, Vec::new());

@@ -1,28 +1,29 @@
-//! What is committed and not yet read, and since when: one clock for the lag of every reader.
+//! Tracks unread commits and their age, so that every reader's lag is measured with the same clock.
 
 use std::{collections::VecDeque, time::Duration};
 
 use pgcapture_engine::lsn::Lsn;
 
-/// How far a reader is.
+/// A reader's progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Reached {
-    /// It has every transaction whose commit begins before this.
+    /// The reader has every transaction whose commit record starts before this LSN.
     Position(Lsn),
-    /// It has so many changes of this backlog.
+    /// The reader has this many changes of the current backlog.
     Changes(u64),
 }
 
-/// The last commit of one call of a writer.
+/// The last commit of one writer call.
 #[derive(Clone, Copy, Debug)]
 struct Commit {
     at: Duration,
     begins: Lsn,
-    /// All up to here.
+    /// Cumulative number of changes up to this commit.
     changes: u64,
 }
 
-/// Times count from any one moment. Bounded by its writers, which stop when a reader is behind.
+/// Times are relative to an arbitrary fixed instant. The queue is bounded because the writers stop
+/// when the reader lags.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     unread: VecDeque<Commit>,
@@ -43,7 +44,8 @@ impl Backlog {
         });
     }
 
-    /// A commit counts as read when that is seen, so that a look that comes late hides no lag.
+    /// Records the reader's progress. A commit counts as read only when that is observed, so a late
+    /// poll cannot hide lag.
     pub(super) fn look(&mut self, reached: Reached, now: Duration) {
         while let Some(oldest) = self.unread.front() {
             self.lag_max = self.lag_max.max(now.saturating_sub(oldest.at));

@@ -1,4 +1,4 @@
-//! Writes for a while, and watches a reader until it has all of it.
+//! Generates write load for a fixed time, and polls a reader until it has read everything.
 
 use std::{
     cell::{Cell, RefCell},
@@ -17,45 +17,47 @@ use super::{
 };
 use crate::cli::bench::{measure::processors, workload::append};
 
-/// A rate holds while the lag stays below this.
+/// A rate is sustained if the lag stays below this.
 const LAG_MAX: Duration = Duration::from_secs(1);
 
-/// Between two looks at a reader; a lag is overstated by this at most.
+/// Interval for polling a reader. The lag is overstated by at most this much.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// A reader that is so far behind, or takes so long to start, is broken.
+/// A reader that lags this much, or takes this long to start, is considered broken.
 const STUCK_AFTER: Duration = Duration::from_secs(120);
 
-/// One call of a writer brings the changes of this time, but no more than this WAL or these transactions: the load is
-/// even, and the server does not wait for its client.
+/// One writer call covers `CALL_SECONDS` of changes, capped by WAL size and transaction count. This
+/// keeps the load even without making the server wait for its client.
 const CALL_SECONDS: f64 = 0.02;
 const CALL_WAL_BYTES_MAX: u64 = 2 << 20;
 const CALL_TRANSACTIONS_MAX: u64 = 1_000;
 
-/// More would only wait for each other at the end of the one table.
+/// More writers would only contend for the end of the single table.
 const WRITERS_MAX: usize = 4;
 
-/// A probe is ahead of its reader by what that reads in this time, and by so many calls.
+/// In a probe, the writers may lead the reader by the changes it reads in `AHEAD_SECONDS`, plus
+/// `AHEAD_CALLS` calls.
 const AHEAD_SECONDS: f64 = 0.5;
 const AHEAD_CALLS: u64 = 4;
 
-/// Writing ends when the server's disk has less.
+/// Writing stops when the server's disk has less free space than this.
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
-/// Sessions that write.
+/// Returns the number of writer sessions.
 pub(super) fn writers() -> usize {
     processors().min(WRITERS_MAX)
 }
 
-/// What is written.
+/// The target rate and duration of a load.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
-    /// Changes a second; may be infinite.
+    /// Changes per second; may be infinite.
     pub(super) rate: f64,
     pub(super) time: Duration,
 }
 
-/// Estimates what a reader sustains. It always has work, but writers that ran away from it would take its processor.
+/// Estimates the rate that a reader can sustain. The writers keep it busy but stay only slightly
+/// ahead, so that they do not take its CPU.
 pub(super) async fn probe(
     stage: &Stage<'_>,
     reader: &mut Reader,
@@ -66,7 +68,8 @@ pub(super) async fn probe(
     Ok(read as f64 / load.began.elapsed().as_secs_f64())
 }
 
-/// Writes at a rate, whatever the reader does, until the time is over or the lag too long.
+/// Writes at a fixed rate regardless of the reader, until the time is up or the lag exceeds the
+/// limit.
 pub(super) async fn trial(
     stage: &Stage<'_>,
     reader: &mut Reader,
@@ -75,10 +78,10 @@ pub(super) async fn trial(
     let load = Load::run(stage, reader, pace, false).await?;
     let (backlog, failed_by) = (load.backlog.borrow(), load.failed_by.get());
     let changes = backlog.committed as f64;
-    // The last call stands for the time up to the next one.
+    // Count the last call as lasting until the next one would have been due.
     let seconds = backlog.committed_at.as_secs_f64().max(changes / pace.rate);
     let committed = match failed_by {
-        // What there is room for.
+        // The rate that the disk has space for over a whole trial.
         Some(Limit::Disk) => changes / pace.time.as_secs_f64(),
         _ => changes / seconds,
     };
@@ -91,7 +94,7 @@ pub(super) async fn trial(
     })
 }
 
-/// Waits until a reader has started: it shows that by reading one transaction.
+/// Waits until a reader has started, which it proves by reading one transaction.
 pub(super) async fn greet(stage: &Stage<'_>, reader: &mut Reader) -> anyhow::Result<()> {
     let once = Pace {
         rate: 1.0,
@@ -100,13 +103,13 @@ pub(super) async fn greet(stage: &Stage<'_>, reader: &mut Reader) -> anyhow::Res
     probe(stage, reader, once).await.map(drop)
 }
 
-/// What the writers and the one who watches share.
+/// State shared by the writers and the lag monitor.
 struct Load {
     pace: Pace,
     is_probe: bool,
     call_changes: u64,
     began: Instant,
-    /// Changes that writers have taken upon them.
+    /// Changes that the writers have claimed, whether or not they are committed yet.
     claimed: Cell<u64>,
     writing: Cell<usize>,
     backlog: RefCell<Backlog>,
@@ -164,7 +167,7 @@ impl Load {
         Ok(())
     }
 
-    /// When the next call is to be made; `None` at the end. There always is a first one.
+    /// Returns when the next call is due, or `None` at the end. At least one call is always made.
     fn due(&self) -> Option<Instant> {
         let claimed = self.claimed.get();
         let due = Duration::try_from_secs_f64(claimed as f64 / self.pace.rate).ok()?;

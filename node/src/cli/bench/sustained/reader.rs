@@ -1,9 +1,12 @@
-//! Those who read the load, and how each tells how far it is. What a slot has confirmed says only how often its
-//! reader confirms, so it counts for nobody.
+//! The readers under test, and how each reports its progress.
 //!
-//! A program is run as `PROGRAM URL SLOT PUBLICATION`; slot (of pgoutput) and publication are there, under one name.
-//! It prints the number of changes that it has so far, a line each time and within 20 ms of a change, confirms them
-//! now and then, and ends when its stdin does, or is killed.
+//! A slot's confirmed LSN is never used for this, because it only reflects how often the reader
+//! confirms.
+//!
+//! An external program is run as `PROGRAM URL SLOT PUBLICATION`. The pgoutput slot and the
+//! publication already exist and have the same name. The program must print its running count of
+//! changes, one number per line, within 20 ms of a change. It must confirm changes periodically. It
+//! exits when its stdin closes, or it is killed.
 
 use std::{path::PathBuf, process::Stdio};
 
@@ -26,27 +29,28 @@ use crate::cli::bench::{
     workload::{PUBLICATION, SCHEMA, Table},
 };
 
-/// For the source, and for the server of the subscription.
+/// Settings for the source and for the subscriber's server.
 pub(super) const SETTINGS: [(&str, &str); 5] = [
-    // WAL goes while it is written, and is written once.
+    // Remove WAL while the load runs, and write each segment only once.
     ("max_wal_size", "1GB"),
     ("wal_init_zero", "off"),
     ("wal_recycle", "off"),
     ("synchronous_commit", "off"),
-    // Nobody can read such a commit before it is flushed, by default up to 0.6 s later.
+    // An asynchronous commit is not readable until it is flushed, which by default takes up to 0.6
+    // s.
     ("wal_writer_delay", "10ms"),
 ];
 
-/// What our log keeps.
+/// Retention limit of our change log.
 const LOG_BYTES_MAX: u64 = 1 << 30;
 
-/// Ahead of the receiver by what the socket holds, which is in its favour.
+/// `sent_lsn` is ahead of `pg_recvlogical` by the contents of the socket buffer, which favours the
+/// baseline.
 const SENT: &str = "SELECT coalesce(max(sent_lsn), '0/0') FROM pg_stat_get_wal_senders() \
      JOIN pg_replication_slots ON pid = active_pid";
 
 const APPLIED: &str = "SELECT coalesce(max(remote_lsn), '0/0') FROM pg_replication_origin_status";
 
-/// Who reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Who {
     Nobody,
@@ -56,7 +60,7 @@ pub(super) enum Who {
     Program(PathBuf),
 }
 
-/// Where everybody is measured, and with what.
+/// The environment and workload shared by all readers.
 #[derive(Debug)]
 pub(super) struct Stage<'a> {
     pub(super) database: &'a Database,
@@ -66,7 +70,7 @@ pub(super) struct Stage<'a> {
     pub(super) transaction_rows: u64,
 }
 
-/// One that runs.
+/// A running reader.
 #[derive(Debug)]
 pub(super) enum Reader {
     Nobody,
@@ -77,13 +81,13 @@ pub(super) enum Reader {
         process: Child,
         lines: Lines<BufReader<ChildStdout>>,
         changes: u64,
-        /// Those of earlier backlogs.
+        /// Changes counted in earlier backlogs.
         before: u64,
     },
 }
 
 impl Reader {
-    /// Starts one on an empty table and a new slot.
+    /// Starts a reader on an empty table and a new slot.
     pub(super) async fn start(who: &Who, stage: &Stage<'_>) -> anyhow::Result<Self> {
         let (database, server) = (stage.database, stage.server);
         database.drop_slot(RUN_SLOT).await?;
@@ -117,7 +121,7 @@ impl Reader {
             }
             Who::Program(program) => {
                 let mut command = Command::new(program);
-                // By TCP in any case: JDBC knows no other way.
+                // Always use TCP, because JDBC supports nothing else.
                 command.args([&server.url("postgres"), RUN_SLOT, RUN_SLOT]);
                 let mut process = spawn(command)?;
                 let output = process.stdout.take().context("the peer has a stdout")?;
@@ -131,8 +135,9 @@ impl Reader {
         })
     }
 
-    /// Empties the table. Peers run on, so that a JVM stays warm. Ours starts anew: a log reader's slot would keep
-    /// the last trial's WAL for a while.
+    /// Empties the table for the next trial. Baselines keep running so that a JVM stays warm. Our
+    /// reader is restarted, because the WAL reader's slot would retain the previous trial's WAL for
+    /// a while.
     pub(super) async fn renew(self, stage: &Stage<'_>) -> anyhow::Result<Self> {
         if let Self::Ours(reader, ..) = self {
             self.stop().await?;
@@ -145,7 +150,7 @@ impl Reader {
         Ok(self)
     }
 
-    /// Ends a backlog of so many changes, all of them read.
+    /// Closes a fully read backlog of `committed` changes, and checks an external program's count.
     pub(super) fn settle(&mut self, committed: u64) -> anyhow::Result<()> {
         if let Self::Program {
             changes, before, ..
@@ -160,7 +165,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Tells how far it is; ours by what is durable in the log.
+    /// Returns the reader's progress. For pgcapture, this is the durable position in the change
+    /// log.
     pub(super) async fn reached(&mut self) -> anyhow::Result<Reached> {
         let position = match self {
             Self::Nobody => Lsn(u64::MAX),
@@ -217,7 +223,7 @@ fn spawn(mut command: Command) -> anyhow::Result<Child> {
     process.with_context(|| format!("run {}", command.as_std().get_program().display()))
 }
 
-/// Gives the table's space back, and that of the WAL that no slot needs.
+/// Frees the table's disk space and the WAL that no slot needs.
 async fn make_room(server: &Server) -> anyhow::Result<()> {
     server.sql(&format!("TRUNCATE {SCHEMA}.t")).await?;
     server.sql("CHECKPOINT").await.map(drop)

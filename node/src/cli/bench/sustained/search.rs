@@ -1,37 +1,39 @@
-//! Decides which rate is tried next, and what the trials have shown.
+//! The search for the highest sustainable rate: picks the next rate and evaluates the trials.
 //!
-//! A rate that is too high fails within seconds and one that holds takes the whole time. So the search begins a little
-//! above the estimate and goes down; it goes up only as long as nothing has failed.
+//! A rate that is too high fails within seconds, while a sustainable rate takes the whole trial.
+//! The search therefore starts slightly above the estimate and steps down. It steps up only as long
+//! as no trial has failed.
 
 use serde::{Serialize, Serializer};
 
-/// The first rate, as a part of the estimate.
+/// The first rate, relative to the estimate.
 const FIRST: f64 = 1.05;
 
-/// The steps down. They grow: what fails again and again does so by stalls, which a little less does not mend.
+/// Factors for stepping down. The steps grow because repeated failures come from stalls, which a
+/// slightly lower rate does not fix.
 const DOWN: [f64; 6] = [0.92, 0.92, 0.88, 0.8, 0.7, 0.5];
 
-/// The steps up.
+/// Factors for stepping up.
 const UP: [f64; 3] = [1.12, 1.2, 1.5];
 
-/// Writers that commit less than this part of what was asked could do no more.
+/// Writers that commit less than this fraction of the requested rate are saturated.
 const KEPT_PACE: f64 = 0.98;
 
-/// Why a rate is not higher.
+/// The factor that limited the rate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Limit {
-    /// It has lagged at a higher one.
+    /// The reader lagged at a higher rate.
     Reader,
-    /// PostgreSQL has committed no more.
+    /// PostgreSQL could not commit faster.
     Writers,
-    /// The disk has no room for more.
+    /// The disk has no space for a higher rate.
     Disk,
-    /// No higher one was tried.
+    /// No higher rate was tried.
     Search,
 }
 
-/// How one rate went. Rates are changes a second.
+/// The outcome of one trial. Rates are in changes per second.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(super) struct Trial {
     #[serde(rename = "asked_rate")]
@@ -40,7 +42,7 @@ pub(super) struct Trial {
     pub(super) committed: f64,
     pub(super) seconds: f64,
     pub(super) lag_seconds_max: f64,
-    /// `None` when it has held.
+    /// `None` if the rate was sustained.
     #[serde(rename = "held", serialize_with = "has_held")]
     pub(super) failed_by: Option<Limit>,
 }
@@ -66,7 +68,7 @@ impl Search {
         }
     }
 
-    /// Returns `None` at the end.
+    /// Returns `None` when the search is finished.
     pub(super) fn next_rate(&self) -> Option<f64> {
         let rate = match self.trials.split_last() {
             None => self.estimate * FIRST,
@@ -81,13 +83,13 @@ impl Search {
         Some(rate.min(self.rate_max))
     }
 
-    /// The fastest trial that has held.
+    /// Returns the fastest successful trial.
     pub(super) fn best(&self) -> Option<&Trial> {
         let held = self.trials.iter().filter(|trial| trial.failed_by.is_none());
         held.max_by(|one, other| one.committed.total_cmp(&other.committed))
     }
 
-    /// The slowest trial that has failed.
+    /// Returns the slowest failed trial.
     pub(super) fn failed(&self) -> Option<&Trial> {
         self.trials.iter().rfind(|trial| trial.failed_by.is_some())
     }
@@ -108,7 +110,8 @@ mod tests {
 
     const ANY: f64 = f64::INFINITY;
 
-    /// The rate, the limit and the number of trials, where reader and writers manage so much.
+    /// Simulates a search for the given reader and writer capacities. Returns the rate, the limit
+    /// and the number of trials.
     fn found(mut search: Search, reader: f64, writers: f64) -> (Option<u64>, Limit, usize) {
         while let Some(asked) = search.next_rate() {
             let committed = asked.min(writers);

@@ -1,8 +1,8 @@
-//! What can be asked of nodes that do not run.
+//! Tests of the `dev` control requests that need no running nodes.
 
 use super::*;
 
-/// Three nodes that do not run.
+/// Returns a cluster of three nodes that have not been started.
 fn made() -> Cluster {
     let setup = Node::setup("/nowhere");
     Cluster {
@@ -31,7 +31,7 @@ async fn a_partition_holds_between_groups_only_and_heals() {
     assert_eq!(cut_off(&cluster), [vec![2, 3], vec![1], vec![1]]);
     cluster.obey(Request::Heal).await.unwrap();
     assert_eq!(cut_off(&cluster), [vec![], vec![], Vec::<u8>::new()]);
-    // Who is not named is one more group.
+    // Unlisted nodes form one additional group.
     let said = cluster.obey(groups(&[&[2]])).await.unwrap();
     assert!(said.ends_with("n2 | n1,n3"), "{said}");
 }

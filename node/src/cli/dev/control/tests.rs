@@ -1,10 +1,10 @@
-//! The protocol over a real socket.
+//! Tests of the control protocol over a real socket.
 
 use super::*;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Refuses node 9, says what it was asked otherwise.
+/// Rejects a request to kill node 9 and echoes any other request.
 async fn parrot(request: Request) -> Result<Answer, Failure> {
     if request == Request::Kill(9) {
         return Err(Failure::new(4, &codes::node::DEV_NODE, "no node 9"));
@@ -22,7 +22,7 @@ async fn served() -> (tempfile::TempDir, PathBuf, Server) {
     (folder, path, server)
 }
 
-/// What the server answers.
+/// Sends one request to the server and returns its response.
 async fn asked(
     server: &Server,
     path: &Path,
@@ -79,10 +79,10 @@ async fn a_second_server_is_refused_and_a_dead_one_replaced() {
     let failure = again().await.unwrap_err();
     assert_eq!(failure.code, "PGC-N06");
     drop(server);
-    // What a killed dev leaves: a file that nobody listens behind.
+    // A killed `dev` leaves a socket file with no listener.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     assert!(path.exists());
-    // A program that another test starts may hold the listener until it runs.
+    // A child process forked by another test may hold the listener until it calls `exec`.
     let replaced = async {
         loop {
             if let Ok(server) = again().await {
@@ -103,7 +103,7 @@ async fn the_socket_is_made_beside_its_place_and_nothing_else_is_left_there() {
         entries.map(|entry| entry.path()).collect::<Vec<_>>()
     };
     assert_eq!(entries(), [path]);
-    // A place that is taken by something else.
+    // The path is occupied by something that is not a socket.
     let taken = path_in(folder.path(), 7_701);
     std::fs::create_dir(&taken).unwrap();
     let failure = Server::start(taken.clone()).await;
