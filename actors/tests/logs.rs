@@ -1,4 +1,4 @@
-//! Logs, and the gateway that reads them; no PostgreSQL.
+//! Tests of the change log backends and the gateway that need no PostgreSQL.
 
 #![expect(
     clippy::unwrap_used,
@@ -6,14 +6,15 @@
     reason = "helpers of tests: a panic is a failure"
 )]
 
-/// The gateway as a whole, by a clock that the test moves.
+/// End-to-end gateway tests on a paused clock.
 mod gateway {
     mod dumps;
     mod opening;
     mod paused;
 }
 
-/// The contract of all logs, and what the embedded one does on disks that crash, fill and rot.
+/// The contract of all change logs, and the embedded log's handling of crashes, full disks and
+/// corruption.
 mod log {
     mod anew;
     mod apart;
@@ -29,7 +30,7 @@ mod log {
     pub(crate) mod rows;
 }
 
-/// A log in a topic, on a real Apache Pulsar: what the contract of a log does not say.
+/// Tests of the Pulsar backend against a real Apache Pulsar, beyond the change log contract.
 mod pulsar {
     mod bookie;
     mod broker;

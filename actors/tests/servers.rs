@@ -1,4 +1,4 @@
-//! The shells that talk to PostgreSQL, against real servers.
+//! Integration tests of the components that talk to PostgreSQL, against real servers.
 
 #![expect(
     clippy::unwrap_used,
@@ -6,8 +6,8 @@
     reason = "helpers of tests: a panic is a failure"
 )]
 
-/// What is committed is in the log, once, whatever ends a pipeline on the way; what cannot be had any more is
-/// declared.
+/// Every committed change is in the change log exactly once, however the pipeline fails. Changes
+/// that are lost for good are reported as a gap.
 mod agent {
     mod alone;
     mod cluster;
@@ -24,8 +24,8 @@ mod agent {
     pub(crate) mod world;
 }
 
-/// What is committed on the source is in the target, once, whatever ends a session on the way; what does not fit is
-/// told.
+/// Every change committed on the source is applied to the target exactly once, however a session
+/// fails. Conflicts are reported.
 mod apply {
     mod conflicts;
     mod faults;
@@ -44,7 +44,7 @@ mod copy {
     mod world;
 }
 
-/// Reading existing rows: what is read, at which position, and what can go wrong.
+/// Dumps: which rows are read, at which LSN, and how faults are handled.
 mod dump {
     mod encodings;
     mod faults;
@@ -55,7 +55,8 @@ mod dump {
     mod zoo;
 }
 
-/// Our client: logging in, the catalog, both ways to read a slot, and the log itself.
+/// Our PostgreSQL client: authentication, the catalog, both ways to read a slot, and the WAL
+/// reader.
 mod postgres {
     mod catalog;
     mod catch_up;

@@ -1,10 +1,11 @@
-//! The rules of the house, checked over the whole repository.
+//! Repository-wide convention checks.
 //!
-//! Reads sources, manifests and documents as text; builds nothing and needs no tool but cargo. A rule stands
-//! here when no compiler or lint can hold it: how a file begins, how long it may grow, which crate
-//! may see which, what the README may ask of its reader. `deny.toml` states the same fences for the
-//! resolved dependency tree; here they hold for the manifests, where the difference between a
-//! dependency and a dev-dependency is visible.
+//! These tests read sources, manifests and documents as text. They build nothing and need only
+//! cargo. A rule belongs here if no compiler check or lint can enforce it: file headers, file
+//! length, allowed dependencies between crates, and the steps that the README may require.
+//!
+//! `deny.toml` enforces the same dependency rules on the resolved tree. Here they are checked on
+//! the manifests, which distinguish dependencies from dev-dependencies.
 
 #[cfg(test)]
 #[path = "tidy/imports.rs"]
@@ -15,16 +16,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Beyond this a file has a second subject.
+/// Maximum lines per source file. A longer file covers more than one subject.
 const LONGEST_FILE: usize = 800;
 
-/// Beyond these lines nobody reads to the end.
+/// Maximum lines per document, so that readers get to the end.
 const LONGEST_DOCUMENTS: [(&str, usize); 2] = [("README.md", 80), ("ARCHITECTURE.md", 200)];
 
-/// Folders that hold what a build or a run leaves.
+/// Directories to skip because they hold generated files.
 const NOT_OURS: [&str; 3] = ["target", ".git", "corpus"];
 
-/// Sources of the crates whose files use each other in one direction only.
+/// Source directories of the crates that must have no import cycles between files.
 const WITHOUT_CIRCLES: [&str; 7] = [
     "actors/engine/src/",
     "actors/src/",
@@ -35,14 +36,15 @@ const WITHOUT_CIRCLES: [&str; 7] = [
     "node/src/",
 ];
 
-/// The one crate that does without the workspace's lints, which forbid `unsafe`.
+/// The only crate that opts out of the workspace lints, which forbid `unsafe`.
 const UNSAFE: &str = "node/heap/Cargo.toml";
 
-/// What a crate may use of the others, and the third-party worlds fenced off from it.
+/// Dependency rule for a crate: the workspace crates that it may use and the third-party crates
+/// that it must not use.
 struct Fence {
     manifest: &'static str,
     ours: &'static [&'static str],
-    /// Separated by blanks.
+    /// Space-separated names of forbidden crates.
     never: &'static str,
 }
 
@@ -90,7 +92,8 @@ const FENCES: [Fence; 17] = [
         ],
         never: "clap openraft postgres-protocol pulsar redb tokio-postgres",
     },
-    // They know a node by its answers alone, so that they compile beside it.
+    // CLI commands know a node only through its API, so that they compile in parallel with the
+    // server.
     Fence {
         manifest: "node/commands/Cargo.toml",
         ours: &[
@@ -101,7 +104,7 @@ const FENCES: [Fence; 17] = [
         ],
         never: "actix axum openraft postgres-protocol pulsar redb tokio-postgres",
     },
-    // `dev` and `bench` run their servers, nodes and consumers in the world that tests run theirs in.
+    // `dev` and `bench` run their servers, nodes and consumers with the test harness.
     Fence {
         manifest: "node/Cargo.toml",
         ours: &[
@@ -157,7 +160,7 @@ const FENCES: [Fence; 17] = [
         ours: &["pgcapture"],
         never: "",
     },
-    // SQL, gRPC and processes only: what holds in it holds for users.
+    // The harness uses only SQL, gRPC and processes, so its results also hold for users.
     Fence {
         manifest: "deploy/world/Cargo.toml",
         ours: &["pgcapture", "pgcapture-proto"],
@@ -165,7 +168,7 @@ const FENCES: [Fence; 17] = [
     },
 ];
 
-/// Crates of the workspace, as manifests name them.
+/// Package names of the workspace's crates.
 const OURS: [&str; 15] = [
     "pgcapture",
     "pgcapture-actors",
@@ -194,7 +197,8 @@ fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// Returns every file of ours with its path below the repository, sorted.
+/// Returns the repository-relative path and the content of every file with one of `extensions`,
+/// sorted.
 fn files(extensions: &[&str]) -> Vec<(String, String)> {
     let (root, mut folders, mut found) = (root(), vec![root()], Vec::new());
     while let Some(folder) = folders.pop() {
@@ -228,13 +232,13 @@ fn files(extensions: &[&str]) -> Vec<(String, String)> {
     found
 }
 
-/// Fails with every break of a rule at once, one a line.
+/// Fails if there are any violations of `rule`, listing one per line.
 fn none(rule: &str, breaks: &[String]) {
     assert!(breaks.is_empty(), "{rule}:\n  {}", breaks.join("\n  "));
 }
 
-/// Returns the names in a manifest's tables whose header ends with `dependencies`; the tables of
-/// tests only when asked for.
+/// Returns the names in a manifest's tables whose header ends with `dependencies`. Includes
+/// dev-dependencies only if `with_tests` is set.
 fn dependencies(manifest: &str, with_tests: bool) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut inside = false;
@@ -255,7 +259,7 @@ fn dependencies(manifest: &str, with_tests: bool) -> BTreeSet<String> {
 fn every_source_says_what_it_is_and_stays_readable() {
     let mut breaks = Vec::new();
     for (path, text) in files(&["rs"]) {
-        // The inputs of the macro tests are somebody else's program on purpose.
+        // The inputs of the macro tests deliberately look like user code, so they need no header.
         if !path.contains("/ui/") && !text.starts_with("//!") {
             breaks.push(format!("{path} does not start with //!"));
         }
@@ -382,7 +386,7 @@ fn every_member_has_a_fence_and_takes_versions_and_lints_from_the_workspace() {
     none("one place for versions and lints", &breaks);
 }
 
-/// Returns each crate with its features, as the tests of a manifest have it built.
+/// Returns each crate with the features that are enabled when the tests of `manifest` are built.
 fn features(manifest: &str) -> BTreeSet<String> {
     let tree = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--color=never", "--prefix=none"])
@@ -428,13 +432,13 @@ fn the_fence_reader_tells_dependencies_from_those_of_tests() {
 
 #[test]
 fn no_file_names_one_machine() {
-    // Put together here, so that this file does not break its own rule.
+    // Built at run time, so that this file does not violate the rule itself.
     let places = ["home", "root", "work", "Users"].map(|place| format!("/{place}/"));
     let mut breaks = Vec::new();
     for (path, text) in files(&["md", "proto", "rs", "sh", "toml", "yaml", "yml"]) {
         for (number, line) in (1..).zip(text.lines()) {
             for place in &places {
-                // An absolute path begins a word; `our/work/` is a folder of somebody's own.
+                // Match only at the start of a word: `our/work/` is a relative path.
                 let named = line.match_indices(place.as_str()).any(|(at, _)| {
                     let before = line.get(..at).and_then(|text| text.chars().next_back());
                     before.is_none_or(|before| " \"'`(=:".contains(before))
@@ -456,8 +460,8 @@ fn an_error_code_stands_in_one_place_and_in_its_own_family() {
         let Some(file) = path.strip_prefix("actors/engine/src/codes/") else {
             continue;
         };
-        // Dumps share the letter of the existing rows that they bring; D is for doctor's checks. C is
-        // for the configuration: what nodes agree on by Raft has its letter.
+        // Dump codes use E (existing rows), because D is for the doctor's checks. Cluster codes use
+        // R (Raft), because C is for configuration.
         let named = match file {
             "dump.rs" => "existing_rows.rs",
             "cluster.rs" => "raft.rs",
@@ -511,7 +515,8 @@ fn documents_are_there_and_short_enough_to_be_read() {
     assert!(read("ARCHITECTURE.md").contains("**Architecture Invariant**"));
 }
 
-/// Paths that begin with `engine/` lie in the engine's sources, the others in the repository or in those of actors.
+/// Paths that start with `engine/` are relative to the engine's sources. Other paths are relative
+/// to the repository or to the actors' sources.
 #[test]
 fn the_files_that_the_architecture_names_are_there() {
     let architecture = read("ARCHITECTURE.md");
@@ -532,7 +537,7 @@ fn the_fences_of_cargo_deny_name_crates_that_exist() {
     let (deny, lock) = (read("deny.toml"), read("Cargo.lock"));
     let mut breaks = Vec::new();
     for line in deny.lines().filter(|line| line.contains("wrappers = [")) {
-        // Quoted words up to the reason, the only one with blanks.
+        // Take the quoted strings before the reason, which is the only one that contains spaces.
         let quoted = line.split('"').skip(1).step_by(2);
         for name in quoted.take_while(|text| !text.contains(' ')) {
             if !lock.contains(&format!("\nname = \"{name}\"\n")) {
@@ -543,7 +548,7 @@ fn the_fences_of_cargo_deny_name_crates_that_exist() {
     none("deny.toml", &breaks);
 }
 
-/// `cargo install --git` looks through the whole repository, and refuses to choose.
+/// `cargo install --git` searches the whole repository and fails if several packages have a binary.
 #[test]
 fn one_package_has_a_program() {
     let is_program = |path: &&String| path.ends_with("src/main.rs") || path.contains("src/bin/");

@@ -1,7 +1,9 @@
-//! `pgcapture-chaos`: runs an experiment on the built node, or judges an old one again.
+//! `pgcapture-chaos`: runs a chaos scenario against the built node, or rechecks the files of an
+//! earlier run.
 //!
-//! One line of JSON on stdout, talk on stderr. Exit code 0: every promise held; 1: one was broken;
-//! 2: the harness failed, which says nothing about the product.
+//! Prints one line of JSON to stdout and progress to stderr. The exit code is 0 if all guarantees
+//! held and 1 if one was violated. It is 2 if the harness failed, which says nothing about the
+//! product.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -14,30 +16,36 @@ use pgcapture_chaos_tests::{
     verdict::{Tally, Verdict},
 };
 
-/// Breaks things around pgcapture and compares what readers got with what writers committed.
+/// Inject faults around pgcapture and compare what readers received with what writers committed.
 #[derive(Debug, Parser)]
 #[command(name = "pgcapture-chaos", version)]
 enum Command {
-    /// Start a PostgreSQL and a node, write, break, read, judge.
+    /// Run PostgreSQL and one node under load, inject faults and check the delivered changes.
     Run(Call<one_node::Options>),
-    /// Dump a table into a live stream while it is rewritten and everything is killed; compare.
+    /// Dump a table into a live stream while the table is rewritten and processes are killed, then
+    /// compare the rows.
     Dump(Call<dump::Options>),
-    /// Break node, source and replica in copy and apply, under load and DDL; compare the two databases.
+    /// Inject faults into node, source and replica during the initial copy and apply, under load
+    /// and DDL, then compare the databases.
     Replica(Call<replica::Options>),
-    /// Run random migrations during an upgrade; compare outcomes with a control database, and both sides by pg_dump.
+    /// Run random migrations during an upgrade, compare the outcomes with a control database, and
+    /// compare both sides with pg_dump.
     Migration(Call<migration::Options>),
-    /// Kill, restart and freeze two nodes of three in turn under load; compare the stream of the third.
+    /// Kill, restart and freeze two of three nodes in turn under load, then check the third node's
+    /// stream.
     Cluster(Call<cluster::Options>),
-    /// Restart, restore and fail over PostgreSQL in turn under load; compare what came with what survived.
+    /// Restart, restore and fail over PostgreSQL in turn under load, then compare the delivered
+    /// changes with the surviving data.
     Postgres(Call<postgres::Options>),
-    /// Strike pg2pulsar, gateways, broker, bookie and PostgreSQL in turn under load; compare topic and consumers.
+    /// Inject faults into pg2pulsar, gateways, broker, bookie and PostgreSQL in turn under load,
+    /// then check the topic and the consumers.
     Pulsar(Call<pulsar::Options>),
-    /// Judge the files of an old run again.
+    /// Recheck the files of an earlier run.
     Check {
-        /// What the readers were given.
+        /// History file, which records what the readers received.
         #[arg(long)]
         history: PathBuf,
-        /// What the writers did.
+        /// Journal file, which records the writers' transactions.
         #[arg(long)]
         journal: PathBuf,
     },

@@ -1,10 +1,15 @@
-//! A stand-in for the node, to try the harness itself.
+//! A stand-in for the node, used to test the chaos harness itself. It shares no code with the
+//! product.
 //!
-//! Reads a slot with PostgreSQL's `test_decoding`, keeps lines in one file, serves them. Simple and
-//! slow, right by default, and wrong in one way on demand (`STAND_IN_BUG`), so that one can see the
-//! harness catch it: `early` confirms before it writes, `twice` forgets to drop what the log has after a
-//! restart, `torn` keeps half a transaction, `drop` leaves some transactions out, `forget` does not keep
-//! acknowledgements. It is no product code and shares none.
+//! It reads a slot with PostgreSQL's `test_decoding`, stores the lines in one file and serves them.
+//! It is simple, slow and correct by default. `STAND_IN_BUG` enables one bug, which the harness
+//! must detect:
+//!
+//! - `early`: confirms changes before writing them.
+//! - `twice`: after a restart, does not skip changes that are already in the log.
+//! - `torn`: keeps a partial transaction.
+//! - `drop`: omits some transactions.
+//! - `forget`: does not store acknowledgements.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +40,7 @@ use tokio_postgres::NoTls;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming, transport::Server};
 
-/// One line of the log: position and what PostgreSQL said.
+/// One line of the log: a checkpoint and the `test_decoding` output.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Record {
     lsn: u64,
@@ -43,7 +48,6 @@ struct Record {
     text: String,
 }
 
-/// Everything the stand-in holds.
 struct Node {
     dir: PathBuf,
     bug: String,
@@ -61,12 +65,12 @@ async fn main() -> Result<()> {
         let at = args.iter().position(|arg| arg == name)?;
         args.get(at + 1).cloned()
     };
-    // Beside the configuration, which every command finds.
+    // The URL is stored next to the configuration file, whose path every command knows.
     let config = after("-c").or_else(|| env::var("CONFIG").ok());
     let config = PathBuf::from(config.context("-c or CONFIG")?);
     let url_file = config.with_file_name("url");
     if let Some(url) = after("--url") {
-        // The running one must not read it half written.
+        // Write atomically, so that the running node never reads a partial URL.
         let unfinished = url_file.with_extension("new");
         fs::write(&unfinished, url)?;
         return Ok(fs::rename(unfinished, url_file)?);
@@ -97,7 +101,7 @@ async fn main() -> Result<()> {
     }
 }
 
-/// Reads the log; a line that a kill cut short is dropped, and a transaction without its end.
+/// Reads the log, dropping a line that a kill truncated and an unfinished last transaction.
 fn read_log(dir: &Path) -> Result<Vec<Record>> {
     let path = dir.join("log");
     let text = fs::read_to_string(&path).unwrap_or_default();
@@ -108,7 +112,7 @@ fn read_log(dir: &Path) -> Result<Vec<Record>> {
     let is_end = |record: &Record| record.text.starts_with("COMMIT");
     let is_of_ledger = |record: &Record| record.text.starts_with("table public.ledger:");
     let end = if env::var("STAND_IN_BUG").as_deref() == Ok("torn") {
-        // As if every kill had struck inside a transaction of the ledger: by chance fewer than half do.
+        // Act as if every kill hit inside a ledger transaction. Fewer than half would by chance.
         records.iter().rposition(is_of_ledger)
     } else {
         Some(records.iter().rposition(is_end).map_or(0, |at| at + 1))
@@ -132,7 +136,7 @@ fn read_acks(dir: &Path) -> Result<BTreeSet<(u64, u32)>> {
     Ok(parsed.collect())
 }
 
-/// Moves what the slot has to the log, for ever.
+/// Copies changes from the slot to the log, forever.
 async fn capture(node: Arc<Node>, url_file: PathBuf) -> Result<()> {
     let url = loop {
         match fs::read_to_string(&url_file) {
@@ -180,7 +184,7 @@ async fn follow(node: &Node, url: &str) -> Result<()> {
     }
 }
 
-/// Long enough to be hit now and then.
+/// Widens the window so that a kill occasionally lands in it.
 async fn pause_for_a_kill() {
     tokio::time::sleep(Duration::from_millis(150)).await;
 }
@@ -195,7 +199,7 @@ fn append(node: &Node, lines: &[(i64, String)]) -> Result<()> {
     let (mut records, mut open) = (Vec::new(), Vec::new());
     let mut dropped = 0;
     for (lsn, text) in lines {
-        // The source's own tables that are not captured.
+        // Skip tables outside `public`, which are not captured.
         if text.starts_with("table ") && !text.starts_with("table public.") {
             continue;
         }
@@ -237,7 +241,7 @@ async fn http(node: Arc<Node>, listen: String) -> Result<()> {
             "ok\n".to_owned()
         };
         let answer = format!("HTTP/1.0 200 OK\r\n\r\n{body}");
-        // The other side may have gone.
+        // The client may have disconnected.
         socket.write_all(answer.as_bytes()).await.ok();
     }
 }
@@ -325,7 +329,7 @@ fn acknowledge(node: &Node, request: CaptureRequest) -> Option<(u64, u32)> {
             .append(true)
             .open(node.dir.join("acks"))
             .ok()?;
-        // In one write: half a line that a kill has left would spoil the next one.
+        // Use a single write: a partial line left by a kill would corrupt the next line.
         let line = format!("[{},{}]\n", at.0, at.1);
         file.write_all(line.as_bytes()).ok()?;
         let mut acked = node.acked.lock().unwrap_or_else(PoisonError::into_inner);
@@ -353,7 +357,7 @@ fn message(record: &Record) -> CaptureMessage {
     message
 }
 
-/// Reads `table public.ledger: INSERT: writer[integer]:1 pad[text]:'abc'`.
+/// Parses a line such as `table public.ledger: INSERT: writer[integer]:1 pad[text]:'abc'`.
 fn change(text: &str) -> Option<Change> {
     let mut parts = text.strip_prefix("table public.")?.splitn(3, ": ");
     let table = parts.next()?.to_owned();

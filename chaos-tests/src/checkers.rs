@@ -1,6 +1,7 @@
-//! One judge per property. Each is a function of the evidence alone and names its definition in its
-//! head. All of them run on every log that was read: a run that breaks one property is not excused
-//! from the others.
+//! Checkers for chaos runs, one per property.
+//!
+//! Each checker is a function of the evidence alone and defines its property in its module header.
+//! All checkers run on every change log that was read, even if one has already found a violation.
 
 pub mod at_least_once;
 pub mod atomic;
@@ -20,10 +21,9 @@ use findings::Findings;
 
 use crate::history::event::Reader;
 
-/// A judge.
 type Check = fn(&Evidence, &mut Findings);
 
-/// The judges that need a log, and no old-style consumer beside it.
+/// The checkers that need only the change log and no legacy consumer.
 pub(crate) const OF_LOG: [Check; 7] = [
     no_loss::check,
     unique::check,
@@ -34,13 +34,14 @@ pub(crate) const OF_LOG: [Check; 7] = [
     confirmed::check,
 ];
 
-/// Judges a run by every property.
+/// Runs all checkers on a run.
 #[must_use]
 pub fn judge(evidence: &Evidence) -> Findings {
     let mut findings = Findings::default();
     sound::check(evidence, &[Reader::Log, Reader::Consumer], &mut findings);
     if evidence.delivered(Reader::Log).next().is_none() {
-        // The log was never read: that is the finding. All else would be its echo.
+        // The change log was never read, which is already reported. Any other violation would only
+        // follow from that.
         return findings;
     }
     for check in OF_LOG {

@@ -1,9 +1,11 @@
-//! The experiment `cluster`: three nodes, two of which are killed, restarted and frozen in turn while
-//! writers write; what a consumer of the third is given on one stream, which it never leaves, must be
-//! what the writers committed.
+//! The `cluster` chaos scenario: two of three nodes are killed, restarted and frozen in turn under
+//! write load.
 //!
-//! The stream stands in the place of the log: in a cluster a node's log may start anew, so that no log need hold
-//! everything; the stream must.
+//! A consumer keeps a single stream open on the third node and must receive exactly what the
+//! writers committed.
+//!
+//! The checkers use this stream in place of the change log. In a cluster a node's log may be reset,
+//! so no single log has to be complete, but the stream does.
 
 mod fault;
 pub mod report;
@@ -31,33 +33,33 @@ use crate::{
 
 const NAME: &str = "cluster";
 
-/// Rows of a writer's transaction, on average: half have one, half two to twelve.
+/// Average rows per writer transaction: half have one row, and half have two to twelve.
 const ROWS_PER_TRANSACTION: u32 = 4;
 
-/// The node that is never struck: the consumer's.
+/// Index of the consumer's node, which never gets a fault.
 const READER: usize = 2;
 
-/// How long a move may take, until the server sees the other node.
+/// Timeout for moving the source, until PostgreSQL shows the new node.
 const MOVED_WITHIN: Duration = Duration::from_secs(30);
 
-/// What to run.
+/// Options of the `cluster` scenario.
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
     length: Length,
-    /// Shortest and longest pause between two faults, in seconds.
+    /// Minimum and maximum pause between faults, in seconds.
     #[arg(long, default_value = "0.5-6")]
     seconds_between: Pause,
-    /// Concurrent writers.
+    /// Number of concurrent writers.
     #[arg(long, default_value_t = 8)]
     writers: u32,
-    /// Transactions a second that they aim at together, of four rows on average.
+    /// Target total transactions per second, with four rows each on average.
     #[arg(long, default_value_t = 500)]
     rate: u32,
-    /// Transactions a second below which the run is not a pass.
+    /// Minimum transactions per second for the run to pass.
     #[arg(long, default_value_t = 250)]
     min_rate: u32,
-    /// Rows of the large transaction that is written now and then; 0 for none.
+    /// Rows in the occasional large transaction; 0 disables it.
     #[arg(long, default_value_t = 3_000)]
     large: u32,
 }
@@ -82,7 +84,7 @@ impl Experiment for Options {
                 pause_factor: 1,
             },
             faults_min: self.length.faults_min(),
-            // What is aimed at are transactions.
+            // This scenario's load is specified in transactions, not rows.
             rows_per_second_min: 0,
             transactions_per_second_min: self.min_rate,
         };
@@ -106,7 +108,7 @@ impl Site for Cluster {
     fn observe(&self, trial: &mut Trial) {
         let manner = Recording::of_transactions(&trial.recorder);
         let consumer = Consumer::start(self.node(READER).address(), URI, manner);
-        // The slot may not pass what the consumer has.
+        // The slot must not advance past what the consumer has received.
         let durable = Durable::Consumed(consumer.progress.clone());
         trial.consumers.push(consumer);
         trial.sample(&self.server, durable, sampler::OFTEN);

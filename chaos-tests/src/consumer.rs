@@ -1,5 +1,5 @@
-//! A consumer: a plain gRPC client of the contract that comes back after every failure, and tells how far it is. What
-//! it does with a session is its [`Manner`].
+//! A test consumer: a plain gRPC client that reconnects after every failure and reports its
+//! progress. A [`Manner`] defines how it handles a session.
 
 use std::time::Duration;
 
@@ -14,63 +14,64 @@ use tokio::{
 };
 use tonic::transport::Endpoint;
 
-/// A consumer that cannot send an acknowledgement for this long leaves.
+/// The consumer disconnects if sending an acknowledgement takes longer than this.
 const ACK_WITHIN: Duration = Duration::from_secs(10);
 
-/// Pause before the consumer connects again: short beside a node's start.
+/// Delay before reconnecting. Short compared with a node's startup time.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(30);
 
-/// Pause between two of the markers that find out when the subscription has begun.
+/// Interval between the markers that detect when the subscription has started.
 const MARKER_PAUSE: Duration = Duration::from_millis(250);
 
-/// How far a consumer is; each manner tells what it counts.
+/// A consumer's progress. Each `Manner` updates only the fields that it tracks.
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
-    /// Sessions it opened.
+    /// Sessions opened.
     pub sessions: u32,
-    /// Messages it got.
+    /// Messages received.
     pub messages: u64,
-    /// Existing rows among them.
+    /// Dumped rows among the messages.
     pub existing_rows: u64,
-    /// Largest commit LSN it got.
+    /// Highest commit LSN received.
     pub lsn: u64,
-    /// Largest marker it got.
+    /// Highest marker id received.
     pub marker: i64,
-    /// Rows it sent back.
+    /// Rows requeued.
     pub sent_back: u32,
-    /// Those of them that have not come again.
+    /// Requeued rows that have not been redelivered yet.
     pub awaited: usize,
     /// Why the last session ended or could not be opened.
     pub last_error: String,
 }
 
-/// Where a manner tells its progress.
+/// Channel on which a `Manner` reports its progress.
 pub type Told = watch::Sender<Progress>;
 
-/// What a consumer asks for, and what it does with what comes. Its errors are failures of the harness.
+/// A consumer's behavior: its capture parameters and its handling of messages. An error from a
+/// method is a harness failure.
 pub trait Manner: Send + 'static {
-    /// Returns the parameters of the call.
+    /// Returns the parameters of the `Capture` call.
     fn wishes(&self) -> Vec<(&'static str, Value)>;
 
     /// Reads one session and returns why it ended.
     fn read(&mut self, stream: Capture, told: &Told)
     -> impl Future<Output = Result<String>> + Send;
 
-    /// A session is over; without a cause when the consumer was told to leave it.
+    /// Called when a session has ended. `cause` is `None` if the test disconnected the consumer.
     fn ended(&mut self, cause: Option<&str>, told: &Told) -> Result<()>;
 }
 
-/// A consumer that runs.
+/// Handle of a running consumer.
 #[derive(Debug)]
 pub struct Consumer<M> {
-    /// Every word ends the session; `true` says that none follows.
+    /// Every send ends the current session. `true` also stops the consumer from reconnecting.
     leave: watch::Sender<bool>,
     pub(crate) progress: watch::Receiver<Progress>,
     task: JoinSet<Result<M>>,
 }
 
 impl<M: Manner> Consumer<M> {
-    /// Consumes a uri at a node's address, over as many sessions as it takes.
+    /// Starts consuming `uri` from the node at `address`, reconnecting as often as needed.
     pub fn start(address: String, uri: &str, manner: M) -> Self {
         let (leave, is_over) = watch::channel(false);
         let (told, progress) = watch::channel(Progress::default());
@@ -83,7 +84,7 @@ impl<M: Manner> Consumer<M> {
         }
     }
 
-    /// Writes markers until one arrives: from then on the subscription misses nothing.
+    /// Writes markers until one arrives. From then on, the subscription receives every change.
     pub(crate) async fn subscribe(&mut self, sql: &Session) -> Result<()> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -98,11 +99,12 @@ impl<M: Manner> Consumer<M> {
         }
     }
 
-    /// Waits until it has come so far, or has failed, which [`Self::stop`] then tells.
+    /// Waits until the progress satisfies `is_there` or the consumer has failed. [`Self::stop`]
+    /// reports such a failure.
     ///
     /// # Errors
     ///
-    /// When it has not in time; says how far it is.
+    /// Returns a description of the current progress on timeout.
     pub async fn reaches(
         &mut self,
         within: Duration,
@@ -115,16 +117,17 @@ impl<M: Manner> Consumer<M> {
         is_in_time.then_some(()).ok_or_else(last)
     }
 
-    /// Cuts its connection; it comes back.
+    /// Closes the connection. The consumer then reconnects.
     pub fn cut(&self) {
         self.leave.send_replace(false);
     }
 
-    /// Lets it leave; returns its manner, with what that has kept, and how far it came.
+    /// Stops the consumer and returns its `Manner`, with the collected state, and its final
+    /// progress.
     ///
     /// # Errors
     ///
-    /// When it has failed: the run is void.
+    /// Fails if the consumer failed, which invalidates the run.
     pub async fn stop(mut self) -> Result<(M, Progress)> {
         self.leave.send_replace(true);
         let ended = self.task.join_next().await.context("the consumer runs")?;
@@ -168,9 +171,9 @@ async fn consume<M: Manner>(
     }
 }
 
-/// Opens a stream at a node's address.
+/// Opens a capture stream on the node at `address`.
 pub(crate) async fn open(address: &str, uri: &str, wishes: &[(&str, Value)]) -> Result<Capture> {
-    // Keepalives end a session on a node that is frozen or gone without a word.
+    // Keepalives end the session if the node is frozen or died without closing the connection.
     let channel = Endpoint::from_shared(format!("http://{address}"))?
         .connect_timeout(Duration::from_secs(2))
         .http2_keep_alive_interval(Duration::from_secs(5))
@@ -182,7 +185,7 @@ pub(crate) async fn open(address: &str, uri: &str, wishes: &[(&str, Value)]) -> 
     stream.context("open the stream")
 }
 
-/// Sends an answer; returns why the session is over when it cannot.
+/// Sends an acknowledgement. If that fails, returns the reason why the session has ended.
 pub(crate) async fn send(stream: &Capture, answer: CaptureAck) -> Option<String> {
     match timeout(ACK_WITHIN, stream.send(Type::Ack(answer))).await {
         Ok(sent) => sent.err().map(|error| format!("{error:#}")),
@@ -190,7 +193,7 @@ pub(crate) async fn send(stream: &Capture, answer: CaptureAck) -> Option<String>
     }
 }
 
-/// Writes a row that says "everything before me has been written"; returns its id.
+/// Inserts a marker row and returns its id. All earlier commits precede the marker in the stream.
 pub(crate) async fn write_marker(sql: &Session) -> Result<i64> {
     let next = "INSERT INTO public.marker
         SELECT coalesce(max(id), 0) + 1 FROM public.marker RETURNING id";

@@ -1,23 +1,25 @@
-//! Tasks that work beside the faults until they are told to stop: writers, and what watches them.
+//! A group of background tasks, such as writers and monitors, that run during fault injection until
+//! they are stopped.
 //!
-//! One that loses its connection comes back by itself. Any other failure is a failure of the harness and voids the run.
+//! A task that loses its connection reconnects. Any other failure is a harness failure and
+//! invalidates the run.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::{sync::watch, task::JoinSet, time::timeout};
 
-/// What a crew should do now.
+/// What the tasks should currently do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Phase {
     #[default]
     Busy,
     Idle,
-    /// Finish the transaction at hand and return.
+    /// Finish the current transaction and return.
     Stop,
 }
 
-/// The tasks; they end with this value.
+/// A group of tasks, which are aborted when it is dropped.
 #[derive(Debug, Default)]
 pub struct Crew {
     shift: Shift,
@@ -32,11 +34,11 @@ impl Crew {
         self.tasks.spawn(work(self.shift.clone()));
     }
 
-    /// Does something while the crew works.
+    /// Runs `other` while watching the tasks.
     ///
     /// # Errors
     ///
-    /// When that fails, and as soon as a task has ended.
+    /// Fails if `other` fails, or as soon as any task exits.
     pub async fn beside<T>(&mut self, other: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             done = other => done,
@@ -47,7 +49,7 @@ impl Crew {
         }
     }
 
-    /// Lets every task finish what it is at.
+    /// Signals the tasks to stop and waits for them to finish their current work.
     pub(crate) async fn stop(&mut self) -> Result<()> {
         self.shift.turn_to(Phase::Stop);
         while let Some(ended) = self.tasks.join_next().await {
@@ -57,26 +59,26 @@ impl Crew {
     }
 }
 
-/// Tells a task when to work.
+/// Broadcasts the current `Phase` to the tasks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shift(watch::Sender<Phase>);
 
 impl Shift {
-    /// Waits while the crew rests; returns false when the task should return.
+    /// Waits while the phase is `Idle`. Returns false if the task should stop.
     pub(crate) async fn may_work(&self) -> bool {
         let mut phase = self.0.subscribe();
         let turn = phase.wait_for(|phase| *phase != Phase::Idle).await;
         turn.is_ok_and(|phase| *phase == Phase::Busy)
     }
 
-    /// Waits for so long; returns false at once when the task should return.
+    /// Sleeps for `time`. Returns false immediately if the task should stop.
     pub(crate) async fn lasts(&self, time: Duration) -> bool {
         let mut phase = self.0.subscribe();
         let stop = phase.wait_for(|phase| *phase == Phase::Stop);
         timeout(time, stop).await.is_err()
     }
 
-    /// Tells the whole crew. It may have been told to stop in the meantime: that word stays.
+    /// Sets the phase of all tasks. `Stop` is final and is never overwritten.
     pub(crate) fn turn_to(&self, turn: Phase) {
         self.0.send_modify(|phase| {
             if *phase != Phase::Stop {

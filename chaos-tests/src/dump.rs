@@ -1,9 +1,10 @@
-//! The experiment `dump`: existing rows are asked for while writers rewrite the table and processes are
-//! killed; a consumer's copy, built from its stream alone, must equal the table in the end. Each run has a fresh
-//! consumer and its dump, on one site that lives as long as all of them.
+//! The `dump` chaos scenario: a table is dumped while writers rewrite it and processes are killed.
 //!
-//! [`table`] is what is copied, [`writers`] rewrite it, [`consumer`] reads the stream into a [`copy`]. What a column's
-//! bytes hash to, on the stream and in the table, stands in [`digest`].
+//! A consumer builds a copy from its stream alone, and the copy must equal the table at the end.
+//! Each run uses a new consumer and a new dump. All runs share the same servers and node.
+//!
+//! [`table`] defines the table and [`writers`] rewrite it. [`consumer`] reads the stream into a
+//! [`copy`]. [`digest`] hashes column values from both the stream and the table.
 
 pub mod consumer;
 pub mod copy;
@@ -37,52 +38,53 @@ use crate::{
     verdict::Verdict,
 };
 
-/// Pause between two looks at a dump.
+/// How often the dump's status is polled.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// From the last write until the consumer has everything.
+/// Timeout for the consumer to catch up after the last write.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(120);
 
-/// The writers are under way before the dump begins.
+/// How long the writers run before the dump starts.
 const HEAD_START: Duration = Duration::from_millis(800);
 
-/// Ranges of a dump at least: with one snapshot of everything there is nothing to splice and to sweep.
+/// Minimum number of ranges. A dump with a single snapshot would not exercise splicing and
+/// sweeping.
 const RANGES_MIN: u64 = 5;
 
-/// Messages in a batch, for a consumer that asks for batches.
+/// Messages per batch, for a consumer that requests batches.
 const BATCH: u32 = 500;
 
-/// What to run.
+/// Options of the `dump` scenario.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Rows of the table.
+    /// Number of rows in the table.
     #[arg(long, default_value_t = 20_000_000)]
     rows: u64,
-    /// Read from so many replicas that follow, instead of a physical standby.
+    /// Number of logical replicas to dump from; 0 uses a physical standby.
     #[arg(long, default_value_t = 0)]
     followers: u32,
-    /// Dumps, one after the other, each to a fresh consumer and with the next seed.
+    /// Number of consecutive dumps, each with a new consumer and the next seed.
     #[arg(long, default_value_t = 1)]
     runs: u32,
-    /// How often node, standby or consumer is killed during each.
+    /// Number of times the node, the standby or the consumer is killed during each dump.
     #[arg(long, default_value_t = 10)]
     kills: u32,
-    /// Shortest and longest pause between two faults, in seconds.
+    /// Minimum and maximum pause between faults, in seconds.
     #[arg(long, default_value = "0.5-6")]
     seconds_between: Pause,
-    /// Concurrent writers.
+    /// Number of concurrent writers.
     #[arg(long, default_value_t = 4)]
     writers: u32,
-    /// Rows a second that they aim at together.
+    /// Target total rows written per second.
     #[arg(long, default_value_t = 2000)]
     rate: u32,
-    /// Rows a second below which a run is not a pass.
+    /// Minimum rows written per second for a run to pass.
     #[arg(long, default_value_t = 500)]
     min_rate: u32,
-    /// Existing rows a second that the consumer takes at most; 0 for as many as come.
+    /// Maximum dumped rows per second that the consumer reads; 0 for no limit.
     #[arg(long, default_value_t = 0)]
     pace: u64,
-    /// Seconds within which a dump must finish.
+    /// Timeout for each dump, in seconds.
     #[arg(long, default_value_t = 1800)]
     within: u64,
 }
@@ -115,7 +117,7 @@ impl Options {
             seed,
             sent_back_max: 3,
             sent_back_one_in: u32::try_from(self.rows / 2).unwrap_or(u32::MAX),
-            // Old consumers and new ones in turn.
+            // Alternate between a legacy consumer and a batching one.
             batch: if seed.is_multiple_of(2) { 0 } else { BATCH },
             rows_per_second: self.pace,
         };
@@ -143,7 +145,7 @@ impl Options {
         let kills = writers.crew.beside(faults).await?;
         let dump_seconds = began.elapsed().as_secs();
         let written = writers.stop().await?;
-        // Later writers begin above the keys of these.
+        // The next run's writers start above these keys.
         site.keys = site.keys.max(written.keys);
         self.judge_soundness(written.rows_per_second, kills, &mut findings);
         Counters::read(&sql).await?.judge(before, &mut findings);
@@ -155,7 +157,7 @@ impl Options {
         }
         let (Copying { mut copy, .. }, progress) = consumer.stop().await?;
         let (other, _) = bystander.stop().await?;
-        // Nobody writes any more: the copy must be the table.
+        // Writes have stopped, so the copy must equal the table.
         let rows_compared = table::read(&sql, |row| copy.compare(&row)).await?;
         Counters::settle(&site.server, sql).await?;
         copy.finish_comparison();
@@ -173,7 +175,7 @@ impl Options {
         })
     }
 
-    /// Faults until the dump has ended.
+    /// Injects faults until the dump has ended.
     async fn break_things(
         &self,
         site: &mut Site,
@@ -207,7 +209,7 @@ impl Options {
         }
     }
 
-    /// A run without load or without faults proves nothing.
+    /// A run with too little load or too few faults proves nothing.
     fn judge_soundness(&self, rate: u64, struck: Struck, findings: &mut Findings) {
         if rate < u64::from(self.min_rate) {
             findings.add("sound/too_little_load", || format!("{rate} rows/s"));

@@ -1,5 +1,5 @@
-//! What all experiments share: the options of a call, a folder, how servers and nodes are set up, and the way from
-//! there to the verdict.
+//! Infrastructure shared by all chaos scenarios: common options, the run directory, server and node
+//! setup, and running a scenario to its result.
 
 use std::{
     fs::Permissions,
@@ -15,8 +15,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::verdict::{Tally, Verdict};
 
-/// Small segments and a small catch-up threshold, so that kills also hit the change from one segment to
-/// the next and from one way of reading the slot to the other.
+/// Small segments and a low catch-up threshold, so that kills also hit segment rotation and the
+/// switch between streaming and catch-up.
 const CONFIG: &str = r#"
 [log]
 segment = "1MiB"
@@ -27,41 +27,43 @@ follow_below = "512KiB"
 catch_up_chunk = "2MiB"
 "#;
 
-/// An experiment, known by its own options.
+/// A chaos scenario, implemented by its options type.
 pub trait Experiment: Args {
-    /// What it counts and finds.
+    /// The scenario's counts and violations.
     type Tally: Tally;
 
-    /// Returns the `scenario` of its line, where that has one.
+    /// Returns the `scenario` field of the JSON output, if there is one.
     fn name(&self) -> Option<String> {
         None
     }
 
-    /// Runs and judges. What the product does wrong goes into `tally`; an error is a failure of the harness.
+    /// Runs the scenario and checks it. Product violations go into `tally`. An error is a harness
+    /// failure.
     fn run(&self, stage: &Stage, tally: &mut Self::Tally) -> impl Future<Output = Result<()>>;
 }
 
-/// An experiment with the options that all have.
+/// A scenario's options together with the common options.
 #[derive(Debug, Args)]
 pub struct Call<E: Experiment> {
     #[command(flatten)]
     experiment: E,
-    /// Seed of all random choices; drawn and printed when not given.
+    /// Seed for all random choices; by default a random seed is chosen and printed.
     #[arg(long)]
     seed: Option<u64>,
-    /// The built node; otherwise the `pgcapture` beside this program or in the folder above.
+    /// Path of the node binary; defaults to `pgcapture` in this program's directory or its parent.
     #[arg(long, env = "PGCAPTURE_BIN")]
     binary: Option<PathBuf>,
-    /// Directory of PostgreSQL's programs; otherwise what `PGCAPTURE_PG_BIN` names, or the newest installed.
+    /// Directory of the PostgreSQL binaries; defaults to `PGCAPTURE_PG_BIN`, or else the newest
+    /// installed version.
     #[arg(long)]
     pg_bin: Option<PathBuf>,
-    /// Keep the directory of the run; a run that fails keeps it anyway.
+    /// Keep the run's directory; a failed run always keeps it.
     #[arg(long)]
     keep: bool,
 }
 
 impl<E: Experiment> Call<E> {
-    /// Runs the experiment to its end, or until this process is told to end.
+    /// Runs the scenario until it finishes or the process receives SIGINT or SIGTERM.
     pub async fn verdict(&self) -> Verdict<E::Tally> {
         let seed = self.seed.unwrap_or_else(rand::random);
         eprintln!("seed {seed}");
@@ -70,13 +72,13 @@ impl<E: Experiment> Call<E> {
         Verdict::new(self.experiment.name(), seed, tally, ended)
     }
 
-    /// Runs in a directory of its own and decides whether that stays.
+    /// Runs the scenario in a temporary directory, which is kept on failure or on request.
     async fn run(&self, seed: u64, tally: &mut E::Tally) -> Result<()> {
         let dir = tempfile::Builder::new()
             .prefix("pgcapture-chaos-")
             .tempdir()
             .context("create a directory for the run")?;
-        // PostgreSQL's user must be able to traverse it.
+        // PostgreSQL's OS user must be able to traverse the directory.
         let open = Permissions::from_mode(0o755);
         std::fs::set_permissions(&dir, open).context("open it to others")?;
         let stage = Stage {
@@ -96,7 +98,7 @@ impl<E: Experiment> Call<E> {
     }
 }
 
-/// Fails when the run should be given up: processes are then ended in order, not left behind.
+/// Fails on SIGINT or SIGTERM, so that child processes are cleaned up instead of being left behind.
 async fn interrupted() -> Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -106,7 +108,7 @@ async fn interrupted() -> Result<()> {
     }
 }
 
-/// Cargo puts this program into `examples`, one folder below the node.
+/// Finds the node binary. Cargo puts this program in `examples`, one directory below it.
 fn find_node(given: Option<&Path>) -> Result<PathBuf> {
     if let Some(given) = given {
         return given.canonicalize().context("the node's binary");
@@ -118,23 +120,24 @@ fn find_node(given: Option<&Path>) -> Result<PathBuf> {
     found.with_context(|| format!("there is none of {places:?}; use --binary"))
 }
 
-/// What a run is set up with.
+/// The environment of a run: its seed, directory and binaries.
 #[derive(Debug)]
 pub struct Stage {
     pub(crate) seed: u64,
-    /// Where the files of the run lie.
+    /// Directory for the run's files.
     pub(crate) dir: PathBuf,
     pub(crate) binary: PathBuf,
     pg_bin: Option<PathBuf>,
 }
 
 impl Stage {
-    /// Returns the run's choices from their beginning.
+    /// Returns a new random generator with the run's seed.
     pub(crate) fn random(&self) -> StdRng {
         StdRng::seed_from_u64(self.seed)
     }
 
-    /// Describes a server whose files go with it. Checkpoints are rare: processes are killed here, never the machine.
+    /// Returns the setup of a server whose files are deleted with it. PostgreSQL checkpoints can be
+    /// rare, because only processes are killed, never the machine.
     pub(crate) fn passing_server(&self) -> ServerSetup {
         let server = Server::setup().setting("max_wal_size", "2GB");
         match &self.pg_bin {
@@ -143,17 +146,17 @@ impl Stage {
         }
     }
 
-    /// Describes a server whose files stay with those of the run.
+    /// Returns the setup of a server whose files are kept in the run's directory.
     pub(crate) fn server(&self) -> ServerSetup {
         self.passing_server().within(&self.dir)
     }
 
-    /// Describes such a node.
+    /// Returns the setup of a node whose files are kept in the run's directory.
     pub(crate) fn node(&self) -> NodeSetup {
         Node::setup(&self.binary).config(CONFIG).within(&self.dir)
     }
 
-    /// Starts a node that captures the schema `public` of a server.
+    /// Starts a node that captures the `public` schema of `server`.
     pub(crate) async fn node_of(&self, server: &Server) -> Result<Node> {
         let (node, url) = (self.node().start().await?, server.url("postgres"));
         let add = format!("source add {SOURCE} --url {url} --tables 'public.*'");

@@ -1,6 +1,6 @@
-//! What the readers of a run were given, in the order they were given it.
+//! The history of a chaos run: the messages that its readers received, in order.
 //!
-//! The record is one JSON object a line, so that a changed checker can judge an old run again.
+//! It is stored as one JSON object per line, so that an updated checker can recheck an earlier run.
 
 pub mod event;
 pub mod reader;

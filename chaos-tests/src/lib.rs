@@ -1,18 +1,19 @@
-//! Checks the promises of pgcapture from outside.
+//! Black-box chaos tests of pgcapture's guarantees.
 //!
-//! Every [`experiment`] is called in one way, sets real processes up with [`pgcapture_world`], breaks them
-//! ([`nemesis`]) by a [`schedule`] while a [`crew`] writes, and ends in a [`verdict`] of one line.
+//! Every [`experiment`] is invoked in the same way. It starts real processes with
+//! [`pgcapture_world`], injects faults ([`nemesis`]) on a [`schedule`] while background tasks
+//! ([`crew`]) write, and prints a one-line result ([`verdict`]).
 //!
-//! [`one_node`], [`cluster`] and [`pulsar`] are the same [`trial`] on three sites: known writes with a journal of
-//! their outcomes ([`workload`]), a record of what each [`consumer`] was given ([`history`]), one judge per property
-//! ([`checkers`]) and a [`report`] of what they found. Judging reads files, so that a changed checker can judge an old
-//! run again.
+//! [`one_node`], [`cluster`] and [`pulsar`] run the same [`trial`] on three different deployments.
+//! A trial has known writes with a journal of their outcomes ([`workload`]), a record of what each
+//! [`consumer`] received ([`history`]), one checker per property ([`checkers`]) and a [`report`] of
+//! the violations. The checkers read files, so an updated checker can recheck an earlier run.
 //!
-//! The others judge as they go: [`dump`] has tables too large for a history, [`postgres`] servers that undo commits,
-//! and [`replica`] a database in the place of a consumer. [`migration`] injects no faults: it runs random DDL during an
-//! upgrade.
+//! The other scenarios check their results while running. [`dump`] uses tables that are too large
+//! for a history, [`postgres`] has servers that lose commits, and [`replica`] has a database
+//! instead of a consumer. [`migration`] injects no faults: it runs random DDL during an upgrade.
 //!
-//! Nothing here links the product: it sees SQL, gRPC, HTTP and processes only.
+//! This crate does not link the product. It uses only SQL, gRPC, HTTP and processes.
 
 pub mod checkers;
 pub mod cluster;

@@ -1,10 +1,13 @@
-//! Random migrations, role changes and concurrent transactions during an upgrade.
+//! The `migration` scenario: random migrations, role changes and concurrent transactions during an
+//! upgrade.
 //!
-//! Each round runs random statements on a captured database and on a control database without pgcapture, and checks
-//! that every statement has the same outcome on both. The round includes a cutover and a rollback. After each of them,
-//! `pg_dump` must show the same schema and rows in the old and the new database.
+//! Each round runs random statements on a captured database and on a control database without
+//! pgcapture, and checks that every statement has the same outcome on both. The round includes a
+//! cutover and a rollback. After each of them, `pg_dump` must show the same schema and rows in the
+//! old and the new database.
 //!
-//! Round `n` uses the run's seed plus `n`, so a round can be repeated alone. The first finding ends the run.
+//! Round `n` uses the run's seed plus `n`, so a round can be repeated alone. The first finding ends
+//! the run.
 
 mod clients;
 mod dump;
@@ -39,19 +42,20 @@ const TEMPLATES: &str = include_str!("migration/templates.sql");
 /// Before `source add`, and again before `upgrade start`, a round sends this fraction of `--steps`.
 const EARLY_DIVISOR: u32 = 4;
 
-/// What to run.
+/// Options of the `migration` scenario.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// How long, in minutes; at least one round.
+    /// Duration in minutes; at least one round always runs.
     #[arg(long, default_value = "10", value_parser = parse_minutes)]
     minutes: Duration,
-    /// Random steps before the cutover, and again before the rollback.
+    /// Number of random steps before the cutover, and again before the rollback.
     #[arg(long, default_value_t = 120)]
     steps: u32,
-    /// Programs of the PostgreSQL major to upgrade to; by default those of the source.
+    /// Directory with the binaries of the PostgreSQL version to upgrade to; defaults to the
+    /// source's.
     #[arg(long, env = "PGCAPTURE_PG_NEWER_BIN")]
     pg_newer_bin: Option<PathBuf>,
-    /// Leave out these kinds of statements, separated by commas.
+    /// Comma-separated kinds of statements to exclude.
     #[arg(long, value_delimiter = ',')]
     without: Vec<String>,
     /// Read the statement templates from this file instead of using the built-in ones.
@@ -62,7 +66,7 @@ pub struct Options {
     script: Option<PathBuf>,
 }
 
-/// What a run has done and found.
+/// The counts and findings of a run.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
     rounds: u64,
@@ -75,7 +79,7 @@ pub struct Report {
     blocked: u64,
     /// Statements that succeeded, by kind.
     kinds: BTreeMap<String, u64>,
-    /// Broken promises.
+    /// Violated guarantees.
     findings: Vec<String>,
 }
 
@@ -132,7 +136,7 @@ impl Options {
 struct Round<'a> {
     site: &'a mut Site,
     report: &'a mut Report,
-    /// The steps so far.
+    /// The steps executed so far.
     steps: Vec<Step>,
 }
 
@@ -208,7 +212,8 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Prints and saves the script. Records a finding; returns any other error, which is the harness's own.
+    /// Prints and saves the script. Records `error` if it is a finding, and otherwise returns it as
+    /// a harness failure.
     fn fail(self, stage: &Stage, seed: u64, error: anyhow::Error) -> Result<()> {
         let (script, file) = (script::print(&self.steps), stage.dir.join("script.sql"));
         eprintln!("{script}-- The round with seed {seed} failed: {error:#}");

@@ -1,7 +1,7 @@
-//! Faults of a node and of its source: how each is brought about and healed.
+//! Injects and heals faults of a node and its source.
 //!
-//! The caller looks after the health of everything before and after; a fault that found nothing to break is *skipped*,
-//! never counted.
+//! The caller checks the health of all processes before and after. A fault that has no target is
+//! *skipped* and not counted.
 
 use std::{ops::Range, time::Duration};
 
@@ -12,30 +12,30 @@ use rand::{Rng as _, rngs::StdRng};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Longest that we may hold up a fast shutdown. The promise is 2 seconds; the rest is for the
-/// server's own checkpoint on a busy machine.
+/// Time limit for a fast shutdown of PostgreSQL. pgcapture guarantees a delay of at most 2 seconds.
+/// The rest allows for the server's own checkpoint on a busy machine.
 const SHUTDOWN_WITHIN: Duration = Duration::from_secs(8);
 
-/// How long a polite end may take; a node gives itself 15 seconds.
+/// Timeout for a graceful shutdown. The node's own limit is 15 seconds.
 const END_WITHIN: Duration = Duration::from_secs(30);
 
-/// How far into its start a node is killed again.
+/// How long after its start a node is killed again.
 const STARTING_MS: Range<u64> = 0..400;
 
 /// How long a node is frozen.
 const FROZEN_MS: Range<u64> = 500..8_000;
 
-/// What became of a fault.
+/// The outcome of a fault injection.
 #[derive(Debug, Default)]
 pub(crate) struct Strike {
-    /// There was nothing to break.
+    /// The fault had no target.
     pub(crate) is_skipped: bool,
-    /// What was seen that must not happen: the property, and what.
+    /// Observed violations, each as a property and a description.
     pub(crate) troubles: Vec<(&'static str, String)>,
 }
 
 impl Strike {
-    /// It took place, and may have shown a property broken.
+    /// The outcome of an injected fault that violated `property` if `trouble` is set.
     pub(crate) fn showing(property: &'static str, trouble: Option<String>) -> Self {
         Self {
             is_skipped: false,
@@ -44,18 +44,19 @@ impl Strike {
     }
 }
 
-/// What can be broken of a node and its source; the names of the node's deaths begin with `kill-node`.
+/// Faults of a node and its source. The names of the faults that kill the node start with
+/// `kill-node`.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Fault {
-    /// SIGKILL to the node while it works.
+    /// SIGKILL to the running node.
     KillNode,
-    /// SIGKILL to the node while it works, and again while it starts.
+    /// SIGKILL to the running node, and again during its startup.
     KillNodeStarting,
     /// SIGTERM to the node, then a start.
     RestartNode,
-    /// SIGSTOP to the node for a while.
+    /// SIGSTOP to the node, then SIGCONT after a delay.
     FreezeNode,
-    /// SIGKILL to the walsender: PostgreSQL restarts all of its backends.
+    /// SIGKILL to the walsender, which makes PostgreSQL restart all backends.
     KillWalsender,
     /// SIGKILL to the postmaster, then a start.
     KillPostmaster,
@@ -66,7 +67,7 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    /// Brings it about and heals it: when this returns, every process runs again.
+    /// Injects the fault and heals it. On return, all processes are running again.
     pub(crate) async fn strike(
         self,
         server: &mut Server,
@@ -106,7 +107,8 @@ async fn kill_walsender(server: &Server) -> Result<Strike> {
     })
 }
 
-/// Stops the server and starts it again; a fast shutdown waits for walsenders.
+/// Restarts the server. A fast shutdown waits for walsenders, so it is a violation if one takes too
+/// long.
 async fn restart(server: &mut Server, stop: Stop) -> Result<Strike> {
     let began = Instant::now();
     server.stop(stop).await?;
@@ -117,22 +119,22 @@ async fn restart(server: &mut Server, stop: Stop) -> Result<Strike> {
     Ok(Strike::showing("source/shutdown_held_up", trouble))
 }
 
-/// A fault of any node.
+/// A fault that applies to any node process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, ValueEnum)]
 pub(crate) enum Kind {
-    /// SIGKILL, a while later a start.
+    /// SIGKILL, then a start after a delay.
     Kill,
-    /// The same, and SIGKILL again while it starts.
+    /// SIGKILL, and another SIGKILL during startup.
     KillStarting,
     /// SIGTERM, then a start.
     Restart,
-    /// SIGSTOP, a while later SIGCONT.
+    /// SIGSTOP, then SIGCONT after a delay.
     Freeze,
 }
 
 impl Kind {
-    /// Does it, and lets the node run again; it need not be ready yet. `lasts_ms` is how long it is away, frozen
-    /// or starting. Returns what was seen that must not happen.
+    /// Injects the fault and lets the node run again, without waiting for readiness. `lasts_ms` is
+    /// how long the node is down, frozen or starting. Returns the observed violation, if any.
     pub(crate) async fn strike(self, node: &mut Node, lasts_ms: u64) -> Result<Option<String>> {
         let lasts = Duration::from_millis(lasts_ms);
         let mut trouble = None;
@@ -164,12 +166,14 @@ impl Kind {
     }
 }
 
-/// Asks a node to end, kills it when it does not, and returns what was wrong with how it ended.
+/// Stops a node gracefully and kills it if it does not exit. Returns a description if the shutdown
+/// was not clean.
 pub(crate) async fn end_politely(node: &mut Node) -> Option<String> {
     trouble_of(END_WITHIN, "an end after SIGTERM", node.stop()).await
 }
 
-/// Waits for what the product must do; says why it has not done it in time.
+/// Awaits an operation that the product must complete. Returns a description if it fails or times
+/// out.
 pub(crate) async fn trouble_of<T>(
     within: Duration,
     what: &str,
@@ -181,7 +185,8 @@ pub(crate) async fn trouble_of<T>(
     }
 }
 
-/// Starts a node again that has ended by itself, so that the run can go on; says how it ended.
+/// Restarts a node that exited unexpectedly, so that the run can continue. Returns a description of
+/// the exit.
 pub(crate) fn revive(node: &mut Node) -> Result<Option<String>> {
     let Some(status) = node.status()? else {
         return Ok(None);

@@ -1,5 +1,7 @@
-//! The experiment `run`: one node and its source are struck; its log, read once from outside in the end, and what an
-//! old-style consumer was given must be what the writers committed.
+//! The `run` chaos scenario, which injects faults into a single node and its source.
+//!
+//! At the end the change log is scanned once through the API. Both the log and the messages that a
+//! legacy consumer received must match what the writers committed.
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
@@ -20,31 +22,31 @@ use crate::{
     workload::{load::LoadPlan, schema::CREATE},
 };
 
-/// Transactions a second below which a run is not a pass.
+/// Minimum transactions per second for a run to pass.
 const TRANSACTIONS_PER_SECOND_MIN: u32 = 5;
 
-/// What to run.
+/// Options of the `run` scenario.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// What is broken.
+    /// Which faults to inject.
     #[arg(long, value_enum, default_value = "kill-node")]
     scenario: Menu,
-    /// How often.
+    /// Number of faults to inject.
     #[arg(long, default_value_t = 50)]
     kills: u32,
-    /// Shortest and longest pause between two faults, in seconds.
+    /// Minimum and maximum pause between faults, in seconds.
     #[arg(long, default_value = "0.1-2.5")]
     seconds_between: Pause,
-    /// Concurrent writers.
+    /// Number of concurrent writers.
     #[arg(long, default_value_t = 4)]
     writers: u32,
-    /// Rows a second that they aim at together.
+    /// Target total rows written per second.
     #[arg(long, default_value_t = 1500)]
     rate: u32,
-    /// Rows of the large transaction that is written now and then; 0 for none.
+    /// Rows in the occasional large transaction; 0 disables it.
     #[arg(long, default_value_t = 20_000)]
     large: u32,
-    /// Rows a second below which the run is not a pass.
+    /// Minimum rows written per second for the run to pass.
     #[arg(long, default_value_t = 500)]
     min_rate: u32,
 }
@@ -84,14 +86,14 @@ impl Experiment for Options {
     }
 }
 
-/// What a scenario breaks.
+/// The set of faults that a run draws from.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Menu {
-    /// The node is killed, every fifth time once more while it starts.
+    /// Kill the node, and one time in five kill it again during startup.
     KillNode,
-    /// PostgreSQL is killed, crashed and restarted.
+    /// Kill, crash and restart PostgreSQL.
     Postgres,
-    /// Everything.
+    /// Inject all kinds of faults.
     Mixed,
 }
 
@@ -144,7 +146,7 @@ impl Site for OneNode {
 
     async fn conclude(&mut self, trial: &mut Trial) -> Result<()> {
         if trial.is_given_up {
-            // There is nobody to read from.
+            // No node is running, so the change log cannot be read.
             return trial.stop_observers().await;
         }
         trial.catch_up(self).await?;

@@ -1,13 +1,16 @@
-//! An experiment on PostgreSQL itself: standbys are promoted, data directories restored, servers and the
-//! way to them break, all under load. No row of the history that survives may be lost or doubled, and
-//! what was undone must be declared.
+//! The `postgres` chaos scenario: standby promotions, restored data directories, and server and
+//! network failures under load.
 //!
-//! Built on `pgcapture_world`: its writer knows what it wrote, the surviving server says what it has, its
-//! consumer knows what came.
+//! No row of the surviving history may be lost or duplicated, and commits that the server lost must
+//! be reported to the consumer.
 //!
-//! Round after round a fresh load, one fault, more load, and then the comparison. A round is judged by itself, so an
-//! hour needs no more memory than a minute; changes of earlier rounds must not come again. After a finding everything is
-//! made anew, so that one fault of the product does not hide the next.
+//! The scenario uses `pgcapture_world`. It compares what the writer wrote, what the surviving
+//! server has and what the consumer received.
+//!
+//! Each round starts a new load, injects one fault, continues the load and then compares. Rounds
+//! are checked independently, so memory use does not grow with the duration. Changes of earlier
+//! rounds must not be redelivered. After a finding the deployment is recreated, so that one product
+//! bug does not hide the next.
 
 mod fault;
 mod report;
@@ -28,19 +31,20 @@ use crate::{
     schedule::{Deck, parse_minutes},
 };
 
-/// Commits before and after each fault, at least.
+/// Minimum number of commits before and after each fault.
 const AROUND: usize = 20;
 
-/// A source that goes on by itself has done so by then.
+/// A source that recovers automatically does so within this time. After it, the source may have
+/// halted.
 const HALTS_WITHIN: Duration = Duration::from_secs(15);
 
-/// What to run.
+/// Options of the `postgres` scenario.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// How long, in minutes.
+    /// Duration in minutes.
     #[arg(long, default_value = "10", value_parser = parse_minutes)]
     minutes: Duration,
-    /// Only these faults, separated by commas; otherwise all.
+    /// Comma-separated faults to inject; defaults to all.
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
 }
@@ -48,11 +52,11 @@ pub struct Options {
 impl Experiment for Options {
     type Tally = Report;
 
-    /// Of all files only the node's log of each round with a finding stays.
+    /// The only files kept are the node's logs of the rounds with a finding.
     async fn run(&self, stage: &Stage, report: &mut Report) -> Result<()> {
         let (mut random, mut deck) = (stage.random(), Deck::of(&self.faults));
         let mut site = Some(Site::open(stage).await?);
-        // A slow start takes nothing from the time of the faults.
+        // Start the clock after setup, so that a slow start does not shorten the run.
         let deadline = Instant::now() + self.minutes;
         while Instant::now() < deadline {
             let mut at = match site.take() {
@@ -76,7 +80,7 @@ impl Experiment for Options {
     }
 }
 
-/// One fault under load, and what the consumer got.
+/// Runs one round: injects a fault under load and checks what the consumer received.
 async fn play(site: &mut Site, fault: Fault, random: &mut StdRng) -> Result<Round> {
     let mut writer = Writer::start(&site.world.link.url("postgres"), Load::default());
     writer.commits(AROUND).await?;
@@ -90,8 +94,8 @@ async fn play(site: &mut Site, fault: Fault, random: &mut StdRng) -> Result<Roun
         fault.may_undo() || undone == 0,
         "the server lost {undone} confirmed commits"
     );
-    // Before 17 the new slot of a promoted server lacks what the node had not got from the old one: that is
-    // declared, and an operator lets the source go on.
+    // Before PostgreSQL 17, a promoted server's new slot lacks the changes that the node had not
+    // yet read from the old server. The node reports the gap, and an operator resumes the source.
     let early = timeout(HALTS_WITHIN, site.consumer.caught_up(&site.world.server)).await;
     let is_loss_accepted = early.is_err() && site.accept_failover().await?;
     let caught_up = match early {
@@ -112,7 +116,7 @@ async fn play(site: &mut Site, fault: Fault, random: &mut StdRng) -> Result<Roun
         is_node_killed,
         end,
     };
-    // The rows of this round are not changed any more, and must not slow down the next.
+    // This round's rows are no longer needed and must not slow down the next round.
     site.world
         .server
         .sql("TRUNCATE world_rows, world_commits")

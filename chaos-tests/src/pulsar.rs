@@ -1,7 +1,9 @@
-//! The experiment `pulsar`: `pg2pulsar` writes a topic, a node and a `gateway` each serve a consumer from it, and all
-//! of them, the broker, the bookie and PostgreSQL are struck in turn.
+//! The `pulsar` chaos scenario: `pg2pulsar` writes a topic, from which a node and a `gateway` each
+//! serve a consumer.
 //!
-//! The log that the judges see is the topic as the broker has it, not what a node makes of it.
+//! Faults hit these three processes, the broker, the bookie and PostgreSQL in turn.
+//!
+//! The checkers read the change log directly from the broker's topic, not through a node.
 
 mod removal;
 mod topic;
@@ -33,39 +35,41 @@ use crate::{
 
 const NAME: &str = "pulsar";
 
-/// Pause between two looks at the slot: an hour has thousands all the same.
+/// Sampling interval for the slot. An hour still has thousands of samples.
 const SAMPLE_PAUSE: Duration = Duration::from_millis(450);
 
-/// Rows of the large transaction: more than one entry of the topic holds.
+/// Rows in the large transaction, which exceed one topic entry.
 const LARGE_ROWS: u32 = 1_500;
 
-/// Below this rate transfers and large transactions come more rarely too.
+/// Below this rate, transfers and large transactions also become less frequent.
 const FULL_RATE: u32 = 400;
 
-/// How long a node is away or frozen.
+/// How long a node is down or frozen.
 const AWAY_MS: Range<u64> = 0..5_000;
 
-/// How long the bookie is frozen before and after the agent's death: together less than its session with ZooKeeper.
+/// How long the bookie is frozen before and after the agent is killed. The sum is shorter than the
+/// bookie's ZooKeeper session timeout.
 const STALLED: Duration = Duration::from_millis(1_500);
 
-/// Message size limits that refuse most entries. The lowest also refuse the smallest pieces that a writer tries.
+/// Message size limits that reject most entries. The lowest also reject the smallest chunks that a
+/// writer tries.
 const LIMIT_BYTES: Range<u32> = 700..4_000;
 
 /// How long such a limit applies.
 const LIMITED_MS: Range<u64> = 1_000..4_000;
 
-/// What to run.
+/// Options of the `pulsar` scenario.
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
     length: Length,
-    /// Only these faults, separated by commas; otherwise all.
+    /// Comma-separated faults to inject; defaults to all.
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
-    /// Rows a second that the writers aim at together.
+    /// Target total rows written per second.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(10..))]
     rate: u32,
-    /// Shortest and longest pause between two faults, in seconds.
+    /// Minimum and maximum pause between faults, in seconds.
     #[arg(long, default_value = "1-10")]
     seconds_between: Pause,
 }
@@ -89,7 +93,8 @@ impl Experiment for Options {
                 with_rests: true,
                 pause_factor: FULL_RATE.div_ceil(self.rate),
             },
-            // The start of a JVM takes its time, and a fault may find no walsender.
+            // Require only half: a JVM starts slowly, and a fault is skipped if there is no
+            // walsender.
             faults_min: self.length.faults_min().div_ceil(2),
             rows_per_second_min: self.rate / 4,
             transactions_per_second_min: 1,
@@ -100,7 +105,8 @@ impl Experiment for Options {
     }
 }
 
-/// One fault. The agent is `pg2pulsar`; a node is one of the two that serve consumers.
+/// A fault of this scenario. "Agent" means `pg2pulsar`, and "node" means one of the two processes
+/// that serve consumers.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Fault {
     /// SIGKILL to the broker.
@@ -109,19 +115,21 @@ enum Fault {
     RestartBroker,
     /// SIGKILL to the bookie.
     KillBookie,
-    /// The broker gives the topic up and loads it again.
+    /// The broker unloads the topic and loads it again.
     Unload,
-    /// The topic has a small message size limit for a while, so that the broker refuses entries.
+    /// The topic has a small message size limit for a while, so that the broker rejects entries.
     RefuseEntries,
     /// The broker removes the ledgers that all consumers have acknowledged.
     RemoveAcknowledged,
-    /// The agent stops, and the broker empties the topic and its state topic once the consumers have everything.
+    /// The agent stops, and the broker empties the topic and its state topic once the consumers
+    /// have caught up.
     RemoveEverything,
-    /// The agent is killed and started while the bookie is frozen: what it had sent is neither stored nor refused.
+    /// The agent is killed and restarted while the bookie is frozen, so its in-flight entries are
+    /// neither stored nor rejected.
     KillAgentInFlight,
     /// SIGKILL to the agent.
     KillAgent,
-    /// The same, and again while it starts.
+    /// SIGKILL to the agent, and again during its startup.
     KillAgentStarting,
     /// SIGTERM to the agent.
     RestartAgent,
@@ -137,12 +145,12 @@ enum Fault {
     KillWalsender,
     /// An immediate shutdown of PostgreSQL.
     CrashPostgres,
-    /// A fast one.
+    /// A fast shutdown of PostgreSQL.
     RestartPostgres,
 }
 
-/// Returns a deck of the faults that were chosen. Of all kinds some come more rarely: the start of a JVM takes as long
-/// as several others.
+/// Returns a deck of the chosen faults. In the default deck, faults that restart a JVM are rarer,
+/// because each takes as long as several other faults.
 fn deck(chosen: &[Fault]) -> Deck<Fault> {
     if !chosen.is_empty() {
         return Deck::of(chosen);
@@ -163,11 +171,11 @@ struct AroundTopic {
     agent: Node,
     /// A node that follows the topic.
     node: Node,
-    /// Another, with the command of the Go program.
+    /// A second node, started with the Go implementation's `gateway` command.
     gateway: Node,
-    /// Where that one serves its clients.
+    /// The port on which the gateway serves clients.
     gateway_port: Port,
-    /// What its consumer is given, and the file of that.
+    /// Records the messages of the gateway's consumer in `gateway_history`.
     of_gateway: Arc<Recorder>,
     gateway_history: PathBuf,
     pulsar: Pulsar,
@@ -280,11 +288,11 @@ impl AroundTopic {
 }
 
 impl Site for AroundTopic {
-    /// A broker that has started has yet to recover the topic's ledgers, and the agent may just have begun its longest
-    /// pause.
+    /// A restarted broker must first recover the topic's ledgers, and the agent may have just begun
+    /// its longest back-off.
     const RECOVERED_WITHIN: Duration = Duration::from_secs(120);
     const CAUGHT_UP_WITHIN: Duration = Self::RECOVERED_WITHIN;
-    /// The topic is there without the nodes.
+    /// The topic can be read even if the nodes are down.
     const GIVES_UP: bool = false;
 
     fn server(&self) -> &Server {

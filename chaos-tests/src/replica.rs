@@ -1,11 +1,11 @@
-//! An experiment on replicas that follow: node, source, replica and the ways between them break during the first
-//! copy and while changes are applied, and the schema changes all the time.
+//! The `replica` chaos scenario: faults hit the node, the source, the logical replica and the
+//! network between them, during both the initial copy and apply. The schema changes throughout.
 //!
-//! The judge asks the two databases and never the node: at every look the replica must be a state that the source
-//! has had, and in the end it must be the source's, row by row.
+//! The checker queries the two databases and never the node. At every poll the replica must be in a
+//! state that the source has had. At the end it must equal the source row by row.
 //!
-//! Round after round a fresh replica under load, one fault in its copy, every fault while it follows, and
-//! then the comparison. The first finding ends the run.
+//! Each round creates a new replica under load, injects one fault during the initial copy and every
+//! fault during apply, and then compares. The first finding ends the run.
 
 mod judge;
 mod load;
@@ -34,33 +34,35 @@ use crate::{
     verdict::Tally,
 };
 
-/// Connections that write.
+/// Number of writer connections.
 const WRITERS: usize = 2;
 
-/// Commits between two faults, at least.
+/// Minimum number of commits between two faults.
 const BETWEEN: u64 = 20;
 
-/// From a change of the schema to the fault, so that it strikes before, while and after that is applied.
+/// Delay from a schema change to the fault, so that faults hit before, while and after the change
+/// is applied.
 const DELAY_MS: Range<u64> = 0..40;
 
-/// A replica that does not get on for so long never will: a copy pauses for a minute at most.
+/// A replica that makes no progress for this long is stuck. The initial copy backs off for at most
+/// a minute.
 const RECOVERY_MAX: Duration = Duration::from_secs(150);
 
-/// What to run.
+/// Options of the `replica` scenario.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// How long, in minutes; at least one round.
+    /// Duration in minutes; at least one round always runs.
     #[arg(long, default_value = "10", value_parser = parse_minutes)]
     minutes: Duration,
-    /// Rows that each first copy brings.
+    /// Number of rows in each initial copy.
     #[arg(long, default_value_t = 200_000)]
     rows: u32,
-    /// Only these faults, separated by commas; otherwise all. They strike the copies in this order.
+    /// Comma-separated faults to inject, in this order for the initial copies; defaults to all.
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
 }
 
-/// What a run has done and found.
+/// The counts and findings of a run.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
     rounds: usize,
@@ -69,10 +71,10 @@ pub struct Report {
     committed: u64,
     ddl: usize,
     rows_compared: u64,
-    /// Rows that the replica lacks; a different one counts here and as surplus.
+    /// Rows missing from the replica. A row that differs counts both here and in `surplus`.
     lost: u64,
     surplus: u64,
-    /// Broken promises.
+    /// Violated guarantees.
     findings: Vec<String>,
 }
 
@@ -81,7 +83,7 @@ impl Tally for Report {
         !self.findings.is_empty()
     }
 
-    /// It is `null` when there is none.
+    /// This scenario always prints `error`, as `null` if there is none.
     fn omits_error(_: &Option<String>) -> bool {
         false
     }
@@ -144,9 +146,11 @@ impl Run<'_> {
         self.site.world.server.sql(load::RESET).await.map(drop)
     }
 
-    /// Adds a replica, and strikes once its tables are there. A lock on its position keeps the copy from ending before.
+    /// Adds a replica and injects a fault once its tables exist. A lock on its position table keeps
+    /// the initial copy from finishing earlier.
     async fn copy(&mut self, fault: Fault) -> Result<()> {
-        // It would wait for the copy, which waits for this function.
+        // Run this DDL now. Later it would wait for the initial copy, which waits for this
+        // function.
         if self.site.alter_waits() {
             self.site.alter().await?;
         }
@@ -168,7 +172,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Strikes with each fault while the replica follows, until one leaves a finding.
+    /// Injects each fault while the replica applies changes, stopping at the first finding.
     async fn follow(&mut self, mut faults: Vec<Fault>) -> Result<()> {
         faults.shuffle(&mut self.random);
         for fault in faults {
@@ -192,7 +196,7 @@ impl Run<'_> {
         self.site.strike(fault, &mut self.random).await
     }
 
-    /// Waits until a question is answered with yes on the replica.
+    /// Polls the replica until the query returns true.
     async fn until(&self, question: &str) -> Result<Session> {
         let replica = self.site.replica.session("r").await?;
         until_within(question, RECOVERY_MAX, async || {
@@ -206,7 +210,8 @@ impl Run<'_> {
         Ok(replica)
     }
 
-    /// Tells whether a mark that is written now arrives, and the replica is then in a state that the source has had.
+    /// Writes a marker to the source. Returns whether it reaches the replica and the replica is
+    /// then in a state that the source has had.
     async fn gets_on(&mut self) -> Result<bool> {
         let mark: u64 = self.random.random();
         let write = format!("UPDATE accounts SET wide = '{mark}' WHERE id = 1");
@@ -226,7 +231,8 @@ impl Run<'_> {
         Ok(false)
     }
 
-    /// A table that is copied again may get its rows after the mark has come: a difference is one that stays.
+    /// Compares the databases, reporting only a difference that persists. A table that is being
+    /// copied again may get its rows after the marker.
     async fn compare(&mut self) -> Result<()> {
         let source = Content::read(&self.site.world.server.session("postgres").await?).await?;
         self.report.rows_compared += source.count();

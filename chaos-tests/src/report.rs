@@ -1,4 +1,4 @@
-//! What a trial with a log and an old-style consumer has shown.
+//! Report of a trial that has a change log and a legacy consumer.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -14,35 +14,34 @@ use crate::{
     workload::journal::Outcome,
 };
 
-/// Its fields of the line.
+/// The scenario's fields in the JSON output.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
-    /// Faults that took place and killed the node.
+    /// Injected faults that killed the node.
     pub kills: u64,
-    /// Faults that took place.
+    /// All injected faults.
     pub faults: u64,
-    /// The same by their names.
+    /// Injected faults by name.
     pub faults_by_kind: BTreeMap<String, u64>,
-    /// Rows of the ledger that the source committed.
+    /// Ledger rows that the source committed.
     pub committed: u64,
-    /// Those of them that are in the log.
+    /// Rows of committed or unknown-outcome transactions that are in the change log.
     pub delivered: u64,
-    /// Those of them that are not.
+    /// Committed rows that are missing from the change log.
     pub lost: u64,
-    /// Positions or writes that are in the log twice.
+    /// Checkpoints or writes that are in the change log twice.
     pub duplicated: u64,
-    /// Rows that the consumer got once more, each after a cause unless a violation says otherwise.
+    /// Rows redelivered to the consumer. An unjustified redelivery is also reported as a violation.
     pub redelivered: u64,
-    /// Transactions whose outcome even the source could not tell.
+    /// Transactions whose outcome the source could not resolve.
     pub unknown: u64,
-    /// Times that the slot's position was compared with the log's.
+    /// How many times the slot's position was compared with the change log's.
     pub samples: u64,
-    /// Everything that broke a promise.
     pub violations: Vec<Violation>,
 }
 
 impl Report {
-    /// Judges the evidence.
+    /// Runs the checkers and builds the report.
     #[must_use]
     pub fn of(evidence: &Evidence) -> Self {
         let findings = judge(evidence);
@@ -80,7 +79,8 @@ impl Tally for Report {
     }
 }
 
-/// Judges the files of a run. It is an error when one cannot be read, or the source itself broke its word.
+/// Checks the files of a run. The result is a harness error if a file cannot be read or the source
+/// lost an acknowledged commit.
 #[must_use]
 pub fn judge_files(history: &Path, journal: &Path) -> Verdict<Report> {
     match Evidence::read(history, journal) {

@@ -1,29 +1,30 @@
-//! When faults come, for how long, and in which order. Pure: time and randomness come in.
+//! Fault scheduling: the pauses between faults, the length of a run and the order of faults. This
+//! module is pure: time and randomness are passed in.
 
 use std::{str::FromStr, time::Duration};
 
 use clap::{Args, ValueEnum};
 use rand::{Rng as _, rngs::StdRng, seq::SliceRandom as _};
 
-/// At least this often a minute something is struck.
+/// Minimum fault rate for a valid run.
 const FAULTS_PER_MINUTE_MIN: u64 = 2;
 
-/// Attempts for each fault that was wanted; some find nothing to break.
+/// Attempts allowed per requested fault, because some attempts find no target.
 const ATTEMPTS_PER_FAULT: u32 = 4;
 
-/// How long a run goes on.
+/// The length of a run.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Length {
-    /// How long, in minutes.
+    /// Duration in minutes.
     #[arg(long, default_value = "10", value_parser = parse_minutes)]
     minutes: Duration,
-    /// How often something is struck; instead of a time.
+    /// Number of faults to inject, instead of a duration.
     #[arg(long, conflicts_with = "minutes")]
     kills: Option<u32>,
 }
 
 impl Length {
-    /// Until so many faults took place.
+    /// A run that ends after `count` injected faults.
     pub(crate) const fn faults(count: u32) -> Self {
         Self {
             minutes: Duration::ZERO,
@@ -31,7 +32,7 @@ impl Length {
         }
     }
 
-    /// Tells whether another fault is due after so many that took place, and so many attempts.
+    /// Whether another fault is due, given the injected faults and the attempts so far.
     pub(crate) fn goes_on(self, faults: u32, attempts: u32, elapsed: Duration) -> bool {
         match self.kills {
             Some(wanted) => faults < wanted && attempts / ATTEMPTS_PER_FAULT < wanted,
@@ -39,7 +40,7 @@ impl Length {
         }
     }
 
-    /// Returns how many faults there must be.
+    /// Returns the minimum number of faults for a valid run.
     pub(crate) fn faults_min(self) -> u32 {
         let in_time = self.minutes.as_secs() * FAULTS_PER_MINUTE_MIN / 60;
         let in_time = u32::try_from(in_time).unwrap_or(u32::MAX).max(1);
@@ -47,7 +48,7 @@ impl Length {
     }
 }
 
-/// Parses minutes, more than none and at most a day.
+/// Parses a positive number of minutes, at most one day.
 pub(crate) fn parse_minutes(text: &str) -> Result<Duration, String> {
     let minutes = text.parse().ok();
     let minutes = minutes.filter(|minutes: &f64| *minutes > 0.0 && *minutes <= 1440.0);
@@ -55,7 +56,7 @@ pub(crate) fn parse_minutes(text: &str) -> Result<Duration, String> {
     time.ok_or_else(|| format!("\"{text}\" is not a number of minutes, at most 1440"))
 }
 
-/// Shortest and longest pause between two faults; written in seconds, as `0.1-2.5` or `1`.
+/// Minimum and maximum pause between faults. Parsed from seconds, such as `0.1-2.5` or `1`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pause {
     shortest_ms: u64,
@@ -93,13 +94,13 @@ impl FromStr for Pause {
     }
 }
 
-/// Returns the name of a fault or a menu, in the history as on the command line.
+/// Returns the name of a fault or fault set, as used in the history and on the command line.
 pub(crate) fn name_of(kind: &impl ValueEnum) -> String {
     let value = kind.to_possible_value();
     value.map(|it| it.get_name().to_owned()).unwrap_or_default()
 }
 
-/// Returns the faults that were chosen, or all when none were.
+/// Returns the chosen faults, or all faults if none were chosen.
 pub(crate) fn chosen_or_all<F: ValueEnum>(chosen: &[F]) -> &[F] {
     match chosen {
         [] => F::value_variants(),
@@ -107,7 +108,7 @@ pub(crate) fn chosen_or_all<F: ValueEnum>(chosen: &[F]) -> &[F] {
     }
 }
 
-/// Deals faults: each card once before any comes again, in an order of chance.
+/// Deals faults in random order, using every card once before repeating any.
 #[derive(Debug)]
 pub(crate) struct Deck<F> {
     cards: Vec<F>,
@@ -115,7 +116,7 @@ pub(crate) struct Deck<F> {
 }
 
 impl<F: ValueEnum> Deck<F> {
-    /// A deck of these cards; of one for each fault when there are none.
+    /// Creates a deck of `cards`. If that is empty, the deck has one card per fault.
     pub(crate) fn of(cards: &[F]) -> Self {
         Self {
             cards: chosen_or_all(cards).to_vec(),

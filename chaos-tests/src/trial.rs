@@ -1,6 +1,8 @@
-//! One recorded run on any site: consumers and writers on, faults, everything caught up, the evidence read.
+//! Runs one recorded trial on any deployment: starts consumers and writers, injects faults, waits
+//! for catch-up and reads the evidence.
 //!
-//! Errors are failures of the harness; what the product does wrong is written into the history and judged with the rest.
+//! Returned errors are harness failures. Product violations are written to the history and checked
+//! with the rest of it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,53 +33,56 @@ use crate::{
 /// After a fault is healed, every node must be ready within this time.
 const READY_WITHIN: Duration = Duration::from_secs(30);
 
-/// Id of the marker that is committed after everything else.
+/// Id of the marker that is committed last.
 pub(crate) const LAST_MARKER: i64 = 1_000_000;
 
-/// The subscription of every consumer.
+/// The subscription that every consumer uses.
 pub(crate) const URI: &str = "shop/checker";
 
-/// What to run.
+/// The parameters of a trial.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) name: String,
     pub(crate) length: Length,
     pub(crate) pause: Pause,
     pub(crate) load: LoadPlan,
-    // With less of any of these the run proves nothing.
+    // A run below any of these minimums proves nothing.
     pub(crate) faults_min: u32,
     pub(crate) rows_per_second_min: u32,
     pub(crate) transactions_per_second_min: u32,
 }
 
-/// The processes of a trial, which are running and have the tables of the workload.
+/// The running processes of a trial. The workload's tables must already exist.
 pub(crate) trait Site {
-    /// After a fault is healed, consumers must receive something new within this time.
+    /// After a fault is healed, consumers must receive a new change within this time.
     const RECOVERED_WITHIN: Duration = Duration::from_secs(30);
 
-    /// After all faults, they must have everything within this time.
+    /// After the last fault, consumers must catch up within this time.
     const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(60);
 
-    /// Whether there is nothing more to break once a node has not come back.
+    /// Whether to stop injecting faults once a node has failed to restart.
     const GIVES_UP: bool = true;
 
     fn server(&self) -> &Server;
 
-    /// Returns the processes of the product with their names, in the order in which they are ended.
+    /// Returns the pgcapture processes with their names, in shutdown order.
     fn nodes(&mut self) -> Vec<(&'static str, &mut Node)>;
 
-    /// Starts the consumers, and what compares the slot with the durable position.
+    /// Starts the consumers and the sampler that compares the slot with the durable LSN.
     fn observe(&self, trial: &mut Trial);
 
-    /// Chooses the fault of this number, counted from 0, brings it about and heals it: every process runs again,
-    /// but need not be ready. Returns its name in the history.
+    /// Chooses the fault with the zero-based index `number`, injects it and heals it. Returns its
+    /// name in the history and its outcome.
+    ///
+    /// Afterwards every process is running but not necessarily ready.
     async fn strike(&mut self, number: u32, rng: &mut StdRng) -> Result<(String, Strike)>;
 
-    /// All faults are healed and all writers have ended: brings the whole log into the history and ends everything.
+    /// Records the whole change log in the history and stops all processes. Called after all faults
+    /// are healed and all writers have stopped.
     async fn conclude(&mut self, trial: &mut Trial) -> Result<()>;
 }
 
-/// Runs a trial on a site, ends that, and returns what its files say.
+/// Runs a trial, shuts the deployment down and returns the evidence from its files.
 pub(crate) async fn run(stage: &Stage, plan: Plan, mut site: impl Site) -> Result<Evidence> {
     let history = stage.dir.join("history.jsonl");
     let journal = stage.dir.join("journal.jsonl");
@@ -118,29 +123,29 @@ pub(crate) async fn run(stage: &Stage, plan: Plan, mut site: impl Site) -> Resul
         let tails = nodes.map(|(name, node)| format!("{name}: {}\n", node.last_words()));
         tails.collect::<String>()
     })?;
-    // Judging takes much memory: not beside the processes.
+    // Checking needs a lot of memory, so stop the processes first.
     drop(site);
     Evidence::read(&history, &journal)
 }
 
-/// What watches a site while a run lasts.
+/// The observers of a deployment during a run.
 pub(crate) struct Trial {
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) consumers: Vec<Consumer<Recording>>,
     sampler: Crew,
-    /// A node did not come back: there is nothing more to break.
+    /// Set when a node failed to restart, which ends fault injection.
     pub(crate) is_given_up: bool,
 }
 
 impl Trial {
-    /// Compares the slot with a durable position, so often.
+    /// Starts sampling the slot and the durable LSN at the interval `every`.
     pub(crate) fn sample(&mut self, server: &Server, durable: Durable, every: Duration) {
         let (dsn, recorder) = (server.url("postgres"), Arc::clone(&self.recorder));
         self.sampler
             .spawn(|shift| sample(dsn, durable, every, recorder, shift));
     }
 
-    /// The loop of faults: a pause, a look at the nodes, a fault, and everything must go on.
+    /// The fault loop: pause, check the nodes, inject a fault and wait for recovery.
     async fn break_things(
         &mut self,
         site: &mut impl Site,
@@ -182,7 +187,8 @@ impl Trial {
         Ok(())
     }
 
-    /// Waits for all nodes to be ready. One that has ended by itself is a finding, and is started again.
+    /// Waits until all nodes are ready. A node that exited unexpectedly is recorded as a violation
+    /// and restarted.
     async fn await_nodes<S: Site>(&mut self, site: &mut S) -> Result<()> {
         for (name, node) in site.nodes() {
             if let Some(what) = revive(node)? {
@@ -202,13 +208,13 @@ impl Trial {
         Ok(())
     }
 
-    /// Waits for the nodes, and tells whether something that was committed after that reached all consumers.
+    /// Waits for the nodes. Returns whether a change committed after that reached all consumers.
     async fn await_recovery<S: Site>(&mut self, site: &mut S) -> Result<bool> {
         self.await_nodes(site).await?;
         if self.is_given_up {
             return Ok(false);
         }
-        // After the death of a walsender it recovers by itself.
+        // Retry, because PostgreSQL runs crash recovery after a walsender is killed.
         let end = until("PostgreSQL", async || {
             let end = site.server().value("SELECT pg_current_wal_lsn() - '0/0'");
             end.await.map_err(|error| format!("{error:#}"))
@@ -219,7 +225,8 @@ impl Trial {
             .await
     }
 
-    /// Tells whether all consumers came so far in time; else the property is broken.
+    /// Returns whether all consumers satisfy `is_there` in time. Otherwise records a violation of
+    /// `property`.
     async fn await_consumers(
         &mut self,
         property: &str,
@@ -235,7 +242,7 @@ impl Trial {
         Ok(true)
     }
 
-    /// Writes the last marker: the consumers must get everything. Then they leave.
+    /// Writes the last marker, waits until the consumers have received everything and stops them.
     pub(crate) async fn catch_up<S: Site>(&mut self, site: &S) -> Result<()> {
         let last = format!("INSERT INTO public.marker (id) VALUES ({LAST_MARKER})");
         site.server().sql(&last).await?;
@@ -252,7 +259,7 @@ impl Trial {
         self.sampler.stop().await
     }
 
-    /// Every node must end in order when it is asked to.
+    /// Stops all nodes and records a violation for each that does not shut down gracefully.
     pub(crate) async fn end_nodes(&self, site: &mut impl Site) -> Result<()> {
         for (name, node) in site.nodes() {
             if let Some(what) = end_politely(node).await {

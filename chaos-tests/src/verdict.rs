@@ -1,6 +1,6 @@
-//! The verdict: one line of JSON on stdout, and the exit code.
+//! The result of a run: one line of JSON on stdout, and the exit code.
 //!
-//! Three outcomes: pass (0), fail (1), and an error of the harness itself (2), which says nothing
+//! The exit code is 0 for a pass, 1 for a failure and 2 for a harness error, which says nothing
 //! about the product.
 
 use std::process::ExitCode;
@@ -8,18 +8,18 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result};
 use serde::Serialize;
 
-/// What an experiment has counted and found: its own fields of the line.
+/// A scenario's counts and findings, which become its fields in the JSON output.
 pub trait Tally: Default + Serialize {
-    /// Tells whether a promise was broken.
+    /// Whether a guarantee was violated.
     fn has_findings(&self) -> bool;
 
-    /// Tells whether the line is without the field `error`.
+    /// Whether to omit the `error` field from the JSON output.
     fn omits_error(error: &Option<String>) -> bool {
         error.is_none()
     }
 }
 
-/// The one line.
+/// The JSON line that a run prints.
 #[derive(Debug, Serialize)]
 pub struct Verdict<T: Tally> {
     /// `pass`, `fail` or `error`.
@@ -27,16 +27,17 @@ pub struct Verdict<T: Tally> {
     #[serde(skip_serializing_if = "Option::is_none")]
     scenario: Option<String>,
     seed: u64,
-    /// What was counted and found.
+    /// The scenario's counts and findings.
     #[serde(flatten)]
     pub tally: T,
-    /// What went wrong in the harness.
+    /// The harness error, if any.
     #[serde(skip_serializing_if = "T::omits_error")]
     error: Option<String>,
 }
 
 impl<T: Tally> Verdict<T> {
-    /// Judges a run by what it found and how it ended. An error of the harness excuses nothing that was found before.
+    /// Derives the result from a run's findings and its outcome. Findings take precedence over a
+    /// later harness error.
     pub fn new(scenario: Option<String>, seed: u64, tally: T, ended: Result<()>) -> Self {
         let verdict = match (tally.has_findings(), &ended) {
             (true, _) => "fail",
@@ -52,7 +53,7 @@ impl<T: Tally> Verdict<T> {
         }
     }
 
-    /// Returns the process's exit code: 0 pass, 1 fail, 2 neither.
+    /// Returns the exit code: 0 for a pass, 1 for a failure, 2 for a harness error.
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(match self.verdict {
             "pass" => 0,
@@ -61,11 +62,8 @@ impl<T: Tally> Verdict<T> {
         })
     }
 
-    /// Returns the line, without an end of line.
-    ///
-    /// # Errors
-    ///
-    /// Never for a tally of ours; serialising has an error type all the same.
+    /// Serializes the result without a trailing newline. This never fails for the report types in
+    /// this crate.
     pub fn to_line(&self) -> Result<String> {
         serde_json::to_string(self).context("write the verdict")
     }

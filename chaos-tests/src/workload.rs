@@ -1,4 +1,4 @@
-//! Known writes: what the writers do to the source, and a journal of what became of it.
+//! The write workload of a trial, and the journal of its outcomes.
 
 mod bank;
 pub mod journal;

@@ -1,4 +1,4 @@
-//! Prints every order of a stream and acknowledges it then: consumer ADDRESS STREAM
+//! Prints each order of a stream and then acknowledges it. Usage: `consumer ADDRESS STREAM`.
 
 #![expect(clippy::print_stdout, reason = "printing is its work")]
 
@@ -14,7 +14,7 @@ struct Order {
     note: Field<String>, // Value, Null, or Unchanged: TOAST that was not sent
 }
 
-/// Ends with an error where a row does not fit `Order` or changes are missing.
+/// Returns an error if a row cannot be decoded as `Order` or the stream has a gap.
 pub async fn follow(address: &str, stream: &str) -> Result<()> {
     let client = Client::builder(address).connect().await?;
     let consumer = client.consumer("rust").stream(stream).truncates();

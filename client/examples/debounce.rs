@@ -1,4 +1,4 @@
-//! The newest state of each row, at most five times a second: `debounce ENDPOINT STREAM`.
+//! Prints the latest state of each row, at most five times a second: `debounce ENDPOINT STREAM`.
 
 #[path = "support/arguments.rs"]
 pub mod arguments;
@@ -16,7 +16,7 @@ struct Order {
     id: i64,
 }
 
-/// Prints the newest changes and returns after `--count` of them.
+/// Prints the debounced changes and returns after `--count` of them.
 pub async fn run(arguments: Arguments) -> Result<()> {
     let client = Client::builder(&arguments.endpoint).connect().await?;
     let mut orders = client

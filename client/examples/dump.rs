@@ -1,4 +1,4 @@
-//! Existing rows on the consumer's own stream: `dump ENDPOINT STREAM [--count N]`.
+//! Dumps (backfills) a table into the consumer's own stream: `dump ENDPOINT STREAM [--count N]`.
 
 #[path = "support/arguments.rs"]
 pub mod arguments;
@@ -14,7 +14,7 @@ struct Order {
     id: i64,
 }
 
-/// Asks for all rows and takes `--count` of what comes, rows and changes as they are spliced.
+/// Starts a dump and prints `--count` events, with dumped rows and changes interleaved.
 pub async fn run(arguments: Arguments) -> Result<()> {
     let client = Client::builder(&arguments.endpoint).connect().await?;
     let consumer = client.consumer("search-indexer");

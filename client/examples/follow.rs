@@ -6,7 +6,7 @@ pub mod arguments;
 use arguments::Arguments;
 use pgcapture::{Client, RawMessage, Result};
 
-/// Follows the stream and returns after `--count` changes.
+/// Reads the stream and returns after `--count` changes.
 pub async fn run(arguments: Arguments) -> Result<()> {
     let client = Client::builder(&arguments.endpoint).connect().await?;
     let mut events = client.stream(&arguments.stream).subscribe_raw().await?;

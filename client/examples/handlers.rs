@@ -1,4 +1,4 @@
-//! A handler per table, in order per key: `handlers ENDPOINT STREAM [--count N]`.
+//! Runs one handler per table, preserving order per key: `handlers ENDPOINT STREAM [--count N]`.
 
 #[path = "support/arguments.rs"]
 pub mod arguments;

@@ -1,4 +1,4 @@
-//! Rows as a Rust type: `typed ENDPOINT STREAM [--count N]`.
+//! Decodes rows into a Rust type: `typed ENDPOINT STREAM [--count N]`.
 
 #[path = "support/arguments.rs"]
 pub mod arguments;

@@ -1,19 +1,19 @@
-//! How long to wait before the next attempt to connect, and when to give up.
+//! Reconnect back-off: how long to wait before the next attempt, and when to give up.
 //!
-//! Doubles from a tenth of a second to ten seconds; the upper half is random, so that the
-//! consumers of a restarted node do not come back at the same instant. Time and randomness come in
-//! as arguments.
+//! The delay doubles from 100 ms to 10 s. Jitter picks a value in its upper half, so that the
+//! consumers of a restarted node do not all reconnect at once. Time and randomness are passed in as
+//! arguments.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The first pause: long enough for a node to restart its listener.
+/// The initial delay, long enough for a node to restart its listener.
 const FIRST: Duration = Duration::from_millis(100);
-/// The longest pause: a node that comes back is found within it.
+/// The maximum delay. A node that comes back is found within this time.
 const LONGEST: Duration = Duration::from_secs(10);
-/// A connection that lasted so long was there, though nothing may have come over it: gateways refuse
-/// sooner, and one that does not answer at all is noticed before.
+/// A connection that lasts this long counts as successful even if it delivered nothing. A gateway
+/// rejects a session sooner, and an unresponsive gateway is detected sooner.
 const STEADY: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// The pause after one more failure; `random` is in `0.0..1.0`.
+    /// Records a failure and returns the next delay. `random` is in `0.0..1.0`.
     pub(crate) fn next(&mut self, random: f64) -> Duration {
         let full = FIRST
             .saturating_mul(1 << self.failures.min(10))
@@ -31,19 +31,19 @@ impl Backoff {
         full.mul_f64(0.5 + random.clamp(0.0, 1.0) / 2.0)
     }
 
-    /// A message arrived: the next failure is a first one.
+    /// Resets the delay to its initial value.
     pub(crate) fn reset(&mut self) {
         self.failures = 0;
     }
 }
 
-/// The attempts to keep one stream open.
+/// Tracks the attempts to keep one stream open.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     backoff: Backoff,
-    /// When the newest one began.
+    /// When the latest attempt began.
     began: Option<Instant>,
-    /// When the first one ended since which none has succeeded.
+    /// When the first of the current consecutive failures happened.
     failing_since: Option<Instant>,
 }
 
@@ -52,13 +52,14 @@ impl Attempts {
         self.began = Some(now);
     }
 
-    /// A message arrived.
+    /// Records a success. Called when a message arrives.
     pub(crate) fn succeeded(&mut self) {
         self.backoff.reset();
         self.failing_since = None;
     }
 
-    /// The pause before the next one; `None` when none has succeeded for as long as `limit`.
+    /// Records a failure and returns the delay before the next attempt, or `None` if attempts have
+    /// been failing for `limit`.
     pub(crate) fn failed(
         &mut self,
         now: Instant,
@@ -90,7 +91,7 @@ mod tests {
             let pause = attempts.failed(broke, limit, 1.0);
             assert_eq!(pause, Some(FIRST), "hour {hour}");
         }
-        // Now it is refused, each time after a while.
+        // From here on, every attempt is rejected after a few seconds.
         for second in (10_800..10_880).step_by(10) {
             attempts.begin(at(second));
             assert!(attempts.failed(at(second + 9), limit, 1.0).is_some());

@@ -1,4 +1,4 @@
-//! A typed change.
+//! Typed changes to the rows of a table.
 
 use crate::{
     columns::Columns,
@@ -7,30 +7,32 @@ use crate::{
     row::Row,
 };
 
-/// What happened to a row of `T`'s table.
+/// A change to a row of `T`'s table.
 #[derive(Clone, Debug)]
 pub enum Change<T> {
     /// A new row.
     Insert(T),
-    /// A changed row.
+    /// An updated row.
     Update {
-        /// The row now.
+        /// The row after the update.
         new: T,
-        /// The key, or the row under REPLICA IDENTITY FULL, before; empty when the key did not
-        /// change and there is no more. `old.decode::<T>()` under FULL.
+        /// The old key, or the whole old row under `REPLICA IDENTITY FULL`. In the latter case,
+        /// decode it with `old.decode::<T>()`. Otherwise it is empty if the key did not change.
         old: RawRow,
-        /// Which columns may have changed.
+        /// The columns that may have changed.
         changed: Changed,
     },
-    /// A removed row.
+    /// A deleted row.
     Delete {
-        /// Its key, or the whole row under REPLICA IDENTITY FULL.
+        /// The row's key, or the whole row under `REPLICA IDENTITY FULL`.
         key: RawRow,
     },
-    /// A row that existed when a dump read it: insert or overwrite. Whole, without unchanged
-    /// columns. Every change that the reading saw was delivered before, every later one follows.
+    /// A row read by a dump. Apply it as an upsert.
+    ///
+    /// The row is complete and has no unchanged columns. Every change visible in the dump's
+    /// snapshot is delivered before it, and every later change after it.
     Snapshot(T),
-    /// All rows were removed; with `truncates`.
+    /// The table was truncated. Delivered only if `truncates` is enabled.
     Truncate,
 }
 
@@ -40,7 +42,8 @@ impl<T: Row> Change<T> {
         let row = |new: &RawRow| T::decode(&mut Columns::new(new));
         Ok(match op {
             Operation::Insert => Self::Insert(row(&new)?),
-            // One with an old key stands for an update that moved it, too: debounced.
+            // A dumped row has an old key only if debouncing merged it with a key change. It then
+            // stays an update.
             Operation::Update if is_dump && old.is_empty() => Self::Snapshot(row(&new)?),
             Operation::Update => {
                 let decoded = row(&new)?;
@@ -57,12 +60,13 @@ impl<T: Row> Change<T> {
 
 /// The columns that an update may have changed.
 ///
-/// Without REPLICA IDENTITY FULL PostgreSQL does not say which columns changed; then every
-/// column that was sent may have. Unchanged TOAST columns never count.
+/// Without `REPLICA IDENTITY FULL`, PostgreSQL does not report which columns changed, so every
+/// column that was sent may have. Unchanged TOAST columns are never included.
 #[derive(Clone, Debug)]
 pub struct Changed {
     new: RawRow,
-    /// Per column of `new`: known to be as before. Empty when nothing is known.
+    /// For each column of `new`, whether it is known to be unchanged. Empty if there is no old
+    /// image.
     same: Vec<bool>,
 }
 
@@ -77,7 +81,7 @@ impl Changed {
         Self { new, same }
     }
 
-    /// Whether the column may have changed; `false` means that it surely did not.
+    /// Whether the column may have changed. `false` means that it certainly did not.
     #[must_use]
     pub fn contains(&self, column: &str) -> bool {
         let found = self.new.find(0, column);

@@ -1,8 +1,8 @@
-//! The position of one delivered message.
+//! Checkpoints: the positions of delivered messages.
 //!
-//! A checkpoint is opaque to a consumer: it is echoed to the gateway untouched. It orders by
-//! LSN and then by the place inside the transaction. Rows of a dump have LSN 0 and share the
-//! number of their range, so they are not told apart by it.
+//! A checkpoint is opaque to a consumer and is echoed to the gateway unmodified. Checkpoints are
+//! ordered by LSN and then by position within the transaction. Dumped rows have LSN 0 and share the
+//! number of their range, so a checkpoint does not identify a single dumped row.
 
 use std::{cmp::Ordering, fmt};
 
@@ -11,7 +11,7 @@ use pgcapture_proto::pgcapture as proto;
 
 use crate::lsn::Lsn;
 
-/// Where a message stands in the order of its source.
+/// The position of a message in its source's change stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Checkpoint {
     lsn: Lsn,
@@ -24,25 +24,25 @@ impl Checkpoint {
         Self { lsn, seq, data }
     }
 
-    /// The commit LSN of the transaction; 0 on the rows of a dump.
+    /// The commit LSN of the transaction, or 0 for a dumped row.
     #[must_use]
     pub fn lsn(&self) -> Lsn {
         self.lsn
     }
 
-    /// The place inside the transaction; on the rows of a dump, the number of the range.
+    /// The position within the transaction, or the range number for a dumped row.
     #[must_use]
     pub fn seq(&self) -> u32 {
         self.seq
     }
 
-    /// The log's own position.
+    /// The change log's own position, as opaque bytes.
     #[must_use]
     pub fn data(&self) -> &[u8] {
         &self.data
     }
 
-    /// Whether this is the checkpoint of a row of a dump.
+    /// Whether this is the checkpoint of a dumped row.
     #[must_use]
     pub fn is_dump(&self) -> bool {
         self.lsn == Lsn::default()

@@ -1,8 +1,8 @@
-//! The door: where the cluster is and how to speak to it.
+//! The client entry point: cluster addresses, credentials and connection settings.
 //!
-//! A client holds addresses and credentials and makes connections; every subscription has a
-//! connection of its own, so that a consumer that stops reading holds up no other. Files of tokens
-//! and certificates are read again for each connection. Tokens never appear in Debug output or logs.
+//! Each subscription has its own connection, so a consumer that stops reading does not block
+//! others. Token and certificate files are reread for each connection. Tokens never appear in
+//! `Debug` output or logs.
 
 use std::{
     fmt,
@@ -25,30 +25,30 @@ use crate::{
     trust,
 };
 
-/// Flow-control window of a stream: what may be on its way to one consumer.
+/// HTTP/2 flow-control window of a stream, which limits the bytes in flight to one consumer.
 const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
-/// Flow-control window of a connection.
+/// HTTP/2 flow-control window of a connection.
 const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
-/// Largest frame of HTTP/2: the node sends batches of up to 256 KiB, and each frame is a system call
-/// there and one here. The default of 16 KiB makes sixteen of one.
+/// Maximum HTTP/2 frame size. The node sends batches of up to 256 KiB, and each frame costs a
+/// system call on both sides. The default of 16 KiB would split a batch into sixteen frames.
 const FRAME_BYTES_MAX: u32 = 256 * 1024;
-/// The largest message that is accepted unless said otherwise: above the largest row that
-/// PostgreSQL can send in one message (1 GiB would be allowed; this is what fits in memory).
+/// Default maximum message size, meant to exceed the largest row that PostgreSQL sends in one
+/// message. PostgreSQL would allow 1 GiB, but this size fits in memory.
 const MAX_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
-/// How long a connection may take to come up before the next node is tried.
+/// Default timeout for connecting to a node before the next one is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Silence after which the connection is probed; half of what usual load balancers allow.
+/// Default idle time before a keepalive ping. Half of the idle timeout of typical load balancers.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
-/// How long a probe may stay without an answer.
+/// Timeout for the response to a keepalive ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Speaks to a pgcapture cluster. Cheap to clone; clones share everything.
+/// A client of a pgcapture cluster. Cheap to clone; clones share all state.
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<ClientBuilder>,
 }
 
-/// How a [`Client`] connects.
+/// Connection settings for a [`Client`].
 #[derive(Clone)]
 #[must_use = "call connect or build"]
 pub struct ClientBuilder {
@@ -57,9 +57,9 @@ pub struct ClientBuilder {
     token_file: Option<PathBuf>,
     ca_file: Option<PathBuf>,
     ca_pem: Option<Vec<u8>>,
-    /// Certificate and key.
+    /// Paths of the client certificate and its key.
     identity_files: Option<(PathBuf, PathBuf)>,
-    /// Nodes of which another node has told.
+    /// Node addresses discovered from the cluster.
     learned: OnceLock<Vec<String>>,
     connect_timeout: Duration,
     keepalive: Option<Duration>,
@@ -89,73 +89,79 @@ impl ClientBuilder {
         self
     }
 
-    /// Sends the token that this file holds; read again for every connection.
+    /// Sends the token stored in this file. The file is reread for every connection.
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.token_file = Some(path.into());
         self
     }
 
-    /// Trusts the certificate authorities in this PEM file; read again for every connection.
+    /// Trusts the CA certificates in this PEM file. The file is reread for every connection.
     pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.ca_file = Some(path.into());
         self
     }
 
-    /// Trusts these certificate authorities, in PEM form.
+    /// Trusts these PEM-encoded CA certificates.
     pub fn ca(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.ca_pem = Some(pem.into());
         self
     }
 
-    /// Shows the certificate of the first PEM file, whose key is in the second, to nodes that ask for
-    /// one; `pgcapture cert issue NAME --client` makes both. Read again for every connection.
+    /// Sets the PEM files of the client certificate and its key, for nodes that require mutual TLS.
+    ///
+    /// `pgcapture cert issue NAME --client` creates both files. They are reread for every
+    /// connection.
     pub fn identity_files(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.identity_files = Some((cert.into(), key.into()));
         self
     }
 
-    /// How long a connection may take to come up (5 s).
+    /// Sets the timeout for establishing a connection. The default is 5 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// The silence after which a connection is probed (20 s); `None` = never.
+    /// Sets the idle time before a keepalive ping. The default is 20 s; `None` disables keepalives.
     pub fn keepalive(mut self, interval: Option<Duration>) -> Self {
         self.keepalive = interval;
         self
     }
 
-    /// Flow-control windows in bytes (4 MiB for a stream, 8 MiB for its connection).
+    /// Sets the HTTP/2 flow-control windows in bytes. The defaults are 4 MiB for a stream and 8 MiB
+    /// for its connection.
     pub fn windows(mut self, stream_bytes: u32, connection_bytes: u32) -> Self {
         self.stream_window = stream_bytes;
         self.connection_window = connection_bytes;
         self
     }
 
-    /// The largest message that is accepted, in bytes (256 MiB).
+    /// Sets the maximum size of a received message in bytes. The default is 256 MiB.
     pub fn max_message_bytes(mut self, bytes: usize) -> Self {
         self.max_message_bytes = bytes;
         self
     }
 
-    /// Ends a stream that could not reconnect for this long; without it streams try for ever.
+    /// Ends a stream that has failed to reconnect for this long. By default, streams retry forever.
     pub fn give_up_after(mut self, limit: Duration) -> Self {
         self.give_up_after = Some(limit);
         self
     }
 
-    /// What this program is called in the node's log and warnings; without it the name of its file.
-    /// Sessions of one subscription that have different names are taken for different programs.
+    /// Sets this program's name in the node's log and warnings. The default is the executable's
+    /// file name.
+    ///
+    /// The node treats sessions of one subscription that have different names as different
+    /// programs.
     pub fn program(mut self, name: impl Into<String>) -> Self {
         self.program = Some(name.into());
         self
     }
 
-    /// Makes the client without connecting.
+    /// Creates the client without connecting.
     ///
     /// # Errors
-    /// An address is no address, or a file cannot be read.
+    /// An address is invalid or a file cannot be read.
     pub fn build(self) -> Result<Client, Error> {
         self.endpoints()?;
         self.authorization()?;
@@ -164,10 +170,11 @@ impl ClientBuilder {
         })
     }
 
-    /// Makes the client, sees whether a node answers, and learns from it where the others are.
+    /// Creates the client, checks that a node responds and discovers the other nodes from it.
     ///
     /// # Errors
-    /// As [`build`](Self::build), or no node could be reached, or none takes the certificate.
+    /// As for [`build`](Self::build). Also fails if no node is reachable or none accepts the client
+    /// certificate.
     pub async fn connect(self) -> Result<Client, Error> {
         let client = self.build()?;
         let mut last = Error::Config("no endpoint".to_owned());
@@ -178,7 +185,8 @@ impl ClientBuilder {
                         client.inner.learned.get_or_init(|| learned);
                         return Ok(client);
                     }
-                    // It does not take our certificate, which the connection does not tell.
+                    // The node rejected our certificate. That shows only on the first call, not
+                    // when connecting.
                     Err(status) => last = trust::not_opened(&endpoint, status),
                 },
                 Err(error) => last = error,
@@ -217,13 +225,13 @@ impl ClientBuilder {
         Ok(members::join(addresses, learned))
     }
 
-    /// How many of the endpoints were given; those that were learned come after them.
+    /// Number of configured endpoints. Discovered endpoints come after them.
     pub(crate) fn given_count(&self) -> usize {
         let parts = self.endpoints.split(',');
         parts.filter(|part| !part.trim().is_empty()).count()
     }
 
-    /// One prepared endpoint per node. Reads the files of certificates.
+    /// Returns one endpoint per node. Reads the certificate files.
     pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>, Error> {
         let tls = self.tls()?;
         let build = |address: String| {
@@ -282,7 +290,8 @@ impl ClientBuilder {
         self.max_message_bytes
     }
 
-    /// Never empty: a client without a name counts as an old one.
+    /// Returns the program name. It is never empty, because the node treats a nameless client as a
+    /// legacy client.
     pub(crate) fn program_name(&self) -> String {
         let given = self.program.clone().filter(|name| !name.is_empty());
         given
@@ -308,8 +317,9 @@ pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Channel, Error> {
 }
 
 impl Client {
-    /// Begins a client for these nodes, separated by commas: `https://n1:7700,n2:7700`. The
-    /// scheme of an address holds for those after it; without one it is `http`.
+    /// Returns a builder for a comma-separated list of nodes, such as `https://n1:7700,n2:7700`.
+    ///
+    /// An address's scheme also applies to the addresses after it. The default scheme is `http`.
     pub fn builder(endpoints: impl Into<String>) -> ClientBuilder {
         ClientBuilder {
             endpoints: endpoints.into(),
@@ -329,7 +339,7 @@ impl Client {
         }
     }
 
-    /// A consumer by name. The gateway keeps its position under this name.
+    /// Returns a named consumer. The gateway stores its committed position under this name.
     #[must_use]
     pub fn consumer(&self, name: impl Into<String>) -> Consumer {
         Consumer {
@@ -338,7 +348,7 @@ impl Client {
         }
     }
 
-    /// A stream without a consumer's name: its uri is the stream's name alone.
+    /// Prepares a subscription without a consumer name. Its URI is the stream's name alone.
     pub fn stream(&self, name: impl Into<String>) -> Subscribe {
         Subscribe::new(
             self.clone(),
@@ -349,12 +359,12 @@ impl Client {
         )
     }
 
-    /// Asks for rows that exist already, on a stream that brings the changes.
+    /// Prepares a dump (backfill) of existing table rows into a change stream.
     pub fn dump(&self, stream: impl Into<String>) -> StartDump {
         StartDump::new(self.clone(), stream.into())
     }
 
-    /// A dump that was started before, by its id, such as `d-41`.
+    /// Returns a handle to an existing dump by its id, such as `d-41`.
     #[must_use]
     pub fn find_dump(&self, id: impl Into<String>) -> DumpHandle {
         DumpHandle::new(self.clone(), id.into())
@@ -373,7 +383,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// One of the cluster's streams; its uri is `stream/consumer`.
+    /// Prepares a subscription to a stream. Its URI is `stream/consumer`.
     pub fn stream(&self, name: impl Into<String>) -> Subscribe {
         let options = Options {
             stream: name.into(),

@@ -1,6 +1,7 @@
-//! The gRPC codec of the `Capture` call: requests by prost, answers as they are.
+//! The gRPC codec of the `Capture` call. Requests are encoded with prost, and responses are passed
+//! through undecoded.
 //!
-//! An answer is taken as a slice of the receive buffer and read in place by `wire`.
+//! Each response is a slice of the receive buffer, which `wire` parses in place.
 
 use bytes::{Buf, Bytes};
 use pgcapture_proto::pgcapture::CaptureRequest;
@@ -10,8 +11,8 @@ use tonic::{
     codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-/// Read and write buffers: large reads mean few wake-ups at hundreds of thousands of messages
-/// a second.
+/// Size of the read and write buffers. Large reads mean few wake-ups at hundreds of thousands of
+/// messages per second.
 const BUFFER_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Clone, Copy, Default)]

@@ -1,8 +1,8 @@
-//! What `#[derive(Row)]` reads a row through.
+//! Column access for the code that `#[derive(Row)]` generates.
 //!
-//! Three shapes of a column (required, may be NULL, may be unchanged TOAST) times the ways to
-//! decode it (`decode::sql`, `decode::json`, `decode::parse`). Looks for a column where the
-//! last one was found first, so that structs in the order of their table cost no search.
+//! A column is required, nullable, or possibly an unchanged TOAST value. Each case can be combined
+//! with any decoder (`decode::sql`, `decode::json`, `decode::parse`). A lookup starts after the
+//! previously found column, so a struct whose fields are in table order needs no search.
 
 use crate::{
     decode::{DecodeError, DecodeFn, ValueError},
@@ -10,7 +10,7 @@ use crate::{
     raw::{RawRow, Value},
 };
 
-/// The columns of one row image, read one after the other.
+/// A sequential reader of the columns of one row image.
 #[derive(Debug)]
 pub struct Columns<'a> {
     row: &'a RawRow,
@@ -35,7 +35,7 @@ impl<'a> Columns<'a> {
         }
     }
 
-    /// The row that is read.
+    /// The row being read.
     #[must_use]
     pub fn row(&self) -> &'a RawRow {
         self.row
@@ -56,10 +56,10 @@ impl<'a> Columns<'a> {
         decode(value).map_err(|error| DecodeError::new::<T>(self.row, column, value, error))
     }
 
-    /// Reads a column that is always there and never NULL.
+    /// Reads a column that is always present and never NULL.
     ///
     /// # Errors
-    /// The column is missing, NULL, or of another type.
+    /// The column is missing, is NULL or has an incompatible type.
     pub fn required<T>(&mut self, column: &str, decode: DecodeFn<T>) -> Result<T, DecodeError> {
         match self.take(column) {
             None => Err(DecodeError::missing(self.row, column)),
@@ -73,11 +73,13 @@ impl<'a> Columns<'a> {
         }
     }
 
-    /// Reads a column that may be NULL. Missing is an error in a new image, where it means
-    /// unchanged TOAST, and `None` in an old one, which leaves NULLs out.
+    /// Reads a nullable column.
+    ///
+    /// In a new image a missing column is an unchanged TOAST value, which is an error. An old image
+    /// omits NULLs, so there a missing column is `None`.
     ///
     /// # Errors
-    /// The column is missing in a new image or of another type.
+    /// The column is missing from a new image or has an incompatible type.
     pub fn optional<T>(
         &mut self,
         column: &str,
@@ -91,10 +93,10 @@ impl<'a> Columns<'a> {
         }
     }
 
-    /// Reads a column that may be NULL or left out.
+    /// Reads a column that may be NULL or omitted.
     ///
     /// # Errors
-    /// The column is of another type.
+    /// The column has an incompatible type.
     pub fn field<T>(&mut self, column: &str, decode: DecodeFn<T>) -> Result<Field<T>, DecodeError> {
         match self.take(column) {
             None => Ok(Field::Unchanged),
@@ -103,10 +105,10 @@ impl<'a> Columns<'a> {
         }
     }
 
-    /// Reads a column; the default when it is missing or NULL.
+    /// Reads a column, returning the default value if it is missing or NULL.
     ///
     /// # Errors
-    /// The column is of another type.
+    /// The column has an incompatible type.
     pub fn or_default<T: Default>(
         &mut self,
         column: &str,

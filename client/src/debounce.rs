@@ -1,14 +1,14 @@
-//! Only the newest change of a key, a while after the first that it replaces.
+//! Debouncing: delivers only the latest change of each key, one interval after the first change
+//! that it supersedes.
 //!
-//! A hot row becomes one change per interval. Nothing is acknowledged before the consumer
-//! acknowledges the newest: the changes that it superseded are acknowledged with it. While a
-//! change of a key is being worked on, newer ones of the key wait, so that a key is never
-//! handled twice at once or out of order.
+//! A hot row produces one change per interval. Superseded changes are acknowledged only when the
+//! consumer acknowledges the latest one. While a key's change is being processed, newer changes of
+//! that key wait. A key is therefore never processed concurrently or out of order.
 //!
-//! A negative answer (or a drop) does not go to the gateway: it would come back behind newer
-//! changes of its key, and the superseded ones, acknowledged or not, would be lost or late.
-//! The change stays unacknowledged at the gateway and comes back here after one more interval,
-//! merged with whatever came since. If this process dies, the gateway delivers all of it again.
+//! A nack or a drop is not sent to the gateway. The gateway would redeliver the change after newer
+//! changes of its key, and the superseded changes would be lost if acknowledged and late if not.
+//! Instead the change stays unacknowledged and is redelivered locally after another interval,
+//! merged with any newer changes. If this process dies, the gateway redelivers all of them.
 
 mod pending;
 
@@ -39,39 +39,40 @@ use crate::{
 
 use pending::{Merge, Pending};
 
-/// Changes held at most; then the oldest are delivered before their time. Gateways stop
-/// earlier, at what a consumer may have in flight.
+/// Maximum number of buffered changes. At this limit, the oldest are delivered early. A gateway
+/// normally stops sooner, at the consumer's in-flight limit.
 const HELD_CHANGES: usize = 100_000;
 
 type KeyOf<K> = Box<dyn Fn(&RawRow) -> Result<K, DecodeError> + Send + Sync>;
 
-/// Changes of one key: the newest, and the tickets of all.
+/// The merged changes of one key: the latest change, and the tickets of all of them.
 #[derive(Debug)]
 pub(crate) struct Changes {
     newest: RawChange,
     commit_micros: u64,
-    /// In order of arrival; the ticket of `newest` is not always the last.
+    /// In arrival order. The ticket of `newest` is not always the last one.
     tickets: Vec<Ticket>,
     newest_ticket: Ticket,
-    /// The highest position among them; `None` while there are only rows of dumps.
+    /// The highest checkpoint among the changes, or `None` if they are all dumped rows.
     last_position: Option<Checkpoint>,
-    /// Whether the row came from another key: its old image is the only word of that key's end.
+    /// Whether the row moved here from another key. Its old image is then the only record that the
+    /// old key is gone.
     is_moved: bool,
 }
 
 impl Changes {
-    /// Whether this, which came after `other`, is newer than it: not so when it is an old change
-    /// that was delivered again.
+    /// Whether this change, which arrived after `other`, is newer than `other`. It is not if it is
+    /// a redelivery of an old change.
     fn is_newer_than(&self, other: &Self) -> bool {
         let own = self.newest_ticket.checkpoint();
-        // Rows of dumps have no place in the order; where the stream put them counts.
+        // Dumped rows have no comparable checkpoint, so their order in the stream decides.
         own.is_dump()
             || other.last_position.as_ref().is_none_or(|last| {
                 own > last || (own == last && !other.newest_ticket.checkpoint().is_dump())
             })
     }
 
-    /// Whether `other` is a repeated delivery of something in this.
+    /// Whether `other` is a redelivery of one of these changes.
     fn repeats(&self, other: &Self) -> bool {
         let newest = other.newest_ticket.checkpoint();
         let mut own = self.tickets.iter();
@@ -84,9 +85,9 @@ impl Merge for Changes {
         self.is_newer_than(other)
     }
 
-    /// A move stands for what it finds deleted and for updates behind it. Another row under its
-    /// key, or none, stands for nothing of it: whoever has the row under its old key must hear
-    /// of the move first.
+    /// A key change can supersede a delete of its new key, and can be merged with later updates. It
+    /// cannot be superseded by a later insert or delete, because a consumer that holds the row
+    /// under its old key must see the key change first.
     fn can_merge(&self, later: &Self) -> bool {
         let (older, newer) = if later.is_newer_than(self) {
             (self, later)
@@ -115,7 +116,8 @@ impl Merge for Changes {
                     .any(|other| other.checkpoint() == ticket.checkpoint())
         };
         let (few, many) = (older.tickets, newer.tickets.len());
-        // A repeated delivery needs one answer only. Looking for it is cheap when one is new.
+        // A redelivered change needs only one acknowledgement. The search for duplicates is cheap
+        // only if the newer side has a single ticket.
         let mut tickets: Vec<_> = if many <= 1 {
             few.into_iter().filter(|t| !is_repeated(t)).collect()
         } else {
@@ -135,17 +137,17 @@ impl Merge for Changes {
     }
 }
 
-/// What happened to a delivered group.
+/// A delivered group's id, and its changes if they were not acknowledged.
 type Outcome = (u64, Option<Changes>);
 
-/// Where delivered groups report to.
+/// Queue through which delivered groups report their outcome.
 #[derive(Debug, Default)]
 pub(crate) struct Returns {
     outcomes: Vec<Outcome>,
     waker: Option<Waker>,
 }
 
-/// A delivered group's duty: acknowledge all, or come back.
+/// A delivered set of merged changes. They are either all acknowledged or returned for redelivery.
 #[derive(Debug)]
 pub(crate) struct Group {
     id: u64,
@@ -155,7 +157,8 @@ pub(crate) struct Group {
 
 impl Group {
     pub(crate) async fn ack(mut self) -> Result<(), Error> {
-        // Until the last acknowledgement is queued the group can come back as a whole.
+        // Keep `changes` until the last acknowledgement is queued, so that a failure returns the
+        // whole group.
         let tickets = self.changes.as_ref().map(|changes| changes.tickets.clone());
         for ticket in tickets.into_iter().flatten() {
             ticket.ack().await?;
@@ -176,13 +179,19 @@ impl Drop for Group {
     }
 }
 
-/// The newest changes per key, made by [`Events::debounce`](crate::Events::debounce).
+/// A stream of the latest change per key, created by [`Events::debounce`](crate::Events::debounce).
 ///
-/// Delivered is the newest change, with columns that it left out (unchanged TOAST) filled from
-/// those that it superseded; treat inserts, updates and existing rows alike. `ack` acknowledges all,
-/// `nack` and drop bring the change back after the interval. An update that moves a row to
-/// another key lets the change that waits under the old key go first, and nothing but updates of
-/// the row takes its place: a delete behind it comes as a change of its own. Implies `dedup`.
+/// Columns that the latest change omits (unchanged TOAST values) are filled in from the changes
+/// that it superseded. Treat inserts, updates and dumped rows alike, as upserts.
+///
+/// `ack` also acknowledges the superseded changes. After `nack` or a drop, the change is
+/// redelivered after the interval.
+///
+/// If an update changes a row's key, the pending change of the old key is delivered first. Only
+/// further updates of the row are merged into the key change. A later delete is delivered
+/// separately.
+///
+/// Debouncing implies `dedup`.
 #[must_use = "a stream does nothing unless it is polled"]
 pub struct Debounced<T, K> {
     raw: RawEvents,
@@ -191,7 +200,7 @@ pub struct Debounced<T, K> {
     pending: Pending<K, Changes>,
     returns: Arc<Mutex<Returns>>,
     timer: Pin<Box<Sleep>>,
-    /// Waits until everything before it was delivered.
+    /// A truncate that is held until all earlier changes have been delivered.
     barrier: Option<Box<Event<T>>>,
     ended: bool,
 }
@@ -217,29 +226,31 @@ impl<T: Row, K: Clone + Eq + Hash> Debounced<T, K> {
         }
     }
 
-    /// The next change; `None` after the end. Cancellation-safe.
+    /// Returns the next change, or `None` once the stream has ended. Cancellation-safe.
     pub async fn next(&mut self) -> Option<Result<Event<T>, Error>> {
         std::future::poll_fn(|cx| self.poll_event(cx)).await
     }
 
-    /// The next change, errors first. Cancellation-safe.
+    /// Like `next`, with the `Result` outside the `Option`. Cancellation-safe.
     ///
     /// # Errors
-    /// The gateway refused for good, or declared a gap, or a row does not fit `T`; the stream has ended.
+    /// The gateway rejected the subscription permanently or reported a gap, or a row cannot be
+    /// decoded as `T`. The stream has then ended.
     pub async fn try_next(&mut self) -> Result<Option<Event<T>>, Error> {
         self.next().await.transpose()
     }
 
-    /// How many changes did not fit `T`; see [`Events::skipped`](crate::Events::skipped).
+    /// The number of changes that could not be decoded as `T`; see
+    /// [`Events::skipped`](crate::Events::skipped).
     #[must_use]
     pub fn skipped(&self) -> u64 {
         self.hooks.skipped()
     }
 
-    /// Ends the stream; changes that wait are delivered to the next session.
+    /// Ends the stream. Pending changes are delivered to the next session.
     ///
     /// # Errors
-    /// As [`Events::stop`](crate::Events::stop).
+    /// As for [`Events::stop`](crate::Events::stop).
     pub async fn stop(self) -> Result<(), Error> {
         self.raw.stop().await
     }
@@ -296,7 +307,7 @@ impl<T: Row, K: Clone + Eq + Hash> Debounced<T, K> {
         }
     }
 
-    /// What is to be delivered now.
+    /// Returns the next event that is due, if any.
     fn due(&mut self) -> Result<Option<Event<T>>, Error> {
         if self.pending.held() >= HELD_CHANGES {
             self.pending.release_all();
@@ -417,7 +428,7 @@ mod tests {
         session::{Session, Shared},
     };
 
-    /// A change at a position, or a row of a dump without one.
+    /// Builds an update with this `seq`, or a dumped row for `None`.
     fn update(position: Option<u32>) -> Changes {
         let row = RawRow::new(Bytes::new(), Span::default(), Span::default(), Vec::new());
         let (session, _) = Session::new(Arc::new(Shared::default()), false);

@@ -1,10 +1,11 @@
-//! From a value on the wire to a Rust value, by `postgres_types::FromSql`.
+//! Decodes wire values into Rust values with `postgres_types::FromSql`.
 //!
-//! A value of a narrower type is widened where nothing is lost by it (`integer` to `i64`). One of a
-//! type that has no fixed OID (an enum, a domain, a type of an extension) is read as the built-in
-//! type that `T` stands for: an enum is sent as its label and a domain as its base type. A value in
-//! text form is turned into the binary form of that type first.
-//! Errors name the table, the column and the types, never the value.
+//! A narrower type is widened if that is lossless (`integer` to `i64`). A type without a fixed OID
+//! (an enum, a domain or an extension type) is read as the built-in type that corresponds to `T`.
+//! This works because an enum is sent as its label and a domain as its base type. A value in text
+//! format is first converted to that type's binary format.
+//!
+//! Errors name the table, the column and the types, but never the value.
 
 mod convert;
 mod text;
@@ -21,7 +22,7 @@ use serde::de::DeserializeOwned;
 
 use crate::raw::{RawRow, Value};
 
-/// A way to decode a value that is not NULL.
+/// A function that decodes a non-NULL value.
 pub type DecodeFn<T> = fn(Value<'_>) -> Result<T, ValueError>;
 
 type BoxError = Box<dyn StdError + Send + Sync>;
@@ -30,45 +31,46 @@ type BoxError = Box<dyn StdError + Send + Sync>;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ValueError {
-    /// The value is NULL and the field is no `Option` and no `Field`.
+    /// The value is NULL, but the field is neither an `Option` nor a `Field`.
     #[error("it is NULL; make the field an Option or a Field")]
     Null,
-    /// The Rust type does not take this PostgreSQL type.
+    /// The Rust type does not accept this PostgreSQL type.
     #[error("the Rust type does not take this PostgreSQL type")]
     Mismatch,
-    /// An element of the array is NULL, and the Rust type has no place for it.
+    /// An array element is NULL, but the Rust element type is not optional.
     #[error("one of its elements is NULL; make the field {fitting}")]
     NullElement {
-        /// The Rust type that takes it.
+        /// A Rust type that would accept the array.
         fitting: String,
     },
-    /// A text holds bytes that are no UTF-8.
+    /// The text is not valid UTF-8.
     #[error(
         "it is not UTF-8, as happens in a database with the encoding SQL_ASCII; read it as bytes \
          (Vec<u8>), or mend the row"
     )]
     NotUtf8,
-    /// The bytes are no value of the type. The cause may quote the value, so no message shows it.
+    /// The bytes are not a valid value of the type. The cause may quote the value, so error
+    /// messages omit it.
     #[error("its bytes are no value of the type")]
     Invalid(#[source] BoxError),
 }
 
-/// What is wrong with a column.
+/// Why a column could not be decoded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeErrorKind {
-    /// The change does not have the column.
+    /// The change does not contain the column.
     #[error("it is not part of the change; a column that PostgreSQL may leave out needs Field")]
     Missing,
-    /// The value does not fit the field.
+    /// The value cannot be decoded as the field's type.
     #[error(transparent)]
     Value(ValueError),
 }
 
-/// A change that does not fit the type it was to become.
+/// A change could not be decoded into the requested Rust type.
 ///
-/// Its text has everything but the value. What [`kind`](Self::kind) tells in the end may quote the
-/// value, which is why it is no source of this error: sources are printed.
+/// The message never contains the value. The innermost cause in [`kind`](Self::kind) may quote the
+/// value. It is therefore not exposed as this error's source, because sources get printed.
 #[derive(thiserror::Error)]
 #[error("cannot decode {place}: {kind}")]
 pub struct DecodeError {
@@ -77,7 +79,7 @@ pub struct DecodeError {
 }
 
 impl fmt::Debug for DecodeError {
-    /// What `main` prints of an error that it returns: readable, and without the value.
+    /// `main` prints a returned error with `Debug`, so keep it readable and omit the value.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("DecodeError")
             .field(&self.to_string())
@@ -85,7 +87,7 @@ impl fmt::Debug for DecodeError {
     }
 }
 
-/// Which column was to become what.
+/// The column that failed to decode, with its PostgreSQL and Rust types.
 #[derive(Debug)]
 struct Place {
     schema: String,
@@ -159,41 +161,41 @@ impl DecodeError {
         &self.place.schema
     }
 
-    /// The table, without its schema.
+    /// The table name, without its schema.
     #[must_use]
     pub fn table(&self) -> &str {
         &self.place.table
     }
 
-    /// The column.
+    /// The column name.
     #[must_use]
     pub fn column(&self) -> &str {
         &self.place.column
     }
 
-    /// PostgreSQL's name of the column's type, as far as it is known.
+    /// The name of the column's PostgreSQL type, if it is known.
     #[must_use]
     pub fn pg_type(&self) -> &str {
         &self.place.pg_type
     }
 
-    /// The Rust type that it was to become.
+    /// The Rust type that was requested.
     #[must_use]
     pub fn rust_type(&self) -> &str {
         self.place.rust_type
     }
 
-    /// What is wrong.
+    /// Why decoding failed.
     #[must_use]
     pub fn kind(&self) -> &DecodeErrorKind {
         &self.kind
     }
 }
 
-/// Decodes by `FromSql`.
+/// Decodes a value with `FromSql`.
 ///
 /// # Errors
-/// The type does not fit or the bytes are not of the type.
+/// The types are incompatible or the bytes are not a valid value of the type.
 pub fn sql<T: for<'a> FromSql<'a>>(value: Value<'_>) -> Result<T, ValueError> {
     match value {
         Value::Null => null::<T>(),
@@ -213,24 +215,24 @@ pub fn sql<T: for<'a> FromSql<'a>>(value: Value<'_>) -> Result<T, ValueError> {
     }
 }
 
-/// Decodes json and jsonb by serde.
+/// Decodes a `json` or `jsonb` value with serde.
 ///
 /// # Errors
-/// The value is no JSON of the wanted shape.
+/// The value is not JSON of the expected shape.
 pub fn json<T: DeserializeOwned>(value: Value<'_>) -> Result<T, ValueError> {
     let bytes = match value {
         Value::Null => return Err(ValueError::Null),
         Value::Text { text, .. } => text.as_bytes(),
-        // jsonb begins with its version, which no JSON text can begin with.
+        // Binary `jsonb` starts with a version byte, which cannot start a JSON text.
         Value::Binary { bytes, .. } => bytes.strip_prefix(&[1]).unwrap_or(bytes),
     };
     serde_json::from_slice(bytes).map_err(|error| ValueError::Invalid(error.into()))
 }
 
-/// Decodes the text of a value (a text type, an enum) by `FromStr`.
+/// Decodes a textual value, such as a text type or an enum, with `FromStr`.
 ///
 /// # Errors
-/// The value is no text or does not parse.
+/// The value is not text or fails to parse.
 pub fn parse<T>(value: Value<'_>) -> Result<T, ValueError>
 where
     T: FromStr,
@@ -266,7 +268,7 @@ fn element_of(known: &Type) -> Option<&Type> {
     }
 }
 
-/// `Vec<String>` for `alloc::vec::Vec<alloc::string::String>`.
+/// Strips module paths: `alloc::vec::Vec<alloc::string::String>` becomes `Vec<String>`.
 fn without_paths(rust_type: &str) -> String {
     let mut short = String::with_capacity(rust_type.len());
     for part in rust_type.split_inclusive(|c: char| !(c.is_alphanumeric() || "_:".contains(c))) {
@@ -275,7 +277,7 @@ fn without_paths(rust_type: &str) -> String {
     short
 }
 
-/// `Vec<Option<String>>` for `Vec<String>`.
+/// Makes the element type optional: `Vec<String>` becomes `Vec<Option<String>>`.
 fn with_optional_elements(rust_type: &str) -> String {
     match rust_type.split_once('<') {
         Some((list, element)) => {

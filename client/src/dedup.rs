@@ -1,29 +1,30 @@
-//! Remembers what was acknowledged, so that a redelivery of it is not shown again.
+//! Deduplication: remembers acknowledged changes, so that their redeliveries are hidden from the
+//! consumer.
 //!
-//! Owns the highest acknowledged checkpoints. Bounded: what falls out of the window may be
-//! delivered twice, which at-least-once allows. Never remembers rows of dumps, whose
-//! checkpoints are shared by a whole range.
+//! Only a bounded window of the highest acknowledged checkpoints is kept. A change outside the
+//! window may be delivered twice, which at-least-once delivery allows. Dumped rows are never
+//! remembered, because all rows of a range share one checkpoint.
 //!
-//! Invariant: what is hidden was written by the consumer after everything before it. So when a
-//! connection goes back and shows something that lies before what was shown already, be it a change
-//! or an existing row, all behind it is forgotten: it must be shown again, or the older row would stay.
+//! Invariant: a change is hidden only if the consumer applied it after everything that precedes it.
+//! If the stream rewinds and delivers an older change or dumped row, all later checkpoints are
+//! forgotten. Those changes must be delivered again, or the consumer would keep the older row.
 
 use std::collections::BTreeSet;
 
 use crate::checkpoint::Checkpoint;
 
-/// Acknowledged checkpoints that are remembered: several times what a gateway keeps in flight,
-/// about 2 MiB.
+/// Number of acknowledged checkpoints to remember. This is several times a gateway's in-flight
+/// limit and takes about 2 MiB.
 pub(crate) const DEDUP_WINDOW: usize = 65_536;
 
 #[derive(Debug)]
 pub(crate) struct Acknowledged {
-    /// None is behind `shown`.
+    /// Acknowledged checkpoints. None is later than `shown`.
     known: BTreeSet<(u64, u32)>,
     limit: usize,
-    /// Where the consumer is in the order of changes.
+    /// The consumer's current position in the change order.
     shown: (u64, u32),
-    /// Counts how often the stream went back, from 1.
+    /// Starts at 1 and increases each time the stream rewinds.
     round: u64,
 }
 
@@ -37,8 +38,8 @@ impl Acknowledged {
         }
     }
 
-    /// A message arrived behind this change of its session, or behind none. Returns the round in which
-    /// it is acknowledged, and whether it is to be hidden.
+    /// Registers an incoming message. `last` is the session's previous change, if any. Returns the
+    /// round to acknowledge the message in, and whether to hide it.
     pub(crate) fn arrive(
         &mut self,
         checkpoint: &Checkpoint,
@@ -59,7 +60,8 @@ impl Acknowledged {
         (self.round, is_known)
     }
 
-    /// Remembers what was acknowledged. Of an earlier round it may have been overwritten since.
+    /// Remembers an acknowledged checkpoint. One from an earlier round is ignored, because the
+    /// consumer may have overwritten that change since.
     pub(crate) fn insert(&mut self, checkpoint: &Checkpoint, round: u64) {
         if checkpoint.is_dump() || round != self.round {
             return;
@@ -70,7 +72,7 @@ impl Acknowledged {
         }
     }
 
-    /// Whatever comes is to be shown.
+    /// Forgets all checkpoints, so that every following message is delivered.
     pub(crate) fn forget(&mut self) {
         self.go_back((0, 0));
     }
@@ -102,7 +104,7 @@ mod tests {
         Checkpoint::new(Lsn::new(lsn), seq, Bytes::new())
     }
 
-    /// Lets these changes arrive one after the other, and acknowledges them; returns those that were shown.
+    /// Receives and acknowledges these changes in order. Returns those that were not hidden.
     fn deliver(
         acknowledged: &mut Acknowledged,
         changes: impl IntoIterator<Item = u32>,
@@ -141,8 +143,8 @@ mod tests {
         assert!(!acknowledged.arrive(&at(0, 1), None).1);
     }
 
-    /// Each change writes its number to one of these rows. There are few, since a later one would heal
-    /// what an earlier one has left.
+    /// Each change writes its number to one of these rows. There are few changes, because later
+    /// ones would repair the damage of earlier ones.
     const ROWS: usize = 2;
     const CHANGES: u32 = 6;
 
@@ -150,11 +152,11 @@ mod tests {
     enum Step {
         /// The gateway sends the next change.
         Change,
-        /// The gateway sends a row as it is after the changes that it has sent.
+        /// The gateway sends a dumped row that reflects all changes sent so far.
         ExistingRow(usize),
-        /// The consumer writes and acknowledges the next message that it was shown.
+        /// The consumer applies and acknowledges its next message.
         Write,
-        /// The connection breaks, and the gateway never heard of so many acknowledgements.
+        /// The connection breaks, and this many acknowledgements never reach the gateway.
         Break(u32),
     }
 
@@ -162,11 +164,13 @@ mod tests {
     struct World {
         acknowledged: Acknowledged,
         session: u32,
-        /// The change that the gateway sends next, and those of which it knows that they are done.
+        /// The next change that the gateway sends, and the changes that it knows to be
+        /// acknowledged.
         next: u32,
         done: BTreeSet<u32>,
         last: Option<Checkpoint>,
-        /// What the consumer has not written yet: session, round, checkpoint, row and value.
+        /// Messages that the consumer has not applied yet: session, round, checkpoint, row and
+        /// value.
         shown: VecDeque<(u32, u64, Checkpoint, usize, u32)>,
         rows: [u32; ROWS],
     }

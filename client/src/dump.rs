@@ -1,8 +1,9 @@
-//! Existing rows on demand: [`Client::dump`](crate::Client::dump) starts a dump, its handle follows it.
+//! Dumps (backfills) of existing rows. [`Client::dump`](crate::Client::dump) starts a dump and
+//! returns a handle to monitor and control it.
 //!
-//! The rows come on the consumer's own stream, between its changes, as
-//! [`Change::Snapshot`](crate::Change::Snapshot). A handle holds nothing open: dropping it leaves the
-//! dump running, and [`Client::find_dump`](crate::Client::find_dump) makes another from its id.
+//! The rows arrive on the consumer's own stream as [`Change::Snapshot`](crate::Change::Snapshot),
+//! interleaved with its changes. A handle holds no connection. Dropping it leaves the dump running,
+//! and [`Client::find_dump`](crate::Client::find_dump) creates a new handle from the dump's id.
 
 mod progress;
 
@@ -22,7 +23,7 @@ use crate::{
     row::Row,
 };
 
-/// A dump that is being described. Nothing is sent before `start`.
+/// Builder for a dump. Nothing is sent until `start` is called.
 #[derive(Clone, Debug)]
 #[must_use = "call start"]
 pub struct StartDump {
@@ -42,63 +43,68 @@ impl StartDump {
         }
     }
 
-    /// The consumer that gets the rows, by the name under which it subscribes. Without it the
-    /// consumer whose uri is the stream's name alone.
+    /// Sets the consumer that receives the rows, by its subscription name. The default is the
+    /// consumer whose URI is the stream's name alone.
     pub fn into(mut self, consumer: impl Into<String>) -> Self {
         self.consumer = Some(consumer.into());
         self
     }
 
-    /// Wants the rows of `T`'s table; may be called for several.
+    /// Adds `T`'s table to the dump. Call it once for each table.
     pub fn table<T: Row>(self) -> Self {
         let name = format!("{}.{}", T::SCHEMA, T::TABLE);
         self.tables([name])
     }
 
-    /// Wants the rows of these tables, each as `schema.table` or a pattern such as `public.*`.
+    /// Adds these tables to the dump, each as `schema.table` or as a pattern such as `public.*`.
     pub fn tables<S: Into<String>>(mut self, tables: impl IntoIterator<Item = S>) -> Self {
         let tables = tables.into_iter().map(Into::into);
         self.request.tables.extend(tables);
         self
     }
 
-    /// Wants only these heap pages of the one table; without a last one, up to its end.
+    /// Limits a dump of a single table to these heap pages. If `last` is `None`, reads to the end
+    /// of the table.
     pub fn pages(mut self, first: u32, last: Option<u32>) -> Self {
         self.request.pages = Some(PageRange { first, last });
         self
     }
 
-    /// How many ranges of pages are read at a time.
+    /// Sets how many page ranges are read concurrently.
     pub fn parallel(mut self, ranges: u32) -> Self {
         self.request.parallel = ranges;
         self
     }
 
-    /// Reads no faster than this.
+    /// Limits the read rate.
     pub fn bytes_per_second(mut self, bytes: u64) -> Self {
         self.request.bytes_per_second = bytes;
         self
     }
 
-    /// Before other dumps when higher than 0, after them when lower.
+    /// Sets the priority. A dump with a positive priority runs before other dumps, and one with a
+    /// negative priority after them.
     pub fn priority(mut self, priority: i32) -> Self {
         self.request.priority = priority;
         self
     }
 
-    /// Rests so long after each range.
+    /// Sets a pause after each range.
     pub fn cool_down(mut self, pause: Duration) -> Self {
         let micros = i64::try_from(pause.as_micros());
         self.request.cool_down_micros = micros.unwrap_or(i64::MAX);
         self
     }
 
-    /// Starts the dump; returns once it is durable. A consumer that connects later gets the rows then.
+    /// Starts the dump and returns once the request is durable. A consumer that is not connected
+    /// receives the rows when it connects.
     ///
     /// # Errors
-    /// No node could be reached, or it refuses: an unknown stream, a table that is not there or may
-    /// not be read, no replica. When the connection breaks before the answer nobody knows whether
-    /// the dump was started: look before starting it again.
+    /// No node is reachable, or the node rejects the request: the stream is unknown, a table is
+    /// missing or not readable, or there is no dump source.
+    ///
+    /// If the connection breaks before the response, the dump may or may not have started. Check
+    /// before starting it again.
     pub async fn start(mut self) -> Result<DumpHandle, Error> {
         if self.stream.is_empty() || self.consumer.as_deref() == Some("") {
             let what = "a stream and a consumer have names";
@@ -122,14 +128,14 @@ impl StartDump {
     }
 }
 
-/// A dump of the cluster, by its id. Cheap to clone; dropping it leaves the dump running.
+/// A handle to a dump in the cluster. Cheap to clone; dropping it leaves the dump running.
 #[derive(Clone, Debug)]
 pub struct DumpHandle {
     client: Client,
     id: String,
 }
 
-/// One call about a dump, tried at each node.
+/// Makes one RPC about this dump to the first reachable node.
 macro_rules! ask {
     ($self:ident, $method:ident, $request:ident) => {{
         let mut dumps = dumps(&$self.client).await?;
@@ -144,31 +150,33 @@ impl DumpHandle {
         Self { client, id }
     }
 
-    /// Its name, such as `d-41`.
+    /// The dump's id, such as `d-41`.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// How far it is now.
+    /// Returns the dump's current progress.
     ///
     /// # Errors
-    /// No node could be reached, or there is no such dump.
+    /// No node is reachable, or the dump does not exist.
     pub async fn get(&self) -> Result<DumpProgress, Error> {
         ask!(self, get_dump, GetDumpRequest)
     }
 
-    /// How far it is, now and after each change; ends after the final state. A `Stream`.
+    /// Returns a `Stream` of the dump's progress: the current value, then each update. The stream
+    /// ends after the final state.
     ///
-    /// Goes to the next node when one goes away. Dropping it changes nothing.
+    /// It reconnects to another node if its node becomes unavailable. Dropping it does not affect
+    /// the dump.
     pub fn progress(&self) -> DumpEvents {
         DumpEvents::new(self.client.clone(), self.id.clone())
     }
 
-    /// Waits until it is finished, failed or cancelled.
+    /// Waits until the dump has finished, failed or been cancelled.
     ///
     /// # Errors
-    /// There is no such dump, or the client's limit of attempts was reached.
+    /// The dump does not exist, or reconnecting exceeded the client's `give_up_after` limit.
     pub async fn wait(&self) -> Result<DumpProgress, Error> {
         let mut events = self.progress();
         let mut last = None;
@@ -178,34 +186,34 @@ impl DumpHandle {
         last.ok_or(Error::Closed)
     }
 
-    /// Begins no more ranges; those that run end.
+    /// Pauses the dump. Running ranges finish, and no new ranges start.
     ///
     /// # Errors
-    /// No node could be reached, or the dump has ended.
+    /// No node is reachable, or the dump has ended.
     pub async fn pause(&self) -> Result<DumpProgress, Error> {
         ask!(self, pause_dump, PauseDumpRequest)
     }
 
-    /// Goes on where it was paused.
+    /// Resumes a paused dump.
     ///
     /// # Errors
-    /// No node could be reached, or the dump has ended.
+    /// No node is reachable, or the dump has ended.
     pub async fn resume(&self) -> Result<DumpProgress, Error> {
         ask!(self, resume_dump, ResumeDumpRequest)
     }
 
-    /// Ends it for good; rows that were delivered stay delivered.
+    /// Cancels the dump permanently. Rows that were already delivered are not retracted.
     ///
     /// # Errors
-    /// No node could be reached, or there is no such dump.
+    /// No node is reachable, or the dump does not exist.
     pub async fn cancel(&self) -> Result<DumpProgress, Error> {
         ask!(self, cancel_dump, CancelDumpRequest)
     }
 
-    /// Runs again what has failed; what was finished stays finished.
+    /// Retries the failed parts of the dump. Finished parts are not repeated.
     ///
     /// # Errors
-    /// No node could be reached, or nothing has failed.
+    /// No node is reachable, or nothing has failed.
     pub async fn retry(&self) -> Result<DumpProgress, Error> {
         ask!(self, retry_dump, RetryDumpRequest)
     }
@@ -215,7 +223,7 @@ fn answer(answered: Result<Response<Dump>, Status>) -> Result<DumpProgress, Erro
     Ok(answered?.into_inner().into())
 }
 
-/// Connects to the first node that answers.
+/// Connects to the first reachable node.
 async fn dumps(client: &Client) -> Result<DumpsClient<Channel>, Error> {
     let mut last = Error::Config("no endpoint".to_owned());
     for endpoint in client.settings().endpoints()? {
@@ -227,7 +235,7 @@ async fn dumps(client: &Client) -> Result<DumpsClient<Channel>, Error> {
     Err(last)
 }
 
-/// A request with the token.
+/// Wraps `message` in a request that carries the client's token.
 pub(crate) fn authorized<T>(client: &Client, message: T) -> Result<Request<T>, Error> {
     let mut request = Request::new(message);
     if let Some(authorization) = client.settings().authorization()? {

@@ -1,7 +1,7 @@
-//! What can go wrong between a consumer and a gateway.
+//! The client's error types.
 //!
-//! Definite answers of the gateway are returned; everything else is retried inside the
-//! stream and never seen here, unless a limit was set. Values of rows and tokens never appear.
+//! Permanent errors from the gateway are returned. Streams retry all other errors internally and
+//! return them only if a retry limit is set. Errors never contain row values or tokens.
 
 use std::{io, path::PathBuf, time::Duration};
 
@@ -9,76 +9,79 @@ use tonic::Code;
 
 use crate::decode::DecodeError;
 
-/// A hole in the stream that the gateway declares: changes in it may be missing.
+/// A gap reported by the gateway: a range of the stream in which changes may be lost for good.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Gap {
-    /// Where it begins.
+    /// The start of the gap.
     pub from: crate::Lsn,
-    /// Where it ends; `None` while that is not known.
+    /// The end of the gap, or `None` if it is not known yet.
     pub to: Option<crate::Lsn>,
-    /// A stable word, such as `slot_lost`.
+    /// A stable identifier of the cause, such as `slot_lost`.
     pub reason: String,
-    /// An explanation for people.
+    /// A human-readable explanation.
     pub detail: String,
-    /// With the reason `history_diverged`: how many transactions that were delivered the server has
-    /// lost. `None` when they could not be counted, and with every other reason.
+    /// For the reason `history_diverged`, the number of delivered transactions that the server has
+    /// lost. `None` if they could not be counted, and for every other reason.
     pub undone_transactions: Option<u64>,
 }
 
-/// An error of the client.
+/// An error returned by the client.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// An option makes no sense; nothing was sent.
+    /// An option is invalid. Nothing was sent.
     #[error("bad option: {0}")]
     Config(String),
-    /// A file that was named in the options cannot be read.
+    /// A file named in the options cannot be read.
     #[error("cannot read {path}")]
     File {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// No connection to a node.
+    /// Connecting to a node failed.
     #[error("cannot connect to {endpoint}")]
     Connect {
-        /// The node.
+        /// The node's address.
         endpoint: String,
-        /// Why.
+        /// The transport error.
         #[source]
         source: tonic::transport::Error,
     },
-    /// A node and this client do not take each other's certificates.
+    /// The node rejected this client's certificate, or the client rejected the node's.
     #[error(
         "{endpoint} and this client do not trust each other: {reason}; next: trust the authority that \
          made the node's certificate (ca_file), and show one of the authority that its [tls] client_ca \
          names (identity_files); `pgcapture cert issue NAME --client` makes one"
     )]
     Untrusted {
-        /// The node.
+        /// The node's address.
         endpoint: String,
-        /// Which side says what of the other's certificate.
+        /// Which side rejected the other's certificate, and why.
         reason: String,
     },
-    /// The gateway ended the stream with a status.
+    /// The gateway returned a gRPC error status.
     #[error("the gateway answered {code:?}: {message}")]
     Status {
-        /// The gRPC code.
+        /// The gRPC status code.
         code: Code,
-        /// What the gateway says.
+        /// The gateway's error message.
         message: String,
     },
-    /// The gateway sent what cannot be understood; trying again would not help.
+    /// The gateway sent a malformed message. Retrying would not help.
     #[error("the gateway sent a message that cannot be read: {0}")]
     Protocol(&'static str),
-    /// A row does not fit its type. It was not acknowledged and the stream has ended: it comes again
-    /// with the next one, unless [`skip_undecodable`](crate::Subscribe::skip_undecodable) is chosen.
+    /// A row cannot be decoded into its Rust type.
+    ///
+    /// The row was not acknowledged and the stream has ended. The next stream receives the row
+    /// again, and fails again unless [`skip_undecodable`](crate::Subscribe::skip_undecodable) is
+    /// set.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// The gateway declared a gap and nothing said to go on.
+    /// The gateway reported a gap, and the consumer did not choose to continue.
     #[error("changes from {} on may be missing: {}", .0.from, .0.reason)]
     Gap(Gap),
     /// A handler panicked; its change was not acknowledged.
@@ -87,22 +90,22 @@ pub enum Error {
     /// The stream was stopped or dropped.
     #[error("the stream is closed")]
     Closed,
-    /// Something took too long.
+    /// An operation timed out.
     #[error("{what} took longer than {after:?}")]
     Timeout {
-        /// What was waited for.
+        /// The operation that timed out.
         what: &'static str,
-        /// How long.
+        /// The timeout.
         after: Duration,
     },
 }
 
 impl Error {
-    /// Whether doing the same again may succeed.
+    /// Whether retrying the operation may succeed.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
-            // Files of certificates are read again for every connection.
+            // `Untrusted` is retryable because certificate files are reread for every connection.
             Self::Connect { .. } | Self::Untrusted { .. } | Self::Timeout { .. } => true,
             Self::Status { code, .. } => !is_definite(*code),
             Self::Config(_)
@@ -115,7 +118,7 @@ impl Error {
         }
     }
 
-    /// The gRPC code, when the gateway answered with one.
+    /// The gRPC status code, if the gateway returned one.
     #[must_use]
     pub fn code(&self) -> Option<Code> {
         if let Self::Status { code, .. } = self {
@@ -135,7 +138,7 @@ impl From<tonic::Status> for Error {
     }
 }
 
-/// Answers that stay the same however often the question is asked.
+/// Whether a status is permanent, so that a retry would get the same response.
 fn is_definite(code: Code) -> bool {
     matches!(
         code,

@@ -1,4 +1,4 @@
-//! One typed change with the duty to answer it.
+//! Typed events: changes that the consumer must acknowledge or requeue.
 
 use std::{
     marker::PhantomData,
@@ -20,10 +20,10 @@ use crate::{
     session::Ticket,
 };
 
-/// A change of `T`'s table. Acknowledge it when it is dealt with.
+/// A change of `T`'s table. Acknowledge it once it is processed.
 ///
-/// Dropping it without an answer means that it comes again later: after the gateway's
-/// acknowledgement time-out, or with the next connection.
+/// If it is dropped without `ack` or `nack`, it is redelivered after the gateway's acknowledgement
+/// timeout or on the next connection.
 #[derive(Debug)]
 #[must_use = "a change that is not acknowledged is delivered again"]
 pub struct Event<T> {
@@ -34,13 +34,14 @@ pub struct Event<T> {
     row: PhantomData<fn() -> T>,
 }
 
-/// Who has to be told.
+/// How an event's acknowledgement is routed.
 #[derive(Debug)]
 pub(crate) enum Answer {
     One(Ticket),
-    /// The runner of handlers answers by what the handler returns, unless that was done.
+    /// The handler runner acknowledges according to the handler's return value, unless the flag
+    /// shows that the handler already called `ack` or `nack`.
     Handler(Ticket, Arc<AtomicBool>),
-    /// A debounced change with those that it superseded.
+    /// A debounced change together with the changes that it superseded.
     Group(Box<Group>),
 }
 
@@ -72,46 +73,50 @@ impl<T: Row> Event<T> {
         T::SCHEMA
     }
 
-    /// The table, without its schema.
+    /// The table name, without its schema.
     #[must_use]
     pub fn table(&self) -> &'static str {
         T::TABLE
     }
 
-    /// Where the change stands.
+    /// The change's position in the stream.
     #[must_use]
     pub fn checkpoint(&self) -> &Checkpoint {
         &self.checkpoint
     }
 
-    /// Whether this is a row that a dump read, not a change: [`Change::Snapshot`].
+    /// Whether this is a dumped row ([`Change::Snapshot`]) rather than a change.
     ///
-    /// It stands behind every change that the reading saw and before every later one, so that it
-    /// can be written over what is there. It has no place in the log, hence no LSN.
+    /// A dumped row follows every change visible in its snapshot and precedes every later change,
+    /// so it can safely overwrite the consumer's row. It is not in the change log and therefore has
+    /// no LSN.
     #[must_use]
     pub fn is_existing_row(&self) -> bool {
         self.checkpoint.is_dump()
     }
 
-    /// When its transaction committed; with `commit_time` or `boundaries`. Never on existing rows.
+    /// The transaction's commit time, if `commit_time` or `boundaries` is enabled. Always `None`
+    /// for dumped rows.
     #[must_use]
     pub fn commit_time(&self) -> Option<SystemTime> {
         commit_time(self.commit_micros)
     }
 
-    /// Takes the change out and leaves the duty to answer: for a change that is moved to where
-    /// it is worked on.
+    /// Splits the event into the change and a handle to acknowledge it, so that the change can be
+    /// moved elsewhere for processing.
     pub fn split(self) -> (Change<T>, Unanswered) {
         (self.change, Unanswered(self.answer))
     }
 
-    /// Acknowledges: the gateway need not deliver this change again.
+    /// Acknowledges the change, so that the gateway need not deliver it again.
     ///
-    /// Returns when the acknowledgement is queued, and waits only while very many are. It is
-    /// durable once the gateway has stored it; [`stop`](crate::Events::stop) waits for that.
-    /// Without a connection it is `Ok` too: the change comes again then, or, with `dedup`, is
-    /// acknowledged by the stream itself. A future that is dropped before it is ready may not
-    /// have acknowledged.
+    /// Returns once the acknowledgement is queued, and waits only if the queue is full. The
+    /// acknowledgement is durable once the gateway has stored it; [`stop`](crate::Events::stop)
+    /// waits for that.
+    ///
+    /// Also returns `Ok` while disconnected. The change is then redelivered or, with `dedup`,
+    /// acknowledged automatically by the stream. If the future is dropped before it completes, the
+    /// change may not be acknowledged.
     ///
     /// # Errors
     /// The stream was stopped or dropped.
@@ -119,11 +124,11 @@ impl<T: Row> Event<T> {
         Unanswered(self.answer).ack().await
     }
 
-    /// Asks for the change again and tells the gateway why.
+    /// Requeues the change and reports the reason to the gateway.
     ///
-    /// It comes back later, behind newer changes. A debounced change is kept by the stream and
-    /// comes back merged with newer changes of its key. An existing row comes back with its whole
-    /// range, read again then: rows of the range that were acknowledged come again, too.
+    /// The change is redelivered later, after newer changes. A debounced change stays in the stream
+    /// and is redelivered merged with newer changes of its key. For a dumped row, the whole range
+    /// is read and delivered again, including rows that were already acknowledged.
     ///
     /// # Errors
     /// The stream was stopped or dropped.
@@ -132,13 +137,13 @@ impl<T: Row> Event<T> {
     }
 }
 
-/// The duty to answer a change that was [split](Event::split) off.
+/// The handle to acknowledge or requeue a change after [split](Event::split).
 #[derive(Debug)]
 #[must_use = "a change that is not acknowledged is delivered again"]
 pub struct Unanswered(Answer);
 
 impl Unanswered {
-    /// Acknowledges; see [`Event::ack`].
+    /// Acknowledges the change; see [`Event::ack`].
     ///
     /// # Errors
     /// The stream was stopped or dropped.
@@ -153,7 +158,7 @@ impl Unanswered {
         }
     }
 
-    /// Asks for the change again; see [`Event::nack`].
+    /// Requeues the change; see [`Event::nack`].
     ///
     /// # Errors
     /// The stream was stopped or dropped.
@@ -173,16 +178,16 @@ impl Unanswered {
     }
 }
 
-/// What a raw message is to a consumer of `T`.
+/// A raw message, classified for a consumer of `T`.
 pub(crate) enum Typed<T> {
     Event(Event<T>),
-    /// Nothing: another table, or a kind that has no typed form.
+    /// A message of another table, or of a kind that has no typed form.
     Unwanted(Ticket),
     Bad(Ticket, DecodeError),
     Gap(Ticket, crate::Gap),
 }
 
-/// Turns a raw message into one for `T`; `answer` says who is to be told.
+/// Decodes a raw message for `T`. `answer` builds the event's acknowledgement route.
 pub(crate) fn typed<T: Row>(raw: RawEvent, answer: impl FnOnce(Ticket) -> Answer) -> Typed<T> {
     let RawEvent {
         message,

@@ -1,8 +1,10 @@
-//! The typed stream: changes of one table as `Event<T>`.
+//! The typed stream, which yields the changes of one table as `Event<T>`.
 //!
-//! Acknowledges by itself what has no typed form: changes of other tables, transaction
-//! boundaries. Never swallows a row that does not decode, nor a gap: without a word that says to go
-//! on, either ends the stream with an error, and comes again with the next one.
+//! Messages without a typed form, such as changes of other tables and transaction boundaries, are
+//! acknowledged automatically.
+//!
+//! An undecodable row or a gap is never skipped silently. Unless the consumer chose to continue, it
+//! ends the stream with an error and is redelivered to the next stream.
 
 use std::{
     fmt,
@@ -30,22 +32,22 @@ use crate::{
     session::Ticket,
 };
 
-/// What to do about a gap.
+/// How to handle a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnGap {
-    /// Acknowledge the gap and go on behind it.
+    /// Acknowledge the gap and continue after it.
     Continue,
-    /// End the stream with [`Error::Gap`]; the gap is declared again to the next session.
+    /// End the stream with [`Error::Gap`]. The gap is reported again to the next session.
     Stop,
 }
 
 type OnDecodeError = Arc<dyn Fn(&DecodeError) + Send + Sync>;
 type GapHook = Arc<dyn Fn(&Gap) -> OnGap + Send + Sync>;
 
-/// What a subscription does with what it cannot deliver.
+/// A subscription's callbacks for undecodable rows and gaps.
 #[derive(Clone)]
 pub(crate) struct Hooks {
-    /// Sees rows that do not decode; `None` ends the stream with the first.
+    /// Called for each undecodable row. If `None`, the first such row ends the stream.
     pub(crate) on_decode_error: Option<OnDecodeError>,
     pub(crate) on_gap: GapHook,
     skipped: Arc<AtomicU64>,
@@ -62,12 +64,13 @@ impl Default for Hooks {
 }
 
 impl Hooks {
-    /// Counts and reports a row that does not decode, if such rows are to be skipped.
+    /// Counts and reports an undecodable row, if skipping such rows is enabled.
     ///
-    /// The log has the first, the second, the fourth and so on, so that a table full of them floods nothing.
+    /// Only the 1st, 2nd, 4th, 8th and so on are logged, so that a table full of them does not
+    /// flood the log.
     ///
     /// # Errors
-    /// They are not: the stream has to end, and the row must not be acknowledged.
+    /// Skipping is not enabled. The stream must then end, and the row must not be acknowledged.
     pub(crate) fn skip(&self, error: DecodeError) -> Result<(), Error> {
         let Some(see) = &self.on_decode_error else {
             return Err(error.into());
@@ -91,7 +94,7 @@ impl fmt::Debug for Hooks {
     }
 }
 
-/// Changes of `T`'s table. A `Stream`; `next` and `try_next` need no trait in scope.
+/// A `Stream` of the changes of `T`'s table. `next` and `try_next` need no trait in scope.
 #[must_use = "a stream does nothing unless it is polled"]
 pub struct Events<T> {
     raw: RawEvents,
@@ -114,42 +117,44 @@ impl<T: Row> Events<T> {
         }
     }
 
-    /// The next change; `None` after the end.
+    /// Returns the next change, or `None` once the stream has ended. Keeps waiting across
+    /// reconnects.
     ///
-    /// Cancellation-safe: a future that is dropped, for example by `select!`, takes no change
-    /// with it. Waits through reconnects.
+    /// Cancellation-safe: no change is lost if the future is dropped, for example by `select!`.
     pub async fn next(&mut self) -> Option<Result<Event<T>, Error>> {
         std::future::poll_fn(|cx| self.poll_event(cx)).await
     }
 
-    /// The next change, errors first. Cancellation-safe.
+    /// Like `next`, with the `Result` outside the `Option`. Cancellation-safe.
     ///
     /// # Errors
-    /// The gateway refused for good, or declared a gap, or a row does not fit `T`; the stream has ended.
+    /// The gateway rejected the subscription permanently or reported a gap, or a row cannot be
+    /// decoded as `T`. The stream has then ended.
     pub async fn try_next(&mut self) -> Result<Option<Event<T>>, Error> {
         self.next().await.transpose()
     }
 
-    /// How many rows did not fit `T` and were acknowledged all the same; always 0 without
-    /// [`skip_undecodable`](crate::Subscribe::skip_undecodable).
+    /// The number of rows that were acknowledged although they could not be decoded as `T`. Always
+    /// 0 without [`skip_undecodable`](crate::Subscribe::skip_undecodable).
     #[must_use]
     pub fn skipped(&self) -> u64 {
         self.hooks.skipped()
     }
 
-    /// Ends the stream after the gateway took the acknowledgements that were given. Changes
-    /// without an answer are delivered to the next session.
+    /// Ends the stream once the gateway has received all acknowledgements made so far.
+    /// Unacknowledged changes are delivered to the next session.
     ///
     /// # Errors
-    /// The gateway did not end the stream in time; it may deliver some changes again.
+    /// The gateway did not end the stream in time. It may then redeliver some changes.
     pub async fn stop(self) -> Result<(), Error> {
         self.raw.stop().await
     }
 
-    /// Delivers only the newest change of a key, `interval` after the first that it replaces.
+    /// Delivers only the latest change of each key, `interval` after the first change that it
+    /// supersedes.
     ///
-    /// `key` names the row, from the new row or, for a delete, from the old one. See
-    /// [`Debounced`] for what is kept and acknowledged when.
+    /// `key` extracts the key from the new row, or from the old row for a delete. See [`Debounced`]
+    /// for how changes are merged and acknowledged.
     pub fn debounce<K, F>(self, interval: Duration, key: F) -> Debounced<T, K>
     where
         K: Clone + Eq + Hash,
@@ -191,7 +196,8 @@ impl<T: Row> Events<T> {
     }
 }
 
-/// Acknowledges a row that does not decode, or ends the stream before it.
+/// Acknowledges an undecodable row if skipping is enabled. Otherwise ends the stream without
+/// acknowledging it.
 pub(crate) fn settle_undecodable<'a>(
     raw: &mut RawEvents,
     hooks: &Hooks,

@@ -1,7 +1,7 @@
-//! A column that may be left out of a change.
+//! `Field`, the type of a column that a change may omit.
 //!
-//! PostgreSQL does not send a large (TOASTed) value that an UPDATE did not touch. That is
-//! neither a value nor NULL, so it is a state of its own.
+//! PostgreSQL does not send a TOASTed value that an UPDATE left unchanged. That is neither a value
+//! nor NULL, so it needs a third state.
 
 /// A column's value, NULL, or "not sent because it did not change".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -10,14 +10,14 @@ pub enum Field<T> {
     Value(T),
     /// SQL NULL.
     Null,
-    /// Not part of the change: the column keeps the value it had. In an old image it may also
-    /// have been NULL or no part of the key.
+    /// The change omits the column, which keeps its previous value. In an old image, an omitted
+    /// column may also be NULL or not part of the key.
     #[default]
     Unchanged,
 }
 
 impl<T> Field<T> {
-    /// The value, unless NULL or unchanged.
+    /// Returns the value, or `None` if it is NULL or unchanged.
     pub fn value(self) -> Option<T> {
         match self {
             Self::Value(value) => Some(value),
@@ -25,7 +25,7 @@ impl<T> Field<T> {
         }
     }
 
-    /// The same field with its value borrowed.
+    /// Converts from `&Field<T>` to `Field<&T>`.
     pub fn as_ref(&self) -> Field<&T> {
         match self {
             Self::Value(value) => Field::Value(value),
@@ -39,7 +39,8 @@ impl<T> Field<T> {
         matches!(self, Self::Unchanged)
     }
 
-    /// Writes the field over what a consumer keeps: nothing happens when it is unchanged.
+    /// Applies the field to the consumer's stored value, leaving it as it is if the field is
+    /// unchanged.
     pub fn apply_to(self, kept: &mut Option<T>) {
         match self {
             Self::Value(value) => *kept = Some(value),

@@ -1,10 +1,12 @@
-//! Handlers for several tables, run with order kept per key.
+//! Runs per-table handlers, preserving order per key.
 //!
-//! The runner reads and decodes the stream, gives each change to the lane of its key, and answers by
-//! what the handler returns. A row that does not decode ends the run before anything behind it begins.
-//! Lanes are owned tasks with bounded queues; a full lane holds the stream back. A change whose keys
-//! are in two lanes (a moved key, TRUNCATE, a change without its key) runs alone, after everything
-//! before it and before everything after it.
+//! The runner reads and decodes the stream, sends each change to the lane of its key, and
+//! acknowledges or requeues it according to the handler's return value. An undecodable row ends the
+//! run before any later change starts.
+//!
+//! Lanes are owned tasks with bounded queues, so a full lane applies back-pressure to the stream. A
+//! change that may involve several lanes (a key change, a TRUNCATE, or a change without its key)
+//! runs alone: after all earlier changes and before all later ones.
 
 mod lanes;
 
@@ -34,14 +36,14 @@ use crate::{
 
 use lanes::Lanes;
 
-/// What a handler returns when the change is dealt with.
+/// The value that a handler returns to acknowledge a change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ack;
 
-/// What may end a handler: `Ack`, `()`, or a `Result`, whose error asks for the change again
-/// and is told to the gateway.
+/// A handler's return type: `Ack`, `()` or a `Result`. An `Err` requeues the change, and its
+/// message is reported to the gateway.
 pub trait IntoAnswer {
-    /// The reason to deliver again, or `None` to acknowledge.
+    /// Returns the reason to requeue the change, or `None` to acknowledge it.
     fn requeue_reason(self) -> Option<String>;
 }
 
@@ -67,9 +69,10 @@ impl<A: IntoAnswer, E: fmt::Display> IntoAnswer for Result<A, E> {
 }
 
 type Running = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
-/// Decodes a change and says what is to be run for it; nothing of the handler runs before.
+/// Decodes a change and returns the future that handles it. No handler code runs until that future
+/// is polled.
 type Call = Arc<dyn Fn(RawEvent) -> Result<Running, Undecoded> + Send + Sync>;
-/// A change that does not fit its type.
+/// A change that could not be decoded.
 type Undecoded = (Ticket, DecodeError);
 
 #[derive(Clone)]
@@ -78,7 +81,8 @@ struct Handler {
     key: &'static [&'static str],
 }
 
-/// Handlers by table. Changes of tables without one are acknowledged.
+/// A set of handlers, one per table. Changes of tables without a handler are acknowledged
+/// automatically.
 #[must_use = "call run_until"]
 pub struct Handlers {
     subscribe: Subscribe,
@@ -107,10 +111,10 @@ impl Handlers {
         }
     }
 
-    /// Adds a handler for `T`'s table; a second one for the same table replaces the first.
+    /// Adds a handler for `T`'s table, replacing any previous handler for that table.
     ///
-    /// What it returns is the answer. It may also answer by the event's own `ack` or `nack`;
-    /// then what it returns does not count.
+    /// The handler's return value acknowledges or requeues the change. If the handler calls the
+    /// event's `ack` or `nack` itself, its return value is ignored.
     pub fn on<T, F, R>(mut self, handler: F) -> Self
     where
         T: Row + Send + 'static,
@@ -128,21 +132,22 @@ impl Handlers {
         self
     }
 
-    /// Runs up to so many handlers at once; changes of one key stay in order.
+    /// Runs up to `lanes` handlers concurrently. Changes of one key stay in order.
     ///
-    /// The key is what `#[pgcapture(key)]` marks; changes of a table without it run one after
-    /// the other. A change that is asked for again comes behind newer ones of its key.
+    /// The key consists of the fields marked `#[pgcapture(key)]`. Changes of a table without such
+    /// fields run sequentially. A requeued change is redelivered after newer changes of its key.
     pub fn parallel_by_key(mut self, lanes: usize) -> Self {
         self.lanes = lanes.max(1);
         self
     }
 
-    /// Opens the stream and runs the handlers until `shutdown` is ready. Then the changes that
-    /// were handed out are finished and their answers sent.
+    /// Opens the stream and runs the handlers until `shutdown` completes. Then finishes the changes
+    /// that were already dispatched and sends their acknowledgements.
     ///
     /// # Errors
-    /// The stream could not be opened or ended, a gap was declared and not accepted, a row does not
-    /// fit its type, or a handler panicked. Changes without an answer are delivered to the next session.
+    /// The stream could not be opened or failed, a gap was reported and not accepted, a row could
+    /// not be decoded, or a handler panicked. Unacknowledged changes are delivered to the next
+    /// session.
     pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
         let hooks = self.subscribe.hooks().clone();
         let mut raw = self.subscribe.clone().gaps().subscribe_raw().await?;
@@ -219,7 +224,7 @@ impl Handlers {
     }
 }
 
-/// The hash of the change's key; `None` when it has to run alone.
+/// Returns the hash of the change's key, or `None` if the change must run alone.
 fn lane_of(change: &RawChange, key: &[&str]) -> Option<u64> {
     let hash = |row: &RawRow| {
         let mut hasher = DefaultHasher::new();
@@ -235,7 +240,8 @@ fn lane_of(change: &RawChange, key: &[&str]) -> Option<u64> {
     };
     let now = hash(change.identity())?;
     let may_move = change.operation() == Operation::Update && !change.old_row().is_empty();
-    // Under a replica identity that lacks the key nobody can tell where the row was.
+    // If the replica identity lacks the key columns, the previous key is unknown, so the change
+    // runs alone.
     if may_move && hash(change.old_row())? != now {
         None
     } else {
@@ -243,7 +249,7 @@ fn lane_of(change: &RawChange, key: &[&str]) -> Option<u64> {
     }
 }
 
-/// Runs every handler of the truncated tables alone, then answers once.
+/// Runs the handler of each truncated table in isolation, then acknowledges once.
 async fn truncate(
     event: RawEvent,
     calls: &[Call],
@@ -257,7 +263,8 @@ async fn truncate(
     lanes.barrier().await?;
     let requeue_reason = Arc::new(OnceLock::new());
     for call in first {
-        // Only the last handler's answer is sent: a cut between them repeats them all.
+        // Only the last handler's acknowledgement is sent, so a disconnect between handlers repeats
+        // all of them.
         let copy = RawEvent {
             message: event.message.clone(),
             ticket: event.ticket.deferred(&requeue_reason),
@@ -273,7 +280,7 @@ async fn truncate(
     lanes.barrier().await
 }
 
-/// Runs the handler of a message that has no row.
+/// Runs a handler for a message that has no row.
 async fn run_alone(call: &Call, event: RawEvent, lanes: &mut Lanes) -> Result<(), Error> {
     let running = call(event).map_err(|(_, error)| error)?;
     lanes.send(0, running).await

@@ -41,7 +41,9 @@
 //! # }
 //! ```
 //!
-//! # Existing rows
+//! # Dumps
+//!
+//! A dump (also called a backfill or snapshot) delivers a table's existing rows to a consumer.
 //!
 //! ```
 //! # use pgcapture::{Client, DumpState, Row};
@@ -66,12 +68,14 @@
 //! # }
 //! ```
 //!
-//! # Who gets which change
+//! # Sharing a subscription
 //!
-//! Sessions with the same stream and consumer name share one position, and each change goes to one of
-//! them: processes of one program divide the work so. Another program gets everything as well under a name
-//! of its own. `client.stream("shop")` without [`consumer`](Client::consumer) is one subscription for all
-//! who open it, and two programs that do get a part of the changes each.
+//! Sessions with the same stream and consumer name share one committed position, and each change
+//! goes to one of them. This lets the processes of one program divide the work. To receive all
+//! changes as well, another program needs its own consumer name.
+//!
+//! `client.stream("shop")` without [`consumer`](Client::consumer) is a single subscription shared
+//! by everyone who opens it. Two programs that use it each receive only part of the changes.
 //!
 //! # Types
 //!
@@ -79,13 +83,13 @@
 //! | --- | --- | --- |
 //! | `smallint`, `integer`, `bigint` | `i16`, `i32`, `i64`, or a wider one | |
 //! | `oid` | `u32`, `i64` | |
-//! | `real`, `double precision` | `f32`, `f64`; `real` fits `f64` too | |
+//! | `real`, `double precision` | `f32`, `f64`; `real` also decodes as `f64` | |
 //! | `numeric` | [`types::Numeric`] with all digits | |
-//! | `numeric` | `rust_decimal::Decimal`: 28 digits, more are rounded or refused | `decimal` |
+//! | `numeric` | `rust_decimal::Decimal`: 28 digits, more are rounded or rejected | `decimal` |
 //! | `boolean` | `bool` | |
 //! | `text`, `varchar`, `char`, `name`, `xml`, `citext`, `ltree` | `String` | |
 //! | enums | `String`, or any `FromStr` with `#[pgcapture(parse)]` | |
-//! | `bytea`, and texts that are not UTF-8 | `Vec<u8>` | |
+//! | `bytea`, and text that is not UTF-8 | `Vec<u8>` | |
 //! | `json`, `jsonb` | `String`, or any `Deserialize` with `#[pgcapture(json)]` | |
 //! | `json`, `jsonb` | `serde_json::Value` | `json` |
 //! | `uuid` | `uuid::Uuid` | `uuid` |
@@ -100,40 +104,45 @@
 //! | `pg_lsn` | [`Lsn`] | |
 //! | ranges | [`types::Range<T>`](types::Range) | |
 //! | arrays | `Vec<T>`; `Vec<Option<T>>` where elements may be NULL | |
-//! | arrays of several dimensions | [`types::Array<T>`](types::Array) | |
-//! | domains | as the type that they are made of | |
+//! | multidimensional arrays | [`types::Array<T>`](types::Array) | |
+//! | domains | as their base type | |
 //!
-//! A column that may be NULL is an `Option`, one that may be unchanged TOAST a [`Field`]. The wire does not
-//! say what a domain is made of: where the bytes could be several things (`real` in an `f64`), the exact type
-//! is needed. A struct names the columns that it wants; others may have any type.
+//! Use `Option` for a nullable column and [`Field`] for a column that may be an unchanged TOAST
+//! value. The wire does not carry a domain's base type. If the bytes are ambiguous, as for a `real`
+//! read into an `f64`, use the exact Rust type. A struct lists only the columns that it needs, and
+//! the other columns may have any type.
 //!
-//! # What you can rely on
+//! # Guarantees
 //!
-//! - **At least once.** A change is delivered until it is acknowledged. Dropping an event means
-//!   that it comes again, after the acknowledgement time-out or with the next connection.
-//!   `dedup` hides repetitions of what this process acknowledged.
-//! - **Existing rows** that a dump reads come between the changes as [`Change::Snapshot`], each
-//!   behind every change that the reading saw and before every later one: write them over what
-//!   is there. A row that is asked for again, or a lost connection, brings the row's whole range
-//!   again, read anew; rows of a range that is acknowledged to its end do not come again.
-//! - **Reconnects** go to the next node when one dies, drains or refuses, with growing jittered
-//!   pauses (a tenth of a second to ten), and continue where acknowledgements ended; for ever, or as
-//!   long as [`ClientBuilder::give_up_after`] says. [`ClientBuilder::connect`] learns the other nodes
-//!   from the first that answers, so that one address is enough to begin with. Answers that would stay the same (unknown stream, no permission,
-//!   a position that is gone) are returned instead; see [`Error::is_retryable`].
-//! - **Rows that do not fit** their type end the stream with [`Error::Decode`], which names table,
-//!   column and both types. They are not acknowledged and come again once the program can read them.
-//!   [`Subscribe::skip_undecodable`] chooses otherwise. Changes of tables without a handler are
-//!   acknowledged.
-//! - **Cancellation.** `next`, `try_next` lose nothing when their future is dropped; an `ack`
-//!   that is dropped before it is ready may not have acknowledged.
-//! - **Back-pressure.** Nothing is read ahead but flow-control windows; every queue is bounded.
-//! - Nothing here panics on what the network brings, and values of rows are never logged.
+//! - **At least once.** A change is redelivered until it is acknowledged. A dropped event is
+//!   redelivered after the acknowledgement timeout or on the next connection. `dedup` hides
+//!   redeliveries of changes that this process has acknowledged.
+//! - **Dumped rows** arrive between the changes as [`Change::Snapshot`]. Each follows every change
+//!   visible in its snapshot and precedes every later change, so apply it as an upsert. If a row is
+//!   requeued or the connection is lost, the row's whole range is read and delivered again. A fully
+//!   acknowledged range is not redelivered.
+//! - **Reconnects.** If a node dies, drains or rejects the session, the client connects to the next
+//!   node and resumes after the acknowledged changes. It backs off with jitter from 100 ms to 10 s,
+//!   and retries forever unless [`ClientBuilder::give_up_after`] is set. [`ClientBuilder::connect`]
+//!   discovers the other nodes from the first one that responds, so one address is enough.
+//!   Permanent errors (an unknown stream, a missing permission, a position that is no longer
+//!   retained) are returned without a retry; see [`Error::is_retryable`].
+//! - **Undecodable rows** end the stream with [`Error::Decode`], which names the table, the column
+//!   and both types. They are not acknowledged, so they are redelivered until the program can
+//!   decode them. Use [`Subscribe::skip_undecodable`] to skip them instead. Changes of tables
+//!   without a handler are acknowledged automatically.
+//! - **Cancellation.** `next` and `try_next` lose nothing if their future is dropped. If an `ack`
+//!   future is dropped before it completes, the change may not be acknowledged.
+//! - **Back-pressure.** Read-ahead is limited to the flow-control windows, and every queue is
+//!   bounded.
+//! - No network input causes a panic, and row values are never logged.
 //!
-//! [`Subscribe::on`] runs handlers for several tables, in parallel with order kept per key;
-//! [`Events::debounce`] delivers only the newest change of a key; `subscribe_raw` shows
-//! everything undecoded. The feature `testkit` brings a mock gateway for tests; `native-roots`
-//! trusts the system's certificate authorities.
+//! [`Subscribe::on`] runs handlers for several tables in parallel, preserving order per key.
+//! [`Events::debounce`] delivers only the latest change of each key. `subscribe_raw` delivers all
+//! messages undecoded.
+//!
+//! The `testkit` feature provides a mock gateway for tests. The `native-roots` feature trusts the
+//! system's CAs.
 
 extern crate self as pgcapture;
 

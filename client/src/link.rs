@@ -1,7 +1,8 @@
-//! One open `Capture` call: messages in, the client's own answers out.
+//! One open `Capture` call: receives messages and sends the client's own requests.
 //!
-//! Takes batches apart and keeps what the client itself owes the gateway (acknowledgements of
-//! changes nobody wants, credits) in order with everything else. Never waits: it is polled.
+//! A link splits batches into messages. It sends the requests that the client generates itself
+//! (automatic acknowledgements and credits) in order with the consumer's requests. It is driven by
+//! polling and never blocks.
 
 use std::{
     collections::VecDeque,
@@ -27,13 +28,14 @@ use crate::{
 
 const CAPTURE: &str = "/pgcapture.DBLogGateway/Capture";
 
-/// How a link is opened; the same for every attempt.
+/// The parameters for opening a link, reused for every attempt.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) client: Client,
     pub(crate) init: CaptureInit,
     pub(crate) shared: Arc<Shared>,
-    /// Acknowledgements may be joined: batches in the order of one session.
+    /// Whether acknowledgements may be combined into cumulative ones. Requires an ordered session
+    /// with batches.
     pub(crate) joins_acks: bool,
     pub(crate) credits: Option<u32>,
 }
@@ -46,7 +48,7 @@ pub(crate) struct Link {
     owed: VecDeque<CaptureRequest>,
     credits: Option<u32>,
     unreplaced: u32,
-    /// The highest change that this session brought.
+    /// The highest checkpoint of a change delivered in this session.
     last: Option<Checkpoint>,
 }
 
@@ -98,7 +100,7 @@ impl Link {
         &self.session
     }
 
-    /// Registers what came; see [`Session::deliver`].
+    /// Registers a received message; see [`Session::deliver`].
     pub(crate) fn deliver(&mut self, checkpoint: Checkpoint, ends_batch: bool) -> (Ticket, bool) {
         let last = self.last.as_ref();
         let is_highest = !checkpoint.is_dump() && last.is_none_or(|last| checkpoint > *last);
@@ -108,7 +110,8 @@ impl Link {
         delivered
     }
 
-    /// Queues requests of the client itself; sent before the next message is taken.
+    /// Queues requests that the client generates itself. They are sent before the next message is
+    /// read.
     pub(crate) fn owe(&mut self, requests: impl IntoIterator<Item = CaptureRequest>) {
         self.owed.extend(requests);
     }
@@ -117,7 +120,8 @@ impl Link {
         std::mem::take(&mut self.owed)
     }
 
-    /// The next message and whether it ends its batch; `None` at the end of the stream.
+    /// Polls for the next message and whether it ends its batch. Returns `None` at the end of the
+    /// stream.
     pub(crate) fn poll_message(
         &mut self,
         cx: &mut Context<'_>,
@@ -149,14 +153,14 @@ impl Link {
             if let Some(request) = self.owed.pop_front()
                 && !(reserved && self.own.send_item(request).is_ok())
             {
-                // The connection is gone; the stream is about to say so.
+                // The connection is closed. The incoming stream will report that next.
                 self.owed.clear();
             }
         }
         Poll::Ready(())
     }
 
-    /// Replaces used credits once half of them are gone.
+    /// Counts a received message, and replenishes the credits once half of them are used.
     fn count(&mut self) {
         let Some(credits) = self.credits else { return };
         self.unreplaced += 1;

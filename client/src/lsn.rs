@@ -1,10 +1,11 @@
-//! A position in PostgreSQL's write-ahead log, as PostgreSQL prints it.
+//! `Lsn`, a position in PostgreSQL's write-ahead log (WAL).
 //!
-//! Owns the text form `16/B374D848` and the order. Never interprets the number.
+//! This module provides ordering and PostgreSQL's text format, such as `16/B374D848`. It never
+//! interprets the number.
 
 use std::{fmt, str::FromStr};
 
-/// A position in the write-ahead log of the source.
+/// A log sequence number: a position in the source's write-ahead log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lsn(u64);
 
@@ -14,13 +15,13 @@ pub struct Lsn(u64);
 pub struct ParseLsnError;
 
 impl Lsn {
-    /// The position with this number.
+    /// Creates an LSN from its numeric value.
     #[must_use]
     pub const fn new(position: u64) -> Self {
         Self(position)
     }
 
-    /// The position as a number.
+    /// Returns the numeric value.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0

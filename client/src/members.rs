@@ -1,7 +1,8 @@
-//! Who else belongs to the cluster: asked once of the node that answered first.
+//! Cluster discovery: asks the first reachable node, once, for the addresses of the other nodes.
 //!
-//! What is learned comes after what was given: an address by which nodes reach each other may be none
-//! for clients. A gateway that does not know the question, or is slow, costs nothing but this attempt.
+//! Discovered addresses come after the configured ones, because an address that nodes use among
+//! themselves may be unreachable for clients. If the gateway is slow or does not implement the
+//! call, discovery is skipped.
 
 use std::time::Duration;
 
@@ -10,17 +11,18 @@ use tonic::{Status, transport::Channel};
 
 use crate::{client::Client, dump::authorized, trust};
 
-/// The answer is in the memory of the node; a slower one is not waited for.
+/// Timeout for the discovery call. It is short because the node responds from memory.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// At most so many addresses are learned: more than vote in a cluster, few enough to try them all.
+/// Maximum number of discovered addresses: more than a cluster has voters, but few enough to try
+/// them all.
 const LEARNED_MAX: usize = 16;
 
-/// Asks the node behind a connection; empty when it does not say.
+/// Asks a node for the members' addresses. Returns an empty list if the node does not provide them.
 ///
 /// # Errors
 ///
-/// When the node does not take our certificate.
+/// The node rejects the client certificate.
 pub(crate) async fn learn(client: &Client, channel: Channel) -> Result<Vec<String>, Status> {
     let Ok(request) = authorized(client, GetClusterRequest {}) else {
         return Ok(Vec::new());
@@ -40,7 +42,8 @@ pub(crate) async fn learn(client: &Client, channel: Channel) -> Result<Vec<Strin
         .collect())
 }
 
-/// Adds what was learned to what was given, under the scheme of the first that was given.
+/// Appends the discovered addresses to the configured ones, using the scheme of the first
+/// configured address.
 pub(crate) fn join(given: Vec<String>, learned: &[String]) -> Vec<String> {
     let first = given.first().and_then(|it| it.split_once("://"));
     let scheme = first.map_or("http", |(scheme, _)| scheme).to_owned();

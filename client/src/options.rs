@@ -1,7 +1,7 @@
-//! What a consumer asks of a stream, and how that is said on the wire.
+//! Subscription options and their encoding as a `CaptureInit` message.
 //!
-//! Pure: options in, `CaptureInit` out. Old gateways ignore parameters they do not know; newer ones
-//! refuse them, because this client says its name.
+//! This module is pure. Old gateways ignore unknown parameters. Newer gateways reject them, because
+//! this client identifies itself by name.
 
 use std::{
     collections::BTreeMap,
@@ -14,18 +14,17 @@ use prost_types::{ListValue, Struct, Value, value::Kind};
 
 use crate::{error::Error, lsn::Lsn, raw::Operation};
 
-/// Where a consumer that is new to the stream begins. A known one goes on where its
-/// acknowledgements ended.
+/// Where a new consumer starts. An existing consumer resumes from its committed position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Start {
-    /// With the oldest change that is kept.
+    /// Start with the oldest retained change.
     Earliest,
-    /// With the changes that commit from now on.
+    /// Start with the changes that commit from now on.
     Latest,
-    /// With the first transaction that commits at or after this position.
+    /// Start with the first transaction that commits at or after this LSN.
     Lsn(Lsn),
-    /// With the first transaction that commits at or after this time.
+    /// Start with the first transaction that commits at or after this time.
     Time(SystemTime),
 }
 
@@ -63,7 +62,7 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// The uri: the stream, and the consumer's name behind it when it has one.
+    /// Returns the URI: `stream`, or `stream/consumer` for a named consumer.
     pub(crate) fn uri(&self) -> String {
         match &self.consumer {
             Some(consumer) => format!("{}/{consumer}", self.stream),
@@ -71,7 +70,7 @@ impl Options {
         }
     }
 
-    /// The first message of a session.
+    /// Builds the first message of a session.
     pub(crate) fn init(&self, program: &str) -> Result<proto::CaptureInit, Error> {
         if self.stream.is_empty() || self.consumer.as_deref() == Some("") {
             return Err(Error::Config(
@@ -153,7 +152,8 @@ fn name_of(op: Operation) -> &'static str {
     }
 }
 
-/// Whole seconds where that is exact, else milliseconds, never less than one.
+/// Formats a duration in whole seconds if that is exact, and otherwise in milliseconds with a
+/// minimum of 1.
 fn duration(duration: Duration) -> String {
     if duration.subsec_nanos() == 0 && duration.as_secs() > 0 {
         format!("{}s", duration.as_secs())
@@ -162,7 +162,7 @@ fn duration(duration: Duration) -> String {
     }
 }
 
-/// Formats a time of the years 1970 to 9999; earlier ones become 1970.
+/// Formats a time between the years 1970 and 9999. Earlier times are clamped to 1970.
 fn rfc3339(time: SystemTime) -> String {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let (days, rest) = (since.as_secs() / 86_400, since.as_secs() % 86_400);

@@ -1,9 +1,10 @@
-//! Untyped changes and rows: columns by name, decoded on demand.
+//! Untyped changes and rows, whose columns are accessed by name and decoded on demand.
 //!
-//! A row owns positions inside the received message and decodes a column when it is asked
-//! for. A row that is kept keeps its message's buffer; `RawRow::to_owned_row` lets go of it.
+//! A row holds offsets into the received message. Keeping a row therefore keeps the message's
+//! buffer alive; `RawRow::to_owned_row` makes an independent copy.
 //!
-//! Invariant: every span lies inside the row's buffer, and spans of names and text are UTF-8.
+//! Invariant: every span lies inside the row's buffer, and the spans of names and text values are
+//! valid UTF-8.
 
 use std::fmt;
 
@@ -16,14 +17,14 @@ use crate::{
     row::Row,
 };
 
-/// A part of the row's buffer.
+/// A byte range in the row's buffer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Span {
     pub(crate) start: u32,
     pub(crate) len: u32,
 }
 
-/// How a value was sent.
+/// The wire format of a value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum CellKind {
     #[default]
@@ -41,30 +42,30 @@ pub(crate) struct Cell {
     pub(crate) kind: CellKind,
 }
 
-/// What happened to the row.
+/// The kind of change to a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Operation {
     /// A new row.
     Insert,
-    /// A changed row, or a row of a dump.
+    /// An updated row, or a dumped row.
     Update,
-    /// A removed row.
+    /// A deleted row.
     Delete,
 }
 
-/// One value as it was sent.
+/// A column value in its wire format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Value<'a> {
     /// SQL NULL.
     Null,
-    /// PostgreSQL's binary form of a value of the type with this OID.
+    /// A value in PostgreSQL's binary format.
     Binary {
         /// The OID of the column's type.
         oid: u32,
         /// The value.
         bytes: &'a [u8],
     },
-    /// PostgreSQL's text form of a value of the type with this OID, which has no binary form.
+    /// A value in PostgreSQL's text format, used for a type that has no binary format.
     Text {
         /// The OID of the column's type.
         oid: u32,
@@ -74,7 +75,7 @@ pub enum Value<'a> {
 }
 
 impl fmt::Debug for Value<'_> {
-    /// Shows the form and the length: values are private.
+    /// Shows only the format and the length, because values may be sensitive.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Null => f.write_str("Null"),
@@ -130,32 +131,32 @@ impl RawRow {
         self.bytes(self.table) == table.as_bytes() && self.bytes(self.schema) == schema.as_bytes()
     }
 
-    /// Whether the image has no column at all.
+    /// Whether the image has no columns.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.cells.is_empty()
     }
 
-    /// How many columns the image has.
+    /// The number of columns in the image.
     #[must_use]
     pub fn len(&self) -> usize {
         self.cells.len()
     }
 
-    /// The columns in the order of the table.
+    /// Iterates over the columns in table order.
     pub fn columns(&self) -> impl Iterator<Item = (&str, Value<'_>)> {
         self.cells
             .iter()
             .map(|cell| (self.text(cell.name), self.value_of(cell)))
     }
 
-    /// The value of a column; `None` when the image does not have it.
+    /// Returns a column's value, or `None` if the image does not contain the column.
     #[must_use]
     pub fn value(&self, column: &str) -> Option<Value<'_>> {
         self.find(0, column).map(|(_, value)| value)
     }
 
-    /// Finds a column, looking first at `hint`, and says where it was.
+    /// Finds a column and returns its index and value. Tries the index `hint` first.
     pub(crate) fn find(&self, hint: usize, column: &str) -> Option<(usize, Value<'_>)> {
         let matches = |cell: &Cell| self.bytes(cell.name) == column.as_bytes();
         let at = match self.cells.get(hint) {
@@ -179,11 +180,11 @@ impl RawRow {
         }
     }
 
-    /// Decodes a column; `Option<T>` for a column that may be NULL.
+    /// Decodes a column. Use `Option<T>` for a nullable column.
     ///
     /// # Errors
-    /// The image does not have the column, it is NULL and `T` is no `Option`, or its type does
-    /// not fit.
+    /// The column is missing from the image, is NULL while `T` is not an `Option`, or has an
+    /// incompatible type.
     pub fn get<T: for<'a> FromSql<'a>>(&self, column: &str) -> Result<T, DecodeError> {
         let value = self.value(column);
         let value = value.ok_or_else(|| DecodeError::missing(self, column))?;
@@ -194,12 +195,12 @@ impl RawRow {
         decoded.map_err(|error| DecodeError::new::<T>(self, column, value, error))
     }
 
-    /// Decodes the image as `T`, for example a key or the old row under REPLICA IDENTITY FULL.
+    /// Decodes the image as `T`, for example a key or the old row under `REPLICA IDENTITY FULL`.
     ///
-    /// NULLs are left out of old images: an `Option` that is missing is `None`.
+    /// Old images omit NULLs, so a missing `Option` column decodes as `None`.
     ///
     /// # Errors
-    /// A column that `T` needs is missing or does not fit.
+    /// A column that `T` needs is missing or has an incompatible type.
     pub fn decode<T: Row>(&self) -> Result<T, DecodeError> {
         T::decode(&mut Columns::old(self))
     }
@@ -213,7 +214,7 @@ impl RawRow {
         }
     }
 
-    /// This row with the columns that only `older` has added to it.
+    /// Returns this row extended with the columns that only `older` has.
     pub(crate) fn filled_from(&self, older: &Self) -> Self {
         let missing: Vec<&Cell> = older
             .cells
@@ -269,7 +270,7 @@ impl RawChange {
         Self { op, new, old }
     }
 
-    /// What happened.
+    /// The kind of change.
     #[must_use]
     pub fn operation(&self) -> Operation {
         self.op
@@ -293,13 +294,14 @@ impl RawChange {
         &self.new
     }
 
-    /// The key, or the row under REPLICA IDENTITY FULL, before the change; without NULLs.
+    /// The key before the change, or the whole old row under `REPLICA IDENTITY FULL`. NULL columns
+    /// are omitted.
     #[must_use]
     pub fn old_row(&self) -> &RawRow {
         &self.old
     }
 
-    /// The image that identifies the row: the new one, for a delete the old one.
+    /// The image that identifies the row: the old image for a delete, and otherwise the new one.
     #[must_use]
     pub fn identity(&self) -> &RawRow {
         match self.op {
@@ -308,8 +310,8 @@ impl RawChange {
         }
     }
 
-    /// This change, its new row completed with what only an older change of the row had, and
-    /// with the key from which the older one moved the row.
+    /// Merges this change over an older change of the same row. Omitted columns are filled in from
+    /// `older`. If `older` changed the key, its old key is kept.
     pub(crate) fn merged_over(&self, older: &Self) -> Self {
         if self.op == Operation::Update && older.op != Operation::Delete {
             let new = self.new.filled_from(&older.new);

@@ -1,9 +1,9 @@
-//! The stream under everything: messages as they come, over as many connections as it takes.
+//! The raw message stream, on which all other streams are built.
 //!
-//! Owns the connection of one subscription and reconnects to the next node with growing,
-//! jittered pauses. There is no task behind it: it works while it is polled, and a consumer
-//! that stops polling is held back by HTTP/2 flow control. Dropping the future of `next` at
-//! any point loses nothing, because all state is kept here.
+//! It owns a subscription's connection and reconnects to the next node with jittered exponential
+//! back-off. There is no background task: the stream works only while it is polled, and HTTP/2 flow
+//! control throttles the gateway if the consumer stops polling. All state is kept in the stream, so
+//! dropping the future of `next` at any point loses nothing.
 
 use std::{
     fmt,
@@ -32,51 +32,53 @@ use crate::{
     wire::{Body, Parsed},
 };
 
-/// Messages looked at in one poll before other tasks get their turn.
+/// Maximum number of messages processed in one poll before yielding to other tasks.
 const POLL_BUDGET: usize = 256;
-/// How long `stop` waits for the gateway to take the last acknowledgements.
+/// How long `stop` waits for the gateway to receive the last acknowledgements.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long `subscribe` waits for the gateway's first word. Some gateways are silent until
-/// there is a change.
+/// How long `subscribe` waits for the gateway's first response before it returns anyway. Some
+/// gateways send nothing until there is a change.
 const FIRST_WORD: Duration = Duration::from_secs(3);
-/// Seconds from 1970 to 2000, where PostgreSQL's clock begins.
+/// Seconds from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
 const POSTGRES_EPOCH: u64 = 946_684_800;
 
-/// What a message says.
+/// The content of a message.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum RawMessage {
     /// One change of one row.
     Change(RawChange),
-    /// A transaction begins; with `boundaries`.
+    /// The start of a transaction. Requires `boundaries`.
     Begin {
-        /// Its commit LSN.
+        /// The transaction's commit LSN.
         commit_lsn: Lsn,
-        /// Its id on the source.
+        /// The transaction id on the source.
         xid: u32,
     },
-    /// A transaction ends; with `boundaries`.
+    /// The end of a transaction. Requires `boundaries`.
     Commit {
-        /// Its commit LSN.
+        /// The transaction's commit LSN.
         commit_lsn: Lsn,
-        /// The end of its commit record.
+        /// The end of the commit record.
         end_lsn: Lsn,
     },
-    /// Tables were emptied, as (schema, table); with `truncates`.
+    /// Truncated tables, as `(schema, table)` pairs. Requires `truncates`.
     Truncate(Vec<(String, String)>),
-    /// What `pg_logical_emit_message` wrote; with `logical_messages`.
+    /// A message written with `pg_logical_emit_message`. Requires `logical_messages`.
     Logical {
-        /// Its prefix.
+        /// The message's prefix.
         prefix: String,
-        /// Its content.
+        /// The message's content.
         content: Bytes,
     },
-    /// Changes may be missing; with `gaps`.
+    /// A gap, in which changes may be lost. Requires `gaps`.
     Gap(Gap),
 }
 
-/// One delivered message. Dropping it without an answer means that it comes again later: after
-/// the gateway's acknowledgement time-out or with the next connection.
+/// A delivered message.
+///
+/// If it is dropped without `ack` or `nack`, it is redelivered after the gateway's acknowledgement
+/// timeout or on the next connection.
 #[derive(Debug)]
 #[must_use = "a message that is not acknowledged is delivered again"]
 pub struct RawEvent {
@@ -86,32 +88,33 @@ pub struct RawEvent {
 }
 
 impl RawEvent {
-    /// What the message says.
+    /// The message's content.
     #[must_use]
     pub fn message(&self) -> &RawMessage {
         &self.message
     }
 
-    /// Where it stands.
+    /// The message's position in the stream.
     #[must_use]
     pub fn checkpoint(&self) -> &Checkpoint {
         self.ticket.checkpoint()
     }
 
-    /// Whether this is a row that a dump read, not a change; see
+    /// Whether this is a dumped row rather than a change; see
     /// [`Event::is_existing_row`](crate::Event::is_existing_row).
     #[must_use]
     pub fn is_existing_row(&self) -> bool {
         self.checkpoint().is_dump()
     }
 
-    /// When its transaction committed; with `commit_time` or `boundaries`. Never on existing rows.
+    /// The transaction's commit time, if `commit_time` or `boundaries` is enabled. Always `None`
+    /// for dumped rows.
     #[must_use]
     pub fn commit_time(&self) -> Option<SystemTime> {
         commit_time(self.commit_micros)
     }
 
-    /// Acknowledges; see [`Event::ack`](crate::Event::ack).
+    /// Acknowledges the message; see [`Event::ack`](crate::Event::ack).
     ///
     /// # Errors
     /// The stream was stopped or dropped.
@@ -119,7 +122,7 @@ impl RawEvent {
         self.ticket.ack().await
     }
 
-    /// Asks for the message again; see [`Event::nack`](crate::Event::nack).
+    /// Requeues the message; see [`Event::nack`](crate::Event::nack).
     ///
     /// # Errors
     /// The stream was stopped or dropped.
@@ -142,18 +145,19 @@ enum State {
     Opening(Opening),
     Open(Box<Link>),
     Pausing(Pin<Box<Sleep>>),
-    /// Nothing more is delivered; answers are still taken until the stream is stopped or dropped.
+    /// No more messages are delivered. Acknowledgements are still sent until the stream is stopped
+    /// or dropped.
     Halted(Box<Link>),
     Done,
 }
 
-/// Untyped messages of all wanted tables.
+/// A stream of the untyped messages of all subscribed tables.
 #[must_use = "a stream does nothing unless it is polled"]
 pub struct RawEvents {
     state: State,
     plan: Plan,
     endpoints: Vec<Endpoint>,
-    /// Counts on, so that each attempt goes to the next node.
+    /// Round-robin counter, so that each attempt goes to the next node.
     node: usize,
     attempts: Attempts,
     transaction_micros: u64,
@@ -168,10 +172,11 @@ impl fmt::Debug for RawEvents {
 }
 
 impl RawEvents {
-    /// Opens the stream at the first node that takes it.
+    /// Opens the stream on the first node that accepts it.
     pub(crate) async fn open(plan: Plan) -> Result<Self, Error> {
         let endpoints = plan.client.settings().endpoints()?;
-        // Begin anywhere, but not at an address that is only for nodes.
+        // Start at a random configured address. A discovered address may be reachable only by other
+        // nodes.
         let node = rand::random_range(0..plan.client.settings().given_count().max(1));
         let mut events = Self {
             state: State::Disconnected,
@@ -200,23 +205,23 @@ impl RawEvents {
         Err(last)
     }
 
-    /// The next message; `None` after the end. Cancellation-safe.
+    /// Returns the next message, or `None` once the stream has ended. Cancellation-safe.
     pub async fn next(&mut self) -> Option<Result<RawEvent, Error>> {
         std::future::poll_fn(|cx| self.poll_event(cx)).await
     }
 
-    /// The next message, errors first. Cancellation-safe.
+    /// Like `next`, with the `Result` outside the `Option`. Cancellation-safe.
     ///
     /// # Errors
-    /// The gateway refused for good; the stream has ended.
+    /// The gateway rejected the subscription permanently. The stream has then ended.
     pub async fn try_next(&mut self) -> Result<Option<RawEvent>, Error> {
         self.next().await.transpose()
     }
 
-    /// Ends the stream after the gateway took the acknowledgements that were given.
+    /// Ends the stream once the gateway has received all acknowledgements made so far.
     ///
     /// # Errors
-    /// The gateway did not end the stream in time; it may deliver some changes again.
+    /// The gateway did not end the stream in time. It may then redeliver some changes.
     pub async fn stop(mut self) -> Result<(), Error> {
         self.plan.shared.closed.store(true, Ordering::Release);
         let (State::Open(link) | State::Halted(link)) =
@@ -233,7 +238,7 @@ impl RawEvents {
             .map_err(late)?
     }
 
-    /// Acknowledges a message that nobody wants, without waiting.
+    /// Acknowledges a message that is not passed to the consumer, without waiting.
     pub(crate) fn skip(&mut self, ticket: &Ticket) {
         let requests = ticket.requests().into_iter().flatten();
         if let State::Open(link) = &mut self.state
@@ -243,12 +248,12 @@ impl RawEvents {
         }
     }
 
-    /// Hides repeated deliveries of acknowledged changes from now on.
+    /// Hides redeliveries of acknowledged changes from now on.
     pub(crate) fn start_dedup(&self) {
         self.plan.shared.start_dedup();
     }
 
-    /// Delivers nothing more, because the consumer must not go on here.
+    /// Stops delivering messages, because the consumer must not continue past this point.
     pub(crate) fn halt(&mut self) {
         if let State::Open(link) = std::mem::replace(&mut self.state, State::Done) {
             self.state = State::Halted(link);
@@ -261,7 +266,8 @@ impl RawEvents {
     }
 
     fn opening(&mut self) -> Opening {
-        // Certificates are renewed while a stream lives; half of a new pair must not end it.
+        // Certificates can be rotated while a stream is open. A half-written pair must not end the
+        // stream.
         match self.plan.client.settings().endpoints() {
             Ok(endpoints) => self.endpoints = endpoints,
             Err(error) => tracing::warn!(%error, "going on with the certificates read before"),
@@ -317,7 +323,7 @@ impl RawEvents {
         Poll::Pending
     }
 
-    /// Plans the next attempt, or gives the error back when there is to be none.
+    /// Schedules the next connection attempt, or returns the error if there will be none.
     fn failed(&mut self, error: Error) -> Option<Error> {
         let limit = self.plan.client.settings().give_up_after;
         let pause = self
@@ -381,7 +387,8 @@ impl RawEvents {
 
 const UNREADABLE: Error = Error::Protocol("a message does not parse");
 
-/// Reads the kinds that are not worth a fast path; `None` for those of a later version.
+/// Decodes the message kinds that need no fast path. Returns `None` for kinds added by a later
+/// version.
 fn rare(body: Body) -> Result<Option<RawMessage>, Error> {
     Ok(Some(match body {
         Body::Commit(bytes) => {
@@ -417,19 +424,19 @@ fn rare(body: Body) -> Result<Option<RawMessage>, Error> {
     }))
 }
 
-/// Sends what is owed, half-closes, and reads until the gateway has ended the stream.
+/// Sends the pending requests, half-closes the call, and reads until the gateway ends the stream.
 async fn finish(mut link: Link) -> Result<(), Error> {
     let session = Arc::clone(link.session());
     for request in link.take_owed().into_iter().chain(session.flush()) {
         session.send(request).await.or_else(ignore_closed)?;
     }
     session.close();
-    // Whatever still arrives is delivered again to the next session.
+    // Discard messages that still arrive. They are redelivered to the next session.
     while let Ok(Some(_)) = std::future::poll_fn(|cx| link.poll_message(cx)).await {}
     Ok(())
 }
 
-/// A connection that is gone takes no acknowledgement, which stop accepts.
+/// A closed connection cannot carry acknowledgements, which `stop` does not treat as an error.
 fn ignore_closed(error: Error) -> Result<(), Error> {
     if matches!(error, Error::Closed) {
         Ok(())

@@ -2,7 +2,7 @@
 
 use crate::{columns::Columns, decode::DecodeError};
 
-/// A table's rows as a Rust type. Write `#[derive(Row)]` rather than implementing it.
+/// A table's rows as a Rust type. Use `#[derive(Row)]` rather than implementing it.
 ///
 /// ```
 /// use pgcapture::{Field, Row};
@@ -18,7 +18,7 @@ use crate::{columns::Columns, decode::DecodeError};
 /// assert_eq!((Order::SCHEMA, Order::TABLE, Order::KEY), ("public", "orders", &["id"][..]));
 /// ```
 ///
-/// A field whose type PostgreSQL cannot fill does not compile:
+/// A field whose type cannot be decoded from PostgreSQL is a compile error:
 ///
 /// ```compile_fail,E0277
 /// struct Money;
@@ -34,12 +34,13 @@ pub trait Row: Sized {
     const SCHEMA: &'static str;
     /// The name of the table, without its schema.
     const TABLE: &'static str;
-    /// The columns that tell rows apart, for order kept per key; empty when not said.
+    /// The columns that identify a row, used to preserve order per key. Empty if no field is marked
+    /// `key`.
     const KEY: &'static [&'static str];
 
     /// Decodes a row image.
     ///
     /// # Errors
-    /// A column is missing or does not fit.
+    /// A column is missing or has an incompatible type.
     fn decode(columns: &mut Columns<'_>) -> Result<Self, DecodeError>;
 }

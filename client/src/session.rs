@@ -1,18 +1,20 @@
-//! One connection's way back: acknowledgements, credits and the end.
+//! The outgoing half of a `Capture` call: acknowledgements, credits and the half-close.
 //!
-//! A session owns the outgoing half of one `Capture` call; tickets of delivered changes hold
-//! it and answer through it. Acknowledgements of an ordered session with batches that come in
-//! order are joined into cumulative ones. A ticket whose connection is gone is answered by the next
-//! delivery of the same change.
+//! The ticket of each delivered change holds its session and acknowledges through it. In an ordered
+//! session with batches, in-order acknowledgements are combined into cumulative ones. If a ticket's
+//! connection is gone, the change is acknowledged through its next delivery.
 //!
-//! All rows of a range of a dump have the same position. Where their checkpoints say nothing else
-//! they are acknowledged one by one: a joined answer could not say how many it stands for, and the
-//! gateway, which counts, would take rows for done that are still on their way. In batches the data
-//! of a checkpoint has the row's place, and answers are joined across rows and changes.
+//! All rows of a dump range have the same LSN and `seq`. If their checkpoints carry no data, they
+//! are acknowledged individually. The gateway counts such acknowledgements, and a cumulative one
+//! could not say how many rows it covers, so the gateway would treat rows in flight as done. In
+//! batches, the checkpoint's data holds the row's index, and acknowledgements are combined across
+//! rows and changes.
 //!
-//! Invariants: a cumulative acknowledgement covers only changes that were acknowledged, along with
-//! all that was delivered before them; none is sent any more after a negative one or a repeated
-//! delivery in the session.
+//! # Invariants
+//!
+//! - A cumulative acknowledgement is sent for a change only if that change and all earlier
+//!   deliveries were acknowledged.
+//! - A session sends no more cumulative acknowledgements after a nack or a redelivery.
 
 mod ack_line;
 
@@ -41,26 +43,27 @@ use crate::{
 pub(crate) use ack_line::Place;
 use ack_line::{AckLine, ack};
 
-/// Acknowledgements on their way to the connection: more than a gateway keeps in flight for
-/// one session by default, so that a consumer waits only for a gateway that reads slowly.
+/// Capacity of the queue of outgoing acknowledgements. It exceeds a gateway's default in-flight
+/// limit per session, so a consumer waits only if the gateway reads slowly.
 pub(crate) const ACK_QUEUE: usize = 8_192;
 
-/// What outlives a connection.
+/// State that is shared across reconnects.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
-    /// Set when repeated deliveries are to be hidden.
+    /// Set if deduplication is enabled.
     pub(crate) acknowledged: OnceLock<Mutex<Acknowledged>>,
     pub(crate) closed: AtomicBool,
 }
 
 impl Shared {
-    /// Hides repeated deliveries from now on.
+    /// Hides redeliveries from now on.
     pub(crate) fn start_dedup(&self) {
         self.acknowledged
             .get_or_init(|| Mutex::new(Acknowledged::new(DEDUP_WINDOW)));
     }
 
-    /// An operator moved the subscription: what comes again is wanted again.
+    /// Clears the deduplication state after an operator moved the subscription, because the
+    /// redeliveries are then intended.
     pub(crate) fn moved(&self) {
         if let Some(mut known) = self.acknowledged() {
             known.forget();
@@ -79,18 +82,18 @@ pub(crate) struct Session {
     requests: mpsc::Sender<CaptureRequest>,
     closing: CancellationToken,
     shared: Arc<Shared>,
-    /// Only in ordered sessions with batches: with one active session, whatever lies before a
-    /// change was delivered to this session, so that a cumulative acknowledgement is exact.
+    /// Set only for ordered sessions with batches. With a single active session, every earlier
+    /// change was delivered to this session, so a cumulative acknowledgement is exact.
     line: Option<Mutex<AckLine>>,
 }
 
-/// The right, and the duty, to answer one delivered change.
+/// The handle for acknowledging or requeuing one delivered change.
 #[derive(Clone, Debug)]
 pub(crate) struct Ticket {
     session: Arc<Session>,
     checkpoint: Checkpoint,
     place: Place,
-    /// In which round of the stream it was shown.
+    /// The deduplication round in which the change was delivered.
     round: u64,
     /// If set, the ticket sends nothing, and stores the reason of a negative acknowledgement here.
     deferred: Option<Arc<OnceLock<String>>>,
@@ -116,13 +119,13 @@ impl Session {
         )
     }
 
-    /// The queue to the connection, for the session's own first message and credits.
+    /// The outgoing request queue, also used for the init message and for credits.
     pub(crate) fn requests(&self) -> &mpsc::Sender<CaptureRequest> {
         &self.requests
     }
 
-    /// Registers a delivery behind this change of the session. Returns its ticket, and whether it repeats
-    /// what was acknowledged.
+    /// Registers a delivery. `last` is the session's previous change. Returns the ticket, and
+    /// whether the message is a redelivery of an acknowledged change.
     pub(crate) fn deliver(
         self: &Arc<Self>,
         checkpoint: Checkpoint,
@@ -143,7 +146,7 @@ impl Session {
         (ticket, is_repeated)
     }
 
-    /// Takes no more answers; those accepted are still sent, then the stream half-closes.
+    /// Stops accepting requests. Queued requests are still sent, and then the call half-closes.
     pub(crate) fn close(&self) {
         self.closing.cancel();
     }
@@ -154,7 +157,7 @@ impl Session {
             .map(|line| line.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// What waits to be joined with later acknowledgements.
+    /// Stops combining acknowledgements and returns the pending cumulative one, if any.
     pub(crate) fn flush(&self) -> Option<CaptureRequest> {
         self.line().and_then(|mut line| line.break_off())
     }
@@ -167,7 +170,7 @@ impl Session {
             mpsc::error::TrySendError::Full(request) => self.requests.send(request).await.is_ok(),
             mpsc::error::TrySendError::Closed(_) => false,
         };
-        // A lost connection is no error: the gateway delivers again what it did not hear of.
+        // A lost connection is not an error, because the gateway redelivers unacknowledged changes.
         if sent || !self.shared.closed.load(Ordering::Acquire) {
             Ok(())
         } else {
@@ -209,7 +212,7 @@ impl Ticket {
         if let Some(request) = self.session.flush() {
             self.session.send(request).await?;
         }
-        // An empty reason would be an acknowledgement.
+        // An empty reason would mean an acknowledgement.
         let reason = if reason.is_empty() {
             "requeued"
         } else {
@@ -227,7 +230,8 @@ impl Ticket {
             .await
     }
 
-    /// The requests that an acknowledgement causes now: none, one or two. For a caller that queues them itself.
+    /// Records an acknowledgement and returns the requests to send now, at most two. The caller
+    /// must queue them.
     pub(crate) fn requests(&self) -> [Option<CaptureRequest>; 2] {
         if self.deferred.is_some() {
             return [None, None];
@@ -242,14 +246,14 @@ impl Ticket {
     }
 }
 
-/// Allows more messages.
+/// Builds a request that grants the gateway more credits.
 pub(crate) fn credit(messages: u32) -> CaptureRequest {
     CaptureRequest {
         r#type: Some(RequestType::Credit(Credit { messages })),
     }
 }
 
-/// The requests of one session as the body of its call.
+/// The request stream of a session's call.
 pub(crate) struct Outgoing {
     queue: mpsc::Receiver<CaptureRequest>,
     closing: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
@@ -262,7 +266,7 @@ impl Stream for Outgoing {
         if let Poll::Ready(next) = self.queue.poll_recv(cx) {
             return Poll::Ready(next);
         }
-        // Looked at only when the queue is empty, which keeps it off the path of every message.
+        // Check for closing only when the queue is empty, to keep it off the hot path.
         if let Some(closing) = &mut self.closing {
             ready!(closing.as_mut().poll(cx));
             self.closing = None;

@@ -1,4 +1,4 @@
-//! The options of a subscription, and its three forms: typed, raw, handlers.
+//! The subscription builder, which opens a typed stream, a raw stream or a set of handlers.
 
 use std::{fmt, future::Future, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use crate::{
     session::Shared,
 };
 
-/// A subscription that is being described. Nothing is sent before `subscribe` or `run_until`.
+/// Builder for a subscription. Nothing is sent until `subscribe` or `run_until` is called.
 #[derive(Clone, Debug)]
 #[must_use = "call subscribe, subscribe_raw or on"]
 pub struct Subscribe {
@@ -35,13 +35,14 @@ impl Subscribe {
         }
     }
 
-    /// Wants `T`'s table; may be called for several. `subscribe` and `on` add theirs.
+    /// Subscribes to `T`'s table. Call it once for each table. If no table is chosen, `subscribe`
+    /// and `on` add theirs.
     pub fn table<T: Row>(mut self) -> Self {
         self.want(T::SCHEMA, T::TABLE);
         self
     }
 
-    /// Wants these tables, each as `schema.table`.
+    /// Subscribes to these tables, each given as `schema.table`.
     pub fn tables<S: Into<String>>(mut self, tables: impl IntoIterator<Item = S>) -> Self {
         self.options
             .tables
@@ -49,130 +50,139 @@ impl Subscribe {
         self
     }
 
-    /// Wants the tables whose name matches, anywhere in the name.
+    /// Subscribes to the tables whose name matches this regular expression. The match is not
+    /// anchored.
     pub fn table_regex(mut self, regex: impl Into<String>) -> Self {
         self.options.table_regex = Some(regex.into());
         self
     }
 
-    /// Wants these operations only.
+    /// Receives only these operations.
     pub fn operations(mut self, operations: impl IntoIterator<Item = Operation>) -> Self {
         self.options.operations = operations.into_iter().collect();
         self
     }
 
-    /// Where a consumer that the stream does not know yet begins.
+    /// Sets where a new consumer starts. It has no effect on an existing consumer.
     pub fn start(mut self, start: Start) -> Self {
         self.options.start = Some(start);
         self
     }
 
-    /// One active session gets all changes in order; others of the same name stand by.
+    /// Delivers all changes in order to one active session. Other sessions with the same name are
+    /// on standby.
     pub fn ordered(mut self) -> Self {
         self.options.ordered = true;
         self
     }
 
-    /// How many changes may be delivered and not yet acknowledged.
+    /// Sets the maximum number of delivered but unacknowledged changes.
     pub fn max_in_flight(mut self, changes: u32) -> Self {
         self.options.max_in_flight = Some(changes);
         self
     }
 
-    /// After how long without an answer a change is delivered again.
+    /// Sets the time after which an unacknowledged change is redelivered.
     pub fn ack_timeout(mut self, timeout: Duration) -> Self {
         self.options.ack_timeout = Some(timeout);
         self
     }
 
-    /// Lets the gateway put up to so many changes into one message, for speed. Each is still
-    /// an event of its own; with `ordered` their acknowledgements travel together too.
+    /// Lets the gateway send up to this many changes per message, for throughput.
+    ///
+    /// Each change is still a separate event. With `ordered`, their acknowledgements are also
+    /// combined.
     pub fn batch(mut self, changes: u32) -> Self {
         self.options.batch_size = Some(changes);
         self
     }
 
-    /// Lets the gateway send only so many messages ahead of what was taken from the stream.
+    /// Limits how many messages the gateway sends ahead of what the consumer has read from the
+    /// stream.
     pub fn credits(mut self, messages: u32) -> Self {
         self.options.credits = Some(messages);
         self
     }
 
-    /// Does not show again what was acknowledged, when the gateway had not stored that yet:
-    /// the last 65,536 acknowledged changes are remembered. Existing rows are not. Behind whatever
-    /// is shown again all changes are, so that no older row stays; so is all that comes after an
-    /// operator moved the consumer.
+    /// Hides redeliveries of changes whose acknowledgement the gateway had not stored yet.
+    ///
+    /// The last 65,536 acknowledged changes are remembered. Dumped rows are not. Once an older
+    /// message is delivered again, all later changes are too, so that the consumer does not keep a
+    /// stale row. Nothing is hidden after an operator moves the consumer's position.
     pub fn dedup(mut self, on: bool) -> Self {
         self.options.dedup = on;
         self
     }
 
-    /// Wants begin and commit of transactions; raw streams show them.
+    /// Requests the Begin and Commit messages of transactions. Only raw streams deliver them.
     pub fn boundaries(mut self) -> Self {
         self.options.boundaries = true;
         self
     }
 
-    /// Wants TRUNCATE.
+    /// Requests TRUNCATE messages.
     pub fn truncates(mut self) -> Self {
         self.options.truncates = true;
         self
     }
 
-    /// Wants statements that change the schema too, as rows of `pgcapture.ddl_logs`, whichever tables were
-    /// asked for.
+    /// Requests DDL statements, as rows of `pgcapture.ddl_logs`, regardless of the chosen tables.
     pub fn ddl(mut self) -> Self {
         self.options.ddl = true;
         self
     }
 
-    /// Wants what `pg_logical_emit_message` wrote; raw streams show it.
+    /// Requests the messages written with `pg_logical_emit_message`. Only raw streams deliver them.
     pub fn logical_messages(mut self) -> Self {
         self.options.logical_messages = true;
         self
     }
 
-    /// Wants gaps declared on a raw stream. Typed streams and handlers are always told, and end with
-    /// [`Error::Gap`] unless [`on_gap`](Self::on_gap) says to go on.
+    /// Requests gap messages on a raw stream.
+    ///
+    /// Typed streams and handlers always receive gaps. They end with [`Error::Gap`] unless
+    /// [`on_gap`](Self::on_gap) chooses to continue.
     pub fn gaps(mut self) -> Self {
         self.options.gaps = true;
         self
     }
 
-    /// Wants the commit time with every change.
+    /// Requests the commit time with every change.
     pub fn commit_time(mut self) -> Self {
         self.options.commit_time = true;
         self
     }
 
-    /// Wants gaps declared to this callback, which decides whether to go on.
+    /// Reports gaps to this callback, which decides whether to continue.
     pub fn on_gap(mut self, hook: impl Fn(&Gap) -> OnGap + Send + Sync + 'static) -> Self {
         self.options.gaps = true;
         self.hooks.on_gap = Arc::new(hook);
         self
     }
 
-    /// Acknowledges rows that do not fit their type and goes on behind them: they are lost to this
-    /// consumer. They are counted ([`Events::skipped`]) and logged, without values.
+    /// Acknowledges and skips rows that cannot be decoded. This consumer then never receives them.
     ///
-    /// Without it such a row ends the stream with [`Error::Decode`] and is not acknowledged: it comes again
-    /// once the program can read it.
+    /// Skipped rows are counted ([`Events::skipped`]) and logged without their values.
+    ///
+    /// By default such a row ends the stream with [`Error::Decode`] and is not acknowledged. It is
+    /// then redelivered until the program can decode it.
     pub fn skip_undecodable(mut self) -> Self {
         self.hooks.on_decode_error.get_or_insert(Arc::new(|_| {}));
         self
     }
 
-    /// As [`skip_undecodable`](Self::skip_undecodable), and shows each such row's error to this callback
-    /// before the row is acknowledged.
+    /// Like [`skip_undecodable`](Self::skip_undecodable), but also passes each row's error to this
+    /// callback before the row is acknowledged.
     pub fn on_decode_error(mut self, hook: impl Fn(&DecodeError) + Send + Sync + 'static) -> Self {
         self.hooks.on_decode_error = Some(Arc::new(hook));
         self
     }
 
-    /// Opens the stream of `T`'s changes. Without chosen tables only `T`'s is asked for.
+    /// Opens the stream of `T`'s changes. If no tables were chosen, subscribes only to `T`'s table.
     ///
     /// # Errors
-    /// An option is bad, no node could be reached, or the gateway refuses for good.
+    /// An option is invalid, no node is reachable, or the gateway rejects the subscription
+    /// permanently.
     pub async fn subscribe<T: Row>(mut self) -> Result<Events<T>, Error> {
         if self.options.tables.is_empty() && self.options.table_regex.is_none() {
             self.want(T::SCHEMA, T::TABLE);
@@ -181,10 +191,10 @@ impl Subscribe {
         Ok(Events::new(self.gaps().subscribe_raw().await?, hooks))
     }
 
-    /// Opens the stream of all wanted messages, undecoded.
+    /// Opens a stream of all requested messages, undecoded.
     ///
     /// # Errors
-    /// As [`subscribe`](Self::subscribe).
+    /// As for [`subscribe`](Self::subscribe).
     pub async fn subscribe_raw(self) -> Result<RawEvents, Error> {
         let init = self.options.init(&self.client.settings().program_name())?;
         let shared = Arc::new(Shared::default());
@@ -201,7 +211,7 @@ impl Subscribe {
         .await
     }
 
-    /// Begins a set of handlers with this one for `T`'s table.
+    /// Starts a set of handlers with this handler for `T`'s table.
     pub fn on<T, F, R>(self, handler: F) -> Handlers
     where
         T: Row + Send + 'static,

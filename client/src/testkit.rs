@@ -1,4 +1,4 @@
-//! A mock gateway for the tests of consumers: real gRPC on a port of its own, no cluster.
+//! A mock gateway for testing consumers. It serves real gRPC on its own port and needs no cluster.
 //!
 //! ```
 //! use pgcapture::{Client, testkit::{Gateway, row}};
@@ -16,10 +16,10 @@
 //! # }
 //! ```
 //!
-//! It keeps one log for all streams and a position per uri. It knows the parameters `Tables`,
-//! `Operations`, `Boundaries`, `Truncate`, `Gaps`, `CommitTime`, `BatchSize` and `MaxUnacked`
-//! and ignores others. Nothing is durable, and nothing times out: `expire` does that by hand.
-//! Its methods panic on misuse, as test helpers should.
+//! The mock keeps one change log for all streams and a committed position per URI. It supports the
+//! parameters `Tables`, `Operations`, `Boundaries`, `Truncate`, `Gaps`, `CommitTime`, `BatchSize`
+//! and `MaxUnacked`, and ignores all others. Nothing is durable and nothing times out; call
+//! `expire` to simulate a timeout. Its methods panic on misuse.
 
 mod dumps;
 mod log;
@@ -47,14 +47,14 @@ use session::Service;
 pub use log::Answer;
 pub use rows::{TestRow, row};
 
-/// Flow-control windows as a real node has them.
+/// The same flow-control window as a real node.
 const WINDOW: u32 = 8 * 1024 * 1024;
 
-/// What all nodes of the mock share.
+/// State shared by all mock nodes.
 #[derive(Debug)]
 pub(crate) struct Shared {
     log: Mutex<Log>,
-    /// Counts what happened, for whoever waits for something.
+    /// Incremented on every state change, to wake up waiters.
     version: watch::Sender<u64>,
     /// Counts disconnects.
     disconnects: watch::Sender<u64>,
@@ -76,7 +76,7 @@ struct Node {
     down: CancellationToken,
 }
 
-/// A mock gateway of one or more nodes. Dropping it takes the nodes down.
+/// A mock gateway with one or more nodes. Dropping it stops the nodes.
 #[derive(Debug)]
 pub struct Gateway {
     shared: Arc<Shared>,
@@ -90,7 +90,7 @@ impl Gateway {
         Self::cluster(1).await
     }
 
-    /// Starts several nodes that share everything.
+    /// Starts several nodes that share all state.
     pub async fn cluster(nodes: usize) -> Self {
         let shared = Arc::new(Shared {
             log: Mutex::default(),
@@ -145,7 +145,7 @@ impl Gateway {
         all.join(",")
     }
 
-    /// Takes a node down for good.
+    /// Stops a node permanently.
     pub fn stop_node(&self, node: usize) -> &Self {
         if let Some(node) = self.nodes.get(node) {
             node.down.cancel();
@@ -153,46 +153,47 @@ impl Gateway {
         self
     }
 
-    /// An INSERT in the open transaction.
+    /// Adds an INSERT to the open transaction.
     pub fn insert(&self, row: TestRow) -> &Self {
         self.change(Operation::Insert, Some(row), None)
     }
 
-    /// An UPDATE that did not change the key.
+    /// Adds an UPDATE that does not change the key.
     pub fn update(&self, row: TestRow) -> &Self {
         self.change(Operation::Update, Some(row), None)
     }
 
-    /// An UPDATE with the old key, or the old row under REPLICA IDENTITY FULL.
+    /// Adds an UPDATE with the old key, or with the old row under `REPLICA IDENTITY FULL`.
     pub fn update_from(&self, old: TestRow, new: TestRow) -> &Self {
         self.change(Operation::Update, Some(new), Some(old))
     }
 
-    /// A DELETE of the row with this key.
+    /// Adds a DELETE of the row with this key.
     pub fn delete(&self, key: TestRow) -> &Self {
         self.change(Operation::Delete, None, Some(key))
     }
 
-    /// A TRUNCATE of tables, each as `schema.table`.
+    /// Adds a TRUNCATE of these tables, each given as `schema.table`.
     pub fn truncate(&self, tables: &[&str]) -> &Self {
         self.shared.log().push(truncation(tables));
         self
     }
 
-    /// Commits the open transaction now: its changes are delivered.
+    /// Commits the open transaction with the current time, which delivers its changes.
     pub fn commit(&self) -> &Self {
         self.commit_at(SystemTime::now())
     }
 
-    /// Commits the open transaction at a time.
+    /// Commits the open transaction with the given commit time.
     pub fn commit_at(&self, time: SystemTime) -> &Self {
         self.shared.log().commit(time);
         self.shared.touch();
         self
     }
 
-    /// Delivers these existing rows as one range of a dump, between the transactions before and
-    /// after. A negative answer for one of them, and a lost session, bring the whole range back.
+    /// Delivers these rows as one range of a dump, at the current position between transactions.
+    ///
+    /// If one of them is requeued or the session is lost, the whole range is redelivered.
     pub fn dump(&self, rows: impl IntoIterator<Item = TestRow>) -> &Self {
         let rows = rows.into_iter().collect();
         self.shared.log().dump(rows, None);
@@ -200,40 +201,41 @@ impl Gateway {
         self
     }
 
-    /// Rows that exist: delivered to whoever asks for them by [`Client::dump`](crate::Client::dump).
+    /// Adds existing table rows, which are delivered when a consumer requests them with
+    /// [`Client::dump`](crate::Client::dump).
     pub fn existing(&self, rows: impl IntoIterator<Item = TestRow>) -> &Self {
         self.shared.log().existing.extend(rows);
         self
     }
 
-    /// Declares a gap.
+    /// Appends a gap.
     pub fn gap(&self, reason: &str) -> &Self {
         self.shared.log().gap(reason);
         self.shared.touch();
         self
     }
 
-    /// Cuts every stream; what was not acknowledged is delivered again.
+    /// Disconnects every stream. Unacknowledged messages are redelivered.
     pub fn disconnect(&self) -> &Self {
         self.shared.disconnects.send_modify(|count| *count += 1);
         self
     }
 
-    /// Delivers again what is in flight, as after the acknowledgement time-out.
+    /// Redelivers all messages in flight, as if the acknowledgement timeout had expired.
     pub fn expire(&self) -> &Self {
         self.shared.log().expire();
         self.shared.touch();
         self
     }
 
-    /// Forgets all acknowledgements, as a node that dies before it has stored them.
+    /// Forgets all acknowledgements, as if a node had died before storing them.
     pub fn forget_acks(&self) -> &Self {
         self.shared.log().forget_acks();
         self.shared.touch();
         self
     }
 
-    /// Refuses the next attempt to open a stream.
+    /// Rejects the next attempt to open a stream.
     pub fn reject(&self, code: Code, message: &str) -> &Self {
         self.shared
             .log()
@@ -242,42 +244,43 @@ impl Gateway {
         self
     }
 
-    /// What sessions opened with, in order.
+    /// The init messages of all sessions, in order.
     #[must_use]
     pub fn inits(&self) -> Vec<proto::CaptureInit> {
         self.shared.log().inits.clone()
     }
 
-    /// The authorization headers that sessions opened with, in order.
+    /// The authorization headers of all sessions, in order.
     #[must_use]
     pub fn authorizations(&self) -> Vec<Option<String>> {
         self.shared.log().authorizations.clone()
     }
 
-    /// All answers, in the order in which they came.
+    /// All acknowledgements and nacks, in arrival order.
     #[must_use]
     pub fn answers(&self) -> Vec<Answer> {
         self.shared.log().answers.clone()
     }
 
-    /// How many messages are acknowledged, over all uris; cumulative answers count fully.
+    /// The number of acknowledged messages across all URIs, including all those covered by
+    /// cumulative acknowledgements.
     #[must_use]
     pub fn acked(&self) -> usize {
         self.shared.log().acked()
     }
 
-    /// How many ranges of dumps are wholly acknowledged, over all uris.
+    /// The number of fully acknowledged dump ranges across all URIs.
     #[must_use]
     pub fn finished_ranges(&self) -> usize {
         self.shared.log().finished_ranges()
     }
 
-    /// Waits until so many messages are acknowledged.
+    /// Waits until `count` messages are acknowledged.
     pub async fn wait_for_acks(&self, count: usize) {
         self.wait_until(|gateway| gateway.acked() >= count).await;
     }
 
-    /// Waits until something holds; it is looked at whenever the gateway saw something.
+    /// Waits until `holds` returns true. It is evaluated after every change of the gateway's state.
     pub async fn wait_until(&self, mut holds: impl FnMut(&Self) -> bool) {
         let mut version = self.shared.version.subscribe();
         version.borrow_and_update();

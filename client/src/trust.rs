@@ -1,8 +1,12 @@
-//! Says when a call failed for a certificate, and whose.
+//! Diagnoses TLS failures: whether a certificate caused a call to fail, and whose certificate it
+//! was.
 //!
-//! A node that takes no such certificate says so after the client's part of the handshake is over: the
-//! connection is there, and the first call over it breaks. HTTP/2 keeps the text of the reason at best; where
-//! it kept none, what is said is that this may be why. Never sees a certificate itself.
+//! A node rejects a client certificate only after the client has finished its part of the
+//! handshake. The connection therefore succeeds and the first call on it fails. HTTP/2 preserves at
+//! most the text of the reason. If even that is missing, the error names the certificate as a
+//! possible cause.
+//!
+//! This module inspects only error messages, never certificates.
 
 use std::error::Error as _;
 
@@ -10,15 +14,17 @@ use tonic::{Status, transport::Endpoint};
 
 use crate::error::Error;
 
-/// What the TLS library says when it or the other side does not take a certificate.
+/// Substrings of the TLS library's errors when either side rejects a certificate.
 const DISTRUST: [&str; 2] = ["invalid peer certificate", "received fatal alert"];
 
-/// What is added where a connection broke without a reason.
+/// Hint that is appended if a TLS connection broke without a reason.
 const PERHAPS: &str = "a node that does not take this client's certificate ends the connection so; if its \
                        [tls] client_ca is set, name a certificate of that authority with identity_files";
 
-/// Returns what one side says of the other's certificate, when that is why a call has failed. What a node
-/// answers comes without a cause, and may speak of other nodes; what happens to a connection is one.
+/// Describes the certificate rejection that caused a call to fail, if any.
+///
+/// Only the status's source is inspected, which is set for transport errors. A status that the node
+/// returned has no source, and its message may be about other nodes' certificates.
 pub(crate) fn distrust(status: &Status) -> Option<String> {
     said_by(status.source()?)
 }
@@ -29,7 +35,7 @@ fn said_by(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     while let Some(error) = cause {
         let text = error.to_string();
         let found = DISTRUST.iter().find_map(|words| text.find(words));
-        // Those around it repeat what it says, with more around it.
+        // Keep the innermost match, because outer errors repeat it with extra text.
         innermost = found
             .and_then(|at| text.get(at..).map(str::to_owned))
             .or(innermost);
@@ -42,7 +48,7 @@ fn said_by(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     })
 }
 
-/// The error of a connection that could not be made.
+/// Converts a failure to connect into an `Error`.
 pub(crate) fn not_connected(endpoint: &Endpoint, source: tonic::transport::Error) -> Error {
     let name = endpoint.uri().to_string();
     match said_by(&source) {
@@ -57,7 +63,7 @@ pub(crate) fn not_connected(endpoint: &Endpoint, source: tonic::transport::Error
     }
 }
 
-/// The error of a call that failed before anything came.
+/// Converts the status of a call that failed before any response into an `Error`.
 pub(crate) fn not_opened(endpoint: &Endpoint, status: Status) -> Error {
     if let Some(reason) = distrust(&status) {
         return Error::Untrusted {

@@ -1,7 +1,7 @@
-//! Rust types for PostgreSQL's that no usual crate has, or that usual crates cut short.
+//! Rust types for PostgreSQL types that common crates do not support, or support only partially.
 //!
-//! All implement `FromSql`, so that they work as fields of a [`Row`](crate::Row) and with
-//! [`RawRow::get`](crate::RawRow::get). Which type takes what stands [in a table](crate#types).
+//! All of them implement `FromSql`, so they work as fields of a [`Row`](crate::Row) and with
+//! [`RawRow::get`](crate::RawRow::get). See the [type table](crate#types) for the complete mapping.
 
 use std::{
     error::Error as StdError,
@@ -17,7 +17,7 @@ use crate::lsn::Lsn;
 
 type BoxError = Box<dyn StdError + Send + Sync>;
 
-/// Reads numbers and pieces off a value.
+/// A cursor over the bytes of a binary value.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -31,7 +31,7 @@ impl<'a> Reader<'a> {
         Ok(self.take(N)?.try_into()?)
     }
 
-    /// A value behind its length, which is -1 for NULL.
+    /// Reads a length-prefixed value. A length of -1 means NULL.
     fn nullable(&mut self) -> Result<Option<&'a [u8]>, BoxError> {
         let length = i32::from_be_bytes(self.bytes()?);
         let length = usize::try_from(length).ok();
@@ -47,14 +47,15 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// An `interval`. Its parts are kept apart, as a month and a day have no fixed length.
+/// An `interval`. Its components are stored separately, because months and days have no fixed
+/// length.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Interval {
-    /// Months; a year is twelve.
+    /// Months, including twelve for each year.
     pub months: i32,
     /// Days.
     pub days: i32,
-    /// Microseconds; hours and minutes among them.
+    /// Microseconds, including the hours and minutes.
     pub micros: i64,
 }
 
@@ -75,12 +76,12 @@ impl<'a> FromSql<'a> for Interval {
     }
 }
 
-/// An `inet` or `cidr`: an address with the length of its network's prefix, which `IpAddr` drops.
+/// An `inet` or `cidr`: an address with its network prefix length, which `IpAddr` would drop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Inet {
     /// The address.
     pub address: IpAddr,
-    /// Bits of the network; 32 or 128 for a single host.
+    /// The prefix length in bits: 32 or 128 for a single host.
     pub prefix: u8,
 }
 
@@ -108,13 +109,13 @@ impl<'a> FromSql<'a> for Inet {
     }
 }
 
-/// A range such as `int4range`, `tstzrange`, or one that `CREATE TYPE … AS RANGE` made.
+/// A range, such as `int4range`, `tstzrange` or a type created with `CREATE TYPE … AS RANGE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Range<T> {
-    /// Nothing lies in it.
+    /// The empty range.
     Empty,
-    /// From one bound to the other. PostgreSQL sends ranges of whole numbers and of dates with the lower
-    /// bound included and the upper one excluded.
+    /// The lower and upper bound. PostgreSQL sends integer and date ranges with an inclusive lower
+    /// bound and an exclusive upper bound.
     Between(Bound<T>, Bound<T>),
 }
 
@@ -156,12 +157,12 @@ impl<'a, T: FromSql<'a>> FromSql<'a> for Range<T> {
     }
 }
 
-/// An array of any number of dimensions; `Vec` takes those of one.
+/// An array with any number of dimensions. Use `Vec` for a one-dimensional array.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Array<T> {
-    /// How many elements each dimension has; empty for an empty array.
+    /// The length of each dimension. Empty for an empty array.
     pub dimensions: Vec<usize>,
-    /// The elements, those of the last dimension side by side.
+    /// The elements in row-major order: the last dimension varies fastest.
     pub values: Vec<T>,
 }
 
@@ -240,7 +241,8 @@ impl<'a> FromSql<'a> for Numeric {
     }
 }
 
-/// Writes groups of four digits, the first of which stands at 10000 to the power of `weight`.
+/// Formats base-10000 digit groups as decimal text. The first group is multiplied by 10000 to the
+/// power of `weight`.
 fn digits(sign: &str, groups: &[u16], weight: i16, scale: u16) -> Result<String, fmt::Error> {
     let group = |place: i32| {
         let at = usize::try_from(i32::from(weight) - place).ok();

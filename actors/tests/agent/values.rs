@@ -1,5 +1,7 @@
-//! Whatever a database holds arrives: texts without translation, types without binary form, transactions in
-//! two phases; whether it is followed or caught up, and whatever limits the server has for statements.
+//! Tests that unusual values are captured: text that cannot be converted to UTF-8, types without a
+//! binary format, and two-phase transactions.
+//!
+//! They cover both streaming and catch-up with COPY, as well as server-side limits on statements.
 
 use std::sync::Arc;
 
@@ -16,7 +18,7 @@ use crate::support::{
     server::{Address as _, Sql as _},
 };
 
-/// Sizes at which every backlog is caught up by COPY, and its end is followed.
+/// Limits that make the agent read every backlog with COPY and then switch to streaming.
 fn caught_up() -> AgentLimits {
     AgentLimits {
         catch_up_above: 1,
@@ -33,7 +35,7 @@ fn followed() -> AgentLimits {
     }
 }
 
-/// A database of its own in the world's server, with publication and slot `odd`.
+/// A separate database on the harness's server, with a publication and a slot both named `odd`.
 struct Odd {
     world: World,
     sql: Connection,
@@ -69,7 +71,7 @@ impl Odd {
         self.world.start_at(spec, Arc::new(config))
     }
 
-    /// Everything that was committed, read by an agent of its own.
+    /// Starts a new agent and returns all committed changes that it captures.
     async fn changes(&mut self, limits: AgentLimits) -> Vec<Change> {
         let agent = self.start(limits);
         self.caught_up().await;
@@ -84,7 +86,7 @@ impl Odd {
     }
 }
 
-/// The binary values of a row, and texts marked as such.
+/// Returns the binary values of a row. Values in text format get the prefix `text `.
 fn values(change: &Change) -> Vec<Vec<u8>> {
     let value = |value: &Option<Value>| match value {
         None => b"NULL".to_vec(),
@@ -94,7 +96,6 @@ fn values(change: &Change) -> Vec<Vec<u8>> {
     change.new.iter().map(|field| value(&field.value)).collect()
 }
 
-/// Whether a value has these bytes in it.
 fn holds(value: &[u8], bytes: &[u8]) -> bool {
     value.windows(bytes.len()).any(|window| window == bytes)
 }
@@ -104,7 +105,7 @@ fn a_database_without_encoding_never_stops() {
     on_node_runtime(async {
         for limits in [followed(), caught_up()] {
             let mut odd = Odd::new("SQL_ASCII").await;
-            // A name that is no UTF-8 cannot be written in a statement that is.
+            // The statement is UTF-8, so a table name that is not valid UTF-8 needs dynamic SQL.
             odd.run(
                 "CREATE TABLE t (id int, v text); INSERT INTO t VALUES (1, 'é'), (2, E'caf\\xe9'); \
                  DO $$ BEGIN EXECUTE format('CREATE TABLE %I (v text)', E'stra\\xdfe'); \
@@ -143,7 +144,7 @@ fn texts_without_translation_stop_nothing_and_change_no_other() {
                 };
                 odd.run(&row(1, text)).await;
                 odd.run(&row(2, odd_text)).await;
-                // A type and a table that nobody knew when the texts began to be translated.
+                // This type and table are created after the change that triggers transcoding.
                 odd.run(&format!(
                     "{}; CREATE TYPE late AS ENUM ('{text}'); CREATE TABLE later (k late); \
                      INSERT INTO later VALUES ('{text}')",
@@ -198,7 +199,7 @@ fn a_type_without_binary_form_comes_as_text_alone() {
             .await;
             let agent = odd.start(limits.clone());
             odd.caught_up().await;
-            // One that holds such a type has a send function, which fails.
+            // A type that contains such a type has a send function, but calling it fails.
             odd.run(
                 "ALTER TABLE t ADD p pairs; \
                  INSERT INTO t VALUES (2, NULL, ARRAY[(7, 'postgres=r/postgres')::pair])",
@@ -209,7 +210,7 @@ fn a_type_without_binary_form_comes_as_text_alone() {
             let changes = odd.world.changes().await;
             let first = [&[0, 0, 0, 1][..], b"text postgres=r/postgres"];
             assert_eq!(values(&changes[0]), first);
-            // Only that column is text all the same.
+            // Still, only that column is in text format.
             let last = [
                 &[0, 0, 0, 2][..],
                 b"NULL",
@@ -221,7 +222,7 @@ fn a_type_without_binary_form_comes_as_text_alone() {
     });
 }
 
-/// The columns of a change that are marked as its table's key.
+/// Returns the columns of a change that are flagged as key columns.
 fn key(change: &Change) -> Vec<&str> {
     let fields = change.new.iter().chain(&change.old);
     let fields = fields.filter(|field| field.key);
@@ -244,7 +245,7 @@ fn changes_tell_the_key_of_their_table_whatever_its_identity_is() {
             )
             .await;
             odd.caught_up().await;
-            // Another key, under the same identity.
+            // Change the primary key but keep the replica identity.
             odd.run("ALTER TABLE whole DROP CONSTRAINT whole_pkey, ADD PRIMARY KEY (b)")
                 .await;
             odd.run("INSERT INTO whole VALUES ('x', 1, 2)").await;
@@ -313,7 +314,7 @@ fn prepared_transactions_come_when_they_are_committed() {
             world.write("INSERT INTO t VALUES (5)").await;
             assert_eq!(world.inserted_ids().await, [4, 1, 5]);
             agent.drain().await;
-            // What was prepared before this life began.
+            // Commit a transaction that was prepared before the next agent starts.
             world.sql("COMMIT PREPARED 'late'").await;
             let agent = world.start(spec());
             world.write("INSERT INTO t VALUES (6)").await;
@@ -324,7 +325,7 @@ fn prepared_transactions_come_when_they_are_committed() {
     });
 }
 
-/// From 17 on PostgreSQL can be told to let consumers wait for standbys.
+/// Since version 17, PostgreSQL can make logical consumers wait for standbys.
 #[test]
 fn a_backlog_waits_for_the_standbys_that_postgresql_waits_for() {
     on_node_runtime(async {
@@ -337,7 +338,8 @@ fn a_backlog_waits_for_the_standbys_that_postgresql_waits_for() {
             "SELECT pg_create_logical_replication_slot('safe', 'pgoutput', failover => true)",
             "ALTER SYSTEM SET synchronized_standby_slots = 'standby'",
             "SELECT pg_reload_conf()",
-            // More than the room for one record, which is left in front of the standby's place.
+            // Write more than the one-record margin that catch-up leaves before the standby's
+            // position.
             "INSERT INTO t SELECT g, repeat('x', 1000) FROM generate_series(1, 3000) g",
         ] {
             world.sql(sql).await;

@@ -1,4 +1,4 @@
-//! One server, one log, one agent: what every test of the agent begins with.
+//! Test harness for the agent: one PostgreSQL server, one change log and one agent.
 
 use std::{ops::RangeInclusive, path::Path, sync::Arc};
 
@@ -36,17 +36,18 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// A server with table `t`, publication `p` and slot `s`, and an empty embedded log.
+    /// Starts a server with table `t`, publication `p` and slot `s`, and opens an empty embedded
+    /// change log.
     pub(crate) async fn new() -> Self {
         Self::on(Arc::new(RealDisk)).await
     }
 
-    /// The same with the log on this disk.
+    /// Like `new`, with the change log on the given disk.
     pub(crate) async fn on(disk: Arc<dyn Disk>) -> Self {
         Self::of(Server::setup(), disk).await
     }
 
-    /// The same with this server.
+    /// Like `new`, with the given server setup.
     pub(crate) async fn with_server(setup: ServerSetup) -> Self {
         Self::of(setup, Arc::new(RealDisk)).await
     }
@@ -70,18 +71,18 @@ impl World {
         world
     }
 
-    /// The same with the log in memory, where the test can hold it.
+    /// Like `new`, with an in-memory change log that the test can block.
     pub(crate) async fn in_memory() -> (Self, Arc<MemoryLog>) {
         let (mut world, memory) = (Self::new().await, MemoryLog::new(Default::default()));
         world.log = Arc::<MemoryLog>::clone(&memory);
         (world, memory)
     }
 
-    /// Opens the log again, as another life of the node does, on a disk that works.
+    /// Reopens the change log on a working disk, as a restarted node would.
     pub(crate) async fn reopen(&mut self) {
         self.log = loop {
             match open(self.directory.path(), Arc::new(RealDisk)) {
-                // The thread of the log before is about to end.
+                // The previous instance's thread has not exited yet.
                 Err(LogError::InUse { .. }) => tokio::task::yield_now().await,
                 opened => break opened.expect("what it holds is whole"),
             }
@@ -118,7 +119,7 @@ impl World {
         self.server.connect("postgres").await.run(sql).await
     }
 
-    /// Runs a statement and waits until the log has what it changed.
+    /// Runs a statement and waits until its changes are in the change log.
     pub(crate) async fn write(&self, statement: &str) {
         self.sql(statement).await;
         self.caught_up().await;
@@ -136,30 +137,29 @@ impl World {
         session.value(sql).await.parse().expect("an LSN")
     }
 
-    /// The end of the server's WAL.
     pub(crate) async fn wal_end(&self) -> Lsn {
         self.lsn("SELECT pg_current_wal_flush_lsn()").await
     }
 
-    /// What the slot may let go of.
+    /// Returns the slot's confirmed flush LSN.
     pub(crate) async fn confirmed(&self) -> Lsn {
         let sql = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 's'";
         self.lsn(sql).await
     }
 
-    /// Waits until the log is durable up to everything that is committed now.
+    /// Waits until all transactions committed so far are durable in the change log.
     pub(crate) async fn caught_up(&self) {
         self.sql("SELECT pg_logical_emit_message(true, 'mark', '')")
             .await;
         self.reached(self.wal_end().await).await;
     }
 
-    /// Waits until the log is durable up to a position.
+    /// Waits until the change log is durable up to `end`.
     pub(crate) async fn reached(&self, end: Lsn) {
         watch_for(self.log.tail(), |tail| tail.resume_lsn >= end).await;
     }
 
-    /// Everything in the log.
+    /// Returns all entries of the change log.
     pub(crate) async fn entries(&self) -> Vec<(Checkpoint, EntryKind, Vec<u8>)> {
         let mut entries = Vec::new();
         let Some(last) = self.log.tail().borrow().last else {
@@ -188,7 +188,6 @@ impl World {
         entries
     }
 
-    /// The changes in the log.
     pub(crate) async fn changes(&self) -> Vec<Change> {
         self.decoded(EntryKind::Change).await
     }
@@ -210,14 +209,14 @@ impl World {
         decoded.collect()
     }
 
-    /// What a consumer reads next after its cursor.
+    /// Returns the next batch for a consumer whose committed position is `cursor`.
     pub(crate) async fn next_after(&self, cursor: Checkpoint) -> Batch {
         let reader = self.log.open_reader(Start::After(cursor)).await;
         let batch = reader.expect("nothing is missing").next().await;
         batch.expect("something follows")
     }
 
-    /// The kind of its first entry.
+    /// Returns the kind of the first entry after `cursor`.
     pub(crate) async fn kind_after(&self, cursor: Checkpoint) -> EntryKind {
         let batch = self.next_after(cursor).await;
         let first = batch.iter().next().expect("an entry");
@@ -242,17 +241,17 @@ fn id(change: &Change) -> i64 {
     i64::from_be_bytes(bytes.as_ref().try_into().expect("eight bytes"))
 }
 
-/// Waits until the agent is in a state and returns its status.
+/// Waits until the agent reaches `state` and returns its status.
 pub(crate) async fn wait_for(agent: &AgentHandle, state: AgentState) -> AgentStatus {
     watch_for(agent.status(), |status| status.state == state).await
 }
 
-/// Waits until the agent is in a state and returns the code of the reason.
+/// Waits until the agent reaches `state` and returns the error code of its diagnostic.
 pub(crate) async fn code_when(agent: &AgentHandle, state: AgentState) -> &'static str {
     wait_for(agent, state).await.trouble.expect("a reason").code
 }
 
-/// Waits until the agent has this trouble, in whatever state, and returns its status.
+/// Waits until the agent reports a diagnostic with `code`, in any state, and returns its status.
 pub(crate) async fn wait_for_code(agent: &AgentHandle, code: &str) -> AgentStatus {
     let is_told = |status: &AgentStatus| status.trouble.as_ref().is_some_and(|it| it.code == code);
     watch_for(agent.status(), is_told).await

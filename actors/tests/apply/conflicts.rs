@@ -1,4 +1,4 @@
-//! What does not fit is told, and done with as the policy says.
+//! Tests that apply conflicts are reported and handled according to the conflict policy.
 
 use pgcapture_actors::apply::{Applier, ApplyError, ApplyState, OnConflict};
 
@@ -7,7 +7,7 @@ use crate::support::{runtime::on_node_runtime, server::Sql as _};
 
 const TABLES: &str = "CREATE TABLE a (id int PRIMARY KEY, v text, secret text)";
 
-/// Rows in the target that the source does not know of, and the other way round.
+/// Returns a pair in which the source and the target each have rows that the other lacks.
 async fn differing() -> Pair {
     let mut pair = Pair::new(TABLES).await;
     pair.run("INSERT INTO a SELECT i, 'v', 'hidden' FROM generate_series(1, 9) i")
@@ -44,7 +44,7 @@ fn a_conflict_halts_before_its_transaction_and_names_the_row() {
             [[Some("1".to_owned())]],
             "what comes before is applied, half of it is not"
         );
-        // Once the row is there it goes on.
+        // Applying resumes once the missing row exists.
         pair.target.run("INSERT INTO a VALUES (2), (3)").await;
         let applier = pair.apply();
         pair.applied(&applier).await;

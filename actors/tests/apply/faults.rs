@@ -1,4 +1,4 @@
-//! Whatever ends a session, an applier or a server: each change is applied once.
+//! Tests that each change is applied exactly once when a session, an applier or a server fails.
 
 use pgcapture_actors::apply::{Applier, ApplyState};
 use pgcapture_world::Stop;
@@ -10,11 +10,11 @@ use crate::support::{
     wait::{soon, watch_for},
 };
 
-/// `seen` has no key: a change that is applied twice stays visible.
+/// `seen` has no key, so a change that is applied twice leaves a duplicate row.
 const TABLES: &str = "CREATE TABLE account (id int PRIMARY KEY, balance bigint, note text); \
      CREATE TABLE seen (id int, at bigint)";
 
-/// Ten transactions of a bank: transfers, new accounts, closed ones.
+/// Ten banking transactions that update balances, open accounts and close accounts.
 const WORK: &str = "DO $$ DECLARE n bigint; BEGIN FOR i IN 1..10 LOOP \
      SELECT count(*) INTO n FROM seen; \
      UPDATE account SET balance = balance + n, note = n WHERE id % 7 = n % 7; \
@@ -50,10 +50,11 @@ fn sessions_that_are_ended_again_and_again_lose_and_double_nothing() {
             let applied = applier.status().borrow().applied;
             pair.run(WORK).await;
             watch_for(applier.status(), |status| status.applied > applied).await;
-            // It is in the middle of these.
+            // The session is terminated while the applier works on these transactions.
             pair.run(WORK).await;
             let ended = async {
-                // Right after the end of the one before there is none.
+                // There is no session until the applier has reconnected after the previous
+                // termination.
                 while pair.target.run(&end).await.is_empty() {}
             };
             soon("a session to end", ended).await;
@@ -70,7 +71,8 @@ fn an_applier_that_is_dropped_and_started_again_goes_on() {
         for _ in 0..20 {
             pair.run(WORK).await;
             let applied = applier.status().borrow().applied;
-            // Dropped in the middle of whatever it does; the next one finds a session that is about to end.
+            // Drop the applier at an arbitrary point. Its successor finds the old session still
+            // exiting.
             drop(applier);
             applier = pair.apply();
 

@@ -1,4 +1,4 @@
-//! A source whose changes are captured, and a database that they are applied to, on one server.
+//! Test harness for the applier: a captured source database and a target database on one server.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// Name of the log in the target.
+/// Name under which the target stores its position in the change log.
 pub(crate) const LOG: &str = "shop";
 
 pub(crate) struct Pair {
@@ -27,7 +27,7 @@ pub(crate) struct Pair {
 }
 
 impl Pair {
-    /// Makes both databases with the same tables.
+    /// Creates both databases with the same tables.
     pub(crate) async fn new(tables: &str) -> Self {
         let world = World::new().await;
         world.sql("CREATE DATABASE replica").await;
@@ -47,7 +47,7 @@ impl Pair {
         }
     }
 
-    /// Connects again, after a crash of the server.
+    /// Reconnects after a server crash.
     pub(crate) async fn reconnect(&mut self) {
         self.source = self.world.server.connect("postgres").await;
         self.target = self.world.server.connect("replica").await;
@@ -69,7 +69,7 @@ impl Pair {
         self.source.run(sql).await;
     }
 
-    /// Waits until everything that is committed now is applied.
+    /// Waits until all transactions committed so far are applied.
     pub(crate) async fn applied(&self, applier: &Applier) -> ApplyStatus {
         self.world.caught_up().await;
         let last = self.world.log.tail().borrow().last;
@@ -79,7 +79,7 @@ impl Pair {
         status
     }
 
-    /// Compares all rows of a query in both databases.
+    /// Asserts that a query returns the same rows in both databases.
     pub(crate) async fn assert_same(&mut self, query: &str) {
         let sql = format!("SELECT q::text FROM ({query}) q ORDER BY 1");
         let wanted = self.source.run(&sql).await;
@@ -88,7 +88,6 @@ impl Pair {
     }
 }
 
-/// Waits until an applier is in a state.
 pub(crate) async fn wait_for(applier: &Applier, state: ApplyState) -> ApplyStatus {
     watch_for(applier.status(), |status| status.state == state).await
 }

@@ -1,4 +1,5 @@
-//! The table of positions, made by us or by the extension of the Go program, and the lock on it.
+//! Tests of the position table and its lock. The table is created either by pgcapture or by the Go
+//! implementation's extension.
 
 use pgcapture_actors::postgres::{
     Connection,
@@ -38,7 +39,7 @@ async fn a_position_is_read_as_it_was_written() {
         .unwrap();
     let found = position::read(&mut session, "it's").await.unwrap().unwrap();
     assert_eq!(found.checkpoint, copied.checkpoint);
-    // Where the Go program seeks to, which takes a moment as well as a message.
+    // The Go implementation seeks to `mid`, which can be a timestamp or a message id.
     let seek = "SELECT convert_from(mid, 'UTF8') FROM pgcapture.sources";
     let seek = session.run(seek).await;
     assert_eq!(seek, [[Some("2026-07-16T12:00:00.123457Z".to_owned())]]);

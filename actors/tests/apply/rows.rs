@@ -1,4 +1,4 @@
-//! Every kind of key, of value and of change arrives.
+//! Tests that the applier handles every kind of key, value and operation.
 
 use super::pair::Pair;
 use crate::support::{runtime::on_node_runtime, server::Sql as _};
@@ -44,7 +44,8 @@ fn rows_are_found_by_every_kind_of_key() {
              DELETE FROM other_key WHERE email = 'n1'; DELETE FROM whole WHERE id = 3; \
              DELETE FROM no_key WHERE ctid = (SELECT min(ctid) FROM no_key WHERE a = 1); \
              DELETE FROM only_key WHERE id > 3; DELETE FROM parted WHERE id = 0; DELETE FROM counted WHERE id = 5",
-            // A row that goes and comes again, and values that change places, in one transaction.
+            // In one transaction: delete and reinsert a row, and swap unique values between two
+            // rows.
             "BEGIN; DELETE FROM one WHERE id = 7; INSERT INTO one VALUES (7, 'again'); UPDATE one SET v = 'more' WHERE id = 7; \
              INSERT INTO one VALUES (1000, 'short'); DELETE FROM one WHERE id = 1000; \
              UPDATE other_key SET email = 'swap' WHERE id = 105; UPDATE other_key SET email = 'm5' WHERE id = 106; \
@@ -81,7 +82,7 @@ fn values_of_every_form_arrive() {
               b bytea, r int4range, t timestamptz, a int[], acl aclitem, big text, doc jsonb, x xml)",
         )
         .await;
-        // Numbers of types differ between the two.
+        // Give the types different OIDs in the target.
         pair.target
             .run("CREATE TYPE mood_2 AS ENUM ('x'); ALTER TABLE v ALTER m TYPE text; DROP TYPE part CASCADE; \
                     CREATE TYPE part AS (size int, feels mood, more mood[]); ALTER TABLE v ADD p part, ADD ps part[]").await;

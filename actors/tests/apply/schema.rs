@@ -1,4 +1,5 @@
-//! Changes of the schema, as our event triggers and as the extension of the Go program record them.
+//! Tests of applying DDL, as recorded by our event triggers and by the Go implementation's
+//! extension.
 
 use pgcapture_actors::apply::{ApplyState, OnConflict};
 
@@ -8,7 +9,7 @@ use crate::support::{runtime::on_node_runtime, server::Sql as _};
 const LOGS: &str = "CREATE SCHEMA pgcapture; CREATE TABLE pgcapture.ddl_logs (id serial PRIMARY KEY, query text, \
      tags text[], activity jsonb, search_path text, role text, statement int)";
 
-/// A statement with the row that our triggers write for it.
+/// Returns SQL that runs `statement` and inserts the row that our event triggers would record.
 fn recorded(statement: &str, tag: &str) -> String {
     let record = format!(
         "INSERT INTO pgcapture.ddl_logs (query, tags, search_path, role, statement) \
@@ -51,7 +52,7 @@ fn the_schema_follows_in_order_with_the_rows() {
             recorded("CREATE TABLE mine (id int PRIMARY KEY, mood text)", "CREATE TABLE"),
             "INSERT INTO mine VALUES (1, 'fine')".to_owned(),
             "RESET ROLE; RESET search_path".to_owned(),
-            // Rows that the statement makes here would be others.
+            // Running the query again on the target would produce different rows.
             recorded("CREATE TABLE made AS SELECT id, random() AS r FROM base", "CREATE TABLE AS"),
             "BEGIN".to_owned(),
             recorded("CREATE TABLE made_2 AS SELECT id, random() AS r FROM base", "CREATE TABLE AS"),
@@ -61,7 +62,7 @@ fn the_schema_follows_in_order_with_the_rows() {
         for step in steps {
             pair.run(&step).await;
         }
-        // The row of this one is written outside of its transaction.
+        // A concurrent index build is recorded outside its own transaction.
         pair.run("CREATE INDEX CONCURRENTLY by_w ON base (w)").await;
         pair.run(
             "INSERT INTO pgcapture.ddl_logs (query, tags, search_path, statement) \
@@ -87,7 +88,7 @@ fn messages_of_the_go_extension_are_run_once() {
     on_node_runtime(async {
         let mut pair = pair().await;
         let applier = pair.apply();
-        // It writes the whole message for every statement in it.
+        // The extension records the whole query string once for each DDL statement in it.
         let text = "CREATE TABLE x (id int PRIMARY KEY, gone int); INSERT INTO x VALUES (1, 2), (2, 3); \
                     ALTER TABLE x DROP gone";
         let record = format!(

@@ -1,4 +1,5 @@
-//! A copy ends where the changes go on: nothing is missing, nothing comes twice.
+//! Tests that the initial copy ends exactly where the change stream starts, with no missing or
+//! duplicate rows.
 
 use std::{cell::Cell, collections::BTreeSet};
 
@@ -17,8 +18,10 @@ const LEDGER: &str = "CREATE TABLE ledger (id bigserial PRIMARY KEY, xid bigint 
      INSERT INTO ledger (xid, note) SELECT 0, repeat('x', 500) FROM generate_series(1, 20000); \
      CREATE PUBLICATION p FOR TABLE ledger";
 
-/// Transactions of the stream up to a position, by the messages with which they begin: a letter, the LSN of the
-/// commit, its time, the transaction.
+/// Selects the xids of the stream's transactions from their `Begin` messages. The caller appends a
+/// comparison for the commit LSN.
+///
+/// A `Begin` message holds the tag `B`, the commit LSN, the commit time and the xid.
 const BEGUN: &str = "SELECT ('x' || encode(substr(data, 18, 4), 'hex'))::bit(32)::bigint \
      FROM pg_logical_slot_peek_binary_changes('seen', NULL, NULL, 'proto_version', '1', \
      'publication_names', 'p') WHERE get_byte(data, 0) = 66 \
@@ -79,7 +82,7 @@ async fn a_copy_that_is_cut_off_at_any_step_is_finished_by_the_next() {
         }
     }
     world.shop.run("DELETE FROM ledger WHERE id < 100").await;
-    // The server notices within a second that nobody waits for the sessions of the last attempt.
+    // The server can take a second to notice that the last attempt's sessions have no client.
     let is_held = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity \
          WHERE application_name = 'pgcapture/copy'";
     replica.run(is_held).await;
@@ -92,7 +95,7 @@ async fn a_copy_that_is_cut_off_at_any_step_is_finished_by_the_next() {
     assert!(rows(&mut replica, "pgcapture.copies").await.is_empty());
 }
 
-/// Copies every row and no index, and leaves no session behind.
+/// Interrupts a copy after all rows and before any index, and terminates its sessions.
 async fn cut_off(options: &CopyOptions, replica: &mut Connection) {
     let (progress, mut seen) = watch::channel(CopyProgress::default());
     tokio::select! {

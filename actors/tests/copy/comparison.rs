@@ -1,4 +1,5 @@
-//! The schema comparison finds no difference after a copy, also to a newer major, and names every later one.
+//! Tests that the schema comparison finds no difference after an initial copy, even to a newer
+//! major version, and reports every later change.
 
 use pgcapture_actors::{
     copy::{CopyOptions, copy},
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 use super::world::World;
 use crate::support::server::{Address as _, Sql as _};
 
-/// A statement for the source, and the difference that it causes.
+/// Pairs of a statement to run on the source and the difference that it causes.
 #[rustfmt::skip]
 const CHANGES: [(&str, &str); 20] = [
     ("CREATE UNIQUE INDEX one ON orders (mail)", "index one of table public.orders is missing"),

@@ -1,4 +1,4 @@
-//! Databases that are not copied to, and what is said of them.
+//! Tests of the checks that reject a target database for an initial copy, and of their messages.
 
 use pgcapture_actors::postgres::copy::look;
 use pgcapture_engine::codes::{apply, initial_copy as codes};
@@ -10,7 +10,7 @@ use crate::support::server::{Address as _, Sql as _};
 const SCHEMA: &str = "CREATE TABLE orders (id int PRIMARY KEY); CREATE TABLE lines (id int PRIMARY KEY); \
      INSERT INTO orders VALUES (1); CREATE PUBLICATION p FOR TABLE orders, lines";
 
-/// Returns the codes of what would not work.
+/// Returns the error code and message of each failed preflight check.
 async fn refusals(server: &Server, replica: &str) -> Vec<(&'static str, String)> {
     until_unlocked(server).await;
     let found = look(&server.config("shop"), &server.config(replica), &scope()).await;

@@ -1,4 +1,4 @@
-//! What a copy makes on the replica.
+//! Tests of the schema objects that an initial copy creates on the replica.
 
 use pgcapture_engine::table_pattern::TablePattern;
 use tokio::sync::watch;

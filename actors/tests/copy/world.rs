@@ -1,4 +1,5 @@
-//! A server with a database `shop` that has a publication `p`, and empty ones to copy it to.
+//! Test harness for the initial copy: a server with a database `shop`, its publication `p`, and
+//! empty target databases.
 
 use pgcapture_actors::{
     copy::{CopyError, CopyOptions, Scope, copy},
@@ -24,7 +25,7 @@ impl World {
         Self { server, shop }
     }
 
-    /// Makes an empty database.
+    /// Creates an empty database.
     pub(crate) async fn replica(&self, name: &str) -> Connection {
         let create = format!("CREATE DATABASE {name}");
         self.server.sql(&create).await.unwrap();
@@ -49,7 +50,8 @@ impl World {
     }
 }
 
-/// A copy or a look has the lock of its replica until the server has noticed that its session is closed.
+/// Waits until no advisory lock is held. A copy or a preflight check keeps the replica's lock until
+/// the server notices that its session has closed.
 pub(crate) async fn until_unlocked(server: &Server) {
     let locks = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'";
     server.until(locks, "0").await.unwrap();

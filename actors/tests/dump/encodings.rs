@@ -1,4 +1,5 @@
-//! Rows whose texts PostgreSQL cannot convert to UTF-8, and types without binary form inside others.
+//! Tests of dumping text that PostgreSQL cannot convert to UTF-8, and nested types without a binary
+//! format.
 
 use pgcapture_actors::{
     dump::RangeRemedy,
@@ -9,7 +10,8 @@ use pgcapture_proto::pgcapture::{Change, field::Value};
 use super::world::{World, read, rest, table, whole};
 use crate::support::server::{Address as _, Sql as _, connect};
 
-/// A database of its own with one table of all that is published.
+/// Creates a separate database that publishes all tables, runs `setup` in it and returns it as a
+/// dump source.
 async fn replica(world: &mut World, encoding: &str, setup: &str) -> Replica {
     let create = format!(
         "CREATE DATABASE odd ENCODING '{encoding}' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0"
@@ -54,7 +56,8 @@ async fn a_text_without_translation_costs_one_more_try() {
 #[tokio::test]
 async fn texts_without_encoding_come_as_their_bytes() {
     let mut world = World::of(&[]).await;
-    // An array of a type without binary form is text; that text is no UTF-8 here.
+    // An array of a type without a binary format is sent as text. Here that text is not valid
+    // UTF-8.
     let setup = "CREATE TABLE t (v text, who aclitem[], n int); \
                  DO $$ BEGIN EXECUTE format('CREATE ROLE %I', E'\\xe9'); END $$; \
                  INSERT INTO t VALUES (E'caf\\xe9', ARRAY[format('%I=r/postgres', E'\\xe9')]::aclitem[], 7), \

@@ -1,4 +1,5 @@
-//! What can go wrong while rows are read: each fault has its error, and nothing is read by halves.
+//! Tests of faults while a dump reads rows. Each fault has its own error, and a partial read never
+//! counts as complete.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use pgcapture_world::{Server, Stop};
 use super::world::{World, in_steps, names, pages, plan, read, read_again, rest, table, whole};
 use crate::support::server::{Address as _, Sql as _};
 
-/// 60 MiB: more than fits into the buffers between the server and us.
+/// A table of 60 MiB, which exceeds the buffers between the server and the reader.
 const LARGE: &[&str] = &[
     "CREATE TABLE t (id int PRIMARY KEY, v text)",
     "ALTER TABLE t ALTER v SET STORAGE EXTERNAL",
@@ -24,7 +25,7 @@ const SMALL: &[&str] = &[
     "CREATE PUBLICATION p FOR TABLE t",
 ];
 
-/// Replay hardly waits for a query that is in its way.
+/// Makes WAL replay cancel conflicting queries almost immediately.
 const HASTY_REPLAY: &[(&str, &str)] = &[("max_standby_streaming_delay", "10ms")];
 
 fn assert_is(error: ReadError, code: &str, remedy: RangeRemedy) {
@@ -38,7 +39,8 @@ fn assert_is(error: ReadError, code: &str, remedy: RangeRemedy) {
     );
 }
 
-/// The server ends the statement, or we the session where it cannot: in the middle of a row.
+/// Asserts that the read was aborted for WAL replay. The server cancels the statement. It cannot do
+/// so in the middle of a row, and then we terminate the session.
 fn assert_gave_way(error: &ReadError) {
     let code = error.explanation().code;
     assert!(["PGC-E30", "PGC-E31"].contains(&code), "{}", error.what());
@@ -50,7 +52,7 @@ async fn fails(replica: &Replica, request: &RangeRequest, code: &str, remedy: Ra
     assert_is(error, code, remedy);
 }
 
-/// Readers of the range by a COPY and in steps, each after its first rows.
+/// Opens a COPY reader and a rate-limited reader of the range, and reads the first batch from each.
 async fn both_begun(replica: &Replica, request: &RangeRequest) -> [RangeReader; 2] {
     let mut by_copy = replica.open(request.clone()).await.unwrap();
     let mut by_steps = replica.open(in_steps(request.clone())).await.unwrap();
@@ -60,12 +62,12 @@ async fn both_begun(replica: &Replica, request: &RangeRequest) -> [RangeReader; 
     [by_copy, by_steps]
 }
 
-/// Catches up while somebody looks at the replica, as whoever dumps does.
+/// Waits for the standby to catch up while polling its health, as a running dump does.
 async fn catch_up_watched(world: &World, replica: &Replica) {
     let watched = async {
         loop {
             if let Err(error) = replica.health().await {
-                // Replay cancels whatever query is in its way, this one too.
+                // Replay cancels any conflicting query, including the health check.
                 assert!(
                     matches!(&error, ReadError::Unreachable { source, .. } if source.has_sqlstate("40001")),
                     "{}",
@@ -81,8 +83,8 @@ async fn catch_up_watched(world: &World, replica: &Replica) {
     }
 }
 
-/// PostgreSQL does not end a statement whose session is blocked in the middle of a row: replay waited until
-/// somebody read on.
+/// PostgreSQL cannot cancel a statement whose session is blocked in the middle of sending a row.
+/// Without our intervention, replay would wait until the reader continues.
 #[tokio::test]
 async fn replay_does_not_wait_for_a_reader_that_stands_still() {
     let mut world = World::with_standby_settings(
@@ -117,7 +119,7 @@ async fn a_conflict_with_replay_ends_the_range() {
     for reader in &mut readers {
         assert_gave_way(&rest(reader).await.unwrap_err());
     }
-    // By a lock as well: nobody reads on while the table is dropped.
+    // The same for a lock conflict: the readers stay idle while the table is dropped.
     world
         .run(&["INSERT INTO t SELECT i, repeat('x', 60000) FROM generate_series(4, 1000) i"])
         .await;
@@ -129,7 +131,7 @@ async fn a_conflict_with_replay_ends_the_range() {
     for reader in &mut readers {
         assert_gave_way(&rest(reader).await.unwrap_err());
     }
-    // Readers whose sessions were ended keep their places in the pool.
+    // A reader holds its pool permit even after its session was terminated.
     drop(readers);
     fails(&replica, &whole(&t), "PGC-E25", RangeRemedy::Fail).await;
 }
@@ -137,7 +139,7 @@ async fn a_conflict_with_replay_ends_the_range() {
 #[tokio::test]
 async fn a_cancelled_or_ended_statement_ends_the_range() {
     let mut world = World::of(LARGE).await;
-    // A default of the role is none for us.
+    // The role's default timeout must not apply to dump sessions.
     world
         .run(&["ALTER ROLE postgres SET statement_timeout = '1ms'"])
         .await;
@@ -174,12 +176,12 @@ async fn a_standby_that_is_killed_ends_the_range_and_serves_the_next_when_it_is_
     let error = replica.health().await.unwrap_err();
     assert_is(error, "PGC-E20", RangeRemedy::Retry);
     world.standby_mut().start_again().await.unwrap();
-    // It serves queries again before it has replayed what it had.
+    // A restarted standby accepts queries before it has replayed back to its previous position.
     let mut request = whole(&t);
     request.at_least = position.at;
     let count = async || read(&replica, request.clone()).await.unwrap().len();
     assert_eq!(count().await, 1_000);
-    // A session that went stale while it was idle is replaced.
+    // A pooled session that broke while idle is replaced.
     world.standby_mut().restart(Stop::Fast).await.unwrap();
     assert_eq!(count().await, 1_000);
     replica.health().await.unwrap();
@@ -193,7 +195,8 @@ async fn a_promoted_standby_is_read_no_more() {
     assert_eq!(read(&replica, request.clone()).await.unwrap().len(), 2);
     replica.health().await.unwrap();
     world.standby().promote().await.unwrap();
-    // By the session that was kept, by a new one, by a plan, and by whoever asks how it is.
+    // The promotion is detected by the pooled session, a new session, planning and the health
+    // check.
     fails(&replica, &request, "PGC-E21", RangeRemedy::Retry).await;
     fails(&replica, &request, "PGC-E21", RangeRemedy::Retry).await;
     for error in [
@@ -218,7 +221,7 @@ async fn a_server_that_is_no_replica_of_the_source_is_refused() {
     let error = replica.plan(&[]).await.unwrap_err();
     assert!(error.is_about_replica());
     assert_is(error, "PGC-E35", RangeRemedy::Retry);
-    // Each is taken for what it is only.
+    // A server is rejected unless its role matches the configured kind.
     options.config = world.source.config("postgres");
     let error = Replica::new(options.clone()).plan(&[]).await.unwrap_err();
     assert_is(error, "PGC-E21", RangeRemedy::Retry);
@@ -231,7 +234,8 @@ async fn a_server_that_is_no_replica_of_the_source_is_refused() {
     assert_is(error, "PGC-E20", RangeRemedy::Retry);
 }
 
-/// What makes a table ready for a plan, what happens after it, and how a range ends then.
+/// Each case: setup before planning, a statement run after planning, and the range's expected error
+/// code and retry policy.
 const CHANGES: &[(&str, &str, &str, RangeRemedy)] = &[
     ("", "VACUUM FULL t", "PGC-E24", RangeRemedy::Replan),
     ("", "CLUSTER t USING t_pkey", "PGC-E24", RangeRemedy::Replan),
@@ -325,7 +329,7 @@ async fn a_locked_table_is_waited_for_and_given_up_in_time() {
         let replica = world.replica(kind).await;
         let request = whole(&table(&replica, "t").await);
         holder.run("BEGIN; LOCK TABLE t").await;
-        // The record of the lock reaches the standby with the next commit.
+        // The lock's WAL record reaches the standby with the next commit.
         world.run(&["INSERT INTO noise VALUES (1)"]).await;
         world.catch_up().await;
         let impatient = world.impatient(kind).await;

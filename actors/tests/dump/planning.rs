@@ -1,4 +1,4 @@
-//! What names lead to, and what stands against them.
+//! Tests of dump planning: how names resolve to tables, and why a table cannot be dumped.
 
 use pgcapture_actors::postgres::dump::ReplicaKind;
 use pgcapture_world::until;
@@ -107,7 +107,8 @@ async fn tables_are_measured_and_the_moment_is_told() {
         );
         assert!(plan.position.since_xid > 700);
         assert!(plan.position.at <= world.insert_lsn().await);
-        // The plan counts WAL that the source has not flushed yet, or the standby not replayed.
+        // The plan's position can include WAL that the source has not flushed or the standby has
+        // not replayed yet.
         let reached = until("the position of the plan", async || {
             let health = replica.health().await.unwrap();
             if health.replayed < plan.position.at {

@@ -1,4 +1,4 @@
-//! The position of a snapshot is right, under load, on a standby and on the source.
+//! Tests that a snapshot's LSN is correct under load, on a standby and on the source.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +27,7 @@ const EMPTY: &[&str] = &[
     "CREATE PUBLICATION p FOR TABLE t",
 ];
 
-/// Each writer counts up its own row, one transaction a step.
+/// Starts the writers. Each increments its own row, once per transaction.
 fn write(world: &World, stop: &Arc<AtomicBool>) -> Vec<Task<()>> {
     let start = |id: i32| {
         let (stop, config) = (Arc::clone(stop), world.source.config("postgres"));
@@ -42,7 +42,7 @@ fn write(world: &World, stop: &Arc<AtomicBool>) -> Vec<Task<()>> {
     (0..WRITERS).map(start).collect()
 }
 
-/// The commits of each row, in order, from the slot.
+/// Reads the slot and returns the commit LSNs of each row, in order.
 async fn commits(world: &mut World) -> BTreeMap<i32, Vec<Lsn>> {
     let mut commits: BTreeMap<i32, Vec<Lsn>> = BTreeMap::new();
     for (lsn, change) in world.changes(true, None).await {
@@ -101,7 +101,7 @@ async fn is_a_prefix(kind: ReplicaKind, reads: usize) {
         for (id, n) in rows {
             let before = commits[&id].iter().filter(|lsn| **lsn < at).count();
             let n = usize::try_from(n).unwrap();
-            // Nothing before the position may be missing, whatever happens.
+            // The snapshot must always include every commit before its position.
             assert!(n >= before, "row {id} at {at}: {n} of {before}");
             assert!(
                 place != Place::Exact || n == before,
@@ -116,7 +116,8 @@ async fn rows_of_a_standby_are_a_prefix_of_the_stream() {
     is_a_prefix(ReplicaKind::Standby, 300).await;
 }
 
-/// What was received and not replayed may be half applied: nobody can tell from outside.
+/// WAL that is received but not reported as replayed may be partly applied. A client cannot detect
+/// this.
 #[tokio::test]
 async fn a_place_is_sure_only_while_nothing_more_was_received() {
     let mut world = World::with_standby(EMPTY).await;
@@ -160,7 +161,7 @@ async fn a_range_waits_for_a_standby_that_is_behind_and_gives_up_in_time() {
     assert_eq!(error.explanation().code, "PGC-E23");
     assert!(error.is_about_replica());
     assert!(replica.health().await.unwrap().is_replay_paused);
-    // Replay goes on while a range waits.
+    // Resume replay while a range is waiting for it.
     let opened = replica.open(request.clone());
     tokio::pin!(opened);
     assert!(futures_util::poll!(&mut opened).is_pending());
@@ -183,7 +184,7 @@ async fn an_open_transaction_holds_up_the_source_and_is_named() {
     assert_eq!(error.explanation().code, "PGC-E32", "{error}");
     let pid = open.backend_pid().to_string();
     assert!(error.to_string().contains(&pid), "{error} names {pid}");
-    // Reading does not wait for those who write nothing.
+    // A read-only transaction does not delay the read.
     open.run("COMMIT; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT * FROM t")
         .await;
     assert_eq!(read_again(&impatient, &request).await.len(), 1);
@@ -193,7 +194,7 @@ async fn an_open_transaction_holds_up_the_source_and_is_named() {
     assert!(error.to_string().contains("\"two\""), "{error}");
     open.run("COMMIT PREPARED 'two'").await;
     assert_eq!(read_again(&impatient, &request).await.len(), 2);
-    // The slots went with their sessions.
+    // The temporary slots were dropped with their sessions.
     world
         .sql
         .until("SELECT count(*) FROM pg_replication_slots", "0")

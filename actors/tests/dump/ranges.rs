@@ -1,4 +1,5 @@
-//! Ranges of pages and sweeps: every row once, none held in memory, connections used again.
+//! Tests of page ranges and sweeps: each row is read once, memory use stays flat and connections
+//! are reused.
 
 use std::time::Duration;
 
@@ -80,7 +81,8 @@ async fn a_range_beyond_the_end_backwards_or_of_an_empty_table_is_whole_and_empt
 async fn a_sweep_has_what_was_written_since_the_plan_wherever_it_lies() {
     let mut world = World::with_standby(TABLE).await;
     world.run(&["VACUUM FREEZE t"]).await;
-    // Open while the dump is planned: its number is older than those of transactions before.
+    // This transaction is open during planning, and its xid is older than that of a transaction
+    // that commits before the plan.
     let mut open = world.source.connect("postgres").await;
     open.run("BEGIN; INSERT INTO t VALUES (9001, 'open')").await;
     world.run(&["INSERT INTO t VALUES (9000, 'before')"]).await;
@@ -105,7 +107,8 @@ async fn a_sweep_has_what_was_written_since_the_plan_wherever_it_lies() {
         let mut sweep = request(&t, Extent::Sweep { since_xid });
         sweep.at_least = position.at;
         let rows = read(&world.replica(kind).await, sweep).await.unwrap();
-        // 9000 is newer than the open transaction: more than needed does no harm.
+        // Row 9000 is included because its xid is newer than the open transaction's. Extra rows are
+        // harmless.
         assert_eq!(numbers(&rows, "id"), [7, 9, 9_000, 9_001, 9_002]);
     }
 }
@@ -115,7 +118,7 @@ async fn a_sweep_whose_start_is_beyond_comparison_reads_everything() {
     let mut world = World::of(TABLE).await;
     let replica = world.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;
-    // Beyond 2^31 transactions a number seems to be ahead.
+    // Because of wraparound, an xid more than 2^31 transactions old appears to be in the future.
     let now = world.sql.value("SELECT txid_current()").await;
     let since_xid = now.parse::<u32>().unwrap() + 1_000;
     let rows = read(&replica, request(&t, Extent::Sweep { since_xid }))
@@ -142,7 +145,7 @@ async fn only_the_pages_of_a_range_are_read_on_each_major() {
         rest(&mut reader).await.unwrap();
         replica.close_idle();
         let mut after = before;
-        // Counters come when the session has ended.
+        // The statistics are updated once the session has ended.
         while after == before {
             after = world.sql.value(fetched).await.parse().unwrap();
         }
@@ -173,8 +176,10 @@ async fn the_server_of_a_range_at_a_rate_waits_as_long_as_its_reader() {
     assert_eq!(reader.row_count(), 5_000);
 }
 
-/// Up to 14 a session sends its counters when it ends, and a collector takes all in order: once it
-/// has forgotten what it was told to, nothing from before is on its way any more.
+/// Resets the table's statistics on PostgreSQL 14 and older.
+///
+/// There a session sends its counters when it ends, and the statistics collector processes messages
+/// in order. Once the reset is visible, no earlier counters are in flight.
 async fn begin_counters_anew(world: &mut World) {
     let before = world.sql.backend_pid();
     world.sql = world.source.connect("postgres").await;
@@ -208,7 +213,7 @@ async fn sessions_are_named_used_again_and_end_with_a_dropped_reader() {
         "0",
         "the slot goes before the rows"
     );
-    // Two at once are two sessions; a third waits for one of them.
+    // Two concurrent reads use two sessions. A third read waits for one of them.
     let mut one = replica.open(whole(&t)).await.unwrap();
     let two = replica.open(whole(&t)).await.unwrap();
     assert_eq!(
@@ -227,7 +232,7 @@ async fn sessions_are_named_used_again_and_end_with_a_dropped_reader() {
 
 #[tokio::test]
 async fn rows_flow_with_flat_memory_and_a_row_above_the_limit_is_refused() {
-    // The memory of a process is measured: no other test may run in it.
+    // This test measures process memory, so it needs a process of its own.
     const IS_ALONE: &str = "PGCAPTURE_TEST_IS_ALONE";
     if std::env::var_os(IS_ALONE).is_none() {
         let name = "rows_flow_with_flat_memory_and_a_row_above_the_limit_is_refused";

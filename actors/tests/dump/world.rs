@@ -1,4 +1,5 @@
-//! A source with a publication `p`, perhaps a standby, and what was read from them.
+//! Test harness for dumps: a source with publication `p`, an optional standby, and helpers to read
+//! from them.
 
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// A source that has run these statements.
+    /// Starts a source and runs `statements` on it.
     pub(crate) async fn of(statements: &[&str]) -> Self {
         Self::with_settings(&[], statements).await
     }
@@ -51,7 +52,8 @@ impl World {
         world
     }
 
-    /// A source that has run these statements, and a standby that has replayed them.
+    /// Starts a source and a standby, runs `statements` and waits until the standby has replayed
+    /// them.
     pub(crate) async fn with_standby(statements: &[&str]) -> Self {
         Self::with_standby_settings(&[], statements).await
     }
@@ -61,7 +63,7 @@ impl World {
         statements: &[&str],
     ) -> Self {
         let mut world = Self::with_settings(&[("wal_keep_size", "256MB")], &[]).await;
-        // As PostgreSQL has it when nobody says: replay may conflict with a query.
+        // Use PostgreSQL's default, under which replay can conflict with a query.
         let settings = [&[("hot_standby_feedback", "off")], settings].concat();
         world.standby = Some(world.source.standby_with(&settings).await.unwrap());
         world.run(statements).await;
@@ -69,7 +71,6 @@ impl World {
         world
     }
 
-    /// Runs statements one after another on the source.
     pub(crate) async fn run(&mut self, statements: &[&str]) {
         for statement in statements {
             self.sql.run(statement).await;
@@ -128,7 +129,7 @@ impl World {
         Replica::new(self.options(kind).await)
     }
 
-    /// The changes that the slot `s` has, each with the place of its commit.
+    /// Returns the changes in slot `s`, each with its commit LSN.
     pub(crate) async fn changes(
         &mut self,
         binary: bool,
@@ -163,7 +164,8 @@ impl World {
         changes
     }
 
-    /// For reads that must give up. On a busy machine others do too: see [`read_again`].
+    /// Returns a dump source with short timeouts, for reads that must time out. On a busy machine
+    /// other reads can time out too: see [`read_again`].
     pub(crate) async fn impatient(&mut self, kind: ReplicaKind) -> Replica {
         let mut options = self.options(kind).await;
         options.limits.behind_max = Duration::from_millis(300);
@@ -177,7 +179,7 @@ pub(crate) async fn plan(replica: &Replica, name: &str) -> TablePlan {
     replica.plan(&[name.to_owned()]).await.unwrap()
 }
 
-/// The only heap that the name leads to.
+/// Plans `name` and returns the single heap that it resolves to.
 pub(crate) async fn table(replica: &Replica, name: &str) -> DumpTable {
     let mut plan = plan(replica, name).await;
     assert!(plan.problems.is_empty(), "{:?}", plan.problems);
@@ -227,10 +229,10 @@ pub(crate) async fn rest(reader: &mut RangeReader) -> Result<Vec<Change>, ReadEr
     Ok(changes)
 }
 
-/// A rate above what is reached, whose steps are small all the same: 16 KiB.
+/// A rate limit in bytes per second that is never reached, but still gives small steps of 16 KiB.
 const RATE: u64 = 8 << 20;
 
-/// The same range, read in steps.
+/// Adds a rate limit to the request, so that the range is fetched in steps.
 pub(crate) fn in_steps(request: RangeRequest) -> RangeRequest {
     RangeRequest {
         bytes_per_second: Some(RATE),
@@ -238,7 +240,8 @@ pub(crate) fn in_steps(request: RangeRequest) -> RangeRequest {
     }
 }
 
-/// Reads a range by a COPY and once more in steps: rows or error are the same.
+/// Reads a range twice, with COPY and in steps, and asserts that the rows or the error are the
+/// same.
 pub(crate) async fn read(
     replica: &Replica,
     request: RangeRequest,
@@ -255,7 +258,8 @@ pub(crate) async fn read(
     by_copy
 }
 
-/// Reads from an impatient replica that has given up before; only its limits are a reason for another try.
+/// Reads from a dump source with short timeouts. Retries on a timeout and panics on any other
+/// error.
 pub(crate) async fn read_again(replica: &Replica, request: &RangeRequest) -> Vec<Change> {
     let attempt = async || match read_once(replica, request.clone()).await {
         Err(error) if matches!(error.explanation().code, "PGC-E30" | "PGC-E32") => {
@@ -271,7 +275,7 @@ async fn read_once(replica: &Replica, request: RangeRequest) -> Result<Vec<Chang
     rest(&mut reader).await
 }
 
-/// The value of a field of `int4`.
+/// Decodes an `int4` field.
 pub(crate) fn number(field: &Field) -> i32 {
     let Some(Value::Binary(bytes)) = &field.value else {
         panic!("{field:?} is no number");
@@ -279,7 +283,7 @@ pub(crate) fn number(field: &Field) -> i32 {
     i32::from_be_bytes(bytes[..].try_into().unwrap())
 }
 
-/// The values of a column of them, sorted.
+/// Returns the sorted values of an `int4` column.
 pub(crate) fn numbers(changes: &[Change], column: &str) -> Vec<i32> {
     let value = |it: &Change| number(it.new.iter().find(|it| it.name == column).unwrap());
     let mut numbers: Vec<i32> = changes.iter().map(value).collect();
@@ -287,7 +291,6 @@ pub(crate) fn numbers(changes: &[Change], column: &str) -> Vec<i32> {
     numbers
 }
 
-/// The names of the columns of a row.
 pub(crate) fn names(row: &Change) -> Vec<&str> {
     row.new.iter().map(|field| field.name.as_str()).collect()
 }

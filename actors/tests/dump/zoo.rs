@@ -1,4 +1,4 @@
-//! Existing rows have exactly the columns, types and bytes of the change stream.
+//! Tests that dumped rows have exactly the same columns, types and bytes as the change stream.
 
 use pgcapture_actors::postgres::{
     catalog,
@@ -67,7 +67,7 @@ const ZOO: &[&str] = &[
     "INSERT INTO root VALUES (1, 'a', 1.1), (2, 'b', 2.2), (3, 'c', NULL)",
 ];
 
-/// Every table that has rows of its own.
+/// Every table that stores rows itself, with its row count.
 const TABLES: &[(&str, usize)] = &[
     ("kinds", 3),
     ("columns", 3),
@@ -84,7 +84,7 @@ const TABLES: &[(&str, usize)] = &[
 
 async fn zoo(world: &mut World, publication: &str) {
     world.run(ZOO).await;
-    // From 18 on an identity must not hold a generated column that is not published.
+    // Since PostgreSQL 18, a replica identity must not contain an unpublished generated column.
     let has_key = |table| ["columns", "chosen"].contains(&table);
     let without_key = TABLES.iter().filter(|(table, _)| !has_key(*table));
     for (table, _) in without_key {
@@ -97,7 +97,7 @@ async fn zoo(world: &mut World, publication: &str) {
     catalog::create_slot(&mut world.sql, "s").await.unwrap();
 }
 
-/// Updates every row to what it is, and returns what the slot gives, without the old rows.
+/// Runs a no-op update on every row and returns the slot's changes without their old rows.
 async fn streamed(world: &mut World, binary: bool, transcoder: Option<Transcoder>) -> Vec<Change> {
     for (table, _) in TABLES {
         let sql = format!("UPDATE ONLY {table} SET touched = touched");
@@ -111,7 +111,7 @@ async fn streamed(world: &mut World, binary: bool, transcoder: Option<Transcoder
     changes.into_iter().map(without_old).collect()
 }
 
-/// Dumps everything that the publication holds.
+/// Dumps all tables of the publication.
 async fn dumped(replica: &Replica) -> Vec<Change> {
     let plan = plan(replica, "*.*").await;
     assert!(plan.problems.is_empty(), "{:?}", plan.problems);
@@ -163,7 +163,7 @@ async fn agree(world: &mut World, publication: &str, binary: bool) -> Vec<Change
     from_source
 }
 
-/// Columns that are marked as the key of a table.
+/// Returns the columns of `table` that are flagged as key columns.
 fn key(rows: &[Change], table: &str) -> Vec<String> {
     let change = rows.iter().find(|change| change.table == table);
     let fields = change.unwrap().new.iter().filter(|field| field.key);
@@ -199,7 +199,8 @@ async fn rows_are_those_of_the_stream_in_text_form() {
     assert_eq!(count(&rows, "kinds"), 3);
 }
 
-/// Types that have their binary form only where PostgreSQL sends it: geometry, networks, arrays and the like.
+/// Columns whose types have a binary form only if PostgreSQL sends one: geometric types, network
+/// types, arrays and the like.
 const RARE: &[&str] = &[
     "d", "e", "f", "g", "h", "l", "m", "n", "p", "q", "r", "s", "t", "u", "v", "w", "x", "y", "z",
     "aa", "ac", "ah", "am", "at", "au", "av", "aw", "ax",
@@ -216,7 +217,7 @@ async fn a_stream_of_texts_has_the_binary_form_of_common_types() {
     };
     let transcoder = world.sql.transcoder(form).await.unwrap();
     let texts = streamed(&mut world, false, transcoder).await;
-    // The second time the rows of both times came.
+    // The second read returns the changes of both rounds of updates.
     assert_eq!(texts.len(), binary.len() * 2);
     for (binary, text) in binary.iter().zip(&texts) {
         for (binary, text) in binary.new.iter().zip(&text.new) {
@@ -229,7 +230,7 @@ async fn a_stream_of_texts_has_the_binary_form_of_common_types() {
     }
 }
 
-/// Generated columns are of the stream, and of the dump, where the publication says so.
+/// Generated columns appear in the stream and in the dump only if the publication includes them.
 #[tokio::test]
 async fn generated_columns_are_dumped_where_they_are_published_on_each_major() {
     let mut world = World::with_settings(&[("wal_keep_size", "256MB")], &[]).await;
@@ -257,7 +258,8 @@ async fn column_lists_and_row_filters_are_those_of_the_publication_on_each_major
     ])
     .await;
     let has_lists = world.sql.server_version() >= V15;
-    // 14 publishes whole tables: then every column and row is there, in the root's order.
+    // PostgreSQL 14 publishes only whole tables, so expect every row and every column, in the
+    // root's column order.
     let (tables, columns, ids, leaf_ids): (_, &[&str], &[i32], &[i32]) = if has_lists {
         let tables = "other.t (id, \"Ab c\") WHERE (id <> 2), root WHERE (id % 2 = 0 OR id = 1)";
         (tables, &["id", "Ab c"], &[1, 3], &[1, 2, 4, 6, 8])
@@ -286,7 +288,7 @@ async fn column_lists_and_row_filters_are_those_of_the_publication_on_each_major
         rows.iter()
             .all(|row| row.table == "root" && row.new[0].name == "id")
     );
-    // A range of pages keeps the filter.
+    // The row filter also applies to a page range.
     let rows = read(&replica, pages(&leaf, 0, 0)).await.unwrap();
     assert_eq!(rows.len(), leaf_ids.len());
 }

@@ -1,5 +1,6 @@
-//! How long a session may hold up a dump, and a dump a session: the log is in memory, the source of
-//! ranges is scripted.
+//! Tests of the timeouts that limit how long a session can block a dump, and a dump a session.
+//!
+//! The change log is in memory and the range source is scripted.
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,10 +36,9 @@ use tokio::{sync::mpsc, time::Instant};
 
 use super::paused::{run, shop};
 
-/// A wait ends at its limit, but for the hand-overs between tasks, which take no time here.
+/// Tolerance for timeouts. Handoffs between tasks take no time on the paused clock.
 const SLACK: Duration = Duration::from_millis(500);
 
-/// Rows of a batch.
 const BATCH_ROWS: usize = 100;
 
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl UriResolver for Shop {
     }
 }
 
-/// What a consumer says.
+/// A consumer's request stream.
 struct Requests(mpsc::Receiver<Result<Ack, Requested>>);
 
 #[async_trait]
@@ -75,12 +75,12 @@ impl RequestSource for Requests {
 struct Consumer {
     requests: mpsc::Sender<Result<Ack, Requested>>,
     deliveries: Deliveries,
-    /// What came and was not looked at.
+    /// Messages that were received but not yet returned by `next`.
     rest: Vec<CaptureMessage>,
 }
 
 impl Consumer {
-    /// The next message. Time passes until it comes.
+    /// Returns the next message. The paused clock advances until it arrives.
     async fn next(&mut self) -> CaptureMessage {
         while self.rest.is_empty() {
             let chunk = self.deliveries.next().await.unwrap().unwrap();
@@ -95,14 +95,14 @@ impl Consumer {
         self.rest.remove(0)
     }
 
-    /// The next change, which must not be a row.
+    /// Returns the LSN of the next message, which must be a change and not a dumped row.
     async fn change_at(&mut self) -> u64 {
         let lsn = self.next().await.checkpoint.unwrap().lsn;
         assert_ne!(lsn, 0, "a row");
         lsn
     }
 
-    /// The next row, answered or not.
+    /// Receives the next dumped row and acknowledges it if `is_answered` is set.
     async fn row(&mut self, is_answered: bool) {
         let checkpoint = self.next().await.checkpoint.unwrap();
         assert_eq!(checkpoint.lsn, 0, "a change");
@@ -116,7 +116,7 @@ impl Consumer {
     }
 }
 
-/// A gateway whose source of ranges is the test.
+/// A gateway whose range source is controlled by the test.
 struct World {
     gateway: GatewayHandle,
     writer: Box<dyn LogWriter>,
@@ -124,12 +124,12 @@ struct World {
 }
 
 impl World {
-    /// One range is due; the consumer had the changes up to position 10.
+    /// Schedules one range and publishes a change at LSN 10.
     async fn new() -> Self {
         Self::wanting(DumpOptions::DEFAULT_PARALLEL).await
     }
 
-    /// The same for a dump that wants so many ranges read at once.
+    /// Like `new`, for a dump that reads `parallel` ranges concurrently.
     async fn wanting(parallel: u32) -> Self {
         let log = MemoryLog::new(MemoryLogOptions::default());
         let mut script = script();
@@ -149,7 +149,7 @@ impl World {
         world
     }
 
-    /// Appends a transaction of one change.
+    /// Appends a transaction with a single change.
     async fn publish(&mut self, lsn: u64) {
         let change = Change {
             schema: "public".to_owned(),
@@ -186,7 +186,7 @@ impl World {
         }
     }
 
-    /// Waits until the subscription has so many sessions.
+    /// Waits until the subscription has `count` sessions.
     async fn until_joined(&self, count: usize) {
         loop {
             let all = self.gateway.subscriptions().await.unwrap();
@@ -197,12 +197,12 @@ impl World {
         }
     }
 
-    /// Opens the range that is due.
+    /// Opens the next scheduled range with its snapshot at LSN `at`.
     async fn open(&mut self, at: u64) -> mpsc::Sender<RowEvent> {
         self.script.opening().await.unwrap().at(Lsn(at))
     }
 
-    /// Waits until the range was given up, and tells why and how long that took.
+    /// Waits until the range is abandoned. Returns the reason and the time since `since`.
     async fn given_up(&mut self, since: Instant) -> (GivenUp, Duration) {
         match self.script.ended().await.unwrap() {
             Ended::GivenUp(_, reason) => (reason, since.elapsed()),
@@ -219,7 +219,7 @@ fn encoded(change: Change) -> Vec<u8> {
     message.encode_to_vec()
 }
 
-/// A batch of rows of so many bytes each.
+/// Returns a batch of rows of about `bytes` bytes each.
 fn rows(bytes: usize) -> RowEvent {
     let change = Change {
         schema: "public".to_owned(),
@@ -241,7 +241,7 @@ fn assert_about(took: Duration, limit: Duration) {
     assert!(range.contains(&took), "{took:?} instead of {limit:?}");
 }
 
-/// `Start` at the oldest entry, for one that has not come before.
+/// Parameter that starts a new subscription at the oldest entry.
 const EARLIEST: (&str, &str) = ("Start", "earliest");
 
 #[test]
@@ -253,13 +253,13 @@ fn a_lone_consumer_that_takes_nothing_loses_its_range_in_time() {
         let sender = world.open(11).await;
         let since = Instant::now();
         let sending = async {
-            // Until nobody wants more.
+            // Send until the receiver is dropped.
             while sender.send(rows(100_000)).await.is_ok() {}
         };
         let ((reason, took), ()) = tokio::join!(world.given_up(since), sending);
         assert!(matches!(reason, GivenUp::Stalled), "{reason:?}");
         assert_about(took, STALL_ALONE_MAX);
-        // It gets what was on its way, and then the changes.
+        // The consumer receives the rows that were in flight, then the changes.
         world.publish(20).await;
         let mut lsn = 0;
         while lsn == 0 {
@@ -278,7 +278,7 @@ fn a_lone_consumer_that_takes_and_answers_slowly_keeps_its_range() {
         let sender = world.open(11).await;
         sender.send(rows(1)).await.unwrap();
         sender.send(RowEvent::End).await.unwrap();
-        // Answers come at the end, much later than a stall beside others would allow.
+        // Acknowledge only at the end, long after the stall timeout of a shared subscription.
         for _ in 0..BATCH_ROWS {
             consumer.row(false).await;
         }
@@ -304,7 +304,7 @@ fn a_consumer_that_waits_for_a_silent_reader_keeps_its_range() {
         let _other = world.join(&[]).await;
         world.until_joined(2).await;
         let sender = world.open(11).await;
-        // A sweep that finds nothing.
+        // Simulates a sweep that finds no rows.
         let end = async {
             tokio::time::sleep(STALL_ALONE_MAX * 3).await;
             sender.send(RowEvent::End).await.unwrap();
@@ -330,11 +330,13 @@ fn beside_another_a_consumer_that_answers_nothing_loses_its_range_sooner() {
         let since = Instant::now();
         let mut other = world.join(&[]).await;
         world.until_joined(2).await;
-        // The lone one waited for a change already; on its own stream it comes after the rows.
+        // The first session was already waiting for a change. On its own stream the change follows
+        // the rows.
         world.publish(20).await;
         assert_eq!(silent.change_at().await, 20);
         world.publish(30).await;
-        // Whoever has room gets it, but not before the rows are answered or given up.
+        // Any session with capacity can get this change, but only after the rows are acknowledged
+        // or abandoned.
         let change = async {
             let lsn = tokio::select! {
                 lsn = other.change_at() => lsn,
@@ -366,7 +368,7 @@ fn a_session_with_a_time_out_loses_rows_that_it_leaves_unanswered() {
         consumer.row(false).await;
         let (reason, took) = world.given_up(since).await;
         assert!(matches!(reason, GivenUp::Stalled), "{reason:?}");
-        // It is looked at four times within the time-out.
+        // The timeout is checked four times per period.
         let range = Duration::from_secs(20)..Duration::from_secs(26);
         assert!(range.contains(&took), "{took:?}");
     });
@@ -388,7 +390,7 @@ fn changes_wait_for_a_range_to_be_opened_only_so_long() {
         assert_about(took, HOLD_MAX);
         assert_about(waited, HOLD_MAX);
         assert_eq!(lsn, 20);
-        // Whoever opens it hears that nobody waits.
+        // The task that opens the range is notified of the cancellation.
         opening.cancelled().await;
         world.publish(30).await;
         assert_eq!(consumer.change_at().await, 30);
@@ -405,7 +407,7 @@ fn a_range_waits_for_the_changes_before_it_only_so_long() {
         let mut world = World::new().await;
         let mut consumer = world.join(&[EARLIEST]).await;
         assert_eq!(consumer.change_at().await, 10);
-        // The log never comes so far.
+        // The change log never reaches this LSN.
         let since = Instant::now();
         let sender = world.open(1_000).await;
         let (reason, took) = world.given_up(since).await;
@@ -433,14 +435,14 @@ fn as_many_ranges_are_read_as_the_dump_wants_and_a_stuck_consumer_stops_them_all
         }
         let fifth = tokio::time::timeout(SLACK, world.script.opening()).await;
         assert!(fifth.is_err(), "more are open than are wanted");
-        // Each has room for so many batches and no more: the consumer takes nothing.
+        // The consumer reads nothing, so each range can buffer only a bounded number of batches.
         for reader in &readers[1..] {
             for _ in 0..ROW_BATCHES_WAITING_MAX {
                 reader.try_send(rows(1)).unwrap();
             }
             reader.try_send(rows(1)).unwrap_err();
         }
-        // They come one after another, and the next is opened for each that was delivered.
+        // Ranges are delivered one at a time. Each delivered range lets another one open.
         for index in 0..RANGES {
             let reader = match readers.get(index) {
                 Some(reader) => reader.clone(),

@@ -1,4 +1,5 @@
-//! A session whose log is nowhere: it is told to come again, soon, whatever happens to its node.
+//! Tests that a session whose change log is unavailable is promptly told to retry, whatever happens
+//! to its node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,10 +24,10 @@ use tokio::{
 
 use super::paused::{run, shop};
 
-/// Longer than any take-over, shorter than anybody's patience.
+/// Longer than any failover, but shorter than a client is expected to wait.
 const SILENT_MAX: Duration = Duration::from_secs(15);
 
-/// Every subscription has a cursor, and whoever loads one is seen.
+/// A store that has a committed position for every subscription and signals each load.
 #[derive(Debug, Default)]
 struct Loaded(Arc<Notify>);
 
@@ -53,7 +54,7 @@ impl CursorStore for Loaded {
     }
 }
 
-/// A log that no node has.
+/// Resolves every URI to a change log that no node hosts.
 #[derive(Debug)]
 struct Lost {
     log: Arc<RoutedLog>,
@@ -83,7 +84,7 @@ impl UriResolver for Lost {
     }
 }
 
-/// Asks for `shop`, and nothing more.
+/// A request stream that sends only the init request for `shop`.
 struct Asks(Option<CaptureInit>);
 
 #[async_trait]
@@ -96,7 +97,7 @@ impl RequestSource for Asks {
     }
 }
 
-/// A gateway, and a session that waits for the log.
+/// Starts a gateway and a session that waits for the change log.
 async fn opening() -> (GatewayHandle, Deliveries) {
     let cursors = Loaded::default();
     let loaded = Arc::clone(&cursors.0);

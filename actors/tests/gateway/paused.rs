@@ -1,8 +1,9 @@
-//! What the gateway's tests share. Their time stands still, and jumps to the next thing that is due whenever everybody waits.
+//! Shared helpers of the gateway tests. The clock is paused and jumps to the next timer whenever
+//! all tasks are idle.
 
 use pgcapture_actors::cursors::SubscriptionId;
 
-/// Runs a test as a node runs, with time paused.
+/// Runs a test on an actix system, as a node does, with the clock paused.
 pub(crate) fn run(test: impl Future<Output = ()>) {
     let runtime = || {
         tokio::runtime::Builder::new_current_thread()

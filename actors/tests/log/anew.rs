@@ -1,4 +1,5 @@
-//! A log that is started anew, and a crash in the middle of that: it is the old one or the new one.
+//! Tests of resetting a change log. A crash during the reset must leave either the old log or the
+//! new one.
 
 use std::{
     env, fs,
@@ -23,7 +24,7 @@ use super::{
 
 const ROUNDS: u32 = 15;
 
-/// Transactions between two starts, and how far the next one is ahead.
+/// Distance between two resets, in transaction numbers.
 const STRIDE: u64 = 10;
 
 fn open(directory: &Path) -> Result<Arc<EmbeddedLog>, LogError> {
@@ -52,7 +53,8 @@ async fn what_a_crash_left_of_the_old_log_is_removed() {
     append_all(&mut writer, 50..=51, 1).await;
     log.close().await;
 
-    // The new segment has its name, the old ones are still there.
+    // Simulate a crash after the new segment got its final name but before the old ones were
+    // removed.
     copy_segments(kept.path(), directory.path());
     let log = open(directory.path()).unwrap();
     assert_eq!(log.extent().segments, 1);
@@ -64,7 +66,7 @@ async fn what_a_crash_left_of_the_old_log_is_removed() {
     assert_eq!(left.len(), 2, "the lock and a segment: {left:?}");
 }
 
-/// Not a test of its own: the writer that [`a_kill_leaves_the_old_log_or_the_new_one`] kills.
+/// Not a test: this is the writer process that [`a_kill_leaves_the_old_log_or_the_new_one`] kills.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs as the child process of another test"]
 async fn writer_that_is_killed() {
@@ -94,7 +96,7 @@ async fn a_kill_leaves_the_old_log_or_the_new_one() {
         let log = open(directory.path()).unwrap_or_else(|error| panic!("{why}: {error}"));
         let found = read(&*log, Start::Earliest).await;
         let tail = *log.tail().borrow();
-        // One start of the log, from its first transaction on, none of another one.
+        // All entries belong to the same reset and start at its first transaction.
         let from = tail.resume_lsn.0 / 100 / STRIDE * STRIDE;
         assert!(from >= told, "{why}: {tail:?}");
         let place = |checkpoint: &Checkpoint| checkpoint.lsn.0 / 100 / STRIDE * STRIDE;
@@ -113,7 +115,8 @@ async fn a_kill_leaves_the_old_log_or_the_new_one() {
     }
 }
 
-/// Runs a writer until it has told `lines` starts, kills it, and returns the last one told.
+/// Runs a writer until it has reported `lines` resets, then kills it. Returns the first transaction
+/// number of the last reported reset.
 fn run_and_kill(directory: &Path, lines: usize) -> u64 {
     let mut child = start_writer(module_path!(), directory);
     let output = BufReader::new(child.stdout.take().unwrap());

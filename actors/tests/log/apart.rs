@@ -1,4 +1,5 @@
-//! A log that is written in one way and read in another, for the contract test of what only reads.
+//! A change log that is written through one implementation and read through another, so that
+//! read-only implementations can run the contract tests.
 
 use std::sync::Arc;
 
@@ -9,7 +10,6 @@ use pgcapture_actors::log::{
 use pgcapture_engine::checkpoint::Epoch;
 use tokio::sync::watch;
 
-/// Written through `written`, read through `read`.
 #[derive(Debug)]
 pub(crate) struct Apart {
     pub(crate) written: Arc<dyn ChangeLog>,
@@ -24,7 +24,7 @@ impl ChangeLog for Apart {
 
     async fn open_reader(&self, start: Start) -> Result<Box<dyn LogReader>, LogError> {
         if start == Start::Latest {
-            // The end is shown a moment after it moved.
+            // The read side's tail lags slightly behind the write side's.
             let durable = self.written.tail().borrow().last;
             let mut shown = self.read.tail();
             let reached = shown.wait_for(|tail| tail.last >= durable).await;

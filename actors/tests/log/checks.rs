@@ -1,4 +1,4 @@
-//! The checks that every backend passes. Each takes an empty log.
+//! Contract checks that every change log backend must pass. Each check takes an empty log.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ use super::rows::{
 
 pub(crate) type Log = Arc<dyn ChangeLog>;
 
-/// Makes a module with a test for each check. `$make` gives an empty log and what must live as long, or nothing where
-/// there is no such backend.
+/// Defines a module with one test per check. `$make` returns an empty log and a guard that must
+/// live as long as the log, or `None` if the backend is unavailable.
 macro_rules! contract {
     ($backend:ident, $make:expr) => {
         checks::contract!($backend, $make;
@@ -180,7 +180,8 @@ pub(crate) async fn a_dropped_call_of_next_loses_nothing(log: Log) {
     let wanted = checkpoints(1..=300, 2);
     let mut dropped = 0;
     while seen.len() < wanted.len() {
-        // Polled once and dropped; every second call is awaited so that the test ends.
+        // Poll once and drop the future. If it was pending, await the next call so that the test
+        // makes progress.
         match reader.next().now_or_never() {
             Some(batch) => collect(&batch.unwrap(), &mut seen),
             None => {
@@ -293,7 +294,7 @@ pub(crate) async fn readers_of_a_log_started_anew_are_told_or_go_on(log: Log) {
     let waiting = at_the_tail.next();
     let (told, _) = tokio::join!(waiting, writer.reset(before(50)));
     assert!(matches!(told, Err(LogError::Removed { .. })), "{told:?}");
-    // What it had read already may come; then it is told.
+    // The reader may still return batches that it had already read, and then gets the error.
     let told = loop {
         match behind.next().await {
             Ok(_) => {}
@@ -303,7 +304,7 @@ pub(crate) async fn readers_of_a_log_started_anew_are_told_or_go_on(log: Log) {
     assert!(matches!(told, LogError::Removed { .. }), "{told:?}");
     assert_eq!(ahead.try_next().await.unwrap(), None);
 
-    // Where nothing lay between, a reader at the tail lacks nothing.
+    // If the reset skips no entries, a reader at the tail misses nothing and continues.
     append_all(&mut writer, 50..=60, 1).await;
     let mut at_the_tail = log.open_reader(Start::Latest).await.unwrap();
     let last = log.tail().borrow().last;
@@ -320,7 +321,7 @@ pub(crate) async fn readers_of_a_log_started_anew_are_told_or_go_on(log: Log) {
     );
     let after = Start::After(last.unwrap());
     assert_eq!(read(&*log, after).await, checkpoints(70..=72, 1));
-    // What it had fetched already may come, whole; else it is told.
+    // The reader either returns a complete batch that it had already fetched, or gets the error.
     match ahead.next().await {
         Ok(batch) => {
             let first = batch.span.map(|(first, _)| first);

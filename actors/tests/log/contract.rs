@@ -1,4 +1,4 @@
-//! The contract of a change log: every backend passes the same checks.
+//! Runs the change log contract checks against every backend.
 
 use pgcapture_actors::log::{
     embedded::{EmbeddedLog, EmbeddedLogOptions},
@@ -24,7 +24,7 @@ fn embedded() -> Option<(Log, tempfile::TempDir)> {
     })
 }
 
-/// Without a cache everything is read from the files.
+/// Disables the tail cache, so that all reads go to the files.
 fn embedded_from_files() -> Option<(Log, tempfile::TempDir)> {
     embedded_with(EmbeddedLogOptions {
         tail_cache_bytes: 0,
@@ -38,7 +38,8 @@ fn embedded_with(options: EmbeddedLogOptions) -> Option<(Log, tempfile::TempDir)
     Some((log, directory))
 }
 
-/// Each check has a topic of its own; none without Pulsar, which the output tells.
+/// Opens a log in a new topic. Returns `None`, with a note in the test output, if Pulsar is
+/// unavailable.
 async fn pulsar(tail_cache_bytes: usize) -> Option<(Log, ())> {
     let pulsar = pgcapture_world::Pulsar::shared().await.unwrap()?;
     let topic = pulsar.topic(&format!("contract-{:016x}", rand::random::<u64>()));
@@ -50,7 +51,7 @@ async fn pulsar(tail_cache_bytes: usize) -> Option<(Log, ())> {
 }
 
 checks::contract!(in_a_topic, pulsar(1 << 20).await);
-// Without a cache everything is read from the topic.
+// Without the tail cache, all reads go to the topic.
 checks::contract!(in_a_topic_without_cache, pulsar(0).await);
 
 checks::contract!(in_segments, embedded());

@@ -1,7 +1,8 @@
-//! `kill -9` in the middle of writes: what was told durable is there, whole, once and in order.
+//! Tests `kill -9` during writes: every transaction reported as durable must survive complete, once
+//! and in order.
 //!
-//! The test starts its own binary as the writer; the writer prints what became durable, and dies
-//! at a random moment, many times over the same log.
+//! The test runs its own binary as the writer. The writer prints what has become durable and is
+//! killed at a random moment. This repeats many times on the same log.
 
 use std::{
     env,
@@ -37,7 +38,7 @@ fn open(directory: &Path) -> Result<Arc<EmbeddedLog>, LogError> {
     EmbeddedLog::open(directory, options)
 }
 
-/// Rows of a transaction: small ones, and some that fill a good part of a segment.
+/// Returns the row count of a transaction. Most are small, and some fill a large part of a segment.
 const fn rows_of(number: u64) -> u32 {
     if number.is_multiple_of(97) {
         400
@@ -50,7 +51,7 @@ fn number_of(last: Option<Checkpoint>) -> u64 {
     last.map_or(0, |last| last.lsn.0 / 100)
 }
 
-/// Not a test of its own: the writer that [`what_was_durable_survives_kill_nine`] kills.
+/// Not a test: this is the writer process that [`what_was_durable_survives_kill_nine`] kills.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs as the child process of another test"]
 async fn writer_that_is_killed() {
@@ -97,7 +98,7 @@ async fn what_was_durable_survives_kill_nine() {
         let newest = number_of(tail.last);
         assert!(newest >= told, "{why}: only {newest} is there");
         assert_eq!(tail.epoch, Epoch(u64::from(round)), "{why}");
-        // All of what is new, with a few of the transactions verified before.
+        // Check all new transactions and a few that were already verified.
         let from = verified.max(1_u64).saturating_sub(20).max(1);
         assert_eq!(
             read(&*log, Start::AtLsn(commit_lsn(from))).await,
@@ -123,15 +124,15 @@ fn expected(from: u64, to: u64) -> Vec<Checkpoint> {
         .collect()
 }
 
-/// Runs a writer until it has told `lines` times what is durable, kills it, and returns the last
-/// transaction that it told.
+/// Runs a writer until it has printed `lines` durability reports, then kills it. Returns the last
+/// transaction reported as durable.
 fn run_and_kill(directory: &Path, lines: usize) -> u64 {
     let mut child = start_writer(module_path!(), directory);
     let mut output = BufReader::new(child.stdout.take().unwrap());
     let mut told = 0;
     let mut seen = 0;
     let mut line = String::new();
-    // The harness prints lines of its own before the first one.
+    // The test runner prints its own lines before the first report.
     while seen <= lines && output.read_line(&mut line).unwrap() > 0 {
         if let Some(number) = durable(&line) {
             told = number;
@@ -147,12 +148,12 @@ fn run_and_kill(directory: &Path, lines: usize) -> u64 {
     child.wait().unwrap();
     let mut rest = String::new();
     output.read_to_string(&mut rest).unwrap();
-    // The last line may be cut.
+    // The last line may be truncated.
     let whole = rest.rsplit_once('\n').map_or("", |(whole, _)| whole);
     whole.lines().filter_map(durable).fold(told, u64::max)
 }
 
-/// Reads `durable 7`, which may stand after what the harness has printed on the same line.
+/// Parses `durable 7`, which may follow output of the test runner on the same line.
 fn durable(line: &str) -> Option<u64> {
     let (_, number) = line.split_once("durable ")?;
     number.trim_end().parse().ok()

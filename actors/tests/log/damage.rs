@@ -1,4 +1,5 @@
-//! Damaged files of the embedded log: what a crash left is cut, what had been durable is never.
+//! Tests of damaged embedded log files. A torn write left by a crash is truncated, but durable data
+//! never is.
 
 use std::{
     fs,
@@ -19,14 +20,14 @@ use super::{
     rows::{append_all, checkpoints, collect, read, transaction},
 };
 
-/// Transactions of [`crashed`]; each is one block and one sync of its own.
+/// Number of transactions in [`crashed`]. Each has its own block and its own sync.
 const WRITTEN: u64 = 5;
 
 fn open(directory: &Path) -> Result<Arc<EmbeddedLog>, LogError> {
     EmbeddedLog::open(directory, small_segments())
 }
 
-/// A log with [`WRITTEN`] transactions that was closed properly.
+/// Creates a cleanly closed log with [`WRITTEN`] transactions.
 async fn closed() -> TempDir {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path()).unwrap();
@@ -38,14 +39,14 @@ async fn closed() -> TempDir {
     directory
 }
 
-/// The same, ended by a crash right after the last sync: without the mark of a log at rest.
+/// Like `closed`, but without the clean-shutdown mark, as after a crash right after the last sync.
 async fn crashed() -> TempDir {
     let directory = closed().await;
     erase_mark(&last_segment(directory.path()));
     directory
 }
 
-/// A closed log of 300 transactions with five rows.
+/// Creates a closed log of 300 transactions with five rows each.
 async fn several_segments() -> TempDir {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path()).unwrap();
@@ -69,7 +70,7 @@ fn last_segment(directory: &Path) -> PathBuf {
     segments(directory).pop().unwrap()
 }
 
-/// Where the blocks of a segment begin and where the last one ends, as places in the file.
+/// Returns the file offset of each block in a segment, followed by the end of the last block.
 fn boundaries(segment: &Path) -> Vec<u64> {
     let bytes = fs::read(segment).unwrap();
     let mut places = vec![HEADER_PAGE_BYTES];
@@ -86,7 +87,7 @@ fn boundaries(segment: &Path) -> Vec<u64> {
     }
 }
 
-/// Where the last block of a log begins and ends.
+/// Returns the start and end offsets of the log's last block.
 fn last_block(directory: &Path) -> (u64, u64) {
     let [.., start, end] = boundaries(&last_segment(directory))[..] else {
         panic!("blocks")
@@ -101,7 +102,8 @@ fn flip(file: &Path, place: u64) {
     file.write_all_at(&[byte[0] ^ 0x10], place).unwrap();
 }
 
-/// The log opens with the first `kept` transactions, takes more, and opens with those again.
+/// Asserts that the log opens with the first `kept` transactions, accepts more, and still has all
+/// of them after reopening.
 async fn is_whole_up_to(directory: &Path, kept: u64, what: &str) {
     let log = open(directory).unwrap_or_else(|error| panic!("{what}: {error}"));
     assert_eq!(
@@ -151,7 +153,8 @@ async fn a_write_cut_at_any_byte_leaves_the_blocks_before_it() {
 async fn any_damage_in_the_last_unattested_block_cuts_it() {
     let original = crashed().await;
     let (start, end) = last_block(original.path());
-    // Magic, checksums, length, counts, epoch, offsets, span, and the payload's first and last.
+    // Covers the magic, checksums, length, counts, epoch, offsets and span, and the first and last
+    // payload byte.
     for place in (start..start + 96).step_by(4).chain([start + 96, end - 1]) {
         let copy = copy_of(original.path());
         flip(&last_segment(copy.path()), place);
@@ -198,8 +201,8 @@ async fn what_was_cut_never_comes_back() {
     let original = crashed().await;
     let segment = last_segment(original.path());
     let places = boundaries(&segment);
-    // Two blocks of one group that was never synced, the first of them lost: the second is good
-    // and carries the durable offset of before the group.
+    // Simulate an unsynced group of two blocks whose first block was lost. The second block is
+    // intact and carries the durable offset from before the group.
     let log = open(original.path()).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     writer.append(transaction(WRITTEN + 1, 2)).await.unwrap();
@@ -217,7 +220,7 @@ async fn what_was_cut_never_comes_back() {
     file.write_all_at(&vec![0; (second - lost) as usize], lost)
         .unwrap();
     assert!(end > second);
-    // The place of the lost block is taken by one of exactly its length.
+    // Overwrite the lost block with a new block of exactly the same length.
     let log = open(original.path()).unwrap();
     assert_eq!(
         read(&*log, Start::Earliest).await,

@@ -1,6 +1,7 @@
-//! The embedded log on a disk that is full or read-only, and in a directory that is taken.
+//! Tests of the embedded log on a full or read-only disk, and in a directory that is already in
+//! use.
 //!
-//! The filesystems are real: a tmpfs is mounted for each test, which takes root.
+//! The filesystems are real: each test mounts a tmpfs, which requires root.
 
 use std::{
     fs,
@@ -33,9 +34,9 @@ use super::rows::{
 };
 use crate::support::wait::{soon, watch_for};
 
-/// A small filesystem of its own, for one log.
+/// A small dedicated filesystem for one log.
 struct Mounted {
-    // Goes before its folder.
+    // Declared first, so that it is unmounted before the folder is removed.
     disk: Disk,
     folder: TempDir,
 }
@@ -51,7 +52,7 @@ impl Mounted {
         self.folder.path().join("log")
     }
 
-    /// Fills the disk but for `left` bytes.
+    /// Fills the disk, leaving `left` bytes free.
     fn fill(&self, left: usize) {
         let spared = self.folder.path().join("spared");
         fs::write(&spared, vec![0; left]).unwrap();
@@ -141,7 +142,7 @@ async fn a_log_closed_on_a_full_disk_keeps_what_was_durable() {
     let tail = *log.tail().borrow();
     drop(log);
 
-    // Even the disk as full as it is: what is there can be read.
+    // The log can be opened and read while the disk is still full.
     let log = open(&mounted.log_directory()).unwrap();
     assert_eq!(*log.tail().borrow(), tail);
     let mut reader = log.open_reader(Start::Earliest).await.unwrap();
@@ -164,7 +165,7 @@ async fn a_log_with_a_size_limit_never_fills_its_disk() {
     assert_eq!(*log.health().borrow(), LogHealth::Writable);
 }
 
-/// Consumers that have done with everything up to a transaction.
+/// Reports that all consumers have processed everything up to this transaction number.
 #[derive(Debug, Default)]
 struct UpTo(AtomicU64);
 
@@ -187,13 +188,13 @@ async fn a_disk_smaller_than_the_retention_keeps_what_a_consumer_lacks_and_no_mo
     };
     let log = EmbeddedLog::open(mounted.log_directory(), options).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
-    // All of it is more than the disk holds.
+    // These transactions exceed the disk's capacity.
     consumers.0.store(2_000, Ordering::SeqCst);
     soon("the writing", append_all(&mut writer, 1..=2_000, 5)).await;
     assert_eq!(*log.health().borrow(), LogHealth::Writable);
     assert!(log.is_short());
     assert!(log.extent().earliest.unwrap().lsn > commit_lsn(1));
-    // What somebody lacks is not let go: the source waits instead.
+    // Entries that a consumer still needs are not removed. The writer blocks instead.
     let mut writing = spawn(TaskKind::Tool, "writing", async move {
         append_all(&mut writer, 2_001..=5_000, 5).await;
     });
@@ -236,7 +237,7 @@ async fn a_read_only_disk_is_told_with_the_path() {
     let mounted = Mounted::new("2m");
     let log = open(&mounted.log_directory()).unwrap();
     log.close().await;
-    // A child that another test is starting has the files of the log open until its `exec`.
+    // A child process that another test is spawning holds the log's files open until its `exec`.
     let remounted = until("no file to be open for writing", async || {
         let remounted = mounted.disk.make_read_only();
         remounted.map_err(|error| format!("{error:#}"))
@@ -313,7 +314,7 @@ async fn a_write_that_fails_ends_the_log_and_loses_nothing_durable() {
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, 1..=20, 5).await;
     let mut reader = log.open_reader(Start::Latest).await.unwrap();
-    // Nothing can be created any more, and that is not a matter of space.
+    // Make file creation fail for a reason other than lack of space.
     fs::rename(&directory, &elsewhere).unwrap();
     let mut number = 21;
     let error = loop {
@@ -336,7 +337,7 @@ async fn a_write_that_fails_ends_the_log_and_loses_nothing_durable() {
         matches!(health, LogHealth::Failed { .. })
     })
     .await;
-    // Readers get what was durable, from memory or from files, and are then told.
+    // Readers get all durable entries, from memory or from files, and then the error.
     let durable = log.tail().borrow().last.unwrap().lsn.0 / 100;
     let mut last = 20;
     let end = loop {

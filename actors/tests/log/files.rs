@@ -1,4 +1,4 @@
-//! The directory of an embedded log, and a process that writes to it.
+//! Helpers for an embedded log's directory and for a child process that writes to it.
 
 use std::{
     fs,
@@ -10,10 +10,10 @@ use pgcapture_actors::log::embedded::EmbeddedLogOptions;
 
 use crate::support::process::test_alone;
 
-/// Names the directory to a process that [`start_writer`] has started.
+/// Environment variable that passes the directory to a process started by [`start_writer`].
 pub(crate) const DIRECTORY: &str = "PGCAPTURE_TEST_LOG_DIRECTORY";
 
-/// Segments that some dozen transactions fill.
+/// Options with segments that fill after a few dozen transactions.
 pub(crate) fn small_segments() -> EmbeddedLogOptions {
     EmbeddedLogOptions {
         segment_bytes: 64 << 10,
@@ -30,7 +30,7 @@ pub(crate) fn segments(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Starts the test `writer_that_is_killed` of a module; what it prints can be read.
+/// Runs the module's `writer_that_is_killed` test in a child process with piped stdout.
 pub(crate) fn start_writer(module: &str, directory: &Path) -> Child {
     let mut writer = test_alone(module, "writer_that_is_killed");
     writer.arg("--ignored");

@@ -1,4 +1,4 @@
-//! What the log in memory does for tests beyond the contract.
+//! Tests of the features that the in-memory change log offers to tests beyond the contract.
 
 use futures_util::FutureExt as _;
 use pgcapture_actors::log::{

@@ -1,4 +1,4 @@
-//! Retention of the embedded log: what is removed, and what readers are told.
+//! Tests of the embedded log's retention: which segments are removed, and which errors readers get.
 
 use std::{
     path::{Path, PathBuf},
@@ -61,7 +61,7 @@ async fn an_idle_log_takes_little_space_and_one_that_fills_has_large_segments() 
     }
     drop(writer);
     log.close().await;
-    // The next one goes on growing after a restart.
+    // Segment sizes keep growing after a restart.
     let log = open();
     let mut writer = log.open_writer(Epoch(7)).await.unwrap();
     while newest() == Some(4 << 20) {
@@ -144,7 +144,7 @@ async fn age_removes_closed_segments_while_the_log_is_idle() {
     let log = EmbeddedLog::open(directory.path(), options).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, 1..=500, 4).await;
-    // A later rotation meets segments that are older than the limit.
+    // A later rotation finds segments that are older than the limit.
     append_all(&mut writer, 501..=1_000, 4).await;
     assert!(log.extent().segments < 10, "{:?}", log.extent());
     assert_eq!(

@@ -1,4 +1,4 @@
-//! A log that moves from node to node: its readers return every entry once, in order.
+//! Tests that readers return every entry once and in order while a change log moves between nodes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,7 +33,7 @@ fn routed() -> Option<(Log, World)> {
 
 checks::contract!(contract, routed());
 
-/// A routed log and the hand that moves it.
+/// A routed log and the channel that sets its location.
 struct World {
     routed: Arc<RoutedLog>,
     place: watch::Sender<Place>,
@@ -100,7 +100,7 @@ async fn a_reader_goes_on_at_the_new_place_with_what_it_has_not_returned() {
     let mut reader = world.routed.open_reader(Start::Earliest).await.unwrap();
     let mut seen = Vec::new();
     read_until(&mut reader, &mut seen, checkpoints(1..=3, 3).len()).await;
-    // Decoded again from the second transaction on.
+    // The new owner decodes again from the second transaction.
     let second = memory();
     let mut writer = writer(&second, 2).await;
     world.move_to(&second, 2, false);
@@ -109,7 +109,7 @@ async fn a_reader_goes_on_at_the_new_place_with_what_it_has_not_returned() {
     append_all(&mut writer, 4..=5, 3).await;
     read_until(&mut reader, &mut seen, checkpoints(1..=5, 3).len()).await;
     assert_eq!(seen, checkpoints(1..=5, 3));
-    // And back again.
+    // Move the log back to this node.
     let third = memory();
     let mut writer = self::writer(&third, 3).await;
     world.move_to(&third, 3, true);
@@ -183,7 +183,8 @@ async fn what_was_shown_as_the_end_comes_before_nothing_is_reported() {
     let mut writer = writer(&second, 2).await;
     append_all(&mut writer, 1..=2, 3).await;
     world.move_to(&second, 2, false);
-    // Whatever of it comes from here or from there: `None` may not come before the third.
+    // Whichever location serves the entries, the reader must not return `None` before the third
+    // transaction.
     let mut seen = Vec::new();
     let (read, ()) = tokio::join!(
         async {
@@ -211,7 +212,8 @@ async fn removed_is_told_with_the_earliest_entry() {
     read_until(&mut reader, &mut seen, checkpoints(1..=2, 3).len()).await;
     let (second, mut writer) = filled(6, 2).await;
     second.retain(2);
-    // Its agent has not taken it over: what an earlier life removed says nothing.
+    // The new agent has not opened the log yet, so removals from an earlier epoch must not produce
+    // an error.
     world.move_to(&second, 3, false);
     assert!(reader.next().now_or_never().is_none());
     drop(second.open_writer(Epoch(3)).await.unwrap());
@@ -221,7 +223,7 @@ async fn removed_is_told_with_the_earliest_entry() {
         other => panic!("{other:?}"),
     }
     assert!(writer.flush().await.is_err(), "it was fenced");
-    // Nothing is missing right before the earliest entry.
+    // A reader that starts right before the earliest entry misses nothing.
     let before = pgcapture_engine::ledger::before(earliest);
     let mut reader = world
         .routed
@@ -262,7 +264,7 @@ async fn a_source_that_was_removed_ends_its_readers() {
     drop(failed.await.unwrap());
     let refused = world.routed.open_writer(Epoch(1)).await;
     assert!(matches!(refused, Err(LogError::Closed { .. })));
-    // A source of the same name that comes later is another one.
+    // A later source with the same name is a different source.
     let other = memory();
     let mut writer = writer(&other, 1).await;
     append_all(&mut writer, [1], 0).await;

@@ -1,4 +1,5 @@
-//! Transactions for log tests: real encoded messages whose positions and times follow a rule.
+//! Test transactions for change logs: real encoded messages whose LSNs and times derive from the
+//! transaction number.
 
 use pgcapture_actors::log::{ChangeLog, LogError, LogReader, LogWriter, Start};
 use pgcapture_engine::{
@@ -10,24 +11,21 @@ use pgcapture_engine::{
 use pgcapture_proto::pgcapture::{Begin, Change, Commit, Message, message::Type};
 use prost::Message as _;
 
-/// Commit LSN of the transaction `number`.
 pub(crate) const fn commit_lsn(number: u64) -> Lsn {
     Lsn(number * 100)
 }
 
-/// Commit time of the transaction `number`.
 pub(crate) const fn commit_time(number: u64) -> PgTime {
     PgTime(number as i64 * 1_000)
 }
 
-/// One whole transaction: Begin, `rows` changes of some 200 bytes, Commit.
+/// Builds a complete transaction: Begin, `rows` changes of about 200 bytes each, and Commit.
 pub(crate) fn transaction(number: u64, rows: u32) -> Batch {
     let mut builder = BatchBuilder::default();
     push_transaction(&mut builder, number, rows);
     builder.finish(Lsn(commit_lsn(number).0 + 8), commit_time(number))
 }
 
-/// Appends the transaction `number` to `builder`.
 pub(crate) fn push_transaction(builder: &mut BatchBuilder, number: u64, rows: u32) {
     let lsn = commit_lsn(number);
     let micros = commit_time(number).0.unsigned_abs();
@@ -66,7 +64,7 @@ fn push(builder: &mut BatchBuilder, checkpoint: Checkpoint, kind: EntryKind, inn
     builder.push(checkpoint, kind, &message.encode_to_vec());
 }
 
-/// Appends the transactions `numbers`, one a batch, and waits until they are durable.
+/// Appends the transactions `numbers`, one per batch, and waits until they are durable.
 pub(crate) async fn append_all(
     writer: &mut Box<dyn LogWriter>,
     numbers: impl IntoIterator<Item = u64>,
@@ -78,7 +76,7 @@ pub(crate) async fn append_all(
     writer.flush().await.unwrap();
 }
 
-/// Reads everything that is durable; checks every batch against its own header.
+/// Reads all durable entries and checks each batch against its header.
 pub(crate) async fn read_durable(reader: &mut Box<dyn LogReader>) -> Vec<Checkpoint> {
     let mut seen = Vec::new();
     while let Some(batch) = reader.try_next().await.unwrap() {
@@ -87,12 +85,12 @@ pub(crate) async fn read_durable(reader: &mut Box<dyn LogReader>) -> Vec<Checkpo
     seen
 }
 
-/// The same from a start.
+/// Like `read_durable`, with a new reader at `start`.
 pub(crate) async fn read(log: &dyn ChangeLog, start: Start) -> Vec<Checkpoint> {
     read_durable(&mut log.open_reader(start).await.unwrap()).await
 }
 
-/// A reader is told that what it asks for is gone.
+/// Asserts that opening a reader at `start` fails with `LogError::Removed`.
 pub(crate) async fn assert_removed(log: &dyn ChangeLog, start: Start) {
     let refused = log.open_reader(start).await.err();
     assert!(
@@ -124,7 +122,7 @@ pub(crate) fn checkpoints(numbers: impl IntoIterator<Item = u64>, rows: u32) -> 
     all
 }
 
-/// The place before the transaction `number`; everything earlier is unknown there.
+/// Returns an origin just before transaction `number`. A log reset to it has no earlier entries.
 pub(crate) const fn before(number: u64) -> Origin {
     let lsn = commit_lsn(number);
     Origin {

@@ -1,4 +1,4 @@
-//! Preflight, plan and management on real servers; login and TLS.
+//! Tests of preflight checks, planning, source management, authentication and TLS on real servers.
 
 use std::process::Command;
 
@@ -61,7 +61,8 @@ async fn a_good_source_has_no_problem_and_each_bad_one_its_code() {
     assert_eq!(codes(&mut source, &request(false)).await[0], "PGC-S08");
 }
 
-/// From here on a server raises `wal_level` by itself with the first logical slot.
+/// From this version on, the server raises `wal_level` automatically when the first logical slot is
+/// created.
 const RAISES_WAL_LEVEL_SINCE: u32 = 190_000;
 
 #[tokio::test]
@@ -97,7 +98,7 @@ async fn rights_slots_and_walsenders_that_lack_have_their_codes() {
         .unwrap_err();
     assert_eq!(error.code(), "PGC-S10", "{error}");
     let config = source.config();
-    // The process that was refused keeps the only place until it has ended.
+    // The rejected backend occupies the only walsender slot until it has exited.
     let first = async || {
         let connected = Connection::connect(&config, Replication::Database).await;
         connected.map_err(|error| error.to_string())
@@ -150,8 +151,8 @@ async fn a_plan_makes_the_publication_before_the_slot_and_leaves_bad_tables_out(
     );
 }
 
-/// Where a publication harms the application already, the server and we say the same, and what is advised
-/// mends it.
+/// If a publication already makes the application's updates fail, we must flag the same tables as
+/// the server rejects, and the suggested fix must work.
 #[tokio::test]
 async fn tables_whose_updates_fail_are_found_and_mended_on_each_major() {
     let mut source = Source::start().await;
@@ -197,7 +198,8 @@ async fn tables_whose_updates_fail_are_found_and_mended_on_each_major() {
     }
 }
 
-/// Statistics come minutes after new tables; without them a join may read the whole catalog for each table.
+/// New tables have no statistics for minutes. Without statistics, a join may scan the whole catalog
+/// once per table.
 #[tokio::test]
 async fn what_a_table_costs_does_not_grow_with_their_number() {
     const TABLES: i64 = 400;
@@ -266,7 +268,7 @@ async fn scram_md5_and_clear_passwords_log_in_over_tls_with_every_mode() {
                 .unwrap()
                 .with_password(password.clone());
             let connection = loop {
-                // The server rereads its settings when it gets to it.
+                // The server reloads its configuration asynchronously.
                 match Connection::connect(&config, Replication::Off).await {
                     Err(PgError::Tls { what, .. }) if what.contains("has no TLS") => {}
                     connection => break connection,
@@ -292,7 +294,7 @@ async fn scram_md5_and_clear_passwords_log_in_over_tls_with_every_mode() {
     assert!(matches!(error, PgError::Authentication(_)), "{error}");
 }
 
-/// Gives the server a certificate for `localhost` and returns its file.
+/// Installs a certificate for `localhost` on the server and returns its path.
 fn certify(server: &Server) -> String {
     let data = server.data();
     let file = data.join("server.crt").display().to_string();
@@ -328,7 +330,7 @@ async fn the_mark_of_the_tables_changes_with_them_and_with_nothing_else() {
         ("ALTER TABLE u REPLICA IDENTITY FULL", true),
         ("ALTER PUBLICATION p ADD TABLE u", true),
         ("ALTER PUBLICATION p SET (publish = 'insert, update')", true),
-        // The same number of tables, and of tables of the publication.
+        // This leaves the number of tables and of published tables unchanged.
         (
             "BEGIN; DROP TABLE u; CREATE TABLE u (id int PRIMARY KEY); ALTER PUBLICATION p ADD TABLE u; COMMIT",
             true,

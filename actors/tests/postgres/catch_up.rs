@@ -1,5 +1,5 @@
-//! Catching up a slot by COPY, on real servers: the same bytes as the walsender's, and the real
-//! slot never moves.
+//! Tests of catching up on a slot with COPY, on real servers. The bytes must match the walsender's,
+//! and the real slot must not move.
 
 use pgcapture_actors::postgres::{
     Config, PgError, Replication, ReplicationEvent, SlotCopies, SlotCopy, SlotCopyError,
@@ -10,8 +10,8 @@ use pgcapture_engine::lsn::Lsn;
 use super::source::Source;
 use crate::support::server::{Address as _, Sql as _, connect, refusal};
 
-/// From 18 on a publication that is missing is a warning in the server's log; the agent's watch
-/// notices it by SQL.
+/// Since PostgreSQL 18, a missing publication only causes a warning in the server log. The agent's
+/// monitoring detects it with SQL.
 const PUBLICATION_SKIPPED_SINCE: u32 = 180_000;
 
 type Messages = Vec<(Lsn, Vec<u8>)>;
@@ -49,7 +49,8 @@ async fn copied(copy: &mut SlotCopy, end: Lsn, chunk: u64) -> Messages {
     messages
 }
 
-/// Reads chunks of two copies that take turns until `end`; returns how many were asked for ahead.
+/// Reads chunks until `end`, alternating between two slot copies. Also returns the number of
+/// prefetched chunks.
 async fn copied_in_turns(copies: &mut SlotCopies, end: Lsn, chunk: u64) -> (Messages, usize) {
     let (mut messages, mut ahead_count) = (Vec::new(), 0);
     while copies.is_requested() || copies.position() < end {
@@ -95,7 +96,7 @@ async fn open(config: &Config) -> Result<SlotCopy, SlotCopyError> {
     SlotCopy::open(config, SlotCopyOptions::new("s", "p")).await
 }
 
-/// Opens a copy of the slot, once the session of an earlier one has ended on the server too.
+/// Opens a copy of the slot, retrying until the previous copy's backend has exited.
 async fn opened(config: &Config) -> SlotCopy {
     loop {
         match open(config).await {
@@ -125,7 +126,7 @@ async fn chunks_hold_the_bytes_of_the_walsender_whatever_their_size() {
     assert_eq!(whole.len(), stream.len());
     for (copied, streamed) in whole.iter().zip(&stream) {
         assert!(copied.1 == streamed.1, "payloads differ at {}", copied.0);
-        // The walsender gives descriptions of tables no position.
+        // The walsender sends Relation messages without an LSN.
         let position = if streamed.1[0] == b'R' {
             Lsn::ZERO
         } else {
@@ -143,7 +144,7 @@ async fn chunks_hold_the_bytes_of_the_walsender_whatever_their_size() {
     assert_eq!(after.restart_lsn, before.restart_lsn);
 }
 
-/// Each call describes the table anew; everything else is the same.
+/// Filters out Relation messages, which each call sends again. All other messages are identical.
 fn rows_of(messages: &Messages) -> Messages {
     let rows = messages
         .iter()
@@ -238,7 +239,7 @@ async fn the_copy_ends_with_its_session_and_two_cannot_be() {
     open(&config).await.unwrap();
 }
 
-/// A session that collects a chunk sends nothing, and so does not notice that nobody listens.
+/// A backend sends nothing while it decodes a chunk, so it does not notice that its client is gone.
 #[tokio::test]
 async fn a_copy_that_is_dropped_while_the_server_collects_does_not_outlive_it() {
     let mut source = Source::start().await;

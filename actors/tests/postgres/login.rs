@@ -1,5 +1,5 @@
-//! Logging in as every client of PostgreSQL does: certificates as its manual makes them, files of
-//! passwords, servers that are not the wanted one, settings that a role brings along.
+//! Tests that connecting works as in other PostgreSQL clients: certificates created as in the
+//! PostgreSQL manual, password files, choosing among several hosts, and per-role settings.
 
 use std::{
     fs,
@@ -24,13 +24,13 @@ fn certificate(name: &str) -> PathBuf {
     folder.join(name)
 }
 
-/// Gives the server one of the files with certificates and keys.
+/// Copies a certificate or key fixture into the server's data directory.
 fn give(server: &Server, from: &str, to: &str) {
     fs::copy(certificate(from), server.data().join(to)).unwrap();
     hand_over(server, to);
 }
 
-/// Starts a server that takes connections over TLS alone.
+/// Starts a server that requires TLS, except for the role `plain`.
 async fn server_with_tls() -> Server {
     let mut server = Server::setup()
         .hba("hostssl all signed all cert map=signed")
@@ -60,14 +60,14 @@ async fn server_with_tls() -> Server {
     server
 }
 
-/// Has the server show another certificate.
+/// Restarts the server with another certificate.
 async fn present(server: &mut Server, certificate: &str) {
     server.stop(Stop::Fast).await.unwrap();
     give(server, certificate, "server.crt");
     server.start_again().await.unwrap();
 }
 
-/// Logs in at `db.example.com` and says by which protocol.
+/// Connects with the host name `db.example.com` and returns the TLS version, or `clear`.
 async fn log_in(server: &Server, more: &str) -> Result<String, PgError> {
     let port = server.port();
     let address = format!(
@@ -110,7 +110,7 @@ async fn certificates_as_the_manual_makes_them_are_taken_and_checked() {
                 assert!(is_right, "{shown}, {more}: {found:?}");
             }
         }
-        // Without a check it is encrypted all the same.
+        // The connection is encrypted even without certificate verification.
         assert_eq!(log_in(&server, "sslmode=require").await.unwrap(), "TLSv1.3");
     }
     present(&mut server, "server.crt").await;
@@ -124,7 +124,7 @@ async fn certificates_as_the_manual_makes_them_are_taken_and_checked() {
         .unwrap();
     let error = log_in(&server, &format!("{elsewhere}verify-full")).await;
     assert_eq!(error.unwrap_err().code(), "PGC-S04");
-    // Nobody signs for the authorities of the machine.
+    // No system CA has signed the server's certificate.
     let error = log_in(&server, "sslrootcert=system").await.unwrap_err();
     assert_eq!(error.code(), "PGC-S04", "{error}");
 }
@@ -223,7 +223,7 @@ async fn a_login_goes_as_the_address_allows() {
 async fn the_wanted_one_of_several_servers_is_found() {
     let primary = Server::start().await.unwrap();
     let standby = primary.standby().await.unwrap();
-    // It takes connections and says nothing.
+    // This listener accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let ports = [
         silent.local_addr().unwrap().port(),
@@ -252,7 +252,8 @@ async fn the_wanted_one_of_several_servers_is_found() {
         (only(&standby_port), "primary", Err("is a standby")),
         (only(&primary_port), "standby", Err("is no standby")),
     ];
-    // Side by side, since most wait for the silent one; the limit is that of the others too.
+    // Run the cases concurrently, because most wait for the unresponsive host. The connect timeout
+    // also applies to the other hosts.
     let asked = cases.map(|(ports, wanted, found)| async move { let hosts = vec!["127.0.0.1"; ports.split(',').count()].join(",");
         let address = format!(
             "host={hosts} port={ports} user=postgres connect_timeout=4 target_session_attrs={wanted}"
@@ -301,7 +302,7 @@ async fn what_a_role_has_set_changes_nothing_on_each_major() {
         .filter(|(name, ..)| is_known(name))
         .collect();
     for (name, value, _) in &wishes {
-        // PostgreSQL 19 has strings of one kind only.
+        // PostgreSQL 19 does not allow turning off `standard_conforming_strings`.
         let set = sql
             .query(&format!("ALTER ROLE postgres SET {name} = {value}"))
             .await;
@@ -323,7 +324,8 @@ async fn what_a_role_has_set_changes_nothing_on_each_major() {
     catalog::try_replication(&config).await.unwrap();
 }
 
-/// Stands between a client and a server as poolers do: refuses every login that has one of these parameters.
+/// A proxy that behaves like a connection pooler: it rejects any startup message that has a
+/// parameter in `unknown`.
 async fn pass_on(listener: TcpListener, port: u16, unknown: &[&str]) {
     while let Ok((mut client, _)) = listener.accept().await {
         let length = client.read_u32().await.unwrap();
@@ -344,7 +346,7 @@ async fn pass_on(listener: TcpListener, port: u16, unknown: &[&str]) {
         let mut server = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         server.write_u32(length).await.unwrap();
         server.write_all(&message).await.unwrap();
-        // One connection after the other is enough here.
+        // Serving one connection at a time is enough here.
         drop(copy_bidirectional(&mut client, &mut server).await);
     }
 }

@@ -1,4 +1,5 @@
-//! Following a slot by walsender, on real servers: the round trip, the faults, the shutdown.
+//! Tests of streaming a slot from a walsender, on real servers: the round trip, faults and
+//! shutdown.
 
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ async fn read_until(stream: &mut ReplicationStream, marker: &str) -> Result<Vec<
     }
 }
 
-/// Reads until the stream ends, for a reason that a new one gets over.
+/// Reads until the stream fails, and asserts that the error is recoverable with a new stream.
 async fn ends_for_a_while(stream: &mut ReplicationStream) {
     let error = loop {
         if let Err(error) = stream.receive().await {
@@ -44,7 +45,7 @@ async fn ends_for_a_while(stream: &mut ReplicationStream) {
     );
 }
 
-/// Reads keepalives and confirms them until the slot stands at `to` at least.
+/// Reads keepalives and confirms their LSNs until the slot's confirmed LSN reaches `to`.
 async fn confirm_until(stream: &mut ReplicationStream, source: &mut Source, to: Lsn) {
     let status = stream.status();
     loop {
@@ -70,7 +71,7 @@ async fn changes_arrive_and_the_confirmed_position_reaches_the_slot() {
         let payloads = read_until(&mut stream, "first").await.unwrap();
         let kinds: Vec<u8> = payloads.iter().map(|payload| payload[0]).collect();
         assert!(kinds.ends_with(b"BRIC"), "{kinds:?}");
-        // A position that only the idle server's keepalives tell.
+        // The server is idle, so only keepalives report this LSN.
         let now = source.flush_lsn().await;
         confirm_until(&mut stream, &mut source, now).await;
         drop(stream);
@@ -207,7 +208,7 @@ async fn a_reader_that_waits_for_its_log_stays_connected() {
     let mut stream = source.stream(&config).await.unwrap();
     source.insert("x").await;
     read_until(&mut stream, "x").await.unwrap();
-    // Without a single read the server goes on hearing of us; its patience begins anew each time.
+    // Status updates continue even though we read nothing. Each one resets `wal_sender_timeout`.
     for _ in 0..4 {
         let since = source.sql.value("SELECT now()").await;
         let heard =

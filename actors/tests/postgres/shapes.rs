@@ -1,5 +1,5 @@
-//! Whatever is planned for a source, the application goes on working: INSERT, UPDATE and DELETE on tables of
-//! every shape, before and after, and on what the application makes later.
+//! Tests that setting up a source never breaks the application. INSERT, UPDATE and DELETE must work
+//! on every kind of table before and after setup, and on tables created later.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,15 @@ use pgcapture_engine::coverage::{Coverage, Why};
 use super::source::Source;
 use crate::support::server::{Address as _, Sql as _, V18, connect};
 
-/// A table as applications make them, and what they go on doing with it.
+/// A table layout that applications use, and a workload for it.
 struct Shape {
     name: &'static str,
     make: &'static str,
-    /// Run before the source is planned, after it, and after `later`.
+    /// Workload that runs before the source is set up, after it, and after `later`.
     work: &'static str,
-    /// What the application changes afterwards.
+    /// Schema changes that the application makes after setup.
     later: &'static str,
-    /// Tables captured then; blanks between them.
+    /// Space-separated tables that must be captured after setup.
     captured: &'static str,
 }
 
@@ -119,7 +119,7 @@ const SHAPES: &[Shape] = &[
     },
 ];
 
-/// Its changes are on another server, here the same one.
+/// A foreign table's changes happen on another server. Here that is the same server.
 const FOREIGN: Shape = Shape {
     name: "foreign tables, one of them a partition",
     make: "CREATE TABLE far (id int, v int); CREATE TABLE near (id int, v int) PARTITION BY RANGE (id); \
@@ -149,7 +149,7 @@ async fn works(source: &mut Source, shapes: &[&Shape], when: &str) {
     }
 }
 
-/// Plans, runs what is planned and returns what is captured then.
+/// Plans the source, runs the planned statements and returns the resulting coverage.
 async fn set_up(source: &mut Source, request: &SourceRequest) -> Coverage {
     let plan = source.plan(request).await;
     for statement in &plan.statements {
@@ -191,7 +191,7 @@ async fn the_application_works_on_tables_of_every_shape_on_each_major() {
     let wanted = wanted.flat_map(|shape| shape.captured.split_whitespace());
     let mut wanted: Vec<_> = wanted.collect();
     if version < V18 {
-        // Before, nobody minds generated columns.
+        // Before PostgreSQL 18, generated columns in a replica identity are not a problem.
         wanted.extend(["gen_full", "gen_key"]);
     }
     wanted.sort_unstable();
@@ -206,8 +206,8 @@ async fn the_application_works_on_tables_of_every_shape_on_each_major() {
     works(&mut source, &shapes, "what came later is captured too").await;
 }
 
-/// Every statement that is printed for a table that is left out leads to a captured table, and to an
-/// application that works.
+/// Running the statement suggested for an uncaptured table must get the table captured and keep the
+/// application working.
 #[tokio::test]
 async fn what_is_advised_leads_to_a_captured_table() {
     let mut source = Source::start().await;
@@ -216,7 +216,8 @@ async fn what_is_advised_leads_to_a_captured_table() {
         source.run(shape.make).await;
     }
     let mut advised = BTreeMap::new();
-    // A second statement may be needed, as for a full row whose generated columns are not published.
+    // One statement may not be enough, for example with `REPLICA IDENTITY FULL` and unpublished
+    // generated columns.
     for _ in 0..3 {
         let coverage = set_up(&mut source, &request()).await;
         for missing in coverage.missing {
@@ -242,7 +243,7 @@ async fn what_is_advised_leads_to_a_captured_table() {
     works(&mut source, &shapes, "after what was advised").await;
 }
 
-/// Who may not publish a table is told a statement for somebody who may.
+/// A role that may not publish a table gets a statement to pass to a role that may.
 #[tokio::test]
 async fn a_table_of_another_owner_is_published_by_what_is_advised() {
     let mut source = Source::start().await;
@@ -256,7 +257,7 @@ async fn a_table_of_another_owner_is_published_by_what_is_advised() {
     let config = source.server.config_as("reader", "postgres");
     let mut reader = connect(&config).await;
     let plan = catalog::plan_source(&mut reader, &request()).await.unwrap();
-    // As it is printed, for the owners.
+    // The printed statement is meant for the tables' owners.
     assert!(plan.statements[0].contains("\"theirs\""));
     assert!(reader.query(&plan.statements[0]).await.is_err());
     let ours = "CREATE PUBLICATION own FOR TABLE ours";

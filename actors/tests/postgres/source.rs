@@ -1,4 +1,5 @@
-//! A server with a table `t`, a publication `p` and a slot `s`; a proxy that cuts connections.
+//! Test harness: a server with table `t`, publication `p` and slot `s`, and a proxy that cuts
+//! connections.
 
 use std::{
     fs,
@@ -74,13 +75,13 @@ impl Source {
         catalog::slot(&mut self.sql, "s").await.unwrap().unwrap()
     }
 
-    /// Waits until nobody reads the slot.
+    /// Waits until the slot is inactive.
     pub(crate) async fn wait_free(&mut self) {
         let active = "SELECT active FROM pg_replication_slots WHERE slot_name = 's'";
         self.sql.until(active, "f").await;
     }
 
-    /// Waits until the copies of the slot have gone with their sessions.
+    /// Waits until the temporary slot copies have been dropped with their sessions.
     pub(crate) async fn wait_for_no_copies(&mut self) {
         let slots = "SELECT count(*) FROM pg_replication_slots";
         self.sql.until(slots, "1").await;
@@ -91,7 +92,7 @@ impl Source {
     }
 }
 
-/// Starts a server whose superuser has a password over TCP.
+/// Starts a server that requires the superuser's password over TCP.
 pub(crate) async fn with_password(setup: pgcapture_world::ServerSetup, password: &str) -> Server {
     let server = setup
         .hba("host all all all scram-sha-256")
@@ -103,7 +104,7 @@ pub(crate) async fn with_password(setup: pgcapture_world::ServerSetup, password:
     server
 }
 
-/// Makes a file among its data that of the server alone, who may be another user.
+/// Makes a file in the data directory private to the server's OS user, which may differ from ours.
 pub(crate) fn hand_over(server: &Server, name: &str) {
     let (file, owner) = (
         server.data().join(name),
@@ -113,7 +114,7 @@ pub(crate) fn hand_over(server: &Server, name: &str) {
     chown(&file, Some(owner.uid()), Some(owner.gid())).unwrap();
 }
 
-/// Passes one connection on to `port` and cuts it after `bytes` from the server.
+/// Proxies one connection to `port` and cuts it after the server has sent `bytes` bytes.
 pub(crate) async fn cutting_proxy(port: u16, bytes: u64) -> (u16, Task<()>) {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -1,4 +1,5 @@
-//! The log reader beside pgoutput on the same log: every transaction is the same bytes, or was doubted.
+//! Compares the WAL reader with pgoutput on the same WAL. Each transaction must either have
+//! identical bytes or cause a fallback to the slot.
 
 mod both;
 mod random;
@@ -52,7 +53,8 @@ async fn every_built_in_type_is_sent_as_the_server_sends_it() -> Result<()> {
     Ok(())
 }
 
-/// The reader sees only the catalog of afterwards, in which most of these leave no row behind.
+/// The reader sees only the catalog after the change, and most of these changes leave no trace of
+/// the old definition there.
 #[tokio::test]
 async fn rows_that_are_older_than_the_catalog_are_never_guessed() -> Result<()> {
     let mut both = Both::start(TABLES).await?;
@@ -136,7 +138,8 @@ async fn a_message_that_pgoutput_sends_behind_a_later_row_is_left_to_it() -> Res
         "INSERT INTO calm DEFAULT VALUES",
         "SELECT pg_logical_emit_message(true, 'a', 'b')",
     );
-    // Three times: the end of a page between the two would tell them apart.
+    // Repeat three times, because a page boundary between the message and the row would give them
+    // distinct LSNs.
     let tied = format!("SAVEPOINT s; {message}; RELEASE s; {row};").repeat(3);
     both.sql(&format!("BEGIN; {row}; {tied} COMMIT")).await?;
     both.sql(&format!(
@@ -267,7 +270,8 @@ async fn what_a_crash_has_cut_off_never_comes() -> Result<()> {
     let mut both = Both::start(TABLES).await?;
     both.sql(&format!("BEGIN; {ROWS}; PREPARE TRANSACTION 'kept'"))
         .await?;
-    // Longer than the server's buffers: the beginning of the record is written, and its end is not.
+    // The record is larger than the WAL buffers, so its start is written before the crash but its
+    // end is not.
     both.sql(&format!(
         "BEGIN; {ROWS}; SELECT pg_logical_emit_message(true, 'cut', repeat('x', 20000000))"
     ))
@@ -289,7 +293,7 @@ async fn a_standby_of_another_history_with_the_same_timeline_does_not_send() -> 
     standby.hold().await?;
     both.server.restore(&copy).await?;
     both.restart(Stop::Fast).await?;
-    // Until its log is the longer one.
+    // Write until the primary's WAL is longer than the standby's.
     let more = format!("{ROWS}; SELECT pg_switch_wal();");
     both.sql(&more.repeat(4)).await?;
     both.read().await?;
@@ -305,7 +309,7 @@ async fn a_standby_of_another_history_with_the_same_timeline_does_not_send() -> 
     both.compare().await.map(drop)
 }
 
-/// Statement by statement, since most tables live for a moment only.
+/// Reads after every statement, because most tables in these tests are short-lived.
 #[tokio::test]
 async fn the_regression_tests_of_postgres_are_read_as_pgoutput_reads_them() -> Result<()> {
     let mut both = Both::start(&format!(

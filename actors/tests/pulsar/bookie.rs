@@ -1,4 +1,4 @@
-//! A bookie that stalls, and one whose disk is full.
+//! Tests with a bookie that stalls and a bookie whose disk is full.
 
 #![expect(
     clippy::large_futures,
@@ -23,7 +23,7 @@ use super::{
 };
 use crate::log::rows::{append_all, checkpoints, transaction};
 
-/// One test, since the start of a cluster takes longer than all of it.
+/// All scenarios share one test, because starting a cluster takes longer than running them.
 #[tokio::test]
 async fn a_bookie_in_trouble_loses_and_doubles_nothing() {
     let folder = tempfile::tempdir().unwrap();
@@ -73,7 +73,8 @@ async fn waits_for_room(pulsar: &Pulsar, disk: &Disk) {
     holds(pulsar, "full", number + 3).await;
 }
 
-/// Stops the bookie, and sends a transaction as an earlier writer. Its connection ends with the returned runtime.
+/// Freezes the bookie and sends a transaction as a previous writer. Shutting down the returned
+/// runtime closes that writer's connection.
 async fn send_to_stopped_bookie(pulsar: &Pulsar, topic: &str) -> Runtime {
     // Creating the state topic and its subscription needs the bookie.
     let state = format!("/admin/v2/persistent/public/default/{topic}-pgcapture-state");
@@ -112,7 +113,7 @@ async fn send_to_stopped_bookie(pulsar: &Pulsar, topic: &str) -> Runtime {
     runtime
 }
 
-/// Opens a writer that reads the end of the topic before the bookie continues.
+/// Opens a writer that reads the end of the topic before the bookie resumes.
 async fn take_over(pulsar: &Pulsar, log: &PulsarLog, topic: &str) -> Box<dyn LogWriter> {
     let resume = async {
         on_their_way(pulsar, &format!("{topic}-pgcapture-state"), 1).await;
@@ -145,7 +146,8 @@ async fn finds_late_entries_of_a_fenced_producer(pulsar: &Pulsar) {
     holds(pulsar, topic, 3).await;
 }
 
-/// A writer without a state topic dies while its claim is on the way, so the topic ends with an outdated claim.
+/// A writer without a state topic dies while its claim is in flight, so the topic ends with a stale
+/// claim.
 async fn finds_late_entries_behind_an_abandoned_claim(pulsar: &Pulsar) {
     let (topic, url) = ("claimed", pulsar.topic("claimed"));
     let beside_old_nodes = PulsarLogOptions {
@@ -165,7 +167,7 @@ async fn finds_late_entries_behind_an_abandoned_claim(pulsar: &Pulsar) {
     holds(pulsar, topic, 3).await;
 }
 
-/// Waits until so many entries are on their way to the bookie.
+/// Waits until `count` entries are in flight to the bookie.
 async fn on_their_way(pulsar: &Pulsar, topic: &str, count: u64) {
     let is_so = |stats: &Value| stats["pendingAddEntriesCount"] == count;
     until_shown(pulsar, topic, "internalStats", is_so).await;

@@ -1,4 +1,4 @@
-//! The shared broker, and logs in its topics.
+//! Test helpers for the shared Pulsar broker and for change logs in its topics.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 
 use crate::log::rows::{append_all, checkpoints, read};
 
-/// What the producers of a cluster are called.
+/// Base name of the test cluster's producers.
 pub(crate) const OWNER: &str = "pgcapture/test/shop";
 
-/// A name that no other test has.
+/// Returns a unique name.
 pub(crate) fn name() -> String {
     format!("t-{:016x}", rand::random::<u64>())
 }
@@ -30,12 +30,12 @@ pub(crate) fn options(url: &str) -> PulsarLogOptions {
     PulsarLogOptions::new(url.parse().unwrap(), OWNER)
 }
 
-/// Opens a log as another process would: it knows only what the topic says.
+/// Opens a log as a separate process would, with no state except what the topic holds.
 pub(crate) async fn open(url: &str) -> Arc<PulsarLog> {
     PulsarLog::open(options(url)).await.unwrap()
 }
 
-/// The broker of all tests that break nothing.
+/// Returns the broker shared by all tests that inject no faults.
 pub(crate) async fn shared() -> Option<&'static Pulsar> {
     Pulsar::shared().await.unwrap()
 }
@@ -103,7 +103,7 @@ pub(crate) async fn round_trip(options: &PulsarLogOptions) {
     assert_eq!(stored, checkpoints(1..=3, 1), "{topic}");
 }
 
-/// Opens a log whose topic is kept for these consumers.
+/// Opens a log whose topic retains entries for `consumers`.
 pub(crate) async fn open_for(url: &str, consumers: Arc<dyn Consumers>) -> Arc<PulsarLog> {
     let options = PulsarLogOptions {
         consumers,
@@ -112,7 +112,7 @@ pub(crate) async fn open_for(url: &str, consumers: Arc<dyn Consumers>) -> Arc<Pu
     PulsarLog::open(options).await.unwrap()
 }
 
-/// Opens a log that another process writes.
+/// Opens a log that follows a topic written by another process.
 pub(crate) async fn follow(url: &str) -> Arc<PulsarLog> {
     let options = PulsarLogOptions {
         is_followed: true,
@@ -121,12 +121,12 @@ pub(crate) async fn follow(url: &str) -> Arc<PulsarLog> {
     PulsarLog::open(options).await.unwrap()
 }
 
-/// Everything that another process finds in a topic.
+/// Returns all checkpoints that a newly opened log reads from the topic.
 pub(crate) async fn stored(url: &str) -> Vec<Checkpoint> {
     read(&*open(url).await, Start::Earliest).await
 }
 
-/// Waits until what the broker tells of a topic on a page, such as `stats`, is as wanted.
+/// Polls a topic's admin endpoint, such as `stats`, until `is_wanted` accepts the response.
 pub(crate) async fn until_shown(
     pulsar: &Pulsar,
     topic: &str,

@@ -1,4 +1,5 @@
-//! Checks change nothing on the broker, under every setting of automatic topic creation.
+//! Tests that preflight checks change nothing on the broker, under every setting of automatic topic
+//! creation.
 
 use pgcapture_actors::log::pulsar::{Login, PulsarLogOptions, look, may_write};
 use pgcapture_world::{Pulsar, until};

@@ -1,4 +1,5 @@
-//! The routes to a broker: a proxy, HTTP lookup and advertised listeners. Also roles with few permissions.
+//! Tests of the ways to reach a broker (proxy, HTTP lookup, advertised listeners) and of roles with
+//! few permissions.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,7 +20,8 @@ fn superuser(pulsar: &Pulsar, url: &str) -> PulsarLogOptions {
 async fn topic_on_each_broker(pulsar: &Pulsar) -> Vec<String> {
     let mut topics = BTreeMap::new();
     let found = until("a topic on each broker", async || {
-        // A new namespace each time, because the load manager may give all bundles of one to the same broker.
+        // Use a new namespace each time, because the load manager may assign all bundles of a
+        // namespace to the same broker.
         let namespace = namespace(pulsar).await;
         for _ in 0..4 {
             let topic = format!("{namespace}/{}", name());

@@ -1,4 +1,4 @@
-//! Brokers that move a topic or die, and writers that others have replaced.
+//! Tests with brokers that move a topic or crash, and with fenced writers.
 
 use std::sync::Arc;
 
@@ -13,7 +13,8 @@ use super::{
 };
 use crate::log::rows::{append_all, checkpoints, read_durable, transaction};
 
-/// As an agent does: whatever fails, the next writer goes on from the end of the topic.
+/// Writes transactions as an agent does: after any failure, a new writer resumes from the end of
+/// the topic.
 pub(crate) async fn write(log: &PulsarLog, epoch: Epoch, numbers: std::ops::RangeInclusive<u64>) {
     let (mut writer, mut next): (Option<Box<dyn LogWriter>>, _) = (None, *numbers.start());
     while next <= *numbers.end() {
@@ -66,7 +67,8 @@ async fn a_writer_that_was_replaced_elsewhere_writes_nothing_more() {
     let mut old = old_log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut old, 1..=3, 1).await;
     let mut new = new_log.open_writer(Epoch(2)).await.unwrap();
-    // It may be accepted before the broker's word arrives; it does not become durable.
+    // The append may be accepted before the broker reports the fencing, but it never becomes
+    // durable.
     let late = async {
         old.append(transaction(4, 1)).await?;
         old.flush().await
@@ -100,12 +102,12 @@ async fn a_broker_that_dies_is_waited_for() {
     tokio::join!(write(&log, Epoch(1), 21..=60), fault);
     assert_eq!(read_durable(&mut reader).await, checkpoints(21..=60, 1));
     assert_eq!(stored(&url).await, checkpoints(1..=60, 1));
-    // What was acknowledged meanwhile reaches the broker.
+    // Acknowledgements made in the meantime reach the broker.
     readers.set("mail", 60);
     has_open(&pulsar, "shop", "mail", 0).await;
 }
 
-/// It takes the connection and never says a word.
+/// The broker accepts the connection but never responds.
 #[tokio::test]
 async fn a_broker_that_hangs_is_given_up() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,4 +1,4 @@
-//! Topics that somebody else has made, writes or reads.
+//! Tests with topics that another client created, writes or reads.
 
 #![expect(
     clippy::large_futures,
@@ -19,7 +19,7 @@ use serde_json::Value;
 use super::broker::{follow, name, open, options, shared, stored, until_shown};
 use crate::log::rows::{append_all, checkpoints, collect, commit_lsn, read, transaction};
 
-/// A producer of the crate `pulsar`, which knows nothing of ours.
+/// Creates a producer with the `pulsar` crate, independent of our own client.
 pub(crate) async fn other_producer(
     pulsar: &Pulsar,
     topic: &str,
@@ -31,7 +31,7 @@ pub(crate) async fn other_producer(
     producer.build().await.unwrap()
 }
 
-/// Writes transactions in the form of the Go program.
+/// Writes transactions in the Go implementation's format.
 pub(crate) async fn write_in_go_format(
     pulsar: &Pulsar,
     topic: &str,
@@ -117,7 +117,7 @@ async fn a_strange_producer_is_not_thrown_out() {
     append_all(&mut writer, [1], 1).await;
 }
 
-/// A stranger may throw ours out. Then it is his until he leaves.
+/// Another client can fence our producer. It then owns the topic until it disconnects.
 #[tokio::test]
 async fn a_writer_that_a_stranger_throws_out_waits_until_he_is_gone() {
     let Some(pulsar) = shared().await else { return };
@@ -144,7 +144,7 @@ async fn a_writer_that_a_stranger_throws_out_waits_until_he_is_gone() {
     assert_eq!(stored(&url).await, whole);
 }
 
-/// It may be a change that somebody lacks.
+/// The malformed message could be a change that a consumer needs.
 #[tokio::test]
 async fn a_broken_message_is_never_passed_over() {
     let Some(pulsar) = shared().await else { return };
@@ -178,7 +178,7 @@ async fn a_broken_message_is_never_passed_over() {
     assert_eq!(code(ended.err()), "PGC-P06");
 }
 
-/// Without the properties that ours have, one message an entry, in the form of the Go program.
+/// The Go implementation writes one message per entry, without our message properties.
 #[tokio::test]
 async fn a_log_that_another_program_began_is_gone_on_with() {
     let Some(pulsar) = shared().await else { return };
@@ -214,7 +214,7 @@ async fn a_topic_that_is_written_elsewhere_is_followed() {
     assert_eq!(seen, wanted);
     assert!(theirs.open_writer(Epoch(9)).await.is_err());
 
-    // What holds the topic for its writer is not for those who follow it to remove.
+    // A log that only follows the topic must not remove the writer's retention subscription.
     let is_held = |stats: &Value| stats["subscriptions"].get("pgcapture:log").is_some();
     until_shown(pulsar, &name, "stats", is_held).await;
     theirs.let_go().await.unwrap();

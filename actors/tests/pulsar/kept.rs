@@ -1,4 +1,4 @@
-//! What another process finds in a topic, and what the broker keeps of it.
+//! Tests of what another process reads from a topic, and of which entries the broker retains.
 
 use std::{
     collections::BTreeMap,
@@ -85,7 +85,7 @@ async fn a_log_started_anew_stays_so_for_other_processes() {
     };
     writer.reset(origin).await.unwrap();
     append_all(&mut writer, 10..=12, 1).await;
-    // Whoever follows the topic must not pass from the first transaction to the tenth.
+    // A reader that follows the topic must not skip from the first transaction to the tenth.
     let told = reader.next().await;
     assert!(matches!(told, Err(LogError::Removed { .. })), "{told:?}");
 
@@ -94,7 +94,7 @@ async fn a_log_started_anew_stays_so_for_other_processes() {
     assert_removed(&*log, Start::AtLsn(commit_lsn(3))).await;
 }
 
-/// What somebody removes from a topic is missed, and never left out in silence.
+/// Entries removed from a topic externally must be reported, never skipped silently.
 #[tokio::test]
 async fn entries_that_are_gone_are_told() {
     let Some(pulsar) = shared().await else { return };
@@ -104,7 +104,7 @@ async fn entries_that_are_gone_are_told() {
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, 1..=3, 1).await;
     drop((writer, log));
-    // The broker removes what lies in ledgers that are closed, and closes one when the topic moves.
+    // The broker removes only closed ledgers. Unloading the topic closes the current one.
     let topic = format!("/admin/v2/persistent/public/default/{name}");
     let unload = format!("{topic}/unload");
     pulsar.put(&unload, Value::Null).await.unwrap();
@@ -128,7 +128,7 @@ async fn entries_that_are_gone_are_told() {
 pub(crate) struct Readers(Mutex<BTreeMap<String, Checkpoint>>);
 
 impl Readers {
-    /// Lets one be done with so many transactions of a row.
+    /// Marks consumer `name` as done with transaction `number`, assuming one row per transaction.
     pub(crate) fn set(&self, name: &str, number: u64) {
         self.set_to(name, Checkpoint::new(commit_lsn(number), 2));
     }
@@ -155,7 +155,7 @@ impl Consumers for Readers {
     }
 }
 
-/// A quota holds up the writer until consumers have made room.
+/// A backlog quota blocks the writer until consumers have freed space.
 #[tokio::test]
 async fn a_full_namespace_is_waited_for() {
     let Some(pulsar) = shared().await else { return };
@@ -214,7 +214,7 @@ async fn the_broker_shows_how_far_each_consumer_is() {
         };
         until_shown(pulsar, &name, "stats", is_so).await;
     };
-    // Counted in entries of the topic: each transaction is one here.
+    // The backlog is counted in topic entries. Here each transaction is one entry.
     backlogs(&[("mail", 2), ("pgcapture:log", 2), ("search", 0)]).await;
     readers.set("mail", 3);
     backlogs(&[("mail", 0), ("pgcapture:log", 0), ("search", 0)]).await;
@@ -222,7 +222,7 @@ async fn the_broker_shows_how_far_each_consumer_is() {
     backlogs(&[("mail", 0), ("pgcapture:log", 0)]).await;
 }
 
-/// `PGCAPTURE_SUBSCRIPTIONS=10000` is the full size, for which a broker takes minutes.
+/// Set `PGCAPTURE_SUBSCRIPTIONS=10000` for the full-size test, which takes the broker minutes.
 #[tokio::test]
 async fn many_idle_consumers_each_have_a_subscription_and_no_connection() {
     let Some(pulsar) = shared().await else { return };
@@ -232,7 +232,7 @@ async fn many_idle_consumers_each_have_a_subscription_and_no_connection() {
     let log = open_for(&pulsar.topic(&name), readers).await;
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     let topic = format!("/admin/v2/persistent/public/default/{name}");
-    // They are made in the order of their names.
+    // Subscriptions are created in name order.
     let last = format!("{topic}/subscription/pgcapture:log/properties");
     let is_made = async || pulsar.get(&last).await.map_err(|error| error.to_string());
     until_within("the last subscription", 10 * PATIENCE, is_made)

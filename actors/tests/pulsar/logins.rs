@@ -1,4 +1,4 @@
-//! Brokers that ask who one is.
+//! Tests of authentication with Pulsar brokers.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -24,7 +24,8 @@ async fn open_as(url: &str, access: &Arc<Configured>) -> Result<Arc<PulsarLog>, 
     .await
 }
 
-/// An access that comes in, or is refused with a code and words.
+/// A test case: name, topic URL, credentials and the expected result, which is success or an error
+/// text.
 type Try = (&'static str, String, Access, Result<(), &'static str>);
 
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
@@ -149,7 +150,8 @@ async fn whoever_may_come_in_does_and_the_others_are_told_why() {
     waits_for_a_token_that_is_renewed_late(pulsar).await;
 }
 
-/// Opens a writer with a token that is good for some seconds. A slow broker may take them all: then with another one.
+/// Opens a writer with a token that expires in a few seconds. Retries with a new token if it
+/// expires before a slow broker responds.
 async fn writer_whose_token_ends(
     pulsar: &Pulsar,
     log: &PulsarLog,
@@ -182,14 +184,14 @@ async fn waits_for_a_token_that_is_renewed_late(pulsar: &Pulsar) {
     assert_eq!(read(&*log, Start::Earliest).await, checkpoints(1..=20, 1));
 }
 
-/// The broker asks again who this is when a login ends.
+/// The broker sends an authentication challenge when the token expires.
 async fn is_kept_by_a_token_that_was_renewed_in_time(pulsar: &Pulsar) {
     let access = Configured::new(Access::default());
     access.set_token(pulsar.token());
     let log = open_as(&pulsar.topic(&name()), &access).await.unwrap();
     let mut writer = writer_whose_token_ends(pulsar, &log, &access).await;
     access.set_token(pulsar.token());
-    // Longer than the one that it came in with is good.
+    // Keep writing beyond the expiry of the original token.
     let end = tokio::time::Instant::now() + Duration::from_secs(8);
     let mut number = 0;
     while tokio::time::Instant::now() < end {

@@ -1,4 +1,4 @@
-//! OAuth2 logins, with a mock issuer and brokers that verify its tokens.
+//! Tests of OAuth2 authentication, with a mock issuer and brokers that verify its tokens.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The state topic: progress is durable without a message in the data topic, and survives the broker's policies.
+//! Tests of the state topic, which makes progress durable without a message in the data topic.
+//! Progress must survive the broker's policies.
 
 use std::sync::Arc;
 
@@ -99,7 +100,7 @@ async fn a_state_topic_that_cannot_be_created_is_reported_and_loses_nothing() {
     assert_eq!(warnings_of(&log), [""; 0]);
 }
 
-/// The broker measures the age of a backlog by closed ledgers, so the topics are unloaded.
+/// The broker computes backlog age from closed ledgers, so the test unloads the topics.
 #[tokio::test]
 async fn a_backlog_quota_by_age_does_not_stop_an_idle_writer_or_its_successor() {
     let Some(pulsar) = shared().await else { return };

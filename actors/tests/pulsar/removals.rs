@@ -1,4 +1,5 @@
-//! Entries that the broker has removed: readers are refused exactly when they have missed something.
+//! Tests with entries that the broker has removed. A reader must get an error if and only if it has
+//! missed an entry.
 
 #![expect(
     clippy::large_futures,
@@ -22,7 +23,7 @@ use super::{
 };
 use crate::log::rows::{append_all, checkpoints, collect, commit_lsn, transaction};
 
-/// Removes every entry, as retention, a TTL and an evicting quota do: by whole ledgers.
+/// Removes all entries by whole ledgers, as retention, a TTL or an evicting quota would.
 async fn remove_all(pulsar: &Pulsar, topic: &str) {
     let path = format!("/admin/v2/persistent/public/default/{topic}");
     let unload = format!("{path}/unload");
@@ -40,7 +41,8 @@ async fn remove_all(pulsar: &Pulsar, topic: &str) {
     .unwrap();
 }
 
-/// Reads everything after the transaction `number`. The error is the earliest position that a refusal names.
+/// Reads all entries after transaction `number`. If entries were removed, returns the earliest
+/// available checkpoint as the error.
 async fn read_after(log: &PulsarLog, number: u64) -> Result<Vec<Checkpoint>, Checkpoint> {
     let start = Start::After(Checkpoint::new(commit_lsn(number), 3));
     let read = async {
@@ -102,7 +104,8 @@ async fn losses_in_a_go_topic_are_reported_while_running_and_after_a_restart() {
         assert_eq!(read_after(log, 2).await, Err(begin(4)));
         assert_eq!(read_after(log, 3).await, Ok(checkpoints(4..=5, 2)));
     }
-    // Without notes there is no evidence of a loss, so a reader that had everything is not refused.
+    // Without a notes directory there is no evidence of a loss, so a reader that was caught up gets
+    // no error.
     let fresh = follow(&url, None).await;
     assert_eq!(read_after(&fresh, 3).await, Ok(checkpoints(4..=5, 2)));
 }
@@ -177,7 +180,7 @@ async fn the_state_topic_proves_a_loss_after_the_go_program_has_taken_over() {
     assert_eq!(read_after(&log, 3).await, Ok(checkpoints(4..=5, 2)));
 }
 
-/// Release 0.2 could leave such a hole after the broker had refused an entry.
+/// Topics written by release 0.2 can have such a missing range where the broker rejected an entry.
 #[tokio::test]
 async fn a_hole_in_the_middle_of_a_topic_names_the_position_after_it() {
     let Some(pulsar) = shared().await else { return };

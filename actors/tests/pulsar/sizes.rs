@@ -1,4 +1,4 @@
-//! What is longer than a broker takes in one message.
+//! Tests with batches and rows that exceed the broker's maximum message size.
 
 use pgcapture_actors::log::{ChangeLog as _, Start};
 use pgcapture_engine::{
@@ -14,7 +14,7 @@ use rand::RngCore as _;
 use super::broker::{name, open, shared, stored};
 use crate::log::rows::{commit_lsn, commit_time, transaction};
 
-/// A transaction of which no end is there yet, with a row for each length, in bytes that nobody can compress.
+/// Builds an unfinished transaction with one incompressible row for each of `lengths`.
 fn rows(number: u64, lengths: &[usize]) -> Batch {
     let mut builder = BatchBuilder::default();
     let lsn = commit_lsn(number);
@@ -45,7 +45,7 @@ async fn long_batches_and_rows_are_kept_whole() {
     let url = pulsar.topic(&name());
     let log = open(&url).await;
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
-    // A broker takes 5 MiB: many rows that are longer together, and one that is longer alone.
+    // The broker's limit is 5 MiB. Exceed it with many rows together and with a single row.
     let wanted = [
         rows(1, &[1 << 20; 12]),
         rows(2, &[12 << 20]),
@@ -70,7 +70,7 @@ async fn long_batches_and_rows_are_kept_whole() {
     assert!(got == wanted, "{} bytes of {}", got.len(), wanted.len());
 }
 
-/// A writer that dies between two parts of a row leaves nothing that counts.
+/// If a writer dies between two chunks of a row, the partial row must be ignored.
 #[tokio::test]
 async fn the_end_of_a_topic_may_be_a_part_of_a_row() {
     let Some(pulsar) = shared().await else { return };
@@ -91,7 +91,8 @@ async fn the_end_of_a_topic_may_be_a_part_of_a_row() {
     );
 }
 
-/// The broker does not announce a topic's own limit. It refuses the entry, and would store those after it.
+/// The broker does not announce a per-topic limit. It rejects the oversized entry but would store
+/// the following ones.
 #[tokio::test]
 async fn an_entry_above_the_limit_of_the_topic_leaves_no_hole() {
     let Some(pulsar) = shared().await else { return };

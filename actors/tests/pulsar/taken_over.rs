@@ -1,4 +1,4 @@
-//! Consumers that come from a gateway of the Go program, and go back to it.
+//! Tests of consumers that migrate from the Go implementation's gateway and back.
 
 #![expect(
     clippy::large_futures,
@@ -26,10 +26,10 @@ use super::{
 };
 use crate::log::rows::{commit_lsn, read};
 
-/// Messages of a transaction with two rows.
+/// Number of messages in a transaction with two rows.
 const MESSAGES: u32 = 4;
 
-/// Connects to a subscription as that gateway does.
+/// Connects to a subscription as the Go gateway does.
 async fn gateway(pulsar: &Pulsar, topic: &str, name: &str) -> Consumer<Vec<u8>, TokioExecutor> {
     let client = pulsar::Pulsar::builder(pulsar.url(), TokioExecutor);
     let client = client.build().await.unwrap();
@@ -40,13 +40,13 @@ async fn gateway(pulsar: &Pulsar, topic: &str, name: &str) -> Consumer<Vec<u8>, 
     consumer.build().await.unwrap()
 }
 
-/// Reads so many transactions, each of which is an entry of the topic, and acknowledges some of them.
+/// Reads `count` transactions, each one topic entry, and acknowledges those in `done`.
 async fn deliver(consumer: &mut Consumer<Vec<u8>, TokioExecutor>, count: u64, done: &[u64]) {
     loop {
         let message = consumer.try_next().await.unwrap().unwrap();
         let at: Checkpoint = message.key().unwrap().parse().unwrap();
         let number = at.lsn.0 / 100;
-        // A whole entry, after its last message.
+        // Acknowledge the whole entry after its last message.
         let is_last = at.seq + 1 == MESSAGES;
         if is_last && done.contains(&number) {
             consumer.ack(&message).await.unwrap();
@@ -57,13 +57,14 @@ async fn deliver(consumer: &mut Consumer<Vec<u8>, TokioExecutor>, count: u64, do
     }
 }
 
-/// Waits until the broker has taken the acknowledgements.
+/// Waits until the subscription's backlog is `entries`, which shows that the broker has processed
+/// the acknowledgements.
 pub(crate) async fn has_open(pulsar: &Pulsar, topic: &str, subscription: &str, entries: usize) {
     let is_so = |it: &Value| it["subscriptions"][subscription]["msgBacklog"] == entries;
     until_shown(pulsar, topic, "stats", is_so).await;
 }
 
-/// A topic with a transaction an entry, in the form of the Go program.
+/// Creates a topic in the Go implementation's format, with one transaction per entry.
 async fn written(pulsar: &Pulsar, count: u64) -> String {
     let name = name();
     let options = ProducerOptions {
@@ -74,7 +75,7 @@ async fn written(pulsar: &Pulsar, count: u64) -> String {
     name
 }
 
-/// What a reader of the log has yet to deliver.
+/// Returns the numbers of the transactions that `cursor` has not acknowledged.
 async fn open_in(log: &PulsarLog, cursor: &Cursor) -> BTreeSet<u64> {
     let entries = read(log, Start::After(cursor.floor)).await;
     let is_done = |at: &Checkpoint| {
@@ -101,7 +102,7 @@ async fn a_consumer_goes_on_where_another_gateway_has_ended() {
     ] {
         let mut other = gateway(pulsar, &topic, name).await;
         deliver(&mut other, 12, &done).await;
-        // Its consumers are at work: nothing is taken from them.
+        // The takeover is rejected while the other gateway's consumers are connected.
         let refused = taken_over(&options, name).await;
         assert!(
             matches!(refused, Err(PulsarError::Read { .. })),

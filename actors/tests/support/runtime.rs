@@ -1,11 +1,11 @@
-//! The runtime of a node: actors on this thread, tasks on workers.
+//! Runs tests on the same runtime as a node: actors on the current thread and tasks on worker
+//! threads.
 
 use std::{pin::Pin, time::Duration};
 
-/// Ends a test that hangs where it has no limit of its own.
+/// Overall timeout for a test that hangs in a wait without its own timeout.
 const TEST_MAX: Duration = Duration::from_secs(600);
 
-/// Runs a test on it.
 pub(crate) fn on_node_runtime(test: impl Future<Output = ()>) {
     run(Box::pin(test));
 }

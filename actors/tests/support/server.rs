@@ -1,21 +1,23 @@
-//! A server of the test world, as our own client reaches it.
+//! Helpers to connect our own PostgreSQL client to a harness server.
 
 use std::time::Instant;
 
 use pgcapture_actors::postgres::{Config, Connection, PgError, Replication};
 use pgcapture_world::{Rows, Server, Stop, until};
 
-/// From here on publications have column lists and row filters, and counters can be flushed.
+/// First version with column lists and row filters in publications, and with forced flushing of
+/// statistics.
 pub(crate) const V15: u32 = 150_000;
-/// From here on generated columns can be published, and must be where they belong to the identity.
+/// First version that can publish generated columns. It requires publishing those that are part of
+/// the replica identity.
 pub(crate) const V18: u32 = 180_000;
 
 pub(crate) trait Address {
-    /// Over TCP.
+    /// Connection settings for TCP.
     fn config(&self, database: &str) -> Config;
-    /// Over its unix socket.
+    /// Connection settings for the Unix socket.
     fn unix_config(&self, database: &str) -> Config;
-    /// Over TCP, as another role than the superuser.
+    /// Connection settings for TCP with a role other than the superuser.
     fn config_as(&self, role: &str, database: &str) -> Config;
     /// Opens a session over TCP.
     async fn connect(&self, database: &str) -> Connection;
@@ -40,7 +42,7 @@ impl Address for Server {
     }
 }
 
-/// Opens a session for SQL, with the search path of an application.
+/// Opens a SQL session with the default search path, as an application would.
 pub(crate) async fn connect(config: &Config) -> Connection {
     let config = config.clone().with_default_search_path();
     Connection::connect(&config, Replication::Off)
@@ -48,28 +50,28 @@ pub(crate) async fn connect(config: &Config) -> Connection {
         .unwrap()
 }
 
-/// Returns why there is no such session.
+/// Attempts a connection that must fail and returns the error.
 pub(crate) async fn refusal(config: &Config, protocol: Replication) -> PgError {
     Connection::connect(config, protocol).await.unwrap_err()
 }
 
-/// Statements that must succeed.
+/// Helpers that run SQL and panic on errors.
 pub(crate) trait Sql {
     async fn run(&mut self, sql: &str) -> Rows;
 
-    /// The first column; NULL is empty.
+    /// Returns the first column, with NULL as an empty string.
     async fn column(&mut self, sql: &str) -> Vec<String> {
         let rows = self.run(sql).await.into_iter();
         let values = rows.map(|mut row| row.swap_remove(0));
         values.map(Option::unwrap_or_default).collect()
     }
 
-    /// The first value.
+    /// Returns the first column of the first row.
     async fn value(&mut self, sql: &str) -> String {
         self.column(sql).await.swap_remove(0)
     }
 
-    /// Waits until the first value is this one.
+    /// Polls until the query's first value equals `wanted`.
     async fn until(&mut self, sql: &str, wanted: &str) {
         let look = async || match self.value(sql).await {
             value if value == wanted => Ok(()),
@@ -86,7 +88,7 @@ impl Sql for Connection {
     }
 }
 
-/// Stops a server whose walsender must not hold it up.
+/// Stops the server and asserts that its walsender did not delay the shutdown.
 pub(crate) async fn stops_at_once(server: &mut Server) {
     let began = Instant::now();
     server.stop(Stop::Fast).await.expect("it stops");

@@ -1,17 +1,17 @@
-//! Waiting for a fact, with a limit that only ends a hung test.
+//! Helpers that wait for a condition. Their timeout serves only to end a hung test.
 
 use std::fmt::Debug;
 
 use pgcapture_world::PATIENCE;
 use tokio::{sync::watch, time::timeout};
 
-/// Awaits what must come.
+/// Awaits a future and panics on timeout.
 pub(crate) async fn soon<T>(what: &str, wait: impl Future<Output = T>) -> T {
     let waited = timeout(PATIENCE, wait).await;
     waited.unwrap_or_else(|_| panic!("{what}: not within {PATIENCE:?}"))
 }
 
-/// Waits until a watched value is as wanted, and returns it.
+/// Waits until the watched value satisfies `is_wanted` and returns it.
 pub(crate) async fn watch_for<T: Clone + Debug>(
     mut watched: watch::Receiver<T>,
     is_wanted: impl FnMut(&T) -> bool,

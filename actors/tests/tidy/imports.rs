@@ -1,9 +1,11 @@
-//! Which files of one crate use each other in a circle, read from their text.
+//! Detects import cycles between the files of a crate by scanning their text.
 //!
-//! A file uses another when its code names an item of that one: imported, by its path, or as a method of a
-//! type whose methods stand in several files. A parent that uses its child is no exception. Handing a name on
-//! (`pub use`) is no use of it, nor is a `mod`: whoever takes it uses the file that defines it. What only
-//! tests do does not count.
+//! A file uses another file if its code names an item of that file: through an import, by path, or
+//! as a method of a type whose methods are spread over several files. This includes a parent module
+//! that uses its child.
+//!
+//! A re-export (`pub use`) or a `mod` declaration is not a use. Code that imports a re-exported
+//! name uses the file that defines it. Test-only code is ignored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,25 +32,26 @@ patterns! {
     CALL r"\b(?:self\s*\.|Self::)\s*(\w+)"
 }
 
-/// The files of a crate by module, such as `log::embedded`; the root's name is empty.
+/// The files of a crate, keyed by module path such as `log::embedded`. The root's key is empty.
 pub(super) struct Files(BTreeMap<String, File>);
 
 struct File {
     path: String,
-    /// Paths to items of this crate, by the name that they have here.
+    /// Imported paths, keyed by their local name.
     imports: BTreeMap<String, Vec<String>>,
-    /// Names that are only handed on.
+    /// Names that are only re-exported.
     handed_on: BTreeSet<String>,
     defined: BTreeSet<String>,
-    /// Everything but imports, tests, comments and texts.
+    /// The source without imports, tests, comments and string literals.
     code: String,
 }
 
-/// An item: the module that defines it, and its name there.
+/// An item's defining module and its name in that module.
 type Item = (String, String);
 
 impl Files {
-    /// Reads the sources of a crate, each with its path below their folder.
+    /// Parses a crate's sources, given as pairs of a path relative to the source directory and the
+    /// text.
     pub(super) fn read(sources: impl Iterator<Item = (String, String)>) -> Self {
         let (mut files, mut tests) = (BTreeMap::new(), Vec::new());
         for (path, text) in sources {
@@ -70,7 +73,7 @@ impl Files {
         Self(files)
     }
 
-    /// Returns every use that is part of a circle.
+    /// Describes every use that is part of a cycle.
     pub(super) fn circles(&self) -> Vec<String> {
         let uses = self.uses();
         let leads = |from: &str, to: &str| {
@@ -94,7 +97,7 @@ impl Files {
         told.collect()
     }
 
-    /// Returns the names that are used, by the module that uses them and the one that defines them.
+    /// Returns the used names, keyed by the using module and the defining module.
     fn uses(&self) -> BTreeMap<(String, String), BTreeSet<String>> {
         let (mut found, mut methods, mut calls) = (Vec::new(), BTreeMap::new(), Vec::new());
         for (module, file) in &self.0 {
@@ -133,7 +136,7 @@ impl Files {
         uses
     }
 
-    /// Finds what a path in a module leads to; `None` for other crates' items, and for a module itself.
+    /// Resolves `path` from `module`. Returns `None` for a module or for an item of another crate.
     fn find(&self, module: &str, path: &[String]) -> Option<Item> {
         let mut module = module.to_owned();
         for (at, name) in path.iter().enumerate() {
@@ -188,7 +191,7 @@ impl File {
     }
 }
 
-/// Takes a `use` apart: `a::{b, c as d}`.
+/// Flattens a `use` tree such as `a::{b, c as d}` into `found`.
 fn add_imports(tree: &str, before: &[String], found: &mut BTreeMap<String, Vec<String>>) {
     let mut depth = 0;
     let parts = tree.split(|sign| {
@@ -210,7 +213,7 @@ fn add_imports(tree: &str, before: &[String], found: &mut BTreeMap<String, Vec<S
     }
 }
 
-/// Returns how long the first item is: up to its `;`, or to the end of its last block.
+/// Returns the length of the first item, up to its `;` or the end of its last block.
 fn item_length(code: &str) -> usize {
     let mut depth = 0;
     let end = code.find(|sign| {

@@ -1,41 +1,43 @@
-//! P3, at least once, and again only after a cause.
+//! P3, at-least-once delivery, with redelivery only for a reason.
 //!
-//! - Every row of the log after the consumer's first one was delivered to the consumer.
-//! - A row is delivered again in the same session only after the consumer sent it back.
-//! - A row is delivered again in a later session only if it was not settled in the one before.
-//!   *Settled*: acknowledged, and the session went on to deliver for `SETTLED_US` more. Acks have no
-//!   answer in this protocol, so a shorter time proves nothing; counting only time in which the
-//!   session delivered excludes a node that was frozen, or whose disk stood still.
+//! - Every row in the change log after the consumer's first row was delivered to the consumer.
+//! - A row is redelivered in the same session only after the consumer requeued it.
+//! - A row is redelivered in a later session only if it was not settled in the previous session.
+//!
+//! A row is *settled* if it was acknowledged and the session then kept delivering for `SETTLED_US`.
+//! The protocol has no response to an ack, so a shorter time proves nothing. Only time in which the
+//! session delivered counts, which excludes a frozen node or a stalled disk.
 
 use std::collections::{HashMap, HashSet};
 
 use super::{evidence::Evidence, findings::Findings};
 use crate::history::event::{Entry, Event, Item, Place, Reader};
 
-/// How long a session must have gone on after an ack for the ack to count as settled: 1 second. A node
-/// makes its cursors durable ten times a second.
+/// How long a session must keep delivering after an ack for the ack to be settled. A node persists
+/// its committed positions ten times a second.
 const SETTLED_US: u64 = 1_000_000;
 
-/// What a silence between two deliveries counts for at most: the node may have saved nothing in it either.
+/// A pause between two deliveries counts for at most this long, because the node may have persisted
+/// nothing during the pause.
 const SILENCE_US_MAX: u64 = 250_000;
 
-/// How long a session has delivered.
+/// Tracks how long a session has been delivering.
 #[derive(Clone, Copy, Debug)]
 struct Clock {
     last_delivery_us: u64,
     delivering_us: u64,
 }
 
-/// What is known of one row's deliveries.
+/// State of a row's latest delivery.
 #[derive(Clone, Copy, Debug)]
 struct Delivery {
     session: u32,
-    /// By the clock of that session.
+    /// The session's `delivering_us` at the time of the ack.
     acked_at: Option<u64>,
     is_sent_back: bool,
 }
 
-/// Looks for rows that never came, and for such that came again for nothing.
+/// Reports rows that were never delivered and rows that were redelivered without a reason.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     never_delivered(evidence, findings);
     let mut judge = Redeliveries::default();

@@ -1,13 +1,15 @@
-//! P5, atomic: the log is a sequence of whole transactions. Between Begin and Commit of one there is
-//! nothing else, `seq` counts from 0 without a hole, and all rows that a writer wrote in one
-//! transaction lie in one transaction of the log.
+//! P5, atomicity: the change log is a sequence of complete transactions.
+//!
+//! - No other entry appears between a transaction's Begin and Commit.
+//! - `seq` counts up from 0 without skipping.
+//! - All rows of one writer transaction are in one transaction of the change log.
 
 use std::collections::HashMap;
 
 use super::{evidence::Evidence, findings::Findings};
 use crate::history::event::{Item, Place, Reader};
 
-/// Looks for torn transactions.
+/// Reports torn transactions.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut open: Option<&Place> = None;
     for (place, item) in evidence.delivered(Reader::Log) {

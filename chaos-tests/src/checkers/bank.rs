@@ -1,5 +1,8 @@
-//! Bank: at every commit in the log, the balances of all accounts have the sum they began with. Money
-//! moves in one transaction, so a lost, doubled or torn transfer shows at once.
+//! Bank invariant: at every commit in the change log, the account balances add up to the initial
+//! total.
+//!
+//! Each transfer is one transaction, so a lost, duplicated or torn transfer is detected
+//! immediately.
 
 use std::collections::HashMap;
 
@@ -9,7 +12,7 @@ use crate::history::{
     row::{Operation, Table},
 };
 
-/// Replays the accounts and adds them up at each commit.
+/// Replays the account changes and checks the total at each commit.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     let wanted = usize::try_from(evidence.header.accounts).unwrap_or(usize::MAX);
     if wanted == 0 {

@@ -1,16 +1,17 @@
-//! P6, never confirm what is not durable: no transaction before the slot's confirmed position is
-//! missing from the durable log.
+//! P6, only durable changes are confirmed: every transaction before the slot's confirmed LSN is in
+//! the durable change log.
 //!
-//! A sample reads the slot first and the log's durable position second, so a position that moves in
-//! between can only hide a violation, never make one up. An idle database lets the slot pass the last
-//! transaction of the log (there is nothing in between), so positions are not compared with each
-//! other but by the transactions that lie between them: PostgreSQL will not send again what committed
-//! before the confirmed position.
+//! A sample reads the slot first and the log's durable LSN second. If a position moves in between,
+//! that can hide a violation but never create a false one.
+//!
+//! On an idle database the slot may advance past the log's last transaction. The check therefore
+//! looks for transactions between the two LSNs instead of comparing them directly. PostgreSQL never
+//! resends a transaction that committed before the confirmed LSN.
 
 use super::{evidence::Evidence, findings::Findings};
 use crate::history::event::{Item, Reader};
 
-/// Compares each sample with the transactions of the log.
+/// Compares each sample with the transactions in the change log.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut commits: Vec<u64> = evidence
         .delivered(Reader::Log)

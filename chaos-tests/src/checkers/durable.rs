@@ -1,12 +1,12 @@
-//! Durable before delivered: what a consumer was ever given is in the log afterwards, at the same
-//! position and with the same content, whatever was killed in between.
+//! Durability before delivery: every change that a consumer received is in the change log
+//! afterwards, with the same checkpoint and content, whichever processes were killed.
 
 use std::collections::HashMap;
 
 use super::{evidence::Evidence, findings::Findings};
 use crate::history::event::Reader;
 
-/// Compares what the consumer got with the log.
+/// Compares the consumer's changes with the change log.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     let in_log: HashMap<_, _> = evidence
         .changes(Reader::Log)

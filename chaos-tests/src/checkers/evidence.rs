@@ -1,7 +1,8 @@
-//! The evidence of a run, indexed once for all judges.
+//! The evidence of a chaos run (history and journal), indexed once for all checkers.
 //!
-//! A *write* is known by a key that its writer uses once: insert and update by the number of the
-//! write, delete by the key of the row (a delete carries nothing else, and a row dies once).
+//! Each write has a key that its writer uses only once. Inserts and updates are keyed by the write
+//! number. Deletes are keyed by the row's key, because a delete carries nothing else and a row is
+//! deleted only once.
 
 use std::{collections::HashMap, path::Path};
 
@@ -16,12 +17,12 @@ use crate::{
     workload::journal::{Outcome, Transaction, Write, read_journal},
 };
 
-/// Everything a judge may look at.
+/// The input of all checkers.
 #[derive(Debug)]
 pub struct Evidence {
-    /// What the run was asked to do.
+    /// The run's parameters.
     pub header: RunHeader,
-    /// How much the writers did.
+    /// The load that the writers achieved.
     pub load: Load,
     /// The lines of the history.
     pub entries: Vec<Entry>,
@@ -31,7 +32,7 @@ pub struct Evidence {
     sightings: HashMap<WriteKey, Vec<(u64, u32)>>,
 }
 
-/// Where a write is in the journal.
+/// A write and the index of its transaction in the journal.
 #[derive(Clone, Copy, Debug)]
 struct Known {
     index: usize,
@@ -39,30 +40,25 @@ struct Known {
     is_kept: bool,
 }
 
-/// A write of the journal.
+/// A write from the journal, with its transaction.
 #[derive(Clone, Copy, Debug)]
 pub struct Written<'a> {
-    /// The transaction it belongs to.
     pub transaction: &'a Transaction,
-    /// The write.
     pub write: Write,
-    /// Whether no savepoint took it back.
+    /// False if the write was rolled back to a savepoint.
     pub is_kept: bool,
 }
 
-/// How a write is known.
+/// Identifies a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct WriteKey {
-    /// Who wrote.
     pub writer: i64,
-    /// What.
     pub op: Operation,
-    /// Number of the write; for a delete, the row's key.
+    /// The write number, or the row's key for a delete.
     pub number: i64,
 }
 
 impl WriteKey {
-    /// Returns the key of a journal's write.
     #[must_use]
     pub const fn of_write(writer: i64, write: &Write) -> Self {
         let number = match write.op {
@@ -76,7 +72,7 @@ impl WriteKey {
         }
     }
 
-    /// Returns the key of a delivered ledger row; `None` when a number it needs is missing.
+    /// Returns the key of a delivered ledger row, or `None` if a required column is missing.
     #[must_use]
     pub fn of_row(op: Operation, row: &Row) -> Option<Self> {
         let number = match op {
@@ -89,12 +85,10 @@ impl WriteKey {
 }
 
 impl Evidence {
-    /// Reads the files of a run.
     pub(crate) fn read(history: &Path, journal: &Path) -> Result<Self> {
         Ok(Self::new(read_lines(history)?, read_journal(journal)?))
     }
 
-    /// Indexes a history and a journal.
     #[must_use]
     pub fn new(entries: Vec<Entry>, journal: Vec<Transaction>) -> Self {
         let mut header = RunHeader::default();
@@ -111,7 +105,8 @@ impl Evidence {
             for (list, is_kept) in [(&transaction.kept, true), (&transaction.undone, false)] {
                 for write in list {
                     let key = WriteKey::of_write(transaction.writer, write);
-                    // A row may be deleted in vain, and again later: the delete that counts wins.
+                    // A delete may be rolled back and repeated later. The delete that took effect
+                    // wins.
                     let known = Known {
                         index,
                         write: *write,
@@ -143,7 +138,7 @@ impl Evidence {
         evidence
     }
 
-    /// Iterates over what a reader was given, in order.
+    /// Iterates over the items delivered to a reader, in order.
     pub fn delivered(&self, by: Reader) -> impl Iterator<Item = (&Place, &Item)> {
         self.entries.iter().filter_map(move |entry| {
             if let Event::Delivered { place, item } = &entry.event
@@ -155,7 +150,7 @@ impl Evidence {
         })
     }
 
-    /// Iterates over the rows that a reader was given, in order.
+    /// Iterates over the rows delivered to a reader, in order.
     pub fn changes(&self, by: Reader) -> impl Iterator<Item = (&Place, Operation, &Row)> {
         self.delivered(by).filter_map(|(place, item)| match item {
             Item::Change { op, row } => Some((place, *op, row)),
@@ -163,13 +158,14 @@ impl Evidence {
         })
     }
 
-    /// Iterates over the ledger's rows in the log that the journal knows.
+    /// Iterates over the change log's ledger rows that have a matching write in the journal.
     pub(crate) fn known_changes(&self) -> impl Iterator<Item = (&Place, &Row, Written<'_>)> {
         self.changes(Reader::Log)
             .filter_map(|(place, op, row)| Some((place, row, self.write(&ledger_key(op, row)?)?)))
     }
 
-    /// Iterates over the faults that took place: the name, and whether readers had moved on since the one before.
+    /// Iterates over the injected faults: each fault's name, and whether readers made progress
+    /// since the previous fault.
     pub(crate) fn faults(&self) -> impl Iterator<Item = (&str, bool)> {
         self.entries.iter().filter_map(|entry| {
             let Event::Fault {
@@ -184,7 +180,8 @@ impl Evidence {
         })
     }
 
-    /// Iterates over the samples: when, the slot's position and the durable one.
+    /// Iterates over the samples: time in microseconds, the slot's confirmed LSN and the log's
+    /// durable LSN.
     pub(crate) fn samples(&self) -> impl Iterator<Item = (u64, u64, u64)> {
         self.entries.iter().filter_map(|entry| {
             let Event::Sampled { confirmed, durable } = entry.event else {
@@ -194,14 +191,14 @@ impl Evidence {
         })
     }
 
-    /// Counts the writes of a transaction that are in the log.
+    /// Counts a transaction's writes that are in the change log.
     pub(crate) fn rows_in_log(&self, transaction: &Transaction) -> u64 {
         let kept = transaction.kept.iter();
         let keys = kept.map(|write| WriteKey::of_write(transaction.writer, write));
         keys.filter(|key| self.sightings.contains_key(key)).count() as u64
     }
 
-    /// Returns the journal's word on a write.
+    /// Looks up a write in the journal.
     #[must_use]
     pub fn write(&self, key: &WriteKey) -> Option<Written<'_>> {
         let known = self.writes.get(key)?;
@@ -212,14 +209,14 @@ impl Evidence {
         })
     }
 
-    /// Returns where in the log a write was seen.
+    /// Returns the checkpoints at which a write appears in the change log.
     #[must_use]
     pub fn sightings(&self, key: &WriteKey) -> &[(u64, u32)] {
         self.sightings.get(key).map_or(&[], Vec::as_slice)
     }
 }
 
-/// Returns the key of a row when it is of the ledger.
+/// Returns the write key of a row of the ledger table, or `None` for other tables.
 #[must_use]
 pub fn ledger_key(op: Operation, row: &Row) -> Option<WriteKey> {
     (row.table == Table::Ledger)

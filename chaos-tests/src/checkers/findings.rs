@@ -1,13 +1,12 @@
-//! What the judges found: violations counted by kind, with a few examples of each.
+//! Violations found by the checkers, counted by kind, with a few examples of each.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-/// Examples kept of each kind: enough to start looking, few enough for one line.
+/// Examples kept per kind: enough to start debugging, and few enough for one line of output.
 const EXAMPLES_MAX: usize = 3;
 
-/// All violations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     kinds: BTreeMap<String, (u64, Vec<String>)>,
@@ -18,14 +17,13 @@ pub struct Findings {
 pub struct Violation {
     /// Property and kind, such as `no_loss/lost`.
     pub kind: String,
-    /// How many.
     pub count: u64,
-    /// The first of them.
+    /// The first few violations.
     pub examples: Vec<String>,
 }
 
 impl Findings {
-    /// Counts one violation; `example` is called for the first few of its kind only.
+    /// Records a violation. `example` is called only for the first few of each kind.
     pub fn add(&mut self, kind: &str, example: impl FnOnce() -> String) {
         let (count, examples) = self.kinds.entry(kind.to_owned()).or_default();
         *count += 1;
@@ -34,19 +32,17 @@ impl Findings {
         }
     }
 
-    /// Returns how many violations of one kind there are.
     #[must_use]
     pub fn count(&self, kind: &str) -> u64 {
         self.kinds.get(kind).map_or(0, |(count, _)| *count)
     }
 
-    /// Returns the kinds that were found.
     #[must_use]
     pub fn kinds(&self) -> Vec<&str> {
         self.kinds.keys().map(String::as_str).collect()
     }
 
-    /// Returns everything, sorted by kind.
+    /// Returns all violations, sorted by kind.
     #[must_use]
     pub fn violations(&self) -> Vec<Violation> {
         let to_violation = |(kind, (count, examples)): (&String, &(u64, Vec<String>))| Violation {

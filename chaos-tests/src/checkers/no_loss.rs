@@ -1,8 +1,10 @@
-//! P1, no silent loss: every write of a transaction that the source acknowledged is in the log, and
-//! nothing that was rolled back is. A transaction with an unknown outcome is there as a whole or not
-//! at all; once the source has been asked, it is no longer unknown.
+//! P1, no silent loss: every write of a transaction that the source acknowledged is in the change
+//! log, and no rolled-back write is.
 //!
-//! A declared gap is a violation too: no fault of these scenarios excuses one.
+//! A transaction with an unknown outcome must be present completely or not at all. Its outcome is
+//! no longer unknown once the source has been queried for it.
+//!
+//! A reported gap is also a violation, because no fault in these scenarios justifies one.
 
 use super::{
     evidence::{Evidence, WriteKey, ledger_key},
@@ -13,7 +15,7 @@ use crate::{
     workload::journal::{Outcome, Transaction},
 };
 
-/// Looks for writes that are missing, and for such that must not be there.
+/// Reports missing writes and writes that must not be present.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     for transaction in &evidence.journal {
         check_transaction(evidence, transaction, findings);

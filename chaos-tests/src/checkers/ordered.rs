@@ -1,14 +1,17 @@
-//! P4, ordered: within a session (commit LSN, seq) strictly increases. A message that the consumer
-//! itself sent back comes again out of order, and is left out here; `at_least_once` judges it.
+//! P4, ordering: within a session, `(commit LSN, seq)` strictly increases.
 //!
-//! Also: a writer's transactions appear in the order in which the writer committed them.
+//! A message that the consumer requeued is redelivered out of order. It is ignored here and checked
+//! by `at_least_once`.
+//!
+//! In addition, each writer's transactions must appear in the order in which the writer committed
+//! them.
 
 use std::collections::{HashMap, HashSet};
 
 use super::{evidence::Evidence, findings::Findings};
 use crate::history::event::{Event, Item};
 
-/// Looks for steps back.
+/// Reports out-of-order messages.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut last = HashMap::new();
     let mut nacked = HashSet::new();

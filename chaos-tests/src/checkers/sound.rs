@@ -1,9 +1,11 @@
-//! Soundness of the run itself: an experiment that put no load on the system, injected fewer faults
-//! than asked, never compared slot and log, or could not read the log to its end, proves nothing and
-//! is not a pass.
+//! Checks that the run itself is valid.
 //!
-//! Also carries on what the run itself saw go wrong while it ran (a reader that never caught up, a
-//! node that did not come back or did not end cleanly).
+//! A run proves nothing and does not pass if it had too little load, injected fewer faults than
+//! requested, never compared the slot with the change log, or could not read the change log to its
+//! end.
+//!
+//! This checker also reports failures recorded during the run, such as a reader that never caught
+//! up or a node that did not restart or exit cleanly.
 
 use super::{evidence::Evidence, findings::Findings};
 use crate::history::{
@@ -11,7 +13,7 @@ use crate::history::{
     row::Table,
 };
 
-/// Looks for reasons not to believe a pass of a run with these readers.
+/// Reports reasons why a run with these readers must not count as a pass.
 pub fn check(evidence: &Evidence, readers: &[Reader], findings: &mut Findings) {
     for entry in &evidence.entries {
         if let Event::Trouble { property, what } = &entry.event {

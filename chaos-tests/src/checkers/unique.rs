@@ -1,5 +1,5 @@
-//! P2, unique in the log: no position (commit LSN, seq) is in the log twice, and no write is there
-//! under two positions.
+//! P2, uniqueness: no checkpoint `(commit LSN, seq)` appears twice in the change log, and no write
+//! appears at two checkpoints.
 
 use std::collections::HashSet;
 
@@ -9,11 +9,11 @@ use super::{
 };
 use crate::history::event::{Item, Reader};
 
-/// Looks for doubles.
+/// Reports duplicates.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut seen = HashSet::new();
     for (place, item) in evidence.delivered(Reader::Log) {
-        // A gap lies between positions and has none of its own.
+        // A gap lies between checkpoints and has none of its own.
         if !matches!(item, Item::Gap { .. }) && !seen.insert(place.checkpoint()) {
             findings.add("unique/position_twice", || format!("{place:?} {item:?}"));
         }
@@ -31,7 +31,7 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
     }
 }
 
-/// Counts the doubles that were found.
+/// Returns the number of duplicates found.
 pub(crate) fn doubles(findings: &Findings) -> u64 {
     findings.count("unique/position_twice") + findings.count("unique/write_twice")
 }

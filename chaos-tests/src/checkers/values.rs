@@ -1,6 +1,7 @@
-//! Values: what a reader gets is what was written. The text of a ledger row is a function of writer
-//! and key, so each delivered text can be judged. An insert carries it always; an update may leave it
-//! out when it is stored out of line and unchanged.
+//! Value integrity: readers receive exactly the values that were written.
+//!
+//! A ledger row's text is a function of its writer and key, so every delivered text can be checked.
+//! An insert always carries the text. An update may omit it if it is TOASTed and unchanged.
 
 use super::{evidence::Evidence, findings::Findings};
 use crate::{
@@ -11,7 +12,7 @@ use crate::{
     workload::{journal::Write, plan::pad},
 };
 
-/// Looks for rows that carry something else than was written.
+/// Reports rows whose values differ from those written.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     for reader in [Reader::Log, Reader::Consumer] {
         for (place, op, row) in evidence.changes(reader) {

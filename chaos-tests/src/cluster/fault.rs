@@ -1,36 +1,36 @@
-//! What strikes a node. Pure: randomness comes in, nothing is executed here.
+//! Chooses the node faults of the `cluster` scenario. This module is pure: it takes a random
+//! generator and executes nothing.
 
 use rand::{Rng, rngs::StdRng};
 
 use crate::{nemesis::Kind, schedule::name_of};
 
-/// Kinds of which the first faults of a run are one each, so that a short run has them all.
+/// The first faults of every run, so that even a short run covers each kind.
 const FIRST: [Kind; 4] = [Kind::Kill, Kind::Restart, Kind::Freeze, Kind::KillStarting];
 
-/// How long a node stays away, at most: longer than others take to notice.
+/// How long a killed node stays down. The maximum exceeds the other nodes' failure detection time.
 const AWAY_MS: std::ops::Range<u64> = 0..3_000;
 
-/// How long a node is frozen: some are noticed as dead, some are not.
+/// How long a node is frozen. Only the longer freezes are detected as failures.
 const FROZEN_MS: std::ops::Range<u64> = 200..6_000;
 
-/// How far into its start a node is killed again.
+/// How long after its start a node is killed again.
 const STARTING_MS: std::ops::Range<u64> = 5..600;
 
-/// A fault to be brought about.
+/// A fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fault {
-    /// What.
     pub(super) kind: Kind,
-    /// To which node: 0 or 1, in turn. The third is the consumer's.
+    /// Index of the target node, alternating between 0 and 1. The third node serves the consumer.
     pub(super) victim: usize,
-    /// Whether the source is first moved to the victim, so that its agent is struck.
+    /// Whether to move the source to the victim first, so that the fault hits its agent.
     pub(super) with_source: bool,
-    /// How long the victim is away, frozen or starting, in milliseconds.
+    /// How long the victim is down, frozen or starting, in milliseconds.
     pub(super) lasts_ms: u64,
 }
 
 impl Fault {
-    /// Draws the fault of this number, counted from 0.
+    /// Draws the fault with the zero-based index `number`.
     pub(super) fn draw(number: u32, rng: &mut StdRng) -> Self {
         let drawn = match rng.random_range(0..10) {
             0..5 => Kind::Kill,
@@ -49,20 +49,21 @@ impl Fault {
         Self {
             kind,
             victim: (number % 2) as usize,
-            // Sources stay where they are: without this the third node would soon have it for good.
+            // Sources do not move back automatically. Without this, the third node would soon own
+            // the source permanently.
             with_source: number < 4 || rng.random_bool(0.8),
             lasts_ms,
         }
     }
 
-    /// Returns its name in the history.
+    /// Returns the fault's name in the history.
     pub(super) fn name(&self, has_source: bool) -> String {
         let whom = if has_source { OWNER } else { "follower" };
         format!("{} n{} {whom}", name_of(&self.kind), self.victim + 1)
     }
 }
 
-/// The word at the end of the name of a fault that struck the node that read the source.
+/// Suffix of a fault's name if the fault hit the node that owned the source.
 pub(super) const OWNER: &str = "owner";
 
 #[cfg(test)]

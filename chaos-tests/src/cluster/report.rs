@@ -1,4 +1,4 @@
-//! What a trial of a cluster has shown: the stream against what the writers committed.
+//! Report of the `cluster` scenario, which compares the stream with what the writers committed.
 
 use serde::Serialize;
 
@@ -17,43 +17,42 @@ use crate::{
     workload::journal::Outcome,
 };
 
-/// Its fields of the line.
+/// The scenario's fields in the JSON output.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
-    /// Seconds that writers wrote.
+    /// How long the writers ran, in seconds.
     pub seconds: u64,
-    /// SIGKILLs, each before a start or while one was under way.
+    /// SIGKILLs, including those during startup. Each is followed by a start.
     pub kills: u64,
-    /// SIGTERMs with a start.
+    /// Restarts with SIGTERM.
     pub restarts: u64,
-    /// SIGSTOPs with a SIGCONT.
+    /// SIGSTOP and SIGCONT pairs.
     pub freezes: u64,
-    /// Faults that struck the node which then read the source.
+    /// Faults that hit the node that owned the source at the time.
     pub owner_struck: u64,
     /// Transactions that the source committed.
     pub transactions: u64,
-    /// Rows of the ledger that it committed.
+    /// Ledger rows that the source committed.
     pub committed: u64,
-    /// Those of them that the stream brought.
+    /// Committed rows that the stream delivered.
     pub delivered: u64,
-    /// Those of them that it did not bring.
+    /// Committed rows that the stream did not deliver.
     pub lost: u64,
-    /// Positions or writes that it brought twice.
+    /// Checkpoints or writes that the stream delivered twice.
     pub doubled: u64,
-    /// Steps back in the order of positions.
+    /// Ordering violations.
     pub out_of_order: u64,
-    /// Times that the stream was opened.
+    /// How many times the stream was opened.
     pub sessions: u64,
-    /// The longest time without a message while writers wrote, in milliseconds.
+    /// The longest time without a message while the writers ran, in milliseconds.
     pub longest_pause_ms: u64,
-    /// Times that the slot was compared with what the consumer had.
+    /// How many times the slot was compared with the consumer's position.
     pub samples: u64,
-    /// Everything that broke a promise.
     pub violations: Vec<Violation>,
 }
 
 impl Report {
-    /// Judges the evidence.
+    /// Runs the checkers and builds the report.
     #[must_use]
     pub fn of(evidence: &Evidence) -> Self {
         let findings = judge(evidence);
@@ -96,7 +95,7 @@ impl Tally for Report {
     }
 }
 
-/// Judges the stream by every property. It stands in the history in the place of the log.
+/// Runs all checkers on the stream, which the history records as `Reader::Log`.
 fn judge(evidence: &Evidence) -> Findings {
     let mut findings = Findings::default();
     sound::check(evidence, &[Reader::Log], &mut findings);
@@ -113,7 +112,7 @@ fn owner_struck(evidence: &Evidence) -> usize {
     faults.filter(|(name, _)| name.ends_with(OWNER)).count()
 }
 
-/// Faults that mostly strike followers prove nothing of a failover.
+/// A run proves nothing about failover if most faults hit a node that does not own the source.
 fn check_strikes(evidence: &Evidence, findings: &mut Findings) {
     let (all, of_owner) = (evidence.faults().count(), owner_struck(evidence));
     if of_owner * 2 < all {
@@ -123,7 +122,7 @@ fn check_strikes(evidence: &Evidence, findings: &mut Findings) {
     }
 }
 
-/// The consumer never leaves, and its node is never struck: nothing may end its stream.
+/// The stream must never end, because the consumer never disconnects and its node gets no faults.
 fn check_unbroken(evidence: &Evidence, findings: &mut Findings) {
     for entry in &evidence.entries {
         if let Event::Ended { session, cause, .. } = &entry.event {
@@ -132,7 +131,7 @@ fn check_unbroken(evidence: &Evidence, findings: &mut Findings) {
     }
 }
 
-/// Returns the longest time between two messages from the first one until the writers ended.
+/// Returns the longest pause between messages, from the first message until the writers stopped.
 fn longest_pause_us(entries: &[Entry]) -> u64 {
     let mut last = None;
     let mut longest = 0;

@@ -1,10 +1,12 @@
-//! The manner of a consumer that builds the copy.
+//! The consumer behavior that builds the copy of the table.
 //!
-//! Old-style it gets a message a row and acknowledges each; or it asks for batches and acknowledges
-//! each as a whole. Messages are put into the copy first and acknowledged then. Now and then an acknowledgement is
-//! held back for a while, so that later ones pass it, an existing row is sent back, and the connection is cut: what was not
-//! acknowledged comes again. It never sends changes back, which would take them out of their order by
-//! its own wish.
+//! The consumer either receives one message per row and acknowledges each, like a legacy client, or
+//! requests batches and acknowledges each batch as a whole. It applies a message to the copy before
+//! acknowledging it.
+//!
+//! Occasionally it delays an acknowledgement so that later ones overtake it, requeues a dumped row,
+//! or has its connection cut. Unacknowledged messages are then redelivered. It never requeues
+//! changes, because that would reorder them at its own request.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -21,38 +23,38 @@ use crate::{
     history::row::marker_of,
 };
 
-/// One acknowledgement of this many is held back.
+/// One in this many acknowledgements is delayed.
 const HELD_ONE_IN: u32 = 101;
 
-/// Until so many more messages came, or the stream was quiet for so long.
+/// A delayed acknowledgement is sent after this many further messages, or when the stream has been
+/// idle for `QUIET`.
 const HELD_BEHIND: u64 = 60;
 const QUIET: Duration = Duration::from_millis(50);
 
-/// Progress is told once in so many messages, and when the stream is quiet.
+/// Progress is reported once per this many messages, and when the stream is idle.
 const TELL_EVERY: u64 = 64;
 
-/// Its pace is looked at once in so many existing rows.
+/// The rate limit is checked once per this many dumped rows.
 const PACED_ROWS: u64 = 256;
 
-/// How the consumer behaves.
+/// Options of the copying consumer.
 #[derive(Clone, Copy, Debug)]
 pub struct Manners {
-    /// Seed of its choices.
+    /// Seed for its random choices.
     pub seed: u64,
-    /// Existing rows that it sends back at most.
+    /// Maximum number of dumped rows to requeue.
     pub sent_back_max: u32,
-    /// One existing row of this many is sent back.
+    /// One in this many dumped rows is requeued.
     pub sent_back_one_in: u32,
-    /// Messages in a batch; 0 for an old-style consumer.
+    /// Messages per batch; 0 for a legacy consumer.
     pub batch: u32,
-    /// Existing rows that it takes a second at most; 0 for as many as come.
+    /// Maximum dumped rows read per second; 0 for no limit.
     pub rows_per_second: u64,
 }
 
-/// See the module.
+/// Consumer behavior that applies every message to a `Copy`.
 #[derive(Debug)]
 pub struct Copying {
-    /// What it has built.
     pub copy: Copy,
     manners: Manners,
     rng: StdRng,
@@ -64,7 +66,6 @@ pub struct Copying {
 }
 
 impl Copying {
-    /// Begins with this copy.
     #[must_use]
     pub fn new(manners: Manners, copy: Copy) -> Self {
         Self {
@@ -79,7 +80,8 @@ impl Copying {
         }
     }
 
-    /// Puts a message, or all of a batch, into the copy and returns the answers.
+    /// Applies a message, or every message of a batch, to the copy and returns the
+    /// acknowledgements.
     fn take_all(&mut self, mut message: CaptureMessage) -> Option<Vec<CaptureAck>> {
         let Some(batch) = message.batch.take() else {
             return Some(vec![self.take(message)?]);
@@ -88,7 +90,7 @@ impl Copying {
         let answers = batch.messages.into_iter().map(|one| self.take(one));
         let mut answers = answers.collect::<Option<Vec<_>>>()?;
         if self.sent_back == sent_back {
-            // All were taken: one answer for all.
+            // Nothing was requeued, so one cumulative acknowledgement covers the batch.
             answers.drain(..answers.len().saturating_sub(1));
             for answer in &mut answers {
                 answer.cumulative = true;
@@ -97,7 +99,7 @@ impl Copying {
         Some(answers)
     }
 
-    /// Puts a message into the copy and returns its answer.
+    /// Applies a message to the copy and returns its acknowledgement.
     fn take(&mut self, message: CaptureMessage) -> Option<CaptureAck> {
         let (checkpoint, change) = (message.checkpoint?, message.change?);
         let is_existing = checkpoint.lsn == 0;
@@ -117,7 +119,7 @@ impl Copying {
         })
     }
 
-    /// Rests while existing rows come faster than they are wanted.
+    /// Sleeps while dumped rows arrive faster than the rate limit.
     async fn pace(&mut self) {
         let wanted = self.manners.rows_per_second;
         let rows = self.copy.existing_rows;

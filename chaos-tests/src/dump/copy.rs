@@ -1,20 +1,20 @@
-//! The consumer's copy of the table, built from its stream alone, and what its stream must never do.
+//! The consumer's copy of the table, built from its stream alone, and the checks on that stream.
 //!
-//! The copy is what a simple consumer would keep: rows by key, each message written over what is
-//! there, changes that come again applied again. It holds hashes ([`super::digest`]); keys are dense, so
-//! that rows lie in pages of an array by key.
+//! The copy works like a simple consumer: it stores rows by key, overwrites them with each message
+//! and reapplies redelivered changes. It stores hashes ([`super::digest`]) instead of values. Keys
+//! are dense, so rows are kept in a paged array indexed by key.
 //!
-//! # What is checked while it grows
+//! # Checks on each message
 //!
-//! - *splice*: inside one session a row's version never goes back. Versions grow with every write, and
-//!   a session delivers changes in order; so a row of a dump with a smaller version than what was
-//!   delivered stands behind a newer change, and a change whose version is not greater than that of the
-//!   row before it should have come before it. After a disconnect the gateway delivers again what was not
-//!   acknowledged: the next session begins anew.
-//! - *shape*: rows of a dump are UPDATEs without old image, whole, of the table that was asked for;
-//!   columns, types and order are those of the table; values are binary.
+//! - *splice*: within a session, a row's version never decreases. Every write increases the
+//!   version, and a session delivers changes in order. So a dumped row with a lower version than
+//!   already delivered came after a newer change. A change whose version is not higher than that of
+//!   the preceding row came too late. After a disconnect the gateway redelivers unacknowledged
+//!   messages, so the check restarts with each session.
+//! - *shape*: dumped rows are complete UPDATEs without an old image, from the requested table.
+//!   Columns, types and column order match the table. Values are binary.
 //!
-//! Whether a row is missing, wrong or too many shows the comparison with the table ([`Copy::compare`]).
+//! The final comparison with the table ([`Copy::compare`]) finds missing, wrong and extra rows.
 
 use pgcapture_proto::pgcapture::{Change, Field, change::Operation, field::Value};
 
@@ -24,19 +24,19 @@ use super::{
 };
 use crate::{checkers::findings::Findings, history::row::integer};
 
-/// Rows of one page of the array.
+/// Rows per page of the array.
 const PAGE_ROWS: usize = 1 << 16;
 
-/// Keys that a copy takes; beyond them something is wrong with the run.
+/// Upper bound for keys. A larger key means that the run is broken.
 const KEYS_MAX: usize = 1 << 30;
 
-/// What is known of one key.
+/// The state of one key.
 #[derive(Clone, Copy, Debug)]
 struct Slot {
-    /// The newest version that was seen; when the row is gone, the smallest that it may come back with
-    /// is greater. -1: nothing is known.
+    /// The latest version seen, or -1 if unknown. A deleted row may only reappear with a higher
+    /// version.
     version: i64,
-    /// The session that saw it.
+    /// The session that delivered this version.
     session: u32,
     is_present: bool,
     narrow: Digest,
@@ -53,23 +53,23 @@ impl Slot {
     };
 }
 
-/// The copy.
 #[derive(Debug, Default)]
 pub struct Copy {
     pages: Vec<Option<Box<[Slot]>>>,
     session: u32,
-    /// Somebody else's dump: nothing of it may arrive, and nothing is kept.
+    /// Set for a consumer that requested no dump. It must receive no dumped rows, and it stores
+    /// nothing.
     is_bystander: bool,
-    /// Existing rows that were received.
+    /// Dumped rows received.
     pub existing_rows: u64,
-    /// Changes of the table that were received.
+    /// Changes of the table received.
     pub changes: u64,
-    /// What the stream did wrong.
+    /// Violations found in the stream.
     pub findings: Findings,
 }
 
 impl Copy {
-    /// Makes the copy of a consumer that has asked for nothing.
+    /// Creates the copy for a consumer that requested no dump.
     #[must_use]
     pub fn bystander() -> Self {
         Self {
@@ -78,12 +78,12 @@ impl Copy {
         }
     }
 
-    /// A session begins: what was not acknowledged may come again.
+    /// Starts a new session, in which unacknowledged messages may be redelivered.
     pub fn begin_session(&mut self) {
         self.session += 1;
     }
 
-    /// Takes a message of the stream; `is_existing` says that its checkpoint has no LSN.
+    /// Applies a message. `is_existing` marks a dumped row, whose checkpoint has no LSN.
     pub fn take(&mut self, change: &Change, is_existing: bool) {
         let name = (change.schema.as_str(), change.table.as_str());
         if self.is_bystander {
@@ -151,7 +151,8 @@ impl Copy {
         let Some(own) = self.slot(row.id).copied() else {
             return;
         };
-        // A move onto a key that is there comes again: the values there are as new, or newer.
+        // A key change onto an existing key is a redelivery. The values stored there are at least
+        // as new.
         let source = match moved_from {
             Some(old) if !own.is_present => self.slot(old).copied().unwrap_or(Slot::EMPTY),
             Some(_) | None => own,
@@ -178,7 +179,7 @@ impl Copy {
         }
     }
 
-    /// A key is gone; `by` is the version of the write that moved the row away.
+    /// Removes a key. `by` is the version of the update that moved the row to another key.
     fn remove(&mut self, id: i64, by: Option<i64>) {
         let session = self.session;
         let Some(slot) = self.slot(id) else { return };
@@ -191,7 +192,7 @@ impl Copy {
         };
     }
 
-    /// Reads an image; `is_whole` when nothing may be left out.
+    /// Parses a row image. If `is_whole` is set, no column may be omitted.
     fn read(&mut self, fields: &[Field], is_whole: bool) -> Option<Row> {
         let mut image = Image::default();
         let mut fields = fields.iter().peekable();
@@ -248,7 +249,7 @@ impl Copy {
         rows.get_mut(place)
     }
 
-    /// Keeps a row as this session has brought it.
+    /// Stores a row as delivered by the current session.
     fn put(&mut self, row: &Row) {
         let session = self.session;
         if let Some(slot) = self.slot(row.id) {
@@ -262,7 +263,8 @@ impl Copy {
         }
     }
 
-    /// Compares a row of the table, and takes it out of the copy: what is left in the end is too much.
+    /// Compares a row of the table with the copy and removes it from the copy. Rows that remain at
+    /// the end are extra.
     pub fn compare(&mut self, row: &Row) {
         let id = row.id;
         let Some(slot) = self.slot(id) else { return };
@@ -295,7 +297,7 @@ impl Copy {
         }
     }
 
-    /// Says what the copy has beyond the rows that were compared.
+    /// Reports the rows that remain in the copy after the comparison.
     pub fn finish_comparison(&mut self) {
         for (page, rows) in (0_usize..).zip(&self.pages) {
             let rows = rows.iter().flat_map(|rows| rows.iter());
@@ -311,7 +313,7 @@ impl Copy {
     }
 }
 
-/// Keeps what an update left out.
+/// Fills in the wide columns that an update omitted.
 fn fill(wide: &mut [Digest; WIDE], from: &[Digest; WIDE]) {
     for (own, kept) in wide.iter_mut().zip(from) {
         if *own == Digest::UNKNOWN {

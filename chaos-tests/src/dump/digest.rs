@@ -1,13 +1,13 @@
-//! Rows as hashes: 128 bits for the columns that are always sent, and 128 for each wide one.
+//! Row hashes: one 128-bit hash for the columns that are always sent, and one for each wide column.
 //!
-//! A copy of 20 million rows must fit beside a PostgreSQL, so it keeps no values. A hash cannot hide
-//! an error: it covers for each column whether it is NULL, its length and every byte, so that equal
-//! hashes of different rows would have to be an accident of one in 2^128. Wide columns have hashes of
-//! their own, because an update leaves out those that it does not change.
+//! The copy stores no values, because 20 million rows must fit in memory next to PostgreSQL. A hash
+//! covers each column's NULL flag, length and bytes, so different rows collide with a probability
+//! of 1 in 2^128. Wide columns have their own hashes, because an update omits those that it does
+//! not change.
 
 use std::hash::{DefaultHasher, Hasher};
 
-/// One hash; never [`Self::UNKNOWN`] for a value.
+/// A 128-bit hash. The hash of a value is never [`Self::UNKNOWN`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digest([u64; 2]);
 
@@ -16,13 +16,13 @@ impl Digest {
     pub const UNKNOWN: Self = Self([0, 0]);
 }
 
-/// Hashes values one after another.
+/// Hashes a sequence of values.
 #[derive(Debug)]
 pub struct Digester([DefaultHasher; 2]);
 
 impl Default for Digester {
     fn default() -> Self {
-        // The same function over different beginnings gives two independent halves.
+        // The same hash function with different prefixes gives two independent halves.
         let mut halves = [DefaultHasher::new(), DefaultHasher::new()];
         for (half, number) in halves.iter_mut().zip(1_u8..) {
             half.write_u8(number);
@@ -45,7 +45,6 @@ impl Digester {
         }
     }
 
-    /// Returns the hash of all that was added.
     #[must_use]
     pub fn finish(self) -> Digest {
         let [first, second] = self.0.map(|half| half.finish());
@@ -53,7 +52,6 @@ impl Digester {
     }
 }
 
-/// Hashes one value.
 #[must_use]
 pub fn digest(value: Option<&[u8]>) -> Digest {
     let mut digester = Digester::default();

@@ -1,17 +1,17 @@
-//! What the runs of the experiment have shown.
+//! Report of the `dump` scenario.
 
 use serde::Serialize;
 
 use crate::{checkers::findings::Violation, verdict::Tally};
 
-/// How often each was struck.
+/// Number of faults injected per target.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct Struck {
-    /// SIGKILL, sometimes again while it starts.
+    /// SIGKILL, sometimes repeated during startup.
     pub(super) node: u32,
-    /// SIGKILL to its postmaster, a while later a start.
+    /// SIGKILL to the postmaster, followed by a start after a delay.
     pub(super) standby: u32,
-    /// Its connection is cut; it comes back with its copy.
+    /// The connection is cut. The consumer reconnects and keeps its copy.
     pub(super) consumer: u32,
 }
 
@@ -21,35 +21,34 @@ impl Struck {
     }
 }
 
-/// Its fields of the line, for one run or all of them.
+/// The scenario's fields in the JSON output, for one run or for all runs.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// Runs that were judged.
+    /// Runs that were checked.
     pub(super) runs: u32,
-    /// Of these, how many kept every promise.
+    /// Runs without a violation.
     pub(super) passed: u32,
     /// Rows that were compared, byte by byte.
     pub(super) rows_compared: u64,
-    /// Faults that took place while a dump ran.
+    /// Faults injected while a dump was running.
     pub(super) kills: Struck,
-    /// Existing rows that the consumers got.
+    /// Dumped rows that the consumers received.
     pub(super) existing_rows: u64,
-    /// Existing rows that the consumers sent back.
+    /// Dumped rows that the consumers requeued.
     pub(super) sent_back: u32,
-    /// Changes of the table that the consumers got.
+    /// Changes of the table that the consumers received.
     pub(super) changes: u64,
     /// Sessions of the consumers.
     pub(super) sessions: u32,
     /// Rows that the writers committed.
     pub(super) written: u64,
-    /// Seconds that the dumps took.
+    /// Total duration of the dumps, in seconds.
     pub(super) dump_seconds: u64,
-    /// Everything that broke a promise.
     pub(super) violations: Vec<Violation>,
 }
 
 impl Report {
-    /// One run, by what was found.
+    /// Creates the report of a single run with these violations.
     pub(super) fn of_run(violations: Vec<Violation>) -> Self {
         Self {
             runs: 1,
@@ -59,7 +58,7 @@ impl Report {
         }
     }
 
-    /// Adds a run.
+    /// Adds a run's counts and violations.
     pub(super) fn add(&mut self, run: Self) {
         self.runs += run.runs;
         self.passed += run.passed;

@@ -1,4 +1,4 @@
-//! The processes of the experiment, and the faults that strike them.
+//! The processes of the `dump` scenario, and fault injection for them.
 
 use std::time::Duration;
 
@@ -19,42 +19,43 @@ use crate::{
     nemesis::{Kind, revive},
 };
 
-/// A table of fewer rows fits into few ranges of the usual size; a slow rate makes them small.
+/// Below this row count, a table has too few ranges of the default size. A low dump rate then makes
+/// the ranges smaller.
 const MANY_ROWS: u64 = 2_000_000;
 
-/// Rows of the table for each KiB a second of that rate: a range has two seconds of it, the table some
-/// ten ranges.
+/// Table rows per KiB/s of that dump rate. A range holds two seconds' worth of data, which gives
+/// about ten ranges.
 const RATE_ROWS_PER_KIB: u64 = 64;
 
-/// How long a node that was killed while it started had run.
+/// How long after its start a node is killed again.
 const STARTING_MS: std::ops::Range<u64> = 5..400;
 
-/// How long the standby stays away at most.
+/// How long the standby stays down.
 const AWAY_MS: std::ops::Range<u64> = 0..3_000;
 
-/// A source, its standby, and a node that knows both.
+/// A source, its standby, and a node configured with both.
 #[derive(Debug)]
 pub(super) struct Site {
     pub(super) server: Server,
-    /// Its standby, or the server of its followers.
+    /// The standby, or the server that hosts the logical replicas.
     standby: Server,
     pub(super) node: Node,
-    /// Keys 1 to this number may be there.
+    /// The table may contain keys from 1 to this value.
     pub(super) keys: i64,
 }
 
-/// What the node says of a dump.
+/// A dump's status as reported by the node.
 #[derive(Debug)]
 pub(super) struct DumpSeen {
     pub(super) state: String,
-    /// Ranges that are finished.
+    /// Number of finished ranges.
     pub(super) ranges: u64,
-    /// Everything.
+    /// The complete JSON output.
     pub(super) all: String,
 }
 
 impl Site {
-    /// Starts everything, with a table of so many rows.
+    /// Starts all processes and creates a table with `rows` rows.
     pub(super) async fn open(stage: &Stage, rows: u64, followers: u32) -> Result<Self> {
         let server = stage.server().start().await?;
         let sql = server.session("postgres").await?;
@@ -77,11 +78,11 @@ impl Site {
             standby.sql(&format!("CREATE DATABASE {name}")).await?;
             let url = standby.url(&name);
             let add = format!("replica add {name} --source {SOURCE} --follow --url {url} --quiet");
-            // A large copy takes longer than commands may.
+            // A large initial copy exceeds the usual command timeout.
             let added = node.command(&add).output().await?;
             ensure!(added.status.success(), "{add}: {added:?}");
         }
-        // What the copies have read is counted once their sessions have ended.
+        // The statistics include the initial copies' reads only after their sessions have ended.
         let copying =
             "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pgcapture/copy'";
         server.until(copying, "0").await?;
@@ -93,7 +94,7 @@ impl Site {
         })
     }
 
-    /// Asks for the table on a consumer's stream; returns the dump's id.
+    /// Starts a dump of the table to `consumer` and returns the dump's id.
     pub(super) async fn start_dump(&self, consumer: &str, rows: u64) -> Result<String> {
         let mut start =
             format!("dump start {SOURCE} --table public.{TABLE} --consumer {consumer} --detach");
@@ -105,7 +106,7 @@ impl Site {
         id.map(str::to_owned).context("a dump has an id")
     }
 
-    /// Returns what the node says of a dump, once it answers: it does not while it starts.
+    /// Returns a dump's status. Retries, because the node does not respond while it starts.
     pub(super) async fn dump(&self, id: &str) -> Result<DumpSeen> {
         let dump = until("the dump's state", async || {
             let dump = self.node.json(&format!("dump show {id}")).await;
@@ -121,7 +122,8 @@ impl Site {
         })
     }
 
-    /// Draws the next fault, counts it, brings it about and heals it. Returns a finding when the node died by itself.
+    /// Draws the next fault, counts it, injects it and heals it. Returns a violation if the node
+    /// died unexpectedly.
     pub(super) async fn strike(
         &mut self,
         struck: &mut Struck,
@@ -132,7 +134,7 @@ impl Site {
             self.node.ready().await?;
             return Ok(Some(died));
         }
-        // The first three of a run are of three kinds, so that a short run has each.
+        // The first three faults have one target each, so that even a short run covers all targets.
         let dice = match struck.total() {
             number @ 0..3 => number * 3,
             _ => rng.random_range(0..9),
@@ -164,13 +166,13 @@ impl Site {
     }
 }
 
-/// What the source has counted for the table.
+/// The source's statistics for the table.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Counters {
-    /// Rows read otherwise than by an index.
+    /// Rows read without an index.
     read: i64,
     updated: i64,
-    /// Of these, in place.
+    /// HOT updates among `updated`.
     updated_hot: i64,
     deleted: i64,
 }
@@ -188,8 +190,9 @@ impl Counters {
         })
     }
 
-    /// Ends a session that has read the table, and waits until it is gone: only then are its reads counted for sure, and
-    /// later they would be taken for a dump's.
+    /// Closes a session that has read the table and waits for its backend to exit. Only then are
+    /// its reads certain to be counted. If they were counted later, they would be attributed to a
+    /// dump.
     pub(super) async fn settle(server: &Server, reader: Session) -> Result<()> {
         let process = reader.value("SELECT pg_backend_pid()").await?;
         drop(reader);
@@ -197,7 +200,8 @@ impl Counters {
         server.until(&is_there, "0").await
     }
 
-    /// A run without rows that move proves nothing; and a dump that reads a standby reads nothing of the source.
+    /// Checks that rows moved, because the run proves nothing otherwise. Also checks that a dump
+    /// from a standby did not read the source.
     pub(super) fn judge(self, before: Self, findings: &mut Findings) {
         let hot = self.updated_hot - before.updated_hot;
         let moved = self.updated - before.updated - hot;
@@ -216,7 +220,7 @@ impl Counters {
     }
 }
 
-/// The command line prints one thing as itself or as the only one of a list.
+/// The CLI prints a single item either directly or as a one-element list.
 fn first(value: &Value) -> &Value {
     value.get(0).unwrap_or(value)
 }

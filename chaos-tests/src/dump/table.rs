@@ -1,4 +1,4 @@
-//! The table that is copied: narrow columns of several types, and two that are stored out of line.
+//! The dumped table, with narrow columns of several types and two wide columns that can be TOASTed.
 
 use anyhow::{Context, Result};
 use pgcapture_world::Session;
@@ -10,23 +10,19 @@ use tokio_stream::StreamExt;
 
 use super::digest::{Digest, Digester, digest};
 
-/// Schema of the table.
 pub const SCHEMA: &str = "public";
 
-/// Name of the table.
 pub const TABLE: &str = "dumped";
 
-/// One row of this many has wide columns from the start.
+/// One in this many rows starts with wide values.
 const WIDE_ONE_IN: u32 = 64;
 
-/// One column: its name, its type's OID, and whether an update may leave it out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Column {
-    /// Name.
     pub name: &'static str,
-    /// OID of its type.
+    /// Type OID.
     pub oid: u32,
-    /// Stored out of line when long.
+    /// Whether long values are TOASTed, so that an update may omit the column.
     pub is_wide: bool,
 }
 
@@ -40,7 +36,7 @@ const fn wide(name: &'static str, oid: u32) -> Column {
     Column { name, oid, is_wide }
 }
 
-/// The columns in the order of the table.
+/// The columns in table order.
 pub const COLUMNS: [Column; 9] = [
     narrow("id", 20),
     narrow("version", 20),
@@ -53,10 +49,10 @@ pub const COLUMNS: [Column; 9] = [
     narrow("tags", 1007),
 ];
 
-/// Wide columns.
+/// Number of wide columns.
 pub const WIDE: usize = 2;
 
-/// Creates the tables, empty. `version` grows with every write of a row, over all rows.
+/// Creates the tables. `version` comes from one sequence and increases with every write of any row.
 pub const CREATE: &str = "
 CREATE SEQUENCE public.versions;
 CREATE TABLE public.dumped (
@@ -80,11 +76,8 @@ CREATE FUNCTION public.wide(seed bigint) RETURNS text LANGUAGE sql IMMUTABLE AS
     $$ SELECT string_agg(md5((seed * 1000 + g)::text), '') FROM generate_series(1, 90) g $$;
 ";
 
-/// Fills the table and leaves holes in its pages, so that rows move back and forth between them.
-///
-/// # Errors
-///
-/// When the source refuses.
+/// Fills the table and leaves free space in its pages, so that rows move between pages in both
+/// directions.
 pub async fn fill(sql: &Session, rows: u64) -> Result<()> {
     let statements = format!(
         "INSERT INTO public.dumped (id, version, n, doc, tag, amount, at, data, tags)
@@ -103,20 +96,18 @@ pub async fn fill(sql: &Session, rows: u64) -> Result<()> {
     sql.sql("VACUUM (ANALYZE) public.dumped").await.map(drop)
 }
 
-/// One row of the table, as hashes.
+/// A row of the table, with its values hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// Key.
     pub id: i64,
-    /// Grows with every write.
+    /// Increases with every write.
     pub version: i64,
-    /// The other columns that are always sent.
+    /// Hash of the other columns that are always sent.
     pub narrow: Digest,
-    /// The wide columns.
     pub wide: [Digest; WIDE],
 }
 
-/// A value as PostgreSQL sent it, whatever its type.
+/// The raw bytes of a value of any type.
 struct Raw<'a>(&'a [u8]);
 
 impl<'a> FromSql<'a> for Raw<'a> {
@@ -129,11 +120,7 @@ impl<'a> FromSql<'a> for Raw<'a> {
     }
 }
 
-/// Reads the whole table in one statement and gives each row to `visit`.
-///
-/// # Errors
-///
-/// When the source cannot be read to the end.
+/// Reads the whole table in one statement and passes each row to `visit`.
 pub async fn read(sql: &Session, mut visit: impl FnMut(Row)) -> Result<u64> {
     let names = COLUMNS.map(|column| column.name).join(", ");
     let statement = format!("COPY (SELECT {names} FROM public.dumped) TO STDOUT (FORMAT binary)");
@@ -154,7 +141,7 @@ pub async fn read(sql: &Session, mut visit: impl FnMut(Row)) -> Result<u64> {
     Ok(count)
 }
 
-/// A row in the making: columns are added in the order of the table.
+/// Builder for a `Row`. Columns must be added in table order.
 #[derive(Debug, Default)]
 pub struct Image {
     id: Option<i64>,
@@ -165,7 +152,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// Adds the column with this number; `None` is NULL.
+    /// Adds the column at `index`; `None` is NULL.
     pub fn add(&mut self, index: usize, value: Option<&[u8]>) {
         match COLUMNS.get(index) {
             Some(column) if column.is_wide => self.put_wide(digest(value)),
@@ -175,12 +162,12 @@ impl Image {
         }
     }
 
-    /// Notes that a wide column was left out.
+    /// Records that a wide column was omitted.
     pub fn leave_out(&mut self) {
         self.put_wide(Digest::UNKNOWN);
     }
 
-    /// Returns the row; `None` without key or version.
+    /// Returns the row, or `None` if its key or version is missing.
     #[must_use]
     pub fn finish(self) -> Option<Row> {
         Some(Row {
@@ -199,7 +186,7 @@ impl Image {
     }
 }
 
-/// Reads a bigint as PostgreSQL sends it.
+/// Decodes a binary `bigint`.
 fn integer(bytes: &[u8]) -> Option<i64> {
     Some(i64::from_be_bytes(bytes.try_into().ok()?))
 }

@@ -1,9 +1,10 @@
-//! Writers that rewrite the table while it is copied.
+//! Writers that rewrite the table during the dump.
 //!
-//! Each writer has the keys of its own residue class, so that the versions of a key grow in commit
-//! order. They update in place (HOT) and not, write and drop wide columns, leave wide columns
-//! unchanged, delete, insert, insert again under an old key, move rows to new keys, rewrite runs of
-//! neighbours, roll back. A cleaner vacuums, so that rows move to pages that were read already.
+//! Each writer owns the keys of one residue class, so a key's versions increase in commit order.
+//!
+//! The workload has HOT and non-HOT updates, updates that set, clear or keep wide columns, deletes,
+//! inserts, reinserts of old keys, key changes, updates of adjacent keys, and rollbacks. A separate
+//! task runs VACUUM, so that rows move to pages that were already dumped.
 
 use std::time::Duration;
 
@@ -14,13 +15,13 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::crew::{Crew, Shift};
 
-/// Statements of one transaction.
+/// Number of statements per transaction.
 const STATEMENTS: std::ops::RangeInclusive<u32> = 1..=12;
 
-/// Pause of the cleaner between two vacuums.
+/// Pause between two vacuums.
 const CLEAN_EVERY: Duration = Duration::from_secs(2);
 
-/// Keys of a run of neighbours that is rewritten at once.
+/// Length of a key range that one statement updates.
 const RUN: i64 = 400;
 
 const HOT: &str = "UPDATE public.dumped
@@ -47,42 +48,39 @@ const INSERT: &str = "INSERT INTO public.dumped (id, version, n, doc, tag, data)
 const MOVE: &str = "UPDATE public.dumped
     SET id = $2, version = nextval('public.versions') WHERE id = $1";
 
-/// What to write.
+/// The write workload.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Connection string of the source.
     pub dsn: String,
-    /// Seed of all choices.
+    /// Seed for all random choices.
     pub seed: u64,
-    /// Writers.
+    /// Number of writers.
     pub writers: u32,
-    /// Rows a second that they aim at together.
+    /// Target total rows per second.
     pub rows_per_second: u32,
-    /// Keys 1 to this number are there, or were, when they begin.
+    /// Keys from 1 to this value exist, or have existed, when the writers start.
     pub keys: i64,
 }
 
-/// The running writers.
+/// Handle of the running writers.
 #[derive(Debug)]
 pub struct Writers {
-    /// Their tasks.
     pub crew: Crew,
     written: watch::Sender<Written>,
     began: Instant,
 }
 
-/// What was written.
+/// Statistics of the writers.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Written {
     /// Committed rows.
     pub rows: u64,
-    /// Rows a second.
     pub rows_per_second: u64,
-    /// No key is above.
+    /// Upper bound of all keys.
     pub keys: i64,
 }
 
-/// One writer.
 struct Writer {
     number: i64,
     of: i64,
@@ -93,7 +91,6 @@ struct Writer {
 }
 
 impl Writers {
-    /// Starts them.
     #[must_use]
     pub fn start(plan: &Plan) -> Self {
         let (mut crew, written) = (Crew::default(), watch::Sender::default());
@@ -117,11 +114,11 @@ impl Writers {
         }
     }
 
-    /// Lets every writer finish its transaction.
+    /// Stops the writers after their current transactions.
     ///
     /// # Errors
     ///
-    /// When one failed: the run is void.
+    /// Fails if a writer failed, which invalidates the run.
     pub async fn stop(mut self) -> Result<Written> {
         let seconds = self.began.elapsed().as_secs_f64().max(0.001);
         let rows = self.written.borrow().rows;
@@ -136,7 +133,8 @@ impl Writers {
 impl Writer {
     async fn run(mut self, shift: Shift) -> Result<()> {
         let sql = Session::connect_again(&self.plan.dsn).await?;
-        // A writer reads by key alone: what else reads the table on the source is a finding.
+        // Force index scans, because any other read of the table on the source counts as a
+        // violation.
         let settings = "SET enable_seqscan = off; SET enable_bitmapscan = off";
         sql.client.batch_execute(settings).await?;
         let per_second = f64::from(self.plan.rows_per_second) / self.of as f64;
@@ -192,7 +190,8 @@ impl Writer {
         done.context("write")
     }
 
-    /// One of this writer's keys, whether a row has it or not; often among the few that are hot.
+    /// Picks one of this writer's keys, which may have no row. The choice is biased toward a small
+    /// set of hot keys.
     fn key(&mut self) -> i64 {
         let top = self.next_key / self.of;
         let among = if self.rng.random_bool(0.3) {

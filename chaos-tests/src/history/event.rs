@@ -1,181 +1,163 @@
-//! The lines of a history.
+//! The entries of a history.
 //!
-//! A line says when it was written (microseconds since the run began) and what happened. Positions
-//! are plain numbers here: the harness shares no type with the product.
+//! Each entry has a timestamp (microseconds since the start of the run) and an event. Checkpoints
+//! are plain numbers, because the harness shares no types with the product.
 
 use serde::{Deserialize, Serialize};
 
 use super::row::{Operation, Row};
 
-/// One line.
+/// One line of the history file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// Microseconds since the run began.
     pub at_us: u64,
-    /// What happened.
     pub event: Event,
 }
 
-/// What happened.
+/// An event of a chaos run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Event {
-    /// What the run was asked to do; the first line.
+    /// The run's parameters. This is the first entry.
     Run(RunHeader),
     /// A reader's session was opened.
     Opened {
-        /// Who.
         reader: Reader,
         /// Counts from 1 for each reader.
         session: u32,
     },
-    /// A session is over.
+    /// A reader's session ended.
     Ended {
-        /// Who.
         reader: Reader,
-        /// Which of its sessions.
         session: u32,
-        /// The error, or why the reader left.
+        /// The error, or the reason why the reader disconnected.
         cause: String,
     },
-    /// A reader got a message.
+    /// A reader received a message.
     Delivered {
-        /// By whom, and the message's position.
         place: Place,
-        /// What it was.
         item: Item,
     },
     /// A reader acknowledged a message.
     Acked(Place),
-    /// A reader asked for a message to be delivered again.
+    /// A reader requeued a message.
     Nacked(Place),
-    /// The slot's position and, read later, the log's.
+    /// A sample of the slot's position and, read after it, the change log's position.
     Sampled {
         /// `confirmed_flush_lsn` of the slot, read first.
         confirmed: u64,
         /// The node's durable position, read second.
         durable: u64,
     },
-    /// A fault was injected, and what became of it.
+    /// A fault injection was attempted.
     Fault {
-        /// Its name.
         name: String,
-        /// Whether it took place.
         outcome: FaultOutcome,
-        /// Whether readers received something new since the fault before it.
+        /// Whether readers received new messages since the previous fault.
         made_progress: bool,
     },
-    /// How much the writers did; near the end.
+    /// The load that the writers achieved. Recorded near the end of the run.
     Load(Load),
-    /// Something that must not happen was seen while running, such as a reader that never caught up.
+    /// A violation observed during the run, such as a reader that never caught up.
     Trouble {
-        /// The property it breaks.
+        /// The violated property.
         property: String,
-        /// What was seen.
+        /// Description of the violation.
         what: String,
     },
 }
 
-/// What the run was asked to do.
+/// The parameters of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunHeader {
-    /// Seed of all random choices.
+    /// Seed for all random choices.
     pub seed: u64,
-    /// Name of the scenario.
     pub scenario: String,
-    /// How many faults must take place.
+    /// Minimum number of faults to inject.
     pub faults_wanted: u32,
-    /// How many accounts the bank has; 0 for a run without a bank.
+    /// Number of bank accounts; 0 if the run has no bank workload.
     pub accounts: u32,
     /// The sum of all balances, at every commit.
     pub total_balance: i64,
-    /// Id of the marker row that is committed after everything else.
+    /// Id of the marker row that is committed last.
     pub last_marker: i64,
-    /// Rows a second below which the run proves nothing.
+    /// Minimum rows per second for the run to be valid.
     pub rows_per_second_min: u32,
-    /// Transactions a second below which the run proves nothing.
+    /// Minimum transactions per second for the run to be valid.
     pub transactions_per_second_min: u32,
 }
 
-/// Who reads.
+/// The kind of reader that received a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reader {
-    /// Reads the whole log once, after all faults, with transaction boundaries.
+    /// Reads the whole change log once, after all faults, with transaction boundaries.
     Log,
-    /// An old-style consumer: rows only, acknowledges each, reconnects after every failure.
+    /// A legacy consumer: receives only rows, acknowledges each and reconnects after every failure.
     Consumer,
 }
 
-/// Where a message came.
+/// The reader, session and checkpoint of a delivered message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
-    /// Who got it.
     pub reader: Reader,
-    /// In which of its sessions.
     pub session: u32,
     /// Commit LSN of the transaction.
     pub lsn: u64,
-    /// Place inside the transaction.
+    /// Position within the transaction.
     pub seq: u32,
 }
 
 impl Place {
-    /// Returns the position of the message, the same for all readers.
+    /// Returns the message's checkpoint, which is the same for all readers.
     #[must_use]
     pub const fn checkpoint(&self) -> (u64, u32) {
         (self.lsn, self.seq)
     }
 }
 
-/// What a message was.
+/// The content of a message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Item {
-    /// A transaction begins.
     Begin,
-    /// A row was written.
     Change {
-        /// How.
         op: Operation,
-        /// The row; the key alone for a delete.
+        /// The row, or only its key for a delete.
         row: Row,
     },
-    /// A transaction ends.
     Commit {
         /// End of the commit record.
         end_lsn: u64,
     },
-    /// A declared hole.
+    /// A gap reported by the node.
     Gap {
-        /// Its begin.
         from_lsn: u64,
-        /// Its end.
         to_lsn: u64,
-        /// The stable word.
+        /// The stable identifier of the gap's cause.
         reason: String,
     },
-    /// Something that no writer of ours causes.
+    /// A message that none of the harness's writers causes.
     Other {
-        /// What it was.
         what: String,
     },
 }
 
-/// Whether a fault took place.
+/// Whether a fault was injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FaultOutcome {
-    /// It did.
+    /// The fault was injected.
     Installed,
-    /// There was nothing to break, such as no walsender.
+    /// The fault had no target, for example no walsender.
     Skipped,
 }
 
-/// How much the writers did.
+/// The load that the writers achieved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
-    /// Milliseconds that writers were meant to write in.
+    /// Time in which the writers were supposed to write, in milliseconds.
     pub busy_ms: u64,
     /// Committed rows.
     pub rows: u64,

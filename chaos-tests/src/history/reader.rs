@@ -1,6 +1,6 @@
-//! The readers of a history: the manner of a consumer that records, and a scan of the whole log.
+//! The readers that feed a history: a recording consumer and a scan of the whole change log.
 //!
-//! What they get is recorded before it is acknowledged.
+//! Messages are recorded before they are acknowledged.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -17,30 +17,30 @@ use super::{
 };
 use crate::consumer::{Manner, Told, open, send};
 
-/// Longest silence of the log while it is scanned to a marker that is known to be in it.
+/// Timeout for the next message while scanning to a marker that is known to be in the change log.
 const SCAN_SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// One of this many rows is sent back when it comes the first time.
+/// One in this many rows is requeued on its first delivery.
 const NACK_ONE_IN: u64 = 997;
 
-/// Messages of a transaction after which those so far are acknowledged: far below what a session may
-/// have in flight.
+/// Within a transaction, send a cumulative acknowledgement after this many messages. This is far
+/// below a session's in-flight limit.
 const ACK_EVERY: u32 = 100;
 
-/// A consumer's manner: it records everything.
+/// Consumer behavior that records every message in the history.
 #[derive(Debug)]
 pub struct Recording {
-    /// As whom.
+    /// The reader under which messages are recorded.
     reader: Reader,
     recorder: Arc<Recorder>,
     sent_back: HashSet<(u64, u32)>,
     awaited: HashSet<(u64, u32)>,
-    /// The largest marker, whose transaction may not have ended yet.
+    /// Highest marker id received. Its transaction may not have ended yet.
     marker: i64,
 }
 
 impl Recording {
-    /// As old clients are: it gets rows only, answers each, and sends some back.
+    /// Behaves like a legacy client: receives only rows, acknowledges each and requeues some.
     #[must_use]
     pub fn of_rows(recorder: &Arc<Recorder>) -> Self {
         Self {
@@ -52,7 +52,7 @@ impl Recording {
         }
     }
 
-    /// A stream with transaction boundaries, which stands in the history as the log.
+    /// Reads a stream with transaction boundaries and records it as `Reader::Log`.
     pub(crate) fn of_transactions(recorder: &Arc<Recorder>) -> Self {
         Self {
             reader: Reader::Log,
@@ -60,7 +60,7 @@ impl Recording {
         }
     }
 
-    /// Records a message, then tells what it brought; returns the answer that is due.
+    /// Records a message, reports progress, and returns an acknowledgement if one is due.
     fn take(
         &mut self,
         message: CaptureMessage,
@@ -77,7 +77,8 @@ impl Recording {
         let is_sent_back = is_of_rows && self.sends_back(place)?;
         let marker = message.change.as_ref().map_or(0, marker_of);
         self.marker = self.marker.max(marker);
-        // Before the acknowledgement: the slot may not stand beyond this.
+        // Report progress before acknowledging, because the slot must never be ahead of the
+        // reported LSN.
         told.send_modify(|progress| {
             progress.messages += 1;
             progress.lsn = progress.lsn.max(place.lsn);
@@ -95,7 +96,7 @@ impl Recording {
         }))
     }
 
-    /// Decides between ack and nack of a row, and records it.
+    /// Decides whether to acknowledge or requeue a row, and records the decision.
     fn sends_back(&mut self, place: Place) -> Result<bool> {
         let at = place.checkpoint();
         let dice = hash_text(format!("{at:?}").as_bytes());
@@ -136,7 +137,8 @@ impl Manner for Recording {
     }
 
     fn ended(&mut self, cause: Option<&str>, told: &Told) -> Result<()> {
-        // Every end of the log's stream that is recorded is a finding.
+        // Any recorded end of this stream counts as a violation, so do not record a deliberate
+        // stop.
         if cause.is_none() && self.reader == Reader::Log {
             return Ok(());
         }
@@ -148,12 +150,12 @@ impl Manner for Recording {
     }
 }
 
-/// Reads the whole log from outside, without a subscription, up to the end of the transaction that
-/// holds the marker; returns how many messages there were.
+/// Reads the whole change log without a subscription, up to the end of the transaction that
+/// contains `marker`. Returns the number of messages.
 ///
 /// # Errors
 ///
-/// When the log cannot be read to there in one session, or the history cannot be written.
+/// Fails if the marker cannot be reached in a single session or the history cannot be written.
 pub async fn scan(address: &str, uri: &str, recorder: &Recorder, marker: i64) -> Result<u64> {
     let parameters = [
         ("Peek", true.into()),

@@ -1,7 +1,7 @@
-//! Writes and reads the files of a run, one JSON object a line.
+//! Writes and reads a run's files, with one JSON object per line.
 //!
-//! Several tasks write; the order of lines is the order of their calls. A line is complete before
-//! the next begins. `finish` must be called to have all of it on disk.
+//! Several tasks write concurrently. Lines are written whole and in call order. Call `finish` to
+//! flush everything to disk.
 
 use std::{
     fs::File,
@@ -16,32 +16,31 @@ use serde::Serialize;
 
 use super::event::{Entry, Event};
 
-/// An open file. Whatever its disk refuses is an error, and voids the run.
+/// A JSON lines file open for writing. Any I/O error invalidates the run.
 #[derive(Debug)]
 pub struct Lines(Mutex<BufWriter<File>>);
 
 impl Lines {
-    /// Creates the file.
     pub fn create(path: &Path) -> Result<Self> {
         let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
         Ok(Self(Mutex::new(BufWriter::with_capacity(1 << 20, file))))
     }
 
-    /// Appends a line, which is made once it is its turn.
+    /// Appends a line. `line` is called while the lock is held.
     pub fn append<T: Serialize>(&self, line: impl FnOnce() -> T) -> Result<()> {
         let mut file = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         serde_json::to_writer(&mut *file, &line()).context("write a file of the run")?;
         file.write_all(b"\n").context("write a file of the run")
     }
 
-    /// Brings every line to the file.
+    /// Flushes all lines to the file.
     pub fn finish(&self) -> Result<()> {
         let mut file = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         file.flush().context("write a file of the run")
     }
 }
 
-/// The open history of a run; fails as its [`Lines`] do.
+/// Writes the history of a run. Fails in the same way as [`Lines`].
 #[derive(Debug)]
 pub struct Recorder {
     began: Instant,
@@ -57,7 +56,7 @@ impl Recorder {
         })
     }
 
-    /// Appends one line.
+    /// Appends an event with the current time.
     pub fn record(&self, event: Event) -> Result<()> {
         self.lines.append(|| Entry {
             at_us: u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX),
@@ -65,24 +64,20 @@ impl Recorder {
         })
     }
 
-    /// Says and records what no run may show.
+    /// Prints and records a violation.
     pub(crate) fn trouble(&self, property: &str, what: String) -> Result<()> {
         eprintln!("trouble: {property}: {what}");
         let property = property.to_owned();
         self.record(Event::Trouble { property, what })
     }
 
-    /// Brings every line to the file.
+    /// Flushes all lines to the file.
     pub fn finish(&self) -> Result<()> {
         self.lines.finish()
     }
 }
 
-/// Reads a file of JSON lines.
-///
-/// # Errors
-///
-/// When it cannot be read, or a line does not parse; says which.
+/// Reads a file of JSON lines. A parse error names the line.
 pub fn read_lines<T: serde::de::DeserializeOwned>(path: &Path) -> Result<Vec<T>> {
     let file = File::open(path).with_context(|| format!("open {}", path.display()))?;
     let mut lines = Vec::new();

@@ -1,28 +1,24 @@
-//! Rows of the harness's own tables as a reader sees them.
+//! Decodes delivered changes of the harness's tables `ledger`, `accounts` and `marker`.
 //!
-//! Knows three tables only: `ledger`, `accounts` and `marker`. A long text is kept as a hash: the
-//! writers' texts are a function of the row's numbers, so the hash is enough to judge them.
+//! Long text is stored as a hash. The writers derive each text from the row's numbers, so the hash
+//! is enough to check it.
 
 use pgcapture_proto::pgcapture::{Change, Field, change, field::Value};
 use serde::{Deserialize, Serialize};
 
-/// Type OIDs of PostgreSQL for the integers that our tables use.
+/// PostgreSQL type OIDs of the integer columns.
 const INT8: u32 = 20;
 const INT4: u32 = 23;
 
-/// What was done to a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Operation {
-    /// INSERT.
     Insert,
-    /// UPDATE.
     Update,
-    /// DELETE.
     Delete,
 }
 
-/// One of our tables.
+/// One of the harness's tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Table {
@@ -31,19 +27,18 @@ pub enum Table {
     Ledger,
     /// Balances with a constant sum.
     Accounts,
-    /// Rows that say "everything before me has been written".
+    /// Marker rows. All earlier commits precede a marker in the stream.
     Marker,
 }
 
-/// The columns of all our tables; absent where the table or the message has none.
+/// The columns of all harness tables. A field is `None` if the table or the message lacks the
+/// column.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
-    /// The table.
     pub table: Table,
-    /// Who wrote it.
+    /// Id of the writer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writer: Option<i64>,
-    /// Its key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<i64>,
     /// Number of the write.
@@ -52,15 +47,14 @@ pub struct Row {
     /// Number of the writer's transaction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tx: Option<i64>,
-    /// Balance of an account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balance: Option<i64>,
-    /// Hash of the text.
+    /// Hash of the `pad` text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pad: Option<u64>,
 }
 
-/// Reads a change; `None` when it is of no table of ours, or a column cannot be read.
+/// Decodes a change. Returns `None` for an unknown table or an undecodable column.
 #[must_use]
 pub fn read_change(change: &Change) -> Option<(Operation, Row)> {
     let table = match change.table.as_str() {
@@ -97,14 +91,14 @@ pub fn read_change(change: &Change) -> Option<(Operation, Row)> {
     Some((op, row))
 }
 
-/// Returns the id of a marker; 0 for any other change.
+/// Returns the id of a marker row, or 0 for any other change.
 pub(crate) fn marker_of(change: &Change) -> i64 {
     let is_marker = change.schema == "public" && change.table == "marker";
     let id = change.new.first().filter(|_| is_marker);
     id.and_then(integer).unwrap_or(0)
 }
 
-/// Hashes a text (FNV-1a, 64 bits); the same on every machine and in every version.
+/// Hashes text with 64-bit FNV-1a, which is stable across machines and versions.
 #[must_use]
 pub fn hash_text(text: &[u8]) -> u64 {
     text.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
@@ -126,7 +120,7 @@ fn integer_or_null(field: &Field) -> Option<Option<i64>> {
     integer(field).map(Some)
 }
 
-/// Reads a whole number, sent as text or binary.
+/// Decodes an integer in text or binary format.
 pub(crate) fn integer(field: &Field) -> Option<i64> {
     match (field.value.as_ref()?, field.oid) {
         (Value::Text(text), _) => text.parse().ok(),

@@ -1,8 +1,11 @@
-//! Compares the slot's confirmed position with the durable one, many times a second: that of a node's log,
-//! or of the consumer where the slot waits for it.
+//! Samples the slot's confirmed LSN and the durable LSN many times a second.
 //!
-//! The slot is read first. While there is no other, the largest slot position seen is kept and paired
-//! with the first durable position after it: what was confirmed before a crash must have survived it.
+//! The durable LSN is that of a node's change log, or the consumer's position if the slot waits for
+//! the consumer.
+//!
+//! The slot is read first. While the durable LSN is unavailable, the highest confirmed LSN is kept
+//! and then paired with the next durable LSN. This checks that everything confirmed before a crash
+//! survived it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,31 +16,30 @@ use tokio::{sync::watch, time::timeout};
 use super::{event::Event, recorder::Recorder};
 use crate::{consumer::Progress, crew::Shift};
 
-/// How long the question for the durable position may take.
+/// Timeout for fetching the durable LSN.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// The metric that tells it.
 const DURABLE_METRIC: &str = "pgcapture_log_durable_lsn_bytes";
 
-/// The usual pause between two samples.
+/// The default sampling interval.
 pub(crate) const OFTEN: Duration = Duration::from_millis(50);
 
-/// Positions of lasting logical slots, as a number. A temporary slot is a reader's copy and dies with
-/// its session; it confirms nothing for good.
+/// Selects the highest confirmed LSN of the persistent logical slots, as an integer. A temporary
+/// slot is a reader's copy and is dropped with its session, so it confirms nothing permanently.
 const CONFIRMED: &str = "SELECT max(confirmed_flush_lsn - '0/0')::bigint
     FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary";
 
-/// Where the durable position is asked for.
+/// The source of the durable LSN.
 #[derive(Debug)]
 pub(crate) enum Durable {
-    /// That of a node's log, at the address of its metrics.
+    /// A node's change log, read from the metrics endpoint at this address.
     InLog(String),
-    /// What a consumer has.
+    /// The highest LSN that a consumer has received.
     Consumed(watch::Receiver<Progress>),
 }
 
 impl Durable {
-    /// `None` while there is none yet, or the node does not answer.
+    /// Returns `None` if there is no durable LSN yet or the node does not respond.
     async fn lsn(&self) -> Option<u64> {
         let lsn = match self {
             Self::InLog(metrics) => {
@@ -50,7 +52,7 @@ impl Durable {
     }
 }
 
-/// Samples until it is told to stop.
+/// Records samples until it is stopped.
 pub(crate) async fn sample(
     dsn: String,
     durable: Durable,
@@ -67,7 +69,7 @@ pub(crate) async fn sample(
                 pending = pending.max(confirmed.map(i64::unsigned_abs));
             }
             Err(_) if sql.client.is_closed() => sql = Session::connect_again(&dsn).await?,
-            // The server is ending this session; the next look finds it closed.
+            // The server is terminating this session. The next poll will find it closed.
             Err(_) => {}
         }
         if let Some(confirmed) = pending
@@ -82,13 +84,13 @@ pub(crate) async fn sample(
     }
 }
 
-/// Reads one gauge; the largest of several series.
+/// Parses a gauge from a metrics page. With several series, returns the maximum.
 fn metric(text: &str, name: &str) -> Option<u64> {
     let of_line = |line: &str| {
         let rest = line.strip_prefix(name)?;
         let is_whole_name = rest.starts_with('{') || rest.starts_with(' ');
         let value: f64 = rest.rsplit(' ').next()?.parse().ok()?;
-        // Whole numbers below 2^53: exact in an f64.
+        // The values are integers below 2^53, which an f64 holds exactly.
         (is_whole_name && value >= 0.0).then_some(value as u64)
     };
     text.lines().filter_map(of_line).max()

@@ -12,7 +12,7 @@ use tokio_postgres::{SimpleQueryMessage, error::SqlState};
 
 use super::script::{Message, SESSIONS};
 
-/// The database of a round, on every server.
+/// Name of a round's database on every server.
 pub(super) const DATABASE: &str = "shop";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -25,9 +25,9 @@ pub(super) enum Outcome {
         sqlstate: String,
         message: String,
     },
-    /// It waited for another session of the application.
+    /// The message waited for a lock of another application session.
     Blocked,
-    /// It did not end for another reason.
+    /// The message did not finish, for a reason other than such a lock.
     Hung,
 }
 
@@ -64,7 +64,7 @@ impl fmt::Display for Outcome {
 pub(super) struct Clients {
     sessions: Vec<Session>,
     pids: Vec<String>,
-    /// Connected to another database, so that a fence does not end it.
+    /// Connected to another database, so that the switchover's write fence does not terminate it.
     observer: Session,
 }
 
@@ -127,7 +127,8 @@ impl Clients {
         }
     }
 
-    /// Drops temporary objects now. A closed session would drop them at some later time.
+    /// Drops temporary objects synchronously. Closing the session would drop them at an
+    /// unpredictable time.
     pub(super) async fn discard(&self) -> Result<()> {
         for session in &self.sessions {
             session.sql("DISCARD ALL").await?;

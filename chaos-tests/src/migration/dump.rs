@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use pgcapture_world::{Ended, Server};
 use tokio::process::Command;
 
-/// Differing lines that a finding quotes.
+/// Maximum number of differing lines quoted in a finding.
 const QUOTED_MAX: usize = 12;
 
 const ENTRY_START: &str = "\n--\n-- ";
@@ -14,7 +14,8 @@ const ENTRY_START: &str = "\n--\n-- ";
 /// `ALL` on a table before PostgreSQL 17, which added `MAINTAIN`.
 const TABLE_PRIVILEGES: &str = "SELECT,INSERT,REFERENCES,DELETE,TRIGGER,TRUNCATE,UPDATE ON TABLE";
 
-/// PostgreSQL 18 also records that a table has declared a `NOT NULL` which it inherits. Earlier majors cannot.
+/// PostgreSQL 18 also records whether a table declared a `NOT NULL` constraint that it inherits.
+/// Earlier versions cannot, so this statement clears the flag.
 const ONLY_INHERITED: &str =
     "UPDATE pg_constraint SET conislocal = false WHERE contype = 'n' AND coninhcount > 0";
 
@@ -59,8 +60,8 @@ impl Dump {
         restored.context("restore a dump")
     }
 
-    /// Restores the dump and dumps the result. Majors print the same view or expression differently, and a restore
-    /// can change the text of an expression.
+    /// Restores the dump and dumps the result, to normalize it. Major versions print the same view
+    /// or expression differently, and a restore can change the text of an expression.
     pub(super) async fn round_trip(&self, newest: &Server) -> Result<Self> {
         newest.sql("CREATE DATABASE scratch").await?;
         self.restore(newest, "scratch").await?;

@@ -22,10 +22,10 @@ const CATALOG: &str = include_str!("catalog.sql");
 /// The application's roles; see `site.rs`.
 const ROLES: [&str; 2] = ["alice", "bob"];
 
-/// Row ids are below this. It is small, so that statements often hit the same rows.
+/// Upper bound for row ids. It is small, so that statements often hit the same rows.
 const ID_MAX: u32 = 300;
 
-/// Templates that are tried for one statement before the generator gives up.
+/// Maximum number of templates to try for one statement.
 const DRAWS_MAX: u32 = 1_000;
 
 const KEYLESS_TABLES: &str = "SELECT format('ALTER TABLE %s REPLICA IDENTITY FULL', c.oid::regclass) \

@@ -6,7 +6,7 @@ use std::{fmt, fs, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
 
-/// Concurrent sessions of the application.
+/// Number of concurrent application sessions.
 pub(super) const SESSIONS: usize = 3;
 
 const MILESTONE_PREFIX: &str = "-- pgcapture ";
@@ -25,7 +25,7 @@ impl Message {
     }
 }
 
-/// A pgcapture command, in the order of a round.
+/// A pgcapture command. The variants are in the order in which a round runs them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Milestone {
     AddSource,

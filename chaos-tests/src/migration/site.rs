@@ -1,7 +1,7 @@
-//! The servers and the node of a run, and the checks on them.
+//! The servers and the node of the `migration` scenario, and the checks on them.
 //!
-//! Each major has two servers: one for the captured database and one for the control database. Roles belong to a
-//! server, so the two databases cannot share one.
+//! Each major version has two servers: one for the captured database and one for the control
+//! database. Roles are server-wide, so the two databases cannot share a server.
 
 use std::{fmt, fs, path::Path, time::Duration};
 
@@ -22,13 +22,15 @@ const ROLES: &str =
 /// The schema that every round starts with.
 const SCHEMA: &str = include_str!("schema.sql");
 
-/// First pause before a refused switchover is tried again. It gives up when the node publishes a table meanwhile.
+/// Initial delay before retrying a rejected switchover. A switchover is aborted if the node
+/// publishes a table concurrently.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// pgcapture may try a lock with a short timeout. A message that still waits after this time waits for good.
+/// pgcapture may briefly wait for a lock with a short timeout. A message that still waits after
+/// this time is blocked permanently.
 const LOCK_GRACE: Duration = Duration::from_secs(5);
 
-/// A broken promise of the product. Every other error is a failure of the harness.
+/// A violated product guarantee. Every other error is a harness failure.
 #[derive(Debug)]
 pub(super) struct Finding(String);
 
@@ -40,7 +42,7 @@ impl fmt::Display for Finding {
 
 impl std::error::Error for Finding {}
 
-/// The two servers of one major.
+/// The two servers of one major version.
 #[derive(Debug)]
 struct Major {
     captured: Server,
@@ -122,7 +124,8 @@ impl Site {
     pub(super) async fn send(&self, message: &Message) -> Result<Outcome> {
         let expected = self.control.send(message, Duration::ZERO).await?;
         let actual = match expected {
-            // Waiting less is no fault, but the message must then be undone as it is in the control database.
+            // Not blocking is acceptable, but the message must then be rolled back, as it is in the
+            // control database.
             Outcome::Blocked => {
                 let undone =
                     Message::new(message.session, format!("{}; SELECT 1 / 0", message.sql));
@@ -157,7 +160,8 @@ impl Site {
             }
             Milestone::Cutover => {
                 self.switch_over(&command).await?;
-                // The new database is equal to the old one, and also has what only its major records.
+                // Seed the control from the new database. It equals the old one, plus details that
+                // only the newer version records.
                 let control = Dump::take(&self.new.control, &self.new.captured, DATABASE).await?;
                 control.restore(&self.new.control, DATABASE).await?;
                 (self.captured, self.control) = self.new.connect().await?;

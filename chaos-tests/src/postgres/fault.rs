@@ -1,43 +1,43 @@
-//! What can happen to a server.
+//! The faults of the `postgres` scenario.
 
 use clap::ValueEnum;
 use serde::Serialize;
 
-/// One fault.
+/// A fault of the server or of the network path to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Fault {
-    /// The server restarts in order.
+    /// Restart the server with a fast shutdown.
     RestartFast,
-    /// The server restarts as after a crash.
+    /// Restart the server with an immediate shutdown, as in a crash.
     RestartImmediate,
-    /// The session that reads the slot is ended.
+    /// Terminate the walsender that reads the slot.
     EndWalsender,
-    /// Connections are refused for a moment.
+    /// Refuse connections briefly.
     Refuse,
-    /// Nothing is answered for a moment, and nothing closed.
+    /// Stop responding briefly, without closing connections.
     Silence,
-    /// The address leads to a standby for a moment.
+    /// Point the server's address at a standby briefly.
     Wander,
-    /// The server is stopped in order and its standby, which has everything, is promoted.
+    /// Stop the server gracefully and promote its fully caught-up standby.
     SwitchOver,
-    /// The server crashes and its standby is promoted; some commits may be undone.
+    /// Crash the server and promote its standby; some commits may be lost.
     FailOver,
-    /// The same with a standby that lags: many commits are undone.
+    /// Crash the server and promote a lagging standby; many commits are lost.
     FailOverLagging,
-    /// A standby is promoted while the server lives on and takes writes; these are undone.
+    /// Promote a standby while the old server keeps accepting writes, which are then lost.
     SplitBrain,
-    /// The data directory is replaced by an older copy of it.
+    /// Replace the data directory with an older copy.
     Restore,
 }
 
 impl Fault {
-    /// Tells whether something is made ready first, such as a standby: the node is needed for that.
+    /// Whether the fault needs preparation, such as a standby. The node must be running for that.
     pub(super) const fn takes_preparation(self) -> bool {
         self.may_undo() || matches!(self, Self::Wander | Self::SwitchOver)
     }
 
-    /// Tells whether commits that were confirmed may be gone afterwards.
+    /// Whether acknowledged commits may be lost.
     pub(super) const fn may_undo(self) -> bool {
         matches!(
             self,

@@ -1,4 +1,4 @@
-//! What the rounds of the experiment have shown.
+//! Report of the `postgres` scenario.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,44 +8,44 @@ use serde::Serialize;
 use super::fault::Fault;
 use crate::verdict::Tally;
 
-/// Findings that the line shows; all are counted.
+/// Maximum number of findings in the output. All findings are counted.
 const FINDINGS_SHOWN: usize = 20;
 
-/// Its fields of the line.
+/// The scenario's fields in the JSON output.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
     /// Major version of the servers.
     pub(super) postgres: u32,
-    /// What took place, by kind.
+    /// Rounds by kind of fault.
     faults: BTreeMap<Fault, Rounds>,
-    /// Changes that the surviving servers had, and that came.
+    /// Changes that exist on the surviving server and were delivered.
     arrived: usize,
-    /// Changes that they had, and that did not.
+    /// Changes that exist on the surviving server and were not delivered.
     lost: usize,
-    /// Changes that they had and that were declared as lost: of servers before 17, which are promoted without
-    /// our slot.
+    /// Changes that exist on the surviving server and were reported as a gap. This happens before
+    /// PostgreSQL 17, where a standby is promoted without our slot.
     declared_lost: usize,
-    /// Changes that came twice.
+    /// Changes that were delivered twice.
     doubled: usize,
-    /// Changes that were undone, and declared.
+    /// Changes that the server lost and that were reported to the consumer.
     undone: usize,
-    /// Changes that were undone without a word.
+    /// Changes that the server lost and that were not reported.
     undeclared: usize,
-    /// The longest time from a fault's end until the consumer had everything, in milliseconds.
+    /// The longest time from the end of a fault until the consumer had caught up, in milliseconds.
     longest_recovery_ms: u128,
-    /// What went wrong, one entry a fault.
+    /// One entry per failed round.
     pub(super) findings: Vec<Finding>,
 }
 
-/// How often a fault took place, and how often something was wrong after it.
+/// Number of rounds with one kind of fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 struct Rounds {
     count: usize,
-    /// With a finding.
+    /// Rounds with a finding.
     failed: usize,
 }
 
-/// What was wrong after one fault.
+/// The violations of one round.
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
     /// Number of the round, from 1.
@@ -54,24 +54,25 @@ pub(super) struct Finding {
     text: String,
 }
 
-/// What one round showed.
+/// The result of one round.
 #[derive(Debug)]
 pub(super) struct Round {
     pub(super) fault: Fault,
     pub(super) compared: Compared,
-    /// Gaps that were declared to the consumer.
+    /// Gaps that were reported to the consumer.
     pub(super) declared: usize,
-    /// Whether the source had halted at a gap of a failover, which was accepted.
+    /// Whether the source halted at a failover gap, which the test then accepted.
     pub(super) is_loss_accepted: bool,
-    /// Whether the node was killed as well. It may not have kept the last acknowledgements, and then brings
-    /// again what they were for.
+    /// Whether the node was also killed. It may then have lost the latest acknowledgements and
+    /// redeliver those changes.
     pub(super) is_node_killed: bool,
-    /// Whether the consumer got the mark behind everything; else what the node said.
+    /// The time until the consumer received the final marker, or else the error and the source's
+    /// status.
     pub(super) end: Result<Duration, String>,
 }
 
 impl Round {
-    /// What is wrong, in words.
+    /// Describes the round's violations, if any.
     fn findings(&self) -> Option<String> {
         let mut wrong = Vec::new();
         if let Err(told) = &self.end {
@@ -97,7 +98,7 @@ impl Round {
 }
 
 impl Report {
-    /// Adds a round; tells whether it was good.
+    /// Adds a round and returns whether it passed.
     pub(super) fn add(&mut self, round: &Round) -> bool {
         let Compared {
             arrived,
@@ -152,7 +153,7 @@ mod tests {
     use super::*;
     use crate::verdict::Verdict;
 
-    /// A round in which one transaction was written, of which this came.
+    /// Builds a round with one written transaction, in which the consumer received `items`.
     fn round(surviving: &[i64], items: &[Item]) -> Round {
         let transaction = Transaction {
             id: 1,

@@ -1,5 +1,5 @@
-//! The server of a run, whichever it is at the moment, with the link, the node and the consumer; and how a
-//! fault is done to it.
+//! The deployment of the `postgres` scenario (current primary, proxy link, node and consumer), and
+//! fault injection for it.
 
 use std::time::Duration;
 
@@ -14,24 +14,25 @@ use crate::experiment::Stage;
 /// The slot of the source.
 const SLOT: &str = "shop_pgcapture";
 
-/// From here on a standby has the slot when it is promoted.
+/// First major version in which a promoted standby has the slot.
 const FAILOVER_SLOTS_SINCE: u32 = 17;
 
-/// Commits that a lagging standby, or an old copy, lacks at least.
+/// Minimum number of commits that a lagging standby or an old copy lacks.
 const LACKING: usize = 30;
 
-/// Shortest and longest outage, in milliseconds: shorter and longer than the node's own deadlines.
+/// Outage duration in milliseconds. The range covers values below and above the node's own
+/// timeouts.
 const OUTAGE_MS: std::ops::Range<u64> = 100..4_000;
 
-/// The node is killed together with one fault of so many, and comes back after it.
+/// In one of this many faults the node is also killed, and restarted afterwards.
 const NODE_KILLED_ONE_IN: u32 = 4;
 
-/// Everything that lives from one fault to the next.
+/// The processes that persist across rounds.
 #[derive(Debug)]
 pub(super) struct Site {
     pub(super) world: World,
     pub(super) consumer: Consumer,
-    /// The node is killed when the moment comes.
+    /// Whether `decisive_moment` should kill the node.
     is_condemned: bool,
 }
 
@@ -47,8 +48,10 @@ impl Site {
         })
     }
 
-    /// Does a fault to the server while the writer writes; returns once the address leads to one that
-    /// takes writes. Tells whether the node was killed as well: it must find out from what it has kept.
+    /// Injects a fault under write load and returns once the address points to a writable server.
+    ///
+    /// Returns whether the node was also killed. In that case it must detect the fault from its
+    /// persisted state.
     pub(super) async fn strike(
         &mut self,
         fault: Fault,
@@ -64,7 +67,8 @@ impl Site {
         Ok(is_killed)
     }
 
-    /// The moment before the server is another one, or away.
+    /// Kills the node if that was scheduled. Called just before the server is replaced or becomes
+    /// unavailable.
     async fn decisive_moment(&mut self) -> Result<()> {
         if std::mem::take(&mut self.is_condemned) {
             self.world.node.kill().await?;
@@ -119,7 +123,7 @@ impl Site {
         }
     }
 
-    /// Lets a standby take the server's place.
+    /// Replaces the primary with a standby.
     async fn fail_over(
         &mut self,
         fault: Fault,
@@ -150,7 +154,7 @@ impl Site {
             standby.promote().await?;
         }
         if !has_slots {
-            // As those who run 14 to 16 do it: before anybody writes.
+            // Create the slot before any writes, as operators of PostgreSQL 14 to 16 do.
             let make = format!("SELECT pg_create_logical_replication_slot('{SLOT}', 'pgoutput')");
             standby.sql(&make).await?;
         }
@@ -159,7 +163,8 @@ impl Site {
         Ok(())
     }
 
-    /// Waits for commits that will be undone; the consumer has got all of them, or as many as it happens.
+    /// Waits for commits that the fault will lose. In half of the cases, also waits until the
+    /// consumer has received all of them.
     async fn commit_more(&self, writer: &Writer, random: &mut StdRng) -> Result<()> {
         writer.commits(LACKING).await?;
         if random.random() {
@@ -168,7 +173,8 @@ impl Site {
         Ok(())
     }
 
-    /// Lets the source go on if it has halted because a promoted server had no slot; tells whether it had.
+    /// Resumes the source if it halted because a promoted server had no slot. Returns whether it
+    /// had halted.
     pub(super) async fn accept_failover(&self) -> Result<bool> {
         let status = self
             .world
@@ -186,7 +192,7 @@ impl Site {
         Ok(has_halted)
     }
 
-    /// What the node says of the source, for a finding.
+    /// Describes the source's status for a finding.
     pub(super) async fn told(&self) -> String {
         let status = self.world.node.source(SOURCE).await;
         let status = status.and_then(|source| source.status.context("a status"));

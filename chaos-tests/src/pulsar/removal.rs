@@ -4,7 +4,8 @@ use anyhow::Result;
 use pgcapture_world::{EntryId, Pulsar, SOURCE, TopicMessage, until};
 use serde_json::{Value, json};
 
-/// Retains the messages that are not archived yet. The namespace has no retention.
+/// Subscription that retains the messages that are not archived yet, because the namespace has no
+/// retention.
 const SUBSCRIPTION: &str = "archive";
 
 /// Every message that the topic has held.
@@ -14,13 +15,13 @@ pub(super) struct Archive {
     last: Option<EntryId>,
 }
 
-/// Returns the path of a resource of the topic in the admin API.
+/// Returns the admin API path of one of the topic's resources.
 pub(super) fn path(resource: &str) -> String {
     format!("/admin/v2/persistent/public/default/{SOURCE}{resource}")
 }
 
 impl Archive {
-    /// Creates the topic, before anything is written to it.
+    /// Creates the topic and the archive subscription. Must be called before the first write.
     pub(super) async fn create(pulsar: &Pulsar) -> Result<Self> {
         let subscription = path(&format!("/subscription/{SUBSCRIPTION}"));
         pulsar.put(&subscription, Value::Null).await?;

@@ -1,4 +1,5 @@
-//! Puts the topic into the history, in the place of the log, and judges what the history has no room for.
+//! Records the topic in the history as the change log, and runs the checks that the history cannot
+//! represent.
 
 use anyhow::Result;
 use pgcapture_proto::pgcapture::{CaptureMessage, message::Type};
@@ -13,8 +14,10 @@ use crate::{
     },
 };
 
-/// Records the topic and what is wrong with its order. A history has one consumer: the lines of the gateway's come as
-/// `of_gateway`, and are judged here against the same log.
+/// Records the topic's messages and any ordering violations.
+///
+/// A history has only one consumer. The entries of the gateway's consumer are therefore passed as
+/// `of_gateway` and checked here against the same change log.
 pub(super) fn record(
     messages: Vec<TopicMessage>,
     mut of_gateway: Vec<Entry>,

@@ -1,19 +1,19 @@
-//! Compares two databases row by row, with nothing but SQL.
+//! Compares two databases row by row, using only SQL.
 
 use std::collections::BTreeMap;
 
 use anyhow::Result;
 use pgcapture_world::Session;
 
-/// Rows that a finding quotes.
+/// Maximum number of rows quoted in a finding.
 const QUOTED_MAX: usize = 3;
 
-/// Columns and indexes, as if they were rows.
+/// Selects columns and indexes, so that they are compared like rows.
 const SCHEMA: &str = "SELECT concat_ws(' ', table_name, column_name, data_type, column_default) \
      FROM information_schema.columns WHERE table_schema = 'public' \
      UNION ALL SELECT indexdef FROM pg_indexes WHERE schemaname = 'public'";
 
-/// How often a database has each row.
+/// The rows of a database, each with its number of occurrences.
 #[derive(Debug, Default)]
 pub(super) struct Content(BTreeMap<String, u64>);
 
@@ -35,7 +35,7 @@ impl Content {
         self.0.values().sum()
     }
 
-    /// Counts the rows that `other` has less often, and quotes some.
+    /// Counts the rows that `other` has fewer of, and quotes a few.
     pub(super) fn beyond(&self, other: &Self) -> (u64, Vec<String>) {
         let (mut count, mut quoted) = (0, Vec::new());
         for (row, times) in &self.0 {

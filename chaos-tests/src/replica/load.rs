@@ -1,4 +1,5 @@
-//! Writes in which every lost, doubled or torn transaction shows, and changes of the schema between them.
+//! A workload that exposes every lost, duplicated or torn transaction, interleaved with schema
+//! changes.
 
 use std::time::Duration;
 
@@ -12,10 +13,11 @@ use crate::crew::Shift;
 /// Pause of a writer after each transaction.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Accounts that are written to; the others only make the copy long.
+/// Number of accounts that are written to. The others only make the initial copy take longer.
 const BUSY: u32 = 500;
 
-/// Makes the tables. `journal` has no key: what is applied twice is there twice, and raises no conflict.
+/// Returns the SQL that creates the tables. `journal` has no key, so a change that is applied twice
+/// leaves a duplicate and causes no conflict.
 pub(super) fn schema(rows: u32) -> String {
     format!(
         "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint NOT NULL, moves bigint NOT NULL, wide text); \
@@ -27,14 +29,14 @@ pub(super) fn schema(rows: u32) -> String {
     )
 }
 
-/// True in every state that the source ever has.
+/// A query that returns true in every state of the source.
 pub(super) const INVARIANT: &str =
     "SELECT sum(balance) = 0 AND sum(moves) = (SELECT count(*) FROM journal) FROM accounts";
 
-/// Keeps a long run as fast as a short one, and the invariant true.
+/// Empties `journal`, so that long runs do not slow down, and preserves the invariant.
 pub(super) const RESET: &str = "TRUNCATE journal; UPDATE accounts SET moves = 0 WHERE moves > 0";
 
-/// Changes of the schema, in an order that can be repeated.
+/// Schema changes, in an order that can be repeated in a loop.
 pub(super) const DDL: [&str; 9] = [
     "ALTER TABLE shifting ADD a int DEFAULT 7",
     "CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later SELECT generate_series(1, 50)",
@@ -47,7 +49,7 @@ pub(super) const DDL: [&str; 9] = [
     "DROP TABLE later",
 ];
 
-/// Writes until told to stop, through whatever happens to the server, and counts what was confirmed.
+/// Writes until stopped, reconnecting after server failures, and counts the acknowledged commits.
 pub(super) async fn write(
     url: String,
     seed: u64,
@@ -71,7 +73,8 @@ pub(super) async fn write(
     Ok(())
 }
 
-/// Accounts are locked in order, and the lock of one covers its rows of `shifting`: no deadlock.
+/// Cannot deadlock: accounts are locked in order, and an account's lock also covers its rows in
+/// `shifting`.
 fn transaction(random: &mut StdRng) -> String {
     let from = random.random_range(1..BUSY);
     let to = random.random_range(from + 1..=BUSY);

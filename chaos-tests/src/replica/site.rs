@@ -1,4 +1,5 @@
-//! A source, a server for its replicas, a node with a link to each, and the faults that strike them.
+//! The deployment of the `replica` scenario and its faults: a source, a server for the replicas,
+//! and a node with a proxy link to each.
 
 use std::{ops::Range, time::Duration};
 
@@ -12,26 +13,26 @@ use tokio::time::sleep;
 use super::load::{self, DDL};
 use crate::experiment::Stage;
 
-/// How long a way is cut.
+/// How long a network link is down.
 const AWAY_MS: Range<u64> = 50..1_500;
 
-/// One fault.
+/// A fault of the `replica` scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Fault {
     /// SIGKILL to the node.
     KillNode,
-    /// The source restarts as after a crash.
+    /// Crash and restart the source.
     CrashSource,
-    /// The replica does, and loses its last commits.
+    /// Crash and restart the replica, which loses its last commits.
     CrashReplica,
-    /// All three at once.
+    /// Crash the node, the source and the replica at once.
     CrashAll,
-    /// The node's connections to the source are closed and refused for a moment.
+    /// Close the node's connections to the source and briefly refuse new ones.
     CutSource,
-    /// The same to the replica.
+    /// Close the node's connections to the replica and briefly refuse new ones.
     CutReplica,
-    /// The replica answers nothing for a moment, and closes nothing.
+    /// Make the replica briefly unresponsive, without closing connections.
     SilenceReplica,
 }
 
@@ -40,7 +41,7 @@ pub(super) struct Site {
     pub(super) world: World,
     pub(super) replica: Server,
     pub(super) link: Link,
-    /// Changes of the schema so far.
+    /// Number of schema changes so far.
     pub(super) ddl_count: usize,
 }
 
@@ -58,20 +59,21 @@ impl Site {
         })
     }
 
-    /// Tells whether the next change of the schema waits for every older snapshot, as that of a copy.
+    /// Whether the next schema change waits for all older snapshots, including that of an initial
+    /// copy.
     pub(super) fn alter_waits(&self) -> bool {
         let ddl = DDL.get(self.ddl_count % DDL.len());
         ddl.is_some_and(|ddl| ddl.contains("CONCURRENTLY"))
     }
 
-    /// Makes the next change of the schema.
+    /// Runs the next schema change.
     pub(super) async fn alter(&mut self) -> Result<()> {
         let ddl = DDL.get(self.ddl_count % DDL.len()).unwrap_or(&"");
         self.ddl_count += 1;
         self.world.server.sql(ddl).await.map(drop)
     }
 
-    /// Brings a fault about, and heals it.
+    /// Injects a fault and heals it.
     pub(super) async fn strike(&mut self, fault: Fault, random: &mut StdRng) -> Result<()> {
         let World { server, link, node } = &mut self.world;
         if let Some(status) = node.status()? {

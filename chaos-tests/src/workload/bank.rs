@@ -1,6 +1,7 @@
-//! Moves money between accounts, two to four accounts in one transaction; the sum never changes.
+//! Bank workload: each transaction moves money between two to four accounts, and the total never
+//! changes.
 //!
-//! Nothing is journaled: the sum alone is judged.
+//! Transfers are not journaled. Only the total is checked.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::crew::Shift;
 /// Pause between two transfers.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Fills the accounts, in one transaction; once, after the capture has begun.
+/// Inserts the accounts in one transaction. Call it once, after capture has started.
 pub(super) async fn open_accounts(sql: &Session) -> Result<()> {
     let statement =
         "INSERT INTO public.accounts SELECT g, $1 FROM generate_series(1, $2::int) AS g";
@@ -25,7 +26,7 @@ pub(super) async fn open_accounts(sql: &Session) -> Result<()> {
     Ok(())
 }
 
-/// Transfers until told to stop, so many times more rarely than usual.
+/// Runs transfers until stopped. `pause_factor` multiplies the pause between them.
 pub(super) async fn transfer(
     dsn: String,
     pause_factor: u32,

@@ -1,9 +1,11 @@
-//! What the ledger's writers did, and what became of it.
+//! The journal of the ledger writers' transactions and their outcomes.
 //!
-//! Every write has a number that is used once. A transaction is *committed* when the server said so,
-//! *rolled back* when COMMIT was never sent, and *unknown* when COMMIT was sent and the answer was
-//! lost. The source itself resolves an unknown one afterwards: each transaction leaves a witness row
-//! in a table that is not captured.
+//! Every write has a unique number. A transaction is *committed* if the server acknowledged it,
+//! *rolled back* if COMMIT was never sent, and *unknown* if COMMIT was sent but the response was
+//! lost.
+//!
+//! Each transaction inserts a witness row into an uncaptured table. Unknown outcomes are resolved
+//! afterwards by querying that table.
 
 use std::path::Path;
 
@@ -18,13 +20,11 @@ use crate::history::{recorder::read_lines, row::Operation};
 pub enum Line {
     /// A transaction ended.
     Transaction(Transaction),
-    /// The source was asked later whether it has a transaction whose outcome was unknown.
+    /// The result of querying the source for a transaction whose outcome was unknown.
     Witness {
-        /// Who wrote it.
         writer: i64,
-        /// Its number.
         tx: i64,
-        /// Whether it is there.
+        /// Whether the witness row exists.
         committed: bool,
     },
 }
@@ -32,15 +32,13 @@ pub enum Line {
 /// A writer's transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// Who wrote it.
     pub writer: i64,
-    /// Its number, increasing for each writer.
+    /// Transaction number, increasing per writer.
     pub tx: i64,
-    /// What became of it.
     pub outcome: Outcome,
-    /// Writes that are there if it committed.
+    /// Writes that take effect if the transaction commits.
     pub kept: Vec<Write>,
-    /// Writes that a savepoint took back: never to be seen.
+    /// Writes that were rolled back to a savepoint. They must never be delivered.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub undone: Vec<Write>,
 }
@@ -48,15 +46,14 @@ pub struct Transaction {
 /// One write to one row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Write {
-    /// What was done.
     pub op: Operation,
-    /// The row's key; never used again by another row of this writer.
+    /// The row's key, which this writer never reuses for another row.
     pub id: i64,
-    /// The number of the write; never used again by this writer.
+    /// The write number, unique per writer.
     pub n: i64,
 }
 
-/// What became of a transaction.
+/// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
@@ -68,17 +65,17 @@ pub enum Outcome {
     Unknown,
 }
 
-/// Reads a journal, unknown outcomes resolved where a witness was asked.
+/// Reads a journal and resolves unknown outcomes with its witness lines.
 ///
 /// # Errors
 ///
-/// When the file cannot be read, a line is not one of ours, or the source denies a transaction that
-/// it had acknowledged: then the source lost it, and the run proves nothing.
+/// Fails if the file cannot be read or parsed. Also fails if the source lacks a transaction that it
+/// had acknowledged: the source then lost data, and the run proves nothing.
 pub fn read_journal(path: &Path) -> Result<Vec<Transaction>> {
     resolve(read_lines(path)?)
 }
 
-/// Applies the witnesses to the transactions.
+/// Applies the witness lines to the transactions.
 fn resolve(lines: Vec<Line>) -> Result<Vec<Transaction>> {
     let mut transactions = Vec::new();
     let mut witnesses = std::collections::HashMap::new();

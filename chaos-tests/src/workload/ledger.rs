@@ -1,7 +1,7 @@
-//! Executes the ledger's plans and journals each outcome.
+//! Executes the ledger's planned transactions and journals each outcome.
 //!
-//! An error before COMMIT is sent means rolled back, an error after it means unknown. A transaction
-//! also leaves a row in `witness.committed`, which is not captured.
+//! An error before COMMIT is sent means rolled back. An error after it means unknown. Each
+//! transaction also inserts a row into `witness.committed`, which is not captured.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -20,19 +20,19 @@ use crate::{
     history::{event::Load, recorder::Lines, row::Operation},
 };
 
-/// Number of the writer of large transactions.
+/// Writer id of the large transactions.
 const LARGE_WRITER: i32 = 1_000;
 
-/// Rows of a large transaction that go in one statement.
+/// Rows per statement in a large transaction.
 const LARGE_CHUNK_ROWS: u32 = 5_000;
 
 /// Pause between two large transactions.
 const LARGE_PAUSE: Duration = Duration::from_secs(6);
 
-/// Most that a writer that fell behind its rate tries to make up for.
+/// Maximum lag behind its target rate that a writer tries to make up.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);
 
-/// What all writers share.
+/// State shared by all ledger writers.
 #[derive(Debug)]
 pub(super) struct Ledger {
     pub(super) dsn: String,
@@ -41,7 +41,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Writes planned transactions at a rate until told to stop.
+    /// Writes planned transactions at the given rate until stopped.
     pub(super) async fn write(
         self: Arc<Self>,
         writer: i32,
@@ -65,7 +65,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Writes one large transaction now and then, so many times more rarely than usual.
+    /// Writes a large transaction periodically. `pause_factor` multiplies the pause between them.
     pub(super) async fn write_large(
         self: Arc<Self>,
         rows: i64,
@@ -92,7 +92,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Counts and journals a transaction, and connects again where it has cost the session.
+    /// Counts and journals a transaction, and reconnects if the session was lost.
     async fn settle(&self, sql: &mut Session, transaction: Transaction) -> Result<()> {
         let (outcome, rows) = (transaction.outcome, transaction.kept.len() as u64);
         if outcome == Outcome::Committed {
@@ -110,7 +110,7 @@ impl Ledger {
     }
 }
 
-/// Begins a transaction with its witness.
+/// Begins a transaction and inserts its witness row.
 async fn begin(sql: &Session, writer: i32, tx: i64) -> Result<(), Error> {
     sql.client.batch_execute("BEGIN").await?;
     let statement = "INSERT INTO witness.committed (writer, tx) VALUES ($1, $2)";
@@ -164,24 +164,24 @@ async fn run_large(sql: &Session, tx: i64, numbers: Range<i64>) -> Result<(), Er
     Ok(())
 }
 
-/// Ends a transaction whose writes went so.
+/// Ends a transaction and returns its outcome. `written` is the result of its writes.
 async fn end(sql: &Session, written: Result<(), Error>, ending: Ending) -> Result<Outcome> {
     if !survived(written, "write to the ledger")? {
         return Ok(Outcome::RolledBack);
     }
     if ending == Ending::Rollback {
-        // A lost connection rolls back just as well.
+        // A lost connection also rolls the transaction back.
         survived(sql.client.batch_execute("ROLLBACK").await, "roll back")?;
         return Ok(Outcome::RolledBack);
     }
-    // From here on a failure says nothing about the transaction.
+    // Once COMMIT is sent, a failure leaves the outcome unknown.
     match survived(sql.client.batch_execute("COMMIT").await, "commit")? {
         true => Ok(Outcome::Committed),
         false => Ok(Outcome::Unknown),
     }
 }
 
-/// Returns whether a statement went through; false when the connection was lost under it.
+/// Returns true if the statement succeeded, and false if the connection was lost while it ran.
 fn survived(result: Result<(), Error>, doing: &'static str) -> Result<bool> {
     match result {
         Ok(()) => Ok(true),
@@ -190,7 +190,7 @@ fn survived(result: Result<(), Error>, doing: &'static str) -> Result<bool> {
     }
 }
 
-/// Asks the source whether it has a transaction.
+/// Queries the source for a transaction's witness row.
 pub(super) async fn witness(sql: &Session, writer: i64, tx: i64) -> Result<Line> {
     let ask =
         format!("SELECT count(*) FROM witness.committed WHERE writer = {writer} AND tx = {tx}");

@@ -1,4 +1,4 @@
-//! Runs all writers, lets them rest now and then, and counts what they did.
+//! Runs all writers, pauses them periodically and counts their work.
 
 use std::{
     path::{Path, PathBuf},
@@ -21,41 +21,36 @@ use crate::{
     history::{event::Load, recorder::Lines},
 };
 
-/// How long writers write before a rest, and how long they rest: a capture must be idle now and then,
-/// because an idle slot is confirmed by another path than a busy one.
+/// Durations of the busy and idle phases. Idle phases are needed because an idle slot is confirmed
+/// through a different code path than a busy one.
 const BUSY_MS: std::ops::Range<u64> = 4_000..9_000;
 const IDLE_MS: std::ops::Range<u64> = 400..1_200;
 
-/// What to run.
+/// The parameters of the workload.
 #[derive(Clone, Debug)]
 pub struct LoadPlan {
-    /// Concurrent ledger writers.
+    /// Number of concurrent ledger writers.
     pub writers: u32,
-    /// Rows a second that all of them aim at.
+    /// Target total rows per second.
     pub rows_per_second: u32,
-    /// Rows of the large transaction that is written now and then; 0 for none.
+    /// Rows in the occasional large transaction; 0 disables it.
     pub large_transaction_rows: u32,
-    /// Whether the writers rest now and then.
+    /// Whether the writers have idle phases.
     pub with_rests: bool,
-    /// Transfers and large transactions are so many times further apart than usual.
+    /// Multiplies the pauses between transfers and between large transactions.
     pub pause_factor: u32,
 }
 
-/// The running writers.
+/// Handle of the running writers.
 #[derive(Debug)]
 pub struct RunningLoad {
-    /// Their tasks.
     pub writers: Crew,
     ledger: Arc<Ledger>,
     journal: PathBuf,
 }
 
 impl RunningLoad {
-    /// Opens the accounts and starts the writers; once, after the capture has begun.
-    ///
-    /// # Errors
-    ///
-    /// When the source refuses, or the journal cannot be created.
+    /// Creates the accounts and starts the writers. Call it once, after capture has started.
     pub async fn start(plan: &LoadPlan, dsn: String, seed: u64, journal: &Path) -> Result<Self> {
         bank::open_accounts(&Session::connect_again(&dsn).await?).await?;
         let ledger = Arc::new(Ledger {
@@ -85,22 +80,18 @@ impl RunningLoad {
         })
     }
 
-    /// Lets every writer finish its transaction, and says how much they did.
+    /// Stops the writers after their current transactions and returns the achieved load.
     ///
     /// # Errors
     ///
-    /// When a writer failed: the run is void.
+    /// Fails if a writer failed, which invalidates the run.
     pub async fn stop(&mut self) -> Result<Load> {
         self.writers.stop().await?;
         self.ledger.journal.finish()?;
         Ok(*self.ledger.done.borrow())
     }
 
-    /// Asks the source for every transaction whose outcome is unknown, and journals its answer.
-    ///
-    /// # Errors
-    ///
-    /// When the source cannot be asked.
+    /// Queries the source for each transaction with an unknown outcome and journals the result.
     pub async fn resolve_unknown(self) -> Result<()> {
         let sql = Session::connect_again(&self.ledger.dsn).await?;
         for transaction in read_journal(&self.journal)? {
@@ -113,7 +104,7 @@ impl RunningLoad {
     }
 }
 
-/// Alternates work and rest until stopped, and counts the milliseconds of work.
+/// Alternates busy and idle phases until stopped, and counts the busy milliseconds.
 async fn conduct(
     done: watch::Sender<Load>,
     with_rests: bool,

@@ -1,55 +1,49 @@
-//! Decides what a ledger writer does next. Pure: randomness comes in, nothing is executed here.
+//! Plans a ledger writer's transactions. This module is pure: it takes a random generator and
+//! executes nothing.
 //!
-//! A plan is a list of steps with, for each write, whether it survives a commit. Numbers of writes and
-//! keys of rows are used once, so a row in the stream names the write that caused it. Rows that a
-//! transaction with an unknown outcome touched are never touched again.
+//! A plan is a list of steps, and records for each write whether it survives a commit. Write
+//! numbers and row keys are never reused, so each row in the stream identifies the write that
+//! caused it. Rows touched by a transaction with an unknown outcome are never touched again.
 
 use rand::Rng;
 
 use super::journal::{Outcome, Transaction, Write};
 use crate::history::row::{Operation, hash_text};
 
-/// Live rows of a writer above which it rather deletes: keeps plans cheap.
+/// A writer with this many live rows deletes one next, which keeps plans cheap.
 const LIVE_ROWS_MAX: usize = 200;
 
-/// Writes of a multi-row transaction.
+/// Maximum writes in a multi-row transaction.
 const ROWS_MAX: usize = 12;
 
-/// What a writer does in a transaction, in order.
+/// One step of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// A write to one row.
     Write(Write),
-    /// SAVEPOINT.
     Savepoint,
-    /// ROLLBACK TO the savepoint.
+    /// Roll back to the savepoint.
     RollbackTo,
 }
 
 /// How a transaction is meant to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// COMMIT.
     Commit,
-    /// ROLLBACK.
     Rollback,
 }
 
 /// A transaction to be executed.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Its number.
     pub tx: i64,
-    /// What it does.
     pub steps: Vec<Step>,
-    /// How it ends.
     pub ending: Ending,
     kept: Vec<Write>,
     undone: Vec<Write>,
     live_after: Vec<i64>,
 }
 
-/// The memory of one writer.
+/// The planning state of one writer.
 #[derive(Clone, Debug)]
 pub struct Planner {
     writer: i64,
@@ -59,7 +53,6 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Makes the planner of a writer that has not written yet.
     #[must_use]
     pub const fn new(writer: i64) -> Self {
         Self {
@@ -70,7 +63,7 @@ impl Planner {
         }
     }
 
-    /// Plans the next transaction: mostly a few rows, some with a savepoint, some rolled back.
+    /// Plans the next transaction. Most have a few rows, some use a savepoint and some roll back.
     pub fn next(&mut self, rng: &mut impl Rng) -> Plan {
         let mut draft = Draft {
             live: self.live.clone(),
@@ -114,7 +107,7 @@ impl Planner {
         }
     }
 
-    /// Takes the outcome in and returns the line for the journal.
+    /// Updates the state with a transaction's outcome and returns its journal entry.
     pub fn settle(&mut self, plan: Plan, outcome: Outcome) -> Transaction {
         match outcome {
             Outcome::Committed => self.live = plan.live_after,
@@ -134,7 +127,7 @@ impl Planner {
     }
 }
 
-/// A transaction in the making.
+/// A transaction that is being planned.
 struct Draft {
     live: Vec<i64>,
     next_n: i64,
@@ -173,8 +166,8 @@ impl Draft {
     }
 }
 
-/// Returns the text of a ledger row: a function of writer and key, so that any delivery of it can be
-/// judged. Every sixteenth is long enough to be stored out of line and not compressible.
+/// Returns the text of a ledger row. It is a function of the writer and the key, so any delivery
+/// can be checked. One in sixteen texts is incompressible and long enough to be TOASTed.
 #[must_use]
 pub fn pad(writer: i64, id: i64) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";

@@ -1,15 +1,14 @@
-//! The tables of a run.
+//! The tables of a trial.
 //!
-//! Schema `public` is captured. Schema `witness` is not: it is how the source itself says whether a
-//! transaction with an unknown outcome is there.
+//! The `public` schema is captured. The `witness` schema is not: it shows whether a transaction
+//! with an unknown outcome committed on the source.
 
-/// Number of accounts.
 pub const ACCOUNTS: u32 = 20;
 
-/// What each account begins with.
+/// Initial balance of each account.
 pub const BALANCE: i64 = 1_000;
 
-/// Creates everything; once per database.
+/// Creates all tables. Run it once per database.
 pub const CREATE: &str = "
     CREATE TABLE public.ledger (
         writer int NOT NULL,

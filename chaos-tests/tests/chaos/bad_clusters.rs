@@ -1,5 +1,5 @@
-//! A judge that cannot fail proves nothing: each bad stream made here by hand must be caught, and the
-//! good one must pass.
+//! Tests that the `cluster` scenario's checkers can fail: each bad stream constructed here must be
+//! detected, and the good one must pass.
 
 use pgcapture_chaos_tests::{
     checkers::evidence::Evidence,
@@ -10,14 +10,15 @@ use pgcapture_chaos_tests::{
 
 use crate::story::{Story, assert_fails_by, change, commit, fault, spaced, verdict};
 
-/// Microseconds between two lines of a history.
+/// Microseconds between two history entries.
 const LINE_US: u64 = 1_000;
 
-/// A run of the good story: what its log holds came as one stream, while three nodes were struck.
+/// A cluster run based on the good `Story`. Its change log was delivered as one stream during three
+/// node faults.
 struct Run {
     story: Story,
     faults: Vec<&'static str>,
-    /// What else happened, at the end.
+    /// Additional events, appended at the end.
     more: Vec<Event>,
 }
 

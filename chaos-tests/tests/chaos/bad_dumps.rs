@@ -1,4 +1,5 @@
-//! Hand-made streams: the good one makes a copy that equals its table, and every bad one is caught.
+//! Tests the `dump` scenario's checks with constructed streams. The good stream must produce a copy
+//! equal to its table, and every bad stream must be detected.
 
 use pgcapture_chaos_tests::dump::{
     copy::Copy,
@@ -6,7 +7,7 @@ use pgcapture_chaos_tests::dump::{
 };
 use pgcapture_proto::pgcapture::{Change, Field, change::Operation, field::Value};
 
-/// A row of the table in clear.
+/// A table row with plain values instead of hashes.
 #[derive(Clone, Copy)]
 struct Clear {
     id: i64,
@@ -41,7 +42,7 @@ impl Clear {
         COLUMNS.iter().map(field).collect()
     }
 
-    /// As the comparison reads it from the table.
+    /// Returns the row as the comparison reads it from the table.
     fn row(&self) -> Row {
         let mut image = Image::default();
         for (index, column) in COLUMNS.iter().enumerate() {
@@ -68,14 +69,14 @@ fn key(id: i64) -> Vec<Field> {
     fields
 }
 
-/// An update that leaves both wide columns as they are.
+/// Returns the fields of an update that leaves both wide columns unchanged.
 fn narrow(row: Clear) -> Vec<Field> {
     let mut fields = row.fields();
     fields.retain(|field| field.name != "doc" && field.name != "data");
     fields
 }
 
-/// A row as a dump brings it.
+/// Returns a dumped row.
 pub(crate) fn existing_row(id: i64) -> Change {
     of_table(Operation::Update, clear(id, 0, "").fields(), Vec::new())
 }
@@ -108,7 +109,7 @@ fn existing(row: Clear) -> Step {
     Step::Existing(of_table(Operation::Update, row.fields(), Vec::new()))
 }
 
-/// Takes a stream and compares with a table; returns the kinds of findings.
+/// Applies a stream, compares the copy with `table` and returns the kinds of violations.
 fn kinds(mut copy: Copy, steps: &[Step], table: &[Clear]) -> Vec<String> {
     copy.begin_session();
     for step in steps {
@@ -130,8 +131,11 @@ fn judged(steps: &[Step], table: &[Clear]) -> Vec<String> {
     kinds(Copy::default(), steps, table)
 }
 
-/// Row 1 changes before the dump sees it, row 2 afterwards, row 3 moves to key 4, row 5 is deleted,
-/// row 6 moves from an unread page to a read one, so that only the sweep brings its wide column.
+/// Returns a correct stream and the resulting table.
+///
+/// Row 1 changes before the dump reads it and row 2 afterwards. Row 3 moves to key 4, and row 5 is
+/// deleted. Row 6 moves from an unread page to one that was already read, so only the sweep
+/// delivers its wide column.
 fn good() -> (Vec<Step>, Vec<Clear>) {
     let steps = vec![
         update(clear(1, 11, "one")),
@@ -167,14 +171,14 @@ fn a_good_stream_makes_the_table() {
 #[test]
 fn changes_that_come_again_after_a_disconnect_are_no_finding() {
     let (steps, table) = good();
-    // The node lost all acknowledgements: everything comes again, from every place.
+    // The node lost all acknowledgements, so everything is redelivered. Try every disconnect point.
     for cut in 1..=steps.len() {
         let mut all = steps[..cut].to_vec();
         all.push(Step::Session);
         all.extend(steps.iter().cloned());
         assert_eq!(judged(&all, &table), Vec::<String>::new(), "cut at {cut}");
     }
-    // Existing rows were finished: only changes come again.
+    // The dump had finished, so only changes are redelivered.
     let is_change = |step: &&Step| matches!(step, Step::Change(_));
     for from in 0..steps.len() {
         let mut all = steps.clone();
@@ -224,7 +228,7 @@ fn a_row_that_comes_back_under_the_key_it_was_moved_from_is_caught() {
 #[test]
 fn a_change_behind_a_row_that_has_it_already_is_caught() {
     let (mut steps, table) = good();
-    // The row of the dump is from version 12 already.
+    // The dumped row already has version 12.
     steps.insert(5, existing(clear(2, 12, "two")));
     let found = judged(&steps, &table);
     assert_eq!(found, ["splice/change_after_newer_row"]);
@@ -240,7 +244,7 @@ fn a_moved_row_that_no_range_and_no_sweep_saw_is_caught() {
 #[test]
 fn a_range_that_is_short_is_caught() {
     let (mut steps, table) = good();
-    // Row 1 had changed before; its wide column is missing then.
+    // An earlier update of row 1 was delivered, so only its wide column is missing.
     steps.remove(1);
     assert_eq!(judged(&steps, &table), ["copy/row_incomplete"]);
     steps.remove(0);

@@ -1,5 +1,5 @@
-//! A judge that cannot fail proves nothing: each bad history made here by hand must be caught by the
-//! judge of the property it breaks, and the good one must pass.
+//! Tests that the checkers can fail: each bad history constructed here must be detected by the
+//! checker of the property that it violates, and the good one must pass.
 
 use pgcapture_chaos_tests::{
     checkers::evidence::Evidence,
@@ -28,7 +28,7 @@ fn a_good_history_passes() {
 #[test]
 fn a_lost_row_is_caught() {
     let mut story = Story::good();
-    // Renumbered, so that only the loss itself can be noticed.
+    // Renumber the next entry, so that only the loss itself is detectable.
     let at = story.position(200, 2);
     story.log.remove(at);
     story.log[at].1 = 2;
@@ -41,7 +41,7 @@ fn a_lost_transaction_is_caught() {
     let mut story = Story::good();
     story.log.retain(|at| at.0 != 300);
     assert_eq!(story.must_fail_by("no_loss/lost").lost, 2);
-    // The consumer had it already: then it was not durable.
+    // The consumer had already received it, so it was delivered without being durable.
     story.must_fail_by("durable/delivered_but_not_in_log");
 }
 
@@ -218,7 +218,7 @@ fn a_settled_ack_must_not_be_forgotten() {
     story
         .consumer
         .insert(opened + 1, Event::Delivered { place, item });
-    // Five rows a second: six have followed the one that comes again.
+    // At five rows a second, the six rows after the redelivered one settle its ack.
     let entries = spaced(story.events(), 100_000);
     let tally = Report::of(&Evidence::new(entries, story.journal));
     assert_eq!(tally.violations[0].kind, "at_least_once/again_after_ack");
@@ -227,7 +227,7 @@ fn a_settled_ack_must_not_be_forgotten() {
 #[test]
 fn a_silence_settles_no_ack() {
     let story = Story::good();
-    // One row has followed what comes again, six seconds later.
+    // Only one row followed the redelivered one, six seconds later.
     let entries = spaced(story.events(), 3_000_000);
     let tally = Report::of(&Evidence::new(entries, story.journal));
     assert_eq!(tally.violations, []);
@@ -236,7 +236,7 @@ fn a_silence_settles_no_ack() {
 #[test]
 fn a_slot_that_is_ahead_of_the_log_is_caught() {
     let mut story = Story::good();
-    // Ahead by position only: nothing committed in between, as on an idle database.
+    // Only the LSN is ahead. No transaction committed in between, as on an idle database.
     story.samples.push((399, 300));
     assert_eq!(story.judged().tally.violations, []);
     story.samples.push((408, 300));

@@ -1,5 +1,5 @@
-//! The parts of the experiment `dump` without the product: the table and its writers against a real
-//! PostgreSQL with a standby, and the consumer against a scripted gateway.
+//! Tests the parts of the `dump` scenario without the product: the table and its writers against a
+//! real PostgreSQL with a standby, and the consumer against a scripted gateway.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering};
 
@@ -68,7 +68,7 @@ async fn writers_rewrite_the_table_and_a_standby_follows() {
     same.await.unwrap();
 }
 
-/// Number of the range, data of the checkpoint, reason to deliver again.
+/// An acknowledgement: the range number, the checkpoint's data and the requeue reason.
 type Answer = (u32, Vec<u8>, String);
 
 fn existing(id: i64, is_last: bool) -> CaptureMessage {
@@ -84,7 +84,8 @@ fn existing(id: i64, is_last: bool) -> CaptureMessage {
     }
 }
 
-/// Delivers a range of two rows and a marker; a row that is sent back and a new session bring the range again.
+/// Delivers a range of two rows and a marker. A requeued row or a new session causes the range to
+/// be delivered again.
 async fn script(mut call: Call, answers: watch::Sender<Vec<Answer>>) {
     let range = || [existing(1, false), existing(2, true)];
     for message in range().into_iter().chain([row(100, "marker", 5)]) {

@@ -1,8 +1,10 @@
-//! Each experiment in small, by the built harness; without the options given here it is the full one. Other tests share
-//! the machine: less load than in a run of its own, but not none.
+//! Runs a small version of each chaos scenario with the built harness.
 //!
-//! And before trusting the harness: whole runs against a stand-in for the node that is right, and against the same one
-//! with a bug planted. The right one must pass, each wrong one must be caught.
+//! Without the options given here, each scenario runs at full size. The load is reduced, though not
+//! to zero, because other tests share the machine.
+//!
+//! The harness itself is validated with complete runs against a stand-in for the node. The correct
+//! stand-in must pass, and each injected bug must be detected.
 
 use std::{
     env,
@@ -14,7 +16,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-/// Returns an example that cargo has built beside this test.
+/// Returns the path of an example that cargo built together with this test.
 fn example(name: &str) -> PathBuf {
     let test = env::current_exe().unwrap();
     let program = test.ancestors().nth(2).unwrap().join("examples").join(name);
@@ -29,7 +31,8 @@ fn harness(words: &str) -> Command {
     harness
 }
 
-/// Runs the harness, which must end with this code and no error of its own; returns its one line.
+/// Runs the harness and returns its JSON output. Asserts the exit code and that there was no
+/// harness error.
 fn ends_with(code: i32, harness: &mut Command) -> Value {
     let output = harness.output().unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
@@ -42,16 +45,18 @@ fn ends_with(code: i32, harness: &mut Command) -> Value {
     verdict
 }
 
-/// Runs an experiment on the node that the harness finds: the one in `PGCAPTURE_BIN`, or the one built with it.
+/// Runs a scenario and asserts that it passes. The node is `PGCAPTURE_BIN`, or else the one built
+/// with the harness.
 fn passes(words: &str) -> Value {
     let verdict = ends_with(0, &mut harness(words));
     assert_eq!(verdict["verdict"], "pass");
     verdict
 }
 
-/// Runs a small experiment on the stand-in.
+/// Runs a small scenario against the stand-in with the given bug.
 fn planted(bug: &str, seed: u64, code: i32) -> Value {
-    // A failing run keeps its files; they go with this directory, which PostgreSQL's user can enter.
+    // A failed run keeps its files, so put them in a temporary directory that PostgreSQL's OS user
+    // can enter.
     let dir = tempfile::tempdir().unwrap();
     fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
     let mut harness = harness(&format!(
@@ -75,7 +80,7 @@ fn five_kills_under_load_lose_nothing_and_double_nothing() {
     assert!(verdict["committed"].as_u64() > Some(500));
 }
 
-/// Two nodes of three are struck in turn, once in each way.
+/// Two of the three nodes get faults in turn, one fault of each kind.
 #[test]
 fn a_stream_has_everything_once_while_the_other_nodes_are_struck() {
     let verdict = passes(
@@ -91,7 +96,7 @@ fn a_stream_has_everything_once_while_the_other_nodes_are_struck() {
     assert!(verdict["committed"].as_u64() > Some(300));
 }
 
-/// Without starts of brokers.
+/// Omits the faults that restart a broker.
 #[test]
 fn a_topic_has_everything_once_while_its_writer_and_its_readers_are_struck() {
     if !pgcapture_world::Pulsar::is_installed().unwrap() {
@@ -105,7 +110,8 @@ fn a_topic_has_everything_once_while_its_writer_and_its_readers_are_struck() {
     assert!(verdict["delivered"].as_u64() > Some(100));
 }
 
-/// One dump to an old consumer and one to a consumer of batches, at a pace that lets all kills strike while they run.
+/// Runs one dump to a legacy consumer and one to a batching consumer, slowly enough that all kills
+/// happen during the dumps.
 #[test]
 fn copies_built_from_the_stream_alone_equal_the_table_after_kills() {
     let verdict = passes(

@@ -1,4 +1,5 @@
-//! The experiments in small, and the harness's own footing: judges that can fail, readers and writers that tell the truth.
+//! Small runs of the chaos scenarios, and tests of the harness itself: its checkers can fail, and
+//! its readers and writers record accurately.
 
 #![expect(
     clippy::indexing_slicing,

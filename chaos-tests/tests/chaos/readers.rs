@@ -1,5 +1,7 @@
-//! The readers against a scripted gateway: what they are given is what they record, they come back
-//! after a failure, send some rows back, and the scan ends where the marker's transaction ends.
+//! Tests the history readers against a scripted gateway.
+//!
+//! They must record exactly what they receive, reconnect after a failure and requeue some rows. The
+//! scan must stop at the end of the marker's transaction.
 
 use std::{
     collections::BTreeSet,
@@ -21,11 +23,11 @@ use tonic::Status;
 
 use crate::scripted::{self, Call, Gateway, at};
 
-/// Rows of the scripted log: one transaction each, the last one is the marker.
+/// Number of rows in the scripted log, one per transaction. The last row is the marker.
 const ROWS: u64 = 3_000;
 const MARKER: i64 = 5;
 
-/// Sessions that the gateway cuts after some messages.
+/// Number of sessions that the gateway aborts after `CUT_AFTER` messages.
 const CUT_SESSIONS: usize = 3;
 const CUT_AFTER: usize = 400;
 
@@ -43,9 +45,10 @@ fn transaction(number: u64) -> [CaptureMessage; 3] {
     [begin, row(number), commit]
 }
 
-/// Shows the whole log to a peek; else delivers what is not acknowledged, and cuts the first sessions short.
+/// Sends the whole log to a peek session. Other sessions get the unacknowledged rows, and the first
+/// few are aborted early.
 async fn script(mut call: Call, acked: Arc<Mutex<BTreeSet<u64>>>) {
-    // The reader may go at any time.
+    // The reader may disconnect at any time, so send errors are ignored.
     if call.is_peek {
         for message in (1..=ROWS + 5).flat_map(transaction) {
             call.messages.send(Ok(message)).await.ok();
@@ -76,7 +79,7 @@ async fn script(mut call: Call, acked: Arc<Mutex<BTreeSet<u64>>>) {
     call.messages.send(Err(cut)).await.ok();
 }
 
-/// A gateway, and a history with its file.
+/// Starts a gateway and creates a history recorder with its file.
 async fn start() -> (Gateway, Arc<Recorder>, NamedTempFile) {
     let acked = Arc::default();
     let gateway = Gateway::start(move |call| script(call, Arc::clone(&acked))).await;

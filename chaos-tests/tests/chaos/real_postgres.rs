@@ -1,5 +1,5 @@
-//! The harness's own footing: it starts a real PostgreSQL, crashes it in every way it knows, and its
-//! writers and journal agree with the server afterwards.
+//! Tests the harness against a real PostgreSQL. After every kind of crash, the writers' journal
+//! must agree with the server.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use pgcapture_chaos_tests::workload::{
 };
 use pgcapture_world::{Server, Session, Stop, until};
 
-/// Transactions that the server has.
+/// Counts the transactions that committed on the server.
 const COMMITTED: &str = "SELECT count(*) FROM witness.committed";
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn writers_journal_what_the_server_has_after_crashes() {
     assert_eq!(server.value(sum).await.unwrap(), "20000");
 }
 
-/// Waits until more transactions than `wanted` are in the source; returns how many.
+/// Waits until the source has more than `wanted` transactions and returns their number.
 async fn grown_beyond(server: &Server, wanted: u64) -> u64 {
     let grown = until("more transactions", async || {
         let have = server.value(COMMITTED).await.unwrap();

@@ -1,4 +1,4 @@
-//! A gateway that does what a test says, and the messages that it sends.
+//! A mock gateway that runs a test's script, and builders for its messages.
 
 use std::sync::{
     Arc,
@@ -15,20 +15,20 @@ use tokio::{net::TcpListener, sync::mpsc, task::JoinSet};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming, transport::Server};
 
-/// One session, as the gateway has it.
+/// The gateway's side of one session.
 pub(crate) struct Call {
-    /// Counts from 1.
+    /// Session number, starting at 1.
     pub(crate) number: usize,
     pub(crate) is_peek: bool,
     pub(crate) acks: Acks,
     pub(crate) messages: mpsc::Sender<Result<CaptureMessage, Status>>,
 }
 
-/// What the consumer answers.
+/// The consumer's acknowledgements.
 pub(crate) struct Acks(Streaming<CaptureRequest>);
 
 impl Acks {
-    /// `None` when the consumer has gone.
+    /// Returns `None` once the consumer has disconnected.
     pub(crate) async fn next(&mut self) -> Option<CaptureAck> {
         loop {
             if let Some(Type::Ack(ack)) = self.0.message().await.ok()??.r#type {
@@ -46,7 +46,7 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    /// Plays the script for each session.
+    /// Starts a gateway that runs `script` for each session.
     pub(crate) async fn start<Played>(
         script: impl Fn(Call) -> Played + Send + Sync + 'static,
     ) -> Self
@@ -90,7 +90,7 @@ where
         };
         let parameters = init.parameters.unwrap_or_default();
         let (messages, stream) = mpsc::channel(16);
-        // The session's task ends with its stream; the test's runtime ends what is left.
+        // The session's task ends with its stream, or at the latest with the test's runtime.
         let mut task = JoinSet::new();
         task.spawn(self.0(Call {
             number: self.1.fetch_add(1, Ordering::Relaxed) + 1,
@@ -103,7 +103,7 @@ where
     }
 }
 
-/// A message with nothing but its position.
+/// Returns a message that has only a checkpoint.
 pub(crate) fn at(lsn: u64, seq: u32) -> CaptureMessage {
     CaptureMessage {
         checkpoint: Some(Checkpoint {
@@ -115,7 +115,7 @@ pub(crate) fn at(lsn: u64, seq: u32) -> CaptureMessage {
     }
 }
 
-/// The only row of a transaction, with nothing but its id.
+/// Returns a transaction's single row, which has only an `id` column.
 pub(crate) fn row(lsn: u64, table: &str, id: i64) -> CaptureMessage {
     let id = Field {
         name: "id".to_owned(),

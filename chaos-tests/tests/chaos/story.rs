@@ -1,4 +1,4 @@
-//! A run in the making, told by hand: the good one, and what the tests change in it.
+//! A synthetic chaos run for testing the checkers: a correct run, and helpers to corrupt it.
 
 use pgcapture_chaos_tests::{
     checkers::{evidence::Evidence, findings::Violation},
@@ -17,13 +17,14 @@ use pgcapture_chaos_tests::{
 /// Id of the last marker.
 pub(crate) const MARKER: i64 = 99;
 
-/// A run in the making: what the log holds and what else happened, changed freely before judging.
+/// A synthetic run: the change log's contents and the other events. Tests modify it before checking
+/// it.
 pub(crate) struct Story {
     pub(crate) header: RunHeader,
     pub(crate) load: Load,
-    /// What the log's reader got.
+    /// The entries that the change log's reader received.
     pub(crate) log: Vec<(u64, u32, Item)>,
-    /// What happened at the consumer, in order.
+    /// The consumer's events, in order.
     pub(crate) consumer: Vec<Event>,
     pub(crate) samples: Vec<(u64, u64)>,
     pub(crate) journal: Vec<Transaction>,
@@ -78,7 +79,7 @@ pub(crate) fn marker(id: i64) -> Item {
     Item::Change { op, row }
 }
 
-/// Appends a whole transaction to a log.
+/// Appends a complete transaction to a log.
 pub(crate) fn commit(log: &mut Vec<(u64, u32, Item)>, lsn: u64, items: Vec<Item>) {
     log.push((lsn, 0, Item::Begin));
     let mut seq = 1;
@@ -109,7 +110,8 @@ pub(crate) fn fault(name: &str) -> Event {
 }
 
 impl Story {
-    /// Three committed transactions, one rolled back, a transfer, a crash in the middle.
+    /// A correct run with three committed transactions, one rollback, a transfer and a crash in the
+    /// middle.
     pub(crate) fn good() -> Self {
         use Operation::{Delete, Insert, Update};
         let first = vec![write(Insert, 1, 1), write(Insert, 2, 2)];
@@ -158,13 +160,13 @@ impl Story {
         };
         story.consume(1, 0, 300);
         story.end(1);
-        // The ack of 300 was under way when the node died: its rows come again.
+        // The ack of LSN 300 was in flight when the node died, so its rows are redelivered.
         story.consume(2, 250, 1_000);
         story.end(2);
         story
     }
 
-    /// The consumer gets all rows between two positions and acknowledges them.
+    /// Adds a session in which the consumer receives and acknowledges all rows between two LSNs.
     fn consume(&mut self, session: u32, from: u64, to: u64) {
         let reader = Reader::Consumer;
         self.consumer.push(Event::Opened { reader, session });
@@ -190,7 +192,7 @@ impl Story {
         found.unwrap()
     }
 
-    /// Declares a hole between two transactions.
+    /// Inserts a gap between two transactions.
     pub(crate) fn declare_gap(&mut self) {
         let gap = Item::Gap {
             from_lsn: 310,
@@ -200,7 +202,7 @@ impl Story {
         self.log.insert(self.position(400, 0), (390, 0, gap));
     }
 
-    /// Puts a transaction before the one that was committed before it.
+    /// Swaps two consecutive transactions in the log.
     pub(crate) fn step_back(&mut self) {
         let (second, third) = (self.position(300, 0), self.position(400, 0));
         let early: Vec<_> = self.log.drain(second..third).collect();
@@ -228,13 +230,13 @@ impl Story {
         events
     }
 
-    /// Judges with a millisecond between two lines.
+    /// Checks the run, with one millisecond between history entries.
     pub(crate) fn judged(&self) -> Verdict<Report> {
         let entries = spaced(self.events(), 1_000);
         verdict(Report::of(&Evidence::new(entries, self.journal.clone())))
     }
 
-    /// Asserts that a kind of violation is among those found, and returns the report.
+    /// Asserts that the run fails with a violation of `kind`, and returns the report.
     #[track_caller]
     pub(crate) fn must_fail_by(&self, kind: &str) -> Report {
         let Verdict { verdict, tally, .. } = self.judged();
@@ -243,7 +245,7 @@ impl Story {
     }
 }
 
-/// Makes the lines of a history, with so many microseconds between two.
+/// Turns events into history entries that are `between_us` microseconds apart.
 pub(crate) fn spaced(events: Vec<Event>, between_us: u64) -> Vec<Entry> {
     let to_entry = |(event, line)| Entry {
         at_us: line * between_us,
@@ -252,7 +254,7 @@ pub(crate) fn spaced(events: Vec<Event>, between_us: u64) -> Vec<Entry> {
     events.into_iter().zip(0..).map(to_entry).collect()
 }
 
-/// The verdict of a run that came to its end.
+/// Returns the result of a run that ended without a harness error.
 pub(crate) fn verdict<T: Tally>(tally: T) -> Verdict<T> {
     Verdict::new(Some(String::new()), 0, tally, Ok(()))
 }

@@ -1,10 +1,10 @@
-//! Reads `#[pgcapture(…)]` of structs and fields.
+//! Parses the `#[pgcapture(…)]` attributes of structs and fields.
 //!
-//! Every mistake is an error at the place where it is written.
+//! Each error is reported at the span of the offending attribute.
 
 use syn::{Attribute, Error, LitStr, Result, meta::ParseNestedMeta};
 
-/// How column names follow from field names.
+/// The rule that derives column names from field names.
 #[derive(Clone, Copy, Default)]
 pub(crate) enum RenameAll {
     #[default]
@@ -38,7 +38,7 @@ impl RenameAll {
         })
     }
 
-    /// The column of a field, whose name is in snake case.
+    /// Returns the column name for a field whose name is in snake case.
     pub(crate) fn apply(self, field: &str) -> String {
         let capitalised = |word: &str| {
             let mut letters = word.chars();
@@ -64,7 +64,7 @@ impl RenameAll {
     }
 }
 
-/// What is written on the struct.
+/// The attributes on the struct.
 #[derive(Default)]
 pub(crate) struct StructAttributes {
     pub(crate) table: Option<(String, String)>,
@@ -97,7 +97,7 @@ pub(crate) enum Decoding {
     Parse,
 }
 
-/// What is written on a field.
+/// The attributes on a field.
 #[derive(Default)]
 pub(crate) struct FieldAttributes {
     pub(crate) rename: Option<String>,

@@ -1,4 +1,4 @@
-//! Writes the implementation of `Row`.
+//! Generates the `Row` implementation.
 
 use proc_macro2::TokenStream;
 use quote::{quote, quote_spanned};
@@ -9,7 +9,7 @@ use syn::{
 
 use crate::attributes::{Decoding, FieldAttributes, StructAttributes};
 
-/// What may become of a column, as the type of the field says.
+/// Whether a column may be NULL or unchanged, as implied by the field's type.
 enum Shape<'a> {
     Required,
     Optional(&'a Type),
@@ -87,7 +87,7 @@ fn field_value(field: &Field, name: &Ident, column: &str, own: &FieldAttributes)
         Decoding::Parse => quote!(parse),
     };
     let (method, inner) = match shape(written) {
-        // Missing and NULL are both none.
+        // Both a missing column and NULL become `None`.
         Shape::Optional(inner) if own.default => {
             let method = quote_spanned!(written.span()=> field);
             let decode = quote_spanned!(inner.span()=> ::pgcapture::decode::#function::<#inner>);
@@ -103,7 +103,7 @@ fn field_value(field: &Field, name: &Ident, column: &str, own: &FieldAttributes)
     quote!(#name: columns.#method::<#inner>(#column, #decode)?)
 }
 
-/// Looks at the last part of the type's path, as it is written.
+/// Classifies a type syntactically, by the last segment of its path.
 fn shape(written: &Type) -> Shape<'_> {
     let Type::Path(path) = written else {
         return Shape::Required;

@@ -1,9 +1,9 @@
-//! `#[derive(Row)]` of the `pgcapture` client.
+//! The `#[derive(Row)]` macro of the `pgcapture` client.
 //!
-//! Turns a struct with named fields into the decoding of a row, one column a field. Owns the
-//! attributes `#[pgcapture(…)]`; what a column may be (NULL, unchanged) follows from the type
-//! of the field as it is written: `Option<T>`, `Field<T>` or anything else. Never looks at a
-//! database.
+//! It generates the row decoding for a struct with named fields, one column per field, and defines
+//! the `#[pgcapture(…)]` attributes. The field's type, as written, determines whether its column
+//! may be NULL (`Option<T>`), may be NULL or unchanged (`Field<T>`), or is required (any other
+//! type). The macro never connects to a database.
 
 mod attributes;
 mod expand;
@@ -13,13 +13,20 @@ use syn::{DeriveInput, parse_macro_input};
 
 /// Derives `pgcapture::Row`.
 ///
-/// On the struct: `table = "schema.table"` (needed; the schema is `public` when left out) and
-/// `rename_all = "lowercase" | "UPPERCASE" | "snake_case" | "camelCase" | "PascalCase" |
-/// "SCREAMING_SNAKE_CASE" | "kebab-case"`.
+/// Struct attributes:
 ///
-/// On a field: `rename = "column"`, `key` (part of the key that tells rows apart), `json` (by
-/// serde), `parse` (by `FromStr`, for enums), `default` (when missing or NULL), `skip` (not a
-/// column, `Default`).
+/// - `table = "schema.table"`: required. The schema defaults to `public`.
+/// - `rename_all = "..."`: one of `lowercase`, `UPPERCASE`, `snake_case`, `camelCase`,
+///   `PascalCase`, `SCREAMING_SNAKE_CASE` and `kebab-case`.
+///
+/// Field attributes:
+///
+/// - `rename = "column"`: sets the column name.
+/// - `key`: marks the field as part of the key that identifies a row.
+/// - `json`: decodes the value with serde.
+/// - `parse`: decodes the value with `FromStr`, for example for enums.
+/// - `default`: uses the default value if the column is missing or NULL.
+/// - `skip`: reads no column and uses `Default`.
 #[proc_macro_derive(Row, attributes(pgcapture))]
 pub fn derive_row(input: TokenStream) -> TokenStream {
     let input = parse_macro_input!(input as DeriveInput);

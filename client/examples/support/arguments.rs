@@ -1,11 +1,11 @@
-//! The arguments of the examples: `ENDPOINT STREAM [--count N]`.
+//! Command-line arguments of the examples: `ENDPOINT STREAM [--count N]`.
 
 use std::io::Write as _;
 
-/// Where to read, and how much.
+/// Which stream to read, and how many changes.
 #[derive(Clone, Debug)]
 pub struct Arguments {
-    /// Addresses of nodes, separated by commas.
+    /// Comma-separated node addresses.
     pub endpoint: String,
     /// The stream's name.
     pub stream: String,
@@ -14,7 +14,7 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Reads the command line; what is missing is the `pgcapture dev` cluster.
+    /// Parses the command line. Missing arguments default to the `pgcapture dev` cluster.
     pub fn read() -> Self {
         let mut words: Vec<String> = std::env::args().skip(1).collect();
         let mut count = u64::MAX;
@@ -34,7 +34,7 @@ impl Arguments {
         }
     }
 
-    /// Prints a line. A reader that went away is no error of an example.
+    /// Prints a line. Ignores write errors, such as a closed pipe.
     pub fn print(&self, line: &str) {
         writeln!(std::io::stdout(), "{line}").unwrap_or(());
     }

@@ -1,8 +1,12 @@
-//! When a key's changes are due.
+//! The debounce scheduler, which decides when each key's changes are due.
 //!
-//! Pure: time comes in as an argument. Owns what waits per key and which keys are being worked
-//! on. Invariants: at most one group of a key is out; nothing that was added is forgotten
-//! before it was answered with `None`.
+//! This module is pure: time is passed in. It tracks the changes that wait per key and the keys
+//! that are being processed.
+//!
+//! # Invariants
+//!
+//! - At most one group per key is in flight.
+//! - An added change is kept until `answered` is called with `None` for its group.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -12,30 +16,30 @@ use std::{
 
 use tokio::time::Instant;
 
-/// Changes of one key that become one.
+/// A group of changes of one key that can be merged into a single change.
 pub(super) trait Merge: Sized {
-    /// Whether this, which arrived after `other`, belongs behind it.
+    /// Whether this group, which arrived after `other`, is also ordered after it.
     fn is_behind(&self, other: &Self) -> bool;
-    /// Whether one can stand for both.
+    /// Whether a single change can represent both groups.
     fn can_merge(&self, later: &Self) -> bool;
-    /// Joins what arrived later into what was there.
+    /// Merges a group that arrived later into this one.
     fn merge(self, later: Self) -> Self;
-    /// How many changes it stands for.
+    /// The number of changes that the group represents.
     fn weight(&self) -> usize;
 }
 
 #[derive(Debug)]
 struct Slot<G> {
-    /// Oldest first; more than one only where one cannot stand for the next.
+    /// Oldest first. Holds several groups only if they cannot be merged.
     waiting: VecDeque<G>,
-    /// The number of the group that is being worked on, and its weight.
+    /// The id and weight of the group that is in flight.
     out: Option<(u64, usize)>,
     is_due: bool,
 }
 
 impl<G: Merge> Slot<G> {
-    /// Puts a group before the waiting one at `place`, or merges it with one of its neighbours. Returns the
-    /// weight that merging took away: repeated deliveries.
+    /// Inserts a group at index `place`, or merges it with a neighbour there. Returns the weight
+    /// that the merge removed, which is the number of duplicate deliveries.
     fn join(&mut self, place: usize, group: G) -> usize {
         for neighbour in [place, place.wrapping_sub(1)] {
             let waiting = self.waiting.get(neighbour);
@@ -53,8 +57,8 @@ impl<G: Merge> Slot<G> {
         0
     }
 
-    /// Puts a group that came back before all that wait, or merges the first into it. Returns as
-    /// [`Self::join`].
+    /// Puts a returned group at the front, merging the first waiting group into it if possible. The
+    /// return value is as for [`Self::join`].
     fn join_first(&mut self, group: G) -> usize {
         let first = self.waiting.pop_front();
         match first {
@@ -80,11 +84,12 @@ impl<G: Merge> Slot<G> {
 pub(super) struct Pending<K, G> {
     interval: Duration,
     slots: HashMap<K, Slot<G>>,
-    /// When a key's oldest waiting change is due; in order, because the interval is constant.
+    /// The deadline of each key's oldest waiting change. The queue is sorted because the interval
+    /// is constant.
     timers: VecDeque<(Instant, K)>,
-    /// Keys whose changes are to be delivered.
+    /// Keys whose changes are ready for delivery.
     due: VecDeque<K>,
-    /// Keys of the groups that are out.
+    /// Keys of the groups in flight, by group id.
     out: HashMap<u64, K>,
     next_id: u64,
     waiting: usize,
@@ -103,12 +108,12 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
         }
     }
 
-    /// Changes that wait to be delivered.
+    /// The number of changes waiting for delivery.
     pub(super) fn held(&self) -> usize {
         self.waiting
     }
 
-    /// Whether nothing waits and nothing is being worked on.
+    /// Whether no change is waiting or in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.waiting == 0 && self.out.is_empty()
     }
@@ -131,7 +136,7 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
         self.waiting -= slot.join(place, group);
     }
 
-    /// Makes what waits under a key due now.
+    /// Makes a key's waiting changes due immediately.
     pub(super) fn release(&mut self, key: &K) {
         if let Some(slot) = self.slots.get_mut(key)
             && !slot.waiting.is_empty()
@@ -148,12 +153,12 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
         }
     }
 
-    /// When something is due next; `None` when nothing waits for time.
+    /// The next deadline, or `None` if no timer is pending.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.timers.front().map(|(at, _)| *at)
     }
 
-    /// The next group that is due, with its number.
+    /// Returns the next due group with its id.
     pub(super) fn next_due(&mut self, now: Instant) -> Option<(u64, G)> {
         while self.timers.front().is_some_and(|(at, _)| *at <= now) {
             if let Some((_, key)) = self.timers.pop_front() {
@@ -164,7 +169,7 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
             let Some(slot) = self.slots.get_mut(&key) else {
                 continue;
             };
-            // A key that is being worked on becomes due again by its answer.
+            // A key with a group in flight is queued again when that group completes.
             if slot.out.is_some() {
                 continue;
             }
@@ -173,7 +178,7 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
             };
             let id = self.next_id;
             self.next_id += 1;
-            // What could not be merged follows as soon as this was answered.
+            // Groups that could not be merged follow as soon as this one is acknowledged.
             slot.is_due = !slot.waiting.is_empty();
             slot.out = Some((id, group.weight()));
             self.waiting -= group.weight();
@@ -183,7 +188,8 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
         None
     }
 
-    /// A group was acknowledged (`None`) or comes back.
+    /// Completes a group. `returned` is `None` if it was acknowledged, and otherwise holds the
+    /// group for redelivery.
     pub(super) fn answered(&mut self, id: u64, returned: Option<G>, now: Instant) {
         let Some(key) = self.out.remove(&id) else {
             return;
@@ -200,7 +206,7 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
             } else {
                 self.waiting -= slot.join_first(group);
             }
-            // A full interval passes before another attempt, whatever was due.
+            // Wait a full interval before the retry, even if the key was already due.
             if std::mem::take(&mut slot.is_due) || !self.timers.iter().any(|(_, k)| *k == key) {
                 self.timers.push_back((now + self.interval, key));
             }
@@ -216,7 +222,7 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
 mod tests {
     use super::*;
 
-    /// Numbers of one hundred become one.
+    /// Numbers within the same hundred can be merged.
     impl Merge for Vec<u32> {
         fn is_behind(&self, other: &Self) -> bool {
             self.first() >= other.last()
@@ -300,7 +306,7 @@ mod tests {
         pending.answered(first, None, now);
         let (second, group) = pending.next_due(now).unwrap();
         assert_eq!(group, [101, 102]);
-        // It comes back, and before what is behind it.
+        // A returned group is redelivered before later groups.
         pending.answered(second, Some(group), now);
         assert!(pending.next_due(now).is_none());
         let now = now + INTERVAL;

@@ -1,16 +1,18 @@
-//! Values of a type that the Rust type does not take by itself.
+//! Converts values whose PostgreSQL type the Rust type does not accept directly.
 //!
-//! What is known by its OID is widened where nothing is lost. Domains, enums and types of extensions
-//! have an OID of their own in each database, and the wire does not say what stands behind it: the
-//! value is read as what the Rust type stands for, and refused where its bytes speak against that.
+//! A built-in type is widened if that is lossless. Domains, enums and extension types have
+//! different OIDs in each database, and the wire does not carry their underlying type. Such a value
+//! is read as the built-in type that corresponds to the Rust type, and is rejected if its bytes are
+//! implausible for that type.
 //!
-//! Invariant: an array is only ever read as an array type, for which `FromSql` of lists asks.
+//! Invariant: an array is always read with an array `Type`, because `FromSql` for lists requires
+//! that.
 
 use postgres_types::{FromSql, Kind, Type};
 
 use super::{ValueError, read};
 
-/// What a type can be read as without loss, besides itself; the first that the Rust type takes counts.
+/// Lossless conversions as `(from, to)` pairs. The first target that the Rust type accepts is used.
 static WIDER: [(Type, Type); 16] = [
     (Type::INT4, Type::INT8),
     (Type::INT2, Type::INT4),
@@ -30,7 +32,7 @@ static WIDER: [(Type, Type); 16] = [
     (Type::XML, Type::BYTEA),
 ];
 
-/// Types that stand in for an unknown one, tried in this order.
+/// Built-in types to substitute for an unknown type, tried in this order.
 static STAND_INS: [Type; 18] = [
     Type::TEXT,
     Type::INT4,
@@ -52,10 +54,10 @@ static STAND_INS: [Type; 18] = [
     Type::BYTEA,
 ];
 
-/// Room for a number of the widest type.
+/// Scratch buffer for a number of the widest type.
 type Room = [u8; 8];
 
-/// Reads a value of a built-in type that `T` does not take as it is.
+/// Reads a value of a built-in type that `T` does not accept directly.
 pub(super) fn widened<T: for<'a> FromSql<'a>>(known: &Type, bytes: &[u8]) -> Result<T, ValueError> {
     let mut room = Room::default();
     if let Some(to) = wider(known, T::accepts) {
@@ -82,7 +84,8 @@ pub(super) fn unnamed<T: for<'a> FromSql<'a>>(bytes: &[u8]) -> Result<T, ValueEr
     if let Some(to) = member_of::<T>(range_of) {
         return read(&range_of(to), bytes);
     }
-    // A domain of an array names the type of its elements, an array of domains or enums does not.
+    // A domain over an array has a built-in element OID in its header. An array of domains or enums
+    // does not.
     if let Some(member) = element_type(bytes) {
         let array = array_of(&member);
         return if T::accepts(&array) {
@@ -100,23 +103,23 @@ pub(super) fn unnamed<T: for<'a> FromSql<'a>>(bytes: &[u8]) -> Result<T, ValueEr
     read(&array_of(to), &rewritten)
 }
 
-/// The built-in type that `T` stands for.
+/// Returns the built-in type that corresponds to `T`.
 pub(super) fn stand_in<T: for<'a> FromSql<'a>>(bytes: &[u8]) -> Option<Type> {
     match STAND_INS.iter().find(|candidate| T::accepts(candidate))? {
-        // A type that takes both kinds of JSON: only jsonb begins with its version.
+        // `T` accepts both JSON types. Only `jsonb` starts with a version byte.
         &Type::JSONB if bytes.first() != Some(&1) => Some(Type::JSON),
         accepted => Some(accepted.clone()),
     }
 }
 
-/// The type that `T` stands for, to which a text is to be turned.
+/// Returns the type to convert a text value to, so that `T` can read it.
 pub(super) fn stand_in_for_text<T: for<'a> FromSql<'a>>(text: &str) -> Option<Type> {
     let array = || member_of::<T>(array_of).map(array_of);
     let range = || member_of::<T>(range_of).map(range_of);
     stand_in::<T>(text.as_bytes()).or_else(array).or_else(range)
 }
 
-/// What the members of an array or range are for which `T` stands.
+/// Returns the element type of the array or range that corresponds to `T`.
 fn member_of<T: for<'a> FromSql<'a>>(kind: fn(&Type) -> Type) -> Option<&'static Type> {
     STAND_INS.iter().find(|member| T::accepts(&kind(member)))
 }
@@ -136,7 +139,7 @@ fn range_of(member: &Type) -> Type {
     Type::new(format!("range of {member}"), 0, kind, String::new())
 }
 
-/// The bytes that a value has in a wider type.
+/// Converts a value's bytes to a wider type.
 fn widen<'a>(
     from: &Type,
     to: &Type,
@@ -156,19 +159,21 @@ fn widen<'a>(
             Ok(room)
         }
         (&Type::JSONB, _) => bytes.strip_prefix(&[1]).ok_or_else(size),
-        // The byte zero is the empty one.
+        // A zero byte is the empty `"char"`.
         (&Type::CHAR, _) if bytes == [0] => Ok(&[]),
         _ => Ok(bytes),
     }
 }
 
-/// The bytes of a value whose type is unknown, as one of a built-in type. Refuses what that type never
-/// looks like: a number in a domain must not become letters, nor a whole number a fraction.
+/// Interprets the bytes of an unknown type as the built-in type `to`.
+///
+/// Rejects bytes that are implausible for that type. For example, a domain over a number must not
+/// be read as text, nor an integer as a float.
 fn stand_for<'a>(to: &Type, bytes: &'a [u8], room: &'a mut Room) -> Result<&'a [u8], ValueError> {
     let plausible = match *to {
         Type::INT2 | Type::INT4 | Type::INT8 => return integer(to, bytes, room),
         Type::TEXT => {
-            // ltree sends its version before the text.
+            // `ltree` sends a version byte before its text.
             let is_label = |c: &u8| c.is_ascii_alphanumeric() || b"_.-".contains(c);
             match bytes.split_first() {
                 Some((1, rest)) if rest.iter().all(is_label) => return Ok(rest),
@@ -188,11 +193,12 @@ fn stand_for<'a>(to: &Type, bytes: &'a [u8], room: &'a mut Room) -> Result<&'a [
     plausible.then_some(bytes).ok_or(ValueError::Mismatch)
 }
 
-/// The one NaN that PostgreSQL sends. Small whole numbers look like other NaNs and like subnormal numbers.
+/// The only NaN that PostgreSQL sends. The bytes of small integers look like other NaNs or like
+/// subnormal floats.
 const NAN_4: u32 = 0x7FC0_0000;
 const NAN_8: u64 = 0x7FF8_0000_0000_0000;
 
-/// A whole number of two, four or eight bytes as one of the type's size.
+/// Converts an integer of two, four or eight bytes to the size of `to`.
 fn integer<'a>(to: &Type, bytes: &[u8], room: &'a mut Room) -> Result<&'a [u8], ValueError> {
     let number = if let Ok(two) = <[u8; 2]>::try_from(bytes) {
         i64::from(i16::from_be_bytes(two))
@@ -207,20 +213,20 @@ fn integer<'a>(to: &Type, bytes: &[u8], room: &'a mut Room) -> Result<&'a [u8], 
         Type::INT4 => 4,
         _ => 8,
     };
-    // A larger type does not fit, whatever the number is: the next one might not.
+    // Reject a wider type even if this value fits, because the next value might not.
     if bytes.len() > size {
         return Err(ValueError::Mismatch);
     }
     room.get(8 - size..).ok_or(ValueError::Mismatch)
 }
 
-/// The built-in type that an array's header names.
+/// Returns the element type in an array's header, if it is built in.
 fn element_type(bytes: &[u8]) -> Option<Type> {
     let oid = bytes.get(8..12)?.try_into().ok()?;
     Type::from_oid(u32::from_be_bytes(oid))
 }
 
-/// An array with each element that is not NULL written anew.
+/// Re-encodes an array, passing each non-NULL element through `write`.
 fn each_element(
     bytes: &[u8],
     write: impl Fn(&[u8], &mut Vec<u8>) -> Result<(), ValueError>,

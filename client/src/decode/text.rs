@@ -1,7 +1,8 @@
-//! From a value in text form to the binary form of a type.
+//! Converts values from PostgreSQL's text format to its binary format.
 //!
-//! PostgreSQL sends text where a type has no binary form, and every value so once an array of such a
-//! type has come. It prints dates in ISO form and intervals and bytes in its usual ones: pgcapture asks for that.
+//! PostgreSQL sends text for a type that has no binary format. After an array of such a type has
+//! appeared, it sends all values as text. pgcapture requests ISO dates and the default output
+//! formats for intervals and `bytea`.
 
 use std::{error::Error as StdError, net::IpAddr, str::FromStr};
 
@@ -10,14 +11,14 @@ use postgres_types::{IsNull, Kind, ToSql, Type};
 use super::{BoxError, ValueError};
 use crate::lsn::Lsn;
 
-/// Microseconds of a second.
+/// Microseconds per second.
 const SECOND: i64 = 1_000_000;
 const DAY: i64 = 86_400 * SECOND;
 
-/// Days from 1970-01-01 to 2000-01-01, where PostgreSQL begins to count.
+/// Days from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
 const EPOCH_DAYS: i64 = 10_957;
 
-/// Writes what the text says as `target` has it in binary form.
+/// Parses `text` and appends it to `out` in the binary format of `target`.
 pub(super) fn to_binary(target: &Type, text: &str, out: &mut Vec<u8>) -> Result<(), ValueError> {
     if let Kind::Array(member) = target.kind() {
         return array(member, text, out);
@@ -97,7 +98,7 @@ fn hex(digits: &str, out: &mut Vec<u8>) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Groups of four digits, without those that are zero at either end.
+/// Encodes a `numeric` as groups of four digits, without leading or trailing zero groups.
 fn numeric(text: &str, out: &mut Vec<u8>) -> Result<(), BoxError> {
     let special = match text {
         "NaN" => Some(0xC000_u16),
@@ -135,7 +136,8 @@ fn numeric(text: &str, out: &mut Vec<u8>) -> Result<(), BoxError> {
         .try_for_each(|group| put(out, &group.to_be_bytes()))
 }
 
-/// Days since 2000-01-01 of the civil calendar, counted in eras of 400 years that begin in March.
+/// Parses a date into days since 2000-01-01. The calendar arithmetic uses 400-year eras that start
+/// in March.
 fn date(text: &str) -> Result<i32, BoxError> {
     match text {
         "infinity" => return Ok(i32::MAX),
@@ -162,7 +164,7 @@ fn date(text: &str) -> Result<i32, BoxError> {
     Ok(i32::try_from(days - EPOCH_DAYS)?)
 }
 
-/// Microseconds of `04:05:06.7`.
+/// Parses a time such as `04:05:06.7` into microseconds.
 fn time(text: &str) -> Result<i64, BoxError> {
     let (clock, fraction) = text.split_once('.').unwrap_or((text, ""));
     let mut seconds = 0;
@@ -172,7 +174,7 @@ fn time(text: &str) -> Result<i64, BoxError> {
     Ok(seconds * SECOND + format!("{fraction:0<6}").parse::<i64>()?)
 }
 
-/// Microseconds since 2000-01-01 00:00 UTC; a time without a zone counts as UTC.
+/// Parses a timestamp into microseconds since 2000-01-01 00:00 UTC. A missing time zone means UTC.
 fn moment(text: &str) -> Result<i64, BoxError> {
     match text {
         "infinity" => return Ok(i64::MAX),
@@ -203,7 +205,7 @@ fn moment(text: &str) -> Result<i64, BoxError> {
     micros.ok_or_else(|| "it is beyond PostgreSQL's range".into())
 }
 
-/// `1 year 2 mons -3 days 04:05:06.7`.
+/// Encodes an interval such as `1 year 2 mons -3 days 04:05:06.7`.
 fn interval(text: &str, out: &mut Vec<u8>) -> Result<(), BoxError> {
     let (mut months, mut days, mut micros) = (0_i32, 0_i32, 0_i64);
     let mut words = text.split(' ');
@@ -243,7 +245,7 @@ fn inet(text: &str, out: &mut Vec<u8>) -> Result<(), BoxError> {
     }
 }
 
-/// Writes a value behind its length.
+/// Writes a length-prefixed value.
 fn member(known: &Type, text: Option<&str>, out: &mut Vec<u8>) -> Result<(), ValueError> {
     let mut value = Vec::new();
     let length = match text {
@@ -258,8 +260,8 @@ fn member(known: &Type, text: Option<&str>, out: &mut Vec<u8>) -> Result<(), Val
     Ok(())
 }
 
-/// Takes a piece of an array or range: up to one of `ends`, without quotes and escapes. Says whether it was
-/// quoted, as `NULL` and nothing mean something else then.
+/// Reads an array element or range bound up to one of `ends`, removing quotes and escapes. Also
+/// returns whether it was quoted, because only an unquoted `NULL` or empty string is special.
 fn piece(text: &mut std::str::Chars<'_>, ends: &[char]) -> (String, bool) {
     let (mut taken, mut is_quoted, mut is_open) = (String::new(), false, false);
     while let Some(next) = text.clone().next() {
@@ -269,7 +271,7 @@ fn piece(text: &mut std::str::Chars<'_>, ends: &[char]) -> (String, bool) {
         text.next();
         match next {
             '\\' => taken.extend(text.next()),
-            // Within quotes a range doubles them.
+            // A range escapes a quote inside quotes by doubling it.
             '"' if is_open && text.as_str().starts_with('"') => taken.extend(text.next()),
             '"' => (is_open, is_quoted) = (!is_open, true),
             _ => taken.push(next),
@@ -278,7 +280,7 @@ fn piece(text: &mut std::str::Chars<'_>, ends: &[char]) -> (String, bool) {
     (taken, is_quoted)
 }
 
-/// `{{1,2},{3,NULL}}`, perhaps behind its bounds: `[0:1]={1,2}`.
+/// Encodes an array such as `{{1,2},{3,NULL}}`, with optional bounds as in `[0:1]={1,2}`.
 fn array(known: &Type, text: &str, out: &mut Vec<u8>) -> Result<(), ValueError> {
     let broken = || ValueError::Invalid("its braces do not match".into());
     let text = match text.split_once('=') {
@@ -291,7 +293,7 @@ fn array(known: &Type, text: &str, out: &mut Vec<u8>) -> Result<(), ValueError> 
         match next {
             '{' => {
                 depth += 1;
-                // How many this dimension has is counted in its first list, and again in each other one.
+                // Each list of a dimension recounts that dimension's length from zero.
                 match counts.get_mut(depth - 1) {
                     Some(count) => *count = 0,
                     None => counts.push(0),
@@ -338,7 +340,7 @@ fn array(known: &Type, text: &str, out: &mut Vec<u8>) -> Result<(), ValueError> 
         .try_for_each(|element| member(known, element.as_deref(), out))
 }
 
-/// `[1,5)`, `(,5)` or `empty`.
+/// Encodes a range such as `[1,5)`, `(,5)` or `empty`.
 fn range(known: &Type, text: &str, out: &mut Vec<u8>) -> Result<(), ValueError> {
     if text == "empty" {
         out.push(1);

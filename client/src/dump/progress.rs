@@ -1,4 +1,4 @@
-//! How far a dump is, once and as a stream.
+//! A dump's progress, as a single value and as a stream of updates.
 
 use std::{
     fmt,
@@ -15,21 +15,21 @@ use tonic::Streaming;
 use super::{authorized, dumps};
 use crate::{backoff::Backoff, client::Client, error::Error};
 
-/// Where a dump stands.
+/// The state of a dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum DumpState {
-    /// Ranges are read and delivered, or wait for something.
+    /// Ranges are being read and delivered, or the dump is waiting for a prerequisite.
     Active,
-    /// No range is begun.
+    /// No new ranges are started.
     Paused,
     /// Every row was acknowledged.
     Finished,
-    /// Something cannot be read; see [`DumpProgress::trouble`].
+    /// Part of the dump cannot be read; see [`DumpProgress::trouble`].
     Failed,
-    /// It was ended before its end.
+    /// The dump was cancelled before it finished.
     Cancelled,
-    /// A state that this version does not know.
+    /// A state that this version of the client does not know.
     Unknown,
 }
 
@@ -45,50 +45,50 @@ impl DumpState {
         }
     }
 
-    /// Whether nothing more happens by itself.
+    /// Whether the dump has finished, failed or been cancelled.
     #[must_use]
     pub const fn has_ended(self) -> bool {
         matches!(self, Self::Finished | Self::Failed | Self::Cancelled)
     }
 }
 
-/// Why a dump does not go on.
+/// A diagnostic that explains why a dump cannot continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DumpTrouble {
-    /// A stable code; `pgcapture explain` says more.
+    /// A stable error code. `pgcapture explain` describes it.
     pub code: String,
-    /// What happened.
+    /// A description of the problem.
     pub text: String,
-    /// What to do.
+    /// The suggested next step.
     pub next: String,
 }
 
-/// How far a dump is.
+/// The progress of a dump.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct DumpProgress {
-    /// Where it stands.
+    /// The dump's state.
     pub state: DumpState,
-    /// Rows of finished ranges: all of them were acknowledged.
+    /// Rows in finished ranges. All of them were acknowledged.
     pub rows: u64,
-    /// Their bytes.
+    /// Size of those rows in bytes.
     pub bytes: u64,
-    /// How many rows there may be in all.
+    /// Estimated total number of rows.
     pub row_estimate: Option<u64>,
-    /// How much is done, from 0 to 1.
+    /// Completed fraction, from 0 to 1.
     pub ratio: f64,
-    /// Rows a second, lately.
+    /// Recent throughput in rows per second.
     pub rows_per_second: u64,
-    /// Bytes a second, lately.
+    /// Recent throughput in bytes per second.
     pub bytes_per_second: u64,
-    /// How long it may still take.
+    /// Estimated remaining time.
     pub eta: Option<Duration>,
-    /// How often a range was given back and comes again.
+    /// How many times a range was abandoned and scheduled again.
     pub retries: u64,
-    /// What is missing for it to go on, such as a consumer.
+    /// The prerequisite that the dump is waiting for, such as a consumer.
     pub waiting_for: Option<String>,
-    /// What has failed.
+    /// The failure, if there is one.
     pub trouble: Option<DumpTrouble>,
 }
 
@@ -119,7 +119,7 @@ impl From<Dump> for DumpProgress {
 
 type Inner = Pin<Box<dyn Stream<Item = Result<DumpProgress, Error>> + Send>>;
 
-/// How far a dump is, again and again. `next` and `try_next` need no trait in scope.
+/// A stream of a dump's progress updates. `next` and `try_next` need no trait in scope.
 #[must_use = "a stream does nothing unless it is polled"]
 pub struct DumpEvents {
     inner: Inner,
@@ -147,15 +147,15 @@ impl DumpEvents {
         }
     }
 
-    /// The next state; `None` after the final one. Cancellation-safe.
+    /// Returns the next update, or `None` after the final state. Cancellation-safe.
     pub async fn next(&mut self) -> Option<Result<DumpProgress, Error>> {
         std::future::poll_fn(|cx| self.inner.as_mut().poll_next(cx)).await
     }
 
-    /// The next state, errors first. Cancellation-safe.
+    /// Like `next`, with the `Result` outside the `Option`. Cancellation-safe.
     ///
     /// # Errors
-    /// The node refused for good; the stream has ended.
+    /// The node rejected the request permanently. The stream has then ended.
     pub async fn try_next(&mut self) -> Result<Option<DumpProgress>, Error> {
         self.next().await.transpose()
     }
@@ -169,7 +169,7 @@ impl Stream for DumpEvents {
     }
 }
 
-/// Watches over as many connections as it takes.
+/// Watches a dump, reconnecting as needed.
 struct Watch {
     client: Client,
     id: String,

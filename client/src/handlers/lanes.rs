@@ -1,4 +1,4 @@
-//! Tasks that run handlers, one change after the other each.
+//! Lanes: tasks that each run handlers sequentially.
 
 use tokio::{
     sync::{mpsc, oneshot},
@@ -8,12 +8,12 @@ use tokio::{
 use super::Running;
 use crate::error::Error;
 
-/// Changes that wait in a lane: enough to keep it busy while the stream fills the others.
+/// Queue capacity of a lane: enough to keep it busy while the stream fills the other lanes.
 const LANE_QUEUE: usize = 64;
 
 enum Job {
     Handle(Running),
-    /// Answered when everything before it is done.
+    /// Signalled when all earlier jobs of the lane are done.
     Barrier(oneshot::Sender<()>),
 }
 
@@ -36,7 +36,7 @@ impl Lanes {
         lanes
     }
 
-    /// Waits for a lane to end before its time. Cancellation-safe.
+    /// Waits for a lane to exit early and returns its error. Cancellation-safe.
     pub(super) async fn failed(&mut self) -> Error {
         match self.tasks.join_next().await {
             Some(Ok(Err(error))) => error,
@@ -53,12 +53,12 @@ impl Lanes {
         Ok(())
     }
 
-    /// Waits until every lane has done what it was given.
+    /// Waits until every lane has finished its queued jobs.
     pub(super) async fn barrier(&mut self) -> Result<(), Error> {
         let mut done = Vec::with_capacity(self.queues.len());
         for queue in &self.queues {
             let (sender, receiver) = oneshot::channel();
-            // A lane that is gone drops the sender, which shows below.
+            // A lane that has exited is detected below, by its dropped sender or by the count.
             if queue.send(Job::Barrier(sender)).await.is_ok() {
                 done.push(receiver);
             }
@@ -76,7 +76,7 @@ impl Lanes {
         }
     }
 
-    /// Lets the lanes finish what they were given.
+    /// Closes the queues and waits for the lanes to finish their jobs.
     pub(super) async fn finish(mut self) -> Result<(), Error> {
         self.queues.clear();
         let mut result = Ok(());
@@ -92,7 +92,7 @@ async fn run(mut jobs: mpsc::Receiver<Job>) -> Result<(), Error> {
         match job {
             Job::Handle(running) => running.await?,
             Job::Barrier(done) => {
-                // Nobody waits any more when the runner has ended.
+                // The receiver is gone if the runner has already ended.
                 done.send(()).unwrap_or(());
             }
         }

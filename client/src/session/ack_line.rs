@@ -1,11 +1,12 @@
-//! How acknowledgements of an ordered session are joined.
+//! Combines the acknowledgements of an ordered session into cumulative ones.
 //!
-//! An acknowledgement that comes before its turn goes for itself, and is joined once more when all before
-//! it came: so a slow change costs single answers only while it lasts, and rows with a place that were
-//! counted one by one are named by their place in the end.
+//! An out-of-order acknowledgement is sent individually. It is also covered by a cumulative one
+//! once all earlier deliveries are acknowledged. A slow change therefore causes individual
+//! acknowledgements only while it is outstanding. Dumped rows that have an index and were counted
+//! individually are also identified by that index in the end.
 //!
-//! Invariant: a cumulative acknowledgement covers only changes that were acknowledged, along with all
-//! that was delivered before them.
+//! Invariant: a cumulative acknowledgement is sent for a change only if that change and all earlier
+//! deliveries were acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -16,34 +17,36 @@ use pgcapture_proto::pgcapture::{
 use super::ACK_QUEUE;
 use crate::checkpoint::Checkpoint;
 
-/// Acknowledgements joined into one at most; those before a slow change wait no longer.
+/// Maximum number of acknowledgements combined into one. This bounds how long those before a slow
+/// change are held back.
 const JOINED_ACKS: u64 = 64;
 
-/// Acknowledgements before their turn that are remembered: as many as may be queued. A consumer with
-/// more behind one change leaves it unanswered, and answers are not joined again.
+/// Maximum number of out-of-order acknowledgements to remember, equal to the queue's capacity.
+/// Beyond it, the outstanding change is assumed to be abandoned and combining stops for the
+/// session.
 const EARLY_ACKS: usize = ACK_QUEUE;
 
-/// Where a change stands in the order of its session.
+/// A message's position in its session's delivery order.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place {
     pub(super) index: u64,
     pub(super) ends_batch: bool,
 }
 
-/// Joins acknowledgements that come in the order of delivery.
+/// Combines acknowledgements that arrive in delivery order.
 #[derive(Debug, Default)]
 pub(super) struct AckLine {
-    /// The index that the next delivery gets.
+    /// The index of the next delivery.
     delivered: u64,
-    /// Everything before this index was acknowledged in order.
+    /// All deliveries before this index are acknowledged.
     answered: u64,
-    /// Acknowledged in order and not yet sent: how many, and the last.
+    /// The number of in-order acknowledgements that are not sent yet. `last` is the latest of them.
     waiting: u64,
     last: Option<Checkpoint>,
     highest: Option<Checkpoint>,
-    /// Acknowledged before their turn, and sent.
+    /// Out-of-order acknowledgements that were already sent, by index.
     early: BTreeMap<u64, Checkpoint>,
-    /// Each for itself from here on.
+    /// Once set, every acknowledgement is sent individually.
     broken: bool,
 }
 
@@ -53,7 +56,8 @@ impl AckLine {
             .highest
             .as_ref()
             .is_none_or(|highest| checkpoint > highest);
-        // Rows of a dump stand between changes without a place in their order.
+        // Dumped rows are interleaved with changes, but their checkpoints are not part of the
+        // change order.
         if !checkpoint.is_dump() {
             self.broken |= !ascends;
             self.highest = Some(checkpoint.clone());
@@ -81,14 +85,15 @@ impl AckLine {
             return [self.flush(), Some(ack(checkpoint, false))];
         }
         self.waiting += 1;
-        // The end of the batch may be among those before their turn.
+        // Also flush after catching up, because the end of the batch may have been acknowledged out
+        // of order.
         let due = place.ends_batch || self.waiting >= JOINED_ACKS || caught_up.is_some();
         self.last = caught_up.or_else(|| Some(checkpoint.clone()));
         [if due { self.flush() } else { None }, None]
     }
 
-    /// Takes into the line what was acknowledged before its turn and is next now; returns the last
-    /// of them that a cumulative acknowledgement can name.
+    /// Advances past the out-of-order acknowledgements that are now contiguous. Returns the last of
+    /// them that a cumulative acknowledgement can name.
     fn catch_up(&mut self) -> Option<Checkpoint> {
         let mut last = None;
         while let Some(next) = self.early.remove(&self.answered) {
@@ -98,8 +103,8 @@ impl AckLine {
         last
     }
 
-    /// Sends what waits. Whoever breaks the line later is not covered: the cumulative
-    /// acknowledgement ends before the first change without an answer.
+    /// Returns the pending cumulative acknowledgement. It ends before the first unacknowledged
+    /// change, so it never covers a change that is requeued later.
     fn flush(&mut self) -> Option<CaptureRequest> {
         self.waiting = 0;
         self.last.take().map(|last| ack(&last, true))
@@ -112,12 +117,13 @@ impl AckLine {
     }
 }
 
-/// Whether a gateway can only count the answers to this: a row of a dump without its place.
+/// Whether this is a dumped row without an index, whose acknowledgements the gateway can only
+/// count.
 fn is_counted(checkpoint: &Checkpoint) -> bool {
     checkpoint.is_dump() && checkpoint.data().is_empty()
 }
 
-/// The request that acknowledges this.
+/// Builds an acknowledgement request.
 pub(super) fn ack(checkpoint: &Checkpoint, cumulative: bool) -> CaptureRequest {
     let ack = CaptureAck {
         checkpoint: Some(checkpoint.to_proto()),
@@ -221,7 +227,7 @@ mod tests {
         assert_eq!(acknowledge(&mut line, 0, false), [(0, false)]);
     }
 
-    /// A row of range 9.
+    /// Returns the checkpoint of a dumped row of range 9.
     fn existing(data: &'static [u8]) -> Checkpoint {
         Checkpoint::new(Lsn::default(), 9, Bytes::from_static(data))
     }
@@ -255,7 +261,8 @@ mod tests {
         assert_eq!(acknowledged_in_order(&rows), [(9, true)]);
     }
 
-    /// The gateway counts single answers, so that the place of a later one says more than they.
+    /// The gateway only counts individual acknowledgements. A later cumulative one with a row's
+    /// index is more precise.
     #[test]
     fn rows_out_of_order_are_named_by_their_place_in_the_end() {
         let rows = [existing(&[0, 0, 0, 1]), existing(&[0, 0, 0, 2]), at(0)];

@@ -1,4 +1,4 @@
-//! The mock gateway's dumps: rows that exist, delivered as one range when they are asked for.
+//! The mock gateway's dump service. Each dump delivers the requested rows as a single range.
 
 use std::{pin::Pin, sync::Arc};
 
@@ -13,11 +13,10 @@ use tonic::{Request, Response, Status};
 
 use super::{Shared, rows::TestRow};
 
-/// A dump of the mock.
 #[derive(Clone, Debug)]
 pub(super) struct MockDump {
     pub(super) request: StartDumpRequest,
-    /// Its range.
+    /// The number of the dump's only range.
     pub(super) range: u32,
     pub(super) row_count: u64,
     pub(super) is_paused: bool,
@@ -89,7 +88,7 @@ fn look(shared: &Shared, id: &str) -> Result<Dump, Status> {
     })
 }
 
-/// Tells each state of a dump once.
+/// Streams each distinct state of a dump once.
 struct Watcher {
     shared: Arc<Shared>,
     id: String,

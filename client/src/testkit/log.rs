@@ -1,4 +1,4 @@
-//! The mock gateway's log and what it knows about its consumers.
+//! The mock gateway's change log and the delivery state of its subscriptions.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -14,42 +14,42 @@ use tonic::Code;
 
 use super::{dumps::MockDump, rows::TestRow};
 
-/// The distance between two transactions.
+/// The LSN distance between two transactions.
 const LSN_STEP: u64 = 0x100;
-/// Microseconds from 1970 to 2000.
+/// Microseconds from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
 const POSTGRES_EPOCH_MICROS: u128 = 946_684_800_000_000;
 
-/// One answer of a consumer.
+/// An acknowledgement or nack that the mock gateway received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Answer {
-    /// The uri of its session.
+    /// The URI of the session that sent it.
     pub uri: String,
     /// The LSN of the checkpoint.
     pub lsn: u64,
-    /// The place inside the transaction; the number of the range on an existing row.
+    /// The position within the transaction, or the range number for a dumped row.
     pub seq: u32,
-    /// What else the checkpoint held.
+    /// The checkpoint's opaque data.
     pub data: Bytes,
-    /// Why the change is to be delivered again; empty = acknowledged.
+    /// The reason for requeuing. Empty for an acknowledgement.
     pub requeue_reason: String,
-    /// Whether it stands for everything delivered before, too.
+    /// Whether it also covers all earlier deliveries.
     pub cumulative: bool,
 }
 
-/// What is known about the consumer of one uri.
+/// The delivery state of one subscription.
 #[derive(Debug, Default)]
 pub(super) struct Position {
     next: usize,
     again: VecDeque<usize>,
     acked: HashSet<usize>,
-    /// In the order of delivery, with the session that has it.
+    /// Pairs of session id and entry index, in delivery order.
     in_flight: VecDeque<(u64, usize)>,
 }
 
 impl Position {
-    /// Delivers these again; of a dump's range that is not wholly acknowledged, all rows, and those
-    /// that it delivered are no longer waited for.
+    /// Schedules these entries for redelivery. For a dumped row, requeues its whole range and
+    /// discards the range's in-flight and acknowledged state.
     fn give_back(&mut self, entries: &[CaptureMessage], returned: Vec<usize>) {
         let range = |entry: &usize| range_of(entries.get(*entry)?.checkpoint.as_ref()?);
         for entry in returned {
@@ -66,8 +66,8 @@ impl Position {
     }
 }
 
-/// Puts the place of a row into its checkpoint, as for sessions that asked for batches: here its
-/// number in the log. The last row of a range says that it is the last.
+/// Stores a dumped row's index in its checkpoint, as a real gateway does for sessions with batches.
+/// The mock uses the row's index in the log. The last row of a range keeps its end marker instead.
 pub(super) fn put_place(message: &mut CaptureMessage, entry: usize) {
     if let Some(checkpoint) = &mut message.checkpoint
         && range_of(checkpoint).is_some()
@@ -84,7 +84,7 @@ fn place_in(checkpoint: &Checkpoint) -> Option<usize> {
     usize::try_from(u32::from_be_bytes(place)).ok()
 }
 
-/// The number of the range of an existing row; `None` for a change.
+/// Returns the range number of a dumped row, or `None` for a change.
 fn range_of(checkpoint: &Checkpoint) -> Option<u32> {
     (checkpoint.lsn == 0).then_some(checkpoint.seq)
 }
@@ -103,11 +103,12 @@ pub(super) struct Log {
     open: Vec<CaptureMessage>,
     lsn: u64,
     dumps: u32,
-    /// Whose the ranges are that were asked for; others are everybody's.
+    /// The URI that requested each range. A range without an entry is delivered to all
+    /// subscriptions.
     owners: HashMap<u32, String>,
-    /// Rows that dumps can be asked for.
+    /// Table rows that a dump can read.
     pub(super) existing: Vec<TestRow>,
-    /// What was asked for.
+    /// The dumps that clients have started.
     pub(super) started: Vec<MockDump>,
     positions: HashMap<String, Position>,
     pub(super) answers: Vec<Answer>,
@@ -160,7 +161,7 @@ impl Log {
         }
     }
 
-    /// Appends a range, for one uri or for all; returns its number.
+    /// Appends a range for one URI, or for all if `owner` is `None`. Returns the range number.
     pub(super) fn dump(&mut self, rows: Vec<TestRow>, owner: Option<String>) -> u32 {
         self.dumps += 1;
         self.owners.extend(owner.map(|uri| (self.dumps, uri)));
@@ -211,7 +212,7 @@ impl Log {
             .sum()
     }
 
-    /// Everything in flight is delivered again.
+    /// Schedules all messages in flight for redelivery.
     pub(super) fn expire(&mut self) {
         for position in self.positions.values_mut() {
             let in_flight = std::mem::take(&mut position.in_flight);
@@ -226,7 +227,7 @@ impl Log {
         }
     }
 
-    /// How many ranges of a dump are wholly acknowledged, over all uris.
+    /// The number of fully acknowledged ranges across all URIs.
     pub(super) fn finished_ranges(&self) -> usize {
         let finished = |uri: &String| {
             let ranges = 1..=self.dumps;
@@ -235,7 +236,7 @@ impl Log {
         self.positions.keys().map(finished).sum()
     }
 
-    /// Whether a uri has acknowledged all rows of a range.
+    /// Whether a subscription has acknowledged all rows of a range.
     pub(super) fn is_finished(&self, uri: &str, range: u32) -> bool {
         self.positions.get(uri).is_some_and(|position| {
             let mut rows = rows_of(&self.entries, range).peekable();
@@ -243,7 +244,7 @@ impl Log {
         })
     }
 
-    /// What a session had is delivered again to another.
+    /// Ends a session and schedules its in-flight messages for redelivery.
     pub(super) fn leave(&mut self, uri: &str, session: u64) {
         let Some(position) = self.positions.get_mut(uri) else {
             return;
@@ -261,7 +262,8 @@ impl Log {
         position.give_back(&self.entries, returned);
     }
 
-    /// Takes the next message that is wanted and allowed.
+    /// Takes the next message that passes the `wanted` filter, unless the session has reached
+    /// `max_unacked`.
     pub(super) fn next(
         &mut self,
         uri: &str,

@@ -1,10 +1,10 @@
-//! Rows for the mock gateway, encoded as PostgreSQL would.
+//! Test rows for the mock gateway, encoded as PostgreSQL would encode them.
 
 use bytes::BytesMut;
 use pgcapture_proto::pgcapture::{Field, field::Value};
 use postgres_types::{IsNull, ToSql, Type};
 
-/// The types that a Rust value is tried as.
+/// The PostgreSQL types that `set` tries for a Rust value, in order.
 const TYPES: [Type; 16] = [
     Type::TEXT,
     Type::INT8,
@@ -24,7 +24,7 @@ const TYPES: [Type; 16] = [
     Type::INT8_ARRAY,
 ];
 
-/// A row image. Columns that are not set are left out, like unchanged TOAST.
+/// A row image. Columns that are not set are omitted, like unchanged TOAST values.
 #[derive(Clone, Debug)]
 #[must_use = "give it to the gateway"]
 pub struct TestRow {
@@ -33,7 +33,7 @@ pub struct TestRow {
     pub(crate) fields: Vec<Field>,
 }
 
-/// A row of a table, written `schema.table`; the schema is `public` when left out.
+/// Creates an empty row of a table, given as `schema.table`. The schema defaults to `public`.
 pub fn row(table: &str) -> TestRow {
     let (schema, table) = table.split_once('.').unwrap_or(("public", table));
     TestRow {
@@ -44,20 +44,21 @@ pub fn row(table: &str) -> TestRow {
 }
 
 impl TestRow {
-    /// A value, as the PostgreSQL type that its Rust type stands for.
+    /// Sets a column, inferring the PostgreSQL type from the Rust type.
     ///
     /// # Panics
-    /// The Rust type stands for none of the usual ones; use [`typed`](Self::typed).
+    /// The Rust type matches none of the common PostgreSQL types. Use [`typed`](Self::typed)
+    /// instead.
     pub fn set<T: ToSql>(self, column: &str, value: T) -> Self {
         let found = TYPES.iter().find(|candidate| T::accepts(candidate));
         let known = found.expect("a Rust type with a usual PostgreSQL type; else use typed");
         self.typed(column, known, &value)
     }
 
-    /// A value of a type.
+    /// Sets a column to a value of the given PostgreSQL type.
     ///
     /// # Panics
-    /// The value cannot be encoded.
+    /// The value cannot be encoded as that type.
     pub fn typed(mut self, column: &str, known: &Type, value: &dyn ToSql) -> Self {
         let mut bytes = BytesMut::new();
         let encoded = value
@@ -76,7 +77,7 @@ impl TestRow {
         self
     }
 
-    /// The bytes of a value of any type, such as an enum's label.
+    /// Sets a column to raw bytes in the binary format of any type, such as an enum's label.
     pub fn binary(mut self, column: &str, oid: u32, bytes: &[u8]) -> Self {
         let value = Some(Value::Binary(bytes.to_vec().into()));
         self.fields.push(Field {
@@ -88,7 +89,7 @@ impl TestRow {
         self
     }
 
-    /// A value in text form.
+    /// Sets a column to a value in text format.
     pub fn text(mut self, column: &str, oid: u32, text: &str) -> Self {
         let value = Some(Value::Text(text.to_owned()));
         self.fields.push(Field {
@@ -100,7 +101,7 @@ impl TestRow {
         self
     }
 
-    /// NULL.
+    /// Sets a column to NULL.
     pub fn null(mut self, column: &str) -> Self {
         self.fields.push(Field {
             name: column.to_owned(),

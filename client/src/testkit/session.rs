@@ -66,7 +66,7 @@ impl DbLogGateway for Service {
     }
 }
 
-/// What the parameters ask for.
+/// The session's parsed `Capture` parameters.
 #[derive(Debug)]
 struct Wants {
     tables: Vec<String>,

@@ -1,4 +1,5 @@
-//! One server whose slot `s` and publication `p` are read in both ways.
+//! Test harness: one server whose slot `s` and publication `p` are read by both the WAL reader and
+//! pgoutput.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::support::server::Address as _;
 
-/// The messages that count, each behind its context, by the place of their transaction.
+/// The messages to compare, each prefixed with its context, keyed by their transaction's LSN.
 #[derive(Default)]
 struct Transactions {
     canonical: Canonical,
@@ -48,7 +49,7 @@ impl Transactions {
 
 #[derive(Debug)]
 pub(super) struct Found {
-    /// How many were equal.
+    /// Number of messages that were equal.
     pub(super) messages: usize,
     pub(super) doubts: Vec<Doubt>,
 }
@@ -98,7 +99,7 @@ impl Both {
         self.session.sql(sql).await.map(drop)
     }
 
-    /// Moves the slot behind everything, with what it keeps of the catalog.
+    /// Advances the slot to the end of the WAL, together with the catalog state that it retains.
     pub(super) async fn settle(&mut self) -> Result<()> {
         for _ in 0..2 {
             self.sql("CHECKPOINT").await?;
@@ -116,7 +117,7 @@ impl Both {
             .parse()?)
     }
 
-    /// Has the log reader read what is there; returns how far it has come.
+    /// Runs the WAL reader to the end of the WAL and returns the LSN that it reached.
     pub(super) async fn read(&mut self) -> Result<Lsn> {
         let end = self.end().await?;
         if self.stream.is_none() {
@@ -150,8 +151,10 @@ impl Both {
         }
     }
 
-    /// Compares everything since the last time, and moves the slot behind it. Of a transaction that was doubted, what was
-    /// sent before must be right as well. The next reader begins anew.
+    /// Compares all messages since the last call and advances the slot past them.
+    ///
+    /// For a transaction that caused a fallback, the messages sent before the fallback must match
+    /// too. The next read opens a new WAL reader.
     pub(super) async fn compare(&mut self) -> Result<Found> {
         let end = self.read().await?;
         self.stream = None;

@@ -1,4 +1,5 @@
-//! Random schemas and workloads. `PGCAPTURE_SEEDS=100..9000` runs others, for hours.
+//! Tests of the WAL reader with random schemas and workloads. Set `PGCAPTURE_SEEDS=100..9000` to
+//! run other seeds, which takes hours.
 
 use pgcapture_engine::wal::Doubt;
 use pgcapture_world::{Result, Session};
@@ -15,7 +16,8 @@ const TABLES: usize = 3;
 const SESSIONS: usize = 3;
 const STEPS: usize = 250;
 
-/// Texts of any length: short, compressed in the row, compressed beside it, and not compressible.
+/// Defines types and value generators. `s()` returns text of any length: short, compressed inline,
+/// compressed and TOASTed, or incompressible.
 const SETUP: &str = r"CREATE TYPE mood AS ENUM ('sad', 'é'); CREATE DOMAIN moods AS mood[];
     CREATE TYPE thing AS (a int2, gone text, t text, m moods, f float8); ALTER TYPE thing DROP ATTRIBUTE gone;
     CREATE TYPE textrange AS RANGE (subtype = text);
@@ -26,7 +28,7 @@ const SETUP: &str = r"CREATE TYPE mood AS ENUM ('sad', 'é'); CREATE DOMAIN mood
         FROM generate_series(1, (ARRAY[0, 1, 1, 1, 1, 2, 2, 7, 7, 200])[1 + n(10)]) $$;
     SELECT pg_replication_origin_create('elsewhere'); CREATE PUBLICATION p";
 
-/// Types, and how a value of each is made.
+/// Column types, each with an expression that generates a value.
 const TYPES: [(&str, &str); 19] = [
     ("bool", "n(2) = 0"),
     ("int2", "n(999)"),
@@ -70,7 +72,7 @@ const TYPES: [(&str, &str); 19] = [
 struct Workload {
     random: StdRng,
     major: u32,
-    /// The values of the columns `c0`, `c1` … of the tables `w.t0`, `w.t1` …
+    /// Value expressions for the columns `c0`, `c1`, ... of the tables `w.t0`, `w.t1`, ...
     tables: Vec<Vec<&'static str>>,
 }
 
@@ -137,7 +139,8 @@ impl Workload {
         )
     }
 
-    /// A statement on the rows of one session, so that none waits for another.
+    /// Returns a statement that touches only this session's rows, so that sessions never block each
+    /// other.
     fn statement(&mut self, session: usize, step: usize) -> String {
         let table = self.random.random_range(0..TABLES);
         let (name, values) = (format!("w.t{table}"), self.tables[table].clone());
@@ -171,7 +174,7 @@ impl Workload {
         }
     }
 
-    /// `depth` counts the transaction and its savepoints.
+    /// `depth` is the nesting level: the open transaction plus its savepoints.
     async fn step(&mut self, session: &Session, depth: &mut u32, statement: &str) -> Result<()> {
         let (sql, then) = match (self.random.random_range(0..40), *depth) {
             (0..=19, 0) => ("BEGIN", 1),
@@ -226,7 +229,7 @@ async fn run(both: &mut Both, sessions: &[Session], seed: u64) -> Result<usize> 
                 session.sql("COMMIT").await?;
             }
         }
-        // The second reader begins among open transactions.
+        // The second reader starts while transactions are open.
         if step % (STEPS / 2) == 0 {
             let found = both.compare().await?;
             anyhow::ensure!(
