@@ -1,8 +1,8 @@
-//! Publisher: the actor that owns the log's writer of one source.
+//! The actor that owns the change log writer of one source.
 //!
-//! It takes batches in order, hands them to the log and answers once the log has accepted them;
-//! what is durable the log tells by itself. It never decodes, never retries and never resends: an
-//! error ends the pipeline, which is built again from the log's tail. Called by the decoder only,
+//! It appends batches in order and responds once the change log has accepted them. The change log
+//! reports durability separately. The publisher never decodes, retries or resends: an error ends
+//! the pipeline, which is then rebuilt from the tail of the change log. Only the decoder calls it,
 //! through [`PublisherHandle`].
 
 use actix::{
@@ -17,41 +17,40 @@ use crate::{
     supervise::Alive,
 };
 
-/// Batches that may wait in the mailbox: with 256 KiB each, one MiB on top of the log's own queue.
-/// The decoder awaits every answer, so more than one is seen only across a restart.
+/// Maximum number of queued batches. At 256 KiB each, they add 1 MiB to the change log's own queue.
+/// The decoder awaits every response, so more than one is queued only across a restart.
 const MAILBOX_CAPACITY: usize = 4;
 
-/// The actor.
 pub(crate) struct Publisher {
-    /// Taken while an append is under way; the mailbox is blocked then.
+    /// `None` while an append is in progress, during which the mailbox is blocked.
     writer: Option<Box<dyn LogWriter>>,
-    /// Without it nothing more is appended, whatever still waits in the mailbox.
+    /// Once the lease is lost, nothing more is appended, including batches in the mailbox.
     lease: Lease,
     _alive: Alive,
 }
 
-/// Order: append this batch.
+/// Appends a batch.
 #[derive(Message)]
 #[rtype(result = "Result<(), LogError>")]
 struct DecodedBatch(Batch);
 
-/// Order: answer when everything accepted is durable.
+/// Responds once all accepted batches are durable.
 #[derive(Message)]
 #[rtype(result = "Result<Tail, LogError>")]
 struct Flush;
 
-/// Order: start the log anew here.
+/// Resets the change log to start at this origin.
 #[derive(Message)]
 #[rtype(result = "Result<Tail, LogError>")]
 struct StartAnew(Origin);
 
-/// Why a batch was not published. Its outcome is unknown: read the log's tail.
+/// Why publishing a batch failed. The batch may still have been stored, so read the tail of the
+/// change log.
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
-    /// The log refused.
     #[error("the log did not take a batch")]
     Log(#[from] LogError),
-    /// The publisher has ended, by a panic or because the pipeline ends.
+    /// The publisher has stopped, after a panic or because the pipeline is shutting down.
     #[error("the publisher is gone")]
     Gone,
 }
@@ -62,32 +61,30 @@ impl From<MailboxError> for PublishError {
     }
 }
 
-/// The door to a publisher.
 #[derive(Clone, Debug)]
 pub(crate) struct PublisherHandle {
     addr: Addr<Publisher>,
 }
 
 impl PublisherHandle {
-    /// Hands a batch to the log and returns when the log has accepted it. Dropping the call may
-    /// or may not publish the batch.
+    /// Appends a batch, and returns once the change log has accepted it. If the future is dropped,
+    /// the batch may or may not be published.
     pub(crate) async fn publish(&self, batch: Batch) -> Result<(), PublishError> {
         Ok(self.addr.send(DecodedBatch(batch)).await??)
     }
 
-    /// Waits until everything published is durable and returns the log's end.
+    /// Waits until all published batches are durable, and returns the tail of the change log.
     pub(crate) async fn flush(&self) -> Result<Tail, PublishError> {
         Ok(self.addr.send(Flush).await??)
     }
 
-    /// Starts the log anew; see [`LogWriter::reset`].
+    /// Resets the change log; see [`LogWriter::reset`].
     pub(crate) async fn start_anew(&self, origin: Origin) -> Result<Tail, PublishError> {
         Ok(self.addr.send(StartAnew(origin)).await??)
     }
 }
 
 impl Publisher {
-    /// Starts a publisher on an arbiter.
     pub(crate) fn start(
         arbiter: &ArbiterHandle,
         writer: Box<dyn LogWriter>,
@@ -144,8 +141,8 @@ impl Handler<Flush> for Publisher {
 }
 
 impl Publisher {
-    /// Lends the writer to a future while the mailbox waits. It does not come back from a future
-    /// that panicked: the publisher is of no use then, and says so.
+    /// Lends the writer to a future and blocks the mailbox until it completes. If the future
+    /// panics, the writer is lost and later requests fail.
     fn with_writer<T: 'static>(
         &mut self,
         work: impl AsyncFnOnce(&mut dyn LogWriter) -> Result<T, LogError> + 'static,

@@ -1,8 +1,8 @@
-//! Owned tasks and supervised actors: who runs, who waits for the end, what happens after a panic.
+//! Task ownership and actor supervision.
 //!
-//! Every task of the product is spawned here, has a kind and a name, and is aborted when its
-//! [`Task`] is dropped, so that no task outlives its owner. `actix::Supervisor` is not used: it
-//! does not survive a panic and restarts the old value (measured); [`supervise`] builds a new one.
+//! Every pgcapture task is spawned here, with a kind and a name. Dropping its [`Task`] aborts it,
+//! so no task outlives its owner. `actix::Supervisor` is not used because, when tested, it did not
+//! survive a panic and restarted the old actor value. [`supervise`] builds a new actor instead.
 
 use std::{any::Any, time::Duration};
 
@@ -15,63 +15,63 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug_span};
 
-/// What a task is for; label of metrics and spans.
+/// The purpose of a task, used as a label in metrics and spans.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TaskKind {
     /// Builds and rebuilds the pipeline of one source.
     Agent,
-    /// Reads a slot and decodes.
+    /// Reads and decodes a slot.
     SlotReader,
     /// Reports positions to PostgreSQL.
     StatusUpdates,
-    /// Watches slot and publication by SQL.
+    /// Polls the slot and the publication with SQL.
     SlotWatch,
-    /// Tells the decoder what became durable.
+    /// Notifies the decoder of the change log's durable position.
     DurableTail,
     /// Serves one consumer.
     Session,
-    /// Brings ranges of dumps to one subscription.
+    /// Delivers dump ranges to one subscription.
     RangeIntake,
-    /// Makes cursors durable.
+    /// Persists committed positions.
     CursorSaver,
-    /// Tells the dump controller what was agreed on.
+    /// Notifies the dump controller of cluster state changes.
     DumpController,
     /// Reads one range of a dump.
     Dumper,
-    /// Looks at one replica again and again.
+    /// Polls the health of one dump source.
     ReplicaWatch,
-    /// Applies a log to another database.
+    /// Applies a change log to another database.
     Applier,
-    /// Follows a log from node to node.
+    /// Tracks a change log as it moves between nodes.
     LogRoute,
-    /// Writes the topic of a log.
+    /// Writes a change log's Pulsar topic.
     TopicWriter,
-    /// Takes in what another node sends of a log.
+    /// Receives a change log from another node.
     PeerReader,
-    /// Stays a member of the leader's controller of dumps.
+    /// Keeps this node registered with the leader's dump controller.
     PeerRanges,
-    /// Claims and gives back the homes of subscriptions.
+    /// Claims and releases subscription ownership.
     Homes,
-    /// Starts and stops agents as the state wants.
+    /// Starts and stops agents according to the cluster state.
     Sources,
-    /// Has replicas follow their sources.
+    /// Keeps logical replicas replicating from their sources.
     Followers,
-    /// Tells the leader that this node lives, and holds its lease.
+    /// Sends heartbeats to the leader and holds this node's lease.
     Liveness,
-    /// Gives sources to nodes while this one leads.
+    /// Assigns sources to nodes while this node is the leader.
     Placement,
     /// Serves gRPC or HTTP.
     Server,
-    /// Agrees with the other nodes.
+    /// Runs Raft consensus.
     Raft,
-    /// Gives freed memory back to the system.
+    /// Returns freed memory to the operating system.
     Heap,
-    /// Work of a command line tool.
+    /// Runs work for a CLI command.
     Tool,
 }
 
 impl TaskKind {
-    /// Returns the stable lower-case word.
+    /// Returns the stable label value.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -104,19 +104,18 @@ impl TaskKind {
     }
 }
 
-/// A running task. Dropping it aborts the task; awaiting [`Task::join`] takes its result.
+/// A running task. Dropping it aborts the task, and [`Task::join`] returns its result.
 #[derive(Debug)]
 pub struct Task<T> {
     handle: JoinHandle<T>,
 }
 
 impl<T> Task<T> {
-    /// Waits for the end. Cancellation-safe: a later call goes on waiting; a call after the end was
-    /// returned panics, as `JoinHandle` does.
+    /// Waits for the task to finish. Cancellation-safe.
     ///
-    /// # Errors
+    /// # Panics
     ///
-    /// [`TaskEnd`] when the task panicked or was aborted.
+    /// If called again after it has returned, like `JoinHandle`.
     pub async fn join(&mut self) -> Result<T, TaskEnd> {
         (&mut self.handle).await.map_err(TaskEnd::from)
     }
@@ -126,7 +125,6 @@ impl<T> Task<T> {
         self.handle.abort();
     }
 
-    /// Tells whether the task has ended.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.handle.is_finished()
@@ -139,13 +137,11 @@ impl<T> Drop for Task<T> {
     }
 }
 
-/// How a task ended without a result.
+/// Why a task ended without a result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TaskEnd {
-    /// It panicked.
     #[error("panicked: {0}")]
     Panicked(String),
-    /// It was aborted.
     #[error("was aborted")]
     Aborted,
 }
@@ -179,7 +175,8 @@ pub fn spawn<T: Send + 'static>(
     spawn_boxed(kind, name, Box::pin(future))
 }
 
-/// tokio compiles some fifty functions for each type of future that is spawned; boxed, most are of one type.
+/// tokio instantiates about fifty functions for each spawned future type. Boxing gives most futures
+/// the same type.
 fn spawn_boxed<T: Send + 'static>(
     kind: TaskKind,
     name: &str,
@@ -194,14 +191,15 @@ fn spawn_boxed<T: Send + 'static>(
     Task { handle }
 }
 
-/// Held by a supervised actor; its drop tells the supervisor that the actor is gone.
+/// A token that a supervised actor holds. Dropping it notifies the supervisor that the actor has
+/// stopped.
 #[derive(Debug)]
 pub struct Alive {
     _gone: oneshot::Sender<()>,
 }
 
 impl Alive {
-    /// Makes the pair: the actor keeps the first, its owner awaits the second.
+    /// Returns the token for the actor and the receiver for its owner to await.
     #[must_use]
     pub fn pair() -> (Self, oneshot::Receiver<()>) {
         let (gone_tx, gone) = oneshot::channel();
@@ -209,10 +207,10 @@ impl Alive {
     }
 }
 
-/// Starts an actor on the current arbiter and builds a new one after `pause` whenever it is gone,
-/// a panic included, until `shutdown`.
+/// Starts an actor on the current arbiter. Whenever it stops or panics, builds a new one after
+/// `pause`, until `shutdown` is cancelled.
 ///
-/// The receiver holds the current address, or `None` between two lives.
+/// The receiver holds the current address, or `None` between restarts.
 ///
 /// # Panics
 ///

@@ -1,12 +1,13 @@
-//! Compares a replica that follows with its source, at one position, while both are written to.
+//! Compares a logical replica with its source at one position, while both take writes.
 //!
-//! The source's snapshot is that of a temporary slot, which holds exactly what commits before the slot's position.
-//! A gate before the applier stops the replica there until it has a snapshot too; then it goes on, and the tables are
-//! read in the two snapshots. The gate only brings the moment about: that the replica is there is proven by the
-//! position in its own snapshot and by the log.
+//! The source's snapshot comes from a temporary slot, so it contains exactly the transactions
+//! committed before the slot's position. A gate pauses the applier at that position until the
+//! replica has a snapshot too. The applier then resumes, and the tables are read in the two
+//! snapshots. Correctness does not rely on the gate: the position stored in the replica's snapshot
+//! and the change log prove that the replica is at that position.
 //!
-//! A repair takes new snapshots and keeps the gate closed until it has committed, so that the changes that follow
-//! find the rows they were made on. Then the repaired tables are compared once more.
+//! A repair takes new snapshots and keeps the gate closed until it commits, so that later changes
+//! find the rows that they were made against. The repaired tables are then compared again.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -36,61 +37,59 @@ use crate::{
     },
 };
 
-/// Snapshots in which a table is tried that is altered or truncated each time.
+/// Maximum number of snapshots in which to try a table that keeps being altered or truncated.
 const PASSES_MAX: u32 = 4;
 
-/// Pause after a lock or a concurrent change has kept the schema from being read.
+/// Delay before a retry when a lock or concurrent DDL has prevented reading the schema.
 const SCHEMA_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// First pause between two looks at the replica's position.
+/// Initial interval for polling the replica's position.
 const LOOK_FIRST: Duration = Duration::from_millis(2);
-/// Longest pause: what the replica stands still for nothing, at most.
+/// Maximum poll interval, which bounds how long the replica is paused unnecessarily.
 const LOOK_MAX: Duration = Duration::from_millis(200);
 
-/// What only the node knows of a replica.
+/// Information about a replica that only the node has.
 pub trait Followed: Send + Sync {
-    /// Returns what an LSN of the source's server is called in the log.
+    /// Converts an LSN of the source's server to a change log position.
     fn position(&self, lsn: Lsn) -> Lsn;
 
-    /// Says why the replica will not get further by itself; `None` when it will.
+    /// Returns why the replica cannot advance without intervention, or `None` if it can.
     fn standstill(&self) -> Option<String>;
 }
 
-/// One comparison. Dropping it ends it: the replica goes on, and a repair that is not committed is not there.
+/// One comparison. Dropping it cancels the comparison, resumes the replica and discards an
+/// uncommitted repair.
 pub struct Verifier<'a> {
-    /// The source.
     pub source: Config,
-    /// The replica.
+    /// Connection settings for the replica.
     pub target: Config,
-    /// What the source captures.
+    /// The source's publication.
     pub publication: String,
     /// The tables that the source should capture.
     pub wish: Wish,
-    /// The replica has the source's whole schema.
+    /// Whether the replica has the source's whole schema.
     pub is_whole: bool,
-    /// The tables that the replica holds; all when there is none.
+    /// The tables that the replica holds. Empty means all.
     pub held: Vec<TablePattern>,
-    /// Name of the log in the replica: `pgcapture.sources.id`.
+    /// The change log's ID in the replica: `pgcapture.sources.id`.
     pub id: String,
-    /// The source's log.
+    /// The source's change log.
     pub log: Arc<dyn ChangeLog>,
-    /// Stops the replica's applier.
+    /// Controls the gate that pauses the replica's applier.
     pub keeper: Keeper,
-    /// What the node knows.
     pub followed: &'a dyn Followed,
-    /// What is wanted.
     pub options: VerifyOptions,
-    /// Hears how far it is.
+    /// Publishes the comparison's progress.
     pub progress: watch::Sender<VerifyProgress>,
 }
 
 impl Verifier<'_> {
-    /// Compares, and repairs if that is wanted.
+    /// Compares the databases, and repairs the replica if requested.
     ///
     /// # Errors
     ///
-    /// When a side is lost, or the two cannot be brought to one position. Differences, and what is wrong with single
-    /// tables, stand in the answer.
+    /// Fails if a connection is lost, or if the two sides cannot be brought to the same position.
+    /// Differences and problems with individual tables are returned in the result.
     pub async fn run(self) -> Result<Verification, CopyError> {
         let mut pair = self.meet().await?;
         self.keeper.open();
@@ -141,7 +140,7 @@ impl Verifier<'_> {
         Ok((outcomes, pair))
     }
 
-    /// Takes new snapshots, and finds tables in them.
+    /// Takes new snapshots and looks up the `wanted` tables in them.
     async fn meet_again(&self, wanted: &[Table]) -> Result<(Pair, Vec<Table>), CopyError> {
         let mut pair = self.meet().await?;
         self.keeper.open();
@@ -150,8 +149,8 @@ impl Verifier<'_> {
         Ok((pair, tables))
     }
 
-    /// Returns the tables to compare, and reports of those that are not captured. A name that leads to nothing must not
-    /// pass for "all equal".
+    /// Returns the tables to compare, and reports for those that are not captured. Fails if a
+    /// pattern matches nothing, so that the result is not mistaken for "all equal".
     async fn choose(&self, pair: &mut Pair) -> Result<(Vec<Table>, Vec<TableReport>), CopyError> {
         let mut uncaptured = match self.options.names_uncaptured {
             true => pair.uncaptured(&self.publication, &self.wish).await?,
@@ -159,7 +158,7 @@ impl Verifier<'_> {
         };
         uncaptured.retain(|report| self.is_wanted(&report.name));
         let mut tables = pair.tables(&self.publication).await?;
-        // That list can include a table that was published after the snapshot.
+        // The uncaptured list can include a table that was published after the snapshot.
         let is_captured = |name: &TableName| uncaptured.iter().all(|it| it.name != *name);
         tables.retain(|table| self.is_wanted(&table.name) && is_captured(&table.name));
         let names = tables.iter().map(|table| &table.name);
@@ -252,7 +251,8 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Takes a snapshot of each side at one position, and leaves the gate closed there.
+    /// Takes a snapshot of each side at the same position, and leaves the gate closed at that
+    /// position.
     async fn meet(&self) -> Result<Pair, CopyError> {
         self.check_moving()?;
         let VerifyOptions {
@@ -260,7 +260,8 @@ impl Verifier<'_> {
         } = self.options;
         let mut replica = Side::replica(&self.target, parallel).await?;
         self.tell("waiting for a snapshot of the source".to_owned());
-        // The position of the snapshot is known only afterwards; what the log has now lies before it.
+        // The snapshot's position is not known yet, so close the gate at the current end of the
+        // change log, which precedes it.
         let end = self.log.tail().borrow().resume_lsn;
         self.keeper.close_at(end);
         let snapshot = Snapshot::take(&self.source).await.map_err(|error| {
@@ -285,7 +286,8 @@ impl Verifier<'_> {
         Pair::new(source, replica, at).await
     }
 
-    /// Takes snapshots of the replica until one has exactly the transactions before `at`.
+    /// Takes snapshots of the replica until one contains exactly the transactions committed before
+    /// `at`.
     async fn arrive(&self, replica: &mut Side, at: Lsn) -> Result<(), CopyError> {
         let mut backoff = Backoff::new(LOOK_FIRST, LOOK_MAX);
         loop {

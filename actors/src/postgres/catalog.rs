@@ -1,8 +1,9 @@
-//! Looks at a PostgreSQL and manages slots and publications, by plain SQL with typed results.
+//! Catalog queries and management of slots and publications, using plain SQL with typed results.
 //!
-//! Every function takes an open [`super::Connection`] (either protocol will do) and asks once; nothing is
-//! cached. `server` and `slots` are for every source, `publications` and `tables` are what
-//! [`pgcapture_engine::coverage`] judges, `plan` writes the statements of `source add`, `preflight` says what would not work.
+//! Every function takes an open [`super::Connection`], with or without the replication protocol,
+//! and caches nothing. `server` and `slots` apply to every source. `tables` reads the publications
+//! and tables that [`pgcapture_engine::coverage`] evaluates. `plan` generates the statements for
+//! `source add`. `preflight` reports the problems that would stop a source from working.
 
 mod look;
 mod owner;

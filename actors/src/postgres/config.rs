@@ -1,9 +1,9 @@
-//! Where a PostgreSQL is and how to get in.
+//! PostgreSQL connection configuration: hosts, credentials and options.
 //!
-//! A [`Config`] is made from an address as libpq reads them and is a plain value: it resolves no name
-//! and opens no file. The modules stand in the order of reading: `address` takes the text apart,
-//! `parameters` gives each word its meaning, `write` turns it into text again. It owns the password as a
-//! [`Secret`]; whatever is printed from here has none.
+//! A [`Config`] is parsed from a libpq connection string. It is a plain value that resolves no
+//! names and opens no files. `address` splits the text, `parameters` interprets each parameter, and
+//! `write` formats the result as text again. The password is held as a [`Secret`] and is never
+//! printed.
 
 mod address;
 mod choices;
@@ -24,19 +24,18 @@ pub use self::{
 };
 use super::secret::Secret;
 
-/// Port when the address names none.
 const DEFAULT_PORT: u16 = 5432;
-/// Time to reach one host when the address sets none: long enough for a slow TLS handshake over a
-/// continent, short enough that a dead first host of several does not look like a hang.
+/// Default timeout for connecting to one host. Long enough for a slow TLS handshake across a
+/// continent, and short enough that a dead first host in a list does not look like a hang.
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// `application_name` when the address sets none.
 const DEFAULT_APPLICATION_NAME: &str = "pgcapture";
 
 /// How to connect to one PostgreSQL database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     pub(super) hosts: Vec<Host>,
-    /// Names that the certificates are for, where `hostaddr` says where to connect; else empty.
+    /// Host names for certificate verification when `hostaddr` gives the addresses; otherwise
+    /// empty.
     pub(super) names: Vec<String>,
     pub(super) user: String,
     pub(super) password: Option<Secret>,
@@ -47,31 +46,28 @@ pub struct Config {
     pub(super) connect_timeout: Duration,
     pub(super) application_name: String,
     pub(super) target: TargetSession,
-    /// Hosts are tried in any order.
+    /// Try the hosts in random order.
     pub(super) is_shuffled: bool,
-    /// The console of a PgBouncer, which refuses the settings of a session.
+    /// The target is a PgBouncer admin console, which rejects session settings.
     pub(super) is_console: bool,
-    /// The server's command line, as the address has it.
+    /// The `options` parameter: command-line options for the backend.
     pub(super) options: String,
-    /// Settings of the session; they count more than those of the role and the database.
+    /// Session settings, which override those of the role and the database.
     pub(super) settings: Vec<(String, String)>,
 }
 
-/// One place where the server may be; they are tried in order.
+/// One candidate server address. Hosts are tried in order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Host {
-    /// A name or address.
     Tcp {
-        /// Name or address, without brackets.
+        /// Host name or IP address, without brackets.
         host: String,
-        /// TCP port.
         port: u16,
     },
-    /// A directory with a unix socket.
+    /// A directory that contains a Unix socket.
     Unix {
-        /// The directory.
         directory: PathBuf,
-        /// The number in the socket's name.
+        /// The port number in the socket's file name.
         port: u16,
     },
 }
@@ -87,7 +83,6 @@ impl Host {
         }
     }
 
-    /// Returns the path of the unix socket.
     #[must_use]
     pub fn socket_path(&self) -> Option<PathBuf> {
         match self {
@@ -130,40 +125,39 @@ impl Config {
         }
     }
 
-    /// Sets the password.
     #[must_use]
     pub fn with_password(mut self, password: Secret) -> Self {
         self.password = Some(password);
         self
     }
 
-    /// Takes the password out, so that the rest can be stored in the open.
+    /// Removes and returns the password, so that the rest can be stored as plain text.
     pub fn take_password(&mut self) -> Option<Secret> {
         self.password.take()
     }
 
-    /// Returns where the password of the key is, if the address says so.
+    /// Returns the reference to the client key's password, if the connection string has one.
     #[must_use]
     pub const fn key_password_reference(&self) -> Option<&SecretRef> {
         self.tls.key_password_reference.as_ref()
     }
 
-    /// Sets the password of the key.
+    /// Sets the password of the client's private key.
     #[must_use]
     pub fn with_key_password(mut self, password: Secret) -> Self {
         self.tls.key_password = Some(password);
         self
     }
 
-    /// Sets the name by which the server shows the connection.
     #[must_use]
     pub fn with_application_name(mut self, name: impl Into<String>) -> Self {
         self.application_name = name.into();
         self
     }
 
-    /// Sets a setting of the session from the first moment on, whatever the role or the database has. The
-    /// server must know it: a name that only some majors have belongs into a `SET` after the login.
+    /// Adds a session setting to the startup message, overriding the role's and the database's
+    /// value. The server must know the setting. For a setting that only some major versions have,
+    /// use `SET` after login.
     #[must_use]
     pub fn with_setting(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         let name = name.into();
@@ -172,15 +166,17 @@ impl Config {
         self
     }
 
-    /// Uses PostgreSQL's default `search_path` instead of `pg_catalog, pg_temp`. Only for sessions that play an
-    /// application, as in `dev`, `bench` and tests: they run functions that other roles created in `public`.
+    /// Uses PostgreSQL's default `search_path` instead of `pg_catalog, pg_temp`. Only for sessions
+    /// that simulate an application, as in `dev`, `bench` and tests, because they run functions
+    /// that other roles created in `public`.
     #[must_use]
     pub fn with_default_search_path(self) -> Self {
         self.with_setting("search_path", "\"$user\", public")
     }
 
-    /// Passes over a standby, unless the address asks for one: for whoever reads or makes a slot. An address
-    /// that leads to a standby for a moment is then no server without the slot.
+    /// Skips standbys unless the connection string asks for one. Use this to read or create a slot,
+    /// so that an address that briefly points to a standby is not mistaken for a server that lost
+    /// the slot.
     #[must_use]
     pub fn on_primary(mut self) -> Self {
         if self.target == TargetSession::Any {
@@ -189,8 +185,8 @@ impl Config {
         self
     }
 
-    /// Returns the references to files and variables that the address names and whose contents are secret, or
-    /// stand for a secret: certificate, key, its password, a file of passwords.
+    /// Returns the files and variables named by the connection string that hold secrets or
+    /// credentials: the client certificate, its key, the key's password and the password file.
     #[must_use]
     pub fn named_secrets(&self) -> Vec<SecretRef> {
         let (tls, passfile) = (&self.tls, &self.login.passfile);
@@ -199,8 +195,8 @@ impl Config {
         files.chain(tls.key_password_reference.clone()).collect()
     }
 
-    /// Returns this configuration for each of its hosts alone, where only a server is logged in to that proves
-    /// that it knows the password, and gets nothing from which it could learn it.
+    /// Returns one configuration per host, each restricted to SCRAM. The server must then prove
+    /// that it knows the password, and receives nothing from which it could learn the password.
     #[must_use]
     pub fn proving(&self) -> Vec<Self> {
         let hosts = self.hosts.iter().enumerate();
@@ -215,25 +211,22 @@ impl Config {
         alone.collect()
     }
 
-    /// Returns the database.
     #[must_use]
     pub fn database(&self) -> &str {
         &self.database
     }
 
-    /// Returns the user.
     #[must_use]
     pub fn user(&self) -> &str {
         &self.user
     }
 
-    /// Returns the name by which the server shows the connection.
     #[must_use]
     pub fn application_name(&self) -> &str {
         &self.application_name
     }
 
-    /// Whether only a server that takes writes is connected to.
+    /// Returns whether only a writable server is accepted.
     #[must_use]
     pub const fn read_write(&self) -> bool {
         matches!(

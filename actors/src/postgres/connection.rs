@@ -1,12 +1,14 @@
-//! One connection to PostgreSQL, of our own: tokio-postgres has no replication.
+//! A PostgreSQL client connection. It is implemented here because tokio-postgres does not support
+//! replication.
 //!
-//! Owns the socket, the login and the simple query protocol. A connection becomes a
-//! [`super::ReplicationStream`] and comes back from it; `copy_out` borrows it for one COPY. Not for
-//! use by several tasks: `&mut` everywhere. Dropping it closes the socket; the server ends the
-//! session then.
+//! Covers the socket, authentication and the simple query protocol. A connection can be converted
+//! into a [`super::ReplicationStream`] and back, and `copy_out` borrows it for one COPY. Requests
+//! take `&mut self`, so tasks cannot share a connection. Dropping it closes the socket, which ends
+//! the server session.
 //!
-//! Each address of a name has the whole `connect_timeout`, as in libpq. Where TLS is a matter of taste
-//! (`allow`, `prefer`) the other way is tried when the server refuses the first.
+//! As in libpq, each IP address of a host gets the full `connect_timeout`. If TLS is optional
+//! (`allow`, `prefer`) and the server rejects the first attempt, the second attempt uses the
+//! opposite choice.
 
 mod auth;
 pub(in crate::postgres) mod copy;
@@ -44,14 +46,13 @@ use super::{
     row::{first_flag, first_text},
 };
 
-/// How often the server looks whether we are still there while a statement sends nothing. It costs
-/// one system call; left alone the server would only notice when it next sends.
+/// How often the server checks that the client is still connected while a statement produces no
+/// output. Each check costs one system call. Without it, the server notices only at its next send.
 const LOOK_FOR_US_EVERY: &str = "1s";
-/// How long the server waits for each session that it was told to end. One that decodes looks up
-/// after every record.
+/// How long the server waits for each terminated session to exit. A decoding session checks for
+/// interrupts after every WAL record.
 const END_MAX: Duration = Duration::from_secs(2);
 
-/// An open connection.
 #[derive(Debug)]
 pub struct Connection {
     pub(in crate::postgres) wire: Wire,
@@ -59,11 +60,11 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to the first host that can be used and is the wanted one, and logs in.
+    /// Connects and logs in to the first reachable host that matches `target_session_attrs`.
     ///
     /// # Errors
     ///
-    /// [`PgError`]: the last host's, except that a server that refuses the login ends the search.
+    /// Returns the last host's error. If a server rejects the login, no further hosts are tried.
     pub async fn connect(config: &Config, replication: Replication) -> Result<Self, PgError> {
         let mut last = PgError::Connect {
             target: config.redacted(),
@@ -80,47 +81,40 @@ impl Connection {
         Err(last)
     }
 
-    /// Runs one or several statements and returns all rows as text; `None` is NULL. After an error
-    /// of the server the connection can be used again. Not cancellation-safe: after a dropped call
-    /// drop the connection.
+    /// Runs one or more statements and returns all rows as text, with `None` for NULL.
+    ///
+    /// Not cancellation-safe: if the future is dropped, drop the connection too.
     ///
     /// # Errors
     ///
-    /// [`PgError::Server`] for what the server refuses, others when the connection is lost.
+    /// [`PgError::Server`] if the server rejects a statement, after which the connection is still
+    /// usable. Other errors mean that the connection is lost.
     pub async fn query(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, PgError> {
         self.wire.query(sql).await
     }
 
-    /// Has texts come as they are stored. Statements are taken so as well: ask nothing afterwards that
-    /// holds a name or text of the user's.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Turns off encoding conversion, so that text arrives as stored. Statements are not converted
+    /// either, so later queries must not contain user-defined names or text.
     pub async fn read_as_stored(&mut self) -> Result<(), PgError> {
         self.query(AS_STORED).await.map(drop)
     }
 
-    /// Has the server end this session soon after us, even in the middle of a statement that sends
-    /// nothing for long: what the session holds is free then.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Makes the server end this session soon after the client disconnects, even during a long
+    /// statement that produces no output. This releases the session's resources.
     pub async fn end_with_us(&mut self) -> Result<(), PgError> {
         let look = format!("SET client_connection_check_interval = '{LOOK_FOR_US_EVERY}'");
         match self.query(&look).await {
-            // Some systems cannot tell; their servers refuse the setting.
+            // Servers on platforms that cannot detect a disconnect reject this setting.
             Ok(_) | Err(PgError::Server(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// Ends other sessions of the same role at once, and waits until they are gone.
+    /// Terminates other sessions of the same role concurrently, and waits for them to exit.
     ///
     /// # Errors
     ///
-    /// [`PgError::Server`] when the role may not end them, or a lost connection.
+    /// [`PgError::Server`] if the role may not terminate them.
     pub async fn end_sessions(&mut self, backend_pids: &[i32]) -> Result<(), PgError> {
         let pids: Vec<String> = backend_pids.iter().map(i32::to_string).collect();
         let (pids, wait) = (pids.join(","), END_MAX.as_millis());
@@ -132,34 +126,32 @@ impl Connection {
         self.query(&sql).await.map(drop)
     }
 
-    /// Starts `COPY … TO STDOUT`. Read it to the end, or drop the connection.
+    /// Starts `COPY … TO STDOUT`. Either read it to the end or drop the connection.
     ///
     /// # Errors
     ///
-    /// As for [`Self::query`].
+    /// Same as [`Self::query`].
     pub async fn copy_out(&mut self, sql: &str) -> Result<CopyOut<'_>, PgError> {
         copy::start(&mut self.wire, sql).await
     }
 
-    /// Returns the server's version as `server_version_num` counts: 150018.
+    /// Returns the server version as in `server_version_num`, for example 150018.
     #[must_use]
     pub const fn server_version(&self) -> u32 {
         self.session.server_version
     }
 
-    /// Returns the process id of the server's side.
     #[must_use]
     pub const fn backend_pid(&self) -> i32 {
         self.session.backend_pid
     }
 
-    /// Tells whether the connection is a unix socket.
     #[must_use]
     pub const fn is_unix(&self) -> bool {
         self.wire.is_unix
     }
 
-    /// Servers from 14 on tell it at login; a proxy in between may not.
+    /// PostgreSQL 14 and later report this at login, but a proxy may not forward it.
     pub(in crate::postgres) async fn is_standby(&mut self) -> Result<bool, PgError> {
         if let Some(is_standby) = self.session.is_standby {
             return Ok(is_standby);
@@ -187,7 +179,7 @@ impl Connection {
     }
 }
 
-/// Returns what is looked for, one after the other.
+/// Returns the server roles to try, in order.
 fn targets(config: &Config) -> &[TargetSession] {
     if config.target == TargetSession::PreferStandby {
         &[TargetSession::Standby, TargetSession::Any]
@@ -197,7 +189,7 @@ fn targets(config: &Config) -> &[TargetSession] {
 }
 
 impl Place<'_> {
-    /// Connects and logs in, if the server is the wanted one.
+    /// Connects and logs in. Fails if the server does not match `target`.
     async fn connect(
         &self,
         config: &Config,
@@ -241,7 +233,7 @@ impl Place<'_> {
         Ok(addresses)
     }
 
-    /// Logs in, encrypted or not, as the address allows and the server wants.
+    /// Logs in with or without TLS, depending on `sslmode` and on what the server accepts.
     async fn log_in(
         &self,
         address: &SockAddr,
@@ -263,7 +255,8 @@ impl Place<'_> {
             return Err(refused);
         };
         match self.log_in_by(second, address, config, replication).await {
-            // Both are refused: the way that the address asks for is the one to mend.
+            // Both attempts failed. Report the first error, because it concerns the mode that the
+            // user asked for.
             Err(error) if may_differ_by_tls(&error, config) => Err(refused),
             result => result,
         }
@@ -358,7 +351,8 @@ impl Place<'_> {
     }
 }
 
-/// Tells whether another host may do better. A refused login is the same everywhere.
+/// Returns whether the error is specific to this host, so that another host may succeed. A rejected
+/// login would be rejected on every host.
 fn is_about_this_host(error: &PgError) -> bool {
     matches!(
         error,
@@ -370,8 +364,8 @@ fn is_about_this_host(error: &PgError) -> bool {
     ) || error.has_sqlstate("57P03")
 }
 
-/// Tells whether the server may think otherwise of a connection that is encrypted, or is not. Who names
-/// certificates is not led into the clear by one that fails.
+/// Returns whether a retry with the opposite TLS choice may succeed. If certificates are
+/// configured, a TLS failure never causes a fallback to plaintext.
 fn may_differ_by_tls(error: &PgError, config: &Config) -> bool {
     let has_certificates = config.tls.root_cert.is_some() || config.tls.certificate.is_some();
     let has_no_tls = matches!(error, PgError::Tls { .. }) && !has_certificates;
@@ -385,7 +379,8 @@ fn named(address: &SockAddr, error: io::Error) -> io::Error {
     }
 }
 
-/// Quotes a text for SQL and replication commands, whatever `standard_conforming_strings` is.
+/// Quotes a string literal for SQL and replication commands, regardless of
+/// `standard_conforming_strings`.
 #[must_use]
 pub fn quote_literal(text: &str) -> String {
     let quoted = text.replace('\'', "''");

@@ -1,10 +1,10 @@
-//! The initial copy of a replica that follows: all SQL and all programs that it takes.
+//! The SQL and external programs for the initial copy of a logical replica.
 //!
-//! The modules stand in the order of use. `look` says what would not work before anything is done; `snapshot` is
-//! the moment that is copied and its position; `tables` says what there is to copy; `programs` and `archive` bring
-//! the schema; `target` is the replica, with its lock and the mark of an unfinished copy; `rows` brings rows.
-//! `whole` is what the whole schema takes more, `resume` what is kept of a copy that was cut off.
-//! [`crate::copy`] puts them in order.
+//! In order of use: `look` runs the preflight checks. `snapshot` takes the source snapshot and
+//! finds its position. `tables` lists the tables to copy. `programs` and `archive` dump the schema.
+//! `target` manages the replica, its lock and the marker of an unfinished copy. `rows` copies the
+//! rows. `whole` adds the steps for copying the whole schema, and `resume` continues an interrupted
+//! copy. [`crate::copy`] runs these steps.
 
 mod archive;
 mod error;

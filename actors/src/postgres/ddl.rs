@@ -1,8 +1,9 @@
-//! Capture of DDL in plain SQL: event triggers write every statement to `pgcapture.ddl_logs`, whose rows are
-//! changes like all others.
+//! DDL capture in plain SQL. Event triggers write every statement to `pgcapture.ddl_logs`, whose
+//! rows are captured like any other change.
 //!
-//! The files in `ddl/` are all of it and run in the database, with or without a node. Here it is installed, updated,
-//! removed and looked for. A database that has the extension `pgcapture` records its DDL by that, and is left alone.
+//! The SQL files in `ddl/` are the whole implementation, and run in the database whether or not a
+//! node is up. This module installs, updates, removes and detects it. A database with the
+//! `pgcapture` extension records its DDL through the extension and is left unchanged.
 
 use std::sync::LazyLock;
 
@@ -19,16 +20,16 @@ use super::{
     row::{Row, first_flag, first_parsed, first_text, parsed},
 };
 
-/// The query for the fingerprint of objects, which source and replica both run.
+/// The query for object fingerprints, run on both the source and the replica.
 pub(super) const FACTS: &str = include_str!("ddl/facts.sql");
 
-/// The query for objects and their owners, which source and replica both run.
+/// The query for objects and their owners, run on both the source and the replica.
 pub(super) const OWNED: &str = include_str!("ddl/owned.sql");
 
-/// The query for a role's default privileges, which source and replica both run.
+/// The query for a role's default privileges, run on both the source and the replica.
 pub(super) const DEFAULTS: &str = include_str!("ddl/defaults.sql");
 
-/// What installs it, in one transaction; over an older one as well.
+/// The script that installs DDL capture, or upgrades an older version, in one transaction.
 pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
     let parts = [
         include_str!("ddl/install.sql"),
@@ -45,39 +46,41 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         .replace("/* owned.sql */", OWNED.trim_end())
 });
 
-/// The version of the event triggers, as a comment in `record_ddl` names it. Those of version 1 have no such comment.
+/// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
+/// comment.
 const VERSION: u32 = 3;
 
-/// What removes it, in one transaction.
+/// The script that removes DDL capture, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");
 
-/// Creates the Go program's extension, which records DDL in place of the event triggers.
+/// Creates the Go implementation's extension, which records DDL instead of the event triggers.
 pub const CREATE_EXTENSION: &str = "CREATE EXTENSION IF NOT EXISTS pgcapture";
 
-/// The comment of a table that came with a source, and goes with the last one.
+/// The comment on the DDL table if it was installed with a source. It is then removed with the last
+/// source.
 const OF_SOURCES: &str = "pgcapture: made with a source, removed with the last one";
 
-/// The number of the table; not by `to_regclass`, which refuses whoever may not use the schema.
+/// Selects the DDL table's OID. `to_regclass` would fail for a role that may not use the schema.
 const TABLE: &str = "(SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
                      WHERE nspname = 'pgcapture' AND relname = 'ddl_logs')";
 
-/// Nobody waits for a lock that somebody else holds: whoever comes next would wait as well.
+/// Lock timeout. It is short because other sessions queue behind a waiting lock request.
 const LOCK_MAX: &str = "2s";
 
-/// Who writes the DDL of a database down.
+/// The mechanism that records a database's DDL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum DdlRecorder {
-    /// Nobody.
+    /// DDL is not recorded.
     #[default]
     Nobody,
     /// The event triggers of `ddl/install.sql`.
     Triggers,
-    /// The extension `pgcapture`.
+    /// The `pgcapture` extension.
     Extension,
 }
 
 impl DdlRecorder {
-    /// Returns the stable word for output; empty for nobody.
+    /// Returns the stable name used in output; empty if DDL is not recorded.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -88,23 +91,22 @@ impl DdlRecorder {
     }
 }
 
-/// Whether a source has the DDL of its database.
+/// The DDL capture status of a source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DdlCapture {
-    /// Who writes it down.
     pub recorder: DdlRecorder,
-    /// Whether the publication brings it into the stream.
+    /// Whether the source's publication includes the DDL table.
     pub is_published: bool,
-    /// Whether another publication does so too.
+    /// Whether another publication includes the DDL table.
     pub is_shared: bool,
-    /// Whether it came with a source.
+    /// Whether DDL capture was installed together with a source.
     pub is_of_sources: bool,
-    /// Whether the event triggers are those of an earlier release.
+    /// Whether the event triggers are from an earlier release.
     pub is_outdated: bool,
 }
 
 impl DdlCapture {
-    /// Returns who records what the stream has.
+    /// Returns the recorder whose DDL reaches the change stream.
     #[must_use]
     pub const fn captured_by(self) -> DdlRecorder {
         if self.is_published {
@@ -114,24 +116,21 @@ impl DdlCapture {
         }
     }
 
-    /// Tells whether the stream has the rows of event triggers that are up to date.
+    /// Returns whether the change stream carries DDL from up-to-date event triggers.
     #[must_use]
     pub fn is_current(self) -> bool {
         self.captured_by() == DdlRecorder::Triggers && !self.is_outdated
     }
 
-    /// Tells whether it goes with the source: it came with one, and no other has it.
+    /// Returns whether DDL capture should be removed with the source: it was installed with a
+    /// source, and no other publication uses it.
     #[must_use]
     pub fn goes_with_source(self) -> bool {
         self.recorder == DdlRecorder::Triggers && self.is_of_sources && !self.is_shared
     }
 }
 
-/// Looks whether DDL is captured with a publication.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the DDL capture status for a publication.
 pub async fn ddl_capture(
     connection: &mut Connection,
     publication: &str,
@@ -143,7 +142,7 @@ pub async fn ddl_capture(
              EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = {TABLE})))"
         )
     };
-    // Three events are recorded, and each has its trigger.
+    // Three events are recorded, each by its own trigger.
     let sql = format!(
         "SELECT EXISTS (SELECT FROM pg_extension WHERE extname = 'pgcapture'), \
          (SELECT count(*) = 3 FROM pg_event_trigger JOIN pg_proc f ON f.oid = evtfoid \
@@ -171,35 +170,28 @@ pub async fn ddl_capture(
     })
 }
 
-/// Runs statements that install or remove it, all or none.
+/// Atomically runs the statements that install or remove DDL capture.
 ///
 /// # Errors
 ///
-/// When the role may not, somebody changes the schema just now, or the connection is lost.
+/// Fails if the role lacks the privilege, or if a concurrent schema change holds a lock.
 pub async fn change_ddl_capture(connection: &mut Connection, sql: &str) -> Result<(), PgError> {
     let limit = format!("SET lock_timeout = '{LOCK_MAX}'");
     connection.query(&limit).await?;
-    // Several statements in one message are one transaction.
+    // Statements sent in one simple query run in one transaction.
     connection.query(sql).await.map(drop)
 }
 
-/// Tries whether this role may install it, and leaves nothing behind. Returns what the server says against it: who
-/// may make event triggers differs from one service to the next.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Dry-runs the installation, and returns the server's error message if it fails. A dry run is
+/// needed because managed services differ in who may create event triggers.
 pub async fn refusal_of_ddl_capture(
     connection: &mut Connection,
 ) -> Result<Option<String>, PgError> {
     refusal_of(connection, &INSTALL).await
 }
 
-/// Tells whether the server has the files of the extension `pgcapture`, this role can create it, and it would work.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns whether the `pgcapture` extension is available on the server, can be created by this
+/// role, and would work.
 pub async fn can_create_extension(connection: &mut Connection) -> Result<bool, PgError> {
     let available = "SELECT true FROM pg_available_extensions WHERE name = 'pgcapture'";
     if !first_flag(&connection.query(available).await?, 0) {
@@ -214,11 +206,8 @@ pub async fn can_create_extension(connection: &mut Connection) -> Result<bool, P
     Ok(tried.is_ok_and(|rows| first_flag(&rows, 0)))
 }
 
-/// Runs statements in a transaction that is rolled back, and returns the server's error message if they fail.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Runs statements in a transaction that is rolled back, and returns the server's error message if
+/// they fail.
 pub async fn refusal_of(connection: &mut Connection, sql: &str) -> Result<Option<String>, PgError> {
     Ok(roll_back_after(connection, sql).await?.err())
 }
@@ -238,12 +227,9 @@ async fn roll_back_after(
     }
 }
 
-/// Wraps a `COMMENT ON PUBLICATION` so that the extension `pgcapture` does not record it: an applier would fail on it,
-/// because its database has no such publication. Only a superuser can bypass the extension.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Wraps a `COMMENT ON PUBLICATION` so that the `pgcapture` extension does not record it. An
+/// applier would fail on the statement, because its database has no such publication. Only a
+/// superuser can bypass the extension.
 pub async fn unrecorded(connection: &mut Connection, sql: String) -> Result<String, PgError> {
     let can_bypass = "SELECT current_setting('is_superuser')::boolean FROM pg_extension WHERE extname = 'pgcapture'";
     Ok(match first_flag(&connection.query(can_bypass).await?, 0) {
@@ -252,12 +238,9 @@ pub async fn unrecorded(connection: &mut Connection, sql: String) -> Result<Stri
     })
 }
 
-/// Returns another publication for all tables that another slot may be reading. It would send our tables too, and a
-/// PostgreSQL subscription stops at a table that it does not have.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns another `FOR ALL TABLES` publication that another slot may be reading. That publication
+/// would also send pgcapture's tables, and a PostgreSQL subscription stops at a table that it does
+/// not have.
 pub async fn exposed_publication(
     connection: &mut Connection,
     publication: &str,
@@ -273,7 +256,7 @@ pub async fn exposed_publication(
     Ok(first_text(&connection.query(&sql).await?, 0).map(str::to_owned))
 }
 
-/// Returns the statements that install it together with a source.
+/// Returns the statements that install DDL capture together with a source.
 #[must_use]
 pub fn install_with_source() -> String {
     format!(
@@ -283,7 +266,7 @@ pub fn install_with_source() -> String {
     )
 }
 
-/// Returns the statement that brings DDL into the stream of a publication.
+/// Returns the statement that adds the DDL table to a publication.
 #[must_use]
 pub fn publish_ddl(publication: &str) -> String {
     format!(
@@ -292,18 +275,20 @@ pub fn publish_ddl(publication: &str) -> String {
     )
 }
 
-/// Replaces the event triggers of an earlier release. The application's DDL queues behind this, so it gives up soon.
+/// Replaces the event triggers of an earlier release. The lock timeout is short, because the
+/// application's DDL queues behind this update.
 ///
 /// # Errors
 ///
-/// When the role may not, the application changes the schema just now, or the connection is lost.
+/// Fails if the role lacks the privilege, or if the application is changing the schema.
 pub async fn update_ddl_capture(connection: &mut Connection) -> Result<(), PgError> {
     let sql = format!("SET LOCAL lock_timeout = '100ms'; {}", *INSTALL);
     connection.query(&sql).await.map(drop)
 }
 
-/// Returns the statement that tells the event triggers which new tables to add to a publication in the transaction
-/// that creates them; none without a wish. The triggers must be [current](DdlCapture::is_current).
+/// Returns the statement that stores the table patterns for the event triggers. The triggers add
+/// each matching new table to the publication in the transaction that creates it. If `wish` is
+/// `None`, no tables are added. The triggers must be [current](DdlCapture::is_current).
 #[must_use]
 pub fn set_patterns_sql(publication: &str, wish: Option<&Wish>) -> String {
     let lists = wish
@@ -320,12 +305,8 @@ pub fn set_patterns_sql(publication: &str, wish: Option<&Wish>) -> String {
     )
 }
 
-/// Returns the OIDs of the tables that the event triggers wanted to publish and could not. The triggers must be
+/// Returns the OIDs of the tables that the event triggers failed to publish. The triggers must be
 /// [current](DdlCapture::is_current).
-///
-/// # Errors
-///
-/// A lost connection.
 pub async fn waiting_tables(
     connection: &mut Connection,
     publication: &str,
@@ -338,12 +319,8 @@ pub async fn waiting_tables(
     Ok(rows.iter().filter_map(|row| parsed(row, 0)).collect())
 }
 
-/// Tells whether the source may have truncated a partition, which the stream does not show, without having reported that
-/// before a time.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns whether the source may have truncated a partition without reporting it before the given
+/// time. The change stream itself does not show such a truncation.
 pub async fn may_have_truncated(
     connection: &mut Connection,
     publication: &str,
@@ -352,7 +329,7 @@ pub async fn may_have_truncated(
     if !ddl_capture(connection, publication).await?.is_current() {
         return Ok(false);
     }
-    // A report commits some time after it is written.
+    // Allow 60 seconds, because a report commits some time after it is written.
     let sql = format!(
         "SELECT pgcapture.may_have_truncated(extract(epoch FROM timestamptz '2000-01-01 UTC') + {micros} / 1e6 - 60) \
          WHERE NOT pg_is_in_recovery()"
@@ -360,12 +337,13 @@ pub async fn may_have_truncated(
     Ok(first_flag(&connection.query(&sql).await?, 0))
 }
 
-/// Has the event triggers catch up with what fires none of them: `REASSIGN OWNED`, new readers of the database and,
-/// for replicas, the `TRUNCATE` of a partition. Does nothing without current triggers, or on a standby.
+/// Makes DDL capture catch up on events that fire no event trigger: `REASSIGN OWNED`, new readers
+/// of the database and, if there are replicas, the `TRUNCATE` of a partition. Does nothing without
+/// current triggers, or on a standby.
 ///
 /// # Errors
 ///
-/// A lost connection, or a lock that the application holds.
+/// Fails if the application holds a conflicting lock.
 pub async fn maintain_ddl_capture(
     connection: &mut Connection,
     publication: &str,
@@ -381,12 +359,8 @@ pub async fn maintain_ddl_capture(
     Ok(())
 }
 
-/// Prepares the event triggers of the database that takes over in a switchover, so that they protect its tables from
-/// the first statement on.
-///
-/// # Errors
-///
-/// What either server refuses, or a lost connection.
+/// Prepares the event triggers of the database that takes over in a switchover, so that they
+/// protect its tables from the first statement.
 pub async fn hand_over_ddl_capture(
     (from, to): (&mut Connection, &mut Connection),
     publication: &str,
@@ -409,11 +383,8 @@ pub async fn hand_over_ddl_capture(
     to.query(&sql).await.map(drop)
 }
 
-/// Returns the server's position from which the event triggers write notices for replicas; `None` when they do not.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the server LSN since which the event triggers have written notices for replicas, or
+/// `None` if they write none.
 pub async fn notices_since(
     connection: &mut Connection,
     publication: &str,
@@ -425,8 +396,8 @@ pub async fn notices_since(
     Ok(first_parsed(&connection.query(sql).await?, 0))
 }
 
-/// Returns the statement that says in the stream that it lacks the earlier rows of a table. Event triggers say so
-/// themselves.
+/// Returns a statement that emits a message saying that the change stream lacks a table's earlier
+/// rows. The event triggers, if installed, emit this message themselves.
 #[must_use]
 pub fn report_stale_sql(table: &TableName, publication: &str) -> String {
     let parts = [table.schema.as_str(), &table.table, publication];
@@ -437,12 +408,9 @@ pub fn report_stale_sql(table: &TableName, publication: &str) -> String {
     )
 }
 
-/// Identifies a table's present membership in a publication by a text that differs once the table has joined again.
-/// Returns `None` for a database with our event triggers, and for a table that is no member.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns a token for a table's current membership in a publication. The token changes if the
+/// table is removed and added again. Returns `None` if the database has pgcapture's event triggers,
+/// or if the table is not a member.
 pub async fn unwatched_membership(
     connection: &mut Connection,
     publication: &str,
@@ -463,11 +431,7 @@ pub async fn unwatched_membership(
     Ok(first_text(&connection.query(&sql).await?, 0).map(str::to_owned))
 }
 
-/// Tells whether the author of a statement is a superuser now.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns whether `role`, the author of a DDL statement, is currently a superuser.
 pub async fn is_superuser(connection: &mut Connection, role: &str) -> Result<bool, PgError> {
     let sql = format!(
         "SELECT rolsuper FROM pg_roles WHERE rolname = {}",

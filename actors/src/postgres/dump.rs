@@ -1,11 +1,12 @@
-//! Existing rows, read from a replica by ranges of heap pages. All SQL of dumps stands here.
+//! Reads a dump (also called a backfill or snapshot) from a dump source, in ranges of heap pages.
+//! Contains all SQL for dumps.
 //!
-//! The modules stand in the order of use: `options` says what and where, `replica` looks how a
-//! replica is doing, `plan` lists the tables, `range` reads one range in one
-//! snapshot whose position is known (`position` for a standby, `slot_snapshot` for the source,
-//! `logical_snapshot` for a replica to which the log is `applied`) and whose columns are those of the stream (`facts`).
+//! `options` defines what to read and from where. `replica` checks the dump source's health. `plan`
+//! lists the tables. `range` reads one range in a snapshot with a known position. That snapshot
+//! comes from `position` on a standby, `slot_snapshot` on the source, and `logical_snapshot` with
+//! `applied` on a logical replica. `facts` makes the columns match those of the change stream.
 //!
-//! # Doors
+//! # Entry points
 //!
 //! ```text
 //! Replica::new(ReplicaOptions) -> Replica                     cheap to clone; connects when needed
@@ -17,8 +18,8 @@
 //! RangeReader::next(&mut self) -> Result<Option<RowBatch>, ReadError>   None: all rows were read
 //! ```
 //!
-//! Dropping a reader before its end cancels the reading. The replica's connections are kept and used
-//! again; [`ReadError::is_about_replica`] tells whether another replica may do better.
+//! Dropping a reader before its end cancels the read. Connections are pooled.
+//! [`ReadError::is_about_replica`] reports whether another dump source may succeed.
 
 mod applied;
 mod error;

@@ -1,46 +1,47 @@
-//! What can go wrong with a PostgreSQL, and what it means for the pipeline.
+//! PostgreSQL errors, their error codes and their retry policies.
 //!
-//! Every error has a stable code, a next step and a [`Remedy`]. What the server says is classified
-//! by SQLSTATE and by the name of the server's function (both are the same in every language the
-//! server may speak); its text is only passed on.
+//! Every error has a stable code, a suggested next step and a [`Remedy`]. Server errors are
+//! classified mainly by SQLSTATE and by the name of the server routine, which are the same in every
+//! server language. Some cases also match the English message text. The message is passed on
+//! unchanged.
 
 use std::{io, time::Duration};
 
 use pgcapture_engine::codes::{Explanation, source};
 
-/// What the owner of a pipeline should do about an error.
+/// How the owner of a pipeline should react to an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
-    /// It passes by itself: try again after a pause.
+    /// Transient: retry after a back-off.
     Retry,
-    /// The connection or stream is gone, nothing else is known to be wrong: build the pipeline
-    /// again from the tail of the log.
+    /// The connection or stream is lost, and nothing else is known to be wrong. Rebuild the
+    /// pipeline from the tail of the change log.
     Rebuild,
-    /// It lasts until someone acts: tell, and try again seldom.
+    /// Persists until an operator acts. Report it and retry infrequently.
     AskOperator,
-    /// Changes are lost or would be: stop, and never go on without a decision.
+    /// Changes are lost or would be lost. Stop until an operator decides how to continue.
     Halt,
 }
 
-/// What the server answered.
+/// An `ErrorResponse` from the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, thiserror::Error)]
 #[error("{message}{}{} (SQLSTATE {sqlstate})", dash(detail), dash(hint))]
 pub struct ServerError {
-    /// Five characters.
+    /// The five-character SQLSTATE code.
     pub sqlstate: String,
     /// `ERROR`, `FATAL`, `PANIC`; never translated.
     pub severity: String,
-    /// What happened, in the server's language.
+    /// The primary message, in the server's language.
     pub message: String,
-    /// More about it; may be empty.
+    /// May be empty.
     pub detail: String,
-    /// The server's advice; may be empty.
+    /// May be empty.
     pub hint: String,
-    /// The server's function that raised it; never translated.
+    /// The server function that raised the error; never translated.
     pub routine: String,
-    /// The schema of the table that it concerns; may be empty.
+    /// The schema of the affected table; may be empty.
     pub schema: String,
-    /// That table; may be empty.
+    /// The affected table; may be empty.
     pub table: String,
 }
 
@@ -51,89 +52,76 @@ fn dash(text: &str) -> String {
     }
 }
 
-/// Why PostgreSQL could not do what was asked.
+/// An error from PostgreSQL or from the connection to it.
 #[derive(Debug, thiserror::Error)]
 pub enum PgError {
     /// No host could be reached.
     #[error("cannot connect to {target}")]
     Connect {
-        /// Which hosts.
+        /// The hosts that were tried.
         target: String,
-        /// What the system said of the last one.
+        /// The error for the last host.
         #[source]
         source: io::Error,
     },
-    /// A host took the connection but said nothing in time.
+    /// A host did not complete the connection in time.
     #[error("{target} did not answer within {} s", waited.as_secs())]
     ConnectTimeout {
-        /// Which host.
         target: String,
-        /// The limit.
         waited: Duration,
     },
-    /// A server is there, but not the one that is wanted: a standby, where a slot is to be read.
+    /// The server has the wrong role, for example a standby when a slot must be read.
     #[error("{target} {found}")]
     OtherRole {
-        /// Which host.
         target: String,
-        /// What it is.
+        /// Describes the server's actual role.
         found: &'static str,
     },
-    /// TLS is asked for and cannot be had.
+    /// TLS was requested but could not be established.
     #[error("no TLS with {target}: {what}")]
     Tls {
-        /// Which host.
         target: String,
-        /// What failed.
         what: String,
     },
-    /// The server wants a password and none is configured.
     #[error("{target} asks for a password and none is configured")]
     NoPassword {
-        /// Which host.
         target: String,
     },
-    /// A way to authenticate that is not known here, or a server that cannot prove itself.
+    /// The authentication method is unsupported, or the server failed to authenticate itself.
     #[error("authentication failed: {0}")]
     Authentication(String),
     /// The server reported an error.
     #[error("PostgreSQL: {0}")]
     Server(Box<ServerError>),
-    /// The connection broke.
     #[error("the connection to PostgreSQL broke")]
     Io(#[source] io::Error),
-    /// The server closed the connection without a word.
+    /// The server closed the connection without an error message.
     #[error("PostgreSQL closed the connection")]
     Closed,
-    /// Nothing arrived though an answer was asked for.
+    /// An expected response did not arrive in time.
     #[error("nothing was heard from PostgreSQL for {} s", waited.as_secs())]
     Silent {
-        /// The limit.
         waited: Duration,
     },
-    /// Bytes that the protocol does not allow.
+    /// A protocol violation.
     #[error("PostgreSQL sent what the protocol does not allow: {0}")]
     Protocol(String),
     /// One message is larger than the configured limit.
     #[error("PostgreSQL sent a message of {bytes} bytes; the limit is {limit}")]
     MessageTooLarge {
-        /// Size of the message.
         bytes: usize,
-        /// The limit.
         limit: usize,
     },
-    /// A check before or while reading found what cannot work.
+    /// A check before or during reading failed.
     #[error("{what}")]
     Check {
-        /// Its meaning.
         explanation: &'static Explanation,
-        /// What was found, with names.
+        /// A description that names the affected objects.
         what: String,
     },
 }
 
 impl PgError {
-    /// Makes the error of a check that failed.
     #[must_use]
     pub fn check(explanation: &'static Explanation, what: impl Into<String>) -> Self {
         Self::Check {
@@ -142,7 +130,6 @@ impl PgError {
         }
     }
 
-    /// Returns what the error means.
     #[must_use]
     pub fn explanation(&self) -> &'static Explanation {
         match self {
@@ -164,19 +151,18 @@ impl PgError {
         self.explanation().code
     }
 
-    /// Returns the next step to take.
+    /// Returns the suggested next step for the operator.
     #[must_use]
     pub fn next(&self) -> &'static str {
         self.explanation().next
     }
 
-    /// Returns what the owner of a pipeline should do.
     #[must_use]
     pub fn remedy(&self) -> Remedy {
         remedy_of(self.explanation())
     }
 
-    /// Returns what the server said, if it was the server.
+    /// Returns the server's error, if this is one.
     #[must_use]
     pub fn server_error(&self) -> Option<&ServerError> {
         match self {
@@ -196,7 +182,6 @@ impl PgError {
         }
     }
 
-    /// Tells whether the server answered with this SQLSTATE.
     #[must_use]
     pub fn has_sqlstate(&self, sqlstate: &str) -> bool {
         self.server_error()
@@ -205,7 +190,7 @@ impl PgError {
 }
 
 impl ServerError {
-    /// Returns what the error means.
+    /// Maps the server error to an error code.
     pub(crate) fn explanation(&self) -> &'static Explanation {
         let class = self.sqlstate.get(..2).unwrap_or_default();
         let says = |text: &str| self.message.contains(text) || self.detail.contains(text);
@@ -225,7 +210,7 @@ impl ServerError {
             ("55000", _) if says("not created in this database") => &source::SLOT_OTHER_DATABASE,
             ("55000", _) if routine.contains("Slot") || says("slot") => &source::SLOT_INVALIDATED,
             ("58P01", _) if says("WAL segment") => &source::SLOT_INVALIDATED,
-            // Other limits have the same SQLSTATE: temp_file_limit for one.
+            // Other limits, such as temp_file_limit, share this SQLSTATE.
             ("53400", _) if routine.contains("Slot") || says("slot") => &source::NO_FREE_SLOT,
             ("53300", _) if says("max_wal_senders") => &source::NO_FREE_WALSENDER,
             ("55006", _) => &source::SLOT_IN_USE,

@@ -24,22 +24,24 @@ use super::{
 const INSPECT: &str = include_str!("guard/inspect.sql");
 const INSTALL: &str = include_str!("guard/install.sql");
 
-/// Keeps ordinary event triggers, and those that record DDL, from seeing the temporary objects.
+/// Hides the temporary objects from ordinary event triggers and from DDL capture.
 const QUIET: &str =
     "SET LOCAL session_replication_role = replica; SET LOCAL pgcapture.replaying = on";
 
-/// PostgreSQL's limit for the columns of a view.
+/// PostgreSQL's column limit for a view.
 const COLUMNS_MAX: u32 = 1_600;
 
-/// Returns the statements that drop the objects which depend on a user's tables, types or roles.
+/// Generates the statements that drop our temporary objects that depend on a user's tables, types
+/// or roles.
 const DROPS: &str = "SELECT format('DROP %s IF EXISTS %s CASCADE', type, identity) \
      FROM pg_depend, pg_identify_object(classid, objid, 0) WHERE refclassid = 'pg_namespace'::regclass \
      AND refobjid = pg_my_temp_schema() AND name ~ '^pgcapture_(owner|view|shadow)_'";
 
-/// Takes the rows for a guarded table, each as the text of a record. COPY cannot run inside a function.
+/// Stages the rows for a guarded table, each as a record in text form. Staging is needed because
+/// COPY cannot run inside a function.
 pub(super) const COPY_TO_STAGE: &str = "COPY pg_temp.pgcapture_stage FROM STDIN";
 
-/// The only setting that changes the text of a value and is not fixed at login.
+/// Pins the only setting that affects a value's text format and is not fixed at login.
 pub(super) const PORTABLE_TEXT: &str = "SET LOCAL lc_monetary = 'C'";
 
 /// A table as `guard/inspect.sql` describes it.
@@ -82,8 +84,9 @@ impl Inspected {
         })
     }
 
-    /// Returns the name of a view for a restricted owner, and the statements that create it. PostgreSQL checks privileges
-    /// and row security for the view's owner, which is the session's role, and still runs functions as the caller.
+    /// Returns the name of a view for a restricted owner, and the statements that create it.
+    /// PostgreSQL checks privileges and row security against the view's owner, which is the
+    /// session's role, but still runs functions as the caller.
     fn view(&self, table: &str) -> (String, String) {
         let view = format!("pg_temp.pgcapture_view_{}", self.oid);
         let only = if self.is_partitioned { "" } else { "ONLY " };
@@ -100,7 +103,7 @@ impl Inspected {
     }
 }
 
-/// Describes those of the tables that exist.
+/// Describes the given tables, skipping any that do not exist.
 pub(super) async fn inspect(
     wire: &mut Wire,
     tables: &[&TableName],
@@ -117,14 +120,15 @@ pub(super) async fn inspect(
 /// The outcome of [`prepare`].
 #[derive(Debug, Default)]
 pub(super) struct Prepared {
-    /// `None`: the table is written directly.
+    /// `None` if the table is written directly.
     pub(super) guard: Option<Guard>,
-    /// Columns that are not omitted now, and would make the table guarded if they were.
+    /// Columns that are not omitted now, but would require a guard if they were.
     pub(super) unsafe_defaults: Vec<String>,
 }
 
-/// Finds out whether a table is guarded, and creates what its statements need. `is_omitted` selects the columns that
-/// inserted rows lack. Without `has_owners`, a guarded table of a superuser's session is given to the stand-in first.
+/// Determines whether a table needs a guard, and creates the objects that its statements need.
+/// `is_omitted` selects the columns that inserted rows lack. If `has_owners` is false and the
+/// session is a superuser's, a guarded table is first transferred to the `pgcapture_replay` role.
 ///
 /// The guard is valid until a rollback or [`drops`].
 pub(super) async fn prepare(
@@ -196,7 +200,7 @@ async fn admit(
     Ok(Guard { owner, relation })
 }
 
-/// A type as which the values of a guarded table's column are bound.
+/// The type used to bind the values of a guarded table's column.
 #[derive(Debug)]
 pub(super) struct BoundType {
     pub(super) oid: u32,
@@ -204,7 +208,8 @@ pub(super) struct BoundType {
     pub(super) is_text_only: bool,
 }
 
-/// Returns for each type one that reads the same values without running a domain's checks. A table must be guarded.
+/// For each type, returns a type that accepts the same values without running domain checks.
+/// Requires that a table's guard has already been prepared.
 pub(super) async fn bound_types(
     wire: &mut Wire,
     muting: &Muting,
@@ -228,7 +233,8 @@ pub(super) async fn bound_types(
     Ok(bound.collect())
 }
 
-/// Returns the statements that drop the temporary objects which would be in the way of DDL, or outlive an owner's rights.
+/// Returns the statements that drop the temporary objects that would block DDL or outlive an
+/// owner's privileges.
 pub(super) async fn drops(wire: &mut Wire) -> Result<Vec<String>, PgError> {
     Ok(first_column(&wire.query(DROPS).await?))
 }
@@ -241,10 +247,11 @@ pub(super) fn delete_sql(guard: Option<&Guard>, name: &TableName) -> String {
     }
 }
 
-/// Returns the statements to run before and after [`COPY_TO_STAGE`], for rows of these quoted and joined columns. They
-/// are DDL, and must run in a transaction.
+/// Returns the statements to run before and after [`COPY_TO_STAGE`]. `columns` is a quoted,
+/// comma-separated list. The statements are DDL, and must run in a transaction.
 ///
-/// The text is cast to the row type of a view. A cast from text to a column's type could be one that a user has defined.
+/// The text is cast to the row type of a view, because a cast from text to a column's type could be
+/// user-defined.
 pub(super) fn staging_sql(guard: &Guard, columns: &str) -> (String, String) {
     let relation = &guard.relation;
     let before = format!(

@@ -1,6 +1,6 @@
-//! Which history a server has: its system, its timelines, single commits of its log.
+//! Inspects a server's history: its timelines and individual commits in its WAL.
 //!
-//! All positions here are the server's own.
+//! All positions here are server LSNs, not change log positions.
 
 use pgcapture_engine::{
     history::{Server, Switch},
@@ -18,31 +18,27 @@ use super::{
     row::{first_text, parsed},
 };
 
-/// Bytes before the log in a message of a physical stream: kind, start, end, time.
+/// Size of the header before the WAL data in a physical stream message: type, start, end and time.
 const DATA_HEADER_BYTES: usize = 1 + 8 + 8 + 8;
 
-/// At most so much log is read to find out whether something was committed: some seconds' worth.
+/// Maximum WAL to scan for commits. Reading it takes a few seconds.
 const SCANNED_MAX: u64 = 1 << 30;
 
-/// What stands at a place of a server's log.
+/// What the server's WAL contains at an LSN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtPlace {
-    /// A commit of this time.
+    /// A commit record with this timestamp.
     Commit(PgTime),
-    /// Something else, or nothing yet.
+    /// Another record, or nothing yet.
     Other,
-    /// The server does not say: it has removed that part, or shows its log to nobody.
+    /// The server has removed that WAL, or does not allow it to be read.
     Unknown,
 }
 
-/// Reads where the timelines before this one have ended. The connection must speak
+/// Reads the LSNs at which the timelines before `timeline` ended. The connection must use
 /// [`Replication::Database`].
-///
-/// # Errors
-///
-/// What the server refuses, or a lost connection.
 pub async fn switches(connection: &mut Connection, timeline: u32) -> Result<Vec<Switch>, PgError> {
-    // The first one has no file.
+    // Timeline 1 has no history file.
     if timeline <= 1 {
         return Ok(Vec::new());
     }
@@ -56,11 +52,12 @@ pub async fn switches(connection: &mut Connection, timeline: u32) -> Result<Vec<
     })
 }
 
-/// Looks what stands at a place of the server's log, with a walsender that sends the log as it is.
+/// Reads the WAL record at `at` through a physical replication stream.
 ///
 /// # Errors
 ///
-/// A lost connection; what the server refuses is [`AtPlace::Unknown`].
+/// Fails if the connection is lost. If the server refuses to send the WAL, the result is
+/// [`AtPlace::Unknown`].
 pub async fn at_place(config: &Config, server: &Server, at: Lsn) -> Result<AtPlace, PgError> {
     let mut connection = Connection::connect(config, Replication::Database).await?;
     let place = place(&mut connection).await?;
@@ -83,12 +80,8 @@ pub async fn at_place(config: &Config, server: &Server, at: Lsn) -> Result<AtPla
     Ok(time.map_or(AtPlace::Other, AtPlace::Commit))
 }
 
-/// Counts the transactions of the connection's database that committed between two places of the server's
-/// log; `None` when it does not say, or when that is more than a GiB of log.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Counts the transactions of the configured database that committed between two LSNs. Returns
+/// `None` if the server does not provide that WAL, or if the range exceeds 1 GiB.
 pub async fn commits_between(
     config: &Config,
     server: &Server,
@@ -114,7 +107,7 @@ pub async fn commits_between(
                     let wanted = piece.len().min(left.unwrap_or(usize::MAX));
                     scan.feed(piece.get(..wanted).unwrap_or_default());
                 }
-                // The next timeline goes on here.
+                // Continue on the next timeline.
                 Piece::End => break,
                 Piece::Refused => return Ok(None),
             }
@@ -127,7 +120,7 @@ pub async fn commits_between(
     Ok(scan.map_or(Some(0), |scan| scan.count()))
 }
 
-/// What is to be known of a server before its log is read.
+/// The server properties needed to read its WAL.
 #[derive(Debug)]
 pub(super) struct Place {
     pub(super) layout: WalLayout,
@@ -162,12 +155,12 @@ pub(super) async fn place(connection: &mut Connection) -> Result<Place, PgError>
     })
 }
 
-/// The log of a server as it lies on its disk, from a place on and on one timeline.
+/// A stream of raw WAL on one timeline, starting at a given LSN.
 struct RawLog {
     wire: Wire,
 }
 
-/// What comes next.
+/// The next item of a raw WAL stream.
 enum Piece {
     Bytes(Vec<u8>),
     /// The timeline ends here.
@@ -176,7 +169,7 @@ enum Piece {
 }
 
 impl RawLog {
-    /// Begins to read; `None` when the server does not show its log.
+    /// Starts streaming. Returns `None` if the server refuses to send its WAL.
     async fn open(
         connection: Connection,
         server: &Server,
@@ -203,7 +196,8 @@ impl RawLog {
                     let bytes = frame.body.get(DATA_HEADER_BYTES..).unwrap_or_default();
                     return Ok(Piece::Bytes(bytes.to_vec()));
                 }
-                // Nobody answers keepalives: the server waits for as long as `wal_sender_timeout` says.
+                // Keepalives are not answered. The server tolerates this until
+                // `wal_sender_timeout`.
                 (b'd', _) => {}
                 (b'c', _) => return Ok(Piece::End),
                 _ => {

@@ -1,4 +1,5 @@
-//! The queries behind [`pgcapture_engine::old_row`]: the defaults of partitions, and old rows as `test_decoding` prints them.
+//! Queries for [`pgcapture_engine::old_row`]: the column defaults of partitions, and old rows as
+//! printed by `test_decoding`.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,14 +13,14 @@ use super::{
     row::{Row, bytea, first_parsed, owned, parsed},
 };
 
-/// WAL that one cursor decodes beyond the transaction it was opened for.
+/// How much WAL a cursor decodes beyond the transaction that it was opened for.
 const AHEAD_BYTES: u64 = 64 << 20;
 
-/// Rows that are held at a time.
+/// Rows fetched and buffered at a time.
 const FETCH_ROWS: usize = 1_000;
 
-/// Only a partition with `REPLICA IDENTITY FULL` logs a row as it is stored. The missing value is the only element of an
-/// array, after 24 bytes.
+/// Only a partition with `REPLICA IDENTITY FULL` logs a row as stored. `attmissingval` is a
+/// one-element array, whose element starts after 24 bytes in binary format.
 const DEFAULTS: &str = "\
     WITH RECURSIVE ancestors AS (\
       SELECT inhrelid AS leaf, inhparent AS root FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid \
@@ -31,7 +32,8 @@ const DEFAULTS: &str = "\
     FROM ancestors JOIN pg_class c ON c.oid = leaf JOIN pg_attribute ON attrelid = leaf \
     JOIN pg_type t ON t.oid = atttypid WHERE atthasmissing AND NOT attisdropped";
 
-/// Returns the defaults by the OID of each partitioned table, and the position up to which they include every change.
+/// Returns the defaults, keyed by the OID of each partitioned table, and the LSN up to which they
+/// reflect every change.
 pub(crate) async fn partition_defaults(
     connection: &mut Connection,
     is_binary: bool,
@@ -55,9 +57,10 @@ pub(crate) async fn partition_defaults(
 /// The old rows of consecutive transactions in commit order, from a temporary copy of the slot.
 #[derive(Debug)]
 pub(crate) struct OldRowCursor {
-    /// Holds the copy and the cursor. `None` once the last row is fetched.
+    /// The session that owns the slot copy and the cursor. `None` once the last row has been
+    /// fetched.
     connection: Option<Connection>,
-    /// Position, transaction ID and line of each.
+    /// Each row holds the LSN, the transaction ID and the `test_decoding` line.
     rows: VecDeque<Row>,
 }
 
@@ -77,7 +80,8 @@ impl OldRowCursor {
             .await?;
         advance_slot(&mut connection, &copy, commit).await?;
         let end = Lsn(commit.0.saturating_add(AHEAD_BYTES));
-        // The pattern removes string literals, and steps over quoted names because they may contain an apostrophe.
+        // The pattern removes string literals. It skips quoted identifiers, because they may
+        // contain an apostrophe.
         let sql = format!(
             r#"BEGIN; DECLARE old_rows NO SCROLL CURSOR FOR
                SELECT lsn, xid, regexp_replace(data, $$("[^"]*")|'[^']*'$$, $$\1$$, 'g')
@@ -93,8 +97,8 @@ impl OldRowCursor {
         Ok(cursor)
     }
 
-    /// Returns the line of the change at `lsn`, skipping earlier changes of its transaction. Without a position, or when
-    /// there is no such change, it skips the whole transaction.
+    /// Returns the line for the change at `lsn`, skipping earlier changes of its transaction. If
+    /// `lsn` is `None` or there is no such change, skips the whole transaction.
     pub(crate) async fn find(
         &mut self,
         xid: u32,

@@ -1,9 +1,9 @@
-//! Follows a slot by walsender: complete frames, borrowed from the read buffer.
+//! Streams a slot from a walsender, returning complete frames that borrow from the read buffer.
 //!
-//! Owns the connection while it is in the state "copy both", the pace of its reads (decided by
-//! [`ReadPace`]) and the task that reports positions (`replication/status.rs`), which never waits
-//! for the reader. Decides nothing about positions: it reports what [`StatusHandle::confirm`] was
-//! told. Dropping the stream cuts the connection at once, so that the slot is free.
+//! The stream owns the connection while it is in `CopyBoth` mode. It also owns the read pacing
+//! (decided by [`ReadPace`]) and the status update task, which never waits for the reader. It makes
+//! no decisions about positions, and only reports the LSN passed to [`StatusHandle::confirm`].
+//! Dropping the stream closes the connection immediately, which frees the slot.
 
 mod received;
 mod status;
@@ -37,42 +37,40 @@ use super::{
 };
 use crate::supervise::Task;
 
-/// Silence after which the server is taken for dead. It is asked to answer every second, but
-/// answers late in the middle of a transaction whose tables are not published: at half of its
-/// `wal_sender_timeout` (30 s by default), or not at all in early releases of 14. A host that
-/// vanished is noticed sooner, by TCP.
+/// How long the stream may receive nothing before the server is considered dead. A reply is
+/// requested every second. However, during a transaction whose tables are not published, the server
+/// replies only at half its `wal_sender_timeout` (30 s by default), and early releases of 14 do not
+/// reply at all. TCP detects a dead host sooner.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// Time for the server to end the stream when asked to. It decodes the current transaction to its
-/// end first: ask between transactions.
+/// Time allowed for the server to end the stream on request. It first finishes decoding the current
+/// transaction, so stop between transactions.
 const STOP_MAX: Duration = Duration::from_secs(10);
 
-/// What to read.
 #[derive(Clone, Debug)]
 pub struct ReplicationOptions {
-    /// The slot.
     pub slot: String,
-    /// Publication.
     pub publication: String,
-    /// First position wanted; the server starts at the slot's confirmed position if that is later.
+    /// The requested start LSN. The server starts at the slot's confirmed LSN if that is later.
     pub start: Lsn,
-    /// Values in binary form.
+    /// Request values in binary format.
     pub binary: bool,
-    /// Messages of `pg_logical_emit_message` too.
+    /// Include messages from `pg_logical_emit_message`.
     pub messages: bool,
-    /// Options of another plugin than pgoutput, in place of what is said for that.
+    /// Options for a plugin other than pgoutput. They replace the pgoutput options.
     pub plugin_options: Option<Vec<(&'static str, String)>>,
     /// A larger message is an error.
     pub message_bytes_max: usize,
-    /// Silence after which the server is taken for dead.
+    /// How long the stream may receive nothing before the server is considered dead.
     pub silence_max: Duration,
-    /// Pace of reads over TCP; unix sockets have one of their own.
+    /// Read pacing for TCP. Unix sockets have their own default.
     pub pace: ReadPaceOptions,
-    /// Bytes of WAL that wait to be sent.
+    /// Bytes of WAL waiting to be sent.
     pub backlog: u64,
 }
 
 impl ReplicationOptions {
-    /// Makes the usual options: binary, with messages, from where the slot stands.
+    /// Returns the default options: binary format, with messages, starting at the slot's confirmed
+    /// LSN.
     #[must_use]
     pub fn new(slot: impl Into<String>, publication: impl Into<String>) -> Self {
         Self {
@@ -89,8 +87,8 @@ impl ReplicationOptions {
         }
     }
 
-    /// Version 1 of the protocol on every server: a transaction comes whole, at its commit. The
-    /// later versions add streams of open transactions.
+    /// Always uses protocol version 1, which sends each transaction whole at its commit. Later
+    /// versions add streaming of in-progress transactions.
     fn command(&self) -> String {
         let publications = quote_literal(&quote_ident(&self.publication));
         let mut options = format!("proto_version '1', publication_names {publications}");
@@ -111,13 +109,13 @@ impl ReplicationOptions {
 }
 
 impl Connection {
-    /// Starts to stream a slot. The connection must have been made with
+    /// Starts streaming a slot. The connection must use
     /// [`Replication::Database`](super::Replication).
     ///
     /// # Errors
     ///
-    /// What the server refuses (slot missing, in use, invalidated …), or a lost connection. Errors
-    /// of decoding come from [`ReplicationStream::receive`].
+    /// Fails if, for example, the slot is missing, in use or invalidated. Decoding errors are
+    /// returned by [`ReplicationStream::receive`].
     pub async fn start_replication(
         self,
         options: &ReplicationOptions,
@@ -125,8 +123,9 @@ impl Connection {
         self.start_stream(&options.command(), options).await
     }
 
-    /// Starts to stream the log as it is, on behalf of a slot. The connection must have been made with
-    /// [`Replication::Physical`](super::Replication). It comes in large pieces, so nothing is gained by naps.
+    /// Starts streaming raw WAL on behalf of a slot. The connection must use
+    /// [`Replication::Physical`](super::Replication). WAL arrives in large messages, so read delays
+    /// would not help.
     pub(super) async fn start_physical(
         self,
         slot: &str,
@@ -147,8 +146,8 @@ impl Connection {
         options: &ReplicationOptions,
     ) -> Result<ReplicationStream, PgError> {
         let (mut wire, mut session) = self.into_parts();
-        // Up to 18 a walsender does not forget that it was told to end, and a second stream of a
-        // logical slot would end with its first message (measured on 15).
+        // Up to PostgreSQL 18, a walsender does not clear its stop request, so a second logical
+        // stream would end at its first message (observed on 15).
         if std::mem::replace(&mut session.has_streamed, true) {
             let what = "a connection follows a slot once; open another".to_owned();
             return Err(PgError::Protocol(what));
@@ -158,7 +157,7 @@ impl Connection {
         let narrowed = narrowed.transpose().map_err(PgError::Io)?;
         wire.send_query(command).await?;
         let frame = wire.frame().await?;
-        // CopyBothResponse is a message that postgres-protocol does not know.
+        // postgres-protocol cannot parse CopyBothResponse, so check the tag.
         if frame.tag != b'W' {
             return Err(error_in(frame));
         }
@@ -183,11 +182,11 @@ impl Connection {
     }
 }
 
-/// A stream of changes of one slot.
+/// A replication stream from one slot.
 #[derive(Debug)]
 pub struct ReplicationStream {
     reader: Reader,
-    /// Bytes that the last [`Received`] showed; forgotten by the next call.
+    /// Size of the last [`Received`]. The next call consumes these bytes.
     handed_out: usize,
     status: StatusHandle,
     status_task: Task<Result<(), PgError>>,
@@ -197,23 +196,23 @@ pub struct ReplicationStream {
 }
 
 impl ReplicationStream {
-    /// Returns the door to the reported positions.
+    /// Returns the handle that sets the reported positions.
     #[must_use]
     pub fn status(&self) -> StatusHandle {
         self.status.clone()
     }
 
-    /// Tells whether the socket is read by the clock now.
+    /// Returns whether reads are currently timer-driven.
     #[must_use]
     pub const fn is_fast(&self) -> bool {
         self.reader.pace.is_fast()
     }
 
-    /// Tells the pace how much WAL is left to be sent.
+    /// Informs the read pacing of how much WAL remains to be sent.
     ///
     /// # Errors
     ///
-    /// A socket that refuses its buffer.
+    /// Fails if the socket's receive buffer cannot be resized.
     pub fn set_backlog(&mut self, bytes: u64) -> Result<(), PgError> {
         let reader = &mut self.reader;
         if reader.pace.set_backlog(bytes) {
@@ -222,16 +221,16 @@ impl ReplicationStream {
         Ok(())
     }
 
-    /// Waits for at least one complete event and returns all that have arrived, borrowed. What was
-    /// returned before is forgotten. A request of the server for an answer is passed to the status
-    /// task at once.
+    /// Waits for at least one complete event and returns all that have arrived. They borrow from
+    /// the read buffer until the next call. A reply request from the server is passed to the status
+    /// task immediately.
     ///
-    /// Cancellation-safe: a dropped call loses nothing, and does not begin a nap anew.
+    /// Cancellation-safe: a cancelled call loses nothing and does not restart the read delay.
     ///
     /// # Errors
     ///
-    /// What the server reports, [`PgError::Silent`] when nothing arrives though answers are asked
-    /// for, or a lost connection. After an error the stream is of no use.
+    /// A server error, a lost connection, or [`PgError::Silent`] if nothing arrives despite reply
+    /// requests. The stream is unusable after an error.
     pub async fn receive(&mut self) -> Result<Received<'_>, PgError> {
         let done = std::mem::take(&mut self.handed_out);
         self.reader.wire.inbound.consume(done);
@@ -249,7 +248,7 @@ impl ReplicationStream {
         }
     }
 
-    /// Returns the bytes of the events that were received last.
+    /// Returns the bytes of the most recently received events.
     #[inline]
     pub(super) fn handed_out(&self) -> &[u8] {
         self.reader
@@ -260,28 +259,29 @@ impl ReplicationStream {
             .unwrap_or_default()
     }
 
-    /// Handles the first unread frame, which is complete and is no event.
+    /// Handles the first unread frame, which is complete and is not an event.
     async fn take_other(&mut self, tag: u8) -> Result<(), PgError> {
         let wire = &mut self.reader.wire;
         let frame = wire.inbound.next(&wire.transport).await?;
         match tag {
             b'N' | b'S' | b'A' => Ok(()),
             b'E' => Err(error_in(frame)),
-            // A server that shuts down ends the stream in good order.
+            // On shutdown, the server ends the stream gracefully.
             b'c' | b'C' => Err(PgError::Closed),
             _ => Err(malformed("message in a replication stream")),
         }
     }
 
-    /// Ends the stream and returns the connection, ready for SQL (another stream needs another
-    /// connection); the slot is free then. Events on the
-    /// way are thrown away: the server sends them again from the confirmed position. Call it
-    /// between transactions; in the middle of a large one it may not end in time.
+    /// Ends the stream, which frees the slot, and returns the connection. The connection can run
+    /// SQL but cannot start another stream.
+    ///
+    /// In-flight events are discarded, and the server sends them again from the confirmed LSN. Call
+    /// this between transactions, because it may time out in the middle of a large one.
     ///
     /// # Errors
     ///
-    /// [`PgError::Silent`] when the server does not end it in time, or what it reports. The
-    /// connection is closed then.
+    /// A server error, or [`PgError::Silent`] if the server does not end the stream in time. The
+    /// connection is then closed.
     pub async fn stop(mut self) -> Result<Connection, PgError> {
         self.stop.cancel();
         match self.status_task.join().await {
@@ -315,7 +315,8 @@ async fn until_ready(wire: &mut Wire) -> Result<(), PgError> {
     }
 }
 
-/// Cuts the connection when the stream is dropped, though the status task holds it as well.
+/// Shuts the connection down when the stream is dropped, even though the status task still holds
+/// it.
 #[derive(Debug)]
 struct CutOnDrop(Option<Transport>);
 

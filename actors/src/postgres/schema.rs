@@ -1,7 +1,8 @@
-//! Reads the schema of a database for [`pgcapture_engine::schema`], and confirms the differences between two.
+//! Reads a database's schema for [`pgcapture_engine::schema`], and confirms the differences between
+//! two schemas.
 //!
-//! The whole schema is everything that `pg_dump` writes, except publications, subscriptions, large objects, the
-//! versions of extensions, and pgcapture's own objects.
+//! The whole schema is everything that `pg_dump` writes, except publications, subscriptions, large
+//! objects, extension versions and pgcapture's own objects.
 
 use pgcapture_engine::{
     coverage::sql_name,
@@ -16,8 +17,8 @@ use super::{
 
 const ENTRIES: &str = include_str!("schema/entries.sql");
 
-/// Makes both servers print names and constants alike. The lock timeout is below the usual `deadlock_timeout`, so that
-/// our query fails before a migration that deadlocks with it.
+/// Makes both servers print names and constants identically. The lock timeout is below the default
+/// `deadlock_timeout`, so that in a deadlock with a migration our query fails first.
 const SETTINGS: &str = "SET LOCAL search_path = pg_catalog, pg_temp; SET LOCAL quote_all_identifiers = on; \
      SET LOCAL standard_conforming_strings = on; SET LOCAL DateStyle = 'ISO, MDY'; \
      SET LOCAL IntervalStyle = postgres; SET LOCAL TimeZone = 'UTC'; SET LOCAL extra_float_digits = 3; \
@@ -28,7 +29,7 @@ const TABLESPACES: &str = "SELECT quote_ident(spcname) FROM pg_tablespace \
      WHERE (oid < 16384 OR has_tablespace_privilege(oid, 'CREATE')) \
      AND oid NOT IN (SELECT dattablespace FROM pg_database WHERE datname = current_database())";
 
-/// Keeps event triggers from firing for a probe, where the role may.
+/// Keeps event triggers from firing for a probe, if the role has the privilege.
 const QUIET: &str = "DO $$ BEGIN SET LOCAL pgcapture.replaying = on; SET LOCAL session_replication_role = replica; \
      EXCEPTION WHEN insufficient_privilege THEN NULL; END $$";
 
@@ -37,7 +38,8 @@ const PROBED: &str = "SELECT CASE ev_type WHEN '1' THEN pg_get_viewdef(ev_class)
      FROM pg_rewrite r JOIN pg_class c ON c.oid = ev_class WHERE relnamespace = pg_my_temp_schema() \
      UNION ALL SELECT pg_get_function_sqlbody(oid) FROM pg_proc WHERE pronamespace = pg_my_temp_schema()";
 
-/// The catalogs that [`read`] depends on, each with the column that tells the rows of temporary tables, if any.
+/// The catalogs that [`read`] depends on. A `:column` suffix names the column used to exclude the
+/// rows of temporary tables.
 const CATALOGS: &str = "pg_class:oid pg_attribute:attrelid pg_attrdef:adrelid pg_constraint:conrelid \
      pg_index:indrelid pg_sequence:seqrelid pg_trigger:tgrelid pg_rewrite:ev_class pg_policy pg_inherits \
      pg_partitioned_table pg_foreign_table pg_enum pg_range pg_proc pg_aggregate pg_namespace pg_extension \
@@ -54,12 +56,12 @@ pub enum Scope<'a> {
     Tables(&'a [TableName]),
 }
 
-/// Reads a schema in one snapshot. Inside a transaction, it changes `search_path`, `quote_all_identifiers`,
-/// `lock_timeout` and the output formats until that transaction ends.
+/// Reads a schema in one snapshot. Inside a transaction, it changes `search_path`,
+/// `quote_all_identifiers`, `lock_timeout` and the output formats until that transaction ends.
 ///
 /// # Errors
 ///
-/// A lost connection, or SQLSTATE 55P03 while another transaction holds an exclusive lock on a table.
+/// SQLSTATE 55P03 while another transaction holds an exclusive lock on a table.
 pub async fn read(connection: &mut Connection, scope: Scope<'_>) -> Result<Schema, PgError> {
     let tables = match scope {
         Scope::Whole => "NULL".to_owned(),
@@ -89,12 +91,13 @@ pub async fn read(connection: &mut Connection, scope: Scope<'_>) -> Result<Schem
     Ok(schema)
 }
 
-/// Returns how two schemas differ. Where the text of an expression differs, the replica parses and prints both
-/// versions in a transaction that is rolled back. `on_replica` must not be in a transaction.
+/// Returns the differences between two schemas. If the text of an expression differs, the replica
+/// parses and prints both versions in a transaction that is rolled back. `on_replica` must not be
+/// in a transaction.
 ///
 /// # Errors
 ///
-/// A lost connection, or SQLSTATE 55P03 as for [`read`].
+/// SQLSTATE 55P03, as for [`read`].
 pub async fn compare(
     source: &Schema,
     replica: &Schema,
@@ -128,12 +131,9 @@ async fn reprint(connection: &mut Connection, probe: &str) -> Result<Option<Stri
     }
 }
 
-/// Returns a value that changes with every committed change of the schema, and with some other writes to the catalog.
-/// It is much cheaper than [`read`], takes no lock on a table, and means nothing in another database.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns a value that changes with every committed schema change, and with some other catalog
+/// writes. It is much cheaper than [`read`] and locks no table. Values from different databases are
+/// not comparable.
 pub async fn fingerprint(connection: &mut Connection) -> Result<String, PgError> {
     let versions = "count(*) || ' ' || coalesce(sum(xmin::text::int8), 0)";
     let catalogs = CATALOGS.split(' ').map(|it| match it.split_once(':') {

@@ -1,7 +1,7 @@
-//! Text that must never be seen: passwords.
+//! A wrapper that keeps passwords out of all output.
 //!
-//! A [`Secret`] prints as `***` wherever it is formatted; the only way to the text is
-//! [`Secret::expose`], which is easy to search for. Never serialised.
+//! A [`Secret`] always formats as `***` and is never serialised. The only way to get the text is
+//! [`Secret::expose`], which is easy to search for.
 
 use std::fmt;
 
@@ -10,7 +10,6 @@ use std::fmt;
 pub struct Secret(String);
 
 impl Secret {
-    /// Wraps a text.
     #[must_use]
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())

@@ -1,4 +1,4 @@
-//! Brings the values of sequences from one database to another: the stream has none of them.
+//! Copies sequence values between databases, because the change stream does not include them.
 
 use std::collections::BTreeSet;
 
@@ -7,24 +7,24 @@ use super::{
     row::{first_column, flag, owned, parsed},
 };
 
-/// Sequences in one statement: the server holds a lock of each until the transaction ends.
+/// Maximum number of sequences per query. The server holds a lock on each until the transaction
+/// ends.
 const TOGETHER_MAX: usize = 200;
 
-/// A sequence that a migration holds is left to the next round.
+/// A sequence that a migration has locked is left for the next round.
 const LOCK_MAX: &str = "SET lock_timeout = '2s'";
 
-/// Those of the application, each with whether the role may read it.
+/// Selects the application's sequences, and whether the role may read each.
 const SEQUENCES: &str = "SELECT format('\"%s\".\"%s\"', replace(nspname, '\"', '\"\"'), replace(relname, '\"', '\"\"')), \
      has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(n.oid, 'USAGE') \
      FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
      WHERE relkind = 'S' AND relpersistence <> 't' AND nspname <> 'pgcapture' ORDER BY 1";
 
-/// Gives every sequence of `from` to its namesake in `to`, so that both hand out the same number next; returns how
-/// many there are. Exact when no session draws numbers meanwhile. A sequence that `to` lacks is left to the schema comparison.
+/// Copies each sequence in `from` to the sequence of the same name in `to`, so that both return the
+/// same next value. Returns the number of sequences copied.
 ///
-/// # Errors
-///
-/// When one cannot be read or set.
+/// The result is exact if no session uses the sequences meanwhile. A sequence that `to` lacks is
+/// left for the schema comparison to report.
 pub async fn copy_sequences(from: &mut Connection, to: &mut Connection) -> Result<usize, PgError> {
     let there: BTreeSet<_> = first_column(&to.query(SEQUENCES).await?)
         .into_iter()
@@ -37,12 +37,12 @@ pub async fn copy_sequences(from: &mut Connection, to: &mut Connection) -> Resul
     Ok(names.len())
 }
 
-/// Moves the sequences that both have forward to where they are in `from`; never back, so that no number is handed out
-/// twice by a replica that has begun to take writes.
+/// Advances the sequences that exist in both databases to their values in `from`. A sequence never
+/// moves backwards, so a replica that has started taking writes does not return a value twice.
 ///
 /// # Errors
 ///
-/// When a side cannot be reached, or changes its sequences just now.
+/// Fails if either database is unreachable or is altering its sequences.
 pub async fn advance_sequences(from: &Config, to: &Config) -> Result<(), PgError> {
     let (mut to, there) = open(to).await?;
     if there.is_empty() {
@@ -64,7 +64,7 @@ pub async fn advance_sequences(from: &Config, to: &Config) -> Result<(), PgError
     Ok(())
 }
 
-/// Returns messages that set these sequences to where they are in `from`.
+/// Returns batches of statements that set the named sequences to their values in `from`.
 pub(super) async fn set_sql(
     from: &mut Connection,
     names: &[String],
@@ -78,7 +78,7 @@ pub(super) async fn set_sql(
     statements(from, names, set).await
 }
 
-/// Connects, and lists the sequences that may be read.
+/// Connects and lists the readable sequences.
 async fn open(config: &Config) -> Result<(Connection, BTreeSet<String>), PgError> {
     let config = config
         .clone()

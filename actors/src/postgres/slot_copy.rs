@@ -1,13 +1,17 @@
-//! Catches up a backlog by COPY from the slot's SQL functions, many times as fast as a walsender.
+//! Catches up on a backlog with COPY from the slot's SQL functions, which is many times faster than
+//! a walsender.
 //!
-//! Works on a **temporary copy** of the slot: reading moves the copy, which ends with its session;
-//! the real slot stays where it was until [`advance_slot`] moves it behind the log. The session
-//! holds an advisory lock on the slot's name, so that two never catch up one slot together.
+//! Reads from a **temporary copy** of the slot, which is dropped with its session. Reading advances
+//! only the copy. The real slot does not move until [`advance_slot`] advances it to a position that
+//! is durable in the change log. The session holds an advisory lock on the slot's name, so only one
+//! session catches up on a slot at a time.
 //!
-//! PostgreSQL collects a chunk before it sends the first row: in memory up to `work_mem`, then in
-//! temporary files. See [`SlotCopy::temp_bytes_max`]. [`SlotCopies`] has the next chunk collected
-//! while one is sent. It would go on collecting for a client that has gone, with the lock, the copy
-//! and the space: so it looks for us meanwhile, and [`SlotCopies::end`] ends it at once.
+//! PostgreSQL decodes a whole chunk before it sends the first row. It buffers the chunk in memory
+//! up to `work_mem`, then in temporary files (see [`SlotCopy::temp_bytes_max`]). [`SlotCopies`] has
+//! the server decode the next chunk while it sends the current one. After a client disconnects, the
+//! server would keep decoding and hold the lock, the copy and the temporary space. The session
+//! therefore enables the client disconnect check, and [`SlotCopies::end`] terminates it
+//! immediately.
 
 mod copies;
 mod rows;
@@ -32,36 +36,34 @@ use super::{
     row::{first_flag, first_parsed, first_text},
 };
 
-/// First half of the key of our advisory locks: "pgcp". The second is a hash of the slot's name.
+/// First half of the advisory lock key: "pgcp". The second half is a hash of the slot's name.
 const LOCK_CLASS: i32 = 0x7067_6370;
-/// Silence after which the server is taken for dead. Nothing comes while it collects a chunk, and
-/// a chunk that ends in a huge transaction takes long; TCP keepalive notices a vanished host.
+/// How long a read may receive nothing before the server is considered dead. The server sends
+/// nothing while it decodes a chunk, which takes long if the chunk ends in a huge transaction. TCP
+/// keepalive detects a dead host.
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 
-/// Why a backlog cannot be caught up by COPY.
+/// Why a backlog cannot be read with COPY.
 #[derive(Debug, thiserror::Error)]
 pub enum SlotCopyError {
-    /// It cannot be had here: follow by walsender instead; nothing is lost.
+    /// COPY is not available on this server. Stream from a walsender instead, which loses nothing.
     #[error("the backlog cannot be read by COPY: {reason}")]
     Unavailable {
-        /// Why.
         reason: String,
     },
-    /// Another session catches this slot up.
+    /// Another session is already catching up on this slot.
     #[error("process {holder} catches up slot \"{slot}\" already")]
     Locked {
-        /// The slot.
         slot: String,
-        /// Its process id.
+        /// That session's backend PID.
         holder: i32,
     },
-    /// The connection or the slot.
+    /// A connection or slot error.
     #[error(transparent)]
     Pg(#[from] PgError),
 }
 
 impl SlotCopyError {
-    /// Returns what the error means.
     #[must_use]
     pub fn explanation(&self) -> &'static Explanation {
         match self {
@@ -72,29 +74,28 @@ impl SlotCopyError {
     }
 }
 
-/// What to read; see [`super::ReplicationOptions`].
+/// The counterpart of [`super::ReplicationOptions`] for COPY.
 #[derive(Clone, Debug)]
 pub struct SlotCopyOptions {
     /// The real slot.
     pub slot: String,
-    /// Publication.
     pub publication: String,
-    /// Values in binary form.
+    /// Request values in binary format.
     pub binary: bool,
-    /// Texts in UTF-8, converted by the server; else as they are stored.
+    /// Have the server convert text to UTF-8. Otherwise text arrives as stored.
     pub is_converted: bool,
-    /// Messages of `pg_logical_emit_message` too.
+    /// Include messages from `pg_logical_emit_message`.
     pub messages: bool,
-    /// Options of another plugin than pgoutput, in place of what is said for that.
+    /// Options for a plugin other than pgoutput. They replace the pgoutput options.
     pub plugin_options: Option<Vec<(&'static str, String)>>,
     /// A larger message is an error.
     pub message_bytes_max: usize,
-    /// Pace of reads over TCP.
+    /// Read pacing for TCP.
     pub pace: ReadPaceOptions,
 }
 
 impl SlotCopyOptions {
-    /// Makes the usual options: binary, with messages.
+    /// Returns the default options: binary format, with messages.
     #[must_use]
     pub fn new(slot: impl Into<String>, publication: impl Into<String>) -> Self {
         Self {
@@ -110,7 +111,8 @@ impl SlotCopyOptions {
     }
 }
 
-/// A temporary copy of a slot and the session that owns it. Dropping it ends both.
+/// A temporary copy of a slot, and the session that owns it. Dropping this value ends the session
+/// and drops the copy.
 #[derive(Debug)]
 pub struct SlotCopy {
     reader: Reader,
@@ -118,7 +120,7 @@ pub struct SlotCopy {
     name: String,
     options: SlotCopyOptions,
     position: Lsn,
-    /// Whether a chunk was asked for that nobody has begun to read.
+    /// A chunk has been requested, and reading it has not started.
     is_requested: bool,
 }
 
@@ -127,8 +129,9 @@ impl SlotCopy {
     ///
     /// # Errors
     ///
-    /// [`SlotCopyError::Unavailable`] when there is no free slot, no such function or no right to
-    /// it; [`SlotCopyError::Locked`]; or what the server says of the slot itself.
+    /// [`SlotCopyError::Unavailable`] if no slot is free, or if the copy function is missing or not
+    /// permitted. [`SlotCopyError::Locked`] if another session holds the lock. Otherwise, the
+    /// server's error about the slot itself.
     pub async fn open(config: &Config, options: SlotCopyOptions) -> Result<Self, SlotCopyError> {
         let mut connection = connect(config, &options).await?;
         take_lock(&mut connection, &options.slot).await?;
@@ -137,14 +140,14 @@ impl SlotCopy {
         Ok(copy)
     }
 
-    /// Makes a session into one that can have a copy.
+    /// Wraps a session that has no slot copy yet.
     fn without_slot(connection: Connection, options: SlotCopyOptions) -> Self {
         let backend_pid = connection.backend_pid();
         let (wire, _session) = connection.into_parts();
         Self {
             reader: Reader::new(wire, options.pace, SILENCE_MAX),
             backend_pid,
-            // The name of a temporary slot only has to be unique on this server, now.
+            // A temporary slot's name only needs to be unique on this server while the slot exists.
             name: copy_name(&options.slot, backend_pid),
             options,
             position: Lsn::ZERO,
@@ -152,7 +155,7 @@ impl SlotCopy {
         }
     }
 
-    /// Copies a slot; returns where the copy stands.
+    /// Copies a slot and returns the copy's position.
     async fn copy_from(&mut self, slot: &str) -> Result<Lsn, SlotCopyError> {
         let (slot, name) = (quote_literal(slot), quote_literal(&self.name));
         let sql = format!("SELECT lsn FROM pg_copy_logical_replication_slot({slot}, {name}, true)");
@@ -161,32 +164,32 @@ impl SlotCopy {
         Ok(self.position)
     }
 
-    /// Returns where the copy stands: transactions that commit before are done.
+    /// Returns the copy's position. Transactions committed before it have been consumed.
     #[must_use]
     pub const fn position(&self) -> Lsn {
         self.position
     }
 
-    /// Returns how much temporary space a chunk of `wal_bytes` may take on the source: the decoded
-    /// rows and, beside them, a spilled transaction. Only a transaction that began before the
-    /// chunk and commits in it may take more, as it does in the walsender.
+    /// Returns the temporary space that a chunk of `wal_bytes` may use on the source: the decoded
+    /// rows plus one spilled transaction. Only a transaction that started before the chunk and
+    /// commits within it can use more, as it would in a walsender.
     #[must_use]
     pub const fn temp_bytes_max(wal_bytes: u64) -> u64 {
         wal_bytes.saturating_mul(2)
     }
 
-    /// Reads the transactions that commit before `upto` (and those the server decodes with them).
-    /// Each call decodes from the slot's restart position again: keep chunks large.
+    /// Reads the transactions committed before `upto`, and any that the server decodes along with
+    /// them. Every call decodes from the slot's restart LSN again, so keep chunks large.
     ///
     /// # Errors
     ///
-    /// What the server reports; open another copy then.
+    /// After an error, open a new copy.
     pub async fn chunk(&mut self, upto: Lsn) -> Result<ChunkReader<'_>, PgError> {
         self.request(upto).await?;
         self.begin().await
     }
 
-    /// Asks for a chunk without waiting for it.
+    /// Requests a chunk without waiting for it.
     async fn request(&mut self, upto: Lsn) -> Result<(), PgError> {
         let sql = self.command(upto);
         self.reader.restart_silence();
@@ -195,7 +198,7 @@ impl SlotCopy {
         Ok(())
     }
 
-    /// Waits until the server has collected the chunk that was asked for.
+    /// Waits until the server has decoded the requested chunk.
     async fn begin(&mut self) -> Result<ChunkReader<'_>, PgError> {
         let wire = &mut self.reader.wire;
         wire.inbound.limit_frames(self.options.message_bytes_max);
@@ -240,13 +243,13 @@ impl SlotCopy {
     }
 }
 
-/// Writes options of a plugin as the SQL functions of slots take them.
+/// Formats plugin options as arguments for the slot SQL functions.
 pub(super) fn plugin_arguments(options: &[(&str, String)]) -> String {
     let pair = |(name, value): &(&str, String)| format!("'{name}', {}", quote_literal(value));
     options.iter().map(pair).collect::<Vec<_>>().join(", ")
 }
 
-/// Connects a session that does not outlive us by much.
+/// Opens a session that the server ends soon after the client disconnects.
 async fn connect(config: &Config, options: &SlotCopyOptions) -> Result<Connection, PgError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
     connection.end_with_us().await?;
@@ -266,14 +269,15 @@ pub struct ChunkReader<'a> {
 }
 
 impl ChunkReader<'_> {
-    /// Waits for at least one row and returns all that have arrived, borrowed; what was returned
-    /// before is forgotten. `None` after the last, once the server has said that the command was
-    /// complete: only then is the chunk whole. Cancellation-safe until then.
+    /// Waits for at least one row and returns all that have arrived. They borrow from the read
+    /// buffer until the next call.
+    ///
+    /// Returns `None` once the server has reported the command complete. The chunk is complete only
+    /// then. Cancellation-safe until that point.
     ///
     /// # Errors
     ///
-    /// What the server reports, or a lost connection. Drop the copy then; the real slot has not
-    /// moved.
+    /// After an error, drop the copy. The real slot has not moved.
     pub async fn receive(&mut self) -> Result<Option<Rows<'_>>, PgError> {
         let reader = &mut self.copy.reader;
         reader
@@ -312,7 +316,7 @@ impl ChunkReader<'_> {
         }
     }
 
-    /// Returns the position that the chunk reached: known after the last row.
+    /// Returns the position that the chunk reached, which is known only after the last row.
     #[must_use]
     pub const fn reached(&self) -> Option<Lsn> {
         if self.is_done {
@@ -323,19 +327,20 @@ impl ChunkReader<'_> {
     }
 }
 
-/// Moves the real slot forward to `to`, which must be durable in the log. The server goes to the
-/// end of its WAL at most, and never back; returns where the slot stands.
+/// Advances the real slot to `to`, which must be durable in the change log. The slot never moves
+/// backwards or past the end of the WAL. Returns the slot's new position.
 ///
 /// # Errors
 ///
-/// [`PgError::Server`], for one when the slot is in use.
+/// [`PgError::Server`], for example if the slot is in use.
 pub async fn advance_slot(
     connection: &mut Connection,
     slot: &str,
     to: Lsn,
 ) -> Result<Lsn, PgError> {
     let slot = quote_literal(slot);
-    // The function refuses to go back; a slot that is further already is no error.
+    // The function fails on a backward move, but a slot that is already past `to` is not an error
+    // here.
     let sql = format!(
         "SELECT CASE WHEN confirmed_flush_lsn >= '{to}' THEN confirmed_flush_lsn ELSE \
          (SELECT end_lsn FROM pg_replication_slot_advance(slot_name, '{to}')) END \
@@ -349,12 +354,13 @@ pub async fn advance_slot(
 /// First version with `idle_replication_slot_timeout`.
 const IDLE_TIMEOUT_SINCE: u32 = 180_000;
 
-/// Keeps a slot that has no walsender from being invalidated by `idle_replication_slot_timeout`. Call it every few
-/// seconds: once a quarter of the timeout has passed, it advances the slot to where it is, which restarts the timer.
+/// Keeps a slot that has no walsender from being invalidated by `idle_replication_slot_timeout`.
+/// Call it every few seconds. Once a quarter of the timeout has passed, it advances the slot to its
+/// current position, which restarts the timer.
 ///
 /// # Errors
 ///
-/// [`PgError::Server`], for one when the slot is in use.
+/// [`PgError::Server`], for example if the slot is in use.
 pub async fn keep_slot_active(connection: &mut Connection, slot: &str) -> Result<(), PgError> {
     if connection.server_version() < IDLE_TIMEOUT_SINCE {
         return Ok(());
@@ -368,22 +374,23 @@ pub async fn keep_slot_active(connection: &mut Connection, slot: &str) -> Result
     connection.query(&sql).await.map(drop)
 }
 
-/// How the names of all temporary copies of a slot begin: whoever takes the slot over finds them.
+/// The name prefix of all temporary copies of a slot. An agent that takes over the slot uses it to
+/// find them.
 pub(super) fn copy_prefix(slot: &str) -> String {
     format!("pgcapture_tmp_{:08x}_", name_hash(slot))
 }
 
-/// The name of a temporary copy has to be unique on this server, now.
+/// A temporary copy's name only needs to be unique on this server while the copy exists.
 fn copy_name(slot: &str, backend_pid: i32) -> String {
     format!("{}{backend_pid}", copy_prefix(slot))
 }
 
-/// The key of the advisory lock that a session that catches up holds.
+/// The key of the advisory lock that a catch-up session holds.
 pub(super) fn lock_key(slot: &str) -> String {
     format!("{LOCK_CLASS}, {}", name_hash(slot).cast_signed())
 }
 
-/// FNV-1a: stable over versions and machines.
+/// FNV-1a, which is stable across versions and machines.
 fn name_hash(slot: &str) -> u32 {
     slot.bytes().fold(0x811c_9dc5, |hash, byte| {
         (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
@@ -410,7 +417,7 @@ pub(super) async fn take_lock(
     Err(SlotCopyError::Locked { slot, holder })
 }
 
-/// Asks for the process that holds the lock.
+/// Returns a query for the PID that holds the catch-up lock.
 pub(super) fn holder_query(slot: &str) -> String {
     let key = lock_key(slot);
     let (class, object) = key.split_once(", ").unwrap_or_default();
@@ -421,10 +428,10 @@ pub(super) fn holder_query(slot: &str) -> String {
     )
 }
 
-/// Sorts what stands in the way of every copy from what is wrong with this slot.
+/// Separates errors that prevent any slot copy from errors about this slot.
 fn unavailable(error: PgError) -> SlotCopyError {
     let is_unavailable = error.server_error().is_some_and(|server| {
-        // No free slot, no such function, no right, not supported.
+        // No free slot, undefined function, missing privilege, or unsupported feature.
         ["53400", "42883", "42501", "0A000"].contains(&server.sqlstate.as_str())
     });
     if is_unavailable {

@@ -1,4 +1,5 @@
-//! The SQL of an upgrade: inspect a database, fence it, make it a source, and remove what pgcapture has put there.
+//! The SQL for an upgrade: inspects a database, fences it, turns it into a source, and removes
+//! pgcapture's objects.
 
 mod cleanup;
 mod database;

@@ -1,7 +1,8 @@
-//! The comparison of a replica with its source: all SQL that it takes.
+//! The SQL for comparing a logical replica with its source.
 //!
-//! `side` is a session on either database, `table` what is compared and how it is hashed, `pair` two sessions at one
-//! position, `rows` the merge of the rows that differ. [`crate::verify`] puts them in order.
+//! `side` is a session on either database. `table` defines the compared columns and their hashes.
+//! `pair` holds two sessions at the same position. `rows` merges the rows that differ.
+//! [`crate::verify`] runs these steps.
 
 mod pair;
 mod rows;

@@ -1,7 +1,8 @@
-//! Reads the write-ahead log through a physical walsender, as messages of pgoutput.
+//! Streams the WAL from a physical walsender and turns it into pgoutput messages.
 //!
-//! The engine's [`WalReader`] decides; here are the stream and the questions to the catalog. The stream has no slot of its
-//! own: the logical slot keeps the log, and [`HeldSlot`] moves it. No flushed position is reported, so no commit waits for us.
+//! The engine's [`WalReader`] does the decoding, and this module supplies the stream and the
+//! catalog queries. The stream has no slot of its own: the logical slot retains the WAL, and
+//! [`HeldSlot`] advances it. No flush LSN is reported, so no commit waits for this client.
 
 mod error;
 mod facts;
@@ -24,30 +25,30 @@ pub use self::{
 };
 use super::{Config, Connection, PgError, ReplicationEvent, ReplicationStream};
 
-/// A commit is in the log before others see it: for microseconds, or until a synchronous standby has it.
+/// How long to wait for a commit to become visible. A commit is in the WAL before other sessions
+/// see it, for microseconds or until a synchronous standby has it.
 const VISIBLE_MAX: Duration = Duration::from_secs(2);
 const VISIBLE_LOOK: Duration = Duration::from_millis(2);
 
-/// What to read.
 #[derive(Clone, Debug)]
 pub struct WalOptions {
     /// The logical slot.
     pub slot: String,
-    /// Publication.
     pub publication: String,
-    /// First position wanted; the slot's confirmed position if that is later.
+    /// The requested start LSN. The slot's confirmed LSN is used if it is later.
     pub start: Lsn,
-    /// Bytes of changes of open transactions that are held.
+    /// Maximum bytes of changes to buffer for open transactions.
     pub buffer_bytes_max: usize,
 }
 
-/// See the module. `control` is always the same session for SQL, in the slot's database.
+/// A stream of pgoutput messages decoded from the WAL. Every `control` argument must be the same
+/// SQL session, in the slot's database.
 #[derive(Debug)]
 pub struct WalStream {
-    /// What is made of the bytes.
+    /// Decodes the received bytes.
     pub reader: WalReader,
     stream: ReplicationStream,
-    /// Where the bytes that are not read yet lie in what was received.
+    /// The byte ranges of the received data that have not been decoded yet.
     pieces: VecDeque<Range<usize>>,
     server: WalServer,
     server_end: Lsn,
@@ -57,11 +58,7 @@ pub struct WalStream {
 }
 
 impl WalStream {
-    /// Begins at the slot's restart position.
-    ///
-    /// # Errors
-    ///
-    /// [`WalError`].
+    /// Starts streaming at the slot's restart LSN.
     pub async fn open(
         config: &Config,
         control: &mut Connection,
@@ -95,37 +92,37 @@ impl WalStream {
         })
     }
 
-    /// Returns the position before which every transaction was returned; `None` in the middle of one, and
-    /// until the first wanted one is reached.
+    /// Returns the LSN before which every transaction has been returned. Returns `None` in the
+    /// middle of a transaction, and until the start LSN is reached.
     #[must_use]
     pub fn passed(&self) -> Option<Lsn> {
         Some(self.reader.passed())
             .filter(|passed| *passed >= self.options.start && !self.reader.is_in_transaction())
     }
 
-    /// Returns the end of the server's WAL as last heard.
+    /// Returns the last known end of the server's WAL.
     #[must_use]
     pub const fn server_end(&self) -> Lsn {
         self.server_end
     }
 
-    /// Returns the end of the WAL of whoever sends it, as last heard.
+    /// Returns the last known end of the WAL on the current sender, which may be a standby.
     #[must_use]
     pub const fn sender_end(&self) -> Lsn {
         self.sender_end
     }
 
-    /// Tells whether a standby sends.
     #[must_use]
     pub const fn is_from_standby(&self) -> bool {
         self.is_from_standby
     }
 
-    /// Has a standby send the rest; call it when [`Self::next`] has nothing. Cancellation-safe.
+    /// Switches the stream to a standby. Call this when [`Self::next`] returns `None`.
+    /// Cancellation-safe.
     ///
     /// # Errors
     ///
-    /// Why it cannot; the stream goes on as it was.
+    /// After an error, the stream continues unchanged.
     pub async fn read_from_standby(&mut self, standby: Config) -> Result<(), WalError> {
         self.server
             .check_standby(&standby, &self.options.slot, self.reader.wanted())
@@ -133,20 +130,13 @@ impl WalStream {
         self.begin_anew(Some(&standby)).await
     }
 
-    /// Has the primary send the rest, after an error of a standby too.
-    ///
-    /// # Errors
-    ///
-    /// [`WalError`].
+    /// Switches the stream to the primary. Can also be called after a standby has failed.
     pub async fn read_from_primary(&mut self) -> Result<(), WalError> {
         self.begin_anew(None).await
     }
 
-    /// Waits for more of the log, or a sign of life; call it when [`Self::next`] has nothing. Cancellation-safe.
-    ///
-    /// # Errors
-    ///
-    /// What the server reports, or a lost connection.
+    /// Waits for more WAL or a keepalive. Call this when [`Self::next`] returns `None`.
+    /// Cancellation-safe.
     pub async fn receive(&mut self) -> Result<(), PgError> {
         let mut received = self.stream.receive().await?;
         let all = received.byte_count();
@@ -166,11 +156,7 @@ impl WalStream {
         Ok(())
     }
 
-    /// Returns the next message that what was received makes.
-    ///
-    /// # Errors
-    ///
-    /// [`WalError`].
+    /// Returns the next message that can be decoded from the received WAL.
     #[inline]
     pub async fn next(&mut self, control: &mut Connection) -> Result<Option<&[u8]>, WalError> {
         while let Some(piece) = self.pieces.front_mut() {
@@ -184,7 +170,7 @@ impl WalStream {
             match step? {
                 Step::Message => return Ok(Some(self.reader.message())),
                 Step::Read => drop(self.pieces.pop_front()),
-                // Only the primary is certain to have kept it.
+                // Only the primary is guaranteed to have retained the earlier WAL.
                 Step::Rewind => Box::pin(self.read_from_primary()).await?,
                 Step::Learn(xid) => Box::pin(self.learn(control, xid, true)).await?,
                 Step::LearnIfCommitted(xid) => Box::pin(self.learn(control, xid, false)).await?,

@@ -1,5 +1,5 @@
-//! A node that is alone: its log is the truth. One that is lost is a gap, and one that is old because
-//! other nodes had the source meanwhile is none.
+//! Agent tests for a single node, whose change log is authoritative. A lost change log is a gap. A
+//! change log that is outdated because other nodes owned the source meanwhile is not.
 
 use pgcapture_actors::agent::{AgentHandle, AgentState, Durability};
 use pgcapture_engine::{batch::EntryKind, codes};
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::support::runtime::on_node_runtime;
 
-/// Starts the agent of a node that no other one could replace.
+/// Starts an agent in single-node mode, where no other node can take over.
 fn start_alone(cluster: &mut Cluster, node: usize, epoch: u64) -> AgentHandle {
     let mut spec = cluster.spec(node, epoch);
     spec.durability = Durability::Log;
@@ -26,7 +26,7 @@ fn a_log_that_was_lost_is_a_declared_gap() {
         let cursor = cluster.consume_all();
         cluster.write("INSERT INTO t VALUES (2)").await;
         agent.drain().await;
-        // The other directory is empty, as this one would be.
+        // Node 1's empty directory simulates the loss of node 0's change log.
         let agent = start_alone(&mut cluster, 1, 2);
         let code = code_when(&agent, AgentState::Halted).await;
         assert_eq!(code, codes::source::POSITION_AHEAD.code);
@@ -52,7 +52,7 @@ fn what_is_left_of_a_cluster_goes_on_at_the_slot() {
         }
         let cursor = cluster.consume_all();
         cluster.sql("INSERT INTO t VALUES (3)").await;
-        // Its log ends where the other node took over.
+        // This node's change log ends where the other node took over.
         let agent = start_alone(&mut cluster, 0, 3);
         wait_for(&agent, AgentState::Following).await;
         cluster.write("INSERT INTO t VALUES (4)").await;
@@ -61,7 +61,7 @@ fn what_is_left_of_a_cluster_goes_on_at_the_slot() {
         let ids = cluster.inserted_ids().await;
         assert!(ids.ends_with(&[3, 4]), "{ids:?}");
         agent.drain().await;
-        // It goes on in its own log.
+        // After a restart, the node resumes from its own change log.
         let agent = start_alone(&mut cluster, 0, 4);
         cluster.write("INSERT INTO t VALUES (5)").await;
         assert_eq!(cluster.inserted_ids().await, [ids, vec![5]].concat());
@@ -78,7 +78,7 @@ fn a_node_that_was_alone_hands_an_idle_source_on_without_a_gap() {
         let cursor = cluster.consume_all();
         agent.drain().await;
         assert!(cluster.confirmed().await > cursor.lsn);
-        // Others have joined: from now on the slot is the truth.
+        // Other nodes have joined, so the slot is now authoritative.
         let agent = cluster.start(0, 2);
         cluster.attested_beyond(cursor.lsn).await;
         agent.drain().await;

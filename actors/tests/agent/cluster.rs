@@ -1,4 +1,5 @@
-//! Two nodes with a log each, one slot, and what they agree on: in one process, with a real server.
+//! In-process test cluster: two nodes with one change log each, a shared slot and a fake cluster
+//! state, against a real PostgreSQL server.
 
 use std::{
     ops::Deref,
@@ -28,10 +29,10 @@ use tokio::sync::watch;
 use super::world::{World, open};
 use crate::support::{server::Address as _, wait::watch_for};
 
-/// The cluster of these tests.
+/// The test cluster's ID.
 pub(crate) const OURS: ClusterId = ClusterId(0xC1);
 
-/// What a cluster agrees on about one source.
+/// The fake cluster state for one source.
 #[derive(Debug)]
 pub(crate) struct Agreed {
     config: Config,
@@ -40,18 +41,18 @@ pub(crate) struct Agreed {
     pub(crate) attest_count: AtomicUsize,
     pub(crate) floor: watch::Sender<Option<Checkpoint>>,
     pub(crate) gaps: Mutex<Vec<Gap>>,
-    /// The publication that the source is captured with.
+    /// The OID of the source's publication.
     pub(crate) publication: watch::Sender<Option<u32>>,
-    /// Whether that can be kept.
+    /// Whether the cluster state supports storing the publication's OID.
     pub(crate) keeps_publication: AtomicBool,
-    /// So often that fails.
+    /// The number of attempts to store it that will fail.
     pub(crate) keep_failures: AtomicUsize,
 }
 
 impl Agreed {
     pub(crate) fn behind(&self) -> Behind {
         let behind = self.behind.lock().expect("no test panics under it").clone();
-        // As the state of a cluster finds it.
+        // Use the real cluster state's logic to find the open gap.
         let mut state = State::default();
         state.gaps.insert(String::new(), self.declared());
         let let_go = behind.let_go.clone().map(|it| (String::new(), it));
@@ -60,12 +61,12 @@ impl Agreed {
         Behind { open_gap, ..behind }
     }
 
-    /// The gaps that were declared.
     pub(crate) fn declared(&self) -> Vec<Gap> {
         self.gaps.lock().expect("no test panics under it").clone()
     }
 
-    /// A consumer goes back: from now on this is the least cursor, and it was further.
+    /// Simulates a consumer that seeks backwards. Lowers the low watermark to `to`, and records the
+    /// position that it had reached.
     pub(crate) fn seek(&self, to: Checkpoint) {
         let before = self.floor.send_replace(Some(to));
         let mut behind = self.behind.lock().expect("no test panics under it");
@@ -143,7 +144,7 @@ impl AgentHost for Agreed {
     }
 }
 
-/// It is also a [`World`], whose log is that of the node which is looked at.
+/// Derefs to a [`World`], whose change log is that of the selected node.
 pub(crate) struct Cluster {
     pub(crate) world: World,
     pub(crate) agreed: Arc<Agreed>,
@@ -193,7 +194,7 @@ impl Cluster {
         Arc::clone(self.logs.get(node).expect("one of two nodes"))
     }
 
-    /// From now on the world's questions are about the log of this node.
+    /// Selects the node whose change log the harness inspects.
     pub(crate) fn look_at(&mut self, node: usize) {
         self.world.log = self.log(node);
     }
@@ -209,7 +210,7 @@ impl Cluster {
         }
     }
 
-    /// Captures row 1 on the first node and ends its agent; the consumer has got it.
+    /// Captures row 1 on the first node, marks it as consumed, and drains the agent.
     pub(crate) async fn captured_one(&mut self) -> Checkpoint {
         let agent = self.start(0, 1);
         self.write("INSERT INTO t VALUES (1)").await;
@@ -218,7 +219,7 @@ impl Cluster {
         cursor
     }
 
-    /// Starts the agent of a node and looks at its log.
+    /// Starts a node's agent and selects its change log.
     pub(crate) fn start(&mut self, node: usize, epoch: u64) -> AgentHandle {
         self.start_with(node, self.spec(node, epoch))
     }
@@ -229,14 +230,15 @@ impl Cluster {
         agent::start(spec, host, self.log(node))
     }
 
-    /// Every consumer has got what the log holds now.
+    /// Marks everything in the change log as consumed by every consumer.
     pub(crate) fn consume_all(&self) -> Checkpoint {
         let last = self.log.tail().borrow().last.expect("an entry");
         self.agreed.floor.send_replace(Some(last));
         last
     }
 
-    /// Waits until it is agreed on that everything before a place beyond `lsn` is consumed.
+    /// Waits until the cluster state records that everything before some position after `lsn` has
+    /// been consumed.
     pub(crate) async fn attested_beyond(&self, lsn: Lsn) {
         let is_beyond = |(_, origin): &(Epoch, Option<Origin>)| {
             origin.is_some_and(|origin| origin.resume_lsn > lsn)
@@ -244,7 +246,7 @@ impl Cluster {
         watch_for(self.agreed.attested.subscribe(), is_beyond).await;
     }
 
-    /// Reads the slot under a name and does nothing with it: a client that hangs.
+    /// Simulates a hung client: streams the slot under `application_name` without reading.
     pub(crate) async fn hold_slot(&self, application_name: &str) -> ReplicationStream {
         let config = self.server.config("postgres");
         let config = config.with_application_name(application_name);
@@ -255,7 +257,7 @@ impl Cluster {
         stream.expect("the slot is free")
     }
 
-    /// Who reads the slot.
+    /// Returns the `application_name` of the slot's reader.
     pub(crate) async fn holder(&self) -> Option<String> {
         let sql = "SELECT application_name FROM pg_replication_slots s \
                    JOIN pg_stat_activity a ON a.pid = s.active_pid WHERE slot_name = 's'";

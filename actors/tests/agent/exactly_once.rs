@@ -1,4 +1,4 @@
-//! What is committed is in the log, once.
+//! Tests that every committed change is in the change log exactly once.
 
 use std::sync::{
     Arc,
@@ -54,7 +54,7 @@ fn a_committed_row_reaches_the_log_and_frees_wal() {
     });
 }
 
-/// Answers of the server come while others are still on their way, often several in one read.
+/// Server responses arrive while other requests are in flight, often several in one read.
 #[test]
 fn what_readers_ask_about_an_idle_source_is_told_each_time() {
     on_node_runtime(async {
@@ -62,7 +62,7 @@ fn what_readers_ask_about_an_idle_source_is_told_each_time() {
         let agent = world.start(World::spec());
         wait_for(&agent, AgentState::Following).await;
         for _ in 0..100 {
-            // WAL that brings nothing to the stream.
+            // Generate WAL that contains no captured changes.
             world.sql("SELECT txid_current()").await;
             let at = world.wal_end().await;
             world.log.ask_progress(at);
@@ -97,7 +97,7 @@ fn nothing_is_lost_or_doubled_when_the_server_goes_away() {
     });
 }
 
-/// Sizes at which a backlog of some MiB is read by COPY, in several chunks.
+/// Limits under which a backlog of a few MiB is read with COPY, in several chunks.
 fn by_copy() -> AgentSpec {
     let mut spec = World::spec();
     spec.limits = AgentLimits {
@@ -132,7 +132,8 @@ fn a_backlog_is_read_by_copy_and_then_followed() {
     });
 }
 
-/// The server collects a chunk before it sends any of it, and would go on for nobody.
+/// The server decodes a whole chunk before sending any of it, and would continue after the client
+/// has left.
 #[test]
 fn a_drain_in_the_middle_of_a_chunk_leaves_nothing_behind_on_the_server() {
     on_node_runtime(async {
@@ -147,7 +148,7 @@ fn a_drain_in_the_middle_of_a_chunk_leaves_nothing_behind_on_the_server() {
         wait_for(&agent, AgentState::CatchingUp).await;
         memory.hold();
         wait_for(&agent, AgentState::Blocked).await;
-        // From here on no chunk can be decoded to its end.
+        // This lock keeps any further chunk from being fully decoded.
         let mut holder = world.server.connect("postgres").await;
         let lock = "ALTER PUBLICATION p SET (publish = 'insert, update, delete'); \
                     BEGIN; LOCK TABLE pg_publication";
@@ -186,8 +187,8 @@ fn a_blocked_log_does_not_delay_a_shutdown_of_the_server() {
     });
 }
 
-/// The log has room for all that was read: the reader waits only because it wants to leave its stream, as at a
-/// change of its way of reading.
+/// The change log has room for everything that was read. The reader waits only because it is
+/// leaving its stream, as it does when it switches its read mode.
 #[test]
 fn a_wait_for_the_last_batch_does_not_delay_a_shutdown_of_the_server() {
     on_node_runtime(async {
@@ -225,7 +226,7 @@ fn a_panicking_publisher_is_rebuilt_and_loses_nothing() {
     });
 }
 
-/// A log whose writer panics once, when told.
+/// A change log whose writer panics once, on request.
 #[derive(Debug)]
 struct PanickingLog {
     log: Arc<dyn ChangeLog>,

@@ -1,4 +1,5 @@
-//! A disk that refuses an fsync once: the log stops there, and nothing is lost or doubled.
+//! Tests a single fsync failure: the change log stops at that point, and no change is lost or
+//! duplicated.
 
 use std::{
     fs::File,
@@ -22,8 +23,8 @@ use rustix::io::Errno;
 use super::world::{World, wait_for, wait_for_code};
 use crate::support::{runtime::on_node_runtime, wait::watch_for};
 
-/// Refuses the next sync when told so, as a device with a bad block: what was written stays in the
-/// page cache and looks well. Every later sync succeeds, which proves nothing.
+/// Fails the next sync on request, like a device with a bad block. The written data stays in the
+/// page cache and appears intact. Later syncs succeed, but do not prove that the data is durable.
 #[derive(Debug, Default)]
 struct LyingDisk {
     refuses: AtomicBool,
@@ -60,7 +61,8 @@ fn a_refused_fsync_ends_the_log_and_nothing_behind_it_counts() {
         assert!(trouble.next.contains("kernel log"), "{trouble:?}");
         assert!(trouble.text.contains("cannot sync"), "{trouble:?}");
 
-        // Whatever came meanwhile: durable and confirmed stay where the last good sync was.
+        // Despite later writes, the durable and confirmed positions stay at the last successful
+        // sync.
         world.insert(101..=150).await;
         assert_eq!(world.log.tail().borrow().resume_lsn, tail.resume_lsn);
         assert!(world.confirmed().await <= tail.resume_lsn);

@@ -1,4 +1,5 @@
-//! The log reader in an agent: it takes over from the slot and hands back, and the log does not show it.
+//! Tests that an agent switches between the slot and the WAL reader without any effect on the
+//! change log.
 
 use std::{sync::Arc, time::Duration};
 
@@ -49,7 +50,7 @@ fn the_slot_takes_over_in_the_middle_of_a_transaction_and_the_log_is_the_same() 
                     rows(round * 100_000 + 50_000, 9)
                 ))
                 .await;
-            // The slot has the source for a moment only; the count stays.
+            // The slot is the reader only briefly, so wait for the handover count, which persists.
             watch_for(agent.status(), |it| it.reader.handover_count > round.into()).await;
         }
         watch_for(agent.status(), |it| it.reader.name == "log").await;
@@ -160,7 +161,8 @@ fn a_slot_without_a_walsender_does_not_count_as_idle() {
         let Some(setup) = Server::setup().with_major(18..).unwrap() else {
             return;
         };
-        // Only a checkpoint invalidates a slot, so a slow machine cannot fail this.
+        // Only a PostgreSQL checkpoint invalidates a slot, so a slow machine cannot make this test
+        // fail.
         let setup = setup.settings(&[
             ("idle_replication_slot_timeout", "1s"),
             ("checkpoint_timeout", "1h"),

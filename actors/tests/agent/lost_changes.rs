@@ -1,4 +1,5 @@
-//! What cannot be had any more is declared in the log, and nothing goes on without a decision.
+//! Tests that lost changes are declared as a gap in the change log, and that capture resumes only
+//! after the gap is accepted.
 
 use std::sync::{
     Arc, Mutex,
@@ -15,14 +16,14 @@ use pgcapture_engine::{cluster::Gap, codes};
 use super::world::{World, code_when, wait_for};
 use crate::support::{runtime::on_node_runtime, server::Address as _};
 
-/// An agent that has captured row 1.
+/// Starts an agent and captures row 1.
 async fn captured_one(world: &World) -> AgentHandle {
     let agent = world.start(World::spec());
     world.write("INSERT INTO t VALUES (1, 'one')").await;
     agent
 }
 
-/// Goes on after the gap and captures row 9.
+/// Accepts the gap and captures row 9.
 async fn accept_gap(world: &World, halted: AgentHandle) {
     halted.drain().await;
     let agent = world.start(World::spec());
@@ -40,7 +41,8 @@ async fn accept_gap(world: &World, halted: AgentHandle) {
     agent.drain().await;
 }
 
-/// Drops the slot under the agent, which comes back to it: again until the drop was faster.
+/// Drops the slot while the agent is running. Retries until the drop wins the race with the agent's
+/// reconnect.
 async fn drop_slot(world: &World) {
     let mut connection = world.server.connect("postgres").await;
     while let Err(error) = catalog::drop_slot(&mut connection, "s", true).await {
@@ -125,7 +127,7 @@ fn an_invalidated_slot_is_a_declared_gap() {
     });
 }
 
-/// A node that keeps what it is told, or cannot.
+/// An agent host that records the reported gaps, or fails to when `is_failing` is set.
 #[derive(Debug)]
 struct Recorder {
     config: Config,
@@ -183,7 +185,8 @@ fn a_gap_of_the_log_is_recorded_even_if_a_failure_came_in_between() {
         let gap = host.told().pop().expect("it was told");
         assert_eq!((gap.reason.as_str(), gap.to), ("slot_dropped", None));
 
-        // Another life, as after a crash: the log tells it again, and then its end.
+        // Restart with a fresh host, as after a crash. The gap is reported again from the change
+        // log, followed by its end.
         let host = Recorder::new(&world, false);
         let mut spec = World::spec();
         spec.accepts_gap = true;
@@ -201,7 +204,7 @@ fn a_gap_of_the_log_is_recorded_even_if_a_failure_came_in_between() {
         );
         assert!(closed.to > Some(closed.from), "{closed:?}");
 
-        // Nothing was read since: the same end is told once more.
+        // Nothing has been read since, so the same end is reported again.
         let host = Recorder::new(&world, false);
         let agent = world.start_at(spec, Arc::<Recorder>::clone(&host));
         wait_for(&agent, AgentState::Following).await;

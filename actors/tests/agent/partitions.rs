@@ -1,4 +1,5 @@
-//! pgoutput's faults with partitioned tables and renamed schemas do not reach the change log, or cause a warning.
+//! Tests that pgoutput's bugs with partitioned tables and renamed schemas are either corrected in
+//! the change log or cause a warning.
 
 use std::sync::Arc;
 
@@ -38,7 +39,7 @@ const MIGRATION: &str = "\
 const MIGRATED_ROWS: &str = "public.events:1 app.plain:1 public.events:10 public.events:2 public.renamed:3 \
     app.renamed:4 app.renamed:11 app.plain:2 app.renamed:12 shop.plain:3 shop.renamed:5";
 
-/// Has the agent watch the source's tables.
+/// An agent host that enables watching the source's tables.
 #[derive(Debug)]
 struct WatchingHost(Config);
 
@@ -72,7 +73,7 @@ fn spec(slot: &str, reader: ReaderWish) -> AgentSpec {
     spec
 }
 
-/// Returns a world whose slot `s` is newer than these tables.
+/// Returns a harness whose slot `s` was created after these tables.
 async fn world(setup: ServerSetup, tables: &str, captures_ddl: bool) -> World {
     let world = World::with_server(setup).await;
     world.sql(tables).await;
@@ -125,7 +126,8 @@ async fn inserted(world: &World) -> String {
     rows.collect::<Vec<_>>().join(" ")
 }
 
-/// Reads the same WAL again with each of these, and compares every entry and checkpoint with the world's log.
+/// Reads the same WAL again with each spec, and compares every entry and checkpoint with the
+/// harness's change log.
 async fn is_the_same_with(world: &mut World, specs: impl IntoIterator<Item = AgentSpec>) {
     let (expected, end) = (world.entries().await, world.wal_end().await);
     for spec in specs {

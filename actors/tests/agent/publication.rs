@@ -1,5 +1,5 @@
-//! A publication that is made again while nobody looks, and a gap that waits for a decision: the next
-//! owner declares both, whatever its own log holds.
+//! Tests a publication that is recreated while no agent is running, and a gap that has not been
+//! accepted. The next owner declares both, regardless of its own change log.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -18,14 +18,15 @@ use super::{
 };
 use crate::support::{runtime::on_node_runtime, wait::watch_for};
 
-/// Row 2 is written while there is no publication.
+/// Recreates the publication, writing row 2 while it does not exist.
 async fn remake_publication(world: &World) {
     world.sql("DROP PUBLICATION p").await;
     world.sql("INSERT INTO t VALUES (2)").await;
     world.sql("CREATE PUBLICATION p FOR TABLE t").await;
 }
 
-/// Takes the source to the second node, which must halt with `code`, and goes on after the gap.
+/// Moves the source to the second node, expects it to halt with `code`, then accepts the gap and
+/// resumes.
 async fn halts_and_goes_on(cluster: &mut Cluster, cursor: Option<Checkpoint>, code: &str) {
     let agent = cluster.start(1, 2);
     assert_eq!(code_when(&agent, AgentState::Halted).await, code);
@@ -33,7 +34,7 @@ async fn halts_and_goes_on(cluster: &mut Cluster, cursor: Option<Checkpoint>, co
     let open = cluster.gaps().await;
     let ends: Vec<u64> = open.iter().map(|gap| gap.to_lsn).collect();
     assert_eq!(ends, [0], "{open:?}");
-    // Nothing is passed by coming again.
+    // Restarting does not skip the gap.
     agent.drain().await;
     let agent = cluster.start(1, 3);
     wait_for(&agent, AgentState::Halted).await;
@@ -47,7 +48,7 @@ async fn halts_and_goes_on(cluster: &mut Cluster, cursor: Option<Checkpoint>, co
     assert_eq!(cluster.inserted_ids().await, [9]);
     cluster.consume_all();
     agent.drain().await;
-    // It was passed for every later owner.
+    // The gap stays accepted for every later owner.
     let before = cluster.agreed.declared().len();
     let agent = cluster.start(0, 4);
     wait_for(&agent, AgentState::Following).await;
@@ -80,7 +81,7 @@ fn a_decision_counts_until_the_gap_is_passed() {
         remake_publication(&cluster.world).await;
         let agent = cluster.start(1, 2);
         wait_for(&agent, AgentState::Halted).await;
-        // The slot is made anew, and then nobody agrees on the publication.
+        // The slot is recreated, and then committing the publication's OID fails once.
         cluster.agreed.keep_failures.store(1, Ordering::SeqCst);
         assert!(agent.accept_gap());
         wait_for(&agent, AgentState::Following).await;
@@ -97,14 +98,14 @@ fn a_decision_counts_until_the_gap_is_passed() {
 fn a_publication_that_could_not_be_kept_is_kept_later() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
-        // A state of an earlier version, in a cluster that is being upgraded.
+        // Simulate the cluster state of an earlier version, during an upgrade of the cluster.
         let agreed = Arc::clone(&cluster.agreed);
         agreed.keeps_publication.store(false, Ordering::SeqCst);
         let agent = cluster.start(0, 1);
         cluster.write("INSERT INTO t VALUES (1)").await;
         assert_eq!(*cluster.agreed.publication.borrow(), None);
         agreed.keeps_publication.store(true, Ordering::SeqCst);
-        // It is kept without a new start.
+        // The OID is stored without restarting the agent.
         watch_for(cluster.agreed.publication.subscribe(), Option::is_some).await;
         assert_eq!(agent.status().borrow().state, AgentState::Following);
         agent.drain().await;
@@ -133,7 +134,7 @@ fn a_publication_that_was_altered_is_the_same() {
     });
 }
 
-/// A gap that an owner has declared before it died with its log.
+/// Adds an open gap, as if an owner had declared it and then died along with its change log.
 fn declare_open(agreed: &Agreed, cursor: Checkpoint) {
     let mut gaps = agreed.gaps.lock().expect("no test panics under it");
     gaps.push(Gap {

@@ -1,4 +1,4 @@
-//! A lease that is lost and comes back, and a source that keeps more WAL than it may.
+//! Tests for losing and regaining the lease, and for a source that exceeds its retained WAL limit.
 
 use pgcapture_actors::agent::{AgentState, Lease};
 use pgcapture_engine::{
@@ -30,7 +30,8 @@ async fn until_slot_is_free(world: &World) {
 #[test]
 fn without_the_lease_nothing_is_published_and_the_slot_is_free() {
     on_node_runtime(async {
-        // On a disk, what was accepted under the lease may become durable after it.
+        // Use an in-memory change log. On disk, a batch accepted under the lease may become durable
+        // after the lease is lost.
         let (world, _) = World::in_memory().await;
         let (keeper, spec) = with_lease();
         let agent = world.start(spec);
@@ -44,7 +45,7 @@ fn without_the_lease_nothing_is_published_and_the_slot_is_free() {
         keeper.send_replace(true);
         world.caught_up().await;
         assert_eq!(world.inserted_ids().await, [1, 2]);
-        // A keeper that is gone proves nothing: the same.
+        // Dropping the lease's sender counts as losing the lease.
         drop(keeper);
         wait_for_code(&agent, codes::source::LEASE_LOST.code).await;
         until_slot_is_free(&world).await;
@@ -63,7 +64,7 @@ fn a_lease_lost_inside_a_transaction_leaves_no_half_of_it() {
         world
             .sql("INSERT INTO t SELECT i, repeat('x', 100) FROM generate_series(1, 200000) i")
             .await;
-        // Each look lets through what the log's queue holds, a third of the transaction at most.
+        // Each poll lets one change log queue's worth through, at most a third of the transaction.
         let a_part = async || {
             memory.release();
             memory.hold();
@@ -84,7 +85,8 @@ fn a_lease_lost_inside_a_transaction_leaves_no_half_of_it() {
         );
         keeper.send_replace(true);
         world.caught_up().await;
-        // Contiguous, each once: the order of the log is checked by the reading of it.
+        // Every row appears exactly once, with none missing. Reading the change log also checks its
+        // order.
         assert_eq!(
             world.inserted_ids().await,
             (1..=200_000).collect::<Vec<i64>>()
@@ -101,7 +103,7 @@ fn guard(policy: WalPolicy) -> Option<WalGuard> {
     })
 }
 
-/// More WAL than the guard allows, none of it for us.
+/// Writes more WAL than the guard allows, without any captured changes.
 async fn fill(world: &World) {
     for _ in 0..2 {
         world
@@ -136,9 +138,10 @@ fn the_guard_that_alerts_keeps_the_slot() {
 #[test]
 fn the_guard_that_protects_lets_the_slot_go_with_a_gap() {
     on_node_runtime(async {
-        // The guard does not wait long for a disk to take its gap.
+        // Use an in-memory change log, because the guard waits only briefly for the gap to be
+        // written.
         let (world, _) = World::in_memory().await;
-        // An open transaction keeps the WAL of the slot, whatever is confirmed.
+        // An open transaction makes the slot retain WAL regardless of the confirmed LSN.
         let mut open = world.server.connect("postgres").await;
         open.run("BEGIN; INSERT INTO t VALUES (0)").await;
         let mut spec = World::spec();

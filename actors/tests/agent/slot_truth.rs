@@ -1,5 +1,6 @@
-//! The slot is the truth: consumers hold it, an idle source frees its WAL, a node without the log
-//! starts it anew, and what was let go too early is a gap.
+//! Tests for clusters in which the slot is authoritative. Consumers hold the slot back, an idle
+//! source frees its WAL, a node without the change log starts a new one, and advancing the slot too
+//! early causes a gap.
 
 use std::sync::atomic::Ordering;
 
@@ -21,7 +22,7 @@ use super::{
 };
 use crate::support::{runtime::on_node_runtime, server::stops_at_once, wait::watch_for};
 
-/// WAL that brings nothing to the stream, and its end but for what is not worth attesting.
+/// Writes WAL without captured changes, and returns its end minus the attestation threshold.
 async fn void(world: &World) -> Lsn {
     world
         .sql("CREATE TABLE IF NOT EXISTS elsewhere (v text)")
@@ -32,7 +33,7 @@ async fn void(world: &World) -> Lsn {
     near(world.wal_end().await)
 }
 
-/// Less than a MiB beyond the cursors is not worth an entry of the agreed state.
+/// Progress of less than 1 MiB beyond the committed positions is not recorded in the cluster state.
 const fn near(end: Lsn) -> Lsn {
     Lsn(end.0 - (1 << 20))
 }
@@ -55,7 +56,8 @@ fn consumers_hold_the_slot_and_let_it_go() {
         wait_for(&agent, AgentState::Following).await;
         let last = cluster.consume_all();
         watch_for(agent.status(), |status| status.confirmed_lsn >= last.lsn).await;
-        // Nobody writes to the table any more: the rest is let go once it was attested.
+        // The table is now idle, so the slot advances over the remaining WAL once that has been
+        // attested.
         let end = void(&cluster.world).await;
         let freed = watch_for(agent.status(), |status| status.confirmed_lsn >= end).await;
         assert!(freed.confirmed_lsn <= freed.durable_lsn);
@@ -93,7 +95,7 @@ fn an_idle_source_moves_to_a_node_without_its_log() {
         cluster.write("INSERT INTO t VALUES (11)").await;
         let log = &cluster.log;
         assert!(cluster.next_after(cursor).await.entry_count >= 3);
-        // What lies before is refused, never begun later in silence.
+        // An earlier start position is rejected, never silently moved forward.
         let before = Checkpoint::new(cursor.lsn, cursor.seq - 1);
         let refused = log.open_reader(Start::After(before)).await.err();
         assert!(
@@ -120,7 +122,7 @@ fn a_slot_that_was_moved_over_a_consumer_is_a_gap_behind_it() {
         assert!(agent.accept_gap());
         wait_for(&agent, AgentState::Following).await;
         cluster.write("INSERT INTO t VALUES (9)").await;
-        // The consumer meets the gap right behind what it has got.
+        // The gap comes right after the consumer's committed position.
         let batch = cluster.next_after(cursor).await;
         assert!(batch.span.is_some_and(|(first, _)| first > cursor));
         let gaps = cluster.gaps().await;
@@ -145,7 +147,7 @@ fn a_gap_that_was_accepted_halts_no_later_owner() {
         assert!(agent.accept_gap());
         wait_for(&agent, AgentState::Following).await;
         cluster.write("INSERT INTO t VALUES (2)").await;
-        // The consumer has not read the gap yet when another node, without that log, takes over.
+        // Another node, without this change log, takes over before the consumer has read the gap.
         agent.drain().await;
         let agent = cluster.start(1, 3);
         wait_for(&agent, AgentState::Following).await;
@@ -183,7 +185,7 @@ fn a_consumer_that_went_back_is_refused_by_the_next_owner_and_halts_nothing() {
             matches!(refused, Some(LogError::Removed { .. })),
             "{refused:?}"
         );
-        // The others miss nothing.
+        // The other consumers miss nothing.
         assert_eq!(cluster.inserted_ids().await.last(), Some(&3));
         cluster.next_after(late).await;
         agent.drain().await;
@@ -214,7 +216,7 @@ fn a_budget_that_spills_frees_the_slot_and_tells_the_slow_consumer() {
         let let_go = cluster.agreed.behind().let_go.expect("it is agreed on");
         assert_eq!(let_go.reason, "wal_guard");
         assert!(freed.confirmed_lsn <= let_go.to && let_go.to <= freed.durable_lsn);
-        // On this node the slow consumer reads on as if nothing had happened.
+        // On this node, the slow consumer continues without a gap.
         assert_ne!(cluster.kind_after(slow).await, EntryKind::Gap);
         assert_eq!(cluster.gaps().await.len(), 0);
         agent.drain().await;
@@ -232,7 +234,7 @@ fn a_budget_that_spills_frees_the_slot_and_tells_the_slow_consumer() {
             "{gaps:?} {slow}"
         );
         assert_eq!(cluster.kind_after(slow).await, EntryKind::Gap);
-        // What the alert allows was kept for those who are near.
+        // WAL up to the alert threshold was retained for consumers with little lag.
         let kept: Vec<i64> = (8_001..=11_000).chain([-1]).collect();
         assert_eq!(cluster.inserted_ids().await, kept);
         agent.drain().await;

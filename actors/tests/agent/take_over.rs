@@ -1,4 +1,5 @@
-//! One slot, two agents: the newer epoch gets it, the older one stops for good, nobody else is touched.
+//! Tests for slot takeover between two agents. The newer epoch gets the slot, the older one stops
+//! permanently, and no other client is affected.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,7 +24,8 @@ fn a_newer_agent_takes_the_slot_and_the_older_one_stops_for_good() {
         cluster.insert(1..=100).await;
         cluster.caught_up().await;
         cluster.consume_all();
-        // It is not told anything: a node that was paused and cut off, and is awake again.
+        // The old agent is not notified, like a node that resumes after being paused and
+        // partitioned.
         let new = cluster.start(1, 2);
         wait_for(&new, AgentState::Following).await;
         assert_eq!(
@@ -42,7 +44,8 @@ fn a_newer_agent_takes_the_slot_and_the_older_one_stops_for_good() {
             stale.offset,
             "it writes nothing more"
         );
-        // The last transaction is kept by its cursor.
+        // The committed position holds the slot at the last transaction, so that transaction may be
+        // read again.
         let found = cluster.inserted_ids().await;
         let wanted: Vec<i64> = (1..=200).collect();
         assert!(found == wanted || found == wanted[100..], "{found:?}");
@@ -95,9 +98,9 @@ fn a_killed_agent_and_a_hung_one_are_replaced() {
         cluster.insert(11..=20).await;
         cluster.caught_up().await;
         drop(new);
-        // Between the two a client of epoch 3 that takes nothing any more, with full buffers.
+        // In between, a hung epoch 3 client stops reading, and its buffers fill up.
         let hung = loop {
-            // The walsender of the agent that was dropped is about to end.
+            // Wait for the dropped agent's walsender to exit.
             if cluster.holder().await.is_none() {
                 break cluster.hold_slot("pgcapture/n0/3/000000c1").await;
             }
@@ -180,7 +183,7 @@ fn a_catch_up_of_an_older_epoch_is_ended_with_its_copies() {
         cluster.caught_up().await;
         assert_eq!(cluster.inserted_ids().await.len(), 1_000);
         agent.drain().await;
-        // The other way round: a newer one that catches up.
+        // The reverse case: the session that is catching up has the newer epoch.
         let config = config.with_application_name("pgcapture/n0/7/000000c1");
         let copies = SlotCopies::open(&config, options())
             .await
@@ -200,7 +203,8 @@ fn a_catch_up_of_an_older_epoch_is_ended_with_its_copies() {
 fn a_drained_agent_gives_the_slot_back_at_once() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
-        // A drain waits for its log, and the time of a disk is not the agent's.
+        // A drain waits for the change log. Use in-memory logs, so that disk latency is not
+        // measured.
         for log in &mut cluster.logs {
             *log = MemoryLog::new(Default::default()) as Arc<_>;
         }
@@ -214,7 +218,7 @@ fn a_drained_agent_gives_the_slot_back_at_once() {
             agent.drain().await;
             let took = began.elapsed();
             assert_eq!(cluster.holder().await, None);
-            // A stream that is not ended in order is given up after this time.
+            // A stream that does not stop gracefully times out after this long.
             assert!(took < Duration::from_secs(10), "{took:?}");
             cluster.consume_all();
         }
@@ -230,14 +234,15 @@ fn a_reader_goes_on_where_it_was_on_the_other_node() {
         cluster.caught_up().await;
         old.drain().await;
         let cursor = cluster.consume_all();
-        // The other node has never had a log; nothing is missed between cursor and slot.
+        // The other node has never had a change log. Nothing is lost between the committed position
+        // and the slot.
         let new = cluster.start(1, 2);
         cluster.insert(11..=20).await;
         cluster.caught_up().await;
         let batch = cluster.next_after(cursor).await;
         assert!(batch.span.is_some_and(|(first, _)| first > cursor));
         drop(new);
-        // And back: the log of the first node ends long before the slot.
+        // Move back to the first node, whose change log ends long before the slot's position.
         cluster.insert(21..=30).await;
         let cursor = cluster.consume_all();
         let again = cluster.start(0, 3);

@@ -1,7 +1,8 @@
-//! Changes the owners of a replica's objects.
+//! Changes the ownership of objects on a logical replica.
 //!
-//! A replica with the whole schema follows `REASSIGN OWNED`. One without it lacks the source's roles. If its applier is
-//! a superuser, the unprivileged role `pgcapture_replay` replays DDL, and must own what the replica follows.
+//! A replica that has the whole schema replays `REASSIGN OWNED`. Any other replica lacks the
+//! source's roles. If its applier is a superuser, the unprivileged role `pgcapture_replay` replays
+//! DDL and must therefore own the replicated objects.
 
 use pgcapture_engine::{
     apply::effects::{Effects, Owned},
@@ -18,9 +19,9 @@ use crate::postgres::{
     row::owned,
 };
 
-/// For both of these the session must be settled.
+/// These methods require a session with no statements in flight.
 impl Session {
-    /// Gives the objects of former owners to the roles that own them on the source.
+    /// Transfers the objects of former owners to the roles that own them on the source.
     pub(crate) async fn reassign(&mut self, effects: &Effects) -> Result<(), PgError> {
         let sql = format!(
             "SELECT keyword, (pg_identify_object(classid, objid, 0)).identity, rolname FROM (\n{OWNED}\n) owned \
@@ -45,7 +46,8 @@ impl Session {
         self.run_own_ddl(all).await
     }
 
-    /// Creates the stand-in and gives it these relations with what they need, as far as the session's role owns them.
+    /// Creates the `pgcapture_replay` role and makes it the owner of `relations` and their
+    /// dependencies. Only objects that the session's role owns are transferred.
     pub(crate) async fn hand_over(&mut self, relations: &[TableName]) -> Result<(), PgError> {
         let roots = format!(
             "SELECT 'pg_class'::regclass::oid, to_regclass(name)::oid FROM unnest({}) name",

@@ -1,11 +1,12 @@
-//! Where the appliers of a database stand: the table `pgcapture.sources`, one row a log.
+//! Apply positions, stored in the replica's `pgcapture.sources` table with one row per change log.
 //!
-//! The row is written in the transaction that applies the changes before it, so that it is right whatever
-//! ends a session. It is the row of the Go program, which can read ours and go on, and leaves one that we go on
-//! from: `commit` and `seq` are a position of the *log*, with the source's incarnation above the server's
-//! LSN, as in the keys of a topic. So they order a whole life of the source, and no column more is needed.
+//! The row is written in the same transaction as the changes it covers, so it is correct however a
+//! session ends. The Go implementation uses the same row, so either implementation can resume from
+//! the other's position. `commit` and `seq` are a *change log* position: the source's incarnation
+//! is stored above the server's LSN, as in Pulsar message keys. They therefore order changes across
+//! all incarnations without an extra column.
 //!
-//! One applier serves a database. Whoever holds its [`lock`] may write positions.
+//! A database has one applier. Only the holder of the [`lock`] may write positions.
 
 use pgcapture_engine::{
     checkpoint::Checkpoint,
@@ -20,39 +21,39 @@ use crate::postgres::{
     row::{first_flag, first_text, parsed},
 };
 
-/// The lock that the Go program takes as well.
+/// Advisory lock key, shared with the Go implementation.
 const LOCK_KEY: &str = "('x' || md5(current_database()))::bit(64)::bigint";
 
-/// As the extension of the Go program makes them. It fails on objects that are not its own: they are made
-/// only where it has not been.
+/// Same definition as in the Go implementation's extension. The extension fails on objects that it
+/// does not own, so we create the table only if the extension has not done so.
 const TABLE: &str = "CREATE TABLE pgcapture.sources (id text PRIMARY KEY, commit pg_lsn, seq integer, \
      commit_ts timestamptz, mid bytea, apply_ts timestamptz DEFAULT current_timestamp)";
 
-/// From here PostgreSQL counts its microseconds.
+/// The epoch of PostgreSQL's microsecond timestamps.
 const ORIGIN_OF_TIME: &str = "timestamptz '2000-01-01 00:00:00+00'";
 
-/// How the Go program reads a moment.
+/// The timestamp format that the Go implementation parses.
 const RFC_3339: &str = "'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"'";
 
-/// Up to where a database has the changes of a log.
+/// How far a database has applied a change log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
-    /// The end of the last transaction that it has.
+    /// The end of the last applied transaction.
     pub checkpoint: Checkpoint,
-    /// When that was committed; zero when unknown.
+    /// Commit time of that transaction; zero if unknown.
     pub commit_time: PgTime,
 }
 
 impl Position {
-    /// Returns the position of a database that has every transaction that commits before `lsn` and no other: a
-    /// copy that was made in the snapshot of a slot which starts there.
+    /// Returns the position of a database that contains exactly the transactions committed before
+    /// `lsn`, such as a copy taken in the snapshot of a slot that starts at `lsn`.
     #[must_use]
     pub const fn before(lsn: Lsn) -> Self {
         Self::through(Lsn(lsn.0.saturating_sub(1)))
     }
 
-    /// Returns the position of a database that has every transaction that commits up to and at `lsn`: a standby that
-    /// was promoted there.
+    /// Returns the position of a database that contains every transaction committed at or before
+    /// `lsn`, such as a standby promoted at `lsn`.
     #[must_use]
     pub const fn through(lsn: Lsn) -> Self {
         Self {
@@ -62,30 +63,28 @@ impl Position {
     }
 }
 
-/// The column holds no larger number. Only whole transactions are noted, and the place of the end of one with
-/// more changes does not matter.
+/// The largest value of the `seq` column. Clamping is safe because only whole transactions are
+/// recorded, so the exact `seq` at the end of a larger transaction does not matter.
 const SEQ_MAX: u32 = i32::MAX.unsigned_abs();
 
-/// Why a database cannot be applied to.
+/// Why changes cannot be applied to a database.
 #[derive(Debug, thiserror::Error)]
 pub enum PositionError {
-    /// Another session has the lock.
+    /// Another session holds the apply lock.
     #[error("database \"{database}\" is applied to by {holder}")]
     Held {
-        /// The database.
         database: String,
-        /// Process and `application_name` of the other.
+        /// PID and `application_name` of the session that holds the lock.
         holder: String,
-        /// Its process on the server; 0 when it is gone already.
+        /// The holder's backend PID; 0 if it has already exited.
         backend_pid: i32,
     },
-    /// PostgreSQL, or the way to it.
+    /// A server or connection error.
     #[error(transparent)]
     Postgres(#[from] PgError),
 }
 
 impl PositionError {
-    /// Returns what the error means.
     #[must_use]
     pub fn explanation(&self) -> &'static Explanation {
         match self {
@@ -95,11 +94,11 @@ impl PositionError {
     }
 }
 
-/// Takes the right to apply to the database of a session. It lasts as long as the session.
+/// Takes the database's apply lock, which is held until the session ends.
 ///
 /// # Errors
 ///
-/// [`PositionError::Held`] when another session has it.
+/// [`PositionError::Held`] if another session holds the lock.
 pub async fn lock(connection: &mut Connection) -> Result<(), PositionError> {
     let rows = connection
         .query(&format!("SELECT pg_try_advisory_lock({LOCK_KEY})"))
@@ -128,13 +127,14 @@ pub async fn lock(connection: &mut Connection) -> Result<(), PositionError> {
     })
 }
 
-/// Makes schema and table where they are not. For whoever holds the [`lock`].
+/// Creates the `pgcapture` schema and the position table if they are missing. The caller must hold
+/// the [`lock`].
 ///
 /// # Errors
 ///
-/// What the server refuses: the right to create in the database.
+/// Fails if the role lacks the `CREATE` privilege on the database.
 pub async fn prepare(connection: &mut Connection) -> Result<(), PgError> {
-    // Even with IF NOT EXISTS a schema asks for the right to create one.
+    // CREATE SCHEMA requires the CREATE privilege even with IF NOT EXISTS, so check first.
     let found = "SELECT to_regnamespace('pgcapture') IS NOT NULL, \
                  to_regclass('pgcapture.sources') IS NOT NULL";
     let rows = connection.query(found).await?;
@@ -148,11 +148,11 @@ pub async fn prepare(connection: &mut Connection) -> Result<(), PgError> {
     Ok(())
 }
 
-/// Returns where the log `id` stands; `None` when nobody has applied anything of it.
+/// Returns the applied position of change log `id`, or `None` if nothing has been applied from it.
 ///
 /// # Errors
 ///
-/// A lost connection, or a table that is not there.
+/// Fails if the connection is lost or the position table does not exist.
 pub async fn read(connection: &mut Connection, id: &str) -> Result<Option<Position>, PgError> {
     read_by(&mut connection.wire, id).await
 }
@@ -178,10 +178,12 @@ pub(super) async fn read_by(wire: &mut Wire, id: &str) -> Result<Option<Position
     }))
 }
 
-/// Returns the statement that notes a position, for the transaction of the changes before it.
+/// Returns the statement that stores a position. Run it in the same transaction as the changes that
+/// the position covers.
 ///
-/// The Go program begins to read its topic at the message `mid`, or, where that is a moment in RFC 3339, a second before
-/// it, and drops what the position says it has. So the moment of the commit serves, whatever the log is.
+/// The Go implementation starts reading its topic at message `mid`. If `mid` is an RFC 3339
+/// timestamp, it starts one second earlier and drops the changes that the position already covers.
+/// Storing the commit time in `mid` therefore works for every change log backend.
 #[must_use]
 pub fn write_sql(id: &str, position: &Position) -> String {
     let Checkpoint { lsn, seq } = position.checkpoint;
@@ -200,11 +202,11 @@ pub fn write_sql(id: &str, position: &Position) -> String {
     )
 }
 
-/// Notes a position, in the transaction that is open or in one of its own.
+/// Stores a position, in the open transaction if there is one.
 ///
 /// # Errors
 ///
-/// As for [`read`].
+/// Same as [`read`].
 pub async fn write(
     connection: &mut Connection,
     id: &str,
@@ -213,11 +215,11 @@ pub async fn write(
     connection.query(&write_sql(id, position)).await.map(drop)
 }
 
-/// Forgets a log: for a database that is to be filled anew.
+/// Deletes the position of change log `id`, so that the database can be loaded again from scratch.
 ///
 /// # Errors
 ///
-/// As for [`read`].
+/// Same as [`read`].
 pub async fn forget(connection: &mut Connection, id: &str) -> Result<(), PgError> {
     let id = quote_literal(id);
     let sql = format!("DELETE FROM pgcapture.sources WHERE id = {id}");

@@ -1,11 +1,12 @@
-//! Gives a replayed statement the default privileges that it had on the source.
+//! Replays DDL under the default privileges that were in effect on the source.
 
 use pgcapture_engine::apply::effects::Defaults;
 
 use super::Session;
 use crate::postgres::{PgError, ddl::DEFAULTS, quote_literal, row::owned};
 
-/// Returns a pair of statements for each difference between `here` and `there`: one removes it, the other restores it.
+/// Returns two statements for each difference between `here` (the replica) and `there` (the
+/// source). The first removes the difference and the second restores it.
 const DIFFERENCES: &str = "SELECT CASE WHEN is_granted THEN grants ELSE revokes END, \
       CASE WHEN is_granted THEN revokes ELSE grants END \
      FROM (SELECT *, true AS is_extra FROM (TABLE here EXCEPT TABLE there) a \
@@ -20,8 +21,8 @@ const DIFFERENCES: &str = "SELECT CASE WHEN is_granted THEN grants ELSE revokes 
      AND (grantee_name = '' OR grantee_name IN (SELECT rolname FROM pg_roles)) ORDER BY is_extra DESC";
 
 impl Session {
-    /// Returns a statement between others that set its author's default privileges and restore them. The session must be
-    /// settled.
+    /// Wraps `sql` in statements that set its author's default privileges and then restore them. No
+    /// statements may be in flight.
     pub(crate) async fn with_default_privileges(
         &mut self,
         sql: &str,

@@ -1,6 +1,7 @@
-//! Requests of an operator to an applier: skip the change at which it has halted, or copy a table again.
+//! Operator requests to an applier: skip the change at which it halted, or copy a table again.
 //!
-//! The requests are rows in the replica's database, so they reach whichever node runs the applier next.
+//! Requests are stored as rows in the replica's database, so they reach whichever node runs the
+//! applier next.
 
 use pgcapture_engine::{apply::conflict::Conflict, checkpoint::Checkpoint, dump::TableName};
 
@@ -10,8 +11,8 @@ use crate::postgres::{
     row::{first_flag, first_text, parsed},
 };
 
-/// One row for the conflict at which an applier has halted, and one for each earlier conflict of the same transaction
-/// that is to be skipped.
+/// Holds one row for the conflict at which an applier halted, and one for each earlier conflict in
+/// the same transaction that must be skipped.
 const SKIPS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.skips (source text, commit pg_lsn, seq bigint, \
      message text NOT NULL, is_requested boolean NOT NULL, PRIMARY KEY (source, commit, seq))";
 
@@ -27,12 +28,10 @@ async fn has_table(connection: &mut Connection, name: &str) -> Result<bool, PgEr
     Ok(first_flag(&connection.query(&sql).await?, 0))
 }
 
-/// Marks the statement or change at which the applier `name` has halted as to be skipped, and returns its
-/// description; `None` when the applier has not halted at a conflict. It takes effect when the applier starts again.
+/// Asks the applier `name` to skip the statement or change at which it halted. The request takes
+/// effect when the applier restarts.
 ///
-/// # Errors
-///
-/// When the replica cannot be reached.
+/// Returns a description of the conflict, or `None` if the applier has not halted at one.
 pub async fn request_skip(config: &Config, name: &str) -> Result<Option<String>, PgError> {
     let mut connection = connect(config).await?;
     if !has_table(&mut connection, "pgcapture.skips").await? {
@@ -46,12 +45,8 @@ pub async fn request_skip(config: &Config, name: &str) -> Result<Option<String>,
     Ok(first_text(&rows, 0).map(str::to_owned))
 }
 
-/// Has the applier `name` copy a table again, and returns whether the replica has such a table. Until then the
-/// changes of the table that conflict are passed over.
-///
-/// # Errors
-///
-/// When the replica cannot be reached.
+/// Asks the applier `name` to copy a table again, and returns whether the replica has that table.
+/// Conflicting changes to the table are skipped until it has been copied.
 pub async fn request_recopy(
     config: &Config,
     name: &str,
@@ -74,9 +69,10 @@ pub async fn request_recopy(
     Ok(!marked.is_empty())
 }
 
-/// For both of these the session must be settled and outside a transaction.
+/// These methods require a session with no statements in flight and no open transaction.
 impl Session {
-    /// Returns the entries of the log `id` after `applied` that are to be skipped, and forgets all other rows.
+    /// Returns the checkpoints after `applied` that must be skipped in change log `id`, and deletes
+    /// that log's other rows.
     pub(crate) async fn skips(
         &mut self,
         id: &str,
@@ -97,7 +93,7 @@ impl Session {
         Ok(skips.collect())
     }
 
-    /// Notes the conflict at which the applier of the log `id` halts, for [`request_skip`].
+    /// Records the conflict at which the applier of change log `id` halts, for [`request_skip`].
     pub(crate) async fn note_halt(&mut self, id: &str, conflict: &Conflict) -> Result<(), PgError> {
         let sql = format!(
             "{SKIPS}; INSERT INTO pgcapture.skips VALUES ({}, '{}', {}, {}, false) ON CONFLICT DO NOTHING",

@@ -1,8 +1,8 @@
-//! Runs the source's DDL on a replica, and reports what it did there.
+//! Replays the source's DDL on a logical replica and reports its effects.
 //!
-//! A statement runs inside a `SECURITY DEFINER` function that belongs to its author. Unlike after `SET ROLE`, code in
-//! such a function cannot change its role. Whatever that code leaves in the session is removed before the applier goes
-//! on with its own rights.
+//! Each statement runs inside a `SECURITY DEFINER` function owned by the statement's author. Code
+//! in such a function cannot change its role, which it could after `SET ROLE`. Any session state
+//! that the code leaves is removed before the applier continues with its own privileges.
 
 use pgcapture_engine::apply::{
     ddl::Context,
@@ -18,11 +18,13 @@ use crate::postgres::{
     row::{first_column, first_flag, owned, parsed},
 };
 
-/// The function that runs a statement. Only settings that the event triggers record are taken over. Deferred triggers
-/// are fired inside, or they would run with the applier's rights at commit.
+/// The wrapper function that runs a statement. It applies only the settings that the event triggers
+/// record. It fires deferred triggers itself, because at commit they would run with the applier's
+/// privileges.
 ///
-/// It is replaced each time, because its last owner may have changed it. It is not dropped in between: the server never
-/// frees the compiled form of a dropped function.
+/// The function is replaced on every call, because its previous owner may have changed it. It is
+/// not dropped between calls, because the server never frees the compiled form of a dropped
+/// function.
 const WRAPPER: &str = "CREATE OR REPLACE FUNCTION pg_temp.pgcapture_replay(statement text, settings jsonb, path text) \
      RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $wrapper$ BEGIN \
      PERFORM set_config(key, value, true) FROM jsonb_each_text(settings) WHERE key IN ('TimeZone', 'DateStyle', \
@@ -39,8 +41,9 @@ const TEMPORARY: &str = "SELECT objid::text FROM pg_depend WHERE refclassid = 'p
      AND refobjid = pg_my_temp_schema() UNION ALL SELECT 'wrapper ' || to_regprocedure(\
      'pg_temp.pgcapture_replay(text, jsonb, text)')::oid ORDER BY 1";
 
-/// Lists what the wrapper has dropped, as a part of the query that calls it. That query's snapshot still shows the
-/// objects with their names, while the functions see that they are gone. A dropped object is locked until commit.
+/// Lists the objects that the wrapper dropped. Must be part of the query that calls the wrapper:
+/// that query's snapshot still shows the objects and their names, while catalog functions already
+/// see them as dropped. A dropped object stays locked until commit.
 const DROPPED: &str = "WITH locked AS MATERIALIZED (\
       SELECT coalesce(classid, 'pg_class'::regclass) AS classid, coalesce(objid, relation) AS objid FROM pg_locks \
       WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock' AND locktype IN ('relation', 'object') \
@@ -73,41 +76,41 @@ const ROWS_WRITTEN: &str = "SELECT nspname, relname, written, c.oid FROM pg_clas
       + pg_stat_get_xact_tuples_updated(c.oid) + pg_stat_get_xact_tuples_deleted(c.oid)) a (written) \
      WHERE c.oid >= 16384 AND relkind = 'r' AND relpersistence <> 't' AND nspname <> 'pgcapture' AND written > 0";
 
-/// The settings under which the source prints its facts.
+/// The settings under which the source formats its schema facts.
 const FACT_SETTINGS: &str = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO, MDY'; \
      SET LOCAL IntervalStyle = 'postgres'; SET LOCAL extra_float_digits = 3; SET LOCAL bytea_output = 'hex'; \
      SET LOCAL quote_all_identifiers = off";
 
-/// Rows that a statement has written to a table beside changing the schema.
+/// Rows that a DDL statement wrote to a table as a side effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowsMade {
-    /// Schema of the table.
     pub schema: String,
-    /// Its name.
     pub table: String,
-    /// How many.
     pub count: u64,
     oid: u32,
 }
 
-/// What a statement has done on the replica.
+/// The effects of a replayed statement on the replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replayed {
-    /// The objects that it dropped, without those that are part of another one.
+    /// Dropped objects, excluding those that are part of another object.
     pub dropped: Vec<Dropped>,
-    /// The tables that it wrote to.
+    /// The tables that the statement wrote to.
     pub rows: Vec<RowsMade>,
 }
 
-/// For all of these the session must be settled and inside a transaction.
+/// These methods require a session with an open transaction and no statements in flight.
 impl Session {
-    /// Runs DDL as the role of `context`, or as the session's role when that names none. Without a context it runs a
-    /// message of the Go program's extension, which records no author. Afterwards the session has no prepared
-    /// statements, and no table's guard is valid.
+    /// Runs DDL as the role in `context`, or as the session's role if `context` names none.
+    /// `context` is `None` for DDL captured by the Go implementation's extension, which records no
+    /// author.
+    ///
+    /// Deallocates the session's prepared statements and invalidates every table's guard.
     ///
     /// # Errors
     ///
-    /// [`PgError::Server`] when it fails. The caller rolls back to a savepoint and calls [`Self::forget_prepared`].
+    /// [`PgError::Server`] if the statement fails. The caller must then roll back to a savepoint
+    /// and call [`Self::forget_prepared`].
     pub async fn run_ddl(
         &mut self,
         sql: &str,
@@ -127,7 +130,7 @@ impl Session {
                 self.run_wrapped(sql, context).await?
             }
             None => {
-                // The extension records no path, so this is PostgreSQL's default.
+                // The extension records no search path, so use PostgreSQL's default.
                 self.wire
                     .query("SET search_path = \"$user\", public")
                     .await?;
@@ -136,7 +139,8 @@ impl Session {
                 Vec::new()
             }
         };
-        // In a message of its own: the next one is parsed under the settings that this one restores.
+        // Send this as a separate query, so that the next query is parsed under the restored
+        // settings.
         self.wire.query("RESET ALL").await?;
         self.set_up().await?;
         if context.is_some() {
@@ -165,7 +169,7 @@ impl Session {
             let give = format!("ALTER FUNCTION {SIGNATURE} OWNER TO {role}");
             self.wire.query(&give).await?;
         }
-        // PL/pgSQL refuses SELECT INTO as the last statement of an EXECUTE.
+        // PL/pgSQL rejects SELECT INTO as the last statement of an EXECUTE.
         let statement = quote_literal(&format!("{sql}\n; SELECT"));
         let settings = quote_literal(context.settings.as_deref().unwrap_or("{}"));
         let path = quote_literal(&context.search_path);
@@ -180,8 +184,8 @@ impl Session {
             .map_err(|error| PgError::Protocol(format!("a list of dropped objects: {error}")))
     }
 
-    /// Takes the wrapper back, and removes the cursors and temporary objects that a statement has left.
-    /// `before` is the result of [`TEMPORARY`] before the statement.
+    /// Reclaims ownership of the wrapper, and removes the cursors and temporary objects that a
+    /// statement left. `before` is the result of [`TEMPORARY`] from before the statement.
     async fn clean_up(&mut self, before: &[String]) -> Result<(), PgError> {
         let now = self.wire.query(&format!("CLOSE ALL; {TEMPORARY}")).await?;
         let sql = match first_column(&now) == before {
@@ -202,11 +206,8 @@ impl Session {
         Ok(made.collect())
     }
 
-    /// Returns the facts of each object, in the same order; none for an object that does not exist.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Returns the schema facts of each object, in input order. The list is empty for an object
+    /// that does not exist.
     pub async fn facts(&mut self, objects: &[Object]) -> Result<Vec<Vec<String>>, PgError> {
         let names = objects.iter().enumerate();
         let names = names
@@ -230,11 +231,7 @@ impl Session {
         Ok(facts)
     }
 
-    /// Tells whether a table was made in the open transaction.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Returns whether the table was created in the open transaction.
     pub async fn is_new(&mut self, schema: &str, table: &str) -> Result<bool, PgError> {
         let sql = format!(
             "SELECT EXISTS (SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \

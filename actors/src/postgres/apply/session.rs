@@ -1,7 +1,9 @@
-//! A session that changes are written through; those that do not fit it records in `pgcapture.conflicts`.
+//! The applier's pipelined session on a logical replica. Conflicts are recorded in
+//! `pgcapture.conflicts`.
 //!
-//! Statements go out without waiting for each other's answers; the answers are read meanwhile, so that neither side
-//! waits for the other to read, and are compared with what was expected when the session is settled.
+//! Statements are sent without waiting for earlier responses. Responses are read while sending, so
+//! that neither side blocks on the other. `Session::settle` waits for all responses and reports the
+//! first unexpected one.
 
 #![expect(
     clippy::wildcard_enum_match_arm,
@@ -32,14 +34,16 @@ use crate::postgres::{
     row::{Row, first_flag, first_parsed, first_text},
 };
 
-/// Triggers and foreign keys have done their work on the source. A commit need not wait for the disk: the position
-/// is lost together with the rows that it tells of, and they are applied again.
+/// Session settings for applying changes. Triggers and foreign keys are off because they already
+/// ran on the source. Asynchronous commit is safe: a crash loses the position together with the
+/// rows it covers, and those rows are applied again.
 const ROLE: &str = "SET session_replication_role = replica; SET synchronous_commit = off; \
      SET row_security = off; SET check_function_bodies = off; SET default_transaction_read_only = off; \
      SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off; \
      SET xmloption = content; SET search_path = pg_catalog, pg_temp; SET pgcapture.replaying = on";
 
-/// Rows are found by their keys, however small a table was when a statement was planned.
+/// Planner settings that force key lookups, even if a table was small when the statement was
+/// planned.
 const PLANS: [(&str, &str); 6] = [
     ("plan_cache_mode", "force_generic_plan"),
     ("enable_seqscan", "off"),
@@ -49,69 +53,69 @@ const PLANS: [(&str, &str); 6] = [
     ("max_parallel_workers_per_gather", "0"),
 ];
 
-/// The settings that the session has changed since its login, as a statement that changes them again.
+/// Builds a statement that reapplies the settings changed in this session since login.
 const CHANGED_SETTINGS: &str = "SELECT 'SELECT ' || concat(string_agg(\
      format('pg_catalog.set_config(%L, %L, false)', name, setting), ', ')), \
      current_setting('is_superuser')::boolean FROM pg_catalog.pg_settings WHERE source = 'session'";
 
-/// Records of conflicts that stay; the oldest go first.
+/// Maximum number of conflict records. The oldest are deleted first.
 const CONFLICTS_KEPT_MAX: u32 = 100_000;
 
 const CONFLICTS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.conflicts (\
      id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, at timestamptz NOT NULL DEFAULT now(), \
      source text, commit pg_lsn, seq bigint, action text, table_name text, key text, code text, message text)";
 
-/// Returns a SQL array of texts.
+/// Returns a SQL `text[]` expression.
 pub(super) fn array_sql(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let texts = texts.into_iter().map(|it| quote_literal(it.as_ref()));
     format!("ARRAY[{}]::text[]", Vec::from_iter(texts).join(", "))
 }
 
-/// The database that is applied to.
+/// A connection to the database that changes are applied to.
 #[derive(Debug)]
 pub struct Session {
     pub(super) wire: Wire,
     outbox: Outbox,
     backend_pid: i32,
-    /// The first thing that did not go as expected since the session was settled.
+    /// The first unexpected response since the last call to `settle`.
     fault: Option<Fault>,
-    /// The last row that came.
+    /// The last data row received.
     row: Row,
     is_superuser: bool,
-    /// Restores what was set between login and [`Self::set_up`].
+    /// Restores the settings that were changed between login and [`Self::set_up`].
     settings_sql: String,
     pub(super) muting: Muting,
-    /// The database has the source's owners. Otherwise a superuser gives guarded tables to the stand-in.
+    /// Whether objects have the same owners as on the source. If not, a superuser session transfers
+    /// guarded tables to the `pgcapture_replay` role.
     pub(crate) has_owners: bool,
 }
 
-/// Why what was sent is not done.
+/// Why the pipelined statements did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
-    /// The way to the server.
+    /// The connection failed.
     #[error(transparent)]
     Lost(#[from] PgError),
-    /// The server refused a statement.
+    /// The server rejected a statement.
     #[error("PostgreSQL: {0}")]
     Refused(Box<ServerError>),
-    /// A statement found another number of rows.
+    /// A statement affected an unexpected number of rows.
     #[error("{found} rows instead of {expected}")]
     Rows {
-        /// How many there should be.
         expected: u64,
-        /// How many there were.
         found: u64,
     },
 }
 
 impl Session {
-    /// Connects, takes the right to apply to the database, and makes the session ready. `former` is the server's
-    /// process of the session before, which ends if it still holds that right: its connection may have been lost
-    /// without the server's knowledge.
+    /// Connects, takes the database's apply lock and configures the session.
+    ///
+    /// `former` is the backend PID of the previous session. That backend is terminated if it still
+    /// holds the lock, because the server may not have noticed that its connection was lost.
     ///
     /// # Errors
     ///
-    /// [`PositionError`], also for a role that may not apply.
+    /// Also fails if the role lacks the privileges to apply changes.
     pub async fn open(
         config: &Config,
         id: &str,
@@ -163,12 +167,12 @@ impl Session {
         self.wire.query(&sql).await.map(drop)
     }
 
-    /// Returns the statements after which queries are planned as in any session, until [`Self::set_up`].
+    /// Returns statements that restore default query planning until the next [`Self::set_up`].
     pub(super) fn usual_plans_sql() -> String {
         PLANS.map(|(name, _)| format!("RESET {name}; ")).concat() + "RESET row_security"
     }
 
-    /// Runs statements at once. The session must be settled.
+    /// Runs the statements immediately, outside the pipeline. No statements may be in flight.
     pub(super) async fn run_all(&mut self, statements: &[String]) -> Result<(), PgError> {
         if !statements.is_empty() {
             self.wire.query(&statements.join("; ")).await?;
@@ -176,14 +180,14 @@ impl Session {
         Ok(())
     }
 
-    /// Tells whether the session's role is a superuser.
     #[must_use]
     pub const fn is_superuser(&self) -> bool {
         self.is_superuser
     }
 
-    /// Marks what is written as replicated, so that whoever reads this database can leave it out. Without the right
-    /// to it, or room for it on the server, changes are applied all the same.
+    /// Sets a replication origin, so that readers of this database can filter out the applied
+    /// changes. Changes are still applied if the role lacks the privilege or the server has no room
+    /// for another origin.
     async fn mark_origin(&mut self, id: &str) -> Result<(), PgError> {
         let origin = quote_literal(&format!("pgcapture_{id}"));
         let sql = format!(
@@ -208,33 +212,28 @@ impl Session {
         }
     }
 
-    /// Returns the server's process.
     #[must_use]
     pub const fn backend_pid(&self) -> i32 {
         self.backend_pid
     }
 
-    /// Returns where the log `id` stands.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Returns the applied position of change log `id`.
     pub async fn position(&mut self, id: &str) -> Result<Option<Position>, PgError> {
         position::read_by(&mut self.wire, id).await
     }
 
-    /// Returns where statements are put. They go out with [`Self::send`] and [`Self::settle`].
+    /// Returns the statement queue, which [`Self::send`] and [`Self::settle`] flush.
     pub fn statements(&mut self) -> &mut impl Statements {
         &mut self.outbox
     }
 
-    /// Puts the begin of a transaction.
+    /// Queues `BEGIN`.
     pub fn begin(&mut self) {
         let sql = "BEGIN ISOLATION LEVEL READ COMMITTED";
         self.outbox.query(sql, &[Expected::Done]);
     }
 
-    /// Puts a position and the end of the transaction.
+    /// Queues the position update and `COMMIT`.
     pub fn commit(&mut self, id: &str, position: &Position) {
         for statement in self.muting.restore() {
             self.run(&statement);
@@ -244,11 +243,7 @@ impl Session {
             .query(&sql, &[Expected::Rows(1), Expected::Commit]);
     }
 
-    /// Returns where the server's WAL ends, and up to where it is on disk. The session must be settled.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Returns the server's WAL insert LSN and flush LSN. No statements may be in flight.
     pub async fn wal(&mut self) -> Result<(Lsn, Lsn), PgError> {
         let sql = "SELECT pg_current_wal_insert_lsn(), pg_current_wal_flush_lsn()";
         let rows = self.wire.query(sql).await?;
@@ -256,27 +251,24 @@ impl Session {
         Ok((lsn(0), lsn(1)))
     }
 
-    /// Waits until the server ends the session. Cancellation-safe; the session must be settled.
-    ///
-    /// # Errors
-    ///
-    /// Always: why it has ended.
+    /// Waits until the server closes the session, and returns the reason as an error.
+    /// Cancellation-safe. No statements may be in flight.
     pub async fn ended(&mut self) -> Result<Infallible, PgError> {
         loop {
             self.answer().await?;
         }
     }
 
-    /// Puts a statement of which only the success matters.
+    /// Queues a statement whose result is checked only for success.
     pub fn run(&mut self, sql: &str) {
         self.outbox.query(sql, &[Expected::Done]);
     }
 
-    /// Sends what was put, and reads the answers that come meanwhile.
+    /// Sends the queued statements, and reads the responses that arrive meanwhile.
     ///
     /// # Errors
     ///
-    /// A lost connection. What the server refuses shows when the session is settled.
+    /// Fails if the connection is lost. A rejected statement is reported later, by `settle`.
     pub async fn send(&mut self) -> Result<(), PgError> {
         let mut bytes = mem::take(&mut self.outbox.bytes);
         let transport = self.wire.transport.clone();
@@ -294,11 +286,11 @@ impl Session {
         Ok(())
     }
 
-    /// Sends what was put and waits for all answers.
+    /// Sends the queued statements and waits for all responses.
     ///
     /// # Errors
     ///
-    /// [`Fault`]: the first thing that did not go as expected.
+    /// Returns the first unexpected response as a [`Fault`].
     pub async fn settle(&mut self) -> Result<(), Fault> {
         if self
             .outbox
@@ -315,16 +307,16 @@ impl Session {
         self.fault.take().map_or(Ok(()), Err)
     }
 
-    /// Takes one message of the server. Cancellation-safe.
+    /// Reads and handles one server message. Cancellation-safe.
     async fn answer(&mut self) -> Result<(), PgError> {
         let frame = self.wire.frame().await?;
-        // Rows are written by the thousand: only these three say how it went.
+        // Rows are written by the thousand, so parse only the messages that carry a result.
         if !matches!(frame.tag, b'C' | b'D' | b'E' | b'Z') {
             return Ok(());
         }
         let fault = match parse(frame)? {
             Message::ErrorResponse(body) => match server_error(&body) {
-                // The server ends the session.
+                // The server is closing the session.
                 PgError::Server(error) if error.severity != "ERROR" => {
                     return Err(PgError::Server(error));
                 }
@@ -332,7 +324,7 @@ impl Session {
                 error => return Err(error),
             },
             Message::ReadyForQuery(_) => {
-                // After an error the statements up to here have no answer.
+                // After an error, the server skips all statements up to this sync point.
                 while let Some(expected) = self.outbox.expected.pop_front() {
                     if expected == Expected::Ready {
                         break;
@@ -371,27 +363,19 @@ impl Session {
         Ok(())
     }
 
-    /// Rolls the transaction back, whatever was put or failed in it.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Rolls back the transaction, including any queued or failed statements.
     pub async fn roll_back(&mut self) -> Result<(), PgError> {
         match self.settle().await {
             Err(Fault::Lost(error)) => Err(error),
             Ok(()) | Err(Fault::Refused(_) | Fault::Rows { .. }) => {
                 self.wire.query("ROLLBACK").await?;
-                // What was to be prepared behind an error is not.
+                // Statements that were queued for preparation after an error were never prepared.
                 self.forget_prepared().await
             }
         }
     }
 
-    /// Returns what a table is; `None` when there is none of that name. The session must be settled.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Describes a table, or returns `None` if it does not exist. No statements may be in flight.
     pub async fn describe(&mut self, schema: &str, name: &str) -> Result<Option<Table>, PgError> {
         tables::describe(&mut self.wire, schema, name).await
     }
@@ -420,7 +404,8 @@ impl Session {
         Ok(Some(table))
     }
 
-    /// Gives a guarded table to the stand-in if that is due. PostgreSQL rebuilds the indexes as the table's owner.
+    /// Transfers a guarded table to the `pgcapture_replay` role if necessary, because PostgreSQL
+    /// rebuilds the indexes as the table's owner.
     pub(crate) async fn before_truncate(&mut self, name: &TableName) -> Result<(), PgError> {
         if self.has_owners || !self.is_superuser {
             return Ok(());
@@ -437,11 +422,11 @@ impl Session {
         guard::prepare(wire, muting, name, is_omitted, self.has_owners).await
     }
 
-    /// Returns values as text; each has its length before it. The session must be settled.
+    /// Converts length-prefixed `values` to text. No statements may be in flight.
     ///
     /// # Errors
     ///
-    /// [`Fault::Refused`] when they are not of these types.
+    /// [`Fault::Refused`] if the values are not of the given types.
     pub async fn texts(&mut self, types: &[u32], values: &[u8]) -> Result<Row, Fault> {
         self.row.clear();
         self.outbox.ask_texts(types, values);
@@ -449,29 +434,22 @@ impl Session {
         Ok(mem::take(&mut self.row))
     }
 
-    /// Lets go of the statements that the session has prepared. It must be settled.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Deallocates the session's prepared statements. No statements may be in flight.
     pub async fn forget_prepared(&mut self) -> Result<(), PgError> {
         self.outbox.forget_prepared();
         self.wire.query("DEALLOCATE ALL").await.map(drop)
     }
 }
 
-/// The record of changes that did not fit: `pgcapture.conflicts`, written in the transaction that goes on without them.
+/// Conflicting changes are recorded in `pgcapture.conflicts`, in the same transaction that skips
+/// them.
 impl Session {
-    /// Makes the table where it is not. The session must be settled.
-    ///
-    /// # Errors
-    ///
-    /// What the server refuses.
+    /// Creates the conflicts table if it is missing. No statements may be in flight.
     pub async fn prepare_conflicts(&mut self) -> Result<(), PgError> {
         self.wire.query(CONFLICTS).await.map(drop)
     }
 
-    /// Puts the record of a conflict of the log `id`.
+    /// Queues an insert that records a conflict from change log `id`.
     pub fn record(&mut self, id: &str, conflict: &Conflict) {
         let Conflict {
             at,

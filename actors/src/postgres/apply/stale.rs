@@ -1,7 +1,8 @@
-//! Tables of a replica whose rows are not those of the source, and how they are copied again.
+//! Tracks and re-copies stale tables: replica tables whose rows differ from the source's.
 //!
-//! `pgcapture.stale_tables` names them by OID, which outlives a new name, and is written with the position. One that
-//! the source does not publish stays there and is not due.
+//! `pgcapture.stale_tables` lists them by OID, which survives a rename, and is written in the same
+//! transaction as the position. A table that the source does not publish stays listed, but is not
+//! due for copying.
 
 use pgcapture_engine::{apply::ddl::Context, coverage::sql_name, dump::TableName, lsn::Lsn};
 
@@ -16,12 +17,12 @@ use crate::postgres::{
 
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.stale_tables (relid oid PRIMARY KEY, is_due boolean NOT NULL)";
 
-/// Forgets those that were dropped, and lists those that wait.
+/// Removes dropped tables from the list, then selects the tables that are due for copying.
 const DUE: &str = "DELETE FROM pgcapture.stale_tables WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = relid); \
      SELECT relid, nspname, relname FROM pgcapture.stale_tables JOIN pg_class c ON c.oid = relid \
      JOIN pg_namespace n ON n.oid = relnamespace WHERE is_due";
 
-/// A moment of the source that stale tables are to be copied from.
+/// A snapshot of the source from which stale tables are copied.
 #[derive(Debug)]
 pub struct Refill {
     snapshot: Snapshot,
@@ -30,12 +31,8 @@ pub struct Refill {
 }
 
 impl Refill {
-    /// Takes a snapshot, and commits a transaction after it: that tells whoever reads the log that nothing before the
-    /// snapshot is missing.
-    ///
-    /// # Errors
-    ///
-    /// What the source refuses.
+    /// Takes a snapshot and then commits a marker transaction. The marker tells readers of the
+    /// change log that they have every change before the snapshot.
     pub async fn take(config: &Config, publication: &str) -> Result<Self, CopyError> {
         let snapshot = Snapshot::take(config).await?;
         let mut source = snapshot.join(config).await?;
@@ -52,14 +49,15 @@ impl Refill {
         })
     }
 
-    /// Returns the server's LSN before which it holds every commit.
+    /// Returns the snapshot's server LSN. The snapshot contains every commit before this LSN.
     #[must_use]
     pub const fn at(&self) -> Lsn {
         self.snapshot.at()
     }
 }
 
-/// Returns a query for the tables that hold the rows of one.
+/// Returns a query for the heaps that store a table's rows: the table itself or its leaf
+/// partitions.
 fn heaps_sql(table: &TableName) -> String {
     let table = format!("to_regclass({})", quote_literal(&sql_name(table)));
     format!(
@@ -68,8 +66,8 @@ fn heaps_sql(table: &TableName) -> String {
     )
 }
 
-/// Returns a statement that lists a table as stale, and returns a row for each of its heaps. A table that is due stays
-/// due.
+/// Returns a statement that marks a table as stale and returns one row per heap. A table that is
+/// already due for copying stays due.
 pub(super) fn mark_sql(table: &TableName, is_due: bool) -> String {
     format!(
         "INSERT INTO pgcapture.stale_tables AS s SELECT oid, {is_due} FROM ({}) heaps \
@@ -78,11 +76,14 @@ pub(super) fn mark_sql(table: &TableName, is_due: bool) -> String {
     )
 }
 
-/// Returns a query for the statements that drop the `NOT VALID` constraints which the old rows of a table may violate
-/// (second column true), and for those that restore them. An inherited constraint is dropped where it is defined.
-/// Without a table it selects the constraints of all domains.
-/// The third column names the role to run a statement as, if it evaluates the constraint and that is another role. No
-/// owner could alter a hierarchy of tables that has several, or a table in a schema that it may not use.
+/// Returns a query that generates statements to drop and restore the `NOT VALID` constraints that a
+/// table's old rows may violate. The second column is true for the drop statements. An inherited
+/// constraint is dropped on the table that defines it. If `relid` is `None`, the query covers the
+/// constraints of all domains.
+///
+/// The third column names the role to run a statement as, if the statement evaluates the constraint
+/// and the owner is not the current role. It is NULL if no owner could run the statement: in a
+/// table hierarchy with several owners, or in a schema that the owner may not use.
 fn lax_constraints_sql(relid: Option<u32>) -> String {
     let relid = relid.map_or_else(|| "NULL".to_owned(), |oid| oid.to_string());
     format!(
@@ -119,20 +120,20 @@ fn lax_constraints_sql(relid: Option<u32>) -> String {
     )
 }
 
-/// For all of these the session must be settled.
+/// These methods require a session with no statements in flight.
 impl Session {
-    /// Makes the list where it is not.
+    /// Creates `pgcapture.stale_tables` if it is missing.
     pub(crate) async fn prepare_stale(&mut self) -> Result<(), PgError> {
         self.wire.query(TABLE).await.map(drop)
     }
 
-    /// Tells whether a table waits to be copied.
+    /// Returns whether any table is due for copying.
     pub(crate) async fn has_stale(&mut self) -> Result<bool, PgError> {
         Ok(!self.wire.query(DUE).await?.is_empty())
     }
 
-    /// Lists a table as stale, if there is one of that name. One that is not due is not copied: the source does not
-    /// publish it.
+    /// Marks a table as stale, if it exists. `is_due` is false for a table that the source does not
+    /// publish, which is not copied.
     pub(crate) async fn mark_stale(
         &mut self,
         table: &TableName,
@@ -141,7 +142,7 @@ impl Session {
         self.wire.query(&mark_sql(table, is_due)).await.map(drop)
     }
 
-    /// Tells whether a table is partitioned or is a partition.
+    /// Returns whether a table is partitioned or is a partition.
     pub(crate) async fn is_in_partition_tree(
         &mut self,
         table: &TableName,
@@ -151,13 +152,13 @@ impl Session {
         Ok(!self.wire.query(&sql).await?.is_empty())
     }
 
-    /// Returns the files of all partitions.
+    /// Returns the `relfilenode` of every partition.
     pub(crate) async fn partition_files(&mut self) -> Result<Vec<String>, PgError> {
         let sql = "SELECT relfilenode FROM pg_class WHERE relispartition AND relkind = 'r'";
         Ok(first_column(&self.wire.query(sql).await?))
     }
 
-    /// Returns the partitions that have rows in a file which is not among `known`.
+    /// Returns the non-empty partitions whose `relfilenode` is not in `known`.
     pub(crate) async fn filled_partitions(
         &mut self,
         known: &[String],
@@ -176,7 +177,8 @@ impl Session {
         Ok(names.collect())
     }
 
-    /// Deletes the rows of all stale tables, which become due. No hook may be disabled.
+    /// Deletes the rows of all stale tables and marks the tables as due for copying. No trigger or
+    /// rule may be muted when this is called.
     pub(crate) async fn empty_stale_tables(&mut self) -> Result<(), PgError> {
         let stale = "SELECT nspname, relname FROM pgcapture.stale_tables JOIN pg_class c ON c.oid = relid \
                      JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'r'";
@@ -195,7 +197,8 @@ impl Session {
         self.run_all(&statements).await
     }
 
-    /// Tells whether a table, or a partition of it, is stale. It is due afterwards: its changes show that it is published.
+    /// Returns whether a table or one of its partitions is stale. If so, marks it as due for
+    /// copying, because receiving its changes proves that it is published.
     pub(crate) async fn confirm_stale(&mut self, table: &TableName) -> Result<bool, PgError> {
         let listed = format!("relid IN ({})", heaps_sql(table));
         let sql = format!(
@@ -205,8 +208,9 @@ impl Session {
         Ok(!self.wire.query(&sql).await?.is_empty())
     }
 
-    /// Replaces the rows of every table that waits, each in a transaction of its own. The database must have exactly
-    /// the transactions before the snapshot. Afterwards no table's guard is valid.
+    /// Replaces the rows of every table that is due, using one transaction per table. The database
+    /// must contain exactly the transactions committed before the snapshot. Invalidates every
+    /// table's guard.
     pub(crate) async fn refill(&mut self, mut from: Refill) -> Result<(), CopyError> {
         let writing = || CopyError::on_target("copy a table again");
         for row in self.wire.query(DUE).await.map_err(writing())? {
@@ -240,7 +244,8 @@ impl Session {
             if guard.is_some() {
                 statements.extend(muting.before_ddl());
             }
-            // Not TRUNCATE: readers keep their rows, and other tables may refer to this one.
+            // Use DELETE, not TRUNCATE: concurrent readers must still see the old rows, and other
+            // tables may reference this one.
             statements.push(delete_sql(guard.as_ref(), &name));
             statements.push(format!(
                 "DELETE FROM pgcapture.stale_tables WHERE relid = {relid}"
@@ -262,8 +267,8 @@ impl Session {
         Ok(())
     }
 
-    /// Drops the `NOT VALID` constraints of all domains, and returns the rows for [`Self::restore_constraints`]. No hook may be
-    /// disabled.
+    /// Drops the `NOT VALID` constraints of all domains, and returns the rows to pass to
+    /// [`Self::restore_constraints`]. No trigger or rule may be muted when this is called.
     pub(crate) async fn drop_lax_domain_checks(&mut self) -> Result<Vec<Row>, PgError> {
         let lax = self.wire.query(&lax_constraints_sql(None)).await?;
         let (drops, restores): (Vec<_>, Vec<_>) = lax.into_iter().partition(|row| flag(row, 1));
@@ -271,7 +276,8 @@ impl Session {
         Ok(restores)
     }
 
-    /// Runs rows of [`lax_constraints_sql`], each as its role.
+    /// Runs the statements generated by [`lax_constraints_sql`], each as the role that its row
+    /// names.
     pub(crate) async fn restore_constraints(&mut self, rows: &[Row]) -> Result<(), PgError> {
         for row in rows {
             let Some(role) = text(row, 2) else {

@@ -1,4 +1,4 @@
-//! What the database says of a table that is applied to.
+//! Reads the definition of a replica's target table from the catalog.
 
 use std::collections::HashMap;
 
@@ -15,8 +15,9 @@ use crate::postgres::{
     row::{flag, owned, parsed, text},
 };
 
-/// One row a column; one without a name for a table without columns. The key is the primary one, else the replica
-/// identity, else another unique index on columns that are never NULL.
+/// Returns one row per column, or a single row with a NULL name for a table without columns. The
+/// key is the primary key, else the replica identity index, else another unique index on `NOT NULL`
+/// columns.
 const COLUMNS: &str = "SELECT a.attname, a.atttypid, t.typarray, format_type(a.atttypid, NULL), \
      a.attgenerated <> '', a.attidentity = 'a', \
      a.attnum = ANY ((k.indkey::int2[])[0:k.indnkeyatts - 1]), c.relkind = 'p', \
@@ -45,7 +46,7 @@ const COLUMNS: &str = "SELECT a.attname, a.atttypid, t.typarray, format_type(a.a
       WHERE a.atttypid >= 16384 AND oprnamespace <> 'pg_catalog'::regnamespace LIMIT 1) q (operator, type_name) ON true \
      WHERE c.relkind IN ('r', 'p')";
 
-/// Returns what a table is; `None` when there is none of that name.
+/// Describes a table, or returns `None` if it does not exist.
 pub(super) async fn describe(
     wire: &mut Wire,
     schema: &str,
@@ -101,7 +102,7 @@ pub(super) async fn describe(
     }))
 }
 
-/// Replaces the types of a guarded table's columns by those as which their values are bound.
+/// Replaces the column types of a guarded table with the types used to bind its values.
 pub(super) async fn use_bound_types(
     wire: &mut Wire,
     muting: &Muting,
@@ -122,7 +123,7 @@ pub(super) async fn use_bound_types(
     Ok(())
 }
 
-/// Returns what types are made of, with all that those are made of.
+/// Returns the component types of `types`, recursively.
 async fn made_of(wire: &mut Wire, types: &[u32]) -> Result<HashMap<u32, MadeOf>, PgError> {
     let types: Vec<_> = types.iter().map(u32::to_string).collect();
     let sql = format!(

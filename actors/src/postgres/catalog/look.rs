@@ -1,7 +1,7 @@
-//! Everything that an agent must know before it takes a slot, in one round trip.
+//! Probes a source in one round trip for everything that an agent needs before it takes a slot.
 //!
-//! A take-over stands between the death of one agent and the next change, so its questions go to the
-//! server together. Each answer has a letter in front that says which question it belongs to.
+//! Takeover time delays the next change after an agent dies, so the queries are sent together. Each
+//! result row starts with a letter that identifies its query.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,34 +16,29 @@ use crate::postgres::{
     row::{Row, owned, parsed, text},
 };
 
-/// What a look at a source has found.
+/// The result of probing a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceLook {
-    /// `minimal`, `replica`, `logical`.
+    /// The `wal_level` setting: `minimal`, `replica` or `logical`.
     pub wal_level: String,
-    /// Where WAL is written and safe; on a standby, replayed.
+    /// The WAL flush LSN; on a standby, the replay LSN.
     pub flush_lsn: Lsn,
-    /// Made with the server's data directory, and kept by every copy of it.
+    /// Assigned when the data directory is created, and shared by every copy of it.
     pub system_identifier: u64,
-    /// The timeline that is written; 0 on a standby.
+    /// The current timeline; 0 on a standby.
     pub timeline: u32,
-    /// Identity of the publication; `None` when there is none of that name.
+    /// `None` if the publication does not exist.
     pub publication_oid: Option<u32>,
-    /// Its comment, which may say who reads the slot.
+    /// The publication's comment, which may identify the slot's reader.
     pub publication_comment: Option<String>,
-    /// The slot; `None` when there is none of that name.
+    /// `None` if the slot does not exist.
     pub slot: Option<SlotState>,
-    /// Everyone who reads it.
+    /// Every session that is reading the slot.
     pub holders: Vec<SlotHolder>,
-    /// Whom commits wait for.
+    /// The synchronous replication state.
     pub standbys: Standbys,
 }
 
-/// Looks at a source.
-///
-/// # Errors
-///
-/// A lost connection.
 pub async fn look(
     connection: &mut Connection,
     slot: &str,
@@ -101,27 +96,24 @@ impl SourceLook {
     }
 }
 
-/// What is watched while slots of a database are read.
+/// The database state that is polled while its slots are being read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Watched {
-    /// Version of the server, as a number.
+    /// As in `server_version_num`.
     pub version: u32,
-    /// Identity of every publication, by name.
+    /// Publication OIDs by name.
     pub publications: BTreeMap<String, u32>,
     /// Every slot of the database, by name.
     pub slots: BTreeMap<String, SlotState>,
-    /// Whom commits wait for.
+    /// The synchronous replication state.
     pub standbys: Standbys,
-    /// Changes when tables or publications do; see [`super::tables_mark`]. `None`: not known yet.
+    /// Changes whenever tables or publications change; see [`super::tables_mark`]. `None` until it
+    /// has been read.
     pub tables_mark: Option<Arc<str>>,
 }
 
-/// Looks at all slots and publications of a database. Ask from time to time while a slot is read: a
-/// publication that vanished, or has another identity than before, means a gap (PGC-S33).
-///
-/// # Errors
-///
-/// A lost connection.
+/// Reads all slots and publications of a database. Poll this while a slot is being read: a
+/// publication that is missing or has a new OID means a gap (PGC-S33).
 pub async fn watched(connection: &mut Connection) -> Result<Watched, PgError> {
     let version = connection.server_version();
     let slots = slots::query(version, "database = current_database()");

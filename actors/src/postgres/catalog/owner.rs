@@ -1,5 +1,5 @@
-//! Whose a slot is, as far as the database tells: the comment of its publication, and whether anything was
-//! ever decoded from it. The engine judges both (`slot_mark`).
+//! Reads the evidence of slot ownership: the publication's comment, and whether the slot has ever
+//! decoded anything. The engine's `slot_mark` module evaluates both.
 
 use pgcapture_engine::slot_mark::{SlotMark, SlotPast};
 
@@ -8,11 +8,7 @@ use crate::postgres::{
     row::{flag, only, parsed, text},
 };
 
-/// Returns what the database knows of who has read a slot.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the database's evidence of earlier readers of a slot.
 pub async fn slot_past(
     connection: &mut Connection,
     slot: &str,
@@ -34,7 +30,7 @@ pub async fn slot_past(
     })
 }
 
-/// Returns the statement that says in the database who reads a slot.
+/// Returns the statement that records the slot's reader in the publication's comment.
 #[must_use]
 pub fn mark_slot_sql(publication: &str, mark: &SlotMark) -> String {
     let (publication, mark) = (quote_ident(publication), mark.to_string());
@@ -44,22 +40,17 @@ pub fn mark_slot_sql(publication: &str, mark: &SlotMark) -> String {
     )
 }
 
-/// What tells one database from another, however it is reached.
+/// Identifies a database regardless of the address used to reach it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DatabaseIdentity {
-    /// Of the server: made once by initdb, and the same on its standbys.
+    /// Assigned once by initdb, and the same on the server's standbys.
     pub system_identifier: u64,
-    /// Of the database in it.
+    /// The database's OID.
     pub database: u32,
-    /// Of the publication; `None` when there is none of that name.
+    /// The publication's OID; `None` if the publication does not exist.
     pub publication: Option<u32>,
 }
 
-/// Returns what tells this database from others.
-///
-/// # Errors
-///
-/// A lost connection.
 pub async fn database_identity(
     connection: &mut Connection,
     publication: &str,

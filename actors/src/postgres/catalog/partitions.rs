@@ -1,4 +1,5 @@
-//! Reads the catalog entries that pgoutput caches without noticing their change, for [`pgcapture_engine::partition_watch`].
+//! Reads the catalog entries that pgoutput caches but fails to invalidate, for
+//! [`pgcapture_engine::partition_watch`].
 
 use pgcapture_engine::{
     cache_guard::{PARTITIONS_FIXED_SINCE, SCHEMAS_FIXED_SINCE},
@@ -11,13 +12,14 @@ use crate::postgres::{
     row::{first_flag, first_parsed, flag, owned, parsed, text},
 };
 
-/// Limits a query that locks or reads an application's table.
+/// Timeout for queries that lock or read an application's table.
 const PROBE_LIMIT: &str = "SET LOCAL statement_timeout = '1s'";
 
 const MEMBER_SCHEMAS: &str =
     "SELECT pnnspid FROM pg_publication_namespace JOIN source ON pnpubid = publication";
 
-/// Partitioned tables. A rename or a move rewrites the row type's catalog row; nothing rewrites a system column's.
+/// Selects partitioned tables. A rename or schema move rewrites the catalog row of the table's row
+/// type. The catalog row of a system column is never rewritten.
 const ROOTS: &str = "\
     SELECT 'root', c.oid, format('%I.%I', nspname, relname), format('%s.%I %s', n.oid, relname, relreplident), \
       t.xmin::text, pubviaroot AND (puballtables OR c.oid IN (TABLE members)) OR n.oid IN (TABLE member_schemas), \
@@ -26,7 +28,8 @@ const ROOTS: &str = "\
     JOIN pg_attribute created ON attrelid = c.oid AND attnum = -1 \
     WHERE relkind = 'p' AND relpersistence <> 't'";
 
-/// Schemas with published tables. One that was written after the slot's position but has an older table was altered.
+/// Selects schemas with published tables. A schema was altered if its catalog row was written after
+/// the slot's position but it contains an older table.
 const SCHEMAS: &str = "\
     SELECT 'schema', n.oid, 'schema ' || quote_ident(nspname), nspname::text, '', true, \
       age(n.xmin) BETWEEN 0 AND slot_age AND oldest > slot_age, false, NULL, NULL \
@@ -37,8 +40,9 @@ const SCHEMAS: &str = "\
       GROUP BY 1\
     ) tables ON relnamespace = n.oid";
 
-/// Partitions, each with one row of `links` for every level above it. `ATTACH PARTITION` rewrites the rows of all
-/// columns, so a table that still has a column from the command that created it was created as a partition.
+/// Selects partitions, with one `links` row for each level above a partition. `ATTACH PARTITION`
+/// rewrites the catalog rows of all columns. A table that still has a column row from its creating
+/// command was therefore created as a partition.
 const PARTITIONS: &str = "\
     SELECT 'partition', leaf, (SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class WHERE oid = leaf), \
       string_agg(parent::text, ' ' ORDER BY parent), string_agg(link_xmin::text, ' ' ORDER BY parent), \
@@ -57,11 +61,7 @@ const PARTITIONS: &str = "\
       FROM links JOIN pg_attribute created ON attrelid = leaf AND attnum = -1\
     ) links GROUP BY leaf";
 
-/// Returns the entries, and a position that every change in them precedes.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the catalog entries, and an LSN that is after every change they reflect.
 pub async fn cached_entries(
     connection: &mut Connection,
     slot: &str,
@@ -105,22 +105,22 @@ pub async fn cached_entries(
     Ok((entries.collect(), end))
 }
 
-/// Tells whether a table exists and has had rows.
+/// Returns whether a table exists and has had rows.
 ///
 /// # Errors
 ///
-/// [`PgError::Server`] when the table is locked for more than a second.
+/// [`PgError::Server`] if the table is locked for more than a second.
 pub async fn has_had_rows(connection: &mut Connection, table: u32) -> Result<bool, PgError> {
     let sql = format!("{PROBE_LIMIT}; SELECT pg_relation_size({table}::oid) > 0");
     Ok(first_flag(&connection.query(&sql).await?, 0))
 }
 
-/// Tells whether a table has rows that a transaction wrote before one of its commands, and rows that it wrote after it.
-/// `table` is quoted for SQL.
+/// Returns whether transaction `xid` wrote rows to a table both before and after its command number
+/// `command`. `table` must already be quoted for SQL.
 ///
 /// # Errors
 ///
-/// [`PgError::Server`] when the role may not read the table, or reading it takes more than a second.
+/// [`PgError::Server`] if the role may not read the table, or if reading takes more than a second.
 pub async fn has_rows_around(
     connection: &mut Connection,
     table: &str,

@@ -1,8 +1,8 @@
-//! What a slot of `pglogical_output` needs of its database.
+//! Catalog support for slots that use the `pglogical_output` plugin.
 //!
-//! The plugin knows no publications. As it is distributed, it needs a pglogical node and sends the tables of
-//! replication sets: each slot has a set, which mirrors the source's publication. The build that comes with the Go
-//! program needs no node and sends every table.
+//! The plugin does not support publications. The upstream build requires a pglogical node and sends
+//! the tables of replication sets, so each slot has a set that mirrors the source's publication.
+//! The build that ships with the Go implementation needs no node and sends every table.
 
 use pgcapture_engine::{
     codes::source,
@@ -17,40 +17,44 @@ use crate::postgres::{
     slot_copy::plugin_arguments,
 };
 
-/// Adding a table to a set locks out its writers, also while the lock is waited for.
+/// Lock timeout. Adding a table to a replication set blocks the table's writers, even while waiting
+/// for the lock.
 const LOCK_MAX: &str = "2s";
 
-/// Whether the table `c` has an index as its replica identity: a set takes no other.
+/// SQL condition: table `c` has an index as its replica identity. A replication set accepts only
+/// such tables.
 const HAS_IDENTITY: &str = "EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisvalid \
      AND i.indimmediate AND CASE c.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident END)";
 
-/// How the plugin chooses its tables in a database.
+/// How the plugin selects the tables of a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selection {
-    /// The replication set; `None` where there is no node.
+    /// The replication set; `None` if the database has no pglogical node.
     pub set: Option<String>,
     server_version: u32,
 }
 
 impl Selection {
-    /// Returns the options that the plugin is started with.
+    /// Returns the plugin's startup options.
     #[must_use]
     pub fn options(&self, is_binary: bool) -> Vec<(&'static str, String)> {
         let mut options = vec![
             ("startup_params_format", "1".to_owned()),
             ("min_proto_version", "1".to_owned()),
             ("max_proto_version", "1".to_owned()),
-            // It converts neither names nor values in text form; so it refuses a database of another encoding.
+            // The plugin does not convert names or text values. This option makes it reject a
+            // database with another encoding.
             ("expected_encoding", "UTF8".to_owned()),
             ("binary.want_binary_basetypes", is_binary.to_string()),
             (
                 "binary.basetypes_major_version",
                 (self.server_version / 100).to_string(),
             ),
-            // As pgoutput does.
+            // Matches pgoutput's behaviour.
             ("pglogical.forward_origins", "all".to_owned()),
         ];
-        // Named even if it is missing: with a node and no set the plugin would send nothing, and say nothing.
+        // Name the set even if it does not exist. With a node but no set name, the plugin would
+        // silently send nothing.
         options.extend(
             self.set
                 .clone()
@@ -60,11 +64,11 @@ impl Selection {
     }
 }
 
-/// Returns how the tables of a slot are, or would be, chosen.
+/// Returns the table selection for a slot, whether or not the slot exists yet.
 ///
 /// # Errors
 ///
-/// A lost connection, or no right to the schema `pglogical`.
+/// Fails if the role has no access to the `pglogical` schema.
 pub async fn selection(connection: &mut Connection, slot: &str) -> Result<Selection, PgError> {
     let has_node = exists(connection, "pg_extension WHERE extname = 'pglogical'").await?
         && exists(connection, "pglogical.local_node").await?;
@@ -74,11 +78,7 @@ pub async fn selection(connection: &mut Connection, slot: &str) -> Result<Select
     })
 }
 
-/// Returns the same of a slot that is there and is of this plugin; `None` of any other.
-///
-/// # Errors
-///
-/// As [`selection`].
+/// Like [`selection`], but returns `None` unless the slot exists and uses this plugin.
 pub async fn selection_of_slot(
     connection: &mut Connection,
     name: &str,
@@ -99,12 +99,12 @@ async fn exists(connection: &mut Connection, rows: &str) -> Result<bool, PgError
     Ok(!rows.is_empty())
 }
 
-/// Starts the plugin once, on `slot` or on a temporary one, and consumes nothing: only that tells which build it is,
-/// and whether it is loaded.
+/// Starts the plugin on `slot`, or on a temporary slot, without consuming changes. This is the only
+/// way to learn which build is installed and whether it is loaded.
 ///
 /// # Errors
 ///
-/// [`PgError::Check`] with what the server says against it.
+/// [`PgError::Check`] with the server's message if the plugin does not start.
 pub async fn try_plugin(
     mut connection: Connection,
     slot: Option<&str>,
@@ -114,7 +114,7 @@ pub async fn try_plugin(
     let name = match slot {
         Some(slot) => quote_literal(slot),
         None => {
-            // Its set is yet to be made.
+            // The slot's replication set does not exist yet.
             selection.set = None;
             "(SELECT slot_name FROM pg_create_logical_replication_slot(\
              'pgcapture_try_' || pg_backend_pid(), 'pglogical_output', true))"
@@ -129,7 +129,8 @@ pub async fn try_plugin(
         plugin_arguments(&selection.options(true))
     );
     match connection.query(&sql).await {
-        // lock_not_available: the plugin is loaded, and an open transaction holds up the slot. The agent says the rest.
+        // lock_not_available: the plugin is loaded, but an open transaction blocks slot creation.
+        // The agent reports any remaining problem.
         Err(error) if error.has_sqlstate("55P03") => Ok(()),
         Err(PgError::Server(error)) => {
             let what = format!("pglogical_output does not start: {}", error.message);
@@ -139,7 +140,8 @@ pub async fn try_plugin(
     }
 }
 
-/// The tables of a publication with their partitions, as `c`; ends in a condition.
+/// Returns a `FROM` fragment for a publication's tables and their partitions, aliased as `c`. It
+/// ends in a `WHERE` condition that callers can extend.
 fn published(publication: &str) -> String {
     format!(
         "pg_class c WHERE c.oid IN (SELECT coalesce(t.relid::oid, p.relid) FROM pg_get_publication_tables({}) p \
@@ -149,7 +151,7 @@ fn published(publication: &str) -> String {
     )
 }
 
-/// Returns the statement that makes a set, unless it is there.
+/// Returns the statement that creates a replication set if it is missing.
 #[must_use]
 pub fn create_set_sql(set: &str) -> String {
     let set = quote_literal(set);
@@ -159,8 +161,8 @@ pub fn create_set_sql(set: &str) -> String {
     )
 }
 
-/// Returns the statements that give a set the tables of a publication. Idempotent; the lock puts two in turn who do
-/// it at once.
+/// Returns idempotent statements that synchronize a replication set with a publication's tables.
+/// The lock serializes concurrent callers.
 #[must_use]
 pub fn mirror_sql(set: &str, publication: &str) -> String {
     let (members, published) = (members(set), published(publication));
@@ -175,7 +177,8 @@ pub fn mirror_sql(set: &str, publication: &str) -> String {
     )
 }
 
-/// Returns the statement that takes the table of DDL out of a set, so that it can be dropped.
+/// Returns the statement that removes the DDL table from a replication set, so that the table can
+/// be dropped.
 #[must_use]
 pub fn release_ddl_sql(set: &str) -> String {
     format!(
@@ -194,11 +197,12 @@ fn members(set: &str) -> String {
     )
 }
 
-/// Gives the set of a slot the tables of the publication, if it has one; returns those that a set does not take.
+/// Synchronizes the slot's replication set, if it has one, with the publication. Returns the tables
+/// that a set cannot accept.
 ///
 /// # Errors
 ///
-/// What the server refuses: a right, or a lock that was not to be had.
+/// Fails if a privilege is missing or a lock times out.
 pub async fn mirror(
     connection: &mut Connection,
     slot: &str,
@@ -218,11 +222,7 @@ pub async fn mirror(
     Ok(first_column(&connection.query(&sql).await?))
 }
 
-/// Returns those of some tables, named as in SQL, that a set does not take.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the `tables`, given as SQL names, that a replication set cannot accept.
 pub async fn unfit(connection: &mut Connection, tables: &[String]) -> Result<Vec<String>, PgError> {
     let names: Vec<_> = tables.iter().map(|table| quote_literal(table)).collect();
     let sql = format!(
@@ -233,11 +233,7 @@ pub async fn unfit(connection: &mut Connection, tables: &[String]) -> Result<Vec
     Ok(first_column(&connection.query(&sql).await?))
 }
 
-/// Drops the set of a slot that is gone, if there is one that this role can see.
-///
-/// # Errors
-///
-/// What the server refuses.
+/// Drops the replication set of a dropped slot, if the set exists and is visible to this role.
 pub async fn drop_set(connection: &mut Connection, slot: &str) -> Result<(), PgError> {
     let visible = "pg_class c JOIN pg_extension e ON e.extnamespace = c.relnamespace \
                    WHERE extname = 'pglogical' AND relname = 'replication_set' \
@@ -254,18 +250,15 @@ pub async fn drop_set(connection: &mut Connection, slot: &str) -> Result<(), PgE
     Ok(())
 }
 
-/// Tells whether other sessions do not see a transaction yet: it is sent once its commit is in the WAL, which is
-/// earlier.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns whether a transaction is still invisible to other sessions. A transaction is streamed as
+/// soon as its commit is in the WAL, which is before it becomes visible.
 pub async fn is_running(connection: &mut Connection, xid: u32) -> Result<bool, PgError> {
     let lock = format!("pg_locks WHERE transactionid = '{xid}' AND mode = 'ExclusiveLock'");
     exists(connection, &lock).await
 }
 
-/// The table above the partition `c` under whose name it is published; NULL for any other table.
+/// Returns an expression for the ancestor under whose name partition `c` is published. It is NULL
+/// for any other table.
 fn root(publication: &str) -> String {
     format!(
         "CASE WHEN c.relispartition THEN (SELECT a.relid::oid FROM pg_partition_ancestors(c.oid) a \
@@ -274,17 +267,14 @@ fn root(publication: &str) -> String {
     )
 }
 
-/// Returns what the plugin does not say of a relation; `None` when it is gone.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the relation metadata that the plugin does not send, or `None` if the relation was
+/// dropped.
 pub async fn table(
     connection: &mut Connection,
     publication: &str,
     relation: u32,
 ) -> Result<Option<CatalogTable>, PgError> {
-    // The built-in types that are passed by value, and uuid, are sent in as many bytes as they are stored in.
+    // For uuid and the built-in pass-by-value types, the wire size equals the storage size.
     let sql = format!(
         "SELECT n.nspname, r.relname, c.relreplident = 'f', a.attname, a.atttypid, \
          CASE WHEN a.attbyval AND a.atttypid < 10000 OR a.atttypid = 'uuid'::regtype THEN a.attlen END, \
@@ -308,11 +298,7 @@ pub async fn table(
     }))
 }
 
-/// Tells whether the rows of a table are published under the name of another one.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns whether a table's rows are published under the name of an ancestor.
 pub async fn has_root(
     connection: &mut Connection,
     publication: &str,
@@ -328,7 +314,8 @@ pub async fn has_root(
     Ok(flag(&only(connection.query(&sql).await?)?, 0))
 }
 
-/// Returns the statement after which partitions have their own names, as the Go program gives them.
+/// Returns the statement that publishes partitions under their own names, as the Go implementation
+/// does.
 #[must_use]
 pub fn by_partition_sql(publication: &str) -> String {
     let publication = quote_ident(publication);

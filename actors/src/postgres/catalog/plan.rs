@@ -1,5 +1,5 @@
-//! The statements of `source add`, in the order that does not poison the slot, and those that bring the tables
-//! of a publication to what is wanted now.
+//! Plans the SQL for `source add` and for changing a publication's tables. Statements are ordered
+//! so that the slot stays decodable.
 
 use pgcapture_engine::{
     coverage::{
@@ -15,60 +15,55 @@ use crate::postgres::{
     ddl::{DdlRecorder, ddl_capture},
 };
 
-/// What a source captures of which nobody says anything.
+/// The default table pattern of a source.
 pub const EVERYTHING: &str = "public.*";
 
-/// What a source should have.
+/// The desired slot, publication and tables of a source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceRequest {
-    /// Name of the slot.
     pub slot: String,
-    /// Its plugin, if it has to be made.
+    /// The output plugin to use if the slot must be created.
     pub plugin: Plugin,
-    /// Name of the publication.
     pub publication: String,
-    /// Patterns of tables to capture. None: what a publication that is there holds, of a new one
-    /// [`EVERYTHING`].
+    /// Patterns of tables to capture. If empty, an existing publication keeps its tables and a new
+    /// one gets [`EVERYTHING`].
     pub tables: Vec<String>,
-    /// Patterns of tables to leave out.
+    /// Patterns of tables to exclude.
     pub excludes: Vec<String>,
 }
 
-/// What has to be done for it.
+/// The steps needed to satisfy a `SourceRequest`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourcePlan {
-    /// Statements to run, in this order, each for itself: a slot cannot be made in a transaction
-    /// that has written.
+    /// Statements to run in order, each in its own transaction: a slot cannot be created in a
+    /// transaction that has written.
     pub statements: Vec<String>,
-    /// Patterns of tables to capture, as they hold from now on; none: what the publication holds.
+    /// The table patterns that apply from now on. Empty means the publication's own tables.
     pub tables: Vec<String>,
-    /// What the publication holds before they run, and what it lacks.
+    /// The tables that the publication includes and lacks before the statements run.
     pub coverage: Coverage,
-    /// The publication that is there already.
+    /// The existing publication, if any.
     pub publication: Option<Publication>,
-    /// The slot that is there already.
+    /// The existing slot, if any.
     pub slot: Option<SlotState>,
 }
 
-/// What has to be done for other tables.
+/// The steps needed to change a publication's tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TablePlan {
     /// Statements to run, in this order.
     pub statements: Vec<String>,
-    /// What the publication holds before they run, and what it lacks.
+    /// The tables that the publication includes and lacks before the statements run.
     pub coverage: Coverage,
-    /// The publication.
     pub publication: Publication,
 }
 
-/// Plans a source: looks, changes nothing. The publication comes **before** the slot, else a
-/// change in between would be decoded from a moment without publication, and 14 to 17 would fail
-/// there for ever. A new one includes `pgcapture.ddl_logs` if it exists. What is there already is left
-/// alone: tables are added and none is taken away.
+/// Plans the creation of a source without changing anything.
 ///
-/// # Errors
-///
-/// A lost connection.
+/// The publication is created **before** the slot. Otherwise a change made in between would be
+/// decoded at a point where the publication does not exist, and PostgreSQL 14 to 17 would fail
+/// there permanently. A new publication includes `pgcapture.ddl_logs` if that table exists.
+/// Existing objects are preserved: tables are added but never removed.
 pub async fn plan_source(
     connection: &mut Connection,
     request: &SourceRequest,
@@ -80,8 +75,8 @@ pub async fn plan_source(
     }
     let wish = Wish::new(&patterns, &request.excludes);
     let mut coverage = judge(publication.as_ref(), &wish, &tables);
-    // The table for DDL is published by whoever has made it, and not to those who read a publication of theirs.
-    // Of the extension they expect it.
+    // Publishing the DDL table is up to its creator. Do not add it to an existing publication,
+    // unless it belongs to the extension, whose users expect it there.
     let recorder = ddl_capture(connection, &request.publication)
         .await?
         .recorder;
@@ -91,7 +86,7 @@ pub async fn plan_source(
             || is_wanted && !matches!(missing.why, Why::OtherOwner(_))
     });
     let slot = super::slot(connection, &request.slot).await?;
-    // With those of other owners, who may run the statements themselves.
+    // Include tables of other owners, who can run the statements themselves.
     let add: Vec<TableName> = coverage.publishable().cloned().collect();
     let mut statements = match &publication {
         None => vec![create_publication(&request.publication, &add)],
@@ -116,12 +111,8 @@ pub async fn plan_source(
     })
 }
 
-/// Plans the tables of a publication that is there, from what it holds to what is wanted. With `only_add` none
-/// is taken away. `None` when there is no such publication.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Plans the changes that give an existing publication the desired tables. With `only_add`, no
+/// table is removed. Returns `None` if the publication does not exist.
 pub async fn plan_tables(
     connection: &mut Connection,
     publication: &str,

@@ -1,5 +1,5 @@
-//! Everything that would keep a source from working, found before it is started. Its tables are judged with
-//! the plan.
+//! Preflight checks that find problems before a source is started. Tables are checked separately,
+//! during planning.
 
 use pgcapture_engine::codes::source;
 
@@ -9,32 +9,26 @@ use super::{
 };
 use crate::postgres::{Connection, PgError};
 
-/// First version that is read: binary decoding came with it.
+/// The oldest supported version, which introduced binary decoding.
 const VERSION_MIN: u32 = 140_000;
-/// First version that decodes on a standby.
+/// First version that supports logical decoding on a standby.
 const STANDBY_VERSION_MIN: u32 = 160_000;
 
-/// What is to be checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreflightRequest {
-    /// Name of the slot.
     pub slot: String,
-    /// Name of the publication.
     pub publication: String,
-    /// Database of the source.
     pub database: String,
-    /// Slot and publication are there already (before a start), or will be made (before `add`).
+    /// True if the slot and publication must already exist (before a start), false if they will be
+    /// created (before `add`).
     pub must_exist: bool,
-    /// The identity that the source was added with, if known.
+    /// The system identifier recorded when the source was added, if known.
     pub system_identifier: Option<u64>,
 }
 
-/// Checks a source and returns every problem, the worst first; none means that it can start. A
-/// slot in use is reported too: whether to take it over is the caller's decision.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Checks a source and returns all problems, the most severe first. An empty result means that the
+/// source can start. A slot in use is also reported, and the caller decides whether to take it
+/// over.
 pub async fn preflight(
     connection: &mut Connection,
     request: &PreflightRequest,

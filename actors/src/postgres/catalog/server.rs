@@ -1,4 +1,4 @@
-//! What server this is, and what the role may do.
+//! Queries the server's identity and settings, and the connected role's privileges.
 
 use pgcapture_engine::{codes::source, lsn::Lsn};
 
@@ -7,29 +7,28 @@ use crate::postgres::{
     row::{flag, only, owned, parsed},
 };
 
-/// First version that raises `wal_level` by itself with the first logical slot.
+/// First version that raises `wal_level` automatically when the first logical slot is created.
 const RAISES_WAL_LEVEL_SINCE: u32 = 190_000;
 
-/// Tells whether changes can be decoded with this `wal_level`, at once or as soon as there is a slot.
+/// Returns whether this `wal_level` allows logical decoding, either now or once a slot exists.
 #[must_use]
 pub fn can_decode(version: u32, wal_level: &str) -> bool {
     wal_level == "logical" || wal_level == "replica" && version >= RAISES_WAL_LEVEL_SINCE
 }
 
-/// What a server tells of itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerInfo {
-    /// As `server_version_num`: 150018.
+    /// As in `server_version_num`, for example 150018.
     pub version: u32,
-    /// Identity of the cluster; survives failover, differs after a rebuild.
+    /// Identifies the PostgreSQL cluster. Survives a failover, but changes after a rebuild.
     pub system_identifier: u64,
-    /// Grows with each failover.
+    /// Increases with each failover.
     pub timeline: u32,
-    /// Whether it is a standby.
+    /// Whether the server is a standby.
     pub in_recovery: bool,
-    /// `minimal`, `replica`, `logical`.
+    /// The `wal_level` setting: `minimal`, `replica` or `logical`.
     pub wal_level: String,
-    /// Where WAL is written and safe; on a standby, replayed.
+    /// The WAL flush LSN; on a standby, the replay LSN.
     pub flush_lsn: Lsn,
     /// `max_replication_slots`.
     pub slot_count_max: u32,
@@ -37,15 +36,10 @@ pub struct ServerInfo {
     pub slot_count: u32,
     /// `max_wal_senders`.
     pub walsender_count_max: u32,
-    /// Walsenders at work.
+    /// Active walsenders.
     pub walsender_count: u32,
 }
 
-/// Asks the server about itself.
-///
-/// # Errors
-///
-/// A lost connection.
 pub async fn server_info(connection: &mut Connection) -> Result<ServerInfo, PgError> {
     let version = connection.server_version();
     let sql = "SELECT s.system_identifier, c.timeline_id, pg_is_in_recovery(), \
@@ -72,26 +66,22 @@ pub async fn server_info(connection: &mut Connection) -> Result<ServerInfo, PgEr
     })
 }
 
-/// What the connected role may do.
+/// The privileges of the connected role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Role {
-    /// Its name.
     pub name: String,
-    /// May read slots: REPLICATION, superuser, or a managed service's role for it.
+    /// May read slots: has REPLICATION, is a superuser, or is a member of a managed service's
+    /// replication role.
     pub may_replicate: bool,
     /// May create publications in this database.
     pub may_create: bool,
 }
 
-/// Roles by which managed services give the right to replicate.
+/// Roles through which managed services grant the replication privilege.
 const MANAGED_ROLES: &str = "'rds_replication', 'rds_superuser', 'cloudsqlsuperuser', \
                              'azure_pg_admin', 'alloydbsuperuser'";
 
-/// Asks what the connected role may do.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the privileges of the connected role.
 pub async fn role(connection: &mut Connection) -> Result<Role, PgError> {
     let sql = format!(
         "SELECT rolname, rolreplication OR rolsuper OR EXISTS (SELECT FROM pg_roles m \
@@ -107,13 +97,13 @@ pub async fn role(connection: &mut Connection) -> Result<Role, PgError> {
     })
 }
 
-/// Opens one connection for replication, as whoever reads a slot will: to be done before a slot is made.
-/// Plain SQL must have worked with the same configuration.
+/// Tests that a replication connection can be opened. Call this before creating a slot, and only
+/// after a plain SQL connection has succeeded with the same configuration.
 ///
 /// # Errors
 ///
-/// That the address leads to a pooler, or what PostgreSQL has against it: no line of `pg_hba.conf`, no
-/// right, no free walsender.
+/// Fails if the address leads to a connection pooler, or if PostgreSQL rejects the connection
+/// because of `pg_hba.conf`, a missing privilege or no free walsender.
 pub async fn try_replication(config: &Config) -> Result<(), PgError> {
     let asked = async {
         let mut connection = Connection::connect(config, Replication::Database).await?;
@@ -129,8 +119,8 @@ pub async fn try_replication(config: &Config) -> Result<(), PgError> {
     }
 }
 
-/// A pooler does not know the startup parameter, drops the connection, or takes the command for SQL.
-/// PostgreSQL does nothing of this for a login that works without replication.
+/// A pooler rejects the startup parameter, drops the connection, or parses the command as SQL.
+/// PostgreSQL does none of these for a login that works without replication.
 fn is_from_pooler(error: &PgError) -> bool {
     let is_cut = matches!(error, PgError::Closed | PgError::Protocol(_));
     let is_refused = ["08P01", "0A000", "42601"];

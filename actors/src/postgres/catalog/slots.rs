@@ -1,4 +1,4 @@
-//! Replication slots: what they are, who has them, make, drop, take over.
+//! Inspects, creates, drops and takes over replication slots.
 
 use std::time::Duration;
 
@@ -11,32 +11,32 @@ use crate::postgres::{
     slot_copy::{copy_prefix, holder_query, lock_key},
 };
 
-/// Time for a terminated walsender to let go of its slot: 30 to 62 ms were measured.
+/// Time allowed for a terminated walsender to release its slot. Measured: 30 to 62 ms.
 const RELEASE_MAX: Duration = Duration::from_secs(5);
-/// How often the slot is looked at meanwhile: PostgreSQL tells nobody. A look costs it a millisecond, which
-/// one operator's order may.
+/// Poll interval while waiting for the release, because PostgreSQL sends no notification. Each poll
+/// costs the server a millisecond, which is acceptable for a single operator command.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// One slot as the server shows it.
+/// A slot as reported by `pg_replication_slots`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotState {
-    /// Name.
     pub name: String,
     /// Output plugin; `None` for a physical slot.
     pub plugin: Option<String>,
     /// Database; `None` for a physical slot.
     pub database: Option<String>,
-    /// The process that reads it.
+    /// The backend that is reading the slot.
     pub active_pid: Option<i32>,
-    /// WAL is kept from here.
+    /// WAL is retained from this LSN.
     pub restart_lsn: Option<Lsn>,
-    /// Everything before was confirmed.
+    /// All changes before this LSN have been confirmed.
     pub confirmed_flush_lsn: Option<Lsn>,
     /// Bytes of WAL until the slot may be lost; `None` when there is no limit.
     pub safe_wal_size: Option<i64>,
-    /// Why it was invalidated (17 and newer; before: `wal_removed` when lost).
+    /// Why the slot was invalidated. PostgreSQL 17 and later report the reason; on older versions a
+    /// lost slot gets `wal_removed`.
     pub invalidation_reason: Option<String>,
-    /// WAL that is kept for it, in bytes.
+    /// WAL retained for the slot, in bytes.
     pub retained_bytes: u64,
 }
 
@@ -74,11 +74,7 @@ pub(super) fn state(row: &Row) -> SlotState {
     }
 }
 
-/// Returns a slot, `None` when there is none of that name.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns a slot, or `None` if it does not exist.
 pub async fn slot(connection: &mut Connection, name: &str) -> Result<Option<SlotState>, PgError> {
     let condition = format!("slot_name = {}", quote_literal(name));
     let sql = query(connection.server_version(), &condition);
@@ -86,27 +82,24 @@ pub async fn slot(connection: &mut Connection, name: &str) -> Result<Option<Slot
 }
 
 /// Returns all slots of the server.
-///
-/// # Errors
-///
-/// A lost connection.
 pub async fn slots(connection: &mut Connection) -> Result<Vec<SlotState>, PgError> {
     let sql = query(connection.server_version(), "true");
     Ok(connection.query(&sql).await?.iter().map(state).collect())
 }
 
 impl SlotState {
-    /// Returns its plugin, if that is one that is read.
+    /// Returns the slot's output plugin, if it is supported.
     #[must_use]
     pub fn known_plugin(&self) -> Option<Plugin> {
         self.plugin.as_deref()?.parse().ok()
     }
 
-    /// Checks that the slot can be read by us, from this database.
+    /// Checks that pgcapture can read the slot from `database`.
     ///
     /// # Errors
     ///
-    /// [`PgError::Check`] for another plugin or database, or an invalidated slot.
+    /// [`PgError::Check`] if the slot uses an unsupported plugin, belongs to another database, or
+    /// is invalidated.
     pub fn check(&self, database: &str) -> Result<(), PgError> {
         let name = &self.name;
         match self.plugin.as_deref() {
@@ -135,15 +128,12 @@ impl SlotState {
     }
 }
 
-/// From this version on running transactions can be noted on request.
+/// First version that can log running transactions on request.
 pub const NOTES_FROM: u32 = 160_000;
 
-/// Has the server note which transactions run (16 and newer, when the role may): a slot's restart
-/// position moves only to such notes, and by itself the server writes one every fifteen seconds.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Asks the server to write a running-transactions record to the WAL (PostgreSQL 16 and later, if
+/// the role is allowed to). A slot's restart LSN advances only to such records, and the server
+/// otherwise writes one every 15 seconds.
 pub async fn log_running_transactions(connection: &mut Connection) -> Result<(), PgError> {
     if connection.server_version() < NOTES_FROM {
         return Ok(());
@@ -154,19 +144,19 @@ pub async fn log_running_transactions(connection: &mut Connection) -> Result<(),
     connection.query(sql).await.map(|_| ())
 }
 
-/// Makes a slot of pgoutput and returns where it starts. On 17 and newer it is made to survive a failover
-/// (`FAILOVER`).
+/// Creates a pgoutput slot and returns its start LSN. On PostgreSQL 17 and later, it is a failover
+/// slot (`FAILOVER`).
 ///
 /// # Errors
 ///
-/// [`PgError::Server`]: no free slot, no right, `wal_level`, the name is taken.
+/// [`PgError::Server`] if no slot is free, a privilege is missing, `wal_level` is too low, or the
+/// name is taken.
 pub async fn create_slot(connection: &mut Connection, name: &str) -> Result<Lsn, PgError> {
     let sql = create_slot_sql(connection.server_version(), name, Plugin::Pgoutput);
     let row = only(connection.query(&sql).await?)?;
     Ok(parsed(&row, 0).unwrap_or_default())
 }
 
-/// Returns the statement that makes a slot.
 pub(super) fn create_slot_sql(version: u32, name: &str, plugin: Plugin) -> String {
     let (name, plugin) = (quote_literal(name), plugin.as_str());
     let failover = if version >= 170_000 {
@@ -177,11 +167,11 @@ pub(super) fn create_slot_sql(version: u32, name: &str, plugin: Plugin) -> Strin
     format!("SELECT lsn FROM pg_create_logical_replication_slot({name}, '{plugin}'{failover})")
 }
 
-/// Drops a slot; a missing one is no error. With `terminate` its walsender is ended first.
+/// Drops a slot if it exists. With `terminate`, its walsender is terminated first.
 ///
 /// # Errors
 ///
-/// [`PgError::Server`], for one when the slot is in use and `terminate` is false.
+/// [`PgError::Server`], for example if the slot is in use and `terminate` is false.
 pub async fn drop_slot(
     connection: &mut Connection,
     name: &str,
@@ -205,26 +195,20 @@ async fn in_use(connection: &mut Connection, name: &str, error: PgError) -> PgEr
     }
 }
 
-/// Who reads a slot.
+/// A session that is reading a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotHolder {
-    /// Its process.
     pub pid: i32,
-    /// What it calls itself.
     pub application_name: String,
-    /// Where it comes from; `None` for a unix socket, or when the role may not see it.
+    /// The client's address; `None` for a Unix socket, or if the role may not see it.
     pub client: Option<String>,
-    /// Catches up by COPY instead of following by walsender.
+    /// The session is catching up with COPY rather than streaming from a walsender.
     pub is_catching_up: bool,
-    /// It ended while it was looked at: the server does not say any more who it was.
+    /// The session ended during the query, so the server no longer reports its identity.
     pub is_ending: bool,
 }
 
-/// Returns who reads the slot: a walsender, or a session that catches it up.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the slot's reader, which is a walsender or a catch-up session.
 pub async fn slot_holder(
     connection: &mut Connection,
     name: &str,
@@ -232,12 +216,8 @@ pub async fn slot_holder(
     Ok(slot_holders(connection, name).await?.into_iter().next())
 }
 
-/// Returns everyone who reads the slot: its walsender, the session that holds the lock of a catch-up,
-/// and the sessions of its temporary copies.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns all readers of the slot: its walsender, the session that holds the catch-up lock, and
+/// the sessions that read its temporary copies.
 pub async fn slot_holders(
     connection: &mut Connection,
     name: &str,
@@ -247,8 +227,9 @@ pub async fn slot_holders(
 }
 
 pub(super) fn holders_query(name: &str) -> String {
-    // Slot names are of type name, whose text may be cut: the prefix is short enough. Of whom is found only
-    // one line of pg_stat_activity is wanted: the view would make all of them.
+    // Slot names have type `name` and may be truncated, but the prefix is short enough to survive.
+    // Call pg_stat_get_activity per holder, because the pg_stat_activity view would build a row for
+    // every backend.
     format!(
         "SELECT h.pid, a.application_name, a.client_addr, h.copies, a.pid IS NULL FROM (\
          SELECT active_pid AS pid, slot_name <> {name} AS copies FROM pg_replication_slots \
@@ -272,11 +253,11 @@ pub(super) fn holder(row: &Row) -> SlotHolder {
     }
 }
 
-/// Ends one holder of a slot, unless it is no longer the client that it was.
+/// Terminates a slot holder, unless its PID now belongs to another client.
 ///
 /// # Errors
 ///
-/// [`PgError::Server`] when the role may not end it.
+/// [`PgError::Server`] if the role may not terminate the backend.
 pub async fn terminate_holder(
     connection: &mut Connection,
     holder: &SlotHolder,
@@ -290,7 +271,7 @@ pub async fn terminate_holder(
     connection.query(&sql).await.map(|_| ())
 }
 
-/// Makes the error that names who has the slot.
+/// Builds an error that names the slot's holder.
 #[must_use]
 pub fn slot_in_use_error(name: &str, holder: &SlotHolder) -> PgError {
     let SlotHolder {
@@ -302,12 +283,13 @@ pub fn slot_in_use_error(name: &str, holder: &SlotHolder) -> PgError {
     PgError::check(&source::SLOT_IN_USE, what)
 }
 
-/// Ends whoever reads the slot (walsender or catch-up session) and waits until it is free. Returns
-/// who that was; `None` when the slot was free.
+/// Terminates the slot's reader (a walsender or catch-up session) and waits until the slot is free.
+/// Returns that reader, or `None` if the slot was already free.
 ///
 /// # Errors
 ///
-/// [`PgError::Server`] when the role may not end it, [`PgError::Check`] when it does not let go.
+/// [`PgError::Server`] if the role may not terminate the reader. [`PgError::Check`] if the slot is
+/// not released in time.
 pub async fn terminate_walsender(
     connection: &mut Connection,
     name: &str,
@@ -318,7 +300,7 @@ pub async fn terminate_walsender(
         if Instant::now() > deadline {
             return Err(slot_in_use_error(name, &holder));
         }
-        // Again each time: a client that connects anew is ended as well.
+        // Terminate on every iteration, in case the client reconnects.
         connection
             .query(&format!("SELECT pg_terminate_backend({})", holder.pid))
             .await?;

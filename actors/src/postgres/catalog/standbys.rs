@@ -1,4 +1,5 @@
-//! Whom commits wait for, and readers of WAL: the settings, and how far the standbys are.
+//! Reads the synchronous replication settings and the standbys' progress, which commits and
+//! walsenders wait for.
 
 use pgcapture_engine::{
     fence::APPLICATION_PREFIX,
@@ -14,29 +15,24 @@ use crate::postgres::{
 /// First version with `synchronized_standby_slots`.
 const FAILOVER_SINCE: u32 = 170_000;
 
-/// The setting, and beside it every client that reads WAL; no client where commits wait for nobody, and
-/// nothing on a standby, where none can. What a client does is shown to some roles only: one that may
-/// stream counts.
+/// Selects `synchronous_standby_names` with one row per streaming client. No clients are listed if
+/// the setting is empty. On a standby, where no commit can wait, the setting is reported as empty.
+/// Only some roles can see a client's state, so a client with a hidden state counts as streaming.
 pub(super) const QUERY: &str = "SELECT s.names, r.application_name \
      FROM (SELECT CASE WHEN pg_is_in_recovery() THEN '' \
      ELSE current_setting('synchronous_standby_names') END AS names) s \
      LEFT JOIN pg_stat_replication r \
      ON s.names <> '' AND coalesce(r.state, 'streaming') = 'streaming'";
 
-/// Whom commits wait for.
+/// The synchronous replication setting and the clients that it may match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standbys {
     /// `synchronous_standby_names`.
     pub setting: String,
-    /// What the clients call themselves that read WAL, ours left out.
+    /// The `application_name` of each streaming client, excluding pgcapture's own.
     pub readers: Vec<String>,
 }
 
-/// Returns whom commits wait for.
-///
-/// # Errors
-///
-/// A lost connection.
 pub async fn standbys(connection: &mut Connection) -> Result<Standbys, PgError> {
     let mut standbys = Standbys::default();
     for row in connection.query(QUERY).await? {
@@ -45,12 +41,9 @@ pub async fn standbys(connection: &mut Connection) -> Result<Standbys, PgError> 
     Ok(standbys)
 }
 
-/// Has the server write a few bytes of WAL. A commit that waits is let go when a standby reports, and a
-/// standby reports when it gets something: without this it may be ten seconds.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Makes the server write a few bytes of WAL. A waiting commit is released when a standby reports
+/// its position, and a standby reports when it receives WAL. Without this write, the report can
+/// take ten seconds.
 pub async fn wake_standbys(connection: &mut Connection) -> Result<(), PgError> {
     connection.query("SELECT txid_current()").await.map(|_| ())
 }
@@ -58,19 +51,19 @@ pub async fn wake_standbys(connection: &mut Connection) -> Result<(), PgError> {
 impl Standbys {
     pub(super) fn take(&mut self, row: &Row) {
         self.setting = owned(row, 0);
-        // Another agent is no standby either.
+        // Other pgcapture agents are not standbys either.
         let reader = text(row, 1).filter(|name| !name.starts_with(APPLICATION_PREFIX));
         self.readers.extend(reader.map(str::to_owned));
     }
 
-    /// Says how the client `ours` answers.
+    /// Returns the part that the client named `ours` plays in synchronous replication.
     #[must_use]
     pub fn part(&self, ours: &str) -> SyncPart {
         let names = StandbyNames::parse(&self.setting);
         names.part(ours, self.readers.iter().map(String::as_str))
     }
 
-    /// Returns the statements with which commits wait for the standbys alone.
+    /// Returns the statements that make commits wait only for real standbys, not for `ours`.
     #[must_use]
     pub fn remedy(&self, ours: &str) -> String {
         let names = StandbyNames::parse(&self.setting);
@@ -80,13 +73,11 @@ impl Standbys {
     }
 }
 
-/// Returns up to where every standby of `synchronized_standby_slots` has the WAL, if PostgreSQL makes
-/// readers of this slot wait for them; `None` when it does not. A walsender waits by itself. A copy of
-/// the slot is no failover slot, and whoever reads one must not see what a failover would undo.
+/// Returns the LSN up to which every standby in `synchronized_standby_slots` has the WAL, or `None`
+/// if PostgreSQL does not make this slot's readers wait for those standbys.
 ///
-/// # Errors
-///
-/// A lost connection.
+/// A walsender waits automatically. A copy of the slot is not a failover slot, so its reader must
+/// apply this limit to avoid changes that a failover would undo.
 pub async fn safe_on_standbys(
     connection: &mut Connection,
     slot: &str,
@@ -94,7 +85,7 @@ pub async fn safe_on_standbys(
     if connection.server_version() < FAILOVER_SINCE {
         return Ok(None);
     }
-    // As the server judges: each name must be a physical slot that is of use.
+    // Same rule as the server's: each name must be a valid physical slot.
     let sql = format!(
         "SELECT min(coalesce(p.restart_lsn, '0/0')) FROM unnest(string_to_array(\
          current_setting('synchronized_standby_slots'), ',')) w (name) \

@@ -1,7 +1,7 @@
-//! The tables of a database and its publications, as far as it matters for capturing them. What follows
-//! from it is decided by [`pgcapture_engine::coverage`].
+//! Reads the tables and publications of a database, for [`pgcapture_engine::coverage`] to evaluate.
 //!
-//! Thousands of tables are looked at every few seconds, and compared only when their mark is another one.
+//! Thousands of tables may be polled every few seconds, so they are compared only when their
+//! fingerprint changes.
 
 use std::collections::HashMap;
 
@@ -16,20 +16,22 @@ use crate::postgres::{
     row::{Row, flag, owned, parsed, text},
 };
 
-/// First version with schemas, row filters and lists of columns in a publication.
+/// First version whose publications support schemas, row filters and column lists.
 const SCHEMAS_SINCE: u32 = 150_000;
 /// First version that publishes generated columns on request.
 const GENERATED_SINCE: u32 = 180_000;
-/// First version that leaves tables out of FOR ALL TABLES.
+/// First version that can exclude tables from FOR ALL TABLES.
 const EXCEPT_SINCE: u32 = 190_000;
-/// First version that refuses UPDATE and DELETE of rows whose identity holds a generated column that
-/// is not published.
+/// First version that rejects UPDATE and DELETE if the replica identity contains an unpublished
+/// generated column.
 const GENERATED_CHECKED_SINCE: u32 = 180_000;
 
-/// Every table that is not temporary and not the server's own. Keys are unique indexes as PostgreSQL takes
-/// them for an identity: valid, checked at once, of whole rows and plain columns. What belongs to a table is
-/// looked up for each: a catalog without statistics, as after many new tables, has joins read all of it for
-/// every one.
+/// Selects all tables except temporary and system tables. Keys are the unique indexes that
+/// PostgreSQL accepts as a replica identity: valid, not deferrable, not partial and without
+/// expressions.
+///
+/// Details are fetched with a lateral lookup per table. When the catalog lacks statistics, as after
+/// many tables were created, plain joins scan the whole catalog for each table.
 const TABLES: &str = "\
     SELECT 'relation', c.oid, n.nspname, c.relname, c.relkind, c.relpersistence, h.inhparent, \
       c.relreplident, k.main, k.chosen, k.spare, m.kind, \
@@ -55,7 +57,8 @@ const TABLES: &str = "\
     WHERE c.relkind IN ('r', 'p', 'f') AND c.relpersistence <> 't' AND c.oid >= 16384 \
       AND n.nspname NOT IN ('pg_catalog', 'information_schema') ORDER BY 3, 4";
 
-/// Catalogs that say what is captured. Temporary tables come and go all day and are none of ours.
+/// The catalogs that determine which tables are captured. Temporary tables are excluded because
+/// they change constantly and are never captured.
 const CATALOGS: [&str; 8] = [
     "pg_class WHERE relkind IN ('r', 'p', 'f') AND relpersistence <> 't'",
     "pg_constraint WHERE contype = 'p' AND connamespace NOT IN \
@@ -68,13 +71,8 @@ const CATALOGS: [&str; 8] = [
     "pg_event_trigger",
 ];
 
-/// Returns a publication, `None` when there is none of that name. Ask from time to time while a
-/// slot is read: a publication that vanished, or has another `oid` than before, means a gap
-/// (PGC-S33).
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns a publication, or `None` if it does not exist. Poll this while a slot is being read: a
+/// publication that is missing or has a new `oid` means a gap (PGC-S33).
 pub async fn publication(
     connection: &mut Connection,
     name: &str,
@@ -83,7 +81,8 @@ pub async fn publication(
     Ok(read(&connection.query(&sql).await?))
 }
 
-/// The questions whose rows [`read`] understands: one of the publication, one of each thing that it names.
+/// Returns the queries that [`read`] parses: one row for the publication, and one for each table or
+/// schema that it names.
 fn query(version: u32, name: &str) -> String {
     let name = quote_literal(name);
     let generated = if version >= GENERATED_SINCE {
@@ -115,7 +114,7 @@ fn query(version: u32, name: &str) -> String {
     )
 }
 
-/// Reads the rows of [`query`]; others are passed over.
+/// Parses the rows of [`query`] and ignores all others.
 fn read(rows: &[Row]) -> Option<Publication> {
     let of_kind = |kind: &'static str| rows.iter().filter(move |row| text(row, 0) == Some(kind));
     let row = of_kind("publication").next()?;
@@ -135,12 +134,8 @@ fn read(rows: &[Row]) -> Option<Publication> {
     })
 }
 
-/// Returns a publication, `None` when there is none of that name, and all tables, for
-/// [`pgcapture_engine::coverage::judge`]; in one round trip.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns a publication (`None` if it does not exist) and all tables in one round trip, for
+/// [`pgcapture_engine::coverage::judge`].
 pub async fn published_tables(
     connection: &mut Connection,
     publication: &str,
@@ -154,11 +149,7 @@ pub async fn published_tables(
     Ok((read(&rows), tables.collect()))
 }
 
-/// Returns the user tables of a publication, by the names that consumers see.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the user tables of a publication, under the names that consumers see.
 pub async fn published_names(
     connection: &mut Connection,
     publication: &str,
@@ -181,7 +172,7 @@ fn table(row: &Row, minds_generated: bool) -> Table {
         Some("p") => TableKind::Partitioned,
         _ => TableKind::Ordinary,
     };
-    // NULL: there is no such key; false: it holds a generated column.
+    // NULL means that the key does not exist. False means that it contains a generated column.
     let key = |column| match text(row, column) {
         None => Key::Missing,
         Some(_) if flag(row, column) || !minds_generated => Key::Usable,
@@ -217,14 +208,10 @@ fn table(row: &Row, minds_generated: bool) -> Table {
     }
 }
 
-/// Returns a mark that changes whenever tables or publications of the database do.
+/// Returns a fingerprint that changes whenever the database's tables or publications change.
 ///
-/// Rows of catalogs are never changed in place by a statement: whatever changes gets a newer `xmin`. So the
-/// number of rows and the sum of their `xmin` tell two looks apart, whatever was added, dropped or altered.
-///
-/// # Errors
-///
-/// A lost connection.
+/// A statement never updates a catalog row in place, so every changed row gets a newer `xmin`. The
+/// row count and the sum of `xmin` therefore detect anything that was added, dropped or altered.
 pub async fn tables_mark(connection: &mut Connection) -> Result<String, PgError> {
     let has_schemas = connection.server_version() >= SCHEMAS_SINCE;
     let catalogs = CATALOGS.iter();
@@ -238,11 +225,7 @@ pub async fn tables_mark(connection: &mut Connection) -> Result<String, PgError>
     Ok(rows.first().map(|row| owned(row, 0)).unwrap_or_default())
 }
 
-/// Returns the tables of a publication that have a row filter or a list of columns.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the OIDs of a publication's tables that have a row filter or a column list.
 pub async fn filtered_tables(
     connection: &mut Connection,
     publication: &str,
@@ -260,9 +243,9 @@ pub async fn filtered_tables(
     Ok(oids.collect())
 }
 
-/// Returns an expression that tells whether the column `a` belongs to the key of a relation, whose replica
-/// identity is `identity`: that identity, or the primary key where it is the whole row. What an index only
-/// includes, and one that may be violated for a moment, identify nothing.
+/// Returns an expression that is true if column `a` is a key column of a relation with replica
+/// identity `identity`. The key is the replica identity index, or the primary key under
+/// `REPLICA IDENTITY FULL`. `INCLUDE` columns and deferrable indexes do not count.
 pub(in crate::postgres) fn is_key(identity: &str) -> String {
     format!(
         "EXISTS (SELECT FROM pg_catalog.pg_index i \
@@ -273,12 +256,8 @@ pub(in crate::postgres) fn is_key(identity: &str) -> String {
     )
 }
 
-/// Returns the primary keys of all tables whose identity is the whole row, and of `relation`, and up to which
-/// LSN that is the newest.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the primary keys of `relation` and of all tables with `REPLICA IDENTITY FULL`, and the
+/// LSN up to which the result is current.
 pub async fn keys_of_whole_rows(
     connection: &mut Connection,
     relation: u32,

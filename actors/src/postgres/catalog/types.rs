@@ -1,4 +1,5 @@
-//! What types are made of: which have no binary form, and where texts lie in it.
+//! Inspects type composition: which types lack a binary format, and where a binary value contains
+//! text.
 
 use pgcapture_engine::{
     asked_form::AskedForm,
@@ -13,8 +14,8 @@ use crate::postgres::{
     row::{Row, first_column, first_text, owned, parsed, text},
 };
 
-/// The types that a type is made of: base type of a domain, elements of an array, members of a composite,
-/// bounds of a range. `t` is its row of `pg_type`.
+/// Selects the component types of `pg_type` row `t`: a domain's base type, an array's element type,
+/// a composite's member types, or a range's subtype.
 pub(in crate::postgres) const PARTS: &str = "SELECT t.typbasetype WHERE t.typbasetype <> 0 \
      UNION ALL SELECT t.typelem \
      WHERE t.typelem <> 0 AND t.typsend = 'pg_catalog.array_send'::pg_catalog.regproc \
@@ -23,15 +24,16 @@ pub(in crate::postgres) const PARTS: &str = "SELECT t.typbasetype WHERE t.typbas
      UNION ALL SELECT m.atttypid FROM pg_catalog.pg_attribute m \
      WHERE t.typrelid <> 0 AND m.attrelid = t.typrelid AND m.attnum > 0 AND NOT m.attisdropped";
 
-/// Returns an expression that tells whether the type `oid`, or one that it is made of, has no binary form.
-/// PostgreSQL sends a column of such a type as text. But one that only holds such a type has a send
-/// function, which fails.
+/// Returns an expression that is true if type `oid` or one of its component types has no binary
+/// format. PostgreSQL sends a column as text if its own type has none. A type that only contains
+/// such a type does have a send function, but that function fails.
 pub(in crate::postgres) fn lacks_binary(oid: &str) -> String {
     is_made_of(oid, "t.typsend = 0")
 }
 
-/// Returns an expression that tells whether values of the type `oid` mean something only as text in another
-/// database: arrays and composites name the types in them by OID, and refuse others; `regclass` and its kin are OIDs.
+/// Returns an expression that is true if values of type `oid` must be sent to another database as
+/// text. Binary arrays and composites embed the OIDs of their component types and reject other
+/// OIDs. Values of `regclass` and related types are themselves OIDs.
 pub(in crate::postgres) fn is_bound_to_database(oid: &str) -> String {
     let holds_users_type = format!(
         "t.typsend = 0 OR t.oid < {FIRST_NORMAL_OID} AND t.typname LIKE 'reg%' \
@@ -51,11 +53,7 @@ fn is_made_of(oid: &str, condition: &str) -> String {
     )
 }
 
-/// Returns `table.column type` for every column of the publication's tables that fails in binary form.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns `table.column type` for every published column that cannot be sent in binary format.
 pub async fn columns_without_binary(
     connection: &mut Connection,
     publication: &str,
@@ -77,8 +75,8 @@ pub async fn columns_without_binary(
     Ok(names.map(str::to_owned).collect())
 }
 
-/// Asks for the database's encoding and types, to bring values that are asked for in `form` into the usual
-/// one. `None` when they are in it.
+/// Queries the database's encoding and types, and builds a transcoder from `form` to the standard
+/// form. Returns `None` if no conversion is needed.
 pub(in crate::postgres) async fn transcoder(
     wire: &mut Wire,
     form: AskedForm,
@@ -107,12 +105,7 @@ pub(in crate::postgres) async fn transcoder(
 }
 
 impl Connection {
-    /// Returns what brings values that are asked for in `form` into the usual one; `None` when they are in
-    /// it.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Returns a transcoder from `form` to the standard form, or `None` if no conversion is needed.
     pub async fn transcoder(&mut self, form: AskedForm) -> Result<Option<Transcoder>, PgError> {
         transcoder(&mut self.wire, form).await
     }
@@ -124,16 +117,15 @@ const LAYOUTS: &str = "SELECT t.oid, t.typtype, f.proname, \
      LEFT JOIN pg_catalog.pg_range r ON r.rngtypid = t.oid \
      LEFT JOIN pg_catalog.pg_range m ON m.rngmultitypid = t.oid";
 
-/// How the binary form of a type is to be read.
+/// The catalog data needed to parse a type's binary format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TypeLayout {
-    /// The type.
     pub oid: u32,
     /// `pg_type.typtype`.
     pub kind: String,
-    /// Name of its send function; empty when it has none.
+    /// Name of the type's send function; empty if it has none.
     pub send: String,
-    /// What a domain stands for, or the type of a range's bounds; else 0.
+    /// A domain's base type or a range's subtype; otherwise 0.
     pub made_of: u32,
 }
 
@@ -147,19 +139,15 @@ fn layout(row: &Row) -> TypeLayout {
 }
 
 /// Returns every type that is not built in.
-///
-/// # Errors
-///
-/// A lost connection.
 pub async fn users_types(connection: &mut Connection) -> Result<Vec<TypeLayout>, PgError> {
     let sql = format!("{LAYOUTS} WHERE t.oid >= {FIRST_NORMAL_OID}");
     Ok(connection.query(&sql).await?.iter().map(layout).collect())
 }
 
-/// From here on OIDs are those of users' objects.
+/// The first OID assigned to user objects.
 const FIRST_NORMAL_OID: u32 = 16_384;
 
-/// Types whose values are numbers of objects.
+/// The OID alias types.
 const REFERENCES: &[(u32, &str)] = &[
     (24, "regproc"),
     (2202, "regprocedure"),
@@ -174,12 +162,8 @@ const REFERENCES: &[(u32, &str)] = &[
     (4191, "regcollation"),
 ];
 
-/// Returns what objects are called that values of such types name, in their order; a number where there is
-/// no such object.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Resolves `(alias type, OID)` pairs to object names, in input order. An OID without an object is
+/// returned as a number.
 pub async fn object_names(
     connection: &mut Connection,
     references: &[(u32, u32)],
@@ -193,7 +177,8 @@ pub async fn object_names(
     if casts.is_empty() {
         return Ok(Vec::new());
     }
-    // Names are printed as an application sees them. With that path, every name in the query must be qualified.
+    // Use the default search path, so that names are printed as an application sees them. Under
+    // that path, every name in this query must be schema-qualified.
     let sql = format!(
         "SET LOCAL search_path = \"$user\", public; SELECT pg_catalog.unnest(ARRAY[{}])",
         casts.join(", ")

@@ -1,8 +1,8 @@
-//! Transactions that hold up the making of a slot.
+//! Finds the transactions that block the creation of a slot.
 //!
-//! PostgreSQL makes a logical slot only once every transaction has ended that was open when it began: for
-//! each it waits as for a lock. A transaction that was prepared has no process and waits for a word of its
-//! own.
+//! PostgreSQL creates a logical slot only after all transactions that were open at the start have
+//! ended. It waits for each one as for a lock. A prepared transaction has no backend, and ends only
+//! when it is explicitly committed or rolled back.
 
 use std::fmt;
 
@@ -13,29 +13,27 @@ use crate::postgres::{
     row::{Row, first_parsed, owned, parsed, text},
 };
 
-/// Transactions that are named; more are as good as these.
+/// Maximum number of transactions to report. Listing more adds nothing.
 const NAMED_MAX: u32 = 5;
 
-/// An open transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenTransaction {
-    /// Its process; `None` for one that was prepared.
+    /// The backend PID; `None` for a prepared transaction.
     pub pid: Option<i32>,
-    /// The name of one that was prepared.
+    /// The global identifier of a prepared transaction.
     pub gid: Option<String>,
-    /// Who runs it.
     pub user: String,
-    /// What the client calls itself; may be empty.
+    /// The client's `application_name`; may be empty.
     pub application: String,
-    /// Since when it is open, as the server writes times.
+    /// The start time, as formatted by the server.
     pub since: String,
-    /// What it does: `idle in transaction`, or the first word of its statement. Never more of it: it may
-    /// hold values.
+    /// `idle in transaction`, or the first word of the current statement. The rest is omitted
+    /// because it may contain data values.
     pub doing: String,
 }
 
 impl OpenTransaction {
-    /// Returns the statements that end it.
+    /// Returns the statement that aborts the transaction.
     #[must_use]
     pub fn end_sql(&self) -> String {
         match (&self.gid, self.pid) {
@@ -63,13 +61,13 @@ impl fmt::Display for OpenTransaction {
     }
 }
 
-/// The columns of a transaction, of a line of `pg_stat_activity` called `a`.
+/// The columns of an `OpenTransaction`, from the `pg_stat_activity` row `a`.
 const SESSION: &str = "a.pid, NULL, a.usename, a.application_name, \
      date_trunc('second', a.xact_start)::text, \
      CASE WHEN a.state LIKE 'idle in transaction%' THEN a.state \
      ELSE upper(substring(ltrim(a.query) FROM '^[A-Za-z]+')) END";
 
-/// The same of a line of `pg_prepared_xacts` called `p`.
+/// The same columns, from the `pg_prepared_xacts` row `p`.
 const PREPARED: &str =
     "NULL::int, p.gid, p.owner, NULL, date_trunc('second', p.prepared)::text, NULL";
 
@@ -84,16 +82,13 @@ fn transaction(row: &Row) -> OpenTransaction {
     }
 }
 
-/// Returns what a session waits for that makes this slot; nothing when none does.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the transactions that block the session creating `slot`. Empty if no such session is
+/// waiting.
 pub async fn slot_waits_for(
     connection: &mut Connection,
     slot: &str,
 ) -> Result<Vec<OpenTransaction>, PgError> {
-    // Our own sessions show their statement to us, whoever we are.
+    // Every role can see the query text of its own sessions.
     let making = format!(
         "SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
          AND wait_event = 'transactionid' AND position({} IN query) > 0",
@@ -111,12 +106,8 @@ pub async fn slot_waits_for(
     Ok(rows.iter().map(transaction).collect())
 }
 
-/// Returns the transactions that a slot would wait for and that have been open for a while, the oldest
-/// first: those of an application at work end by themselves before anybody has read of them.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Returns the long-running transactions that slot creation would wait for, oldest first. Short
+/// transactions are omitted, because they end before anyone reads the report.
 pub async fn long_transactions(
     connection: &mut Connection,
 ) -> Result<Vec<OpenTransaction>, PgError> {
@@ -129,19 +120,15 @@ pub async fn long_transactions(
     Ok(rows.iter().map(transaction).collect())
 }
 
-/// A moment in what is written: everything that had begun before it.
+/// A barrier after all write transactions that had started when it was taken.
 #[derive(Clone, Copy, Debug)]
 pub struct WrittenMark {
-    /// The newest transaction that had begun.
+    /// The ID of the newest transaction that had started.
     newest: u64,
 }
 
 impl WrittenMark {
-    /// Marks now.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Takes a barrier now.
     pub async fn of(connection: &mut Connection) -> Result<Self, PgError> {
         let rows = connection.query("SELECT pg_current_xact_id()").await?;
         let newest = first_parsed(&rows, 0);
@@ -150,12 +137,8 @@ impl WrittenMark {
         })
     }
 
-    /// Returns a position after everything that had begun before the mark; `None` while some of it has not
-    /// ended.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Returns an LSN after all transactions that started before the barrier, or `None` while any
+    /// of them is still running.
     pub async fn end(self, connection: &mut Connection) -> Result<Option<Lsn>, PgError> {
         let sql = format!(
             "SELECT pg_current_wal_insert_lsn() \

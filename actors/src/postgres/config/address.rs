@@ -1,28 +1,28 @@
-//! The text of an address, taken apart: the one place that knows what in it is a host, what a
-//! parameter and what a password.
+//! Connection string parser. This is the only code that decides which part is a host, a parameter
+//! or a password.
 //!
-//! Reads both forms of libpq: `postgres://user:password@host:port/database?name=value` and
-//! `host=… password='…'`. Knows names, not their meaning (`config/parameters.rs`). Connecting and
-//! taking passwords out both start here, so they cannot disagree on where the login goes.
+//! Accepts both libpq forms: `postgres://user:password@host:port/database?name=value` and `host=…
+//! password='…'`. The `parameters` module interprets the parameters. Connecting and password
+//! redaction both use this parser, so they cannot disagree about where the credentials go.
 //!
-//! Where a URL could be read in two ways it is refused. An `@` in the value of a parameter is plain
-//! text; one in the path, or in the name of a parameter, comes from a password that is not
-//! percent-encoded, and whatever stands before it would be taken for a host.
+//! Ambiguous URLs are rejected. An `@` in a parameter value is plain text. An `@` in the path or in
+//! a parameter name comes from a password that was not percent-encoded, and the text before it
+//! would be mistaken for a host.
 
 use pgcapture_engine::cluster::SecretRef;
 
 use super::ConfigError;
 
-/// What an address says, in the order in which it counts: a later word on the same name wins.
+/// The parameters of a connection string, in order. If a name repeats, the last value wins.
 #[derive(Debug, Default)]
 pub(super) struct Address {
-    /// Names as libpq has them, and values with nothing encoded.
+    /// libpq parameter names with decoded values.
     pub(super) parameters: Vec<(String, String)>,
-    /// A URL without its passwords, else byte for byte as it was given. `None` for the other form.
+    /// The URL without its passwords, otherwise unchanged. `None` for the `name=value` form.
     pub(super) open_url: Option<String>,
 }
 
-/// Splits the scheme off a URL of PostgreSQL.
+/// Splits the scheme off a PostgreSQL URL.
 pub(super) fn split_scheme(text: &str) -> Option<(&'static str, &str)> {
     let schemes = ["postgres://", "postgresql://"].into_iter();
     let mut found = schemes.filter_map(|scheme| Some((scheme, text.strip_prefix(scheme)?)));
@@ -30,7 +30,6 @@ pub(super) fn split_scheme(text: &str) -> Option<(&'static str, &str)> {
 }
 
 impl Address {
-    /// Takes an address apart.
     pub(super) fn read(text: &str) -> Result<Self, ConfigError> {
         if let Some((scheme, rest)) = split_scheme(text) {
             return read_url(scheme, rest);
@@ -87,7 +86,7 @@ fn read_url(scheme: &str, rest: &str) -> Result<Address, ConfigError> {
             open.push_str(pair);
             separator = '&';
         }
-        // Written so by JDBC; libpq knows it too.
+        // JDBC's spelling, which libpq also accepts.
         if name == "ssl" && value == "true" {
             address.set("sslmode", "require".to_owned());
         } else if !name.is_empty() {
@@ -98,8 +97,8 @@ fn read_url(scheme: &str, rest: &str) -> Result<Address, ConfigError> {
     Ok(address)
 }
 
-/// Splits `user:password` off. It ends at the last `@` before the path; a password with a bare `/` or
-/// `?` is understood where nothing else could be meant.
+/// Splits off `user:password`, which ends at the last `@` before the path. A password with an
+/// unencoded `/` or `?` is accepted if the URL is still unambiguous.
 pub(super) fn split_login(rest: &str) -> Result<(Option<&str>, &str), ConfigError> {
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
     let (authority, tail) = rest.split_at(end);
@@ -150,7 +149,7 @@ fn split_port(host: &str) -> (&str, &str) {
     host.rsplit_once(':').unwrap_or((host, ""))
 }
 
-/// Reads `name = value name='a \' value'`.
+/// Parses `name = value name='a \' value'`.
 fn read_pairs(text: &str) -> Result<Vec<(String, String)>, ConfigError> {
     let mut pairs = Vec::new();
     let mut rest = text.trim_start();
@@ -168,7 +167,7 @@ fn read_pairs(text: &str) -> Result<Vec<(String, String)>, ConfigError> {
     Ok(pairs)
 }
 
-/// Reads one value; returns it and the length of its written form.
+/// Parses one value, and returns it with the number of bytes consumed.
 fn read_value(text: &str) -> Result<(String, usize), ConfigError> {
     let is_quoted = text.starts_with('\'');
     let mut value = String::new();

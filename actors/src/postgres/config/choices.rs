@@ -1,4 +1,4 @@
-//! The words of an address that choose between a few things, with the meanings of libpq.
+//! Enumerated connection parameters and option groups, with libpq's semantics.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -6,7 +6,7 @@ use pgcapture_engine::cluster::SecretRef;
 
 use crate::postgres::secret::Secret;
 
-/// Makes an enum whose variants are words of an address.
+/// Defines an enum whose variants are the values of a connection parameter.
 macro_rules! words {
     ($(#[$about:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $word:literal,)+ }) => {
         $(#[$about])*
@@ -16,7 +16,7 @@ macro_rules! words {
         }
 
         impl $name {
-            /// Returns the word of the address.
+            /// Returns the value as written in a connection string.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self {
@@ -24,7 +24,7 @@ macro_rules! words {
                 }
             }
 
-            /// Finds a word.
+            /// Parses a parameter value.
             pub(super) fn find(word: &str) -> Option<Self> {
                 match word {
                     $($word => Some(Self::$variant),)+
@@ -36,112 +36,105 @@ macro_rules! words {
 }
 
 words! {
-    /// What TLS is asked for.
+    /// The `sslmode` parameter.
     SslMode {
-        /// Never.
+        /// Never use TLS.
         Disable = "disable",
-        /// Only where the server takes no connection without.
+        /// Use TLS only if the server rejects an unencrypted connection.
         Allow = "allow",
-        /// If the server offers it; the certificate is not checked.
+        /// Use TLS if the server offers it. The certificate is not verified.
         #[default]
         Prefer = "prefer",
-        /// Always; the certificate is not checked (unless `sslrootcert` is given).
+        /// Always use TLS. The certificate is verified only if `sslrootcert` is given.
         Require = "require",
-        /// Always, with a certificate of a known authority.
+        /// Always use TLS, and require a certificate from a trusted CA.
         VerifyCa = "verify-ca",
-        /// Always, with a certificate of a known authority for this host.
+        /// Like `VerifyCa`, and the certificate must match the host name.
         VerifyFull = "verify-full",
     }
 }
 
 words! {
-    /// Which of several servers is wanted.
+    /// The `target_session_attrs` parameter, which selects among several hosts.
     TargetSession {
-        /// The first that takes the login.
+        /// The first server that accepts the login.
         #[default]
         Any = "any",
-        /// One whose sessions may write.
+        /// A server whose sessions can write.
         ReadWrite = "read-write",
-        /// One whose sessions may not.
+        /// A server whose sessions are read-only.
         ReadOnly = "read-only",
-        /// Not a standby.
         Primary = "primary",
-        /// A standby.
         Standby = "standby",
-        /// A standby if one can be had, else any.
+        /// A standby if one is available, otherwise any server.
         PreferStandby = "prefer-standby",
     }
 }
 
 words! {
-    /// Whether the password's proof is bound to the TLS connection.
+    /// The `channel_binding` parameter: whether SCRAM authentication is bound to the TLS
+    /// connection.
     ChannelBinding {
-        /// Never.
         Disable = "disable",
-        /// Where the server offers it.
+        /// Use channel binding if the server offers it.
         #[default]
         Prefer = "prefer",
-        /// Or no login.
+        /// Fail the login without channel binding.
         Require = "require",
     }
 }
 
 words! {
-    /// A version of TLS; older ones are not spoken here.
+    /// A TLS version. Older versions are not supported.
     TlsVersion {
-        /// 1.2.
         #[default]
         V12 = "TLSv1.2",
-        /// 1.3.
         V13 = "TLSv1.3",
     }
 }
 
 words! {
-    /// A way to authenticate.
     AuthMethod {
-        /// Password in the clear.
+        /// Cleartext password.
         Password = "password",
-        /// The server's old way.
+        /// Legacy MD5 password authentication.
         Md5 = "md5",
-        /// The server's way of today.
         #[default]
         Scram = "scram-sha-256",
         /// Kerberos.
         Gss = "gss",
-        /// Windows.
+        /// Windows authentication.
         Sspi = "sspi",
-        /// The server asks for nothing.
+        /// The server requests no authentication.
         None = "none",
     }
 }
 
-/// What is asked of TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::postgres) struct TlsOptions {
     pub(in crate::postgres) mode: SslMode,
-    /// Trusted certificates; `system` stands for those of the machine.
+    /// The trusted CA certificates. The value `system` means the system's roots.
     pub(in crate::postgres) root_cert: Option<PathBuf>,
     pub(in crate::postgres) crl: Option<PathBuf>,
     pub(in crate::postgres) crl_dir: Option<PathBuf>,
-    /// Our own certificate.
+    /// The client certificate.
     pub(in crate::postgres) certificate: Option<PathBuf>,
     pub(in crate::postgres) key: Option<PathBuf>,
     pub(in crate::postgres) key_password: Option<Secret>,
-    /// Where that password is.
+    /// A reference to the secret that holds `key_password`.
     pub(in crate::postgres) key_password_reference: Option<SecretRef>,
-    /// The certificate stays at home.
+    /// Never send the client certificate.
     pub(in crate::postgres) hides_certificate: bool,
-    /// The server's name is not told in the clear.
+    /// Do not send the server's name in cleartext (SNI).
     pub(in crate::postgres) hides_name: bool,
-    /// TLS from the first byte, without asking (17 and later).
+    /// Start TLS directly, without an `SSLRequest` (PostgreSQL 17 and later).
     pub(in crate::postgres) is_direct: bool,
     pub(in crate::postgres) version_min: TlsVersion,
     pub(in crate::postgres) version_max: Option<TlsVersion>,
 }
 
 impl TlsOptions {
-    /// Tells whether the certificates that the machine trusts are meant.
+    /// Returns whether the system's root certificates are used.
     pub(in crate::postgres) fn trusts_system(&self) -> bool {
         self.root_cert
             .as_ref()
@@ -149,29 +142,28 @@ impl TlsOptions {
     }
 }
 
-/// How a host that vanished is noticed; what is `None` is decided where the socket is made.
+/// TCP options for detecting a dead host. `None` selects the default that is applied when the
+/// socket is created.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::postgres) struct TcpOptions {
     pub(in crate::postgres) has_no_keepalives: bool,
     pub(in crate::postgres) idle: Option<Duration>,
     pub(in crate::postgres) interval: Option<Duration>,
     pub(in crate::postgres) count: Option<u32>,
-    /// Zero: as the system has it.
+    /// Zero means the system default.
     pub(in crate::postgres) user_timeout: Option<Duration>,
 }
 
-/// How the login may go.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::postgres) struct LoginOptions {
     pub(in crate::postgres) channel_binding: ChannelBinding,
-    /// The only ways that are allowed; empty: all.
+    /// The allowed authentication methods. Empty allows all.
     pub(in crate::postgres) methods: Vec<AuthMethod>,
-    /// A file with passwords, where none is given.
+    /// The password file to use if no password is given.
     pub(in crate::postgres) passfile: Option<PathBuf>,
 }
 
 impl LoginOptions {
-    /// Tells whether the server may authenticate us in this way.
     pub(in crate::postgres) fn allows(&self, method: AuthMethod) -> bool {
         self.methods.is_empty() || self.methods.contains(&method)
     }

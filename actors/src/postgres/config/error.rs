@@ -1,65 +1,53 @@
-//! Why an address cannot be used.
+//! Connection string errors.
 
 use pgcapture_engine::codes::{Explanation, source};
 
-/// An address cannot be used. Never carries a password.
+/// An invalid connection string. Never contains a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// Neither a URL of PostgreSQL nor `name=value`.
+    /// Neither a PostgreSQL URL nor `name=value` pairs.
     #[error(
         "an address is a URL that starts with postgres:// or postgresql://, or name=value pairs"
     )]
     Form,
-    /// No user.
     #[error("the address names no user")]
     NoUser,
-    /// A port is not a number from 1 to 65535.
     #[error("a port is not a number from 1 to 65535")]
     Port,
     /// An `@` after the host: most likely a password that was not percent-encoded.
     #[error("an @ stands after the host; in a password write %2F for /, %3F for ?, %40 for @")]
     BareAt,
-    /// The form `name=value` is broken.
+    /// Malformed `name=value` pairs.
     #[error("after a name stands no \"=\", or a quote is not closed; write name='a value'")]
     Pairs,
-    /// As many ports as hosts, or one for all.
+    /// There must be one port per host, or a single port for all.
     #[error("{hosts} hosts but {ports} ports")]
     PortCount {
-        /// Number of hosts.
         hosts: usize,
-        /// Number of ports.
         ports: usize,
     },
-    /// As many `hostaddr` as hosts.
+    /// There must be one `hostaddr` entry per host.
     #[error("{hosts} hosts but {addresses} in hostaddr")]
     AddressCount {
-        /// Number of hosts.
         hosts: usize,
-        /// Number of addresses.
         addresses: usize,
     },
-    /// A `%` that is not followed by two hexadecimal digits, or that makes no UTF-8.
+    /// A `%` is not followed by two hexadecimal digits, or the decoded bytes are not UTF-8.
     #[error("the {0} is not percent-encoded UTF-8")]
     Encoding(&'static str),
-    /// A parameter that is not known.
     #[error("unknown parameter \"{0}\"")]
     UnknownParameter(String),
-    /// A parameter with a value that is not known.
     #[error("{name} cannot be \"{value}\"; expected {expected}")]
     BadValue {
-        /// Name of the parameter.
         name: &'static str,
-        /// What was given.
         value: String,
-        /// What may be given.
         expected: &'static str,
     },
-    /// PostgreSQL's own clients know it; here it has no effect that would be safe to leave out.
+    /// A libpq parameter that is not implemented and cannot be safely ignored.
     #[error("{name} is not supported: {reason}")]
     Unsupported {
-        /// Name of the parameter.
         name: &'static str,
-        /// Why, and what to do instead.
+        /// The reason, and what to do instead.
         reason: &'static str,
     },
     /// Two parameters that contradict each other.
@@ -68,7 +56,6 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    /// Returns the stable code.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         &source::BAD_URL

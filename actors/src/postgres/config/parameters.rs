@@ -1,6 +1,7 @@
-//! What every parameter of libpq 17 means here: taken, without effect, or refused with the reason.
+//! Interprets the connection parameters of libpq 17. Each one is applied, accepted without effect,
+//! or rejected with a reason.
 //!
-//! Nothing is ignored that a user may rely on for safety.
+//! A parameter that a user may rely on for security is never ignored.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -12,11 +13,11 @@ use super::{
 };
 use crate::postgres::secret::Secret;
 
-/// Stands for `connect_timeout=0`, which libpq takes for "for ever": somebody must hear of a server
-/// that never answers.
+/// Replaces `connect_timeout=0`, which means no timeout in libpq. A server that never responds must
+/// eventually be reported.
 const LONGEST_CONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Words of the place that belong together.
+/// Parameters that can be resolved only after all others have been read.
 #[derive(Default)]
 struct Place {
     hosts: String,
@@ -26,23 +27,22 @@ struct Place {
 }
 
 impl Config {
-    /// Reads an address: `postgres://user:password@host:port,host2/database?sslmode=verify-full`, or
-    /// `host=… user=… dbname=…`. A directory as host (`host=/var/run/postgresql`) means a unix socket.
-    /// All parameters that libpq 17 documents are taken, or refused with the reason.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] says which part of the address cannot be used.
+    /// Parses a connection string:
+    /// `postgres://user:password@host:port,host2/database?sslmode=verify-full` or `host=… user=…
+    /// dbname=…`. A directory as the host (`host=/var/run/postgresql`) selects a Unix socket. Every
+    /// parameter documented for libpq 17 is accepted or rejected with a reason.
     pub fn parse(address: &str) -> Result<Self, ConfigError> {
         build(Address::read(address)?)
     }
 
-    /// Takes the password out of an address, so that the rest can be kept in the open. The rest is a URL,
-    /// byte for byte as it was written if it was one, and leads where [`Self::parse`] leads.
+    /// Splits the password off a connection string, so that the rest can be stored as plain text.
+    /// The rest is a URL that points to the same server as the result of [`Self::parse`]. If the
+    /// input was a URL, the rest is otherwise unchanged.
     ///
     /// # Errors
     ///
-    /// As for [`Self::parse`], and when the password of a key stands in the address.
+    /// Same as [`Self::parse`]. Also fails if the string contains a literal password for the client
+    /// key.
     pub fn split_password(address: &str) -> Result<(String, Option<Secret>), ConfigError> {
         let address = Address::read(address)?;
         let open_url = address.open_url.clone();
@@ -58,14 +58,14 @@ impl Config {
     }
 }
 
-/// Gives an address its meaning.
 fn build(address: Address) -> Result<Config, ConfigError> {
     let mut place = Place::default();
     let mut config = Config::empty();
     let mut before = String::new();
     for (name, value) in address.parameters {
         let done = set(&name, value, &mut place, &mut config);
-        // After a password with a bare blank or `&` comes a piece of it.
+        // A password with an unescaped space or `&` spills into the next parameter name, so keep
+        // that name out of the error.
         if is_secret(&before) && matches!(done, Err(ConfigError::UnknownParameter(_))) {
             return Err(ConfigError::UnknownParameter("…".to_owned()));
         }
@@ -115,8 +115,8 @@ fn set(
         "load_balance_hosts" => {
             config.is_shuffled = choice("load_balance_hosts", &value, "disable", "random")?;
         }
-        // What arrives is turned into UTF-8 whatever is asked for, and a connection is made for
-        // replication where it is needed.
+        // Ignored: incoming text is always converted to UTF-8, and the caller decides whether a
+        // connection is for replication.
         "client_encoding" | "replication" => {}
         "service" => {
             return Err(ConfigError::Unsupported {
@@ -139,7 +139,8 @@ fn set(
 
 const TARGETS: &str = "any, read-write, read-only, primary, standby or prefer-standby";
 
-/// Kerberos is not spoken here: what only says how has no effect.
+/// Kerberos is not supported. Parameters that only configure it are ignored, and requiring it is an
+/// error.
 fn set_gss(name: &str, value: &str) -> Result<(), ConfigError> {
     match (name, value) {
         ("gssencmode", "require") => Err(ConfigError::Unsupported {
@@ -186,9 +187,9 @@ fn set_tls(name: &str, value: String, config: &mut Config) -> Result<(), ConfigE
         "sslnegotiation" => {
             tls.is_direct = choice("sslnegotiation", &value, "postgres", "direct")?;
         }
-        // No server compresses any more.
+        // Servers no longer support TLS compression.
         "sslcompression" => drop(flag("sslcompression", &value, false)?),
-        // 1.2 is the oldest that is spoken here.
+        // TLS 1.2 is the oldest supported version.
         "ssl_min_protocol_version" => {
             tls.version_min = match value.as_str() {
                 "TLSv1" | "TLSv1.1" => TlsVersion::V12,
@@ -246,7 +247,7 @@ fn set_login(name: &str, value: String, config: &mut Config) -> Result<(), Confi
     Ok(())
 }
 
-/// Reads `scram-sha-256,password`, or `!password` for all others.
+/// Parses an allowlist such as `scram-sha-256,password`, or a denylist such as `!password`.
 fn methods(value: &str) -> Result<Vec<AuthMethod>, ConfigError> {
     const ALL: [AuthMethod; 6] = [
         AuthMethod::Password,
@@ -285,7 +286,7 @@ fn bad(name: &'static str, value: &str, expected: &'static str) -> ConfigError {
     }
 }
 
-/// Reads a word; an empty one is the default, as everywhere in libpq.
+/// Parses an enumerated value. An empty value selects the default, as in libpq.
 fn word<T: Default>(
     name: &'static str,
     value: &str,
@@ -298,7 +299,7 @@ fn word<T: Default>(
     find(value).ok_or_else(|| bad(name, value, expected))
 }
 
-/// Tells whether a word stands there; nothing is the other one.
+/// Parses a two-valued parameter: true for `is`, false for `other` or an empty value.
 fn choice(
     name: &'static str,
     value: &str,
@@ -321,7 +322,7 @@ fn flag(name: &'static str, value: &str, default: bool) -> Result<bool, ConfigEr
     }
 }
 
-/// Reads a number; zero means that the default holds.
+/// Parses a number. Zero or an empty value returns `None`, which selects the default.
 fn number(name: &'static str, value: &str) -> Result<Option<u32>, ConfigError> {
     let value = value.trim();
     if value.is_empty() {
@@ -333,7 +334,8 @@ fn number(name: &'static str, value: &str) -> Result<Option<u32>, ConfigError> {
     Ok(Some(number).filter(|number| *number > 0))
 }
 
-/// Puts hosts, addresses and ports together, as many of each; one port serves all.
+/// Combines the host, address and port lists. They must have equal lengths, except that a single
+/// port applies to all hosts.
 fn set_hosts(place: &Place, config: &mut Config) -> Result<(), ConfigError> {
     let list = |text: &str| match text {
         "" => Vec::new(),
@@ -379,7 +381,7 @@ fn set_hosts(place: &Place, config: &mut Config) -> Result<(), ConfigError> {
         };
         config.hosts.push(Host::new(place, port));
         if !addresses.is_empty() {
-            // Without a name the certificate is one for the address.
+            // Without a host name, verify the certificate against the IP address.
             let name = if name.is_empty() { place } else { name };
             config.names.push(name.to_owned());
         }
@@ -388,8 +390,8 @@ fn set_hosts(place: &Place, config: &mut Config) -> Result<(), ConfigError> {
 }
 
 fn check_tls(tls: &mut TlsOptions) -> Result<(), ConfigError> {
-    // Authorities that sign for everybody prove nothing without the name, and nothing at all where
-    // TLS is only preferred.
+    // Public CAs are only safe with hostname checks, and prove nothing if TLS is optional, so
+    // system roots turn `allow` and `prefer` into `verify-full`.
     if tls.trusts_system() && matches!(tls.mode, SslMode::Allow | SslMode::Prefer) {
         tls.mode = SslMode::VerifyFull;
     }

@@ -1,4 +1,4 @@
-//! Addresses as people write them.
+//! Tests for connection string parsing and password redaction.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -58,7 +58,7 @@ fn pairs_say_the_same_as_a_url() {
     }
 }
 
-/// Every parameter that the manual of libpq 17 lists: what is taken, and why another is not.
+/// Covers every parameter in the libpq 17 manual.
 #[test]
 fn every_documented_parameter_is_taken_or_refused_with_the_reason() {
     const TAKEN: &[(&str, &str)] = &[
@@ -299,7 +299,7 @@ fn a_bad_address_says_what_is_wrong_without_the_password() {
         ("postgres://u@h:0/d", "not a number from 1"),
         ("postgres://u@h:99999/d", "not a number from 1"),
         ("postgres://u:pw%ZZ@h/d", "password is not percent-encoded"),
-        // A host with a port and a database, or a password: nobody can tell.
+        // Ambiguous: either a host with a port and a database, or a password.
         ("postgres://u:12/pw@h/d", "%40"),
         ("postgres://u:a@b/pw@h/d", "%40"),
         ("postgres://u:a@b?pw@h/d", "%40"),
@@ -322,14 +322,14 @@ fn a_bad_address_says_what_is_wrong_without_the_password() {
     }
 }
 
-/// What people write into addresses, and what breaks them.
+/// Generates connection string fragments, including the characters that have a special meaning.
 fn piece() -> impl Strategy<Value = String> {
     "[a-z0-9@:/?&=#%,' \\\\]{0,12}"
 }
 
 proptest! {
-    /// Whatever stands in an address: what is kept of it in the open leads to the same server with the same
-    /// login, and the password is the one that is sent.
+    /// For any input, the redacted string points to the same server with the same login, and the
+    /// extracted password is the one that would be sent.
     #[test]
     fn taking_the_password_out_changes_nothing_else(
         (user, secret, host, rest) in ("[a-z]{1,4}", piece(), "[a-z]{1,4}", piece()),
@@ -354,7 +354,7 @@ proptest! {
         }
     }
 
-    /// A password in its proper form arrives whole, and no trace of it stays.
+    /// A correctly escaped password is extracted intact and leaves no trace in the redacted string.
     #[test]
     fn no_password_survives(secret in "[ -~]{8,20}", host in "[a-z]{1,5}") {
         let encoded = write::encode(&secret);

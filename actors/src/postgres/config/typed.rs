@@ -1,8 +1,8 @@
-//! An address as somebody typed it, to which what they did not say is added.
+//! Completes a connection string that a user typed with the parameters that it omits.
 //!
-//! libpq fills the rest in from a service, from variables and from files of whoever runs it. Here two
-//! parties connect: who types the command, and the node. So the rest is filled in where the command is
-//! typed, and the node gets an address that stands by itself. What was typed is kept as it was.
+//! libpq fills in missing parameters from the user's service file, environment variables and other
+//! files. Here both the CLI and the node connect. The CLI therefore fills them in, and sends the
+//! node a self-contained connection string. The typed text is preserved.
 
 use super::{
     ConfigError,
@@ -10,21 +10,17 @@ use super::{
     write::encode,
 };
 
-/// An address that may lack something.
+/// A connection string that may be incomplete.
 #[derive(Debug, Default)]
 pub struct TypedAddress {
     text: String,
-    /// What it says, and what was added.
+    /// The typed parameters, followed by the added ones.
     parameters: Vec<(String, String)>,
     typed_count: usize,
 }
 
 impl TypedAddress {
-    /// Reads what was typed; an empty text says nothing.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] when it cannot be taken apart.
+    /// Parses the typed text. Empty text has no parameters.
     pub fn read(text: &str) -> Result<Self, ConfigError> {
         let text = text.trim();
         if text.is_empty() {
@@ -38,7 +34,7 @@ impl TypedAddress {
         })
     }
 
-    /// Returns what is said of a parameter.
+    /// Returns a parameter's value, or `None` if it is unset or empty.
     #[must_use]
     pub fn value(&self, name: &str) -> Option<&str> {
         let mut said = self.parameters.iter().rev();
@@ -46,14 +42,15 @@ impl TypedAddress {
         Some(value.as_str()).filter(|value| !value.is_empty())
     }
 
-    /// Adds a parameter unless something is said of it.
+    /// Adds a parameter unless it is already set.
     pub fn add(&mut self, name: &str, value: &str) {
         if self.value(name).is_none() && !value.is_empty() {
             self.parameters.push((name.to_owned(), value.to_owned()));
         }
     }
 
-    /// Returns the whole address; the name of a service is left out, as what it says was added.
+    /// Returns the complete connection string. `service` is omitted, because the service's
+    /// parameters have been added.
     #[must_use]
     pub fn finish(&self) -> String {
         let added = self.parameters.get(self.typed_count..).unwrap_or_default();
@@ -75,7 +72,7 @@ impl TypedAddress {
 }
 
 fn finish_url(scheme: &str, rest: &str, added: &[(String, String)]) -> String {
-    // It was read before.
+    // The text has already been parsed, so this cannot fail.
     let (login, rest) = split_login(rest).unwrap_or((None, rest));
     let login = login.map(|login| format!("{login}@")).unwrap_or_default();
     let (before_query, query) = rest.split_once('?').unwrap_or((rest, ""));

@@ -1,4 +1,4 @@
-//! An address as this program writes it: a URL with what differs from the defaults, without passwords.
+//! Formats a configuration as a URL, without passwords and with only the non-default parameters.
 
 use std::{fmt::Write as _, path::Path, time::Duration};
 
@@ -8,7 +8,7 @@ use super::{
 };
 
 impl Config {
-    /// Returns the URL with `***` for the password. Safe to print.
+    /// Returns the URL with `***` in place of the password. Safe to print.
     #[must_use]
     pub fn redacted(&self) -> String {
         let password = self.password.as_ref().map_or("", |_| ":***");
@@ -16,7 +16,7 @@ impl Config {
     }
 }
 
-/// Writes the URL, with `password` where it stands in one.
+/// Formats the URL, with `password` inserted after the user name.
 fn write(config: &Config, password: &str) -> String {
     let host = |host: &Host| match host {
         Host::Tcp { .. } => host.to_string(),
@@ -137,7 +137,7 @@ fn write_login(config: &Config, query: &mut Query) {
     query.add_file("passfile", login.passfile.as_deref());
 }
 
-/// Encodes everything that could mean something in a URL.
+/// Percent-encodes every byte that could have a special meaning in a URL.
 pub(super) fn encode(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {

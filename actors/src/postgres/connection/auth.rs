@@ -1,7 +1,8 @@
-//! Startup and login: SCRAM-SHA-256 (with channel binding over TLS), md5, clear password.
+//! Startup and authentication: SCRAM-SHA-256 (with channel binding over TLS), MD5 and cleartext
+//! password.
 //!
-//! A password in the clear is sent only over TLS or a unix socket. The password is read from the
-//! [`Config`] and appears in no error.
+//! A cleartext password is sent only over TLS or a Unix socket. The password comes from the
+//! [`Config`] and never appears in an error.
 
 #![expect(
     clippy::wildcard_enum_match_arm,
@@ -36,28 +37,29 @@ use crate::postgres::{
     secret::Secret,
 };
 
-/// A client with this encoding gets every text as it is stored, whatever the database's own is.
+/// With this client encoding, the server sends text as stored, regardless of the database's
+/// encoding.
 pub(super) const AS_STORED: &str = "SET client_encoding = 'SQL_ASCII'";
 
-/// Which protocol a connection speaks.
+/// The replication mode of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Replication {
     /// Plain SQL.
     #[default]
     Off,
-    /// SQL and replication commands on the database of the URL: a walsender.
+    /// A walsender that accepts SQL and replication commands for the URL's database.
     Database,
-    /// Replication commands alone, for the whole server.
+    /// Replication commands only, for the whole server.
     Physical,
 }
 
-/// What the login needs to know of the connection.
+/// The inputs to one login attempt.
 pub(super) struct Login<'a> {
     pub(super) config: &'a Config,
     pub(super) place: &'a Place<'a>,
     pub(super) settings: Settings,
     pub(super) replication: Replication,
-    /// Hash for channel binding; only with TLS.
+    /// The certificate hash for channel binding; `None` without TLS.
     pub(super) channel_binding: Option<Vec<u8>>,
     pub(super) is_private: bool,
 }
@@ -73,7 +75,7 @@ impl Login<'_> {
             ("client_encoding", "UTF8"),
         ];
         if !self.config.is_console {
-            // Text of values does not depend on the role's or database's settings.
+            // Make the text format of values independent of the role's and the database's settings.
             parameters.extend([
                 ("datestyle", "ISO, YMD"),
                 ("intervalstyle", "postgres"),
@@ -91,8 +93,8 @@ impl Login<'_> {
         wire.send(&out).await?;
         self.authenticate(wire).await?;
         let session = wire.until_ready().await?;
-        // In a database without encoding the server has nothing to convert, but would refuse every text that
-        // is no UTF-8, names in its catalog as well.
+        // A SQL_ASCII database needs no conversion, but the server would reject any text that is
+        // not valid UTF-8, including names in its catalog.
         if session.server_encoding == "SQL_ASCII" && self.replication != Replication::Physical {
             wire.query(AS_STORED).await?;
         }
@@ -131,7 +133,8 @@ impl Login<'_> {
         expect_ok(wire).await
     }
 
-    /// Refuses what `require_auth` and `channel_binding` do not allow, before any proof is sent.
+    /// Rejects methods that `require_auth` or `channel_binding` forbid, before any credentials are
+    /// sent.
     fn check_method(&self, asked: &Message) -> Result<(), PgError> {
         let method = match asked {
             Message::AuthenticationOk => AuthMethod::None,

@@ -12,7 +12,7 @@ use super::{
 use crate::postgres::error::PgError;
 use postgres_protocol::message::backend::Message;
 
-/// A running COPY. Read until `None`; a reader dropped before leaves the connection unusable.
+/// A running COPY. Read it until `None`: dropping it earlier leaves the connection unusable.
 #[derive(Debug)]
 pub struct CopyOut<'a> {
     wire: &'a mut Wire,
@@ -33,12 +33,12 @@ pub(in crate::postgres) async fn begin(wire: &mut Wire, sql: &str) -> Result<(),
     begun(wire).await
 }
 
-/// Waits for the first row or an error of a statement that was sent.
+/// Waits for the first row or an error, after the statement has been sent.
 pub(in crate::postgres) async fn begun(wire: &mut Wire) -> Result<(), PgError> {
     loop {
         return match parse(wire.frame().await?)? {
             Message::CopyOutResponse(_) => Ok(()),
-            // Of a setting that stands before it.
+            // Completes a SET that precedes the COPY.
             Message::CommandComplete(_) => continue,
             Message::ErrorResponse(body) => Err(finish(wire, Some(server_error(&body))).await),
             _ => Err(malformed("answer to COPY")),
@@ -46,7 +46,8 @@ pub(in crate::postgres) async fn begun(wire: &mut Wire) -> Result<(), PgError> {
     }
 }
 
-/// Reads until the server is ready and returns `failed`, or the error on the way.
+/// Reads until the server is ready. Returns `failed` if set, otherwise the error that occurred
+/// meanwhile.
 async fn finish(wire: &mut Wire, failed: Option<PgError>) -> PgError {
     match end(wire).await {
         Ok(()) => failed.unwrap_or(PgError::Closed),
@@ -54,7 +55,8 @@ async fn finish(wire: &mut Wire, failed: Option<PgError>) -> PgError {
     }
 }
 
-/// Reads what follows the last row: done only when the server says the command was complete.
+/// Reads the messages after the last row. The COPY has succeeded only when the server reports it
+/// complete.
 pub(in crate::postgres) async fn end(wire: &mut Wire) -> Result<(), PgError> {
     let mut failed = None;
     loop {
@@ -68,13 +70,14 @@ pub(in crate::postgres) async fn end(wire: &mut Wire) -> Result<(), PgError> {
 }
 
 impl CopyOut<'_> {
-    /// Returns the next piece as the server sent it: for `FORMAT text` and `csv` one row, for
-    /// `binary` one row (the header comes with the first). `None` after the last, once the server
-    /// has said that the command was complete. Cancellation-safe until the end is reached.
+    /// Returns the next row as the server sent it. In `binary` format, the first row includes the
+    /// file header. Returns `None` once the server has reported the command complete.
+    /// Cancellation-safe until the end is reached.
     ///
     /// # Errors
     ///
-    /// What the server reports in the middle; the connection can be used again after that.
+    /// Returns any error that the server reports during the COPY. The connection is still usable
+    /// afterwards.
     pub async fn next(&mut self) -> Result<Option<&[u8]>, PgError> {
         if self.is_done {
             return Ok(None);

@@ -1,45 +1,45 @@
-//! Bytes to frames: one growing buffer, frames borrowed from it.
+//! Protocol framing: splits received bytes into frames that borrow from one growable buffer.
 //!
-//! A frame of PostgreSQL is a tag, four bytes of length that count themselves, and a body. The
-//! buffer is filled from the socket in large reads; complete frames are borrowed where they lie
-//! and forgotten with the next read. Owns the limit on the size of one frame.
+//! A PostgreSQL frame consists of a tag, a four-byte length that includes itself, and a body. The
+//! buffer is filled from the socket in large reads. Complete frames are borrowed in place and stay
+//! valid until the next read. This module also enforces the frame size limit.
 
 use std::io;
 
 use super::transport::Transport;
 use crate::postgres::error::PgError;
 
-/// Bytes of tag and length.
+/// Size of the tag and the length field.
 pub(in crate::postgres) const HEADER_BYTES: usize = 5;
-/// First size of a buffer: what a slow connection keeps.
+/// Initial buffer size. A low-traffic connection stays at this size.
 const BUFFER_BYTES_FIRST: usize = 128 << 10;
-/// A buffer that reads fill doubles up to this size; only one frame alone makes it larger. Whoever
-/// reads by the clock finds some 100 KiB to 1 MiB at a time.
+/// The buffer doubles up to this size while reads keep filling it. Only a single larger frame grows
+/// it further. A timer-driven reader receives about 100 KiB to 1 MiB per read.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
-/// After so many reads in a row that left seven eighths of it empty a buffer is halved. 500 sources
-/// on a node must not keep for ever what each needed for a moment.
+/// The buffer is halved after this many consecutive reads that left seven eighths of it empty.
+/// Otherwise 500 sources on one node would each keep their peak buffer size forever.
 const SMALL_READS_MAX: u32 = 64;
-/// Limit on one frame unless the caller sets a lower one: PostgreSQL cannot make a value above
-/// 1 GiB, and a row above 2 GiB cannot be framed.
+/// Default frame size limit, which callers can lower. PostgreSQL cannot create a value above 1 GiB,
+/// and a row above 2 GiB cannot be framed.
 pub(in crate::postgres) const FRAME_BYTES_MAX: usize = (1 << 30) + (64 << 20);
 
 /// One complete frame.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::postgres) struct Frame<'a> {
-    /// The kind of message.
+    /// The message type.
     pub(in crate::postgres) tag: u8,
-    /// What follows the length.
+    /// The bytes after the length field.
     pub(in crate::postgres) body: &'a [u8],
 }
 
-/// Received bytes: consumed, complete and incomplete.
+/// The receive buffer: consumed bytes, then complete frames, then an incomplete frame.
 #[derive(Debug)]
 pub(in crate::postgres) struct Inbound {
     buffer: Vec<u8>,
     start: usize,
     end: usize,
     frame_bytes_max: usize,
-    /// The size that the last reads ask for.
+    /// The target buffer size, based on recent reads.
     usual_bytes: usize,
     small_reads: u32,
 }
@@ -65,7 +65,7 @@ impl Inbound {
         self.buffer.get(self.start..self.end).unwrap_or_default()
     }
 
-    /// Forgets the first `count` unread bytes.
+    /// Discards the first `count` unread bytes.
     pub(in crate::postgres) fn consume(&mut self, count: usize) {
         self.start = (self.start + count).min(self.end);
         if self.start == self.end {
@@ -80,18 +80,18 @@ impl Inbound {
         Ok(needed.filter(|needed| *needed <= unread.len()))
     }
 
-    /// Returns the limit on one frame.
     pub(in crate::postgres) const fn frame_bytes_max(&self) -> usize {
         self.frame_bytes_max
     }
 
-    /// Returns where to read to: makes room for the rest of the first frame, at least.
+    /// Returns the free space to read into. It is large enough for at least the rest of the first
+    /// frame.
     pub(in crate::postgres) fn room(&mut self) -> Result<&mut [u8], PgError> {
         let needed = frame_bytes(self.unread(), self.frame_bytes_max)?.unwrap_or(HEADER_BYTES);
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
             if self.buffer.len() > self.usual_bytes {
-                // One huge row, or a backlog that was read, is no reason to stay huge.
+                // Release the memory after one huge row or a drained backlog.
                 self.buffer = Vec::new();
             }
         }
@@ -107,7 +107,8 @@ impl Inbound {
         Ok(self.buffer.get_mut(self.end..).unwrap_or_default())
     }
 
-    /// A fresh vector from the zeroed pool of the system: untouched pages cost nothing.
+    /// Allocates a new zeroed vector, because zeroed pages from the OS cost nothing until they are
+    /// touched.
     fn grow(&mut self, wanted: usize) {
         let mut larger = vec![0; wanted];
         let old = self.buffer.get(..self.end).unwrap_or_default();
@@ -117,13 +118,13 @@ impl Inbound {
         self.buffer = larger;
     }
 
-    /// Notes that `count` bytes were read into [`Self::room`].
+    /// Records that `count` bytes were read into [`Self::room`].
     pub(in crate::postgres) fn filled(&mut self, count: usize) {
         self.end = (self.end + count).min(self.buffer.len());
         self.fit();
     }
 
-    /// Fits the usual size to how full the last read left the buffer.
+    /// Adjusts the target size based on how full the last read left the buffer.
     fn fit(&mut self) {
         let size = self.buffer.len();
         if size - self.end < size / 4 {
@@ -207,12 +208,12 @@ pub(in crate::postgres) fn read_i16(bytes: &[u8], at: usize) -> Option<i16> {
     Some(i16::from_be_bytes(*bytes))
 }
 
-/// Makes the error for a message that cannot be read.
+/// Builds the error for a message that cannot be parsed.
 pub(in crate::postgres) fn malformed(what: &str) -> PgError {
     PgError::Protocol(format!("a malformed {what}"))
 }
 
-/// Turns an error of the message writers into ours: they fail on a NUL byte only.
+/// Converts an error from the message encoders, which fail only on a NUL byte.
 pub(in crate::postgres) fn unwritable(error: &io::Error) -> PgError {
     PgError::Protocol(format!("a text cannot be sent: {error}"))
 }

@@ -1,17 +1,17 @@
-//! Naps: by the runtime's timers, or by one of the kernel's where those are too coarse.
+//! Timer for read delays, with sub-millisecond resolution.
 //!
-//! The runtime's timers count in milliseconds. A unix socket holds less than that of a fast stream,
-//! so that its naps are fractions of one. Owns the kernel's timer, which is made when it is first
-//! needed. A nap that was begun and not awaited to its end goes on.
+//! The runtime's timers have millisecond resolution. A Unix socket buffers less than a millisecond
+//! of a fast stream, so shorter delays use a kernel timer, which is created on first use. A delay
+//! keeps running if the future that waits for it is dropped.
 
 use std::{io, time::Duration};
 
 use tokio::time::Instant;
 
-/// Naps from here on are left to the runtime.
+/// Delays of at least this length use the runtime's timer.
 const COARSE_FROM: Duration = Duration::from_millis(1);
 
-/// A nap that may be under way.
+/// A read delay that may be in progress.
 #[derive(Debug, Default)]
 pub(super) struct Nap {
     until: Option<Instant>,
@@ -20,12 +20,11 @@ pub(super) struct Nap {
 }
 
 impl Nap {
-    /// Tells whether a nap was begun and is not over.
+    /// Returns whether a delay has been started and not yet awaited to its end.
     pub(super) const fn is_begun(&self) -> bool {
         self.until.is_some()
     }
 
-    /// Begins a nap of that length.
     pub(super) fn begin(&mut self, length: Duration) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         if length < COARSE_FROM {
@@ -35,7 +34,7 @@ impl Nap {
         Ok(())
     }
 
-    /// Waits until the nap is over. Cancellation-safe.
+    /// Waits until the delay has elapsed. Cancellation-safe.
     pub(super) async fn end(&mut self) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         if self.fine.is_set() {
@@ -53,7 +52,7 @@ impl Nap {
 
 #[cfg(target_os = "linux")]
 mod fine {
-    //! A timer of the kernel as a descriptor.
+    //! A kernel timer based on `timerfd`.
 
     use std::{io, os::fd::OwnedFd, time::Duration};
 
@@ -85,7 +84,7 @@ mod fine {
                     register(timer, Interest::READABLE)?
                 }
             };
-            // Zero would stop the timer.
+            // Zero would disarm the timer.
             let length = length.max(Duration::from_nanos(1));
             let once = Itimerspec {
                 it_interval: Timespec {
@@ -105,7 +104,7 @@ mod fine {
 
         pub(super) async fn wait(&mut self) -> io::Result<()> {
             if let Some(descriptor) = &self.descriptor {
-                // Setting it anew forgets that it ran out: it need not be read.
+                // Rearming the timer clears its expiration, so the descriptor need not be read.
                 descriptor.readable().await?.clear_ready();
             }
             self.is_set = false;

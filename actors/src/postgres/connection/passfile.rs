@@ -1,7 +1,7 @@
-//! Passwords from a file of lines `host:port:database:user:password`, as libpq has them.
+//! libpq password files, whose lines have the form `host:port:database:user:password`.
 //!
-//! The first line that fits counts; `*` fits all, `\` takes the meaning from `:` and from itself. The
-//! file is read at each login that needs a password, so that a new one counts at once.
+//! The first matching line wins. `*` matches anything, and `\` escapes `:` and itself. The file is
+//! read at every login that needs a password, so a changed password takes effect immediately.
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -12,20 +12,20 @@ use crate::postgres::{
     secret::Secret,
 };
 
-/// Rights of the group and of others.
+/// Permission bits for group and others.
 const RIGHTS_OF_OTHERS: u32 = 0o077;
 
-/// Looks into a file such as `~/.pgpass` for the password that an address needs on its first host.
+/// Looks up the password for the configuration's first host in a file such as `~/.pgpass`.
 ///
 /// # Errors
 ///
-/// When the file cannot be read, or by others as well.
+/// Fails if the file cannot be read or is accessible to other users.
 pub fn password_from_file(file: &Path, config: &Config) -> Result<Option<Secret>, PgError> {
     let place = places(config).into_iter().next();
     place.map_or(Ok(None), |place| read(file, &place, config))
 }
 
-/// Looks for the password of a login.
+/// Looks up the password for a login.
 pub(super) fn read(
     file: &Path,
     place: &Place<'_>,
@@ -44,7 +44,7 @@ pub(super) fn read(
     Ok(find(&text, place.host, place.name, config))
 }
 
-/// Finds the password of a login in the text of a file.
+/// Finds the password for a login in the file's contents.
 fn find(text: &str, host: &Host, name: &str, config: &Config) -> Option<Secret> {
     let (name, port) = match host {
         Host::Tcp { port, .. } => (name.to_owned(), port),
@@ -58,7 +58,8 @@ fn find(text: &str, host: &Host, name: &str, config: &Config) -> Option<Secret> 
             return None;
         }
         let [host, given_port, database, user, password] = fields(line)?;
-        // libpq calls the usual directory of sockets so; which one that is differs between systems.
+        // In libpq, "localhost" matches the default socket directory. That directory varies between
+        // systems, so match any.
         let is_host = fits(&host, &name) || is_local && host == "localhost";
         let is_login = fits(&given_port, &port)
             && fits(&database, &config.database)
@@ -71,7 +72,7 @@ fn fits(given: &str, value: &str) -> bool {
     given == "*" || given == value
 }
 
-/// Splits a line at its first four bare colons; a further one ends the password.
+/// Splits a line at its first four unescaped colons. A fifth colon ends the password.
 fn fields(line: &str) -> Option<[String; 5]> {
     let mut fields = vec![String::new()];
     let mut characters = line.chars();

@@ -1,27 +1,27 @@
-//! The hosts of an address, and who should be there.
+//! Connection endpoints: the hosts to try, with their expected TLS names.
 
 use rand::seq::SliceRandom as _;
 
 use crate::postgres::config::{Config, Host};
 
-/// Where to connect, and who should be there.
+/// A host to connect to, and its expected TLS name.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::postgres) struct Place<'a> {
     pub(in crate::postgres) host: &'a Host,
-    /// The name that the certificate is for; empty for a unix socket.
+    /// The name that the certificate must match; empty for a Unix socket.
     pub(in crate::postgres) name: &'a str,
 }
 
-/// Whether a connection is encrypted.
+/// Whether to encrypt a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Encryption {
     No,
-    /// If the server has it.
+    /// Only if the server supports TLS.
     IfOffered,
     Yes,
 }
 
-/// Returns the hosts of an address in the order in which they are tried this time.
+/// Returns the configured hosts in the order to try them for this connection attempt.
 pub(super) fn places(config: &Config) -> Vec<Place<'_>> {
     let mut names = config.names.iter();
     let mut places = Vec::with_capacity(config.hosts.len());

@@ -1,7 +1,7 @@
-//! Reads a connection as the pace says: on readiness, or by the clock while data flows fast.
+//! Paced socket reads: on readiness normally, and on a timer while data arrives quickly.
 //!
-//! The decision is [`ReadPace`]'s; here are the socket and the clock. During a nap the socket is
-//! out of epoll, so that the server's sends wake nobody.
+//! [`ReadPace`] makes the decision, and this module supplies the socket and the clock. During a
+//! read delay the socket is removed from epoll, so that the server's sends cause no wakeups.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use super::{nap::Nap, wire::Wire};
 use crate::postgres::error::PgError;
 
-/// Room in the read buffer below which what is there is handed out before more is read.
+/// If the buffer has less free space than this, return the buffered data before reading more.
 const ROOM_BYTES_MIN: usize = 64 * 1024;
 
-/// The socket and when to read it.
+/// A connection with its read pacing state.
 #[derive(Debug)]
 pub(in crate::postgres) struct Reader {
     pub(in crate::postgres) wire: Wire,
@@ -31,7 +31,7 @@ impl Reader {
         pace: ReadPaceOptions,
         silence_max: Duration,
     ) -> Self {
-        // The usual pace is that of the transport; any other was asked for.
+        // Adapt the default pacing to the transport. Any other pacing was configured explicitly.
         let pace = if wire.is_unix && pace == ReadPaceOptions::TCP {
             ReadPaceOptions::UNIX
         } else {
@@ -47,12 +47,12 @@ impl Reader {
         }
     }
 
-    /// Begins to wait for an answer: silence counts from now.
+    /// Restarts the inactivity timeout, for a caller that begins to wait for a response.
     pub(in crate::postgres) fn restart_silence(&mut self) {
         self.last_arrival = Instant::now();
     }
 
-    /// Reads once, as the pace says; may find nothing after a nap. Cancellation-safe.
+    /// Performs one paced read, which may find no data after a read delay. Cancellation-safe.
     pub(in crate::postgres) async fn fill(&mut self) -> Result<(), PgError> {
         if self.nap.is_begun() {
             self.nap.end().await.map_err(PgError::Io)?;
@@ -81,7 +81,8 @@ impl Reader {
         self.after_read(count, count == room_bytes)
     }
 
-    /// Reads what is there behind `total` bytes, until the buffer is full. TLS gives one record at a time.
+    /// Reads available data until the buffer is full. `total` is the number of bytes already read.
+    /// The loop is needed because TLS returns one record per read.
     fn drain(&mut self, mut total: usize) -> Result<(usize, bool), PgError> {
         loop {
             let room = self.wire.inbound.room()?;
@@ -91,7 +92,7 @@ impl Reader {
             }
             let count = match self.wire.transport.try_read(room).map_err(PgError::Io)? {
                 Some(0) if total == 0 => return Err(PgError::Closed),
-                // The server's last words come before its end.
+                // Deliver the server's final messages before reporting EOF.
                 None | Some(0) => return Ok((total, false)),
                 Some(count) => count,
             };
@@ -110,7 +111,7 @@ impl Reader {
         }
         let pace = self.pace.after_read(count, was_filled, now - self.started);
         if let Pace::Nap(nap) = pace {
-            // Counted from here: the time that the events take to be handled is part of the nap.
+            // Start the delay now, so that the time spent handling the events counts towards it.
             self.nap.begin(nap).map_err(PgError::Io)?;
             self.wire.transport.ignore_wakeups();
         }

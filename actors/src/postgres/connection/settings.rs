@@ -1,30 +1,31 @@
-//! What every session relies on, whatever the role or the database has set.
+//! Session settings that every connection relies on, overriding those of the role and the database.
 //!
-//! Sent with the login, so that they hold from the first moment and cost no round trip; what only some
-//! majors know follows in a `SET`. Poolers and proxies refuse names that they do not know: then the login
-//! is tried again with the few that were always sent ([`Settings::Few`]). Others drop such names silently, so
-//! the search path is also set after every login.
+//! They are sent in the startup message, so they apply immediately and cost no round trip. Settings
+//! that only some major versions have follow in a `SET`. Some poolers and proxies reject unknown
+//! startup parameters, and the login is then retried with a minimal set ([`Settings::Few`]). Others
+//! drop them silently, so the search path is also set after every login.
 
 use crate::postgres::{
     config::{Config, TargetSession},
     error::PgError,
 };
 
-/// Which settings go with a login.
+/// Which settings to send in the startup message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Settings {
-    /// All that PostgreSQL 14 and later know.
+    /// All settings that PostgreSQL 14 and later support.
     All,
-    /// None of [`STEADY`].
+    /// Omit the settings in [`STEADY`].
     Few,
 }
 
-/// Excludes every schema that other roles can write to. Otherwise a function or operator created there with
-/// better-fitting argument types would replace the built-in one in our queries, and run with our rights.
+/// Excludes every schema that other roles can write to. Otherwise a function or operator created
+/// there with better-matching argument types would replace the built-in one in our queries, and run
+/// with our privileges.
 const SEARCH_PATH: &str = "pg_catalog, pg_temp";
 
-/// Limits that would end our statements in the middle, and defaults that change what they mean. Whoever
-/// wants a limit sets it after the login.
+/// Disables timeouts that would cancel our statements, and pins defaults that would change their
+/// meaning. A caller that wants a timeout sets it after login.
 const STEADY: [(&str, &str); 8] = [
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),
@@ -36,7 +37,7 @@ const STEADY: [(&str, &str); 8] = [
     ("standard_conforming_strings", "on"),
 ];
 
-/// Returns the parameters to send beside those that every login has.
+/// Returns the startup parameters to send in addition to the basic ones.
 pub(super) fn at_login(config: &Config, settings: Settings) -> Vec<(&str, &str)> {
     let mut parameters = Vec::new();
     if !config.options.is_empty() {
@@ -44,12 +45,12 @@ pub(super) fn at_login(config: &Config, settings: Settings) -> Vec<(&str, &str)>
     }
     if settings == Settings::All {
         parameters.extend(STEADY);
-        // It would make every server one that takes writes.
+        // This would make every server appear writable, so a read-only target would never match.
         if config.target != TargetSession::ReadOnly {
             parameters.push(("default_transaction_read_only", "off"));
         }
     }
-    // The server takes the last of several.
+    // If a parameter repeats, the server uses the last value.
     let own = config.settings.iter();
     parameters.extend(own.map(|(name, value)| (name.as_str(), value.as_str())));
     parameters
@@ -74,9 +75,9 @@ pub(super) fn after_login(config: &Config, server_version: u32) -> String {
     statements
 }
 
-/// Tells whether the other side refuses the login for a setting that it does not know.
+/// Returns whether the login was rejected because of an unknown setting.
 pub(super) fn are_unknown(error: &PgError) -> bool {
-    // pgbouncer says that the protocol was violated; PostgreSQL before 14, that there is no such object.
+    // PgBouncer reports protocol_violation. PostgreSQL before 14 reports undefined_object.
     ["08P01", "42704"].iter().any(|it| error.has_sqlstate(it))
 }
 

@@ -1,9 +1,10 @@
-//! A TCP or unix socket that may stop listening to the kernel's wake-ups.
+//! A TCP or Unix socket that can be removed from epoll to avoid wakeups.
 //!
-//! PostgreSQL's walsender makes one `send()` for every change. A socket that is registered with
-//! epoll is woken for each of them, whether or not anybody reads; a reader that comes by the clock
-//! wants silence in between. So this socket is registered only while somebody waits for readiness:
-//! [`Socket::ignore_wakeups`] takes it out, the next read that finds nothing puts it back.
+//! PostgreSQL's walsender calls `send()` once per change. Each call wakes a socket that is
+//! registered with epoll, even if nothing is reading, and a timer-driven reader does not need these
+//! wakeups. The socket is therefore registered only while a task waits for readiness.
+//! [`Socket::ignore_wakeups`] deregisters it, and the next read that finds no data registers it
+//! again.
 
 use std::{
     io::{self, Read, Write},
@@ -19,17 +20,19 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, unix::AsyncFd};
 
 use crate::postgres::config::TcpOptions;
 
-/// Receive buffer asked of the kernel, before connecting, as the window scale is agreed then. At the usual
-/// pace the rate is the same from 512 KiB on; less bounds what a nap may bring.
+/// Requested receive buffer size. It is set before connecting, because the window scale is
+/// negotiated in the handshake. With the default pacing, throughput is the same from 512 KiB up. A
+/// smaller buffer limits how much data can arrive during a read delay.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// Idle time before the first TCP keepalive probe.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// Time between probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Probes without answer before the connection is dead.
+/// Number of unanswered probes after which the connection is considered dead.
 const KEEPALIVE_PROBES: u32 = 3;
-/// How long the peer's kernel may leave our bytes unacknowledged. A status update goes out every
-/// second, so this notices a host that vanished; it cannot hit a server that is only slow.
+/// How long sent bytes may remain unacknowledged by the peer's kernel. A status update is sent
+/// every second, so this detects a host that has disappeared. A server that is merely slow cannot
+/// trigger it.
 const UNACKED_MAX: Duration = Duration::from_secs(15);
 
 /// A connected, non-blocking socket.
@@ -37,14 +40,14 @@ const UNACKED_MAX: Duration = Duration::from_secs(15);
 pub(super) struct Socket {
     io: socket2::Socket,
     is_unix: bool,
-    /// What connecting took.
+    /// The time taken to connect, as an estimate of the round-trip time.
     round_trip: Duration,
     readable: Option<AsyncFd<OwnedFd>>,
     writable: Option<AsyncFd<OwnedFd>>,
 }
 
 impl Socket {
-    /// Connects; the caller bounds the time.
+    /// Connects without a timeout. The caller must apply one.
     pub(super) async fn connect(address: &SockAddr, tcp: &TcpOptions) -> io::Result<Self> {
         let is_unix = address.is_unix();
         let protocol = (!is_unix).then_some(Protocol::TCP);
@@ -71,7 +74,8 @@ impl Socket {
             Err(error) => return Err(error),
         }
         let writable = watch(&socket.io, Interest::WRITABLE)?;
-        // On loopback it is done already, and the wait would only measure the runtime.
+        // On loopback the connection is already established, and timing the wait would only measure
+        // the runtime's latency.
         let began = socket.io.peer_addr().is_err().then(Instant::now);
         drop(writable.writable().await?);
         socket.round_trip = began.map_or(Duration::ZERO, |began| began.elapsed());
@@ -88,11 +92,13 @@ impl Socket {
         self.is_unix
     }
 
-    /// Fits the receive buffer to the line, before much was sent; returns the bytes that it holds.
+    /// Sizes the receive buffer for the round-trip time, and returns its capacity in bytes. Call
+    /// this before much data has been sent.
     pub(super) fn narrow_window(&self) -> io::Result<usize> {
         self.io
             .set_recv_buffer_size(window_bytes(self.round_trip).min(RECEIVE_BUFFER_BYTES))?;
-        // Linux may grant less, and counts its bookkeeping as well.
+        // Linux may grant less than requested, and the size it reports includes its bookkeeping
+        // overhead.
         Ok(self.io.recv_buffer_size()? / 2)
     }
 
@@ -100,13 +106,13 @@ impl Socket {
         self.io.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)
     }
 
-    /// Takes the socket out of epoll until a read finds nothing.
+    /// Removes the socket from epoll until a read finds no data.
     pub(super) fn ignore_wakeups(&mut self) {
         self.readable = None;
         self.writable = None;
     }
 
-    /// Ends the connection at once, whoever else still holds the socket.
+    /// Shuts the connection down immediately, even if the socket has other holders.
     pub(super) fn shutdown(&self) {
         if let Err(error) = self.io.shutdown(std::net::Shutdown::Both) {
             tracing::debug!(%error, "the socket was closed already");
@@ -134,12 +140,12 @@ fn tune_tcp(io: &socket2::Socket, tcp: &TcpOptions) -> io::Result<()> {
     Ok(())
 }
 
-/// Registers a duplicate, so that each direction is watched for itself.
+/// Registers a duplicate descriptor, so that reads and writes are watched independently.
 fn watch(io: &socket2::Socket, interest: Interest) -> io::Result<AsyncFd<OwnedFd>> {
     register(OwnedFd::from(io.try_clone()?), interest)
 }
 
-/// Lets the runtime watch a descriptor.
+/// Registers a descriptor with the runtime.
 #[expect(
     deprecated,
     reason = "its successor is unsafe for types that may swap their descriptor; an OwnedFd cannot"
@@ -156,7 +162,8 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         loop {
-            // Readiness is taken before the read, so that what arrives in between sets it anew.
+            // Take the readiness guard before reading, so that data arriving in between marks the
+            // socket ready again.
             let guard = match &this.readable {
                 Some(readable) => Some(ready!(readable.poll_read_ready(cx))?),
                 None => None,
@@ -165,8 +172,8 @@ impl AsyncRead for Socket {
             let room_bytes = room.len();
             match ((&this.io).read(room), guard) {
                 (Ok(count), guard) => {
-                    // A short read has emptied the socket: epoll tells when there is more, and a
-                    // second read to find nothing is saved.
+                    // A short read has drained the socket. Clearing readiness saves a second, empty
+                    // read, and epoll reports new data.
                     if let Some(mut guard) = guard.filter(|_| count < room_bytes) {
                         guard.clear_ready();
                     }

@@ -1,9 +1,9 @@
-//! TLS with PostgreSQL: the request, the trust, the channel binding.
+//! TLS negotiation with PostgreSQL, and channel binding.
 //!
-//! The modes mean what they mean in libpq: `prefer` and `require` encrypt without looking at the
-//! certificate (unless a root certificate is given), `verify-ca` and `verify-full` look. What is asked of
-//! the connection is put together in `tls/settings.rs`; who is trusted stands in `tls/verifier.rs`, and in
-//! `tls/chain.rs` for certificates that rustls does not take and libpq does.
+//! The modes have their libpq meanings. `prefer` and `require` encrypt without verifying the
+//! certificate, unless a root certificate is given. `verify-ca` and `verify-full` verify it.
+//! `settings` builds the client configuration, `verifier` verifies certificates, and `chain`
+//! handles the certificates that libpq accepts but rustls rejects.
 
 mod certificate;
 mod chain;
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::postgres::{config::Config, error::PgError};
 
-/// Asks for TLS and returns the stream, and the hash for channel binding if the stream is encrypted.
+/// Negotiates TLS. Returns the stream and, if it is encrypted, the hash for channel binding.
 pub(super) async fn negotiate(
     mut socket: Socket,
     place: &Place<'_>,
@@ -36,7 +36,7 @@ pub(super) async fn negotiate(
         target: place.host.to_string(),
         what: what.to_string(),
     };
-    // Before anything is sent: a file that cannot be read is no matter of the server.
+    // Load the files before sending anything, because an unreadable file is a local error.
     let tls = settings::client_config(&config.tls).map_err(|error| failed(&error))?;
     let server = ServerName::try_from(place.name.to_owned()).map_err(|error| failed(&error))?;
     if !config.tls.is_direct && !is_offered(&mut socket).await? {
@@ -53,7 +53,7 @@ pub(super) async fn negotiate(
     Ok((Stream::Tls(Box::new(stream)), binding))
 }
 
-/// Asks the server whether it has TLS.
+/// Sends an `SSLRequest` and returns whether the server supports TLS.
 async fn is_offered(socket: &mut Socket) -> Result<bool, PgError> {
     let mut request = bytes::BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
@@ -74,9 +74,9 @@ async fn is_offered(socket: &mut Socket) -> Result<bool, PgError> {
     }
 }
 
-/// Hashes the certificate as RFC 5929 `tls-server-end-point` says: with the hash of its signature,
-/// SHA-256 instead of MD5 and SHA-1. `None` for signatures that name no hash: then the login goes
-/// without channel binding.
+/// Hashes the certificate for `tls-server-end-point` (RFC 5929). Uses the hash function of the
+/// certificate's signature, with SHA-256 replacing MD5 and SHA-1. Returns `None` if the signature
+/// algorithm names no hash, and the login then proceeds without channel binding.
 fn end_point_hash(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     /// `1.2.840.113549.1.1`: PKCS#1.
     const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01];

@@ -1,7 +1,7 @@
-//! A socket with or without TLS, shared by a reader and a writer.
+//! A plain or TLS socket that a reader and a writer share.
 //!
-//! Both hold a clone of [`Transport`] and poll it under a lock that is never held across an await,
-//! so that status updates go out while a read waits.
+//! Each holds a clone of [`Transport`] and polls it under a lock. The lock is never held across an
+//! await, so status updates can be sent while a read is waiting.
 
 use std::{
     future::poll_fn,
@@ -16,12 +16,9 @@ use tokio_rustls::client::TlsStream;
 
 use super::socket::Socket;
 
-/// The two kinds of byte stream.
 #[derive(Debug)]
 pub(super) enum Stream {
-    /// In the clear.
     Plain(Socket),
-    /// Encrypted.
     Tls(Box<TlsStream<Socket>>),
 }
 
@@ -34,7 +31,7 @@ impl Stream {
     }
 }
 
-/// The door to a byte stream. Cheap to clone; clones share the stream.
+/// A handle to a byte stream. Clones are cheap and share the stream.
 #[derive(Clone, Debug)]
 pub(in crate::postgres) struct Transport {
     stream: Arc<Mutex<Stream>>,
@@ -48,16 +45,16 @@ impl Transport {
     }
 
     fn lock(&self) -> MutexGuard<'_, Stream> {
-        // A panic while polling leaves at worst a broken stream, and that shows as an error.
+        // At worst, a panic while polling leaves a broken stream, which surfaces as an I/O error.
         self.stream.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads once; 0 means the end. Cancellation-safe.
+    /// Reads once, and returns 0 at EOF. Cancellation-safe.
     pub(in crate::postgres) async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         poll_fn(|cx| self.poll_read(cx, buffer)).await
     }
 
-    /// Reads what is there, `None` when there is nothing now. Wakes nobody.
+    /// Reads the available data without registering a waker. Returns `None` if there is none.
     pub(in crate::postgres) fn try_read(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         let mut cx = Context::from_waker(std::task::Waker::noop());
         match self.poll_read(&mut cx, buffer) {
@@ -75,7 +72,7 @@ impl Transport {
         Poll::Ready(Ok(buffer.filled().len()))
     }
 
-    /// Writes everything. Not cancellation-safe: a dropped call may have written a part.
+    /// Writes all bytes. Not cancellation-safe: a cancelled call may have written some of them.
     pub(in crate::postgres) async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let count = poll_fn(|cx| match &mut *self.lock() {
@@ -95,7 +92,6 @@ impl Transport {
         .await
     }
 
-    /// Tells whether the stream is encrypted.
     pub(in crate::postgres) fn is_tls(&self) -> bool {
         matches!(&*self.lock(), Stream::Tls(_))
     }
@@ -115,7 +111,7 @@ impl Transport {
         self.lock().socket().ignore_wakeups();
     }
 
-    /// Ends the connection at once.
+    /// Shuts the connection down immediately.
     pub(in crate::postgres) fn shutdown(&self) {
         self.lock().socket().shutdown();
     }

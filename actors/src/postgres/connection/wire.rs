@@ -1,7 +1,7 @@
-//! Messages over a transport, outside of a COPY.
+//! Sends and receives protocol messages outside of COPY mode.
 //!
-//! Turns frames into messages, server errors into [`PgError::Server`], and swallows what may come
-//! at any time (notices, parameter changes).
+//! Parses frames into messages, converts server errors to [`PgError::Server`], and discards
+//! asynchronous messages such as notices and parameter changes.
 
 #![expect(
     clippy::wildcard_enum_match_arm,
@@ -26,19 +26,19 @@ use crate::postgres::{
     row::Row,
 };
 
-/// What the server told at login.
+/// Session parameters that the server reported at login.
 #[derive(Clone, Debug, Default)]
 pub(in crate::postgres) struct Session {
     pub(super) backend_pid: i32,
     pub(super) server_version: u32,
-    /// The database's own; empty when the server does not tell.
+    /// The database's encoding; empty if the server did not report it.
     pub(super) server_encoding: String,
     pub(super) is_standby: Option<bool>,
     pub(super) is_read_only: Option<bool>,
     pub(in crate::postgres) has_streamed: bool,
 }
 
-/// A transport and what was received from it.
+/// A transport with its receive buffer.
 #[derive(Debug)]
 pub(in crate::postgres) struct Wire {
     pub(in crate::postgres) transport: Transport,
@@ -59,13 +59,13 @@ impl Wire {
         self.send(&out).await
     }
 
-    /// Receives the next frame that is neither a notice nor a parameter. Cancellation-safe.
+    /// Receives the next frame, skipping asynchronous messages. Cancellation-safe.
     pub(in crate::postgres) async fn frame(&mut self) -> Result<Frame<'_>, PgError> {
         self.peek_tag().await?;
         self.inbound.next(&self.transport).await
     }
 
-    /// Waits for such a frame and returns its tag without taking it. Cancellation-safe.
+    /// Like `frame`, but returns only the tag and does not consume the frame. Cancellation-safe.
     pub(in crate::postgres) async fn peek_tag(&mut self) -> Result<u8, PgError> {
         loop {
             let size = self.peek().await?;
@@ -91,7 +91,7 @@ impl Wire {
         }
     }
 
-    /// Receives the next message; an error of the server is returned as one.
+    /// Receives the next message. An `ErrorResponse` is returned as `Err`.
     pub(super) async fn message(&mut self) -> Result<Message, PgError> {
         match parse(self.frame().await?)? {
             Message::ErrorResponse(body) => Err(server_error(&body)),
@@ -99,7 +99,7 @@ impl Wire {
         }
     }
 
-    /// Receives until the server is ready, after a login.
+    /// After authentication, reads messages until the server is ready.
     pub(super) async fn until_ready(&mut self) -> Result<Session, PgError> {
         let mut session = Session::default();
         loop {
@@ -127,14 +127,15 @@ impl Wire {
         }
     }
 
-    /// Runs statements and returns all their rows. After an error the connection can be used again.
+    /// Runs statements and returns all their rows. The connection is still usable after a server
+    /// error.
     pub(in crate::postgres) async fn query(&mut self, sql: &str) -> Result<Vec<Row>, PgError> {
         self.send_query(sql).await?;
         self.answer().await
     }
 
-    /// Sends several simple queries at once. Each has an [`Self::answer`] of its own, and is run
-    /// whether or not the one before failed.
+    /// Pipelines several simple queries. Call [`Self::answer`] once for each. Every query runs even
+    /// if an earlier one fails.
     pub(in crate::postgres) async fn send_queries(&self, queries: &[&str]) -> Result<(), PgError> {
         let mut out = BytesMut::new();
         for sql in queries {
@@ -143,7 +144,7 @@ impl Wire {
         self.send(&out).await
     }
 
-    /// Receives the rows of a query that was sent.
+    /// Receives the rows of a query that has been sent.
     pub(in crate::postgres) async fn answer(&mut self) -> Result<Vec<Row>, PgError> {
         let mut rows = Vec::new();
         let mut failed = None;
@@ -179,19 +180,19 @@ impl Wire {
     }
 }
 
-/// Parses a frame. Copies it: not for the data path.
+/// Parses a frame. This copies the frame, so do not use it on the data path.
 pub(in crate::postgres) fn parse(frame: Frame<'_>) -> Result<Message, PgError> {
     let mut bytes = BytesMut::with_capacity(HEADER_BYTES + frame.body.len());
     let length = u32::try_from(frame.body.len() + 4).map_err(|_| malformed("length"))?;
     bytes.extend_from_slice(&[frame.tag]);
     bytes.extend_from_slice(&length.to_be_bytes());
     bytes.extend_from_slice(frame.body);
-    // Errors of the parser carry no data of the message.
+    // Parser errors never include the message's contents.
     let message = Message::parse(&mut bytes).map_err(|error| malformed(&error.to_string()))?;
     message.ok_or_else(|| malformed("message"))
 }
 
-/// Turns a frame that should be an error response into the error.
+/// Converts a frame that is expected to be an `ErrorResponse` into an error.
 pub(in crate::postgres) fn error_in(frame: Frame<'_>) -> PgError {
     match parse(frame) {
         Ok(Message::ErrorResponse(body)) => server_error(&body),
@@ -200,7 +201,6 @@ pub(in crate::postgres) fn error_in(frame: Frame<'_>) -> PgError {
     }
 }
 
-/// Reads an error response.
 pub(in crate::postgres) fn server_error(body: &ErrorResponseBody) -> PgError {
     let mut error = ServerError::default();
     let mut fields = body.fields();
@@ -221,7 +221,7 @@ pub(in crate::postgres) fn server_error(body: &ErrorResponseBody) -> PgError {
     PgError::Server(Box::new(error))
 }
 
-/// Turns `15.18 (Debian …)` into 150018; 0 when it is no version.
+/// Converts `15.18 (Debian …)` to 150018. Returns 0 if the text is not a version.
 fn version_number(text: &str) -> u32 {
     let digits = |part: &str| -> u32 {
         let end = part.find(|c: char| !c.is_ascii_digit());

@@ -1,4 +1,4 @@
-//! The schema of the source at a snapshot, as `pg_dump` writes it.
+//! A `pg_dump` archive of the source's schema at a snapshot.
 
 use std::io::Write as _;
 
@@ -11,7 +11,8 @@ use super::{
 };
 use crate::postgres::{Config, dump::LOCK_MAX};
 
-/// What only the whole schema comes with: rights and owners name roles of another server.
+/// Options that omit the parts restored only with the whole schema. Privileges and owners refer to
+/// roles of another server.
 const LEFT_OUT: [&str; 4] = [
     "--no-owner",
     "--no-privileges",
@@ -19,7 +20,7 @@ const LEFT_OUT: [&str; 4] = [
     "--no-tablespaces",
 ];
 
-/// An archive, and what of it is needed. Its file goes when it is dropped.
+/// A schema archive with the list of entries to restore. Dropping it deletes its files.
 #[derive(Debug)]
 pub struct Archive {
     programs: Programs,
@@ -30,11 +31,11 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Has `pg_dump` read the schema.
+    /// Dumps the schema with `pg_dump`.
     ///
     /// # Errors
     ///
-    /// When the programs fail; the text quotes them.
+    /// Fails if `pg_dump` or `pg_restore` fails. The error includes the program's output.
     pub async fn read(
         programs: Programs,
         config: &Config,
@@ -65,7 +66,7 @@ impl Archive {
         }
         dump.arg(format!("--lock-wait-timeout={}", LOCK_MAX.as_millis()));
         dump.arg(format!("--snapshot={}", snapshot.name()));
-        // It locks every table that it is not told to leave alone.
+        // pg_dump locks every table that is not excluded.
         dump.args(
             plan.unreadable
                 .iter()
@@ -97,11 +98,8 @@ impl Archive {
         })
     }
 
-    /// Returns the statements of a section: `pre-data` makes tables, `post-data` what belongs to full ones.
-    ///
-    /// # Errors
-    ///
-    /// When `pg_restore` fails.
+    /// Returns the SQL of a section. `pre-data` creates the tables, and `post-data` creates the
+    /// objects that are added after the rows are loaded.
     pub async fn section(&self, name: &str) -> Result<String, CopyError> {
         let mut command = self.programs.command("pg_restore");
         command.arg(format!("--section={name}"));

@@ -1,4 +1,4 @@
-//! Why a copy failed, and what it means.
+//! Errors of the initial copy.
 
 use std::io;
 
@@ -6,56 +6,50 @@ use pgcapture_engine::codes::{Explanation, initial_copy as codes, node};
 
 use crate::postgres::PgError;
 
-/// Why a copy failed. No text of it holds a row or a secret.
+/// Why a copy failed. Messages never contain row data or secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    /// The source refused, or was lost.
+    /// The source returned an error, or the connection to it failed.
     #[error("the source did not let us {doing}")]
     Source {
-        /// What was tried.
+        /// The operation that failed.
         doing: String,
-        /// Why it failed.
         #[source]
         source: PgError,
     },
-    /// The replica refused, or was lost.
+    /// The replica returned an error, or the connection to it failed.
     #[error("the replica did not let us {doing}")]
     Target {
-        /// What was tried.
+        /// The operation that failed.
         doing: String,
-        /// Why it failed.
         #[source]
         source: PgError,
     },
-    /// A program of PostgreSQL failed.
+    /// A PostgreSQL client program failed.
     #[error("{program} failed: {output}")]
     Program {
-        /// Which.
         program: &'static str,
-        /// The end of what it wrote.
+        /// The last part of the program's error output.
         output: String,
     },
     /// A temporary file could not be used.
     #[error("cannot {action}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: String,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
-    /// Something cannot work as it is.
+    /// A precondition of the copy is not met.
     #[error("{what}")]
     Check {
-        /// Its meaning.
         explanation: &'static Explanation,
-        /// What was found, with names.
+        /// A description that names the affected objects.
         what: String,
     },
 }
 
 impl CopyError {
-    /// Makes the error of something that cannot work.
     pub(super) fn check(explanation: &'static Explanation, what: impl Into<String>) -> Self {
         Self::Check {
             explanation,
@@ -77,10 +71,11 @@ impl CopyError {
         }
     }
 
-    /// Tells whether the replica refuses rows because its table has other columns, types or constraints.
+    /// Returns whether the replica rejected rows because its table has different columns, types or
+    /// constraints.
     #[must_use]
     pub fn is_table_different(&self) -> bool {
-        // A binary value of another type is a protocol violation to the server.
+        // The server reports a binary value of the wrong type as a protocol violation.
         const SQLSTATES: [&str; 5] = ["22", "23", "42703", "42804", "08P01"];
         let Self::Target { source, .. } = self else {
             return false;
@@ -89,7 +84,6 @@ impl CopyError {
         error.is_some_and(|error| SQLSTATES.iter().any(|it| error.sqlstate.starts_with(it)))
     }
 
-    /// Returns what it means.
     #[must_use]
     pub fn explanation(&self) -> &'static Explanation {
         match self {

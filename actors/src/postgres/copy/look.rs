@@ -1,4 +1,4 @@
-//! What would not work, found before anything is done. Changes nothing on either side.
+//! Preflight checks for the initial copy. They change nothing on the source or the replica.
 
 use pgcapture_engine::{
     codes::{
@@ -17,14 +17,14 @@ use crate::postgres::{
     row::{flag, owned, text},
 };
 
-/// One thing that was looked at.
+/// The result of one check.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// What is wrong; `None` when all is well.
+    /// The error code; `None` if the check passed.
     pub explanation: Option<&'static Explanation>,
-    /// What was found, with names.
+    /// A description that names the affected objects.
     pub text: String,
-    /// The copy can be made all the same.
+    /// The copy can proceed despite this finding.
     pub is_warning: bool,
 }
 
@@ -46,7 +46,7 @@ impl Finding {
     }
 }
 
-/// A side as it says itself.
+/// The properties that the source or the replica reports about itself.
 struct Side {
     server: ServerInfo,
     database: String,
@@ -67,11 +67,11 @@ impl Side {
     }
 }
 
-/// Looks whether the tables of a publication can be copied from one database to another.
+/// Checks whether a publication's tables can be copied from one database to another.
 ///
 /// # Errors
 ///
-/// When one of them cannot be asked.
+/// Fails if either database cannot be queried.
 pub async fn look(
     source: &Config,
     replica: &Config,
@@ -227,8 +227,8 @@ async fn judge_replica(
     Ok(())
 }
 
-/// Asks for the right to create in the database, and in those schemas that are there. What is copied goes into
-/// `public` more often than not.
+/// Returns a query that checks the `CREATE` privilege on the database and on those `schemas` that
+/// exist. `public` is always checked, because most copied objects go there.
 fn rights_sql(schemas: &[String]) -> String {
     let names = schemas.iter().map(|name| quote_literal(name));
     let names = names

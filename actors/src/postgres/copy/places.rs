@@ -1,4 +1,4 @@
-//! Where PostgreSQL's programs lie.
+//! Locates PostgreSQL's client programs.
 
 use std::{
     env,
@@ -7,10 +7,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Names the directory to take, for people with several versions.
+/// Environment variable that selects the directory, for machines with several versions.
 const VARIABLE: &str = "PGCAPTURE_PG_BIN";
 
-/// Directories that hold one directory a version, and the way to the programs from there.
+/// Directories with one subdirectory per version, and the path from that subdirectory to the
+/// programs.
 const VERSIONED: &[(&str, &str)] = &[
     ("/usr/lib/postgresql", "bin"),
     ("/usr", "bin"),
@@ -22,8 +23,8 @@ const VERSIONED: &[(&str, &str)] = &[
 /// Directories that hold the programs of one version.
 const PLAIN: &[&str] = &["/usr/local/pgsql/bin", "/usr/bin", "/usr/local/bin"];
 
-/// Follows links: `/usr/bin/postgres` may lead to the directory that has all the other programs and
-/// the libraries beside them.
+/// Resolves symlinks: `/usr/bin/postgres` may point into the directory that contains the other
+/// programs, with the libraries next to it.
 fn real(directory: &Path) -> PathBuf {
     let program = fs::canonicalize(directory.join("postgres")).ok();
     let target = program
@@ -39,13 +40,13 @@ fn has_programs(directory: &Path) -> bool {
         .all(|name| directory.join(name).is_file())
 }
 
-/// Returns where PostgreSQL's client programs may lie, the best place first.
+/// Returns the directories that may contain the client programs, in order of preference.
 pub(super) fn client_places() -> Vec<PathBuf> {
     let named = env::var_os(VARIABLE).filter(|name| !name.is_empty());
     let Some(directory) = named.map(PathBuf::from) else {
         return usual_places();
     };
-    // It may hold links to the server's programs alone.
+    // The directory may contain only symlinks to the server programs.
     let linked = real(&directory);
     vec![directory, linked]
 }
@@ -64,7 +65,8 @@ fn usual_places() -> Vec<PathBuf> {
     places
 }
 
-/// Returns `15`, `pgsql-16`, `postgresql@17` of a directory, the newest first.
+/// Returns the version subdirectories of `parent`, such as `15`, `pgsql-16` or `postgresql@17`,
+/// newest first.
 fn versions(parent: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(parent) else {
         return Vec::new();
@@ -85,8 +87,8 @@ fn major(name: &OsStr) -> Option<u32> {
     number.filter(|major| *major >= 9)
 }
 
-/// Returns the library directory beside the programs if it brings its own libpq: the system's may
-/// be of another version.
+/// Returns the `lib` directory next to `bin_dir` if it contains its own libpq. The system's libpq
+/// may be a different version.
 pub(super) fn library_path(bin_dir: &Path) -> Option<PathBuf> {
     let lib = bin_dir.parent()?.join("lib");
     let mut entries = fs::read_dir(&lib).ok()?.filter_map(Result::ok);

@@ -1,4 +1,4 @@
-//! `pg_dump` and `pg_restore` of the right major version.
+//! Finds and runs `pg_dump` and `pg_restore` of a suitable major version.
 
 use std::{
     path::{Path, PathBuf},
@@ -11,7 +11,7 @@ use tokio::process::Command;
 use super::CopyError;
 use super::places::{client_places, library_path};
 
-/// Bytes of a program's output in an error.
+/// Maximum bytes of a program's output to include in an error.
 const TAIL_BYTES: usize = 2_000;
 
 /// The programs of one version.
@@ -22,12 +22,12 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// Finds the oldest programs that can read a server of this version: the less they are ahead of it, the
-    /// fewer words do they write that an older replica does not know.
+    /// Finds the oldest programs that can dump a server of this version. The newer the programs,
+    /// the more syntax they emit that an older replica does not understand.
     ///
     /// # Errors
     ///
-    /// [`CopyError::Check`], which says what was found instead.
+    /// [`CopyError::Check`], which lists the versions that were found.
     pub async fn find(server_version: u32) -> Result<Self, CopyError> {
         let wanted = server_version / 10_000;
         let mut found = Vec::new();
@@ -40,7 +40,7 @@ impl Programs {
             }
         }
         let fitting = found.iter().filter(|programs| programs.major >= wanted);
-        // The first of several: they stand in the order in which people want them.
+        // Ties go to the first match, because the directories are in order of preference.
         if let Some(programs) = fitting.min_by_key(|programs| programs.major) {
             return Ok(programs.clone());
         }
@@ -62,20 +62,20 @@ impl Programs {
         ))
     }
 
-    /// Returns the major version.
     #[must_use]
     pub const fn major(&self) -> u32 {
         self.major
     }
 
-    /// Returns a command that ends with whoever awaits it.
+    /// Returns a command whose process is killed if its future is dropped.
     pub(super) fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.directory.join(program));
         command.stdin(Stdio::null()).kill_on_drop(true);
         command
             .env("LC_ALL", "C")
             .env("PGAPPNAME", "pgcapture/copy");
-        // What is meant for other connections must not change this one: all it needs stands in its address.
+        // Environment variables meant for other connections must not affect this one. Its
+        // connection string is complete.
         for name in ["PGOPTIONS", "PGSERVICE", "PGSERVICEFILE", "PGPASSWORD"] {
             command.env_remove(name);
         }
@@ -86,7 +86,7 @@ impl Programs {
     }
 }
 
-/// Returns the version of the programs in a directory that has both.
+/// Returns the major version of a directory that contains both `pg_dump` and `pg_restore`.
 async fn major(directory: &Path) -> Option<u32> {
     if !directory.join("pg_restore").is_file() {
         return None;
@@ -107,14 +107,14 @@ async fn major(directory: &Path) -> Option<u32> {
     version(&String::from_utf8_lossy(&output.stdout))
 }
 
-/// Reads `pg_dump (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)`.
+/// Parses the major version from `pg_dump (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)`.
 fn version(text: &str) -> Option<u32> {
     let (_, version) = text.split_once("(PostgreSQL) ")?;
     let end = version.find(|c: char| !c.is_ascii_digit());
     version.get(..end.unwrap_or(version.len()))?.parse().ok()
 }
 
-/// Runs a program to its end and returns what it printed.
+/// Runs a program to completion and returns its standard output.
 pub(super) async fn run(name: &'static str, mut command: Command) -> Result<String, CopyError> {
     let output = command.output().await;
     let output = output.map_err(|error| {
@@ -129,7 +129,6 @@ pub(super) async fn run(name: &'static str, mut command: Command) -> Result<Stri
     })
 }
 
-/// Returns the end of a text.
 fn tail(text: &str) -> String {
     let start = text.ceil_char_boundary(text.len().saturating_sub(TAIL_BYTES));
     text.get(start..).unwrap_or_default().trim().to_owned()

@@ -1,11 +1,12 @@
-//! How to fill, in another database, the materialized views that have rows in this one.
+//! Plans how to refresh the source's populated materialized views in another database.
 
 use crate::postgres::{
     Connection, PgError, quote_ident, quote_literal,
     row::{first_text, flag, owned},
 };
 
-/// Populated materialized views and those that they read, also through plain views. Each comes after those it reads.
+/// Selects the populated materialized views and those that they read, directly or through plain
+/// views. Each view is listed after the views that it reads.
 const VIEWS: &str = "WITH RECURSIVE reads (view, relation) AS (\
      SELECT oid, oid FROM pg_class WHERE relkind = 'm' \
      UNION SELECT view, refobjid FROM reads JOIN pg_rewrite r ON ev_class = relation AND ev_type = '1' \
@@ -22,28 +23,24 @@ const SEARCH_PATH: &str = "SELECT substr(setting, length('search_path=') + 1) FR
 /// A materialized view of the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MaterializedView {
-    /// Its quoted name.
+    /// The quoted, schema-qualified name.
     pub name: String,
     /// False for a view that is listed only because a populated one reads it.
     pub is_populated: bool,
-    /// It is populated, and so is every view that it reads.
+    /// True if this view and every view that it reads are populated.
     pub reads_populated: bool,
 }
 
 /// The views to refresh.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refreshes {
-    /// In the order in which to refresh them.
+    /// In refresh order.
     pub views: Vec<MaterializedView>,
     search_path: String,
 }
 
 impl Refreshes {
-    /// Lists the views of a source.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Lists the source's materialized views.
     pub async fn read(source: &mut Connection) -> Result<Self, PgError> {
         let rows = source.query(VIEWS).await?;
         let views = rows.iter().map(|row| MaterializedView {

@@ -1,10 +1,15 @@
-//! What is kept of a copy that was cut off.
+//! Resumes an interrupted initial copy.
 //!
-//! A snapshot ends with its session, so the next attempt has a newer one. A piece stays if it is the same in both: its
-//! table has the same file, its pages have as many rows as were brought, and none of them was written by a transaction
-//! that the old snapshot may not have seen. Every other piece is taken out again. Its rows on the replica are those
-//! with the `xmin` of its note in `pgcapture.copied_pieces`, which was written in the same transaction. So the finished
-//! copy is that of the last snapshot alone.
+//! A snapshot ends with its session, so the next attempt uses a newer one. A copied piece is kept
+//! if it is identical in both snapshots:
+//!
+//! - Its table has the same file.
+//! - Its pages have as many rows as were copied.
+//! - None of those rows was written by a transaction that the old snapshot may not have seen.
+//!
+//! All other pieces are deleted from the replica. A piece's rows have the same `xmin` as its record
+//! in `pgcapture.copied_pieces`, because one transaction wrote both. The finished copy therefore
+//! matches the last snapshot exactly.
 
 use std::collections::BTreeMap;
 
@@ -20,20 +25,21 @@ use crate::postgres::{
     row::{Row, flag, owned, parsed},
 };
 
-/// Numbers of transactions go round: beyond so many the age of a row says nothing.
+/// Transaction IDs wrap around, so a row's age is meaningless after this many transactions.
 const TRANSACTIONS_MAX: u64 = 1 << 30;
 
 const NOTES: &str =
     "SELECT place, first_page, file, row_count, horizon, xmin FROM pgcapture.copied_pieces";
 
-/// A copy that can be gone on with.
+/// An interrupted copy that can be resumed.
 #[derive(Debug)]
 pub struct Unfinished {
-    /// The tables' sizes by which it was cut.
+    /// The table sizes that were used to split the copy into pieces.
     pub sizes: Vec<TableSize>,
 }
 
-/// Returns the statement that notes a piece. It fails once another attempt has taken the copy over.
+/// Returns the statement that records a copied piece. It fails if another attempt has taken over
+/// the copy.
 pub(super) fn done_sql(snapshot: &Snapshot, piece: &Piece, file: u32, row_count: u64) -> String {
     format!(
         "INSERT INTO pgcapture.copied_pieces VALUES ({}, {}, {file}, {row_count}, \
@@ -46,12 +52,9 @@ pub(super) fn done_sql(snapshot: &Snapshot, piece: &Piece, file: u32, row_count:
 }
 
 impl Target {
-    /// Takes over an unfinished copy of the same tables, made by the statements `schema`, from an earlier moment of the
-    /// same history; `at` is the snapshot's position in the log.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Takes over an unfinished copy. The copy must cover the same tables, have been created by the
+    /// same `schema` statements, and come from an earlier snapshot in the same incarnation. `at` is
+    /// the new snapshot's position in the change log.
     pub async fn take_over(
         &mut self,
         id: &str,
@@ -85,12 +88,8 @@ impl Target {
             .map(|sizes| Unfinished { sizes }))
     }
 
-    /// Takes out the pieces that have changed on the source, whose session is in the new snapshot, and returns those
-    /// that are to be brought.
-    ///
-    /// # Errors
-    ///
-    /// What either side refuses.
+    /// Deletes the pieces that have changed on the source, and returns the pieces that still need
+    /// copying. `source` must have joined the new snapshot.
     pub async fn missing(
         &mut self,
         (source, snapshot): (&mut Connection, &Snapshot),
@@ -151,7 +150,7 @@ async fn is_unchanged(
     if snapshot.horizon.abs_diff(horizon) > TRANSACTIONS_MAX {
         return Ok(false);
     }
-    // The rollback gives the table's lock back.
+    // The rollback releases the table lock.
     let sql = format!(
         "SAVEPOINT piece; {}; SELECT count(*) = {row_count} \
          AND count(*) FILTER (WHERE age(xmin) BETWEEN 0 AND age('{horizon}'::xid8::xid)) = 0 FROM {}; \
@@ -166,7 +165,7 @@ async fn is_unchanged(
     )
 }
 
-/// Returns the transaction that takes out what these transactions of the replica have written.
+/// Returns a transaction that deletes the rows written by the replica transactions in `writers`.
 fn take_out_sql(table: &CopyTable, writers: &[String], keeps_some: bool) -> String {
     let name = sql_name(&table.name);
     let theirs = format!("xmin = ANY ('{{{}}}'::xid[])", writers.join(","));
@@ -174,7 +173,8 @@ fn take_out_sql(table: &CopyTable, writers: &[String], keeps_some: bool) -> Stri
         true => format!("DELETE FROM ONLY {name} WHERE {theirs}"),
         false => format!("TRUNCATE ONLY {name}"),
     };
-    // The planner would otherwise evaluate the constant calls in the table's checks.
+    // The planner would otherwise evaluate constant function calls in the table's CHECK
+    // constraints.
     format!(
         "SET LOCAL constraint_exclusion = off; {rows}; DELETE FROM pgcapture.copied_pieces WHERE {theirs}"
     )

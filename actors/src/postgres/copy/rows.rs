@@ -1,7 +1,7 @@
-//! Rows from source to replica: what one server's COPY writes is what the other's reads.
+//! Copies rows by piping the source's `COPY TO` into the replica's `COPY FROM`.
 //!
-//! The messages with rows are passed on as they are: both directions of the protocol write them in the same way.
-//! Nothing here looks at a row.
+//! `CopyData` messages have the same format in both directions, so they are forwarded unchanged.
+//! Rows are never parsed.
 
 use bytes::BytesMut;
 use pgcapture_engine::{
@@ -24,14 +24,14 @@ use crate::postgres::{
     row::{flag, parsed},
 };
 
-/// A row of a COPY, in both directions.
+/// Tag of `CopyData`, in both directions.
 const ROWS: u8 = b'd';
-/// The server is ready for rows.
+/// Tag of `CopyInResponse`: the server is ready for rows.
 const TAKES_ROWS: u8 = b'G';
-/// The server refuses.
+/// Tag of `ErrorResponse`.
 const ERROR: u8 = b'E';
 
-/// A session on either side, through which pieces go one after another.
+/// A source session and a replica session that copy pieces one at a time.
 #[derive(Debug)]
 pub struct Stream {
     source: Connection,
@@ -39,16 +39,13 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Connects to both.
-    ///
-    /// # Errors
-    ///
-    /// When one of them cannot be reached.
+    /// Connects to the source and the replica.
     pub async fn open(source: &Config, target: &Config) -> Result<Self, CopyError> {
         let config = source.clone().with_application_name("pgcapture/copy");
         let source = Connection::connect(&config, Replication::Off).await;
         let mut target = target::connect(target).await?;
-        // What counts is the last transaction of the copy, which waits for all before it.
+        // Only the copy's last transaction must be durable, and its commit also flushes all earlier
+        // ones.
         let relaxed = target
             .query("SET synchronous_commit = off; SET xmloption = content")
             .await;
@@ -59,11 +56,11 @@ impl Stream {
         })
     }
 
-    /// Brings the rows of a piece; all are there on return, with the note that says so, or none.
+    /// Copies the rows of a piece and records the piece as copied, in one transaction.
     ///
     /// # Errors
     ///
-    /// What either side refuses. The stream cannot be used again then.
+    /// After an error on either side, the stream cannot be reused.
     pub async fn bring(
         &mut self,
         snapshot: &Snapshot,
@@ -72,7 +69,8 @@ impl Stream {
     ) -> Result<(), CopyError> {
         let writing = || CopyError::on_target(format!("write {}", table.name));
         self.target.query("BEGIN").await.map_err(writing())?;
-        // The source's hooks do not exist yet, and `Target::hand_over` has set the owners.
+        // The source's triggers and rules do not exist here yet, and `Target::hand_over` has set
+        // the owners.
         let (wire, muting) = (&mut self.target.wire, Muting::default());
         let prepared = guard::prepare(wire, &muting, &table.name, |it| table.omits(it), true).await;
         let guard = prepared.map_err(writing())?.guard;
@@ -93,8 +91,8 @@ impl Stream {
     }
 }
 
-/// Writes the rows that some pages have in a snapshot into the table of the same name; returns the number of the
-/// table's file on the source, and how many rows there were. The target must be in a transaction.
+/// Copies the rows of `pages`, as of `snapshot`, into the target table of the same name. Returns
+/// the table's file number on the source and the row count. The target must be in a transaction.
 pub(in crate::postgres) async fn pour(
     source: &mut Connection,
     target: &mut Wire,
@@ -134,7 +132,7 @@ pub(in crate::postgres) async fn pour(
         target.send(rows).await.map_err(writing())?;
         source.inbound.consume(size);
         if has_refused(target).map_err(writing())? {
-            // It would throw away all that comes.
+            // The target would discard all further rows.
             let refused = target.answer().await;
             return Err(writing()(refused.err().unwrap_or(PgError::Closed)));
         }
@@ -148,7 +146,7 @@ pub(in crate::postgres) async fn pour(
     Ok((file, row_count))
 }
 
-/// Ends `COPY … FROM STDIN` and returns how many rows the server has taken.
+/// Ends `COPY … FROM STDIN` and returns the number of rows that the server accepted.
 async fn end_writing(wire: &mut Wire) -> Result<u64, PgError> {
     let mut done = BytesMut::new();
     frontend::copy_done(&mut done);
@@ -164,7 +162,7 @@ async fn end_writing(wire: &mut Wire) -> Result<u64, PgError> {
     count.ok_or_else(|| PgError::Protocol("a COPY without a count".to_owned()))
 }
 
-/// Sends `COPY … FROM STDIN` and waits until rows may come.
+/// Sends `COPY … FROM STDIN` and waits until the server is ready for rows.
 async fn begin_writing(wire: &mut Wire, sql: &str) -> Result<(), PgError> {
     wire.send_query(sql).await?;
     match wire.peek_tag().await? {
@@ -173,7 +171,7 @@ async fn begin_writing(wire: &mut Wire, sql: &str) -> Result<(), PgError> {
     }
 }
 
-/// Returns how many bytes of whole messages with rows lie at the front of what was received.
+/// Returns the total size of the complete `CopyData` messages at the start of the receive buffer.
 fn whole_rows(wire: &Wire) -> Result<usize, PgError> {
     let unread = wire.inbound.unread();
     let mut used = 0;
@@ -186,7 +184,7 @@ fn whole_rows(wire: &Wire) -> Result<usize, PgError> {
     }
 }
 
-/// Looks, without waiting, whether the server has refused the rows.
+/// Checks, without blocking, whether the server has sent an error.
 fn has_refused(wire: &mut Wire) -> Result<bool, PgError> {
     let room = wire.inbound.room()?;
     let count = wire.transport.try_read(room).map_err(PgError::Io)?;

@@ -1,9 +1,10 @@
-//! One moment of the source, and its position among the changes.
+//! An exported snapshot of the source, with its position in the change stream.
 //!
-//! On a primary only the snapshot with which a logical slot begins is a prefix of the stream: it holds exactly what
-//! commits before the slot's consistent point. So a temporary slot is made, its snapshot is taken over by the
-//! session that made it and offered to others, and the slot is dropped at once: it keeps no WAL while rows are
-//! copied. The session must stay: others can join the snapshot as long as it lives.
+//! On a primary, only the initial snapshot of a logical slot corresponds to a prefix of the stream:
+//! it contains exactly the transactions committed before the slot's consistent point. A session
+//! therefore creates a temporary slot, adopts its snapshot and exports it. The slot is dropped
+//! immediately, so that it retains no WAL while rows are copied. The session must stay open,
+//! because other sessions can join the snapshot only while it exists.
 
 use std::time::Duration;
 
@@ -18,32 +19,33 @@ use crate::postgres::{
     row::{Row, first_parsed, owned, parsed},
 };
 
-/// Time that a snapshot waits for the transactions that are writing. Then it is said which are open, and the copy
-/// is tried again.
+/// How long to wait for open write transactions. After this time they are reported and the copy is
+/// retried.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// A snapshot that others can join.
+/// A snapshot that other sessions can join.
 #[derive(Debug)]
 pub struct Snapshot {
     _keeper: Connection,
     at: Lsn,
     name: String,
-    /// Every transaction before this one had ended.
+    /// The snapshot's `xmin`: all earlier transactions had ended.
     pub(super) horizon: u64,
 }
 
 impl Snapshot {
-    /// Takes a snapshot of the source as it is now.
+    /// Takes a snapshot of the source.
     ///
     /// # Errors
     ///
-    /// When the server refuses a slot, or transactions stay open too long; these are named.
+    /// Fails if the server cannot create a slot, or if transactions stay open too long. The error
+    /// names those transactions.
     pub async fn take(config: &Config) -> Result<Self, CopyError> {
         let doing = "take a snapshot";
         let config = config.clone().with_application_name("pgcapture/copy");
         let keeper = Connection::connect(&config, Replication::Database).await;
         let mut keeper = keeper.map_err(CopyError::on_source("connect"))?;
-        // The name of a temporary slot only has to be unique on this server, now.
+        // A temporary slot's name only needs to be unique on this server while the slot exists.
         let slot = format!("pgcapture_copy_{}", keeper.backend_pid());
         match timeout(WAIT_MAX, make(&mut keeper, &slot)).await {
             Ok(Ok((at, name, horizon))) => Ok(Self {
@@ -57,19 +59,21 @@ impl Snapshot {
         }
     }
 
-    /// Returns the slot's consistent point: the snapshot holds what commits before it, and nothing else.
+    /// Returns the slot's consistent point. The snapshot contains exactly the transactions
+    /// committed before it.
     #[must_use]
     pub const fn at(&self) -> Lsn {
         self.at
     }
 
-    /// Returns the name under which others join.
+    /// Returns the identifier that other sessions use to join the snapshot.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Returns the statements that begin a transaction in it. What row security would hide is an error there.
+    /// Returns the statements that begin a transaction in this snapshot. In that transaction, a
+    /// query fails if row security would hide rows.
     #[must_use]
     pub fn begin_sql(&self) -> String {
         format!(
@@ -79,11 +83,11 @@ impl Snapshot {
         )
     }
 
-    /// Connects to the source and begins a transaction in the snapshot.
+    /// Connects to the source and begins a transaction in this snapshot.
     ///
     /// # Errors
     ///
-    /// When the source cannot be reached, or the snapshot is gone.
+    /// Fails if the source is unreachable or the snapshot no longer exists.
     pub async fn join(&self, config: &Config) -> Result<Connection, CopyError> {
         let config = config.clone().with_application_name("pgcapture/copy");
         let connection = Connection::connect(&config, Replication::Off).await;
@@ -99,7 +103,7 @@ async fn make(keeper: &mut Connection, slot: &str) -> Result<(Lsn, String, u64),
     let slot = quote_ident(slot);
     let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
     let create = format!("CREATE_REPLICATION_SLOT {slot} TEMPORARY LOGICAL pgoutput USE_SNAPSHOT");
-    // One by one: each command of replication is a message of its own.
+    // Each replication command must be sent as a separate query.
     keeper.query(begin).await?;
     let created = keeper.query(&create).await?;
     keeper
@@ -116,7 +120,7 @@ async fn make(keeper: &mut Connection, slot: &str) -> Result<(Lsn, String, u64),
     }
 }
 
-/// Says what holds the snapshot up.
+/// Builds an error that names the transactions blocking the snapshot.
 async fn waits(config: &Config, slot: &str) -> CopyError {
     let asked = async {
         let mut connection = Connection::connect(config, Replication::Off).await?;

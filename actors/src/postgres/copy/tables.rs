@@ -1,4 +1,4 @@
-//! What there is to copy: the heaps of the captured tables, and every object that they cannot be without.
+//! Plans the initial copy: the heaps of the captured tables, and every object that they depend on.
 
 use pgcapture_engine::{
     copy::{Needed, TableSize},
@@ -17,46 +17,47 @@ use crate::postgres::{
     sequences,
 };
 
-/// First version with row filters and lists of columns in a publication.
+/// First version whose publications support row filters and column lists.
 const FILTERS_SINCE: u32 = 150_000;
 
-/// A whole table.
 pub(in crate::postgres) const ALL_PAGES: PageRange = PageRange {
     first: 0,
     last: PageRange::OPEN,
 };
 
-/// What of a source a replica has.
+/// The part of a source that a replica holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scope {
-    /// What the source captures.
+    /// The source's publication.
     pub publication: String,
-    /// Only tables that match one of these; all when there is none.
+    /// Only tables that match one of these patterns. Empty means all tables.
     pub tables: Vec<TablePattern>,
-    /// The whole schema with owners and grants, not only what the tables need.
+    /// Copy the whole schema with owners and grants, not only the objects that the tables depend
+    /// on.
     pub is_whole: bool,
 }
 
-/// A table with rows of its own.
+/// A table to copy. It stores its own rows, so it is never a partitioned table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyTable {
-    /// Its name on both sides.
+    /// The name on both the source and the replica.
     pub name: TableName,
-    /// How large it is.
     pub size: TableSize,
     pub(super) oid: u32,
-    /// Columns that are brought, quoted and joined; the replica makes generated ones itself.
+    /// The quoted, comma-separated columns to copy. Excludes generated columns, which the replica
+    /// computes.
     pub(super) columns: String,
-    /// Some values mean something in this database only, unless they are text.
+    /// Copy in text format, because some binary values are valid only in the source database.
     is_text: bool,
     row_filter: Option<String>,
-    /// The numbers of its columns: one that was dropped and added again has the same name.
+    /// The columns' `attnum` values. They reveal a column that was dropped and re-added under the
+    /// same name.
     numbers: String,
 }
 
 impl CopyTable {
-    /// Returns the statements that lock the table against statements that give it a new file, and tell whether it
-    /// has the one of the snapshot, and which.
+    /// Returns statements that lock the table against rewrites. They select whether the table still
+    /// has the file it had in the snapshot, and that file's number.
     pub(super) fn lock_sql(&self) -> String {
         let name = sql_name(&self.name);
         format!(
@@ -68,7 +69,7 @@ impl CopyTable {
         )
     }
 
-    /// Returns what must be the same for rows that were read earlier to be the same.
+    /// Returns a signature that must be unchanged for previously copied rows to remain valid.
     pub(super) fn signature(&self) -> String {
         format!(
             "{} {} {}\n",
@@ -87,17 +88,17 @@ impl CopyTable {
         )
     }
 
-    /// Like [`Self::read_sql`], with each row as the text of a record.
+    /// Like [`Self::read_sql`], but outputs each row as a record in text form.
     pub(super) fn read_records_sql(&self, pages: PageRange) -> String {
         let (columns, rows) = (&self.columns, self.rows_sql(pages));
         format!("COPY (SELECT ROW({columns})::text FROM {rows}) TO STDOUT")
     }
 
-    /// Tells whether the rows lack a column.
+    /// Returns whether `column` is left out of the copy.
     pub(in crate::postgres) fn omits(&self, column: &str) -> bool {
         let list = format!(", {}, ", self.columns);
         let item = format!(", {}, ", quote_ident(column));
-        // After an odd number of quotes, a match is part of another name.
+        // After an odd number of quotes, a match would be inside another quoted name.
         let mut quote_count = 0;
         !list.char_indices().any(|(at, character)| {
             quote_count += usize::from(character == '"');
@@ -105,7 +106,7 @@ impl CopyTable {
         })
     }
 
-    /// Returns what follows FROM for the rows of some pages.
+    /// Returns the `FROM` target and `WHERE` clause that select the rows of `pages`.
     pub(super) fn rows_sql(&self, pages: PageRange) -> String {
         let mut conditions = Vec::new();
         if pages.first > 0 {
@@ -123,8 +124,8 @@ impl CopyTable {
         format!("ONLY {}{condition}", sql_name(&self.name))
     }
 
-    /// Returns the table with text as its format if a column has another type on the replica, which would misread the binary
-    /// form.
+    /// Returns this table, switched to text format if a column has a different type on the replica.
+    /// The replica would misread the binary format.
     pub(in crate::postgres) async fn for_replica(
         &self,
         source: &mut Connection,
@@ -166,38 +167,34 @@ impl CopyTable {
     }
 }
 
-/// What there is to copy.
+/// The tables and schema objects to copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Tables with rows of their own, by name.
+    /// The heaps to copy, ordered by name.
     pub tables: Vec<CopyTable>,
-    /// What `pg_dump` is to bring.
+    /// The objects to restore from the `pg_dump` archive.
     pub needed: Needed,
-    /// Schemas that are to be there.
+    /// Schemas that must exist.
     pub schemas: Vec<String>,
-    /// Extensions that are to be there.
+    /// Extensions that must exist.
     pub extensions: Vec<String>,
-    /// Relations that `pg_dump` makes, except indexes.
+    /// Relations that the `pg_dump` archive creates, except indexes.
     pub made: Vec<TableName>,
-    /// Sequences, quoted.
+    /// Quoted sequence names.
     pub(super) sequences: Vec<String>,
-    /// Tables that the role cannot read and that are not copied, quoted.
+    /// Quoted names of the tables that the role cannot read, which are not copied.
     pub unreadable: Vec<String>,
-    /// Everything that `pg_dump` finds is to be made, not only what is needed.
+    /// Restore everything that `pg_dump` finds, not only `needed`.
     pub is_whole: bool,
     /// Tablespaces of the source in which the replica cannot create objects.
     pub(super) missing_tablespaces: Vec<String>,
-    /// Security labels are copied: the replica has all their providers.
+    /// Whether to copy security labels. Requires all their providers on the replica.
     pub(super) has_labels: bool,
 }
 
 impl Plan {
-    /// Looks what the publication holds, in the transaction that the connection is in; only tables that match one
-    /// of `wanted`, unless it is empty.
-    ///
-    /// # Errors
-    ///
-    /// When the source cannot be asked.
+    /// Plans a copy of the publication's tables, in the connection's current transaction. If
+    /// `wanted` is not empty, only matching tables are included.
     pub async fn read(
         source: &mut Connection,
         publication: &str,
@@ -206,7 +203,7 @@ impl Plan {
         let sql = heaps_sql(source.server_version(), publication);
         let rows = source.query(&sql).await;
         let rows = rows.map_err(CopyError::on_source("list the captured tables"))?;
-        // As the stream does: by the name that the publication gives the rows.
+        // Match on the published name, as the change stream does.
         let is_wanted = |row: &&Row| {
             let (schema, table) = (owned(row, 2), owned(row, 3));
             wanted.is_empty() || wanted.iter().any(|it| it.matches(&schema, &table))
@@ -219,7 +216,8 @@ impl Plan {
             tables,
             ..Self::default()
         };
-        // A partitioned table without partitions has no heap and is needed all the same.
+        // Include the published relation too: a partitioned table without partitions has no heap
+        // but is still needed.
         let roots = rows
             .iter()
             .flat_map(|row| [parsed(row, 4), parsed(row, 11)]);
@@ -267,7 +265,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Returns the statements that bring the sequences to where those of the source are now.
+    /// Returns the statements that set the replica's sequences to the source's current values.
     pub(crate) async fn sequences_sql(&self, source: &mut Connection) -> Result<String, CopyError> {
         let sql = sequences::set_sql(source, &self.sequences).await;
         Ok(sql
@@ -276,9 +274,12 @@ impl Plan {
     }
 }
 
-/// Lists heaps, each with the relation that the publication names: itself, or a partitioned table above it.
-/// Queries of the catalog look dear to the planner: compiling them would take longer than running them.
-/// `pg_partition_tree` would lock the partitions, and could deadlock with the application's DDL.
+/// Lists the heaps, each with the relation that the publication names: the heap itself or a
+/// partitioned ancestor.
+///
+/// JIT is off because the planner overestimates catalog queries, and compiling takes longer than
+/// running them. `pg_partition_tree` is avoided because it locks the partitions and could deadlock
+/// with the application's DDL.
 fn heaps_sql(version: u32, publication: &str) -> String {
     let (names, filter) = if version >= FILTERS_SINCE {
         ("AND a.attname = ANY (p.attnames)", "p.rowfilter")
@@ -327,9 +328,10 @@ fn table(row: &Row, page_bytes: u64) -> CopyTable {
     }
 }
 
-/// Follows `pg_depend` from the tables to all that they cannot be without, and takes in what belongs to a table
-/// and is kept apart: defaults, constraints, indexes, sequences, statistics. Foreign keys only where both tables
-/// are copied. Triggers, rules and policies are not followed: nothing but the applier writes the replica.
+/// Follows `pg_depend` from the tables to all their dependencies. Also includes the separate
+/// objects that belong to a table: defaults, constraints, indexes, sequences and statistics. A
+/// foreign key is included only if both tables are copied. Triggers, rules and policies are
+/// skipped, because only the applier writes to the replica.
 fn needed_sql(roots: &[u32]) -> String {
     let roots: Vec<_> = roots.iter().map(u32::to_string).collect();
     let roots = format!("'{{{}}}'::oid[]", roots.join(","));
@@ -369,7 +371,7 @@ fn needed_sql(roots: &[u32]) -> String {
     )
 }
 
-/// Tables that the role may not read, as patterns of `pg_dump` that match nothing else.
+/// Selects the tables that the role may not read, as exact-match `pg_dump` patterns.
 const UNREADABLE: &str = "SELECT format('%s.%s', \
      '\"' || replace(n.nspname, '\"', '\"\"') || '\"', '\"' || replace(c.relname, '\"', '\"\"') || '\"') \
      FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \

@@ -1,9 +1,10 @@
-//! The replica: its lock, what an unfinished copy has left there, and what the copy makes.
+//! The replica's side of the initial copy: its lock, schema creation, and cleanup of an unfinished
+//! copy.
 //!
-//! `pgcapture.copies` has a row as long as a copy is not finished: it names the objects that the copy has made, by
-//! catalog and OID, and is written in the transaction that makes them. So a copy that begins again knows what it may
-//! drop, and touches nothing else. The last transaction makes the indexes, notes the position and takes the row
-//! away: a copy is there as a whole, or can be begun again.
+//! While a copy is unfinished, `pgcapture.copies` has a marker row that lists the created objects
+//! by catalog and OID. The row is written in the transaction that creates them, so a restarted copy
+//! drops exactly those objects. The last transaction creates the indexes, stores the position and
+//! deletes the row. A copy is therefore either complete or restartable.
 
 use std::collections::HashMap;
 
@@ -26,7 +27,7 @@ use crate::postgres::{
     row::{Row, first_flag, flag, owned},
 };
 
-/// Tables that are in the way are named one by one up to this many.
+/// Maximum number of conflicting tables to name in an error.
 const NAMED_MAX: usize = 10;
 
 const MARKS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.copies \
@@ -36,10 +37,10 @@ const MARKS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.copies \
      CREATE TABLE IF NOT EXISTS pgcapture.copied_pieces (place int, first_page bigint, file oid NOT NULL, \
      row_count bigint NOT NULL, horizon bigint NOT NULL, PRIMARY KEY (place, first_page))";
 
-/// In this order: the first waits for pieces that are being committed.
+/// The order matters: the first DELETE waits for pieces that are being committed.
 const NO_MARKS: &str = "DELETE FROM pgcapture.copies; DELETE FROM pgcapture.copied_pieces";
 
-/// Catalogs of what only the whole schema has and lies in no schema.
+/// Catalogs of the objects that belong to no schema and are copied only with the whole schema.
 const OUTSIDE_SCHEMAS: [&str; 8] = [
     "pg_namespace",
     "pg_extension",
@@ -51,15 +52,15 @@ const OUTSIDE_SCHEMAS: [&str; 8] = [
     "pg_foreign_server",
 ];
 
-/// Names what unfinished copies have made and is still there, in an order in which it can be dropped: tables
-/// first, then what they used, the newest first.
+/// Lists the remaining objects of unfinished copies in a valid drop order: tables first, then the
+/// objects that they used, newest first.
 const LEFT: &str = "SELECT CASE i.type WHEN 'statistics object' THEN 'statistics' \
      ELSE replace(i.type, '-', ' ') END, i.identity, c.is_whole FROM pgcapture.copies c \
      CROSS JOIN LATERAL unnest(c.catalogs, c.objects) o (catalog, object) \
      CROSS JOIN LATERAL pg_identify_object(o.catalog, o.object, 0) i WHERE i.identity IS NOT NULL \
      ORDER BY i.type <> 'view', i.type <> 'table', i.type <> 'sequence', o.object DESC";
 
-/// The settings under which `pg_dump` means its statements.
+/// The settings that `pg_dump` output expects.
 const SETTINGS: &str = "SET check_function_bodies = false; SET xmloption = content; \
      SET client_min_messages = warning; SET search_path = ''; SET row_security = off; ";
 
@@ -70,11 +71,11 @@ pub struct Target {
 }
 
 impl Target {
-    /// Connects, and takes the right to write the database.
+    /// Connects and takes the database's apply lock.
     ///
     /// # Errors
     ///
-    /// Also when somebody else applies changes to the database.
+    /// Also fails if another session is applying changes to the database.
     pub async fn open(config: &Config) -> Result<Self, CopyError> {
         let mut connection = connect(config).await?;
         let doing = "take the lock of the database";
@@ -86,7 +87,7 @@ impl Target {
             }
         }
         let prepared = async {
-            // Event triggers of the replica are not to take the copy for its own DDL.
+            // Keep the replica's event triggers from recording the copy as local DDL.
             connection
                 .query("SET session_replication_role = replica; SET pgcapture.replaying = on")
                 .await?;
@@ -99,26 +100,23 @@ impl Target {
         Ok(Self { connection })
     }
 
-    /// Returns where the log stands here: a copy was finished and nobody has heard of it.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Returns the applied position of change log `id`. If there is one, an earlier copy finished
+    /// but its completion was never reported.
     pub async fn position(&mut self, id: &str) -> Result<Option<Position>, CopyError> {
         let position = position::read(&mut self.connection, id).await;
         position.map_err(CopyError::on_target("read its position"))
     }
 
-    /// Drops what a copy has made that was not finished.
+    /// Drops the objects that an unfinished copy created.
     ///
     /// # Errors
     ///
-    /// When something else has come to depend on it.
+    /// Fails if other objects now depend on them.
     pub async fn clear(&mut self) -> Result<(), CopyError> {
         let doing = "drop what an unfinished copy has left";
         let left = self.connection.query(LEFT).await;
         let left = left.map_err(CopyError::on_target(doing))?;
-        // In a whole schema anything may depend on anything.
+        // With the whole schema, any object may depend on any other.
         let cascade = if left.iter().any(|row| flag(row, 2)) {
             " CASCADE"
         } else {
@@ -133,11 +131,12 @@ impl Target {
         self.run(&sql).await.map_err(CopyError::on_target(doing))
     }
 
-    /// Refuses to write where something else is, or what the schema needs is missing.
+    /// Checks that the replica has no conflicting objects and has everything that the schema
+    /// requires.
     ///
     /// # Errors
     ///
-    /// [`codes::NOT_EMPTY`] with the names, for one.
+    /// For example [`codes::NOT_EMPTY`], with the conflicting names.
     pub async fn check(&mut self, source: &mut Connection, plan: &Plan) -> Result<(), CopyError> {
         let obstacles = whole::obstacles(source, &mut self.connection, plan).await?;
         if let Some(error) = obstacles.into_iter().next() {
@@ -151,11 +150,7 @@ impl Target {
         }
     }
 
-    /// Notes in a plan for the whole schema which tablespaces and security labels this server can take.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// For a whole-schema plan, records which tablespaces and security labels the replica supports.
     pub async fn adapt(
         &mut self,
         source: &mut Connection,
@@ -172,11 +167,7 @@ impl Target {
         Ok(())
     }
 
-    /// Makes the tables, and the mark that says so.
-    ///
-    /// # Errors
-    ///
-    /// What the replica refuses; nothing of it is there then.
+    /// Creates the tables and the marker row in one transaction. On error, nothing is created.
     pub async fn make_tables(
         &mut self,
         id: &str,
@@ -212,12 +203,9 @@ impl Target {
         self.run(&sql).await.map_err(refused("make the tables"))
     }
 
-    /// Gives the copy's objects to the stand-in, if a superuser owns them in place of the source's roles and a table has code
-    /// of such a role. The source is asked, because the replica has no indexes yet.
-    ///
-    /// # Errors
-    ///
-    /// What either side refuses.
+    /// Transfers the copied objects to the `pgcapture_replay` role. This is done only if a
+    /// superuser owns them in place of the source's roles, and a table contains code chosen by such
+    /// a role. The check runs on the source, because the replica has no indexes yet.
     pub async fn hand_over(
         &mut self,
         source: &mut Connection,
@@ -240,7 +228,8 @@ impl Target {
         if !plan.tables.iter().any(has_code) {
             return Ok(());
         }
-        // All objects, because a function may call others by name, and those may be SECURITY DEFINER.
+        // Transfer all objects, because a function may call others by name, and those may be
+        // SECURITY DEFINER.
         let made = "SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies";
         let statements = hand_over_statements(&mut self.connection.wire, made).await;
         let statements = statements.map_err(CopyError::on_target(doing))?;
@@ -248,11 +237,8 @@ impl Target {
         self.run(&sql).await.map_err(CopyError::on_target(doing))
     }
 
-    /// Makes what belongs to full tables, and notes the position: from here on the copy is finished.
-    ///
-    /// # Errors
-    ///
-    /// What the replica refuses; nothing of it is there then.
+    /// Completes the copy: creates the post-data objects and stores the position, in one
+    /// transaction. On error, nothing is changed.
     pub async fn finish(
         &mut self,
         id: &str,
@@ -276,8 +262,9 @@ impl Target {
     }
 }
 
-/// Returns a statement that empties the tables which an extension has filled: their rows come from the source as well.
-/// Other tables are left alone, because planning a DELETE can run code of a table's owner.
+/// Returns a statement that empties the tables that an extension has populated, because their rows
+/// are also copied from the source. Empty tables are skipped, because planning a DELETE can run
+/// code of the table's owner.
 fn empty_sql(plan: &Plan) -> String {
     let names = plan
         .tables
@@ -291,7 +278,7 @@ fn empty_sql(plan: &Plan) -> String {
     format!("DO {}", quote_literal(&body))
 }
 
-/// Returns an expression that is the same for copies whose tables, and the statements that make them, are.
+/// Returns an expression that hashes a copy's tables and the `schema` statements that create them.
 pub(super) fn signature_sql(plan: &Plan, schema: &str) -> String {
     let tables: String = plan.tables.iter().map(CopyTable::signature).collect();
     format!(
@@ -300,8 +287,8 @@ pub(super) fn signature_sql(plan: &Plan, schema: &str) -> String {
     )
 }
 
-/// Finds what the open transaction has made: everything that lies in a schema depends on it. What belongs to an
-/// extension, or goes with another object, does not count.
+/// Returns a query for the objects that the open transaction created, found through their
+/// dependency on a schema. Excludes extension members and internal parts of other objects.
 fn made_sql(is_whole: bool) -> String {
     let is_new = "xmin = pg_current_xact_id()::xid";
     let others = OUTSIDE_SCHEMAS.iter().filter(|_| is_whole).map(|catalog| {
@@ -319,7 +306,7 @@ fn made_sql(is_whole: bool) -> String {
     )
 }
 
-/// Tables may refer to each other: one statement drops them all.
+/// Drops all tables in one statement, because they may reference each other.
 fn drop_tables_together(left: &[Row], cascade: &str) -> impl Iterator<Item = String> {
     let tables = left.iter().filter(|row| owned(row, 0) == "table");
     let tables: Vec<_> = tables.map(|row| owned(row, 1)).collect();
@@ -327,7 +314,7 @@ fn drop_tables_together(left: &[Row], cascade: &str) -> impl Iterator<Item = Str
     all.into_iter()
 }
 
-/// Connects to the replica; the server ends the session soon after us.
+/// Connects to the replica, with the server's client disconnect check enabled.
 pub(super) async fn connect(config: &Config) -> Result<Connection, CopyError> {
     let config = config.clone().with_application_name("pgcapture/copy");
     let connected = async {
@@ -338,8 +325,8 @@ pub(super) async fn connect(config: &Config) -> Result<Connection, CopyError> {
     connected.await.map_err(CopyError::on_target("connect"))
 }
 
-/// Says which of these relations are there already. What an unfinished copy has made does not count: it is made
-/// anew.
+/// Returns a message that names the relations in `made` that already exist. Ignores the objects of
+/// an unfinished copy, which are recreated.
 pub(super) async fn in_the_way(
     connection: &mut Connection,
     made: &[TableName],
@@ -372,14 +359,14 @@ pub(super) async fn in_the_way(
     Ok((!named.is_empty()).then(|| format!("there is {}{more} already", named.join(", "))))
 }
 
-/// Sorts what the server says to statements of the schema.
+/// Maps a server error from a schema statement to an error code.
 fn refused(doing: &'static str) -> impl FnOnce(PgError) -> CopyError {
     move |error| {
         let Some(server) = error.server_error() else {
             return CopyError::on_target(doing)(error);
         };
         let explanation = match server.sqlstate.as_str() {
-            // Relations, functions, types and other objects that are there already.
+            // A relation, function, type or other object already exists.
             "42P07" | "42723" | "42710" | "42P06" => &codes::NOT_EMPTY,
             "42501" | "25006" => &codes::NOT_WRITABLE,
             "0A000" | "58P01" if server.message.contains("extension") => &codes::EXTENSION_MISSING,

@@ -1,4 +1,5 @@
-//! What a replica with the whole schema takes more: every relation and extension, roles, materialized views.
+//! Extra steps for a replica with the whole schema: all relations and extensions, roles, and
+//! materialized views.
 
 use pgcapture_engine::{codes::initial_copy as codes, coverage::sql_name, dump::TableName};
 
@@ -8,10 +9,11 @@ use crate::postgres::{
     row::{Row, first_column, first_flag, flag, owned},
 };
 
-/// Names in one message.
+/// Maximum number of names in one message.
 const NAMED_MAX: usize = 20;
 
-/// Every relation but indexes: whether it is a sequence, and whether an extension makes it.
+/// Selects every relation except indexes, with whether it is a sequence and whether it belongs to
+/// an extension.
 const RELATIONS: &str = "SELECT nspname, relname, relkind = 'S', EXISTS (SELECT FROM pg_depend \
      WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e') \
      FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid >= 16384 \
@@ -19,7 +21,8 @@ const RELATIONS: &str = "SELECT nspname, relname, relkind = 'S', EXISTS (SELECT 
 
 const EXTENSIONS: &str = "SELECT extname FROM pg_extension WHERE extname <> 'pgcapture'";
 
-/// Roles that the schema names, and whether they own something. Of the server's first role no dependency is kept.
+/// Selects the roles that the schema refers to, and whether each owns an object. PostgreSQL records
+/// no dependencies on the bootstrap superuser, so its objects are looked up directly.
 const ROLES: &str = "SELECT pg_get_userbyid(role), bool_or(owns) FROM (\
      SELECT refobjid, deptype = 'o' FROM pg_shdepend, pg_identify_object(classid, objid, 0) o \
      WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \
@@ -45,15 +48,12 @@ const TABLESPACES: &str = "SELECT spcname FROM pg_tablespace \
 pub struct Unsupported {
     /// Tablespaces that are missing, or in which the role may not create objects.
     pub tablespaces: Vec<String>,
-    /// Providers of security labels that are not loaded.
+    /// Security label providers that are not loaded.
     pub label_providers: Vec<String>,
 }
 
-/// Finds what the replica's server cannot take. Changes nothing; `replica` must not be in a transaction.
-///
-/// # Errors
-///
-/// A lost connection.
+/// Finds the features that the replica's server lacks, without changing anything. `replica` must
+/// not be in a transaction.
 pub async fn unsupported(
     source: &mut Connection,
     replica: &mut Connection,
@@ -65,7 +65,8 @@ pub async fn unsupported(
     let mut label_providers = Vec::new();
     let providers = "SELECT DISTINCT provider FROM pg_seclabel ORDER BY 1";
     for provider in first_column(&source.query(providers).await?) {
-        // No catalog lists providers. The server looks for the provider before the object, which cannot exist.
+        // No catalog lists the providers, so probe with a role that cannot exist. The server checks
+        // the provider before the object.
         let probe = format!(
             "SECURITY LABEL FOR {} ON ROLE pg_no_such_role IS NULL",
             quote_literal(&provider)
@@ -83,11 +84,7 @@ pub async fn unsupported(
 }
 
 impl Plan {
-    /// Looks what a replica is to have, in the transaction that the connection is in.
-    ///
-    /// # Errors
-    ///
-    /// When the source cannot be asked.
+    /// Plans the copy for `scope`, in the connection's current transaction.
     pub async fn of(source: &mut Connection, scope: &Scope) -> Result<Self, CopyError> {
         let mut plan = Self::read(source, &scope.publication, &scope.tables).await?;
         if scope.is_whole {
@@ -118,7 +115,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Returns the statement that makes the replica's schema `public` equal to the source's.
+    /// Returns the statement that makes the replica's `public` schema match the source's.
     pub(crate) async fn public_schema_sql(
         &self,
         source: &mut Connection,
@@ -131,7 +128,7 @@ impl Plan {
         Ok(first_column(&rows).concat())
     }
 
-    /// Returns the statements that fill the replica's materialized views.
+    /// Returns the statements that refresh the replica's materialized views.
     pub(crate) async fn views_sql(&self, source: &mut Connection) -> Result<String, CopyError> {
         if !self.is_whole {
             return Ok(String::new());
@@ -144,7 +141,7 @@ impl Plan {
     }
 }
 
-/// Returns what stands against making the whole schema on the replica.
+/// Returns the problems that prevent creating the whole schema on the replica.
 pub(super) async fn obstacles(
     source: &mut Connection,
     replica: &mut Connection,
@@ -215,7 +212,8 @@ pub(super) async fn obstacles(
     Ok(errors.collect())
 }
 
-/// Returns the copied tables that the replica's role could not fill once they have the source's grants.
+/// Returns the copied tables that the replica's role could not write to once they have the source's
+/// grants.
 async fn closed_tables(
     source: &mut Connection,
     replica: &mut Connection,
@@ -242,7 +240,8 @@ async fn closed_tables(
     ))?))
 }
 
-/// Returns the statements that give roles the rights to create which they have through the source's database.
+/// Returns the statements that give roles the create privileges that they have on the source's
+/// database but lack on the replica's.
 pub(super) async fn lacking_database_rights(
     source: &mut Connection,
     replica: &mut Connection,
@@ -272,7 +271,8 @@ pub(super) async fn lacking_database_rights(
     Ok(statements)
 }
 
-/// Asks whether a role is missing, and whether it owns something that we could not give to it.
+/// Returns a query that checks whether a role is missing, and whether it owns objects that we are
+/// not allowed to transfer to it.
 fn role_sql(role: &Row) -> String {
     format!(
         "SELECT quote_ident(name), oid IS NULL, {} AND NOT pg_has_role(oid, 'MEMBER') \

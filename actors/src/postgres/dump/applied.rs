@@ -1,7 +1,8 @@
-//! What is different on a logical replica: its position, and that it has no publication.
+//! Support for a logical replica as a dump source: its position, and its lack of a publication.
 //!
-//! An applier commits whole transactions together with their position, so the row of `pgcapture.sources` in a snapshot
-//! says exactly what else is in that snapshot. It is a position of the log, not of any server.
+//! An applier commits whole transactions together with their position. The `pgcapture.sources` row
+//! in a snapshot therefore states exactly which transactions that snapshot contains. It is a change
+//! log position, not a server LSN.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -23,35 +24,36 @@ use crate::{
     },
 };
 
-/// How a logical replica stands to its source.
+/// Relates a logical replica to its source's change log.
 #[derive(Clone, Debug)]
 pub struct Applied {
-    /// What the log may be called in `pgcapture.sources`.
+    /// The IDs that the change log may have in `pgcapture.sources`.
     pub(super) ids: Vec<String>,
     pub(super) published: Published,
     log: Arc<dyn ChangeLog>,
-    /// An end of the log that the replica had not reached, and when that was.
+    /// An earlier end of the change log that the replica had not reached, and when this was
+    /// observed.
     lacked: Arc<Mutex<Option<(Lsn, Instant)>>>,
 }
 
-/// How it is known which tables of a logical replica are in the stream.
+/// How to determine which tables of a logical replica are in the change stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Published {
-    /// Its node keeps that in the replica: see [`super::SourceCatalog`].
+    /// The node records them in the replica; see [`super::SourceCatalog`].
     Noted,
-    /// Somebody else writes the replica: by the source's definition.
+    /// Another program writes the replica, so the source's table patterns are used.
     Matching {
-        /// These; all when there is none.
+        /// Tables to include. Empty means all.
         tables: Vec<TablePattern>,
-        /// But for these.
+        /// Tables to exclude.
         exclude: Vec<TablePattern>,
-        /// Partitions come under the name of their root.
+        /// Partitions are published under their root's name.
         via_root: bool,
     },
 }
 
 impl Published {
-    /// Returns what stands in for `pg_publication_tables`.
+    /// Returns a subquery that substitutes for `pg_publication_tables`.
     pub(super) fn sql(&self, publication: &str) -> String {
         let publication = quote_literal(publication);
         let kinds = match self {
@@ -72,7 +74,7 @@ impl Published {
         )
     }
 
-    /// Tells whether a table that [`Self::sql`] lists is in the stream.
+    /// Returns whether a table listed by [`Self::sql`] is in the change stream.
     pub(super) fn has(&self, name: &TableName) -> bool {
         let Self::Matching {
             tables, exclude, ..
@@ -86,7 +88,7 @@ impl Published {
 }
 
 impl Applied {
-    /// Describes a replica to which `log` is applied under one of these `ids`.
+    /// Describes a replica to which `log` is applied under one of `ids`.
     #[must_use]
     pub fn new(ids: Vec<String>, published: Published, log: Arc<dyn ChangeLog>) -> Self {
         Self {
@@ -97,13 +99,13 @@ impl Applied {
         }
     }
 
-    /// Tells whether both describe the same.
+    /// Returns whether both have the same IDs and published tables.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         self.ids == other.ids && self.published == other.published
     }
 
-    /// Tells whether a replica at `position` has every transaction that commits before `wanted`.
+    /// Returns whether a replica at `position` has every transaction committed before `wanted`.
     pub(super) async fn has_all(&self, position: Checkpoint, wanted: Lsn) -> Result<bool, PgError> {
         if behind(position) >= wanted {
             return Ok(true);
@@ -117,14 +119,15 @@ impl Applied {
         }
     }
 
-    /// Tells whether [`Self::has_all`] would have to read the log, which in a topic begins with a search.
+    /// Returns whether [`Self::has_all`] would have to read the change log. In a Pulsar topic, that
+    /// starts with a search.
     pub(super) fn must_read(&self, position: Checkpoint, wanted: Lsn) -> bool {
         let last = self.log.tail().borrow().last;
         behind(position) < wanted && last.is_some_and(|last| last.lsn > position.lsn)
     }
 
-    /// Returns for how long the replica is known to lack something. The time of its last commit would make every
-    /// quiet source look behind.
+    /// Returns how long the replica is known to have been missing changes. The time of its last
+    /// commit is not used, because it would make every idle source appear to lag.
     pub(super) async fn lag(&self, position: Checkpoint) -> Result<Duration, PgError> {
         let lacked = || self.lacked.lock().unwrap_or_else(PoisonError::into_inner);
         let before = *lacked();
@@ -141,16 +144,16 @@ impl Applied {
     }
 }
 
-/// Returns the first position that a replica's last transaction commits before.
+/// Returns the LSN just after the commit of the replica's last transaction.
 pub(super) const fn behind(position: Checkpoint) -> Lsn {
     Lsn(position.lsn.0.saturating_add(1))
 }
 
-/// Returns how far a log is applied to a database, under one of these names.
+/// Returns how far a database has applied the change log with one of these `ids`.
 ///
 /// # Errors
 ///
-/// Also when it is not applied there.
+/// Also fails if the change log has not been applied to this database.
 pub async fn applied_position(
     connection: &mut Connection,
     ids: &[String],
@@ -181,7 +184,8 @@ pub(super) async fn position(wire: &mut Wire, ids: &[String]) -> Result<Checkpoi
     Ok(Checkpoint::new(lsn, seq))
 }
 
-/// Asks for one row. A table of ours that is missing or forbidden must not pass for the table that is dumped.
+/// Runs a query for one row. Maps errors about a missing or inaccessible pgcapture table, so that
+/// they are not blamed on the table being dumped.
 async fn ask(wire: &mut Wire, sql: &str) -> Result<Option<Row>, PgError> {
     match wire.query(sql).await {
         Err(PgError::Server(server))
@@ -200,9 +204,12 @@ pub(super) fn unfit(what: String) -> PgError {
     PgError::check(&LOGICAL_REPLICA, what)
 }
 
-/// Returns what stands for the number of a table's file on a logical replica. The same file holds rows on other pages
-/// once the server has lost its last commits, or was restored, and they were applied again; and another database may
-/// have given the same number. So the start of the server and the database count as well.
+/// Returns the expression that replaces a table's file number on a logical replica. It also hashes
+/// the server's start time and the database.
+///
+/// If the server loses its last commits or is restored, the changes are applied again, and the same
+/// file can hold its rows on different pages. Another database may also have assigned the same file
+/// number.
 pub(super) fn layout_sql(filenode: &str) -> String {
     format!(
         "(pg_catalog.hashtext({filenode}::text || ' ' || \
@@ -211,7 +218,8 @@ pub(super) fn layout_sql(filenode: &str) -> String {
     )
 }
 
-/// Returns the expression that hashes a column of a key alike in every major, for types where that is cheap.
+/// Returns an expression that hashes a key column identically on every major version, or `None` if
+/// the type has no such cheap hash.
 pub(super) fn hash_sql(quoted: &str, type_oid: u32) -> Option<String> {
     match type_oid {
         // bigint, smallint, integer

@@ -1,4 +1,4 @@
-//! Why rows could not be read, and what that means for the range.
+//! Dump read errors, and the retry policy for each.
 
 use std::time::Duration;
 
@@ -14,199 +14,162 @@ use crate::{
     postgres::PgError,
 };
 
-/// Why existing rows could not be read. No text of it holds a row or a secret.
+/// Why dump rows could not be read. Messages never contain row data or secrets.
+///
+/// In every variant, `target` is the dump source's URL without its password.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// No connection, or no login.
+    /// The connection or the login failed.
     #[error("replica {target} cannot be reached")]
     Unreachable {
-        /// Its URL without password.
         target: String,
-        /// Why.
         #[source]
         source: PgError,
     },
-    /// Not in recovery: never was a standby, or was promoted.
+    /// The server is not in recovery: it never was a standby, or it was promoted.
     #[error("replica {target} is not in recovery")]
     NotAStandby {
-        /// Its URL without password.
         target: String,
     },
-    /// In recovery, though it is said to be the source.
+    /// The server is in recovery, but is configured as the source itself.
     #[error("replica {target} is a standby, not the source itself")]
     NotTheSource {
-        /// Its URL without password.
         target: String,
     },
-    /// A server of another cluster.
+    /// The server belongs to another PostgreSQL cluster.
     #[error("replica {target} has system identifier {found}, its source {expected}")]
     OtherSystem {
-        /// Its URL without password.
         target: String,
-        /// The replica's.
         found: u64,
-        /// The source's.
         expected: u64,
     },
-    /// A standby that went on where the history of its source had ended.
+    /// The standby continued on a timeline past the point where the source left it.
     #[error(
         "replica {target} is on timeline {timeline} at {at}, where its source is on timeline {expected}"
     )]
     OtherHistory {
-        /// Its URL without password.
         target: String,
-        /// The replica's timeline.
+        /// The standby's timeline.
         timeline: u32,
-        /// The source's.
+        /// The source's timeline at that LSN.
         expected: u32,
-        /// Up to where the replica is.
+        /// The standby's position.
         at: Lsn,
     },
-    /// A subscriber.
+    /// The server is a logical replica, but is not configured as one.
     #[error("replica {target} is a logical replica")]
     LogicalReplica {
-        /// Its URL without password.
         target: String,
     },
-    /// A logical replica whose rows have no known place in the stream.
+    /// The logical replica's rows have no known position in the change stream.
     #[error(transparent)]
     NotApplied(PgError),
-    /// Before PostgreSQL 14.
+    /// The server is older than PostgreSQL 14.
     #[error("replica {target} is PostgreSQL {major}")]
     TooOld {
-        /// Its URL without password.
         target: String,
-        /// Major version.
         major: u32,
     },
-    /// Replay did not come far enough in time.
+    /// Replay did not reach the required LSN in time.
     #[error(
         "the replica has replayed up to {replayed}, {} bytes before {wanted}, after a wait of {} s",
         wanted.bytes_since(*replayed),
         waited.as_secs()
     )]
     Behind {
-        /// Up to where it has replayed.
         replayed: Lsn,
-        /// What was needed.
         wanted: Lsn,
-        /// How long it was waited for.
         waited: Duration,
     },
-    /// A transaction holds up the snapshot on the source.
+    /// An open transaction blocks the snapshot on the source.
     #[error("no snapshot within {} s: {blocker}", waited.as_secs())]
     SnapshotWaits {
-        /// How long it was waited for.
         waited: Duration,
-        /// What is known of the transaction; never its statement.
+        /// Describes the transaction. Never includes its statement.
         blocker: String,
     },
-    /// The source has no slot, walsender or right for a snapshot.
+    /// The source lacks a free slot, a walsender or a privilege needed for a snapshot.
     #[error("the source gives no snapshot")]
     NoSlot {
-        /// Why.
         #[source]
         source: PgError,
     },
-    /// The heap has another file than planned.
+    /// The heap's file has changed since planning.
     #[error("table {table} was rewritten: file {found} instead of {planned}")]
     Rewritten {
-        /// The table.
         table: TableName,
-        /// The file of the plan.
+        /// The file number at planning time.
         planned: u32,
-        /// The file now; 0 for none.
+        /// The current file number; 0 if there is none.
         found: u32,
     },
-    /// There is no such table.
     #[error("table {table} does not exist")]
     Missing {
-        /// The table.
         table: TableName,
     },
-    /// Another table than planned.
+    /// The table has changed since planning.
     #[error("table {table} is not what was planned: {what}")]
     Changed {
-        /// The table.
         table: TableName,
-        /// What differs.
+        /// Describes the difference.
         what: String,
     },
-    /// Not in the publication.
     #[error("table {table} is not in publication \"{publication}\"")]
     NotPublished {
-        /// The table.
         table: TableName,
-        /// The publication.
         publication: String,
     },
-    /// No right to read.
     #[error("the role may not read table {table}")]
     NoSelect {
-        /// The table.
         table: TableName,
     },
-    /// Row level security would hide rows.
+    /// Row-level security would hide rows.
     #[error("row level security applies to table {table}")]
     RowSecurity {
-        /// The table.
         table: TableName,
     },
-    /// A relation without rows of its own.
+    /// The relation stores no rows of its own.
     #[error("{table} is a {kind}")]
     NoHeap {
-        /// The relation.
         table: TableName,
-        /// What it is: `view`, `foreign table`…
+        /// For example `view` or `foreign table`.
         kind: &'static str,
     },
-    /// A table whose rows are not in the WAL.
+    /// The table's rows are not written to the WAL.
     #[error("table {table} is {kind}")]
     NotInWal {
-        /// The table.
         table: TableName,
         /// `unlogged` or `temporary`.
         kind: &'static str,
     },
-    /// The server cancelled the statement, or a lock did not come.
+    /// The server cancelled the statement, or a lock timed out.
     #[error("reading table {table} was cancelled")]
     Cancelled {
-        /// The table.
         table: TableName,
-        /// What the server said.
         #[source]
         source: PgError,
     },
-    /// The connection broke.
     #[error("the connection broke while table {table} was read")]
     Lost {
-        /// The table.
         table: TableName,
-        /// How.
         #[source]
         source: PgError,
     },
-    /// A row cannot be delivered.
     #[error("a row of table {table} cannot be delivered: {what}")]
     RowUnreadable {
-        /// The table.
         table: TableName,
-        /// Why.
         what: String,
     },
-    /// Any other refusal of the server.
+    /// Any other server error.
     #[error("table {table} cannot be read")]
     Refused {
-        /// The table.
         table: TableName,
-        /// What the server said.
         #[source]
         source: PgError,
     },
 }
 
 impl ReadError {
-    /// Returns what the error means.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         match self {
@@ -234,7 +197,7 @@ impl ReadError {
         }
     }
 
-    /// Returns what to do with the range.
+    /// Returns whether to retry the range, replan it or fail it.
     #[must_use]
     pub const fn remedy(&self) -> RangeRemedy {
         match self {
@@ -263,8 +226,8 @@ impl ReadError {
         }
     }
 
-    /// Tells whether the replica is at fault and not the table: another replica may do better, and
-    /// no other range of this one will.
+    /// Returns whether the error concerns the dump source rather than the table. Another dump
+    /// source may then succeed, but other ranges on this one will fail too.
     #[must_use]
     pub const fn is_about_replica(&self) -> bool {
         matches!(
@@ -284,7 +247,7 @@ impl ReadError {
         )
     }
 
-    /// Sorts what went wrong while `table` was read.
+    /// Classifies an error that occurred while reading `table`.
     #[must_use]
     pub(super) fn while_reading(table: &TableName, source: PgError) -> Self {
         if source.explanation() == &codes::LOGICAL_REPLICA {
@@ -303,9 +266,9 @@ impl ReadError {
             ("42P01" | "3F000", _) => Self::Missing { table },
             ("42501", _) if server.routine == "check_enable_rls" => Self::RowSecurity { table },
             ("42501", _) => Self::NoSelect { table },
-            // From then on texts are read as they are stored.
+            // An encoding conversion failed. Retries read text as stored.
             ("22P05" | "22021", _) => Self::Cancelled { table, source },
-            // A column or type went away between the snapshot and the lock.
+            // A column or type was dropped between the snapshot and the lock.
             ("42703" | "42704", _) => {
                 let what = server.message.clone();
                 Self::Changed { table, what }
@@ -318,7 +281,7 @@ impl ReadError {
         }
     }
 
-    /// Returns the whole chain of causes in one line.
+    /// Formats the error and all its causes as one line.
     #[must_use]
     pub fn what(&self) -> String {
         with_causes(self)

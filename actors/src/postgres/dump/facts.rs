@@ -1,11 +1,15 @@
-//! What the stream would make of a table at the moment of a snapshot: its columns, its label, the
-//! rows that are published.
+//! Determines how the change stream represents a table at a snapshot: its columns, published name
+//! and row filter.
 //!
-//! Asked inside the snapshot, so that rows have the columns of the changes at their position. What
-//! pgoutput sends is followed to the letter: the columns of the relation that the publication
-//! lists (the partition root, when partitions are published as their root) in that relation's
-//! order, without dropped and unpublished ones; the type of a domain is the domain; a type without
-//! a binary form, or one that holds such a type, comes as text, alone among binary ones.
+//! The queries run inside the snapshot, so that dump rows have the same columns as changes at that
+//! position. The result matches pgoutput exactly:
+//!
+//! - The columns are those of the relation that the publication lists, in its order. This is the
+//!   partition root if partitions are published through their root.
+//! - Dropped and unpublished columns are omitted.
+//! - A domain column has the domain as its type.
+//! - A type that has no binary format, or contains such a type, is sent as text while the other
+//!   columns stay binary.
 
 use pgcapture_engine::{
     charset::Charset,
@@ -32,20 +36,20 @@ const FILTERS_SINCE: u32 = 150_000;
 /// First version that can publish generated columns.
 const GENERATED_SINCE: u32 = 180_000;
 
-/// What was found in the snapshot.
+/// A table's definition as seen in the snapshot.
 #[derive(Debug)]
 pub(super) struct Facts {
-    /// Columns as the stream has them.
+    /// The columns as they appear in the change stream.
     pub(super) columns: Vec<RowColumn>,
-    /// What selects each of them.
+    /// The select expression for each column.
     expressions: Vec<String>,
-    /// Condition of the publication.
+    /// The publication's row filter.
     row_filter: Option<String>,
-    /// Every row is older than the sweep's transaction can tell: read all.
+    /// The sweep's transaction ID is too old to compare with, so all rows must be read.
     since_is_too_old: bool,
-    /// Condition of the range's share of the keys.
+    /// The condition that selects this range's share of the keys.
     key_filter: Option<String>,
-    /// The types in its rows that have other OIDs on the source.
+    /// The user-defined types in the rows, which have different OIDs on the source.
     types: Vec<UsersType>,
 }
 
@@ -56,8 +60,8 @@ struct UsersType {
     shape: Shape,
 }
 
-/// Returns the statements that prepare a new session for [`questions`]: to plan them anew for each
-/// range would take longer than to read a small one.
+/// Returns the statements that prepare [`questions`] in a new session. Planning them for each range
+/// would take longer than reading a small range.
 pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
     let publication = quote_literal(&options.publication);
     let is_physical = options.applied.is_none();
@@ -73,13 +77,13 @@ pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
     } else {
         "a.attgenerated = ''"
     };
-    // Most types are made of no others, and then one look is enough.
+    // Most types have no component types, and can skip the recursive query.
     let lacks_binary = format!(
         "CASE WHEN t.typsend = 0 THEN true \
          WHEN t.typelem = 0 AND t.typbasetype = 0 AND t.typtype = 'b' THEN false ELSE {} END",
         lacks_binary("a.atttypid")
     );
-    // The relation that the publication lists: the heap, or the root above it.
+    // The relation that the publication lists: the heap or its partition root.
     let published = options.published_sql();
     let label = format!(
         "{published} p \
@@ -111,7 +115,8 @@ pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
     )
 }
 
-/// Finds the types of users in a heap's rows, however deep, with their OIDs on the source.
+/// Prepares a query for the user-defined types in a heap's rows, at any depth, with their OIDs on
+/// the source.
 fn types_preparation() -> String {
     format!(
         "PREPARE pgcapture_types (oid) AS WITH RECURSIVE part (oid) AS (\
@@ -126,7 +131,8 @@ fn types_preparation() -> String {
     )
 }
 
-/// Returns what is asked after [`questions`] where the source's types are noted.
+/// Returns the query to run after [`questions`] on a replica that has a copy of the source's
+/// catalog.
 pub(super) fn types_question(request: &RangeRequest, options: &ReplicaOptions) -> String {
     match options.has_notes() {
         true => format!("; EXECUTE pgcapture_types ({})", request.heap.oid),
@@ -155,7 +161,7 @@ impl UsersType {
     }
 }
 
-/// Returns the questions, whose rows [`Facts::read`] understands. The table must be locked.
+/// Returns the queries whose rows [`Facts::read`] parses. The table must be locked.
 pub(super) fn questions(request: &RangeRequest) -> String {
     let oid = request.heap.oid;
     let age = match request.extent {
@@ -169,7 +175,7 @@ pub(super) fn questions(request: &RangeRequest) -> String {
 }
 
 impl Facts {
-    /// Compares what was found with the plan.
+    /// Parses the query results and checks them against the plan.
     pub(super) fn read(
         rows: &[Row],
         request: &RangeRequest,
@@ -208,7 +214,7 @@ impl Facts {
             let quoted = quote_ident(&name);
             facts.expressions.push(match form {
                 ValueForm::Text if !is_text => format!(
-                    // The type's own output function, which a cast to text need not be.
+                    // format() calls the type's output function, which a cast to text may not.
                     "CASE WHEN {quoted} IS DISTINCT FROM NULL \
                      THEN pg_catalog.format('%s', {quoted}) END"
                 ),
@@ -240,7 +246,7 @@ impl Facts {
             hash_sql(&quote_ident(name), column.type_oid)
         });
         let sum = hashes.collect::<Option<Vec<_>>>()?.join("::int8 + ");
-        // One comparison, so that the hash is computed once.
+        // Use one comparison, so that the hash is computed once.
         let (first, width) = (keys.first, keys.last.checked_sub(keys.first)?);
         Some(format!(
             "(({sum} - {first}::int8) & {}) <= {width}",
@@ -259,7 +265,8 @@ impl Facts {
         columns
     }
 
-    /// Has values name the source's type OIDs as well, where they name any.
+    /// Extends the transcoder to replace the type OIDs embedded in array and composite values with
+    /// the source's.
     pub(super) fn renumbering(&self, transcoder: Option<Transcoder>) -> Option<Transcoder> {
         if !self
             .types
@@ -277,9 +284,9 @@ impl Facts {
         Some(transcoder)
     }
 
-    /// Returns the COPY of the range and the end of its transaction; at a rate, the cursor over its
-    /// rows. Between two steps the consumer decides how long the transaction is idle, as it decides how
-    /// long a COPY waits.
+    /// Returns the range's COPY followed by COMMIT. For a rate-limited range, declares a cursor
+    /// instead and disables the idle timeout: the consumer controls the time between fetches, just
+    /// as it controls how long a COPY blocks.
     pub(super) fn statement(&self, request: &RangeRequest) -> String {
         let mut conditions = Vec::new();
         match request.extent {
@@ -319,7 +326,7 @@ impl Facts {
 fn check_heap(row: Option<&Row>, heap: &Heap) -> Result<(), ReadError> {
     let table = heap.name.clone();
     let Some(row) = row else {
-        // The name is there, or it could not have been locked: under another number.
+        // The lock succeeded, so the name exists, but with a different OID.
         let what = "it was dropped and made again".to_owned();
         return Err(ReadError::Changed { table, what });
     };
@@ -335,7 +342,7 @@ fn check_heap(row: Option<&Row>, heap: &Heap) -> Result<(), ReadError> {
         let what = "it has no rows of its own".to_owned();
         return Err(ReadError::Changed { table, what });
     }
-    // At the snapshot, and now.
+    // Check the file both as of the snapshot and now.
     for column in [4, 5] {
         let found = parsed(row, column).unwrap_or_default();
         if found != heap.filenode {

@@ -1,4 +1,5 @@
-//! A snapshot on a logical replica, and its position: read in the snapshot itself, so always exact.
+//! Takes a snapshot on a logical replica. Its position is read inside the snapshot, so it is always
+//! exact.
 
 use std::time::Duration;
 
@@ -13,15 +14,16 @@ use super::{
     session::Session,
 };
 
-/// First pause while the applier is behind.
+/// Initial poll interval while the applier lags.
 const LOOK_FIRST: Duration = Duration::from_millis(1);
-/// Longest pause: what a range waits too long at most.
+/// Maximum poll interval, which bounds how much longer than necessary a range waits.
 const LOOK_MAX: Duration = Duration::from_millis(50);
-/// An applier that has not moved for so long may have nothing to apply: only then is the log read to find out.
+/// An applier that has not advanced for this long may have nothing to apply. Only then is the
+/// change log read to check.
 const STANDSTILL: Duration = Duration::from_millis(500);
 
-/// Takes a snapshot at or after what is needed. Waits for the applier first, and without a lock: that may have to
-/// alter the table to get there.
+/// Takes a snapshot at or after the required position. First waits for the applier without holding
+/// a lock, because the applier may need to alter the table to reach that position.
 pub(super) async fn logical_snapshot(
     session: &mut Session,
     (options, applied): (&ReplicaOptions, &Applied),
@@ -53,7 +55,8 @@ pub(super) async fn logical_snapshot(
         }
         sleep(backoff.next_delay(rand::random())).await;
     };
-    // The lock comes before the snapshot: whoever rewrote the table has committed before it.
+    // Lock before taking the snapshot, so that any rewrite of the table has committed before the
+    // snapshot.
     let sql = format!(
         "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {}LOCK TABLE ONLY {} IN ACCESS SHARE MODE; {}{}",
         session.name_for(request.dump),

@@ -1,4 +1,4 @@
-//! What to read, from where, and within which limits.
+//! Dump source options, read limits and range requests.
 
 use std::time::Duration;
 
@@ -12,49 +12,50 @@ use pgcapture_engine::{
 use super::applied::{Applied, Published};
 use crate::postgres::Config;
 
-/// Time that a range waits for a replica to reach the position it needs. A standby that streams is
-/// milliseconds behind; one that is further is better used for something else meanwhile.
+/// How long a range waits for a dump source to reach the required position. A streaming standby
+/// lags by milliseconds. One that lags more is better used for other work meanwhile.
 pub const BEHIND_MAX: Duration = Duration::from_secs(10);
-/// Time that a snapshot on the source waits for transactions that are writing. Less than
-/// [`pgcapture_engine::splice::HOLD_MAX`], so that the range ends with the name of the one that is open.
+/// How long a snapshot on the source waits for open write transactions. It is shorter than
+/// [`pgcapture_engine::splice::HOLD_MAX`], so that the range fails with an error that names the
+/// open transaction.
 pub const SNAPSHOT_MAX: Duration = Duration::from_secs(4);
-/// Time that a range waits for the lock on its table: an ALTER TABLE or VACUUM FULL is at work.
+/// How long a range waits for its table lock, for example during ALTER TABLE or VACUUM FULL.
 pub const LOCK_MAX: Duration = Duration::from_secs(30);
-/// Time after which the server ends a transaction in which we ask nothing: between two questions about
-/// a snapshot there is less than a millisecond unless we hang. While rows are read their consumer may
-/// take any time.
+/// How long our transaction may be idle before the server ends it. The queries that set up a
+/// snapshot are less than a millisecond apart, unless we hang. The limit does not apply while rows
+/// are read, because the consumer may take any amount of time.
 pub const IDLE_TRANSACTION_MAX: Duration = Duration::from_secs(60);
-/// Silence after which a replica that is being read is taken for dead. A sweep over a large table
-/// that finds nothing is silent; TCP keepalive notices a vanished host much sooner.
+/// How long a read may receive no data before the dump source is considered dead. A sweep that
+/// finds nothing in a large table sends no data for a long time. TCP keepalive detects a dead host
+/// much sooner.
 pub const SILENCE_MAX: Duration = Duration::from_secs(3_600);
-/// The same for a range of pages, which is read in seconds. The changes of its consumer wait meanwhile.
+/// The same limit for a page range, which is read in seconds. Its consumer's changes are held back
+/// during the read.
 pub(super) const PAGES_SILENCE_MAX: Duration = Duration::from_secs(300);
 
-/// Where rows are read from.
+/// The configuration of a dump source.
 #[derive(Clone, Debug)]
 pub struct ReplicaOptions {
-    /// How to connect, password included; the database is that of the source.
+    /// Connection settings, including the password. The database is the source's.
     pub config: Config,
-    /// What it is.
     pub kind: ReplicaKind,
-    /// Identity of the source's cluster ([`crate::postgres::catalog::ServerInfo`]).
+    /// The system identifier of the source's cluster ([`crate::postgres::catalog::ServerInfo`]).
     pub system_identifier: u64,
-    /// The history of the source's server; `None` when it is not known.
+    /// The timeline history of the source's server; `None` if unknown.
     pub server: Option<Server>,
-    /// Publication of the source: it decides tables, columns and rows.
+    /// The source's publication, which selects the tables, columns and rows.
     pub publication: String,
-    /// Whether the source is captured in binary form; rows come in the same form.
+    /// Whether the source is captured in binary format. Dump rows use the same format.
     pub binary: bool,
-    /// Connections at once, at most; a range is one. Another range waits for one to be free.
+    /// Maximum number of connections. Each range uses one, and further ranges wait for a free one.
     pub connections_max: u32,
-    /// Limits.
     pub limits: ReadLimits,
-    /// Of a logical replica. Its positions are those of the log, not of a server.
+    /// Set for a logical replica, whose positions are change log positions rather than server LSNs.
     pub applied: Option<Applied>,
 }
 
 impl ReplicaOptions {
-    /// Returns the relation that lists what is published.
+    /// Returns the SQL relation that lists the published tables.
     pub(super) fn published_sql(&self) -> String {
         match &self.applied {
             Some(applied) => applied.published.sql(&self.publication),
@@ -62,14 +63,14 @@ impl ReplicaOptions {
         }
     }
 
-    /// Tells whether the replica has notes of its source's catalog.
+    /// Returns whether the replica has a copy of its source's catalog.
     pub(super) fn has_notes(&self) -> bool {
         self.applied
             .as_ref()
             .is_some_and(|it| it.published == Published::Noted)
     }
 
-    /// Returns the expression whose value changes when the pages of a file mean other rows.
+    /// Returns an expression whose value changes whenever a file's pages may hold different rows.
     pub(super) fn layout_sql(&self, filenode: &str) -> String {
         match self.applied {
             Some(_) => super::applied::layout_sql(filenode),
@@ -78,7 +79,7 @@ impl ReplicaOptions {
     }
 }
 
-/// Limits of reading; the defaults are the constants of this module.
+/// Read limits. The defaults are this module's constants.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadLimits {
     /// See [`BEHIND_MAX`].
@@ -91,7 +92,8 @@ pub struct ReadLimits {
     pub idle_transaction_max: Duration,
     /// See [`SILENCE_MAX`].
     pub silence_max: Duration,
-    /// A larger row (bytes, encoded) is an error, as it is for the decoder of the source.
+    /// Maximum encoded row size in bytes. A larger row is an error, as it is in the source's
+    /// decoder.
     pub row_bytes_max: usize,
 }
 
@@ -111,17 +113,16 @@ impl Default for ReadLimits {
 /// One range to read.
 #[derive(Clone, Debug)]
 pub struct RangeRequest {
-    /// For `application_name`: `pgcapture/dump/d-41`.
+    /// Used in `application_name`, as in `pgcapture/dump/d-41`.
     pub dump: DumpId,
-    /// Which heap.
     pub heap: Heap,
-    /// Which of its rows.
+    /// The rows of the heap to read.
     pub extent: Extent,
-    /// Only the rows with these keys; a sweep takes all.
+    /// Restricts the range to rows with these keys. A sweep ignores it.
     pub keys: Option<KeyRange>,
-    /// Every transaction that commits before this position must be in.
+    /// The snapshot must contain every transaction committed before this position.
     pub at_least: Lsn,
-    /// The rate (bytes/s of encoded rows) at which it is read, if there is one: the server is then
-    /// asked for a step of rows at a time, so that it does not run ahead of the reader.
+    /// Optional rate limit in encoded bytes per second. Rows are then fetched in steps, so that the
+    /// server does not run ahead of the reader.
     pub bytes_per_second: Option<u64>,
 }

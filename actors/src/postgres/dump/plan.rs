@@ -1,9 +1,9 @@
-//! Which heaps a dump of some tables reads, how large they are, and when that was so.
+//! Plans a dump: the heaps to read, their sizes, and the position at which they were measured.
 //!
-//! Everything is asked in one snapshot on the replica; the source is not asked when the replica is
-//! another server. A partitioned table leads to its leaves, each under the label that the publication
-//! gives its rows. Only tables of the publication are dumped: rows without changes would be a
-//! picture that nobody keeps up to date.
+//! All queries run in one snapshot on the dump source, so the source is queried only if it is also
+//! the dump source. A partitioned table expands to its leaves, each labelled with its published
+//! name. Only published tables are dumped, because no changes would keep the rows of other tables
+//! up to date.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use crate::postgres::{
     row::{Row, first_parsed, flag, owned, parsed, text},
 };
 
-/// How often it is looked whether a new replica has its notes of the source's catalog.
+/// How often to check whether a new replica has its copy of the source's catalog.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// A heap of the publication.
@@ -35,18 +35,19 @@ struct Candidate {
     name: TableName,
     label: TableName,
     oid: u32,
-    /// Partitioned tables above it.
+    /// The heap's partition ancestors.
     above: Vec<TableName>,
 }
 
 impl Replica {
-    /// Finds what names lead to: `schema.table`, where each part may hold `*`; without a dot a
-    /// table of any schema. A name may be that of a partitioned table or of a leaf.
+    /// Resolves table patterns to heaps. A pattern is `schema.table`, where each part may contain
+    /// `*`. Without a dot it matches a table in any schema. It may name a partitioned table or a
+    /// leaf.
     ///
     /// # Errors
     ///
-    /// [`ReadError`] when the replica cannot be asked. What is wrong with single tables stands in
-    /// the answer.
+    /// Fails if the dump source cannot be queried. Problems with individual tables are returned in
+    /// the plan.
     pub async fn plan(&self, names: &[String]) -> Result<TablePlan, ReadError> {
         let options = self.options();
         let mut catalog = Catalog::open(options).await?;
@@ -100,7 +101,7 @@ impl Replica {
     }
 }
 
-/// A transaction on the replica that looks at the catalog.
+/// A read-only transaction for catalog queries on the dump source.
 struct Catalog<'a> {
     connection: Connection,
     options: &'a ReplicaOptions,
@@ -135,8 +136,9 @@ impl<'a> Catalog<'a> {
         rows.map_err(|source| unreachable(self.options, source))
     }
 
-    /// The first query: takes the snapshot. Its position is read after it, and on a standby what
-    /// was received counts, as the record that is being applied may be visible already.
+    /// Must be the first query, because it takes the snapshot. The position is read afterwards. On
+    /// a standby it includes all received WAL, because the record being replayed may already be
+    /// visible.
     async fn position(&mut self) -> Result<PlanPosition, ReadError> {
         let at = match self.options.kind {
             ReplicaKind::Standby => "greatest(pg_last_wal_replay_lsn(), pg_last_wal_receive_lsn())",
@@ -158,12 +160,12 @@ impl<'a> Catalog<'a> {
         };
         Ok(PlanPosition {
             at,
-            // Rows carry the lower half.
+            // Rows store only the lower 32 bits of a transaction ID.
             since_xid: (xmin & u64::from(u32::MAX)) as u32,
         })
     }
 
-    /// Lists the heaps of the publication, by label and name.
+    /// Lists the publication's heaps, ordered by label and name.
     async fn candidates(&mut self) -> Result<Vec<Candidate>, ReadError> {
         let sql = format!(
             "SELECT DISTINCT hn.nspname, h.relname, ln.nspname, l.relname, h.oid, \
@@ -206,7 +208,8 @@ impl<'a> Catalog<'a> {
         Ok(rows.iter().map(candidate).filter(is_published).collect())
     }
 
-    /// The notes are written beside the first copy, which may be through a moment before them.
+    /// The catalog copy is written concurrently with the initial copy, which may finish slightly
+    /// earlier.
     async fn wait_for_notes(&mut self) -> Result<(), ReadError> {
         let deadline = Instant::now() + self.options.limits.behind_max;
         let noted = "SELECT 1 WHERE to_regclass('pgcapture.source_catalog') IS NOT NULL";
@@ -220,8 +223,8 @@ impl<'a> Catalog<'a> {
         Ok(())
     }
 
-    /// Names the published tables that are asked for and that a follower does not hold: a pattern must not lead to
-    /// fewer tables here than on the source.
+    /// Reports the requested published tables that this logical replica does not hold. A pattern
+    /// must not silently match fewer tables here than on the source.
     async fn lacking(&mut self, names: &[String]) -> Result<Vec<TableProblem>, ReadError> {
         if !self.options.has_notes() {
             return Ok(Vec::new());
@@ -246,8 +249,8 @@ impl<'a> Catalog<'a> {
         Ok(wanted.map(problem).collect())
     }
 
-    /// Finds by what each heap can be shared with other logical replicas. The key is that of its root, which is the
-    /// one that ranges know.
+    /// Determines how each heap's read can be split among logical replicas. Uses the partition
+    /// root's key, because that is the key that ranges use.
     async fn add_sharing(&mut self, tables: &mut [DumpTable]) -> Result<(), ReadError> {
         let oids: Vec<_> = tables.iter().map(|it| it.heap.oid.to_string()).collect();
         let sql = format!(
@@ -272,7 +275,7 @@ impl<'a> Catalog<'a> {
         Ok(())
     }
 
-    /// Measures heaps; returns also the bytes of a page.
+    /// Returns the page size in bytes, and one row of measurements per heap.
     async fn sizes(&mut self, oids: &[u32]) -> Result<(u32, Vec<Row>), ReadError> {
         let list: Vec<String> = oids.iter().map(u32::to_string).collect();
         let sql = format!(
@@ -290,7 +293,8 @@ impl<'a> Catalog<'a> {
         Ok((page_bytes, rows.split_off(1.min(rows.len()))))
     }
 
-    /// Says why a name led to nothing; `None` for a partitioned table that has no partitions.
+    /// Explains why a pattern matched nothing. Returns `None` for a partitioned table without
+    /// partitions.
     async fn why_nothing(
         &mut self,
         pattern: &TablePattern,
@@ -302,7 +306,7 @@ impl<'a> Catalog<'a> {
                 None => table,
             }
         });
-        // What holds a star names no single relation.
+        // A wildcard pattern names no single relation, so the list may be empty.
         let named: Vec<_> = named.chain(["false".to_owned()]).collect();
         let publication = self.options.publication.clone();
         let sql = format!(
@@ -334,7 +338,8 @@ impl<'a> Catalog<'a> {
     }
 }
 
-/// Says why a relation has no rows to dump, by its kind and persistence in two columns.
+/// Returns why a relation cannot be dumped, based on its `relkind` in `column` and its
+/// `relpersistence` in the next column.
 fn unusable(row: &Row, column: usize, table: &TableName) -> Option<ReadError> {
     let table = table.clone();
     let kind = match text(row, column) {
@@ -366,7 +371,7 @@ fn measured(candidate: Candidate, row: &Row, page_bytes: u32) -> Result<DumpTabl
     if !flag(row, 8) {
         return Err(ReadError::NoSelect { table });
     }
-    // Both are NULL when the table was dropped in this moment.
+    // Both are NULL if the table has just been dropped.
     let (Some(filenode), Some(heap_bytes)) = (parsed(row, 1), parsed::<u64>(row, 4)) else {
         return Err(ReadError::Missing { table });
     };
@@ -380,14 +385,14 @@ fn measured(candidate: Candidate, row: &Row, page_bytes: u32) -> Result<DumpTabl
         },
         page_count: u32::try_from(heap_bytes / u64::from(page_bytes.max(1))).unwrap_or(u32::MAX),
         byte_count: parsed(row, 5).unwrap_or_default(),
-        // -1 means that nobody has looked.
+        // -1 means that the table has never been analyzed or vacuumed.
         row_estimate: estimate.and_then(|rows| u64::try_from(rows).ok()),
         has_toast: flag(row, 7),
         sharing: Sharing::default(),
     })
 }
 
-/// Returns what to call a table that is not there.
+/// Returns the name to report for a table that does not exist.
 fn missing_name(pattern: &TablePattern) -> TableName {
     let text = pattern.to_string();
     let named = pattern.names().next();

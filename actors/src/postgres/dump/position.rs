@@ -1,45 +1,48 @@
-//! A snapshot on a physical standby, and its position.
+//! Takes a snapshot on a physical standby and determines its position.
 //!
-//! # The bracket
+//! # Bracketing the snapshot
 //!
-//! A standby replays commit records one after another, and a transaction is visible there from
-//! the moment in which its commit record is applied. So a snapshot on a standby is a prefix of
-//! commit order, and its place is between two replay positions: R0, read before it, and R1, read in
-//! its first query.
+//! A standby replays commit records in order, and a transaction becomes visible when its commit
+//! record is applied. A snapshot on a standby is therefore a prefix of the commit order. Its
+//! position lies between two replay LSNs: R0, read before the snapshot, and R1, read in its first
+//! query.
 //!
-//! - **R0 is always right as a lower bound.** `pg_last_wal_replay_lsn()` is the end of the last
-//!   record that was applied *completely*; every commit record that starts before it was made
-//!   visible before it was stored. So everything that commits before R0 is in the snapshot. This is
-//!   what may never fail: a row older than a change that was delivered before it would overwrite it.
-//! - **R0 = R1 means that nothing else is in it**, but for one record: the one that starts at R0 may
-//!   be half applied. Replay makes a transaction visible (`ExpireTreeKnownAssignedTransactionIds`)
-//!   and advances the position a few instructions later, after it has removed the files of dropped
-//!   tables. A third read in the next statement closes that to the case that the replaying process
-//!   was off its processor, or removed a file, in between.
-//! - **If R0 is also all that was received by then, there is no such record.** Replay reads what the
-//!   standby has received and synced (`pg_last_wal_receive_lsn()`), and nothing beyond. A standby that
-//!   keeps up stands so between two writes of its source; another one is asked a few times more. One
-//!   that is fed from an archive receives nothing, and has no such moment. (When the receiver has died
-//!   and an archive is read on from exactly there, this says too much.)
-//! - **What is in the snapshot too much does no harm.** Its changes are delivered after the rows:
-//!   once more, and in order. A consumer that applies by key ends where the source ended: the rows
-//!   hold the outcome of these transactions, and whatever an insert, update or delete of them does
-//!   to a row is undone or repeated by the later ones, up to that outcome. A sole caller of this
-//!   that counts rows instead of keeping them would see the difference.
+//! - **R0 is always a valid lower bound.** `pg_last_wal_replay_lsn()` is the end of the last
+//!   *completely* applied record. Every commit record that starts before it was made visible before
+//!   that value was stored. The snapshot therefore contains everything committed before R0. This
+//!   must never fail: a row older than an already delivered change would overwrite that change.
+//! - **If R0 = R1, the snapshot contains nothing else**, except possibly the record that starts at
+//!   R0, which may be half applied. Replay makes a transaction visible
+//!   (`ExpireTreeKnownAssignedTransactionIds`), removes the files of dropped tables, and advances
+//!   the LSN a few instructions later. A third read, in the next statement, narrows this window to
+//!   the case where the replay process was descheduled or removed a file in between.
+//! - **If R0 also equals the receive LSN, there is no such record.** Replay never reads beyond what
+//!   the standby has received and synced (`pg_last_wal_receive_lsn()`). A standby that keeps up is
+//!   in this state between two writes on its source, and otherwise the snapshot is retried a few
+//!   times. A standby that is fed from an archive receives nothing and is never in this state. (If
+//!   the WAL receiver has died and archive recovery continues from exactly that LSN, the snapshot
+//!   is wrongly reported as exact.)
+//! - **Extra transactions in the snapshot are harmless.** Their changes are delivered again, in
+//!   order, after the rows. A consumer that applies changes by key converges to the source's state.
+//!   The rows already hold the outcome of these transactions, and later changes undo or repeat the
+//!   effect of each insert, update or delete until that outcome is reached. Only a consumer that
+//!   counts rows instead of storing them would notice.
 //!
-//! So `at` is R0 in every case; what several tries buy is exactness. The three reads and the
-//! transaction go to the server in one write: between R0 and R1 lie two statements, not two round
+//! `at` is therefore always R0, and retries only improve exactness. The three reads and the
+//! transaction are sent in one write, so R0 and R1 are two statements apart rather than two round
 //! trips.
 //!
 //! # Why replay is not paused
 //!
-//! `pg_wal_replay_pause()` would make it exact beyond doubt. It takes a superuser's grant, holds up
-//! every other reader of the standby, waits for the replaying process to notice, and must be undone
-//! by somebody when we die; the bracket needs nothing. Measured on two cores with 5,500 pgbench
-//! transactions a second from 8 clients, by reading a table of five rows from a standby again and again:
-//! of 2,000 snapshots 82 % were probably exact at the first try, 96 % at the second, all but 6 within five;
-//! idle, all at the first. A pause, the wait for it, a snapshot and the resume took 1.6 ms in the median of
-//! 300 (p99 5.6 ms), in which nothing is replayed.
+//! `pg_wal_replay_pause()` would guarantee an exact position. However, it needs a grant from a
+//! superuser, delays every other reader of the standby, waits for the replay process to react, and
+//! must be undone by someone else if we crash. Bracketing has none of these costs.
+//!
+//! Measured on two cores with 8 pgbench clients at 5,500 transactions per second, by repeatedly
+//! reading a five-row table from a standby: of 2,000 snapshots, 82% were probably exact on the
+//! first try, 96% by the second, and all but 6 within five. On an idle server, all were on the
+//! first try. A pause, the wait for it, a snapshot and the resume took a median of 1.6 ms over 300
+//! runs (p99 5.6 ms), during which nothing is replayed.
 
 use std::time::Duration;
 
@@ -56,33 +59,37 @@ use crate::postgres::{
     row::{Row, first_parsed, flag, parsed, text},
 };
 
-/// Snapshots that are taken until replay stood still around one: under a load that keeps two cores busy
-/// three in a thousand had none after five, and one that is not exact does no harm.
+/// Maximum attempts to take a snapshot while replay does not advance. Under a load that kept two
+/// cores busy, three in a thousand had not succeeded after five attempts. An inexact snapshot is
+/// harmless.
 const TRIES_MAX: u32 = 8;
-/// Snapshots that are taken until one is exact beyond doubt. A standby that does not keep up has none.
+/// Maximum attempts to get a provably exact snapshot. A standby that does not keep up never yields
+/// one.
 const SURE_TRIES_MAX: u32 = 5;
-/// First pause while replay is behind, doubled up to [`LOOK_PAUSE_MAX`].
+/// Initial poll interval while replay lags. It doubles up to [`LOOK_PAUSE_MAX`].
 const LOOK_PAUSE_MIN: Duration = Duration::from_millis(1);
-/// Longest pause: what a range waits too long at most.
+/// Maximum poll interval, which bounds how much longer than necessary a range waits.
 const LOOK_PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// How well the position of a snapshot is known. Everything before it is in the snapshot always.
+/// How accurately a snapshot's position is known. The snapshot always contains everything committed
+/// before that position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// Nothing else is.
+    /// The snapshot contains no later transaction.
     Exact,
-    /// Nothing else is, unless the replaying process was stopped within a few instructions.
+    /// The snapshot contains no later transaction, unless the replay process stalled within a
+    /// window of a few instructions.
     Probable,
-    /// More is: replay went on meanwhile.
+    /// Replay advanced meanwhile, so the snapshot may contain later transactions.
     LowerBound,
 }
 
-/// An open snapshot, and what was found in it.
+/// An open snapshot, with the table definition that it sees.
 #[derive(Debug)]
 pub(super) struct Snapshot {
     pub(super) at: Lsn,
     pub(super) place: Place,
-    /// How many were taken.
+    /// The number of snapshots taken to get this one.
     pub(super) tries: u32,
     pub(super) facts: Facts,
 }
@@ -92,7 +99,7 @@ const PLACE: &str =
 
 const REPLAYED: &str = "SELECT pg_last_wal_replay_lsn()";
 
-/// Takes a snapshot at or after what is needed; waits for replay when it has not reached that yet.
+/// Takes a snapshot at or after the required position, waiting for replay if necessary.
 pub(super) async fn standby_snapshot(
     session: &mut Session,
     replica: &Replica,
@@ -103,7 +110,8 @@ pub(super) async fn standby_snapshot(
     let lost = |source| ReadError::while_reading(table, source);
     let name = session.name_for(request.dump);
     let mut question = format!("{name}{REPLAYED}");
-    // The lock comes before the snapshot: whoever rewrote the table has committed before it.
+    // Lock before taking the snapshot, so that any rewrite of the table has committed before the
+    // snapshot.
     let snapshot = format!(
         "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; \
          LOCK TABLE ONLY {} IN ACCESS SHARE MODE; \
@@ -121,7 +129,7 @@ pub(super) async fn standby_snapshot(
         let inside = wire.answer().await.map_err(lost);
         let at: Lsn = first_parsed(&before?, 0).unwrap_or_default();
         if at < request.at_least {
-            // Whatever is in it is too old; the table may not even be there yet.
+            // The snapshot is too old. Ignore its result, since the table may not even exist yet.
             wire.query("ROLLBACK").await.map_err(lost)?;
             wait_for(session, replica, request).await?;
             REPLAYED.clone_into(&mut question);
@@ -152,7 +160,8 @@ pub(super) async fn standby_snapshot(
     }
 }
 
-/// Tells whether replay stood still around the snapshot; an error when it was no standby then.
+/// Determines the snapshot's accuracy from the LSNs read inside it. Fails if the server was not a
+/// standby.
 fn check_places(rows: &[Row], at: Lsn, replica: &Replica) -> Result<Place, ReadError> {
     let mut places = rows
         .iter()
@@ -175,13 +184,13 @@ fn check_places(rows: &[Row], at: Lsn, replica: &Replica) -> Result<Place, ReadE
     })
 }
 
-/// Tells whether the standby receives WAL from its source, and not from an archive.
+/// Returns whether the standby streams WAL from its source rather than reading an archive.
 fn receives(rows: &[Row]) -> bool {
     rows.iter()
         .any(|row| text(row, 0) == Some("at") && text(row, 3).is_some())
 }
 
-/// Waits until everything that commits before `at_least` was replayed.
+/// Waits until everything committed before `at_least` has been replayed.
 async fn wait_for(
     session: &mut Session,
     replica: &Replica,
@@ -216,7 +225,7 @@ async fn wait_for(
     }
 }
 
-/// Tells a dropped table from one that has another name now.
+/// Distinguishes a dropped table from a renamed one.
 pub(super) async fn missing(session: &mut Session, request: &RangeRequest) -> ReadError {
     let table = request.heap.name.clone();
     let question = format!(

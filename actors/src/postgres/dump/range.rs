@@ -1,8 +1,9 @@
-//! Reads the rows of one range as they come, encoded, and never more than a batch of them.
+//! Streams and encodes the rows of one dump range, holding at most one batch in memory.
 //!
-//! Without a rate by one COPY, sent together with the end of its transaction; at a rate in steps (see
-//! `steps`). The range is whole only when the server has said that rows and transaction are complete.
-//! Until then whatever it reports ends the range with an error, however many rows were right before.
+//! An unthrottled range uses one COPY, sent together with its COMMIT. A rate-limited range is
+//! fetched in steps (see `steps`). A range is complete only when the server has confirmed both the
+//! rows and the transaction. Any earlier server error fails the range, however many rows have been
+//! read.
 
 use bytes::Bytes;
 use pgcapture_engine::{
@@ -35,30 +36,30 @@ use crate::{
     },
 };
 
-/// How a range is read after a text that the server could not convert.
+/// The format used after the server has failed to convert a text value.
 const AS_STORED: AskedForm = AskedForm {
     is_binary: true,
     is_converted: false,
 };
 
-/// What a frame may have beyond the limit on a row: errors and notices of the server.
+/// Extra frame size above the row limit, for the server's errors and notices.
 const FRAME_BYTES_MORE: usize = 1 << 20;
 
-/// A range that is being read. Dropping it before its end cancels the reading: the connection is
-/// closed.
+/// A range that is being read. Dropping it before its end cancels the read by closing the
+/// connection.
 #[derive(Debug)]
 pub struct RangeReader {
-    /// The session while the range is read.
+    /// The session; `None` once the range has ended.
     source: Option<Open>,
     encoder: RowEncoder,
-    /// Of a range that is read at a rate.
+    /// Set for a rate-limited range.
     steps: Option<Steps>,
-    /// Bytes of the first unread frame that were encoded.
+    /// Bytes of the first unread frame that have already been encoded.
     body_used: usize,
     snapshot: Snapshot,
     request: RangeRequest,
     replica: Replica,
-    /// What the server reported; it is told when the server is done.
+    /// A server error, returned once the server has finished the statement.
     failed: Option<PgError>,
     row_count: u64,
     byte_count: u64,
@@ -67,32 +68,29 @@ pub struct RangeReader {
 #[derive(Debug)]
 struct Open {
     reader: Reader,
-    /// The session without its wire, which is in the reader.
+    /// The lease without its wire, which `reader` holds.
     rest: LeaseRest,
 }
 
-/// What stands at the front of what was received.
+/// Why encoding of the received rows stopped.
 enum Front {
     /// The batch is full.
     Full,
-    /// No whole frame.
+    /// The buffer has no complete frame.
     Nothing,
-    /// A whole frame that is no row.
+    /// The next frame is not a row.
     Other,
 }
 
 impl Replica {
-    /// Opens a range: waits for a free session, for replay to reach `at_least`, for the lock on the
-    /// table and for the first answer, each within its limit. Dropping the call gives up.
-    ///
-    /// # Errors
-    ///
-    /// [`ReadError`]; nothing stays open on the replica then.
+    /// Opens a range. Waits for a free session, for replay to reach `at_least`, for the table lock
+    /// and for the first response, each within its limit. Dropping the future cancels the attempt.
+    /// After an error, nothing stays open on the dump source.
     pub async fn open(&self, request: RangeRequest) -> Result<RangeReader, ReadError> {
         let mut lease = self.pool().lease(self.options()).await?;
         let mut opened = self.snapshot(&mut lease, &request).await;
         if lease.is_reused && matches!(opened, Err(ReadError::Lost { .. })) {
-            // The server was restarted since, or has closed what was idle.
+            // The pooled session is stale: the server has restarted or closed idle connections.
             lease = self.pool().renew(self.options(), lease).await?;
             opened = self.snapshot(&mut lease, &request).await;
         }
@@ -134,7 +132,8 @@ impl RangeReader {
         if replica.reads_as_stored() {
             let types = catalog::transcoder(&mut wire, AS_STORED).await;
             transcoder = types.map_err(|source| request.while_reading(source))?;
-            // In one message with the statement, whose names are still converted, and until its end.
+            // Send the SET in the same query as the statement, so that the statement's names are
+            // still converted. It lasts until the transaction ends.
             sql.insert_str(0, "SET LOCAL client_encoding = 'SQL_ASCII'; ");
         }
         let (began, encoder, pace) = if request.bytes_per_second.is_some() {
@@ -170,60 +169,62 @@ impl RangeReader {
         })
     }
 
-    /// Returns the position of the snapshot: everything that commits before it is in the rows, and
-    /// what commits at or after it has to be delivered after them.
+    /// Returns the snapshot's position. The rows reflect everything committed before it. Changes
+    /// committed at or after it must be delivered after the rows.
     #[must_use]
     pub const fn at(&self) -> Lsn {
         self.snapshot.at
     }
 
-    /// Returns whether something that commits at or after [`Self::at`] may be in the rows. Such changes,
-    /// of the last milliseconds before the snapshot, come again after the rows, which does no harm (see
-    /// `position`).
+    /// Returns whether the rows may reflect transactions committed at or after [`Self::at`]. Such
+    /// changes, from the last milliseconds before the snapshot, are delivered again after the rows.
+    /// This is harmless (see `position`).
     #[must_use]
     pub const fn place(&self) -> Place {
         self.snapshot.place
     }
 
-    /// Returns how many snapshots were taken until one was exact, or good enough.
+    /// Returns how many snapshots were taken to get an exact or acceptable one.
     #[must_use]
     pub const fn snapshot_tries(&self) -> u32 {
         self.snapshot.tries
     }
 
-    /// Returns the columns of every row.
     #[must_use]
     pub fn columns(&self) -> &[RowColumn] {
         &self.snapshot.facts.columns
     }
 
-    /// Returns how many rows were handed out.
+    /// Returns the number of rows returned so far.
     #[must_use]
     pub const fn row_count(&self) -> u64 {
         self.row_count
     }
 
-    /// Returns how many encoded bytes were handed out.
+    /// Returns the number of encoded bytes returned so far.
     #[must_use]
     pub const fn byte_count(&self) -> u64 {
         self.byte_count
     }
 
-    /// Waits for the next batch. `None` after the last, once the server has said that the command
-    /// and its transaction are complete: only then is the range whole; a later call says so again.
-    /// After a call that was dropped the reader must be dropped too: a question to the server may have
-    /// been cut.
+    /// Returns the next batch, or `None` once the server has confirmed that the command and its
+    /// transaction are complete. The range is complete only then, and later calls keep returning
+    /// `None`.
+    ///
+    /// Not cancellation-safe: if the future is dropped, drop the reader too, because a query may
+    /// have been partly sent.
     ///
     /// # Errors
     ///
-    /// [`ReadError`]; the rows before are right, but not all. The reader is of no use then.
+    /// After an error, the earlier rows are correct but incomplete, and the reader is unusable.
     pub async fn next(&mut self) -> Result<Option<RowBatch>, ReadError> {
         loop {
             let Some(open) = &mut self.source else {
                 return Ok(None);
             };
             if let Some(sql) = self.steps.as_mut().and_then(Steps::due) {
-                // A server that has ended the session said why: that is read before the socket's end.
+                // Ignore a send error. If the server closed the session, its error message is read
+                // before EOF.
                 if let Err(error) = open.reader.wire.send_query(&sql).await {
                     tracing::debug!(%error, "the server of a range has gone");
                 }
@@ -250,13 +251,14 @@ impl RangeReader {
         }
     }
 
-    /// Takes a frame that is no row; returns whether the server is ready for the next statement.
+    /// Handles a frame that is not a row, and returns whether the server is ready for the next
+    /// statement.
     async fn other(&mut self) -> Result<bool, ReadError> {
         let Some(open) = &mut self.source else {
             return Ok(false);
         };
         let wire = &mut open.reader.wire;
-        // The frame is whole: nothing is waited for.
+        // The frame is complete, so this does not block.
         let frame = wire.inbound.next(&wire.transport).await;
         let frame = frame.map_err(|source| self.request.while_reading(source))?;
         match (frame.tag, &mut self.steps) {
@@ -269,7 +271,7 @@ impl RangeReader {
         Ok(false)
     }
 
-    /// The server is ready for the next statement: tells whether there is none.
+    /// Called when the server is ready for the next statement. Returns whether the range has ended.
     fn is_over(&mut self) -> Result<bool, ReadError> {
         let handed_out = (self.row_count, self.byte_count);
         match &mut self.steps {
@@ -286,14 +288,15 @@ impl RangeReader {
         self.end().map(|()| true)
     }
 
-    /// A server that ends a session says why, and then the connection breaks.
+    /// Prefers the server's own error, which it sends before closing a session, to the resulting
+    /// connection error.
     fn broken(&mut self, error: PgError) -> ReadError {
         let error = self.failed.take().unwrap_or(error);
         self.replica.heed(&error);
         self.request.while_reading(error)
     }
 
-    /// Gives the session back, unless something was wrong.
+    /// Returns the session to the pool, unless an error occurred.
     fn end(&mut self) -> Result<(), ReadError> {
         if let Some(failed) = self.failed.take() {
             self.source = None;
@@ -317,7 +320,7 @@ impl RangeReader {
     }
 }
 
-/// What can be wrong with what was received.
+/// An error in the received data.
 enum Fault {
     Pg(PgError),
     Row(CopyRowError),
@@ -342,7 +345,7 @@ impl RangeRequest {
     }
 }
 
-/// Encodes the rows at the front of what was received, until the batch is full or they end.
+/// Encodes buffered rows until the batch is full or no complete row is left.
 fn advance(
     reader: &mut Reader,
     row_tag: u8,

@@ -1,4 +1,4 @@
-//! One replica: its options, its sessions, and how it is doing.
+//! A dump source: its options, session pool and health checks.
 
 use std::{
     sync::{
@@ -23,7 +23,7 @@ use crate::postgres::{
     row::{Row, flag, parsed},
 };
 
-/// Asks how the server is; what the role may not see of others is NULL.
+/// The health query. Details of other sessions that the role may not see are NULL.
 const HEALTH: &str = "WITH others AS (SELECT * FROM pg_stat_activity \
        WHERE pid <> pg_backend_pid() AND backend_type = 'client backend' \
        AND application_name NOT LIKE 'pgcapture/%'), \
@@ -42,13 +42,14 @@ const HEALTH: &str = "WITH others AS (SELECT * FROM pg_stat_activity \
        standby, \
        (SELECT setting FROM pg_settings WHERE name = 'max_standby_streaming_delay') FROM place";
 
-/// Ends the sessions of ranges that wait for their reader. Of another role's sessions their wait is not shown.
+/// Terminates the range sessions that are blocked on a slow reader. Limited to our own role,
+/// because other roles' wait events are hidden.
 const END_BLOCKED: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
      WHERE application_name LIKE 'pgcapture/dump/%' AND usename = current_user \
      AND wait_event = 'ClientWrite'";
 
-/// A PostgreSQL that rows are read from. Cheap to clone; clones share the sessions. Connects when
-/// it is needed, not before.
+/// A PostgreSQL server that dumps read from. Connects lazily. Clones are cheap and share the
+/// sessions.
 #[derive(Clone, Debug)]
 pub struct Replica {
     shared: Arc<Shared>,
@@ -59,14 +60,14 @@ struct Shared {
     options: ReplicaOptions,
     pool: Pool,
     control: tokio::sync::Mutex<Option<Connection>>,
-    /// The server could not convert a text to UTF-8.
+    /// Set once the server has failed to convert a text value to UTF-8.
     reads_as_stored: AtomicBool,
     began: Instant,
     stand: Mutex<ReplayStand>,
 }
 
 impl Replica {
-    /// Makes a replica; connects to nothing.
+    /// Creates a dump source without connecting.
     #[must_use]
     pub fn new(options: ReplicaOptions) -> Self {
         let pool = Pool::new(options.connections_max);
@@ -83,7 +84,6 @@ impl Replica {
         }
     }
 
-    /// Returns what it was made with.
     #[must_use]
     pub fn options(&self) -> &ReplicaOptions {
         &self.shared.options
@@ -94,8 +94,8 @@ impl Replica {
         self.pool().close_idle();
     }
 
-    /// Takes note of an error that ended a range: a text without translation ends the next one too, unless
-    /// texts are read as they are stored.
+    /// Inspects the error that ended a range. After an encoding conversion error, later ranges read
+    /// text as stored, because they would otherwise fail too.
     pub(super) fn heed(&self, error: &PgError) {
         let mut form = AskedForm {
             is_binary: true,
@@ -109,14 +109,14 @@ impl Replica {
         }
     }
 
-    /// Tells whether texts are read as they are stored, and translated here.
+    /// Returns whether text is read as stored and converted on the client.
     pub(super) fn reads_as_stored(&self) -> bool {
         self.shared.reads_as_stored.load(Ordering::Relaxed)
     }
 
-    /// Tells whether replay has waited for longer than the server's own limit.
+    /// Returns whether replay has been stalled for longer than the server's own limit.
     fn is_replay_overdue(&self, health: &ReplicaHealth) -> bool {
-        // A panic under the lock leaves what was seen last: go on.
+        // A panic under the lock leaves the last observation intact, so ignore poisoning.
         let mut stand = self
             .shared
             .stand
@@ -136,13 +136,14 @@ impl Replica {
         &self.shared.pool
     }
 
-    /// Asks how the replica is doing, over a connection of its own that is kept. A range that nobody takes
-    /// rows of, and that replay waits for, is ended: the server itself does not (see
-    /// [`pgcapture_engine::dump::ReplayStand`]).
+    /// Checks the dump source's health over a dedicated, persistent connection.
+    ///
+    /// Also terminates any range that blocks replay while its consumer is not reading, because the
+    /// server does not (see [`pgcapture_engine::dump::ReplayStand`]).
     ///
     /// # Errors
     ///
-    /// [`ReadError`], one of those that are about the replica; a standby that was promoted is found here too.
+    /// Returns only errors about the dump source itself, including that a standby was promoted.
     pub async fn health(&self) -> Result<ReplicaHealth, ReadError> {
         self.ask_control(async |connection, options| {
             let health = health(connection, options).await?;
@@ -169,7 +170,8 @@ impl Replica {
     ) -> Result<T, ReadError> {
         let options = self.options();
         let mut control = self.shared.control.lock().await;
-        // Taken out, so that a dropped call leaves no half-read answer behind.
+        // Take the connection out, so that a cancelled call does not leave a half-read response on
+        // it.
         let mut connection = match control.take() {
             Some(connection) => connection,
             None => connect(options).await?,
@@ -180,13 +182,14 @@ impl Replica {
     }
 }
 
-/// Connects for questions.
+/// Opens a connection for catalog and health queries.
 pub(super) async fn connect(options: &ReplicaOptions) -> Result<Connection, ReadError> {
     let config = options.config.clone();
     let config = config.with_application_name("pgcapture/dump");
     let connected = Connection::connect(&config, Replication::Off).await;
     let mut connection = connected.map_err(|source| unreachable(options, source))?;
-    // To compile the questions about a publication took a server 0.4 s, to answer them a few milliseconds.
+    // JIT compilation of the publication queries took 0.4 s on one server, while running them takes
+    // a few milliseconds.
     asked(&mut connection, options, "SET jit = off").await?;
     Ok(connection)
 }
@@ -225,7 +228,7 @@ async fn health(
     }
     let seconds = |column| {
         let seconds: Option<f64> = parsed(row, column);
-        // Clocks may differ: a negative delay is none.
+        // Clocks may differ, so treat a negative delay as zero.
         seconds.map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default())
     };
     Ok(ReplicaHealth {

@@ -1,8 +1,8 @@
-//! Sessions on a replica: made ready once, kept between ranges.
+//! The session pool of a dump source. Sessions are set up once and reused between ranges.
 //!
-//! A session belongs to one range at a time and goes back to the pool only after a range that
-//! ended well; after any error it is closed. So whatever an error left behind, a transaction or a
-//! temporary slot, ends with it.
+//! A session serves one range at a time. It returns to the pool only after a successful range, and
+//! is closed after any error. Closing it also removes any transaction or temporary slot that the
+//! error left behind.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -23,24 +23,24 @@ use crate::postgres::{
     row::{Row, flag, parsed},
 };
 
-/// A session that was not used for this long is closed: dumps are rare.
+/// Sessions are closed after this much idle time, because dumps are rare.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// The server looks after so many seconds of silence whether our host is still there: a range that
-/// nobody reads on keeps its snapshot until its node is gone.
+/// Seconds of inactivity before the server probes our host. A stalled range holds its snapshot
+/// until the server notices that the node is down.
 const KEEPALIVE_IDLE_SECONDS: u32 = 30;
 
 /// First version with TID range scans.
 const VERSION_MIN: u32 = 140_000;
 
-/// Asks who the server is. A subscriber is known by its subscriptions, or by the table in which
-/// appliers note where they are; not by `to_regclass`, which refuses whoever may not use the schema.
+/// Identifies the server. A logical replica is recognized by its subscriptions or by the appliers'
+/// position table. `to_regclass` is avoided because it fails for a role that may not use the
+/// schema.
 pub(super) const IDENTITY: &str = "SELECT system_identifier, pg_is_in_recovery(), \
      EXISTS (SELECT FROM pg_subscription) OR EXISTS (SELECT FROM pg_class c \
      JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'pgcapture' AND relname = 'sources') \
      FROM pg_control_system()";
 
-/// The sessions of one replica.
 #[derive(Debug)]
 pub(super) struct Pool {
     permits: Arc<Semaphore>,
@@ -61,16 +61,16 @@ pub(super) struct Session {
     application_name: String,
 }
 
-/// The right to use a session, and the session.
+/// A session with its pool permit.
 #[derive(Debug)]
 pub(super) struct Lease {
     pub(super) session: Session,
-    /// It was used before: a first failure may only mean that it is stale.
+    /// The session was used before, so a first failure may only mean that it is stale.
     pub(super) is_reused: bool,
     permit: OwnedSemaphorePermit,
 }
 
-/// A lease whose wire is elsewhere.
+/// A lease whose wire has been split off.
 #[derive(Debug)]
 pub(super) struct LeaseRest {
     backend_pid: i32,
@@ -79,7 +79,6 @@ pub(super) struct LeaseRest {
 }
 
 impl Lease {
-    /// Takes the wire out.
     pub(super) fn split(self) -> (Wire, LeaseRest) {
         let Self {
             session, permit, ..
@@ -94,7 +93,6 @@ impl Lease {
 }
 
 impl LeaseRest {
-    /// Puts the wire back.
     pub(super) fn join(self, wire: Wire) -> Lease {
         Lease {
             session: Session {
@@ -116,7 +114,7 @@ impl Pool {
         }
     }
 
-    /// Waits until a session may be used, and takes an idle one or connects.
+    /// Waits for a permit, then takes an idle session or connects.
     pub(super) async fn lease(&self, options: &ReplicaOptions) -> Result<Lease, ReadError> {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let permit = permit.map_err(|_closed| unreachable(options, PgError::Closed))?;
@@ -130,7 +128,7 @@ impl Pool {
         self.connect(options, permit).await
     }
 
-    /// Replaces a stale session, and forgets the others, which are as old.
+    /// Replaces a stale session, and closes the idle ones, which are just as old.
     pub(super) async fn renew(
         &self,
         options: &ReplicaOptions,
@@ -152,7 +150,7 @@ impl Pool {
         })
     }
 
-    /// Takes back a session whose range ended well.
+    /// Returns a session to the pool after a successful range.
     pub(super) fn give_back(&self, lease: Lease) {
         let since = Instant::now();
         let Lease {
@@ -162,7 +160,6 @@ impl Pool {
         drop(permit);
     }
 
-    /// Closes the sessions that nobody uses.
     pub(super) fn close_idle(&self) {
         self.lock().clear();
     }
@@ -174,13 +171,13 @@ impl Pool {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Idle>> {
-        // A panic while pushing leaves a vector all the same.
+        // The vector is still valid after a panic, so ignore poisoning.
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Session {
-    /// Connects, checks what the server is, and sets what every range needs.
+    /// Connects, verifies the server's identity, and applies the settings that every range needs.
     pub(super) async fn connect(options: &ReplicaOptions) -> Result<Self, ReadError> {
         let application_name = "pgcapture/dump".to_owned();
         let config = options.config.clone();
@@ -204,7 +201,8 @@ impl Session {
         })
     }
 
-    /// Returns the statement that names the dump in `pg_stat_activity`; empty when it is named so.
+    /// Returns the statement that shows the dump's ID in `pg_stat_activity`; empty if it is already
+    /// shown.
     pub(super) fn name_for(&mut self, dump: DumpId) -> String {
         let name = format!("pgcapture/dump/{dump}");
         if name == self.application_name {
@@ -216,7 +214,7 @@ impl Session {
     }
 }
 
-/// Sorts out servers that are not what the options say.
+/// Rejects a server that does not match the options.
 pub(super) fn identity(
     row: Option<&Row>,
     version: u32,
@@ -249,11 +247,12 @@ pub(super) fn identity(
     }
 }
 
-/// After a failover a standby may still follow the primary that was left, or have replayed what was undone:
-/// its rows are not those of the source. It tells by the timeline that it is on.
+/// Rejects a standby that continued on a timeline past the point where the source left it. After a
+/// failover, a standby may still follow the old primary or have replayed WAL that was rolled back,
+/// so its rows differ from the source's.
 ///
-/// Refuses a standby that went on where its source's timeline had ended. One that does not say where it
-/// is, because its role may not replicate, is read all the same.
+/// A standby whose timeline cannot be read, because the role lacks the replication privilege, is
+/// accepted.
 pub(super) async fn check_history(options: &ReplicaOptions) -> Result<(), ReadError> {
     let server = options.server.as_ref();
     let switched = server.filter(|server| !server.switches.is_empty());
@@ -291,7 +290,7 @@ async fn place(options: &ReplicaOptions) -> Result<(u32, Lsn), PgError> {
     place.ok_or_else(|| PgError::Protocol("an answer without row".to_owned()))
 }
 
-/// A snapshot with a known position takes a walsender on the source.
+/// On the source, a snapshot with a known position requires a walsender.
 const fn protocol(kind: ReplicaKind) -> Replication {
     match kind {
         ReplicaKind::Standby | ReplicaKind::Logical => Replication::Off,
@@ -306,7 +305,7 @@ fn settings(version: u32, options: &ReplicaOptions) -> String {
         snapshot_max,
         ..
     } = options.limits;
-    // A snapshot on the source waits for transactions by their locks.
+    // A snapshot on the source waits for open transactions through their locks.
     let lock_timeout = match options.kind {
         ReplicaKind::Standby | ReplicaKind::Logical => lock_max,
         ReplicaKind::Source => snapshot_max,

@@ -1,25 +1,26 @@
-//! A snapshot on the source itself, and its position.
+//! Takes a snapshot on the source itself and determines its position.
 //!
-//! On a primary a transaction becomes visible some time after its commit record was written, and
-//! not in the order of the records: no snapshot that SQL takes is a prefix of the stream. The
-//! snapshot with which a logical slot begins is: it holds exactly what commits before the slot's
-//! consistent point. So each range makes a temporary slot, takes its snapshot over
-//! (`USE_SNAPSHOT`), and drops the slot at once, before the first row is read: it holds neither WAL
-//! nor catalog rows while the range is read.
+//! On a primary, a transaction becomes visible some time after its commit record is written, and
+//! not in record order. No snapshot taken with SQL is therefore a prefix of the change stream. The
+//! initial snapshot of a logical slot is such a prefix: it contains exactly the transactions
+//! committed before the slot's consistent point. Each range creates a temporary slot, adopts its
+//! snapshot (`USE_SNAPSHOT`), and drops the slot before reading the first row. The slot thus
+//! retains neither WAL nor catalog rows during the read.
 //!
-//! # What it costs
+//! # Cost
 //!
-//! PostgreSQL waits for the transactions that are writing when the slot is made. A whole
-//! small range took 2 ms on an idle source and, with 8 clients of pgbench on two cores, 4 ms in the
-//! median, 18 ms in one of ten and 31 ms in one of a hundred (a table of five rows, read 300 times
-//! in a row). A transaction that stays open holds the range up; that is bounded, and the error names it.
+//! Slot creation waits for open write transactions. Reading a five-row table 300 times in a row
+//! took 2 ms per range on an idle source. With 8 pgbench clients on two cores, the median was 4 ms,
+//! p90 was 18 ms and p99 was 31 ms. A transaction that stays open blocks the range until a timeout,
+//! and the error names that transaction.
 //!
-//! # Why not marks
+//! # Why not watermarks
 //!
-//! Marks in the WAL before and after the reading (`pg_logical_emit_message`) wait for nobody, but
-//! whoever splices must then hold the rows back until the second mark comes by, know the keys of
-//! the table, and drop the rows whose keys changed in between: memory, a right to write, and
-//! nothing for tables without a key. A range has one position here, wherever it was read.
+//! Watermarks written to the WAL before and after the read (`pg_logical_emit_message`) wait for no
+//! transaction. However, the splicer would have to hold the rows until the second watermark
+//! arrives, know the table's keys, and drop the rows whose keys changed in between. That costs
+//! memory, needs write access, and does not work for tables without a key. With snapshots, a range
+//! has a single position on every kind of dump source.
 
 use pgcapture_engine::{coverage::sql_name, lsn::Lsn};
 
@@ -35,8 +36,8 @@ use crate::postgres::{
     row::{first_parsed, text},
 };
 
-/// Finds the oldest transaction that is writing, other than ours. Locks are shown to everybody;
-/// the time is NULL without `pg_monitor`.
+/// Finds the oldest open write transaction of another session. Every role can see locks, but the
+/// age is NULL without `pg_monitor`.
 const BLOCKER: &str = "SELECT l.pid, l.transactionid, \
        date_trunc('second', clock_timestamp() - a.xact_start)::text, p.gid \
      FROM pg_locks l LEFT JOIN pg_stat_activity a ON a.pid = l.pid \
@@ -44,7 +45,7 @@ const BLOCKER: &str = "SELECT l.pid, l.transactionid, \
      WHERE l.locktype = 'transactionid' AND l.granted AND l.mode = 'ExclusiveLock' \
      ORDER BY age(l.transactionid) DESC LIMIT 1";
 
-/// Makes a temporary slot and opens a transaction with its snapshot.
+/// Creates a temporary slot and opens a transaction with its snapshot.
 pub(super) async fn source_snapshot(
     session: &mut Session,
     replica: &Replica,
@@ -69,7 +70,7 @@ async fn take(
     let options = replica.options();
     let table = &request.heap.name;
     let lost = |source| ReadError::while_reading(table, source);
-    // The name of a temporary slot only has to be unique on this server, now.
+    // A temporary slot's name only needs to be unique on this server while the slot exists.
     let slot = quote_ident(&format!("pgcapture_dump_{}", session.backend_pid));
     let begin = format!(
         "{}BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY",
@@ -77,15 +78,16 @@ async fn take(
     );
     let create = format!("CREATE_REPLICATION_SLOT {slot} TEMPORARY LOGICAL pgoutput USE_SNAPSHOT");
     let drop_slot = format!("DROP_REPLICATION_SLOT {slot}");
-    // The lock comes after the snapshot, as the slot must be first: what happened to the table in
-    // between shows in its file now, beside the one at the snapshot.
+    // Slot creation must come first, so the lock is taken after the snapshot. A rewrite in between
+    // is detected by comparing the table's current file with its file in the snapshot.
     let inside = format!(
         "LOCK TABLE ONLY {} IN ACCESS SHARE MODE; {}",
         sql_name(table),
         facts::questions(request)
     );
     let wire = &mut session.wire;
-    // A walsender that waits for WAL takes any further query for a broken protocol.
+    // Send nothing after the CREATE: a walsender that is waiting for WAL treats another query as a
+    // protocol violation.
     wire.send_queries(&[&begin, &create]).await.map_err(lost)?;
     wire.answer().await.map_err(lost)?;
     let created = wire.answer().await;
@@ -101,7 +103,7 @@ async fn take(
     };
     let at: Lsn = first_parsed(&created, 1).unwrap_or_default();
     if at < request.at_least {
-        // The source cannot be behind its own stream, unless it is not the one it was.
+        // The source can lag its own change stream only if it is no longer the same server.
         return Err(ReadError::Behind {
             replayed: at,
             wanted: request.at_least,
@@ -116,7 +118,7 @@ async fn take(
     })
 }
 
-/// Sorts the refusals to make a slot.
+/// Classifies an error from slot creation.
 fn no_slot(table: &pgcapture_engine::dump::TableName, source: PgError) -> ReadError {
     let sqlstate = source.server_error().map(|server| server.sqlstate.as_str());
     match sqlstate {
@@ -124,13 +126,13 @@ fn no_slot(table: &pgcapture_engine::dump::TableName, source: PgError) -> ReadEr
             waited: std::time::Duration::ZERO,
             blocker: String::new(),
         },
-        // No free slot, no right, no logical WAL.
+        // No free slot, a missing privilege, or wal_level is not logical.
         Some("53400" | "42501" | "55000") => ReadError::NoSlot { source },
         _ => ReadError::while_reading(table, source),
     }
 }
 
-/// Says which transaction holds the snapshot up, as far as it can be known.
+/// Describes the transaction that blocks the snapshot, as far as it can be determined.
 async fn blocker(replica: &Replica) -> String {
     let unknown = "it is not known which transaction is open".to_owned();
     let Ok(mut connection) = connect(replica.options()).await else {

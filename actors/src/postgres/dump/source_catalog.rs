@@ -1,8 +1,10 @@
-//! What a dump must know of the source's catalog, kept in a replica that follows: `pgcapture.source_catalog`.
+//! Maintains `pgcapture.source_catalog` on a logical replica: the parts of the source's catalog
+//! that a dump needs.
 //!
-//! Rows must look like the changes around them, and a dump asks the source nothing. But a replica has no publication,
-//! and other OIDs for the types that users have made. So its node notes there what is published, with the columns
-//! that are left out (`table`; `other` when the replica does not hold it), and the OID of each `type`.
+//! Dump rows must look like the changes around them, and a dump never queries the source. A replica
+//! has no publication, and its user-defined types have different OIDs. The node therefore records
+//! each published table with its omitted columns (kind `table`, or `other` if the replica does not
+//! hold it), and the source's OID of each type (kind `type`).
 
 use pgcapture_engine::table_pattern::TablePattern;
 
@@ -13,7 +15,8 @@ use crate::postgres::{
     row::{Row, first_flag, owned},
 };
 
-/// What both databases call the type `t`. The names of array types are made up, and not the same everywhere.
+/// A name for type `t` that is the same in both databases. Array type names are generated and can
+/// differ, so arrays are named after their element type.
 pub(super) const TYPE_NAME: &str = "coalesce((SELECT e.typname || '[]' FROM pg_catalog.pg_type e \
      WHERE e.oid = t.typelem AND e.typarray = t.oid), t.typname::text)";
 
@@ -23,7 +26,7 @@ const USERS_TYPES: &str = "pg_type t JOIN pg_namespace n ON n.oid = t.typnamespa
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.source_catalog \
      (kind text, schema text, name text, source_oid oid, omitted name[], PRIMARY KEY (kind, schema, name))";
 
-/// A session on the source, and what was noted of it last.
+/// A session on the source, with the fingerprint of the catalog that was last recorded.
 #[derive(Debug)]
 pub struct SourceCatalog {
     source: Connection,
@@ -32,10 +35,6 @@ pub struct SourceCatalog {
 
 impl SourceCatalog {
     /// Connects to the source.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be reached.
     pub async fn open(source: &Config) -> Result<Self, PgError> {
         let mut source = connect(source).await?;
         source.query("SET jit = off").await?;
@@ -45,12 +44,9 @@ impl SourceCatalog {
         })
     }
 
-    /// Brings the replica's notes up to date if the source's catalog has changed; it holds the tables that match `held`,
-    /// or all. Returns false while the replica has no schema of ours yet.
-    ///
-    /// # Errors
-    ///
-    /// What either side refuses.
+    /// Updates the replica's copy if the source's catalog has changed. The replica holds the tables
+    /// that match `held`, or all tables if `held` is empty. Returns false while the replica has no
+    /// `pgcapture` schema yet.
     pub async fn keep(
         &mut self,
         replica: &Config,
@@ -81,7 +77,8 @@ impl SourceCatalog {
                 values.join(",")
             ),
         };
-        // One message is one transaction. As an applier, so that no event trigger there records it.
+        // One simple query runs as one transaction. Use the replica role, as an applier does, so
+        // that no event trigger records it.
         let sql = format!(
             "SET session_replication_role = replica; {TABLE}; DELETE FROM pgcapture.source_catalog; {insert}"
         );
@@ -97,7 +94,7 @@ async fn connect(config: &Config) -> Result<Connection, PgError> {
 }
 
 fn catalog_sql(version: u32, publication: &str) -> String {
-    // Column lists came with 15; from 18 on generated columns may be among them.
+    // Column lists exist since PostgreSQL 15, and can include generated columns since 18.
     let is_omitted = match version {
         ..150_000 => "a.attgenerated <> ''",
         150_000..180_000 => "a.attgenerated <> '' OR a.attname <> ALL (p.attnames)",

@@ -1,4 +1,4 @@
-//! What is known of a replica and of the tables on it.
+//! Result types for dump source health checks and dump planning.
 
 use std::time::Duration;
 
@@ -9,88 +9,86 @@ use pgcapture_engine::{
 
 use super::ReadError;
 
-/// How a replica is doing: reasons to pause.
+/// A dump source's health, used to decide whether to pause a dump.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaHealth {
-    /// Up to where it has replayed; on the source, written.
+    /// The replay LSN; on the source, the flush LSN.
     pub replayed: Lsn,
-    /// Up to where it has received; `None` when it does not stream (or is the source).
+    /// The receive LSN; `None` if the server is not streaming or is the source.
     pub received: Option<Lsn>,
-    /// How old the last replayed transaction is while there is more to replay; zero when
-    /// everything that was received is replayed. `None` before the first transaction.
+    /// The age of the last replayed transaction while more WAL awaits replay. Zero if all received
+    /// WAL has been replayed, and `None` before the first transaction.
     pub replay_delay: Option<Duration>,
-    /// Somebody has paused replay.
     pub is_replay_paused: bool,
-    /// Sessions of others that run a statement.
+    /// Other clients' sessions that are running a statement.
     pub active_count: u32,
-    /// Sessions of others that wait for a lock.
+    /// Other clients' sessions that are waiting for a lock.
     pub waiting_count: u32,
-    /// How long the oldest statement of others runs; `None` when there is none, or the role may not
-    /// see them (it needs `pg_monitor`).
+    /// The duration of other clients' longest-running statement. `None` if there is none, or if the
+    /// role lacks `pg_monitor`.
     pub longest_statement: Option<Duration>,
-    /// How long replay waits for a statement that stands in its way; `None` for ever.
+    /// How long replay waits for a conflicting statement. `None` means indefinitely.
     pub conflict_wait: Option<Duration>,
 }
 
 /// The tables of a dump.
 #[derive(Debug)]
 pub struct TablePlan {
-    /// Heaps that can be read, by label and name.
+    /// The readable heaps, ordered by label and name.
     pub tables: Vec<DumpTable>,
-    /// What was asked for and cannot be read.
+    /// Requested tables that cannot be read.
     pub problems: Vec<TableProblem>,
-    /// When all this was true.
+    /// The position at which the plan was made.
     pub position: PlanPosition,
-    /// Bytes of a page: 8,192 unless PostgreSQL was built otherwise.
+    /// The page size in bytes: 8,192 unless PostgreSQL was built with another size.
     pub page_bytes: u32,
 }
 
-/// The moment of a plan.
+/// The position at which a dump was planned.
 ///
-/// Every range of the dump must be opened with `at_least >= at`: a transaction older than
-/// `since_xid` is then in each of their snapshots, so that no row it moved can be missed, and the
-/// sweep need not look for it. This holds for the same replica too: a standby that was restarted
-/// serves queries from a place that may be before the one it had reached (seen).
+/// Every range of the dump must be opened with `at_least >= at`. Each range's snapshot then
+/// contains every transaction older than `since_xid`, so the rows that those transactions moved
+/// cannot be missed and need no sweep. This also applies on the same dump source: a restarted
+/// standby has been observed to serve queries from an earlier position than it had reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlanPosition {
-    /// Every transaction that the plan saw commits before this position.
+    /// Every transaction that the plan saw committed before this position.
     pub at: Lsn,
-    /// The oldest transaction that was not finished: for [`pgcapture_engine::dump::Extent::Sweep`].
+    /// The oldest transaction that was still running, for
+    /// [`pgcapture_engine::dump::Extent::Sweep`].
     pub since_xid: u32,
 }
 
 /// A heap that can be dumped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DumpTable {
-    /// Which.
     pub heap: Heap,
-    /// Pages of the heap.
     pub page_count: u32,
-    /// Bytes of heap and TOAST.
+    /// Size of the heap and its TOAST table.
     pub byte_count: u64,
-    /// Rows by the last ANALYZE or VACUUM; `None` when it was never looked at.
+    /// The estimate from the last ANALYZE or VACUUM; `None` if neither has run.
     pub row_estimate: Option<u64>,
-    /// It has a TOAST table. Changes may leave values out that lie there, so that a row which moves
-    /// from an unread page to a read one is completed by the final sweep only.
+    /// Whether the heap has a TOAST table. Changes may omit TOASTed values, so a row that moves
+    /// from an unread page to an already read page is completed only by the final sweep.
     pub has_toast: bool,
-    /// Of a logical replica.
+    /// Set only for a logical replica.
     pub sharing: Sharing,
 }
 
-/// Logical replicas may share the reading of a heap when this is equal on them.
+/// Logical replicas can split the read of a heap among them if this value is equal on all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sharing {
-    /// The columns of its key that can be hashed.
+    /// The hashable columns of the heap's key.
     pub key: Vec<String>,
-    /// What else decides which rows a range of keys has: their types, encoding, byte order, partition bounds.
+    /// The other properties that determine which rows fall in a key range: key types, encoding,
+    /// byte order and partition bounds.
     pub likeness: String,
 }
 
-/// A table that was asked for and cannot be dumped.
+/// A requested table that cannot be dumped.
 #[derive(Debug)]
 pub struct TableProblem {
-    /// The name or pattern as it was asked for, or the table it led to.
+    /// The requested name or pattern, or the table that it matched.
     pub name: TableName,
-    /// Why.
     pub error: ReadError,
 }

@@ -1,33 +1,33 @@
-//! The course of a range that is read in steps: a cursor over its rows, so many of them at a time,
-//! then the end of its transaction.
+//! State machine for a rate-limited dump range: fetch from a cursor in steps, then commit.
 //!
-//! What the server makes in one go is a step, and nothing while nobody asks: unlike a COPY, which runs
-//! until the kernels' buffers are full. Holds what comes next; the socket is the caller's. (PostgreSQL
-//! manual, `DECLARE` and `FETCH`: rows of a binary cursor have the binary form of their types.)
+//! The server produces one step per request and is idle in between, whereas a COPY runs until the
+//! kernel buffers are full. This module only decides the next statement, and the caller owns the
+//! socket. Rows of a binary cursor use their types' binary format (PostgreSQL manual, `DECLARE` and
+//! `FETCH`).
 
 use pgcapture_engine::dump::pace::StepSize;
 
-/// The cursor, which lives as long as its transaction.
+/// The cursor's name. The cursor lasts until its transaction ends.
 pub(super) const CURSOR: &str = "pgcapture_rows";
 
-/// What was asked of the server, and how far it is.
+/// The progress of a stepwise read.
 #[derive(Debug)]
 pub(super) struct Steps {
     size: StepSize,
     stage: Stage,
-    /// Rows and bytes that were handed out before this step.
+    /// Rows and bytes returned before this step.
     before: (u64, u64),
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Stage {
-    /// The next step is to be asked for.
+    /// The next FETCH is due.
     Between,
-    /// A step was asked for, and what the server said it had.
+    /// A FETCH for `rows` rows was sent. `had` is the count that the server reported.
     Asked { rows: u32, had: Option<u64> },
-    /// The last step was taken: the transaction is to be ended.
+    /// The last rows were fetched, and COMMIT is due.
     AllTaken,
-    /// Its end was asked for.
+    /// COMMIT was sent.
     Ending,
 }
 
@@ -40,7 +40,8 @@ impl Steps {
         }
     }
 
-    /// Returns the statement that is to be sent now, and counts it as sent; `None` while one runs.
+    /// Returns the statement to send now and marks it as sent. Returns `None` while a statement is
+    /// running.
     pub(super) fn due(&mut self) -> Option<String> {
         match self.stage {
             Stage::Between => {
@@ -56,7 +57,7 @@ impl Steps {
         }
     }
 
-    /// Takes note of what a statement did, by its command tag (`FETCH 120`).
+    /// Records the row count from a command tag such as `FETCH 120`.
     pub(super) fn completed(&mut self, tag: &[u8]) {
         if let Stage::Asked { had, .. } = &mut self.stage {
             let tag = std::str::from_utf8(tag).unwrap_or_default();
@@ -65,8 +66,9 @@ impl Steps {
         }
     }
 
-    /// The server is ready for the next statement, `handed_out` rows and bytes after the begin.
-    /// Returns whether the range is over; `None` when the server did not say what a step had.
+    /// Called when the server is ready for the next statement. `handed_out` is the total of rows
+    /// and bytes returned so far. Returns whether the range has ended, or `None` if the server
+    /// reported no row count for the FETCH.
     pub(super) fn ready(&mut self, handed_out: (u64, u64)) -> Option<bool> {
         if let Stage::Asked { rows, had } = self.stage {
             let had = had?;

@@ -1,13 +1,14 @@
-//! The unprivileged role that owns the tables of a replica which lacks the source's roles and is written by a superuser.
+//! The unprivileged `pgcapture_replay` role. It owns a replica's tables if the replica lacks the
+//! source's roles and is written by a superuser.
 
 use crate::postgres::{PgError, connection::wire::Wire, ddl::OWNED, row::first_column};
 
-/// The role that replays DDL and writes guarded tables in place of roles that the replica does not know.
-/// It cannot log in.
+/// The role that replays DDL and writes guarded tables in place of roles that do not exist on the
+/// replica. It cannot log in.
 pub const STAND_IN: &str = "pgcapture_replay";
 
-/// Follows `pg_depend` from the objects in `roots` to everything that they need. Triggers, rules and policies are not
-/// followed: they may be the replica's own.
+/// Follows `pg_depend` from the objects in `roots` to all their dependencies. Skips triggers, rules
+/// and policies, because they may be the replica's own.
 const NEEDED: &str = "needed (classid, objid) AS (TABLE roots \
      UNION SELECT next.* FROM needed n, LATERAL (\
       SELECT refclassid, refobjid FROM pg_depend d WHERE d.classid = n.classid AND d.objid = n.objid \
@@ -15,8 +16,9 @@ const NEEDED: &str = "needed (classid, objid) AS (TABLE roots \
        AND deptype IN ('a', 'i') AND refobjid >= 16384 \
        AND d.classid <> ALL ('{pg_trigger, pg_rewrite, pg_policy, pg_publication_rel}'::regclass[])) next)";
 
-/// Returns the statements that create [`STAND_IN`] and give it some objects with those that they need, as far as the
-/// session's role owns them. `roots` is a query for the catalog and the OID of each object.
+/// Returns the statements that create [`STAND_IN`] and make it the owner of some objects and their
+/// dependencies. Only objects that the session's role owns are transferred. `roots` is a query for
+/// the catalog and the OID of each object.
 pub(in crate::postgres) async fn hand_over_statements(
     wire: &mut Wire,
     roots: &str,

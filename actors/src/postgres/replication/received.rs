@@ -9,28 +9,28 @@ use crate::postgres::{
     error::PgError,
 };
 
-/// Bytes before the payload of a change: kind, start, end, time.
+/// Size of the `XLogData` header: type, start, end and time.
 const DATA_HEADER_BYTES: usize = 1 + 8 + 8 + 8;
-/// Bytes of a keepalive: kind, end, time, whether an answer is wanted.
+/// Size of a keepalive: type, end, time and reply flag.
 const KEEPALIVE_BYTES: usize = 1 + 8 + 8 + 1;
 
-/// What a walsender sends.
+/// A message from a walsender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicationEvent<'a> {
     /// One message of the output plugin.
     Data {
-        /// Position of the change.
+        /// The change's LSN.
         wal_start: Lsn,
-        /// End of the server's WAL, or what the server takes for it: for pgoutput the same.
+        /// The end of the WAL as reported by the server. For pgoutput it equals `wal_start`.
         server_end: Lsn,
-        /// The bytes of pgoutput.
+        /// The output plugin's message.
         payload: &'a [u8],
     },
-    /// Nothing to send, or a question whether we live.
+    /// The server has nothing to send, or checks that the client is up.
     KeepAlive {
-        /// Everything before was sent.
+        /// Everything before this LSN has been sent.
         server_end: Lsn,
-        /// The server wants an answer; the status task gives it.
+        /// The server requests a reply, which the status task sends.
         reply_requested: bool,
     },
 }
@@ -42,12 +42,12 @@ pub struct Received<'a> {
 }
 
 impl<'a> Received<'a> {
-    /// Wraps complete, checked frames.
+    /// Wraps complete frames that have been validated.
     pub(super) const fn new(bytes: &'a [u8]) -> Self {
         Self { bytes }
     }
 
-    /// Returns how many bytes the events take, headers included.
+    /// Returns the size of the events in bytes, including headers.
     #[must_use]
     pub const fn byte_count(&self) -> usize {
         self.bytes.len()
@@ -58,7 +58,7 @@ impl<'a> Iterator for Received<'a> {
     type Item = ReplicationEvent<'a>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        // The frames were checked by `scan`: nothing here fails.
+        // `scan` has validated the frames, so this cannot fail.
         let size = frame_bytes(self.bytes, FRAME_BYTES_MAX).ok()??;
         let (frame, rest) = self.bytes.split_at_checked(size)?;
         self.bytes = rest;
@@ -81,26 +81,25 @@ fn event(body: &[u8]) -> Option<ReplicationEvent<'_>> {
     }
 }
 
-/// What [`scan`] saw in the events.
+/// A summary of the events that [`scan`] found.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Seen {
-    /// Last position.
+    /// The highest LSN.
     pub(super) received: Lsn,
-    /// Whether the server wants an answer.
     pub(super) reply_requested: bool,
 }
 
 /// The complete events at the front of the buffer.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
-    /// Their size.
+    /// Their total size.
     pub(super) bytes: usize,
     pub(super) seen: Seen,
-    /// Tag of the complete frame behind them, if it is no event.
+    /// The tag of the next complete frame, if it is not an event.
     pub(super) other: Option<u8>,
 }
 
-/// Finds the complete events and checks them.
+/// Finds and validates the complete events.
 pub(super) fn scan(inbound: &Inbound) -> Result<Scan, PgError> {
     let unread = inbound.unread();
     let mut scan = Scan::default();
@@ -109,7 +108,7 @@ pub(super) fn scan(inbound: &Inbound) -> Result<Scan, PgError> {
         let size = match frame_bytes(rest, inbound.frame_bytes_max()) {
             Ok(Some(size)) if size <= rest.len() => size,
             Ok(_) => return Ok(scan),
-            // What came before is handed out first; the next call meets the error again.
+            // Return the earlier events first. The next call hits the error again.
             Err(_) if scan.bytes > 0 => return Ok(scan),
             Err(error) => return Err(error),
         };

@@ -1,10 +1,10 @@
-//! Reports positions to PostgreSQL, on a task of its own.
+//! Sends standby status updates to PostgreSQL from a dedicated task.
 //!
-//! The task never waits for the reader or the log, so a blocked log lets no `wal_sender_timeout`
-//! run out. It reports a confirmed position soon after it moved, an answer at once when the server
-//! asks, and its life every second; when nothing was heard for that long it asks for an answer.
-//! Where commits would wait for it, it reports at once or no flushed position at all; see
-//! [`pgcapture_engine::synchronous`].
+//! The task never waits for the reader or the change log, so a blocked change log cannot trigger
+//! `wal_sender_timeout`. It sends an update soon after the confirmed LSN advances, immediately when
+//! the server requests a reply, and otherwise once a second as a heartbeat. If nothing was received
+//! during that second, it requests a reply. If commits would wait for this client, it either
+//! reports immediately or reports no flush LSN at all; see [`pgcapture_engine::synchronous`].
 
 use std::{
     sync::{
@@ -34,12 +34,11 @@ use crate::{
     supervise::{self, Task, TaskKind},
 };
 
-/// Longest time between two reports.
+/// Maximum interval between status updates.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// Shortest time between two reports of a moving position. A report is data from us to a walsender
-/// that is sending as fast as it can, and costs it more than its few bytes: with 50 a second a
-/// backlog was read at half the rate (measured). A position that is half a second old keeps no
-/// WAL worth mentioning.
+/// Minimum interval between updates of an advancing LSN. An update costs a busy walsender more than
+/// its few bytes suggest: at 50 per second, a backlog was measured to stream at half the rate. An
+/// LSN that is half a second old retains negligible WAL.
 const CONFIRM_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
@@ -48,16 +47,16 @@ struct Shared {
     confirmed: AtomicU64,
     reply_requested: AtomicBool,
     was_heard: AtomicBool,
-    /// We want to hear where the server stands.
+    /// The next update should request the server's position.
     is_asking: AtomicBool,
-    /// No flushed position is reported: PostgreSQL then waits for others.
+    /// Report no flush LSN, so that PostgreSQL waits for other standbys.
     is_abstaining: AtomicBool,
-    /// Commits wait for what is confirmed.
+    /// Commits wait for our confirmations, so report them immediately.
     is_prompt: AtomicBool,
     wake: Notify,
 }
 
-/// Says what is reported. Cheap to clone; positions only grow.
+/// Sets the positions to report, which never decrease. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct StatusHandle {
     shared: Arc<Shared>,
@@ -74,8 +73,8 @@ impl StatusHandle {
         }
     }
 
-    /// Everything before `lsn` is durable: PostgreSQL may forget it. A smaller position than
-    /// before does nothing.
+    /// Confirms that everything before `lsn` is durable, so PostgreSQL may discard it. An LSN below
+    /// the current one is ignored.
     pub fn confirm(&self, lsn: Lsn) {
         self.received(lsn);
         if self.shared.confirmed.fetch_max(lsn.0, Ordering::AcqRel) < lsn.0 {
@@ -83,31 +82,31 @@ impl StatusHandle {
         }
     }
 
-    /// Everything before `lsn` has arrived; the stream notes it by itself. Shown as `write_lsn`.
+    /// Records that everything before `lsn` has been received. The stream calls this automatically.
+    /// The server shows it as `write_lsn`.
     pub fn received(&self, lsn: Lsn) {
         self.shared.received.fetch_max(lsn.0, Ordering::AcqRel);
     }
 
-    /// Says how to answer a server that may count us among its standbys. Who abstains moves the slot by
-    /// SQL, once the stream has ended.
+    /// Sets how to report to a server that may treat this client as a synchronous standby. A client
+    /// that abstains must advance the slot with SQL after the stream has ended.
     pub fn take_part(&self, part: SyncPart) {
         let (abstains, is_prompt) = (part == SyncPart::Abstain, part == SyncPart::Answer);
         let abstained = self.shared.is_abstaining.swap(abstains, Ordering::AcqRel);
         let was_prompt = self.shared.is_prompt.swap(is_prompt, Ordering::AcqRel);
         if abstains != abstained || is_prompt != was_prompt {
-            // What was reported last holds up commits until the next report.
+            // Report now, because the previous update blocks commits until it is replaced.
             self.shared.reply_requested.store(true, Ordering::Release);
             self.shared.wake.notify_one();
         }
     }
 
-    /// Asks the server now where it stands; a keepalive is its answer.
+    /// Requests the server's position now. The server responds with a keepalive.
     pub fn ask(&self) {
         self.shared.is_asking.store(true, Ordering::Release);
         self.shared.wake.notify_one();
     }
 
-    /// Returns the confirmed position.
     #[must_use]
     pub fn confirmed(&self) -> Lsn {
         Lsn(self.shared.confirmed.load(Ordering::Acquire))
@@ -123,7 +122,7 @@ impl StatusHandle {
     }
 }
 
-/// Starts the task; it ends, after a last report, when `stop` is cancelled.
+/// Starts the task. When `stop` is cancelled, it sends a final update and exits.
 pub(super) fn spawn(
     slot: &str,
     handle: StatusHandle,
@@ -136,7 +135,7 @@ pub(super) fn spawn(
         let result = reporter.run(&stop).await;
         if let Err(error) = &result {
             tracing::debug!(%error, "positions cannot be reported any more");
-            // The reader may not notice by itself.
+            // The reader might not notice the failure otherwise.
             reporter.transport.shutdown();
         }
         result
@@ -170,7 +169,7 @@ impl Reporter {
             };
             let due = self.last + pause;
             tokio::select! {
-                // An answer must not wait for the clock; the end for nothing.
+                // Stopping has priority over replies, and replies over the timer.
                 biased;
                 () = stop.cancelled() => return self.report(false).await,
                 () = self.shared.wake.notified() => {
@@ -204,8 +203,9 @@ impl Reporter {
     }
 }
 
-/// Writes a standby status update. The applied position is the confirmed one: what is durable
-/// here is as good as applied. Zero is no position: the slot stays, and no commit waits for us.
+/// Encodes a standby status update. The confirmed LSN is also sent as the apply LSN, because
+/// durable changes count as applied. Zero means no position: the slot does not advance, and no
+/// commit waits for this client.
 fn status_update(received: Lsn, confirmed: Lsn, now: PgTime, ask: bool) -> [u8; 39] {
     let mut frame = [0; 39];
     let fields: [&[u8]; 8] = [

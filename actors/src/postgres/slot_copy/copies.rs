@@ -1,25 +1,26 @@
-//! Two copies of a slot that take turns: the server collects a chunk for one while it sends the
-//! rows of the other.
+//! Double-buffered catch-up with two alternating slot copies. The server decodes a chunk on one
+//! copy while it sends the rows of the other.
 //!
-//! PostgreSQL collects a chunk before it sends a row of it, and has moved the copy by then. So once
-//! the first rows of a chunk are here, the other copy is made anew from the one that is read: it
-//! stands at the end of this chunk, and nothing is decoded a second time to get there. Where there
-//! is no slot for a second copy, one does alone.
+//! PostgreSQL decodes a whole chunk, and advances the copy, before it sends the first row. When the
+//! first rows arrive, the second copy is recreated from the current one. It then starts at the end
+//! of the current chunk, without decoding anything twice. If no slot is free for a second copy, a
+//! single copy is used.
 
 use pgcapture_engine::lsn::Lsn;
 
 use super::{ChunkReader, SlotCopy, SlotCopyError, SlotCopyOptions};
 use crate::postgres::{Config, Connection, PgError, Replication, quote_literal};
 
-/// One copy that is read, and one that is ahead of it. Dropping it ends both.
+/// The copy that is being read, and a second copy that prefetches the next chunk. Dropping this
+/// value ends both sessions.
 #[derive(Debug)]
 pub struct SlotCopies {
-    /// Holds the lock, whichever copy it is.
+    /// The copies swap roles, so either session may be the one that holds the lock.
     current: SlotCopy,
     ahead: Option<Ahead>,
 }
 
-/// The other copy.
+/// The prefetching copy.
 #[derive(Debug)]
 struct Ahead {
     copy: SlotCopy,
@@ -27,11 +28,12 @@ struct Ahead {
 }
 
 impl SlotCopies {
-    /// Takes the lock and makes the first copy; connects for the second one, which is made later.
+    /// Takes the lock and creates the first copy. Also opens the session for the second copy, which
+    /// is created later.
     ///
     /// # Errors
     ///
-    /// As for [`SlotCopy::open`].
+    /// Same as [`SlotCopy::open`].
     pub async fn open(config: &Config, options: SlotCopyOptions) -> Result<Self, SlotCopyError> {
         let current = SlotCopy::open(config, options.clone()).await?;
         let connection = super::connect(config, &options).await?;
@@ -42,13 +44,13 @@ impl SlotCopies {
         Ok(Self { current, ahead })
     }
 
-    /// Ends both sessions, and those of `others`, even where the server is in the middle of a chunk:
-    /// on return the lock, the copies and their space are free. Dropping does so too, but only once
-    /// the server has looked for us.
+    /// Terminates both sessions and the backends in `others`, even in the middle of a chunk. On
+    /// return, the lock, the copies and their temporary space are released. Dropping also releases
+    /// them, but only after the server's next disconnect check.
     ///
     /// # Errors
     ///
-    /// When the server cannot be told; it notices by itself then.
+    /// Fails if the request cannot be made. The server then detects the disconnect on its own.
     pub async fn end(self, config: &Config, others: &[i32]) -> Result<(), PgError> {
         let ahead = self.ahead.as_ref().map(|ahead| ahead.copy.backend_pid);
         let ours = [Some(self.current.backend_pid), ahead];
@@ -61,11 +63,7 @@ impl SlotCopies {
         connection.end_sessions(&pids).await
     }
 
-    /// Leaves out the transactions that commit before `to`. Call it before the first chunk.
-    ///
-    /// # Errors
-    ///
-    /// What the server reports.
+    /// Skips the transactions committed before `to`. Call this before the first chunk.
     pub async fn skip_to(&mut self, to: Lsn) -> Result<(), PgError> {
         let copy = &mut self.current;
         if to > copy.position {
@@ -79,38 +77,34 @@ impl SlotCopies {
         Ok(())
     }
 
-    /// Returns where the copy that is read stands.
+    /// Returns the position of the current copy.
     #[must_use]
     pub const fn position(&self) -> Lsn {
         self.current.position()
     }
 
-    /// Tells whether a chunk was asked for that was not read yet.
+    /// Returns whether a requested chunk has not been read yet.
     #[must_use]
     pub const fn is_requested(&self) -> bool {
         self.current.is_requested
     }
 
-    /// Returns how many chunks may take space on the source at a time.
+    /// Returns how many chunks can use temporary space on the source at the same time.
     #[must_use]
     pub const fn chunk_count_max(&self) -> u64 {
         if self.ahead.is_some() { 2 } else { 1 }
     }
 
-    /// Asks for the chunk up to `upto`; does not wait for it.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Requests the chunk up to `upto` without waiting for it.
     pub async fn request(&mut self, upto: Lsn) -> Result<(), PgError> {
         self.current.request(upto).await
     }
 
-    /// Waits for the chunk that was asked for. The second value asks for the one behind it.
+    /// Waits for the requested chunk. Use the second value to request the following chunk.
     ///
     /// # Errors
     ///
-    /// What the server reports; open others then.
+    /// After an error, open new copies.
     pub async fn begin(&mut self) -> Result<(ChunkReader<'_>, NextChunk<'_>), PgError> {
         let next = NextChunk {
             behind: self.current.name.clone(),
@@ -120,11 +114,11 @@ impl SlotCopies {
         Ok((self.current.begin().await?, next))
     }
 
-    /// Goes on to the chunk that was asked for behind the one that was just read, if one was.
+    /// Switches to the prefetched chunk, if one was requested.
     ///
     /// # Errors
     ///
-    /// [`PgError::Protocol`] when it does not begin where the other one ended.
+    /// [`PgError::Protocol`] if that chunk starts after the end of the previous one.
     pub fn turn(&mut self) -> Result<(), PgError> {
         let reached = self.current.position();
         let Some(ahead) = self.ahead.as_mut().filter(|ahead| ahead.copy.is_requested) else {
@@ -141,29 +135,27 @@ impl SlotCopies {
     }
 }
 
-/// The chunk behind the one that is read.
+/// A handle for prefetching the chunk after the current one.
 #[derive(Debug)]
 pub struct NextChunk<'a> {
     behind: String,
-    /// Where the chunk that is read began.
+    /// The start of the current chunk.
     from: Lsn,
     ahead: &'a mut Option<Ahead>,
 }
 
 impl NextChunk<'_> {
-    /// Moves the other copy behind the chunk whose first rows have arrived, and returns where it
-    /// stands; `None` when there is no second copy to be had: it is not asked for again.
-    ///
-    /// # Errors
-    ///
-    /// What the server reports.
+    /// Recreates the second copy at the end of the current chunk, and returns its position. Call
+    /// this after the chunk's first rows have arrived. Returns `None` if the next chunk cannot be
+    /// prefetched. If the second copy could not be created, it is not tried again.
     pub async fn place(&mut self) -> Result<Option<Lsn>, PgError> {
         let Some(ahead) = self.ahead.as_mut() else {
             return Ok(None);
         };
         match ahead.place(&self.behind).await {
             Ok(position) if position > self.from => Ok(Some(position)),
-            // The server sends before it has collected: it would be the same chunk again.
+            // The server sent rows before advancing the copy, so a prefetch would read the same
+            // chunk again.
             Ok(_) => Ok(None),
             Err(SlotCopyError::Pg(error)) => Err(error),
             Err(reason) => {
@@ -174,11 +166,7 @@ impl NextChunk<'_> {
         }
     }
 
-    /// Asks for the chunk up to `upto` from where the copy was placed.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Requests the chunk from the second copy's position up to `upto`.
     pub async fn request(&mut self, upto: Lsn) -> Result<(), PgError> {
         match self.ahead.as_mut() {
             Some(ahead) => ahead.copy.request(upto).await,

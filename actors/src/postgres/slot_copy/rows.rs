@@ -10,21 +10,22 @@ use crate::postgres::{
     error::PgError,
 };
 
-/// Start of a binary COPY: signature, flags, length of an extension (none).
+/// The signature of a binary COPY. It is followed by the flags and the header extension length
+/// (zero).
 const SIGNATURE: &[u8; 11] = b"PGCOPY\n\xff\r\n\0";
-/// Bytes of signature, flags and extension length.
+/// Size of the signature, the flags and the extension length.
 const FILE_HEADER_BYTES: usize = 11 + 4 + 4;
-/// Bytes before the payload: number of columns, length and value of the LSN, length of the data.
+/// Size of the fields before the payload: column count, LSN length and value, and data length.
 const ROW_HEADER_BYTES: usize = 2 + 4 + 8 + 4;
-/// Number of columns that ends a binary COPY.
+/// The column count that marks the end of a binary COPY.
 const TRAILER: i16 = -1;
 
 /// One message of the output plugin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotRow<'a> {
-    /// Position of the change, as `wal_start` of a walsender.
+    /// The change's LSN, equal to a walsender's `wal_start`.
     pub lsn: Lsn,
-    /// The bytes of pgoutput.
+    /// The output plugin's message.
     pub payload: &'a [u8],
 }
 
@@ -36,12 +37,12 @@ pub struct Rows<'a> {
 }
 
 impl<'a> Rows<'a> {
-    /// Wraps complete, checked frames.
+    /// Wraps complete frames that have been validated.
     pub(super) const fn new(bytes: &'a [u8], has_header: bool) -> Self {
         Self { bytes, has_header }
     }
 
-    /// Returns how many bytes the rows take, headers included.
+    /// Returns the size of the rows in bytes, including headers.
     #[must_use]
     pub const fn byte_count(&self) -> usize {
         self.bytes.len()
@@ -53,7 +54,7 @@ impl<'a> Iterator for Rows<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            // The frames were checked by `scan`: nothing here fails.
+            // `scan` has validated the frames, so this cannot fail.
             let size = frame_bytes(self.bytes, FRAME_BYTES_MAX).ok()??;
             let (frame, rest) = self.bytes.split_at_checked(size)?;
             self.bytes = rest;
@@ -70,7 +71,7 @@ impl<'a> Iterator for Rows<'a> {
 
 enum Piece<'a> {
     Row(SlotRow<'a>),
-    /// The header alone, or the trailer.
+    /// A frame with only the file header, or the trailer.
     Nothing,
 }
 
@@ -88,15 +89,15 @@ fn piece(body: &[u8]) -> Option<Piece<'_>> {
 /// The complete rows at the front of the buffer.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
-    /// Their size.
+    /// Their total size.
     pub(super) bytes: usize,
-    /// Whether the first frame starts with the header of the file.
+    /// Whether the first frame starts with the file header.
     pub(super) is_header: bool,
-    /// Tag of the complete frame behind them, if it is no row.
+    /// The tag of the next complete frame, if it is not a row.
     pub(super) other: Option<u8>,
 }
 
-/// Finds the complete rows and checks them.
+/// Finds and validates the complete rows.
 pub(super) fn scan(inbound: &Inbound, is_first: bool) -> Result<Scan, PgError> {
     let unread = inbound.unread();
     let mut scan = Scan::default();
@@ -105,7 +106,7 @@ pub(super) fn scan(inbound: &Inbound, is_first: bool) -> Result<Scan, PgError> {
         let size = match frame_bytes(rest, inbound.frame_bytes_max()) {
             Ok(Some(size)) if size <= rest.len() => size,
             Ok(_) => return Ok(scan),
-            // What came before is handed out first; the next call meets the error again.
+            // Return the earlier rows first. The next call hits the error again.
             Err(_) if scan.bytes > 0 => return Ok(scan),
             Err(error) => return Err(error),
         };

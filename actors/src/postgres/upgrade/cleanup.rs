@@ -1,6 +1,8 @@
-//! Removes pgcapture's objects from a database that is no longer a replica, or no longer part of an upgrade.
+//! Removes pgcapture's objects from a database that is no longer a replica, or no longer part of an
+//! upgrade.
 //!
-//! The database may also be a source, or the replica of another log. Objects that those need stay.
+//! The database may also be a source, or the replica of another change log. Objects needed for
+//! those roles are kept.
 
 use std::time::Duration;
 
@@ -14,23 +16,23 @@ use crate::postgres::{
     quote_literal,
 };
 
-/// The tables of the first copy, the applier and dumps in schema `pgcapture`.
+/// The tables in the `pgcapture` schema that the initial copy, the applier and dumps use.
 const REPLICA_TABLES: &str = "'sources', 'copies', 'copied_pieces', 'conflicts', 'stale_tables', 'skips', 'hooks', 'source_catalog'";
 
-/// Time for the session of an applier that was stopped to end.
+/// How long to wait for a stopped applier's session to end.
 const APPLIER_END_MAX: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A running `pg_dump` holds our tables, and sessions queue behind a waiting `DROP`.
+/// A running `pg_dump` holds locks on our tables, and other sessions queue behind a waiting `DROP`.
 const LOCK_MAX: &str = "SET LOCAL lock_timeout = '2s'";
 
 impl Database {
-    /// Removes the position and the replication origin of a log whose applier was stopped, then calls
-    /// [`Self::remove_unused`].
+    /// Removes the position and the replication origin of a change log whose applier has been
+    /// stopped, then calls [`Self::remove_unused`].
     pub async fn remove_replica(&mut self, log: &str) -> Result<(), PgError> {
         let deadline = Instant::now() + APPLIER_END_MAX;
-        // An applier that keeps the lock serves another log.
+        // An applier that still holds the lock at the deadline serves another change log.
         while !self.try_applier_lock().await? && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
@@ -42,7 +44,7 @@ impl Database {
         let drop = format!("SELECT pg_replication_origin_drop({origin})");
         while self.exists(&has_origin).await? {
             match self.run(&drop).await {
-                // A session that ends releases its locks before its origin.
+                // An exiting session releases its locks before its origin.
                 Err(error) if error.has_sqlstate("55006") && Instant::now() < deadline => {
                     sleep(POLL_INTERVAL).await;
                 }
@@ -60,12 +62,14 @@ impl Database {
         }
     }
 
-    /// Tells whether a first copy was cut off. Its bookkeeping stays, so that the next copy may replace its tables.
+    /// Returns whether an initial copy was interrupted. Its progress tables are kept, so that the
+    /// next copy can replace the copied tables.
     pub async fn has_unfinished_copy(&mut self) -> Result<bool, PgError> {
         self.has_row("copies", "true").await
     }
 
-    /// Drops the tables of a replica unless a log is applied here, and schema `pgcapture` if it is empty then.
+    /// Drops the replica's bookkeeping tables, unless a change log is still applied here. Then
+    /// drops the `pgcapture` schema if it is empty.
     pub async fn remove_unused(&mut self) -> Result<(), PgError> {
         let schema = "SELECT oid FROM pg_namespace WHERE nspname = 'pgcapture' AND pg_has_role(nspowner, 'USAGE')";
         let tables = format!(
@@ -94,7 +98,8 @@ impl Database {
         Ok(())
     }
 
-    /// Removes the event triggers that record DDL, unless a publication other than `publication` sends their rows.
+    /// Removes the event triggers that record DDL, unless a publication other than `publication`
+    /// publishes their rows.
     pub async fn remove_ddl_capture(&mut self, publication: &str) -> Result<(), PgError> {
         let found = ddl::ddl_capture(&mut self.connection, publication).await?;
         if found.recorder == DdlRecorder::Triggers && !found.is_shared {

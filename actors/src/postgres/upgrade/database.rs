@@ -1,4 +1,5 @@
-//! A session in one database of an upgrade: how it runs DDL, and the steps that make the database a source or a replica.
+//! A session in one of the two databases of an upgrade. Runs DDL and the steps that turn the
+//! database into a source or a replica.
 
 use std::time::Duration;
 
@@ -15,14 +16,15 @@ use crate::postgres::{
     row::{first_column, first_flag, owned},
 };
 
-/// The relations of the application, as `c` in schema `n`: not PostgreSQL's, ours, or an extension's own.
+/// The application's relations, as `c` in schema `n`. Excludes those that belong to PostgreSQL,
+/// pgcapture or an extension.
 pub(super) const RELATIONS: &str = "pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
      AND n.nspname !~ '^(pg_.*|information_schema|pgcapture)$' \
      AND NOT EXISTS (SELECT FROM pg_depend d JOIN pg_extension e ON e.oid = d.refobjid \
          WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e' \
          AND c.oid <> ALL (coalesce(e.extconfig, '{}')))";
 
-/// The name of one of them.
+/// The qualified name of a relation from `RELATIONS`.
 pub(super) const NAME: &str = "format('%I.%I', n.nspname, c.relname)";
 
 /// The application's event triggers that fire with `session_replication_role = replica`.
@@ -30,44 +32,46 @@ pub(super) const FIRING_TRIGGERS: &str = "FROM pg_event_trigger WHERE evtenabled
      AND evtfoid NOT IN (SELECT f.oid FROM pg_proc f JOIN pg_namespace n ON n.oid = pronamespace \
          WHERE nspname = 'pgcapture')";
 
-/// How often a server is asked for what it tells nobody, while the application waits.
+/// Poll interval for server state that has no notification. It is short because the application is
+/// waiting.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// The two keys of the advisory lock of a switchover: "pgcu", and 1.
+/// The two keys of the switchover's advisory lock: "pgcu" and 1.
 const LOCK: &str = "1885823861, 1";
 
-/// The prefix of the logical message that marks how far a replica must be.
+/// Prefix of the logical message that marks the position a replica must reach.
 const MARK: &str = "pgcapture.switchover";
 
-/// Our DDL is not recorded, so it is not repeated on the other side. Commits reach the disk, and wait for standbys only
-/// where the application's do.
+/// Session settings. Our DDL is not recorded, so it is not replayed on the other database. Commits
+/// are flushed to disk, but wait for standbys only if the application's commits do.
 const SESSION: &str = "SET pgcapture.replaying = on; SET search_path = ''; SET jit = off; \
      SELECT set_config('synchronous_commit', 'local', false) WHERE current_setting('synchronous_commit') = 'off'";
 
-/// How long each attempt waits for a table, in milliseconds; the application waits behind it. The last is longer than
-/// the usual `deadlock_timeout`, after which autovacuum gives way.
+/// The lock timeout of each attempt, in milliseconds. The application queues behind the waiting
+/// request. The last one exceeds the default `deadlock_timeout`, after which autovacuum yields.
 const LOCK_WAITS: [u64; 5] = [50, 50, 200, 200, 1_500];
 
-/// A session in a database. Its calls wait without a limit: the caller has one.
+/// A session in one database. Its calls have no timeout, so the caller must apply one.
 #[derive(Debug)]
 pub struct Database {
     pub(super) connection: Connection,
     config: Config,
-    /// The role may set `session_replication_role`.
+    /// Whether the role may set `session_replication_role`.
     pub(super) is_replica_role: bool,
 }
 
-/// A materialized view that has rows in the source and could not be refreshed in the other database.
+/// A materialized view that is populated on the source but could not be refreshed in the other
+/// database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailedRefresh {
-    /// The view and the server's error.
+    /// The view's name and the server's error.
     pub text: String,
-    /// The view still has the rows of an earlier refresh, so queries of it work.
+    /// The view still has rows from an earlier refresh, so it can be queried.
     pub has_rows: bool,
 }
 
-/// Disables the application's event triggers for our own DDL, which they could reject or log. Both halves run in one
-/// transaction, so no other session sees the triggers disabled.
+/// Disables the application's event triggers, which could reject or log our own DDL. `begin` and
+/// `end` run in one transaction, so no other session sees the triggers disabled.
 #[derive(Debug)]
 pub(super) struct Mute {
     pub(super) begin: String,
@@ -81,11 +85,7 @@ impl Mute {
 }
 
 impl Database {
-    /// Connects without disturbing a switchover.
-    ///
-    /// # Errors
-    ///
-    /// Here and in all other calls: what the server refuses, or a lost connection.
+    /// Connects without interfering with a running switchover.
     pub async fn connect(config: &Config) -> Result<Self, PgError> {
         let config = config.clone().with_application_name("pgcapture/upgrade");
         let config = config.on_primary();
@@ -107,8 +107,9 @@ impl Database {
         })
     }
 
-    /// Connects as the one session that may fence and open the database, and ends the previous one: a node that was
-    /// frozen in a switchover wakes up without its connection.
+    /// Connects as the only session that may fence and unfence the database, and terminates the
+    /// previous one. A node that was frozen during a switchover thus resumes without its
+    /// connection.
     pub async fn take(config: &Config) -> Result<Self, PgError> {
         let mut database = Self::connect(config).await?;
         let take = format!(
@@ -124,7 +125,7 @@ impl Database {
         self.connection.query(sql).await.map(drop)
     }
 
-    /// Returns the first column of an answer.
+    /// Runs a query and returns its first column.
     pub(super) async fn column(&mut self, sql: &str) -> Result<Vec<String>, PgError> {
         let rows = self.connection.query(sql).await?;
         Ok(first_column(&rows))
@@ -136,13 +137,14 @@ impl Database {
         Ok(first_flag(&rows, 0))
     }
 
-    /// Looks into a table of the applier, which a database need not have.
+    /// Returns whether one of the applier's tables has a matching row. The table may not exist.
     pub(super) async fn has_row(&mut self, table: &str, condition: &str) -> Result<bool, PgError> {
         let rows = format!("SELECT FROM pgcapture.{table} WHERE {condition}");
         Ok(self.has_table(table).await? && self.exists(&rows).await?)
     }
 
-    /// Tells whether schema `pgcapture` has a table. `to_regclass` would fail for a role that may not use the schema.
+    /// Returns whether the `pgcapture` schema has a table. `to_regclass` would fail for a role that
+    /// may not use the schema.
     pub(super) async fn has_table(&mut self, table: &str) -> Result<bool, PgError> {
         self.exists(&format!(
             "SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace \
@@ -165,19 +167,19 @@ impl Database {
         })
     }
 
-    /// Runs DDL in one transaction, unnoticed by event triggers.
+    /// Runs DDL in one transaction without firing event triggers.
     pub(super) async fn run_ddl(&mut self, sql: &str) -> Result<(), PgError> {
         let muted = self.mute().await?.around(sql);
         self.run(&muted).await
     }
 
-    /// Runs the statements that a query returns, each in its own transaction: a session that holds one table and waits
-    /// for another can deadlock with the application.
+    /// Runs the statements that a query generates, each in its own transaction. A session that
+    /// locks one table and waits for another could deadlock with the application.
     pub(super) async fn alter_each(&mut self, statements: &str) -> Result<(), PgError> {
         self.alter_each_with("", statements).await
     }
 
-    /// As [`Self::alter_each`], with `SET LOCAL` statements for each transaction.
+    /// Like [`Self::alter_each`], with `SET LOCAL` statements for each transaction.
     pub(super) async fn alter_each_with(
         &mut self,
         settings: &str,
@@ -206,8 +208,9 @@ impl Database {
         Ok(())
     }
 
-    /// Creates schema `pgcapture` with the table of positions, then runs `sql`. The owner of the database may read
-    /// the tables afterwards, because `pg_dump` fails otherwise. DDL capture manages the grants of its own tables.
+    /// Creates the `pgcapture` schema with the position table, then runs `sql`. Grants the database
+    /// owner read access to the tables, because `pg_dump` fails without it. DDL capture manages the
+    /// grants of its own tables.
     pub(super) async fn create_own(&mut self, sql: &str) -> Result<(), PgError> {
         let grants = "SELECT 'GRANT USAGE ON SCHEMA pgcapture TO pg_database_owner;' FROM pg_namespace \
              WHERE nspname = 'pgcapture' AND pg_has_role(nspowner, 'USAGE') \
@@ -229,7 +232,8 @@ impl Database {
         created
     }
 
-    /// Refreshes the materialized views that have rows in the source, and returns those that fail.
+    /// Refreshes the materialized views that are populated on the source, and returns those that
+    /// fail.
     pub async fn refresh(&mut self, views: &Refreshes) -> Result<Vec<FailedRefresh>, PgError> {
         let mut failed = Vec::new();
         for view in &views.views {
@@ -247,7 +251,8 @@ impl Database {
                         has_rows: self.exists(&filled).await?,
                     });
                 }
-                // The views that read this one fail in their turn.
+                // Ignore a failure of an unpopulated view. The views that read it will fail and be
+                // reported.
                 Ok(()) | Err(PgError::Server(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -259,8 +264,9 @@ impl Database {
         Ok(failed)
     }
 
-    /// Gathers statistics where there are none, so that the application's first queries get good plans. Leaves out the
-    /// parents of foreign tables, whose servers may not answer. A table that fails is left to autovacuum.
+    /// Analyzes the tables that have no statistics, so that the application's first queries get
+    /// good plans. Skips the parents of foreign tables, whose servers may not respond. A table that
+    /// fails is left to autovacuum.
     pub async fn analyze(&mut self) -> Result<(), PgError> {
         let tables = format!(
             "WITH RECURSIVE remote (oid) AS (SELECT ftrelid FROM pg_foreign_table \
@@ -279,16 +285,16 @@ impl Database {
         Ok(())
     }
 
-    /// Commits a transaction that every replica gets. Whatever commits at the returned LSN or later comes after all
-    /// that was committed before, also asynchronously.
+    /// Commits a marker transaction that every replica receives. A commit at or after the returned
+    /// LSN follows all earlier commits, including asynchronous ones.
     pub async fn mark(&mut self) -> Result<Lsn, PgError> {
         let mark = format!("SELECT pg_logical_emit_message(true, '{MARK}', '')");
         let lsn = self.column(&mark).await?.concat().parse();
         lsn.map_err(|_| PgError::Protocol("a message without a position".to_owned()))
     }
 
-    /// Waits until a transaction was applied here that commits at a position of the log, or later, and no table
-    /// is being copied again.
+    /// Waits until this database has applied a transaction that committed at or after change log
+    /// position `at`, and no table is being copied again.
     pub async fn applied(&mut self, log: &str, at: Lsn) -> Result<Position, PgError> {
         loop {
             let applied = position::read(&mut self.connection, log).await?;
@@ -301,12 +307,13 @@ impl Database {
         }
     }
 
-    /// Says from where an applier goes on here.
+    /// Sets the position from which an applier resumes in this database.
     pub async fn follow_from(&mut self, log: &str, at: &Position) -> Result<(), PgError> {
         position::write(&mut self.connection, log, at).await
     }
 
-    /// Ends the applier that is still here, and takes its position away: a source must never get its own changes.
+    /// Terminates any remaining applier and deletes its position, because a source must never
+    /// receive its own changes.
     pub async fn stop_following(&mut self, log: &str) -> Result<(), PgError> {
         let is_it = format!("id = {}", quote_literal(log));
         if !self.has_row("sources", &is_it).await? {
@@ -325,15 +332,15 @@ impl Database {
         }
     }
 
-    /// Returns the session, for what is done between two databases.
+    /// Returns the connection, for operations that involve both databases.
     pub const fn connection(&mut self) -> &mut Connection {
         &mut self.connection
     }
 
-    /// Tells which history the server has.
+    /// Returns the server's identity and timeline history.
     pub async fn server(&mut self) -> Result<Server, PgError> {
         let look = catalog::look(&mut self.connection, "", "").await?;
-        // Also the proof that an agent will be let in.
+        // This also verifies that an agent will be able to connect.
         let mut walsender = Connection::connect(&self.config, Replication::Database).await?;
         Ok(Server {
             system_identifier: look.system_identifier,
@@ -345,14 +352,15 @@ impl Database {
         })
     }
 
-    /// Makes the slot behind everything that was applied, with all of that on disk. One that was made earlier and
-    /// advanced would fall back in a crash, and bring the applier's rows as new changes.
+    /// Flushes all applied changes to disk, then creates the slot after them. A slot that was
+    /// created earlier and then advanced could move back after a crash, and would deliver the
+    /// applier's rows as new changes.
     pub async fn create_slot(&mut self, slot: &str) -> Result<Lsn, PgError> {
         self.mark().await?;
         catalog::create_slot(&mut self.connection, slot).await
     }
 
-    /// Drops this database's slot of that name, if there is one.
+    /// Drops the slot if it exists and belongs to this database.
     pub async fn drop_slot(&mut self, slot: &str) -> Result<(), PgError> {
         let found = catalog::slot(&mut self.connection, slot).await?;
         if found.and_then(|slot| slot.database).as_deref() != Some(self.config.database()) {

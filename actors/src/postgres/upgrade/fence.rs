@@ -1,8 +1,9 @@
-//! Stops and allows the writes of the application.
+//! Fences and unfences a database against the application's writes.
 //!
-//! The fence is the database's `default_transaction_read_only`, by which drivers also find the one of several hosts
-//! that takes writes. That is only a default, and some drivers begin every transaction `READ WRITE`. So each table has
-//! a trigger that refuses statements while the database has the setting. Appliers fire no triggers.
+//! The fence is the database's `default_transaction_read_only` setting, which drivers also use to
+//! find the writable host among several. It is only a default, and some drivers begin every
+//! transaction as `READ WRITE`. Each table therefore also has a trigger that rejects writes while
+//! the setting is on. Appliers fire no triggers.
 
 use std::time::Duration;
 
@@ -12,30 +13,33 @@ use tokio::time::{Instant, sleep};
 use super::database::{Database, LOOK_EVERY, RELATIONS};
 use crate::postgres::{PgError, quote_ident, quote_literal};
 
-/// Time for transactions that have written to commit: whoever is cut off in a commit does not learn its outcome.
+/// Grace period for write transactions to commit. A client that is terminated during its commit
+/// does not learn the outcome.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// Time for the transactions of sessions that the role may not end.
+/// How long to wait for the transactions of sessions that the role may not terminate.
 const SUPERUSER_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Only a superuser may end the session of a superuser.
+/// Only a superuser may terminate a superuser's session.
 const MAY_END: &str = "(current_setting('is_superuser') = 'on' OR usesysid NOT IN (SELECT oid FROM pg_roles WHERE rolsuper))";
 
-/// Finds a row while the database is fenced.
+/// Returns a row if the database is fenced.
 pub(super) const FENCED: &str = "SELECT FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
      WHERE datname = current_database() AND setrole = 0 AND 'default_transaction_read_only=on' = ANY (setconfig)";
 
-/// The sessions of the application. A role that may not see the kind of a session tells a walsender by its slot.
+/// The application's sessions. Walsenders are recognized by their slot, because the role may not be
+/// able to see a session's backend type.
 const SESSIONS: &str = "FROM pg_stat_activity WHERE datname = current_database() AND usesysid IS NOT NULL \
      AND NOT (usename = session_user AND application_name ~ '^pgcapture') \
      AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid)";
 
-/// Sessions that are logging in: they may have read the settings, and not be in `pg_stat_activity` yet.
+/// Sessions that are logging in. They may already have read the settings without appearing in
+/// `pg_stat_activity`.
 const STARTING: &str = "FROM pg_locks JOIN pg_database d ON d.oid = objid WHERE datname = current_database() \
      AND classid = 'pg_database'::regclass AND locktype = 'object' AND mode = 'RowExclusiveLock' AND pid IS NOT NULL";
 
 impl Database {
-    /// Gives every table its trigger, which does nothing until the database is fenced.
+    /// Adds the fence trigger to every table. It does nothing until the database is fenced.
     pub async fn guard(&mut self) -> Result<(), PgError> {
         let function = format!(
             "CREATE OR REPLACE FUNCTION pgcapture.refuse_writes() RETURNS trigger LANGUAGE plpgsql \
@@ -44,8 +48,8 @@ impl Database {
              HINT = 'Connect to the one that pgcapture upgrade status names.'; END IF; RETURN NULL; END $$"
         );
         self.create_own(&function).await?;
-        // A statement fires the triggers of the table that it names, so partitions need their own. The tables of an
-        // extension need one if they are published.
+        // A statement fires only the triggers of the table that it names, so partitions need their
+        // own. An extension's tables need one if they are published.
         self.alter_each(&format!(
             "SELECT 'CREATE TRIGGER pgcapture_fence BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ' || oid::regclass \
              || ' EXECUTE FUNCTION pgcapture.refuse_writes()' FROM pg_class WHERE relkind IN ('r', 'p') \
@@ -73,12 +77,11 @@ impl Database {
             .await
     }
 
-    /// Tells whether the database is read only.
     pub async fn is_fenced(&mut self) -> Result<bool, PgError> {
         self.exists(FENCED).await
     }
 
-    /// Makes the database read only; on return no transaction of the application can commit a change any more.
+    /// Makes the database read-only. On return, no application transaction can commit a change.
     pub async fn fence(&mut self) -> Result<(), PgError> {
         let since = self
             .alter_database("SET default_transaction_read_only = on")
@@ -100,7 +103,8 @@ impl Database {
         }
     }
 
-    /// Lets the database take writes. Sessions that began behind the fence would stay read only, and are ended.
+    /// Makes the database writable. Terminates the sessions that started while it was fenced,
+    /// because they would stay read-only.
     pub async fn unfence(&mut self) -> Result<(), PgError> {
         let since = self
             .alter_database("RESET default_transaction_read_only")
@@ -108,7 +112,7 @@ impl Database {
         self.end_sessions(&since).await
     }
 
-    /// Returns since when new sessions have the setting.
+    /// Alters a database setting, and returns the time from which new sessions have it.
     async fn alter_database(&mut self, action: &str) -> Result<String, PgError> {
         let name = self.column("SELECT current_database()").await?.concat();
         self.run(&format!("ALTER DATABASE {} {action}", quote_ident(&name)))
@@ -116,7 +120,8 @@ impl Database {
         Ok(self.column("SELECT now()").await?.concat())
     }
 
-    /// Ends every session of the application that may have begun before a moment, and waits until they are gone.
+    /// Terminates every application session that may have started before `before`, and waits for
+    /// them to exit.
     async fn end_sessions(&mut self, before: &str) -> Result<(), PgError> {
         let starting = self.column(&format!("SELECT pid {STARTING}")).await?;
         self.until_gone(STARTING, &starting).await?;
@@ -129,8 +134,8 @@ impl Database {
         self.until_gone(SESSIONS, &ended).await
     }
 
-    /// Waits until the sessions that the role may not end have no snapshot and no writes: from then on the triggers
-    /// refuse their statements.
+    /// Waits until the sessions that the role may not terminate have no snapshot and no writes.
+    /// After that, the triggers reject their writes.
     async fn outwait_superusers(&mut self) -> Result<(), PgError> {
         let busy = format!(
             "SELECT format('process %s of superuser %I', pid, usename) {SESSIONS} AND NOT {MAY_END} \

@@ -1,4 +1,5 @@
-//! Compares and copies what `pg_dump` leaves out of a schema: roles, and the settings, owner and grants of the database.
+//! Compares and copies the objects that `pg_dump` omits from a schema: roles, and the database's
+//! settings, owner and grants.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -15,30 +16,31 @@ use crate::postgres::{
 
 const FACTS: &str = include_str!("globals.sql");
 
-/// Keeps password hashes and the values of settings out of the server's log, where the role may.
+/// Keeps password hashes and setting values out of the server log, if the role has the privilege.
 const UNLOGGED: &str = "DO $$ BEGIN SET LOCAL log_statement = none; SET LOCAL log_min_error_statement = panic; \
      SET LOCAL log_min_duration_statement = -1; SET LOCAL log_min_duration_sample = -1; \
      EXCEPTION WHEN insufficient_privilege THEN NULL; END $$";
 
-/// What to copy to the other database.
+/// Selects the global objects to copy to the other database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Globals {
-    /// The roles and memberships that its server lacks.
+    /// The roles and memberships that the other server lacks.
     pub roles: bool,
     /// The settings, owner and grants of the database.
     pub settings: bool,
 }
 
-/// The statements that copy [`Globals`], each with the name of what it copies. They hold secrets.
+/// The statements that copy [`Globals`], each with the name of the copied object. The statements
+/// contain secrets.
 #[derive(Clone, Default)]
 pub struct GlobalsScript {
     statements: Vec<(String, String)>,
-    /// Roles are created without their passwords, which the source's role may not read.
+    /// Roles are created without their passwords, because the source's role may not read them.
     pub lacks_passwords: bool,
 }
 
 impl GlobalsScript {
-    /// Returns the names of what is copied.
+    /// Returns the names of the copied objects.
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         self.statements.iter().map(|it| it.0.clone()).collect()
@@ -85,7 +87,8 @@ impl Database {
             .await
     }
 
-    /// The statements are written for a database of this name and major version.
+    /// Reads the global objects. Their statements target a database with this name and major
+    /// version.
     async fn facts(&mut self, database: &str, major: u32) -> Result<Vec<Fact>, PgError> {
         let passwords = match self.may_read_passwords().await? {
             true => "SELECT oid, rolpassword FROM pg_authid",
@@ -105,7 +108,7 @@ impl Database {
     }
 
     pub(super) async fn add_globals(&mut self, inventory: &mut Inventory) -> Result<(), PgError> {
-        // Our own role has a password for each server.
+        // Skip our own role's password, which is set separately for each server.
         let own = self.column("SELECT quote_ident(session_user)").await?;
         for fact in self.facts("", 0).await? {
             if fact.topic != Topic::Passwords || !own.contains(&fact.name) {
@@ -115,8 +118,8 @@ impl Database {
         Ok(())
     }
 
-    /// Returns the statements that copy from `source` what this database lacks. A role that exists here keeps its
-    /// attributes, password and settings.
+    /// Returns the statements that copy the missing global objects from `source`. A role that
+    /// already exists here keeps its attributes, password and settings.
     pub async fn globals_script(
         &mut self,
         source: &mut Self,
@@ -130,7 +133,8 @@ impl Database {
         let major = self.connection.server_version() / 10_000;
         let present = self.facts("", 0).await?.into_iter();
         let present: BTreeMap<_, _> = present.map(|it| ((it.topic, it.name), it.hash)).collect();
-        // A library that the server lacks would make every login fail.
+        // Skip the preload settings, because a library that the server lacks would make every login
+        // fail.
         let known = "SELECT lower(name) FROM pg_settings WHERE name !~ 'preload_libraries$' UNION SELECT 'role'";
         let known = self.column(known).await?;
         let is_known = |name: &String| name.contains('.') || known.contains(&name.to_lowercase());
@@ -157,11 +161,12 @@ impl Database {
         Ok(script)
     }
 
-    /// Runs a script in a transaction, which the caller ends with [`Self::end_transaction`] whatever the result.
+    /// Runs a script in a transaction. The caller must call [`Self::end_transaction`] regardless of
+    /// the result.
     ///
     /// # Errors
     ///
-    /// [`codes::NOT_COPIED`] when the server refuses a statement.
+    /// [`codes::NOT_COPIED`] if the server rejects a statement.
     pub async fn begin_globals(&mut self, script: &GlobalsScript) -> Result<(), PgError> {
         self.run(&format!("BEGIN; {UNLOGGED}")).await?;
         for (name, statement) in &script.statements {

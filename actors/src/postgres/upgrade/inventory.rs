@@ -1,4 +1,4 @@
-//! Reads what [`pgcapture_engine::upgrade`] judges. Changes nothing.
+//! Collects the inventory that [`pgcapture_engine::upgrade`] evaluates, without changing anything.
 
 use pgcapture_engine::upgrade::{Inventory, Topic};
 
@@ -22,25 +22,27 @@ const OFFERED: &str = "SELECT 'type ' || typname FROM pg_type WHERE typnamespace
 const OFFERED_EXTENSIONS: &str =
     "SELECT name, coalesce(installed_version, default_version) FROM pg_available_extensions";
 
-/// Columns come and go with the majors: as JSON a missing one is NULL.
+/// The columns differ between major versions. Reading the row as JSON makes a missing column NULL.
 const LOCALE: &str = "SELECT v.* FROM pg_database d, to_jsonb(d) j, LATERAL (VALUES \
      ('collation', coalesce(j->>'datlocale', j->>'daticulocale', j->>'datcollate')), ('ctype', j->>'datctype'), \
      ('provider', coalesce(j->>'datlocprovider', 'c')), ('version', j->>'datcollversion')) v (name, value) \
      WHERE datname = current_database() AND value IS NOT NULL";
 
-/// Settings of the server that change the results of queries. Values of the database or our role hide the server's.
+/// Server settings that affect query results. A value set for the database or our role hides the
+/// server's value.
 const SERVER_SETTINGS: &str = "SELECT name, reset_val FROM pg_settings WHERE name IN ('TimeZone', 'DateStyle', \
      'IntervalStyle', 'bytea_output', 'default_text_search_config', 'lc_monetary', 'lc_numeric', 'lc_time', \
      'max_prepared_transactions') AND source IN ('default', 'configuration file', 'command line', 'environment variable') \
      UNION SELECT 'default tablespace', spcname FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace \
      WHERE datname = current_database()";
 
-/// A table in which an inherited column follows one of its own.
+/// Matches a table in which an inherited column comes after a local column.
 const REORDERED: &str = "relkind = 'r' AND NOT relispartition AND (\
      SELECT max(attnum) FILTER (WHERE attinhcount > 0) > min(attnum) FILTER (WHERE attinhcount = 0) \
      FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped)";
 
-/// `pg_dump` leaves out the options that its role may not see. The condition is that of the view.
+/// User mappings whose options the role cannot see, which `pg_dump` omits. The condition is copied
+/// from the `pg_user_mappings` view.
 const HIDDEN_MAPPINGS: &str = "SELECT format('for %I server %I', usename, m.srvname) FROM pg_user_mappings m \
      JOIN pg_foreign_server s ON s.oid = srvid WHERE current_setting('is_superuser') = 'off' AND NOT CASE umuser \
      WHEN 0 THEN pg_has_role(srvowner, 'USAGE') \
@@ -74,7 +76,7 @@ pub(super) fn generated_identities(publication: &str) -> String {
     )
 }
 
-/// Returns the questions for data that is not in the stream.
+/// Returns the queries that find data missing from the change stream.
 pub(super) fn left_behind(version: u32, publication: &str) -> [(Topic, String); 3] {
     let uncaptured = uncaptured(publication);
     let publication = quote_literal(publication);
@@ -96,7 +98,8 @@ pub(super) fn left_behind(version: u32, publication: &str) -> [(Topic, String); 
     ]
 }
 
-/// Returns the questions about a database that is, or would be, captured through this slot and publication.
+/// Returns the inventory queries for a database that is, or would be, captured through this slot
+/// and publication.
 fn questions(slot: &str, publication: &str) -> Vec<(Topic, String)> {
     let relations = |condition| format!("SELECT {NAME} FROM {RELATIONS} WHERE {condition}");
     let columns = format!("{RELATIONS} JOIN pg_attribute ON attrelid = c.oid AND attnum > 0");
@@ -153,7 +156,7 @@ fn questions(slot: &str, publication: &str) -> Vec<(Topic, String)> {
 }
 
 impl Database {
-    /// Asks questions whose rows are a name, and a value where there is one.
+    /// Runs queries whose rows consist of a name and an optional value.
     pub(super) async fn ask(
         &mut self,
         questions: impl IntoIterator<Item = (Topic, String)>,

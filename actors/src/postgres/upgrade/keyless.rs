@@ -1,4 +1,4 @@
-//! Gives tables without a key `REPLICA IDENTITY FULL` for the time of an upgrade.
+//! Sets `REPLICA IDENTITY FULL` on tables without a key for the duration of an upgrade.
 //!
 //! Each database lists these tables with their former setting in `pgcapture.upgrade_identities`.
 
@@ -10,11 +10,11 @@ use crate::postgres::{PgError, catalog, quote_literal, row::owned};
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.upgrade_identities \
      (relation regclass PRIMARY KEY, former text NOT NULL)";
 
-/// The listed tables that still have the identity that we gave them.
+/// The listed tables that still have `REPLICA IDENTITY FULL`.
 const LISTED: &str =
     "pgcapture.upgrade_identities JOIN pg_class c ON c.oid = relation AND relreplident = 'f'";
 
-/// Other replicas of the source must get the statement too.
+/// Enables DDL capture, because the source's other replicas must also receive the statement.
 const RECORDED: &str = "SET LOCAL pgcapture.replaying = off;";
 
 /// A table and its replica identity before the upgrade.
@@ -30,7 +30,8 @@ fn regclasses(tables: impl Iterator<Item = String>) -> String {
 }
 
 impl Database {
-    /// Returns the tables that a source wants, and would capture if they had `REPLICA IDENTITY FULL`.
+    /// Returns the tables that a source selects, and would capture if they had
+    /// `REPLICA IDENTITY FULL`.
     pub async fn keyless_tables(
         &mut self,
         publication: &str,
@@ -42,7 +43,7 @@ impl Database {
         };
         let missing = plan.coverage.missing.iter();
         let keyless = missing.filter(|it| it.why == Why::NoIdentity);
-        // 18 would refuse UPDATE on a table with a generated column that is not published.
+        // PostgreSQL 18 would reject UPDATE on a table with an unpublished generated column.
         let unusable = match (self.connection.server_version(), plan.publication.generated) {
             (..180_000, _) => "false",
             (_, true) => "attgenerated = 'v'",
@@ -57,7 +58,7 @@ impl Database {
         .await
     }
 
-    /// Sets `REPLICA IDENTITY FULL`, after listing the tables.
+    /// Records the tables' current identities, then sets `REPLICA IDENTITY FULL`.
     pub async fn set_full_identity(&mut self, tables: &[String]) -> Result<(), PgError> {
         let tables = regclasses(tables.iter().cloned());
         let tables = format!("FROM pg_class WHERE oid = ANY ({tables}) AND relreplident <> 'f'");
@@ -72,7 +73,7 @@ impl Database {
         self.alter_each_with(RECORDED, &alter).await
     }
 
-    /// Returns the listed tables.
+    /// Returns the listed tables with their former identities.
     pub async fn former_identities(&mut self) -> Result<Vec<FormerIdentity>, PgError> {
         if !self.has_table("upgrade_identities").await? {
             return Ok(Vec::new());
@@ -87,7 +88,7 @@ impl Database {
         Ok(identities.collect())
     }
 
-    /// Lists here the tables that the other database lists.
+    /// Copies the other database's list of former identities into this one.
     pub async fn remember_identities(
         &mut self,
         identities: &[FormerIdentity],
@@ -107,8 +108,9 @@ impl Database {
         .await
     }
 
-    /// Restores the listed identities. A table that has no key then leaves `publication` in the same transaction,
-    /// because PostgreSQL would refuse its UPDATEs. Returns the tables that keep `FULL` for another publication.
+    /// Restores the listed identities. A table that then has no key is removed from `publication`
+    /// in the same transaction, because PostgreSQL would reject UPDATEs on it. Returns the tables
+    /// that keep `FULL` because of another publication.
     pub async fn restore_identities(&mut self, publication: &str) -> Result<Vec<String>, PgError> {
         if !self.has_table("upgrade_identities").await? {
             return Ok(Vec::new());

@@ -1,10 +1,10 @@
-//! The console of a PgBouncer, which holds the queries of a pool while the database behind it changes.
+//! A client for PgBouncer's admin console, used to pause a pool while its database is switched.
 
 use pgcapture_engine::codes::upgrade as codes;
 
 use crate::postgres::{Config, Connection, PgError, Replication, quote_ident, row::text};
 
-/// A session at the console, for one pool.
+/// An admin console session for one pool.
 #[derive(Debug)]
 pub struct PgBouncer {
     console: Connection,
@@ -12,11 +12,7 @@ pub struct PgBouncer {
 }
 
 impl PgBouncer {
-    /// Connects; the database of the address names the pool.
-    ///
-    /// # Errors
-    ///
-    /// Here and in all other calls: what PgBouncer refuses, or a lost connection.
+    /// Connects to the console. The database in `config` names the pool.
     pub async fn connect(config: &Config) -> Result<Self, PgError> {
         let mut console = config.clone();
         console.is_console = true;
@@ -28,7 +24,7 @@ impl PgBouncer {
         })
     }
 
-    /// Returns where the pool leads: `host:port/database`.
+    /// Returns the pool's target as `host:port/database`.
     pub async fn leads_to(&mut self) -> Result<String, PgError> {
         let rows = self.console.query("SHOW DATABASES").await;
         let rows = rows.map_err(of_pooler)?;
@@ -40,13 +36,13 @@ impl PgBouncer {
         Ok(format!("{host}:{port}/{database}"))
     }
 
-    /// Holds new queries, and waits until the pool has no connection to its server.
+    /// Queues new queries, and waits until the pool has no server connections.
     pub async fn pause(&mut self) -> Result<(), PgError> {
         self.run(&format!("PAUSE {}", quote_ident(&self.pool)))
             .await
     }
 
-    /// Has it read its file, after which the pool must lead elsewhere than `before`.
+    /// Reloads PgBouncer's configuration, and fails if the pool's target is still `before`.
     pub async fn redirect(&mut self, before: &str) -> Result<(), PgError> {
         self.run("RELOAD").await?;
         if self.leads_to().await? != before {
@@ -56,11 +52,11 @@ impl PgBouncer {
         Err(PgError::check(&codes::POOLER, what))
     }
 
-    /// Lets the queries go on, if they are held.
+    /// Resumes the pool if it is paused.
     pub async fn resume(&mut self) -> Result<(), PgError> {
         let resume = format!("RESUME {}", quote_ident(&self.pool));
         match self.console.query(&resume).await {
-            // All its errors have one code.
+            // PgBouncer uses one SQLSTATE for all errors, so match the message.
             Err(PgError::Server(error)) if error.message.ends_with("is not paused") => Ok(()),
             answer => answer.map(drop).map_err(of_pooler),
         }
@@ -72,7 +68,7 @@ impl PgBouncer {
     }
 }
 
-/// What to do about a refusal of PostgreSQL would mislead here.
+/// Reclassifies a server error, because the advice for PostgreSQL errors would mislead here.
 fn of_pooler(error: PgError) -> PgError {
     match error.server_error() {
         Some(said) => PgError::check(&codes::POOLER, format!("PgBouncer: {}", said.message)),

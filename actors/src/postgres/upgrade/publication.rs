@@ -1,4 +1,4 @@
-//! Makes the other database of an upgrade capture the same as the source.
+//! Sets up the other database of an upgrade to capture the same data as the source.
 
 use pgcapture_engine::upgrade::Inventory;
 
@@ -13,10 +13,10 @@ use crate::postgres::{
     row::{first_column, first_flag},
 };
 
-/// What a source captures, and what it leaves out.
+/// Describes the data that a source captures and the data that it omits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capture {
-    /// Creates its publication.
+    /// The statement that recreates the source's publication.
     statement: String,
     has_generated: bool,
     has_ddl: bool,
@@ -24,7 +24,7 @@ pub struct Capture {
 }
 
 impl Database {
-    /// Reads what a publication captures.
+    /// Reads a publication's capture settings.
     pub async fn capture(&mut self, publication: &str) -> Result<Capture, PgError> {
         let version = self.connection.server_version();
         let sql = publication_sql(version, publication);
@@ -38,7 +38,8 @@ impl Database {
         })
     }
 
-    /// Creates everything but the slot, so that the same is captured here; returns the OID of the publication.
+    /// Creates everything except the slot that is needed to capture the same data here. Returns the
+    /// publication's OID.
     pub async fn publish(&mut self, publication: &str, capture: &Capture) -> Result<u32, PgError> {
         let recorded = ddl::ddl_capture(&mut self.connection, publication).await?;
         if capture.has_ddl && recorded.recorder == DdlRecorder::Nobody {
@@ -49,8 +50,9 @@ impl Database {
         if self.capture(publication).await?.statement != capture.statement {
             sql = format!("DROP PUBLICATION IF EXISTS {name}; {};", capture.statement);
         }
-        // 18 refuses UPDATE and DELETE when a replica identity has a generated column that is not published. That
-        // holds for the applier too, so this belongs in the same transaction.
+        // PostgreSQL 18 rejects UPDATE and DELETE if a replica identity has an unpublished
+        // generated column. This also affects the applier, so change the setting in the same
+        // transaction.
         if self.connection.server_version() >= 180_000 {
             let block = format!(
                 "BEGIN IF {} OR EXISTS ({}) THEN \
@@ -66,14 +68,15 @@ impl Database {
         identity.publication.ok_or_else(missing)
     }
 
-    /// Drops a publication, if it is there.
+    /// Drops a publication if it exists.
     pub async fn unpublish(&mut self, publication: &str) -> Result<(), PgError> {
         let drop = format!("DROP PUBLICATION IF EXISTS {}", quote_ident(publication));
         self.run_ddl(&drop).await
     }
 }
 
-/// Asks for the statement that recreates a publication on any major version, and whether it has generated columns.
+/// Returns a query for the statement that recreates a publication on any major version, and for
+/// whether it publishes generated columns.
 fn publication_sql(version: u32, publication: &str) -> String {
     let (filters, schemas) = match version {
         ..150_000 => ("NULL", "NULL"),

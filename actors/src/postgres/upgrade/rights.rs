@@ -1,4 +1,5 @@
-//! Finds, before anything is copied, the steps of a switchover that a role would not be allowed to take.
+//! Checks, before anything is copied, that the role has the privileges for every step of a
+//! switchover.
 
 use super::database::{Database, FIRING_TRIGGERS, NAME, RELATIONS};
 use crate::postgres::{PgError, quote_literal};
@@ -6,7 +7,8 @@ use crate::postgres::{PgError, quote_literal};
 const BYPASSES: &str =
     "EXISTS (SELECT FROM pg_roles WHERE rolname = current_user AND (rolsuper OR rolbypassrls))";
 
-/// Returns a query for what the role lacks in a database. Each database takes both parts in turn, so both need all.
+/// Returns a query for the privileges that the role lacks in a database. Each database acts as both
+/// source and replica in turn, so both need all of them.
 pub(super) fn missing_rights(publication: &str) -> String {
     format!(
         "SELECT 'CREATE on schema pgcapture' FROM pg_namespace WHERE nspname = 'pgcapture' \
@@ -31,12 +33,13 @@ pub(super) fn missing_rights(publication: &str) -> String {
     )
 }
 
-/// Something that the other database must be able to do if the source uses it.
+/// A capability that the other database must have if the source uses it.
 struct Need {
     action: &'static str,
-    /// Finds a row in the source if it does.
+    /// A query that returns a row if the source uses the capability.
     used: String,
-    /// Fails in the other database if it cannot. Managed services have their own rules, so only trying tells.
+    /// A statement that fails in the other database if it lacks the capability. Managed services
+    /// have their own rules, so trying is the only reliable test.
     probe: String,
 }
 
@@ -90,7 +93,8 @@ fn needs(publication: &str, source_version: u32) -> Vec<Need> {
 }
 
 impl Database {
-    /// Returns what this database cannot do although the source needs it, each with the server's error.
+    /// Returns the capabilities that the source needs and this database lacks, each with the
+    /// server's error.
     pub async fn unmet_needs(
         &mut self,
         source: &mut Self,

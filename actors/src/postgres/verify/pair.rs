@@ -1,6 +1,7 @@
-//! Source and replica in snapshots of one position: compares a table, or repairs it.
+//! Compares or repairs tables, using snapshots of the source and the replica at the same position.
 //!
-//! Each table has a savepoint. Its rollback gives the table's lock back, and lets the others go on after an error.
+//! Each table uses a savepoint. Rolling back to it releases the table's lock, and lets the
+//! remaining tables proceed after an error.
 
 use std::collections::BTreeSet;
 
@@ -33,18 +34,19 @@ use crate::postgres::{
 const BEGIN: &str = "SAVEPOINT one_table";
 const UNDO: &str = "ROLLBACK TO one_table; RELEASE one_table";
 
-/// No such table, schema or column; no lock in time; a deadlock.
+/// SQLSTATEs that indicate concurrent DDL: undefined table, schema or column, lock timeout, and
+/// deadlock.
 const OF_ALTERED: [&str; 5] = ["42P01", "3F000", "42703", "55P03", "40P01"];
 
-/// Rows are sent on in pieces of this size.
+/// Rows are forwarded in batches of this size.
 const SEND_BYTES: usize = 256 << 10;
 
-/// The server is ready for the rows of a COPY.
+/// Tag of `CopyInResponse`: the server is ready for rows.
 const TAKES_ROWS: u8 = b'G';
 
 /// Why the work on a table ended early.
 enum Stop {
-    /// It is not what the snapshot saw any more.
+    /// The table has been altered since the snapshot.
     Altered,
     Problem(String),
     Failed(CopyError),
@@ -73,32 +75,33 @@ impl Stop {
     }
 }
 
-/// How a table compared.
+/// The result of comparing a table.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) table: Table,
     pub(crate) report: TableReport,
     /// The ranges that differ.
     pub(crate) ranges: BTreeSet<i64>,
-    /// It can be compared in a newer snapshot.
+    /// The table was altered concurrently, so the comparison can be retried in a newer snapshot.
     pub(crate) is_altered: bool,
 }
 
-/// Both sides at one position.
+/// Sessions on the source and the replica at the same position.
 #[derive(Debug)]
 pub(crate) struct Pair {
     source: Side,
     replica: Side,
     at: Lsn,
     hash: Hash,
-    /// The source's hooks on the replica. Empty before a repair, because a comparison rolls back whatever it does.
+    /// The source's triggers and rules on the replica. Empty until a repair starts, because a
+    /// comparison is always rolled back.
     muting: Muting,
     /// False during a repair of a replica that lacks the source's owners.
     has_owners: bool,
 }
 
 impl Pair {
-    /// Takes two sessions whose snapshots have the transactions before `at`.
+    /// Both sessions' snapshots must contain the transactions committed before `at`.
     pub(crate) async fn new(source: Side, replica: Side, at: Lsn) -> Result<Self, CopyError> {
         let mut pair = Self {
             source,
@@ -122,7 +125,7 @@ impl Pair {
         Ok(Table::all(&rows))
     }
 
-    /// Reports the tables that `wish` asks for and the publication does not hold.
+    /// Reports the tables that `wish` selects but the publication does not include.
     pub(crate) async fn uncaptured(
         &mut self,
         publication: &str,
@@ -140,8 +143,8 @@ impl Pair {
             .collect())
     }
 
-    /// Compares the definitions of some tables, or the whole schemas for `None`. The inner error is one that a
-    /// concurrent change of the schema can cause.
+    /// Compares the definitions of `tables`, or the whole schemas if it is `None`. The inner error
+    /// is one that a concurrent schema change can cause.
     pub(crate) async fn compare_schemas(
         mut self,
         tables: Option<&[TableName]>,
@@ -166,7 +169,7 @@ impl Pair {
         );
         let source = source.map_err(self.source.failed(doing))?;
         let replica = replica.map_err(self.replica.failed(doing))?;
-        // Releases the locks that reading has taken.
+        // Release the locks taken while reading.
         self.source.commit().await?;
         self.replica.commit().await?;
         let found = schema::compare(&source, &replica, &mut self.replica.connection).await;
@@ -174,7 +177,7 @@ impl Pair {
         Ok(SchemaDifference::classify(&found, tables))
     }
 
-    /// Asks both at once, and reads both answers whatever they are.
+    /// Queries both sides concurrently, and reads both responses even if one fails.
     async fn ask(
         &mut self,
         source: &str,
@@ -188,7 +191,6 @@ impl Pair {
         Ok((both.0?, both.1?))
     }
 
-    /// Compares a table.
     pub(crate) async fn compare(&mut self, table: Table) -> Result<Outcome, CopyError> {
         let mut report = TableReport::new(table.name.clone(), self.at);
         let compared = self.differing(&table, &mut report).await;
@@ -238,7 +240,8 @@ impl Pair {
         Ok(ranges)
     }
 
-    /// Begins the savepoint, and locks the table on source and replica. `inserts` says that rows will be written.
+    /// Sets the savepoint and locks the table on both sides. `inserts` is true if rows will be
+    /// written.
     async fn lock<'a>(
         &mut self,
         table: &'a Table,
@@ -286,8 +289,9 @@ impl Pair {
         Ok(Merge::default())
     }
 
-    /// Makes the replica's transaction one that writes as an applier does. The lock on the position of log `id` fails
-    /// if that has moved since the snapshot, and keeps any applier from committing, also one on another node.
+    /// Configures the replica's transaction to write as an applier does, and locks the position row
+    /// of change log `id`. The lock fails if the position has advanced since the snapshot. It also
+    /// blocks every applier's commit, including on other nodes.
     pub(crate) async fn begin_repair(
         &mut self,
         id: &str,
@@ -306,7 +310,8 @@ impl Pair {
         Ok(())
     }
 
-    /// Gives the replica the source's rows in some ranges of a table; else says why it has left them as they are.
+    /// Replaces the replica's rows in `ranges` with the source's. Returns the reason if the rows
+    /// were left unchanged.
     pub(crate) async fn repair(
         &mut self,
         table: &Table,
@@ -325,11 +330,12 @@ impl Pair {
         self.replica.commit().await
     }
 
-    /// Deletes every wrong row before it inserts the first right one: a wrong one may hold its unique value.
+    /// Deletes all mismatched rows before inserting any, because a mismatched row may hold a unique
+    /// value that a correct row needs.
     async fn replace(&mut self, table: &Table, ranges: &BTreeSet<i64>) -> Result<(), Stop> {
         let relations = self.lock(table, true).await?;
         let [source, replica] = &relations;
-        // Before the cursor is opened: a trigger of a table that is in use cannot be disabled.
+        // Disable triggers before opening the cursor, because that fails once the table is in use.
         let mut muting = self.muting.clone();
         let mut mute = muting.before_write(&table.name.schema, &table.name.table);
         if replica.guard.is_some() {
@@ -374,7 +380,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Inserts some of the source's rows into the replica. `rows` is the text after FROM that selects them.
+    /// Inserts source rows into the replica. `rows` is the SQL after `FROM` that selects them.
     async fn insert(
         &mut self,
         table: &Table,
@@ -398,11 +404,11 @@ impl Pair {
         Ok(())
     }
 
-    /// Passes the rows of one COPY to another.
+    /// Pipes the rows of one COPY into another.
     async fn bring(&mut self, read: &str, write: &str) -> Result<(), Stop> {
         let writing = self.replica.failed("insert rows");
         let failed = self.source.failed("read rows");
-        // The replica's session is in the middle of its COPY then, and of no more use.
+        // A read error is fatal, because it leaves the replica's session in the middle of a COPY.
         let reading = |error| Stop::Failed(failed(error));
         let wire = &mut self.replica.connection.wire;
         wire.send_query(write).await.map_err(&writing)?;

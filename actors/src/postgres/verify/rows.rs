@@ -1,4 +1,5 @@
-//! The rows that differ, one after another. The servers sort; only a page of each is held here.
+//! Streams the rows that differ by merging two cursors. The servers sort the rows, and only one
+//! page per side is held in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,13 +12,13 @@ use crate::postgres::{
     row::{Row, owned, parsed},
 };
 
-/// Rows that are fetched, deleted or copied by one statement.
+/// Rows fetched, deleted or copied per statement.
 const PAGE_ROWS: usize = 5_000;
 
-/// The cursor on each side.
+/// The cursor's name on both sides.
 pub(super) const CURSOR: &str = "pgcapture_rows";
 
-/// A row of one side.
+/// The hash, physical location and key of a row on one side.
 #[derive(Debug)]
 pub(super) struct Located {
     hash: RowHash,
@@ -41,7 +42,7 @@ impl Located {
     }
 }
 
-/// A row that is wrong, as each side has it.
+/// A mismatched row, with its version on each side.
 #[derive(Debug)]
 pub(super) struct Wrong {
     pub(super) difference: Difference,
@@ -72,7 +73,7 @@ impl Page {
     }
 }
 
-/// One walk over the cursors of both sides.
+/// One merge pass over the cursors of both sides.
 #[derive(Debug, Default)]
 pub(super) struct Merge {
     source: Page,
@@ -80,7 +81,7 @@ pub(super) struct Merge {
 }
 
 impl Merge {
-    /// Returns the next rows that are wrong; `None` after the last.
+    /// Returns the next mismatched rows, or `None` at the end.
     pub(super) async fn next(
         &mut self,
         source: &mut Side,
@@ -88,7 +89,7 @@ impl Merge {
     ) -> Result<Option<Vec<Wrong>>, CopyError> {
         let mut wrong = Vec::new();
         while wrong.len() < PAGE_ROWS {
-            // Not `try_join`: a session whose answer is left unread cannot be used again.
+            // Avoid `try_join`: a session with an unread response cannot be used again.
             let first = tokio::join!(self.source.peek(source), self.replica.peek(replica));
             let difference = match (first.0?, first.1?) {
                 (None, None) => break,

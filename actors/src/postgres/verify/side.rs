@@ -1,4 +1,5 @@
-//! A session on the source or on the replica, in which equal values have equal text.
+//! A verification session on the source or the replica, configured so that equal values have equal
+//! text.
 
 use pgcapture_engine::checkpoint::Checkpoint;
 
@@ -9,14 +10,15 @@ use crate::postgres::{
     row::Row,
 };
 
-/// What decides the text of a value, or how it is read, beside what every login sets.
+/// Pins the settings that affect how values are printed or parsed, beyond those set at login.
 const CANONICAL: &str = "SET timezone = 'UTC'; SET lc_monetary = 'C'; SET search_path = ''; \
      SET quote_all_identifiers = off; SET xmloption = content; SET array_nulls = on";
 
-/// A table that is locked for longer is being altered: it is compared in a later pass.
+/// Lock timeout. A table that is locked for longer is assumed to be under DDL, and is compared in a
+/// later pass.
 const LOCK_MAX: &str = "30s";
 
-/// One of the two databases.
+/// A session on one of the two databases.
 #[derive(Debug)]
 pub(crate) struct Side {
     pub(super) connection: Connection,
@@ -24,7 +26,7 @@ pub(crate) struct Side {
 }
 
 impl Side {
-    /// Joins a snapshot of the source; `parallel` processes may scan a table.
+    /// Joins a snapshot of the source. Up to `parallel` processes may scan a table.
     pub(crate) async fn source(
         config: &Config,
         snapshot: &Snapshot,
@@ -33,7 +35,6 @@ impl Side {
         Self::prepare(snapshot.join(config).await?, true, parallel).await
     }
 
-    /// Connects to the replica.
     pub(crate) async fn replica(config: &Config, parallel: u32) -> Result<Self, CopyError> {
         let connected = Connection::connect(&config.clone().on_primary(), Replication::Off).await;
         let connection = connected.map_err(failed(false, "connect"))?;
@@ -49,7 +50,8 @@ impl Side {
             connection,
             is_source,
         };
-        // The planner takes every hash for a group of its own, and would sort the table for them.
+        // Disable sorting: the planner assumes one group per hash value, and would sort the table
+        // to group it.
         let sql = format!(
             "SET application_name = 'pgcapture/verify'; {CANONICAL}; SET row_security = off; \
              SET client_min_messages = error; SET lock_timeout = '{LOCK_MAX}'; SET jit = off; \
@@ -63,7 +65,7 @@ impl Side {
         Ok(side)
     }
 
-    /// Begins a new snapshot on the replica, and returns the position of log `id` in it.
+    /// Takes a new snapshot on the replica, and returns the position of change log `id` in it.
     pub(crate) async fn snapshot(&mut self, id: &str) -> Result<Option<Checkpoint>, CopyError> {
         let doing = "read its position";
         self.ask(doing, "BEGIN ISOLATION LEVEL REPEATABLE READ")
@@ -73,9 +75,9 @@ impl Side {
         Ok(position.map(|position| position.checkpoint))
     }
 
-    /// Tells whether, in the replica's snapshot, a table waits to be copied again.
+    /// Returns whether any table is due to be copied again, as of the replica's snapshot.
     pub(crate) async fn has_stale_tables(&mut self) -> Result<bool, CopyError> {
-        // The list is made by the first applier, a moment after the copy.
+        // The table may not exist yet. The first applier creates it shortly after the initial copy.
         for sql in [
             "SELECT 1 WHERE to_regclass('pgcapture.stale_tables') IS NOT NULL",
             "SELECT 1 FROM pgcapture.stale_tables WHERE is_due LIMIT 1",
@@ -87,7 +89,6 @@ impl Side {
         Ok(true)
     }
 
-    /// Ends the transaction.
     pub(crate) async fn commit(&mut self) -> Result<(), CopyError> {
         self.ask("commit", "COMMIT").await.map(drop)
     }
@@ -105,7 +106,7 @@ impl Side {
         failed(self.is_source, doing)
     }
 
-    /// Makes the error of an answer that is not what was asked for.
+    /// Builds the error for an unexpected query result.
     pub(super) fn malformed(&self) -> CopyError {
         self.failed("read hashes")(PgError::Protocol("a row that holds no hash".to_owned()))
     }

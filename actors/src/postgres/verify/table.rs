@@ -1,7 +1,8 @@
-//! What is compared of a table, and how its rows are hashed.
+//! Defines the columns and rows of a table to compare, and how rows are hashed.
 //!
-//! A table is what the publication names, with the columns and rows that are published: partitions may be cut
-//! differently on the replica. Rows are hashed as text, since binary forms hold OIDs of their own database.
+//! The unit of comparison is the relation that the publication names, with its published columns
+//! and rows, because the replica may be partitioned differently. Rows are hashed as text, because
+//! binary formats contain database-specific OIDs.
 
 use std::collections::BTreeSet;
 
@@ -18,19 +19,20 @@ use crate::postgres::{
 /// First version with row filters and column lists.
 const FILTERS_SINCE: u32 = 150_000;
 
-/// Characters of a key that are shown.
+/// Maximum number of characters of a key to report.
 const KEY_CHARS_MAX: u32 = 200;
 
-/// Where two servers answer this alike, [`Hash::Native`] means the same on both.
+/// If two servers return the same result for this query, [`Hash::Native`] is comparable between
+/// them.
 pub(super) const HASH_PROBE: &str = "SELECT current_setting('server_encoding'), \
      hashtextextended('the same on both sides?' COLLATE \"C\", 0)";
 
-/// A hash function of 64 bits.
+/// A 64-bit hash function.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Hash {
-    /// That of hash partitioning: fast, and bound to encoding and byte order.
+    /// The hash used for hash partitioning. It is fast, but depends on encoding and byte order.
     Native,
-    /// SHA-256 of UTF-8. Not MD5, which servers in FIPS mode refuse.
+    /// SHA-256 of the UTF-8 text. MD5 is avoided because servers in FIPS mode reject it.
     Portable,
 }
 
@@ -50,18 +52,18 @@ impl Hash {
 #[derive(Clone, Debug)]
 pub(crate) struct Table {
     pub(crate) name: TableName,
-    /// Its size by the last VACUUM or ANALYZE.
+    /// The size according to the last VACUUM or ANALYZE.
     pub(crate) bytes: u64,
     oid: u32,
-    /// Without generated ones, which the replica computes.
+    /// Excludes generated columns, which the replica computes.
     pub(super) columns: Vec<String>,
-    /// The replica identity; all columns where there is none.
+    /// The replica identity columns, or all columns if there is no identity.
     key: Vec<String>,
     pub(super) row_filter: Option<String>,
 }
 
 impl Table {
-    /// Asks for what [`Self::all`] reads: a row for each column.
+    /// Returns the query that [`Self::all`] parses, with one row per column.
     pub(super) fn all_sql(version: u32, publication: &str) -> String {
         let (filter, listed) = match version >= FILTERS_SINCE {
             true => ("p.rowfilter", "AND a.attname = ANY (p.attnames)"),
@@ -107,19 +109,20 @@ impl Table {
         })
     }
 
-    /// Tells whether it is the same table at another time: renamed, or made again.
+    /// Returns whether `other` is the same table in another snapshot, even if it was renamed or
+    /// recreated.
     pub(crate) fn is(&self, other: &Self) -> bool {
         self.oid == other.oid || self.name == other.name
     }
 
-    /// Says a key as PostgreSQL does: `(id)=(7)`.
+    /// Formats a key as PostgreSQL does: `(id)=(7)`.
     pub(super) fn key_text(&self, values: &str) -> String {
         let names = self.key.join(",");
         let names: String = names.chars().take(KEY_CHARS_MAX as usize).collect();
         format!("({names})={values}")
     }
 
-    /// Asks for what [`Relation::of`] reads.
+    /// Returns the query that [`Relation::of`] parses.
     pub(super) fn relation_sql(&self) -> String {
         format!(
             "SELECT c.oid, c.relkind = 'p', a.attname, a.attgenerated = '' FROM pg_class c \
@@ -132,24 +135,24 @@ impl Table {
     }
 }
 
-/// A table as one side has it in its snapshot.
+/// A table as it exists in one side's snapshot.
 #[derive(Debug)]
 pub(super) struct Relation<'a> {
     table: &'a Table,
     hash: Hash,
     oid: u32,
-    /// What stands behind `FROM`.
+    /// The SQL after `FROM`.
     pub(super) from: String,
     filter: &'a str,
     only: &'static str,
     /// Set if statements on the table run as its owner. Even planning a query can run the owner's code.
     pub(super) guard: Option<Guard>,
-    /// Those that can be written.
+    /// The writable columns.
     pub(super) columns: Vec<String>,
 }
 
 impl<'a> Relation<'a> {
-    /// `None` when the side has no such table.
+    /// Returns `None` if the table does not exist on this side.
     pub(super) fn of(
         table: &'a Table,
         hash: Hash,
@@ -157,7 +160,7 @@ impl<'a> Relation<'a> {
         rows: &[Row],
     ) -> Option<Self> {
         let first = rows.first()?;
-        // Children by inheritance are published, and compared, by themselves.
+        // Inheritance children are published and compared separately.
         let only = if flag(first, 1) { "" } else { "ONLY " };
         let written = rows.iter().filter(|row| flag(row, 3));
         Some(Self {
@@ -172,13 +175,14 @@ impl<'a> Relation<'a> {
         })
     }
 
-    /// Has later statements run as the table's owner.
+    /// Makes later statements run as the table's owner.
     pub(super) fn set_guard(&mut self, guard: Guard) {
         self.from = format!("{}{}", self.only, guard.relation);
         self.guard = Some(guard);
     }
 
-    /// Returns the SQL that runs a statement without a result as the right role.
+    /// Returns the SQL that runs a statement without a result, as the owner if the table is
+    /// guarded.
     pub(super) fn run_sql(&self, statement: String) -> String {
         match &self.guard {
             Some(guard) => guard.run_sql(&statement),
@@ -186,8 +190,10 @@ impl<'a> Relation<'a> {
         }
     }
 
-    /// Locks it, and asks whether name, columns, partitions and files are still those of the snapshot: TRUNCATE and
-    /// ALTER TABLE show in older snapshots too. Catalog tables answer for the snapshot, functions for now.
+    /// Returns SQL that locks the table and checks that its name, columns, partitions and files
+    /// still match the snapshot. The check is needed because TRUNCATE and ALTER TABLE also affect
+    /// older snapshots. Catalog tables reflect the snapshot, while catalog functions reflect the
+    /// present.
     pub(super) fn lock_sql(&self) -> String {
         let Self { oid, from, .. } = self;
         format!(
@@ -211,7 +217,7 @@ impl<'a> Relation<'a> {
         format!("({} >> {})", self.hash.of(&self.table.key), 64 - RANGE_BITS)
     }
 
-    /// Asks for range, row count and sum of row hashes.
+    /// Returns a query for the row count and the sum of row hashes in each range.
     pub(super) fn checksums_sql(&self) -> String {
         let (range, row) = (self.range(), self.hash.of(&self.table.columns));
         let Self { from, filter, .. } = self;
@@ -224,7 +230,8 @@ impl<'a> Relation<'a> {
         format!("{declare}; FETCH ALL FROM pgcapture_sums; CLOSE pgcapture_sums")
     }
 
-    /// Asks for hashes, address and key of every row in some ranges, sorted by the hashes.
+    /// Returns a query for the hashes, physical location and key of every row in `ranges`, sorted
+    /// by the hashes.
     pub(super) fn rows_sql(&self, ranges: &BTreeSet<i64>) -> String {
         let Table { key, columns, .. } = self.table;
         let ranges: Vec<_> = ranges.iter().map(i64::to_string).collect();
@@ -242,7 +249,7 @@ impl<'a> Relation<'a> {
     }
 }
 
-/// Quotes and joins names of columns.
+/// Returns a quoted, comma-separated column list.
 pub(super) fn list(columns: &[String]) -> String {
     let quoted: Vec<_> = columns.iter().map(|name| quote_ident(name)).collect();
     quoted.join(", ")

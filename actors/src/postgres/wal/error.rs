@@ -1,25 +1,24 @@
-//! Why the log reader stops.
+//! Errors that stop the WAL reader.
 
 use pgcapture_engine::{lsn::Lsn, wal::Doubt};
 
 use crate::postgres::PgError;
 
-/// See the module.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// Something in the log.
+    /// The WAL contains something that the reader cannot decode with certainty.
     #[error(transparent)]
     Doubt(#[from] Doubt),
-    /// Something about the server, the database or the slot.
+    /// The server, the database or the slot is not suitable for the WAL reader.
     #[error("{0}")]
     Unfit(String),
-    /// The catalog cannot be read yet.
+    /// The catalog cannot be read until this transaction is visible.
     #[error("transaction {0} may have changed the schema, and is not visible yet")]
     NotVisible(u32),
-    /// The slot does not keep what is still to be read.
+    /// The slot no longer retains the WAL that remains to be read.
     #[error("somebody else has moved the slot to {0}")]
     Moved(Lsn),
-    /// The server refuses, or is gone.
+    /// A server or connection error.
     #[error(transparent)]
     Pg(#[from] PgError),
 }

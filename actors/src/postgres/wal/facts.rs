@@ -1,6 +1,7 @@
-//! Reads what the log reader must know of the catalog, in one snapshot.
+//! Reads the catalog data that the WAL reader needs, in one snapshot.
 //!
-//! Only the catalog's tables are asked: functions such as `pg_get_publication_tables` see newer rows than the snapshot.
+//! Only catalog tables are queried, because functions such as `pg_get_publication_tables` see rows
+//! that are newer than the snapshot.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ use crate::postgres::{
     row::{Row, bytea, flag, only, owned, parsed, text},
 };
 
-/// All relations are read again after a change of the schema: with more, the slot is the cheaper way.
+/// All relations are reloaded after a schema change. With more relations than this, decoding
+/// through the slot is cheaper.
 const CLASSES_MAX: usize = 50_000;
 
 /// First version with schemas, column lists and row filters in publications.
@@ -27,18 +29,19 @@ const HEAP_METHOD: u32 = 2;
 const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = pg_catalog; \
                      SET LOCAL jit = off; SET LOCAL statement_timeout = '30s'";
 
-/// What a logical slot keeps.
+/// The positions that a logical slot retains.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
     pub(super) restart: Lsn,
     pub(super) confirmed: Lsn,
-    /// What older transactions have done to the catalog holds for everything that the slot has yet to give.
+    /// Catalog changes by older transactions apply to everything that the slot has yet to deliver.
     catalog_xmin: u32,
 }
 
 impl Slot {
-    /// Returns the expression for the recent writers of the rows of these aliases. A frozen row shows the id that it once
-    /// had, which may seem recent: that costs speed only.
+    /// Returns an expression for the recent transactions that wrote the rows of these aliases. A
+    /// frozen row still shows its original transaction ID, which may appear recent. That affects
+    /// only performance.
     fn writers(&self, aliases: &[&str]) -> String {
         let oldest = self.catalog_xmin;
         let one = |it| {
@@ -89,9 +92,10 @@ pub(super) async fn snapshot(control: &mut Connection) -> Result<Snapshot, PgErr
     })
 }
 
-/// Tells for certain that a running transaction has not committed a change to this database yet: it belongs to another
-/// database, or its session is in a state that no committing session has. A transaction that waits for a synchronous
-/// standby also counts as running, although its commit record is written.
+/// Returns true only if a running transaction has certainly not committed a change to this database
+/// yet. That is the case if it belongs to another database, or if its session is in a state that no
+/// committing session has. A transaction that waits for a synchronous standby also counts as
+/// running, although its commit record is written.
 pub(super) async fn cannot_have_committed(
     control: &mut Connection,
     xid: u32,
@@ -106,7 +110,7 @@ pub(super) async fn cannot_have_committed(
     Ok(flag(&only(control.query(&sql).await?)?, 0))
 }
 
-/// After an error the transaction is still open.
+/// Reads the catalog in one transaction. After an error, that transaction is still open.
 pub(super) async fn read(
     control: &mut Connection,
     publication: &str,
@@ -119,7 +123,7 @@ pub(super) async fn read(
         classes: read_classes(control, slot).await?,
         ..Facts::default()
     };
-    // Each turn brings one more level of types in types.
+    // Each iteration loads one more level of nested types.
     while read_attributes(control, slot, &mut facts).await?
         | read_types(control, slot, &mut facts).await?
     {}
@@ -221,7 +225,7 @@ async fn read_classes(
     Ok(rows.iter().map(class).map(|it| (it.oid, it)).collect())
 }
 
-/// Tells whether any were lacking.
+/// Loads the missing attributes, and returns whether any were missing.
 async fn read_attributes(
     control: &mut Connection,
     slot: &Slot,
@@ -230,7 +234,7 @@ async fn read_attributes(
     let Some(oids) = ask_for(&facts.lacking_attributes(), &mut facts.attributes) else {
         return Ok(false);
     };
-    // The missing value is the only element of an array, behind 24 bytes.
+    // `attmissingval` is a one-element array, whose element starts after 24 bytes in binary format.
     let sql = format!(
         "SELECT attrelid, {}, attlen, attalign, attname, atttypid, atttypmod, attgenerated, \
          CASE WHEN atthasmissing AND NOT attisdropped THEN encode(substr(anyarray_send(attmissingval), 25), 'base64') END \
@@ -255,7 +259,8 @@ async fn read_attributes(
     Ok(true)
 }
 
-/// Tells whether any were lacking. The base type of an extension has no send function here: only the server can send it.
+/// Loads the missing types, and returns whether any were missing. An extension's base type gets no
+/// send function here, because only the server can encode it.
 async fn read_types(
     control: &mut Connection,
     slot: &Slot,
@@ -284,10 +289,12 @@ async fn read_types(
     Ok(true)
 }
 
-/// Tells for certain that no row of a catalog was deleted which the slot could still need.
+/// Returns true only if it is certain that no deleted row of this catalog could still be needed by
+/// the slot.
 ///
-/// No query shows such a row, but the slot keeps it, with its index entries: its own decoding finds it by them. So there is
-/// none if a scan reads as many entries as it finds rows. The first scan only clears away entries that are dead for everybody.
+/// Queries cannot see such a row, but the slot retains it along with its index entries, which its
+/// own decoding uses. There is therefore no such row if an index scan reads as many entries as it
+/// returns rows. The first scan only removes the entries that are dead to every session.
 async fn has_no_dead_rows(control: &mut Connection, catalog: &str) -> Result<bool, PgError> {
     let index = format!("'{catalog}_oid_index'::regclass");
     let scan = format!(
@@ -303,7 +310,8 @@ async fn has_no_dead_rows(control: &mut Connection, catalog: &str) -> Result<boo
     )
 }
 
-/// Returns OIDs as an array of SQL, if there are any. They count as known from now on, also without a row.
+/// Returns the OIDs as a SQL array, or `None` if there are none. Marks them as known, even if the
+/// query then finds no row for them.
 fn ask_for<T: Default>(oids: &[u32], known: &mut BTreeMap<u32, T>) -> Option<String> {
     known.extend(oids.iter().map(|oid| (*oid, T::default())));
     (!oids.is_empty()).then(|| format!("ARRAY{oids:?}::oid[]"))
@@ -313,7 +321,7 @@ fn number(row: &Row, column: usize) -> u32 {
     parsed(row, column).unwrap_or_default()
 }
 
-/// Returns the numbers in a column, whatever stands between them; of transaction ids without their epoch.
+/// Parses all numbers in a column, regardless of the separators. Transaction IDs lose their epoch.
 fn numbers(row: &Row, column: usize) -> Option<Vec<u32>> {
     let words = text(row, column)?.split(|it: char| !it.is_ascii_digit());
     Some(

@@ -1,4 +1,5 @@
-//! The logical slot while nobody streams it: held by the lock of those who catch up, moved and asked by SQL.
+//! Holds a logical slot while no walsender streams it. The catch-up lock protects the slot, and SQL
+//! advances and queries it.
 
 use pgcapture_engine::{lsn::Lsn, wal::digest::Digest};
 
@@ -8,13 +9,16 @@ use crate::postgres::{
     keep_slot_active, quote_ident, quote_literal, row::bytea, slot_copy::take_lock,
 };
 
-/// A move frees only the WAL before the slot's former position. From this distance on a second one follows at once.
+/// An advance frees only the WAL before the slot's previous position. An advance of at least this
+/// distance is therefore done in two steps.
 const FAR_BYTES: u64 = 64 << 20;
 
-/// Messages of a sample that are fetched; the log reader takes no sample that has so many.
+/// Maximum number of messages to fetch for a sample. The WAL reader never takes a sample with this
+/// many.
 const SAMPLE_MESSAGES_MAX: u32 = 1_000_000;
 
-/// See the module. Whoever takes the source over finds the lock, and ends this session.
+/// A session that holds the slot's catch-up lock. An agent that takes over the source finds the
+/// lock and terminates this session.
 #[derive(Debug)]
 pub struct HeldSlot {
     connection: Connection,
@@ -27,7 +31,7 @@ impl HeldSlot {
     ///
     /// # Errors
     ///
-    /// [`SlotCopyError::Locked`], or a lost connection.
+    /// [`SlotCopyError::Locked`] if another session holds the lock.
     pub async fn take(config: &Config, slot: &str) -> Result<Self, SlotCopyError> {
         let mut connection = Connection::connect(config, Replication::Off).await?;
         connection.end_with_us().await?;
@@ -40,24 +44,21 @@ impl HeldSlot {
         })
     }
 
-    /// Returns the server's process that holds it.
+    /// Returns the PID of the backend that holds the lock.
     #[must_use]
     pub const fn backend_pid(&self) -> i32 {
         self.connection.backend_pid()
     }
 
-    /// Returns its confirmed position.
+    /// Returns the slot's confirmed LSN.
     #[must_use]
     pub const fn position(&self) -> Lsn {
         self.position
     }
 
-    /// Checks that it is still ours, and that its readers need not wait for standbys: a physical walsender does not.
-    /// Also keeps the server from invalidating it as idle.
-    ///
-    /// # Errors
-    ///
-    /// [`WalError`].
+    /// Checks that no other client has advanced the slot. Also checks that its readers need not
+    /// wait for standbys, because a physical walsender does not wait. Keeps the server from
+    /// invalidating the slot as idle.
     pub async fn check(&mut self) -> Result<(), WalError> {
         self.step(self.position).await?;
         keep_slot_active(&mut self.connection, &self.slot).await?;
@@ -69,11 +70,7 @@ impl HeldSlot {
         }
     }
 
-    /// Moves it forward to what is durable in the log.
-    ///
-    /// # Errors
-    ///
-    /// [`WalError`].
+    /// Advances the slot to `to`, which must be durable in the change log.
     pub async fn advance(&mut self, to: Lsn) -> Result<(), WalError> {
         if to.bytes_since(self.position) >= FAR_BYTES {
             self.step(Lsn(to.0 - 1)).await?;
@@ -89,11 +86,8 @@ impl HeldSlot {
         Ok(())
     }
 
-    /// Returns what pgoutput makes of the log from its position up to the end of a record; it stays where it is.
-    ///
-    /// # Errors
-    ///
-    /// What the server reports.
+    /// Returns a digest of pgoutput's messages from the slot's position to `upto`, the end of a
+    /// record. Does not advance the slot.
     pub async fn peek(&mut self, publication: &str, upto: Lsn) -> Result<Digest, PgError> {
         let sql = format!(
             "SELECT encode(data, 'base64') FROM pg_logical_slot_peek_binary_changes({}, '{upto}', NULL, \
@@ -109,11 +103,8 @@ impl HeldSlot {
         Ok(digest)
     }
 
-    /// Frees it at once: the end of a session is noticed a moment later.
-    ///
-    /// # Errors
-    ///
-    /// A lost connection.
+    /// Releases the lock immediately. Closing the session would release it only after a short
+    /// delay.
     pub async fn release(mut self) -> Result<(), PgError> {
         self.connection
             .query("SELECT pg_advisory_unlock_all()")

@@ -1,4 +1,4 @@
-//! Whether the log of a server can be read, and the way to it.
+//! Checks whether a server's WAL can be read, and opens physical walsenders on it.
 
 use std::time::Duration;
 
@@ -11,14 +11,16 @@ use crate::postgres::{
     row::{only, parsed, text},
 };
 
-/// So much of the end of a standby's log is compared with the primary's: dozens of records, with their times and checksums.
+/// How much of the end of a standby's WAL is compared with the primary's. It covers dozens of
+/// records, with their timestamps and checksums.
 const COMPARED_BYTES: usize = 8 << 10;
 
-/// A standby that keeps up is a moment behind a reader that does: it is asked so often, with this pause.
+/// Even a standby that keeps up is slightly behind the reader, so poll it this many times, with the
+/// following pause.
 const BEHIND_LOOKS_MAX: u32 = 10;
 const BEHIND_PAUSE: Duration = Duration::from_millis(20);
 
-/// A server whose log is understood.
+/// A server whose WAL format is supported.
 #[derive(Debug)]
 pub(super) struct WalServer {
     pub(super) format: Format,
@@ -50,13 +52,14 @@ impl WalServer {
         })
     }
 
-    /// Opens a physical walsender. One of a database would send the log too, but an administrator who has written no
-    /// `replication` line into `pg_hba.conf` has not agreed that other databases leave the server.
+    /// Opens a physical walsender. A database walsender could also send the WAL, but the WAL
+    /// includes other databases. An administrator who has not added a `replication` line to
+    /// `pg_hba.conf` has not agreed to expose those.
     pub(super) async fn connect(&self, standby: Option<&Config>) -> Result<Connection, WalError> {
         Ok(self.identified(standby).await?.0)
     }
 
-    /// Returns where its log ends as well.
+    /// Like `connect`, but also returns the end of that server's WAL.
     async fn identified(&self, standby: Option<&Config>) -> Result<(Connection, Lsn), WalError> {
         let mut walsender =
             Connection::connect(standby.unwrap_or(&self.config), Replication::Physical).await?;
@@ -72,7 +75,8 @@ impl WalServer {
         Ok((walsender, parsed(&row, 2).unwrap_or_default()))
     }
 
-    /// Checks that a standby has this server's log up to `wanted`: that of a copy has the same identifier and timeline.
+    /// Checks that a standby has this server's WAL up to `wanted`. The bytes are compared, because
+    /// the standby of a cloned server has the same system identifier and timeline.
     pub(super) async fn check_standby(
         &self,
         standby: &Config,
@@ -92,7 +96,7 @@ impl WalServer {
                 bytes_before(theirs, slot, end),
                 bytes_before(ours, slot, end)
             )?;
-            // The empty rest of a segment proves nothing.
+            // The zero-filled remainder of a segment proves nothing.
             if theirs == ours && ours.iter().any(|byte| *byte != 0) {
                 return (end >= wanted)
                     .then_some(())
@@ -120,23 +124,15 @@ async fn bytes_before(walsender: Connection, slot: &str, end: Lsn) -> Result<Vec
 }
 
 /// Returns the system identifier and the timeline of a primary.
-///
-/// # Errors
-///
-/// A lost connection.
 pub async fn identity(control: &mut Connection) -> Result<(Option<u64>, Option<u32>), PgError> {
-    // The last checkpoint may still be one of the timeline before.
+    // Use the WAL file name, because the last checkpoint may still be on the previous timeline.
     let sql = "SELECT system_identifier, ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int8 \
                FROM pg_control_system()";
     let row = only(control.query(sql).await?)?;
     Ok((parsed(&row, 0).map(i64::cast_unsigned), parsed(&row, 1)))
 }
 
-/// Tries whether the log of a server can be read.
-///
-/// # Errors
-///
-/// What is missing for that.
+/// Tests whether a server's WAL can be read. The error names the missing requirement.
 pub async fn try_wal(config: &Config, control: &mut Connection) -> Result<(), WalError> {
     WalServer::look(config, control)
         .await?

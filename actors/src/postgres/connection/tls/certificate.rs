@@ -1,4 +1,4 @@
-//! A certificate taken apart, as far as it is needed to follow a signature.
+//! X.509 certificate parsing, limited to the parts needed to verify a signature.
 
 use rustls::{
     crypto::WebPkiSupportedAlgorithms,
@@ -9,19 +9,19 @@ use x509_parser::{
     prelude::{FromDer as _, X509Version},
 };
 
-/// A certificate that could be read.
+/// A parsed certificate.
 pub(super) struct Certificate<'a> {
     pub(super) der: &'a [u8],
     pub(super) read: X509Certificate<'a>,
-    /// What is signed.
+    /// The signed bytes (`tbsCertificate`).
     signed: &'a [u8],
-    /// The algorithm of the signature, without its header.
+    /// The signature algorithm, without its DER header.
     algorithm: &'a [u8],
     signature: &'a [u8],
 }
 
 impl<'a> Certificate<'a> {
-    /// Reads a certificate; `None` when it is none.
+    /// Parses a certificate, or returns `None` if it is malformed.
     pub(super) fn read(certificate: &'a CertificateDer<'_>) -> Option<Self> {
         let der: &[u8] = certificate.as_ref();
         let (rest, read) = X509Certificate::from_der(der).ok()?;
@@ -39,12 +39,11 @@ impl<'a> Certificate<'a> {
         })
     }
 
-    /// Whether it is of the first version, which knows no extensions.
+    /// Returns whether this is an X.509 version 1 certificate, which has no extensions.
     pub(super) fn is_version1(&self) -> bool {
         self.read.version() == X509Version::V1
     }
 
-    /// Whether it names itself as its issuer.
     pub(super) fn is_self_issued(&self) -> bool {
         self.read.issuer().as_raw() == self.read.subject().as_raw()
     }
@@ -54,7 +53,7 @@ impl<'a> Certificate<'a> {
         SubjectPublicKeyInfoDer::from(self.read.public_key().raw)
     }
 
-    /// Tells whether the key of `issuer` made this certificate's signature.
+    /// Returns whether this certificate was signed with `issuer`'s key.
     pub(super) fn is_signed_by(&self, issuer: &Self, known: &WebPkiSupportedAlgorithms) -> bool {
         let key = issuer.read.public_key().raw;
         known.all.iter().any(|known| {
@@ -68,7 +67,7 @@ impl<'a> Certificate<'a> {
     }
 }
 
-/// Runs `verify` with the bare key, if it is one for the algorithm.
+/// Calls `verify` with the raw public key. Returns false if the key is not for `algorithm`.
 pub(super) fn verifies(
     key_info: &[u8],
     algorithm: AlgorithmIdentifier,
@@ -83,12 +82,12 @@ pub(super) fn verifies(
     key().is_some_and(verify)
 }
 
-/// Returns the content of a string of whole bytes.
+/// Returns the contents of a BIT STRING that has no unused bits.
 fn bits(string: &[u8]) -> Option<&[u8]> {
     string.strip_prefix(&[0])
 }
 
-/// Splits the first DER element off: tag, content, rest.
+/// Splits off the first DER element, and returns its tag, its content and the remaining bytes.
 pub(super) fn der_element(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (tag, rest) = bytes.split_first()?;
     let (first, rest) = rest.split_first()?;

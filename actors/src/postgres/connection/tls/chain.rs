@@ -1,10 +1,10 @@
-//! Trust in certificates that rustls does not take and libpq does.
+//! Chain validation for certificates that libpq accepts but rustls rejects.
 //!
-//! PostgreSQL's manual tells how to make certificates with plain `openssl`: of the first version of X.509,
-//! without extensions, or signed by themselves. webpki refuses both whoever signed them. The rules here are
-//! those of OpenSSL: every signature is checked up to a trusted certificate, every certificate is valid
-//! now, whoever signs another is an authority. What is not understood (a critical extension, constraints of
-//! names) is refused. Certificates that webpki takes never come here.
+//! The PostgreSQL manual creates certificates with plain `openssl`. They are either X.509 version
+//! 1, without extensions, or self-signed. webpki rejects both kinds regardless of the signer. This
+//! module applies OpenSSL's rules: every signature must verify up to a trusted certificate, every
+//! certificate must be currently valid, and every signer must be a CA. Unknown critical extensions
+//! and name constraints are rejected. Certificates that webpki accepts never reach this module.
 
 use rustls::{
     CertificateError, Error,
@@ -15,10 +15,10 @@ use x509_parser::{extensions::ParsedExtension, time::ASN1Time};
 
 use super::certificate::Certificate;
 
-/// Longest way from a server's certificate to a trusted one.
+/// Maximum chain depth from the server's certificate to a trusted one.
 const SIGNERS_MAX: usize = 6;
 
-/// What a chain is judged by.
+/// The inputs to chain validation.
 pub(super) struct Chain<'a> {
     pub(super) roots: &'a [CertificateDer<'static>],
     pub(super) sent: &'a [CertificateDer<'a>],
@@ -39,7 +39,8 @@ impl Chain<'_> {
         self.follow(server, 0)
     }
 
-    /// Looks for a trusted certificate behind this one; `below` others stand between it and the server's.
+    /// Searches for a path from `certificate` to a trusted certificate. `below` is the number of
+    /// intermediates on the path so far.
     fn follow(&self, certificate: &Certificate<'_>, below: usize) -> Result<(), Error> {
         let is_trusted_itself = self.roots.iter().any(|it| it.as_ref() == certificate.der);
         if is_trusted_itself && certificate.is_self_issued() {
@@ -78,8 +79,8 @@ impl Chain<'_> {
     fn check_signer(&self, signer: &Certificate<'_>, below: usize) -> Result<(), Error> {
         self.check_one(signer)?;
         if signer.is_version1() {
-            // It cannot say that it is an authority: only one that signs itself is taken for one, and that
-            // is of no use unless it is trusted.
+            // A version 1 certificate has no CA flag. Treat it as a CA only if it is self-issued,
+            // in which case it must also be trusted for the chain to validate.
             return if signer.is_self_issued() {
                 Ok(())
             } else {
@@ -100,7 +101,7 @@ impl Chain<'_> {
         }
     }
 
-    /// Checks what holds for every certificate.
+    /// Checks the validity period and extensions, which apply to every certificate in the chain.
     fn check_one(&self, certificate: &Certificate<'_>) -> Result<(), Error> {
         let now = i64::try_from(self.now.as_secs()).ok();
         let now = now.and_then(|now| ASN1Time::from_timestamp(now).ok());
@@ -132,8 +133,8 @@ impl Chain<'_> {
     }
 }
 
-/// Tells whether a certificate is for this server, by the name of its subject: that counts where the
-/// certificate has no list of names, as in libpq.
+/// Returns whether the certificate's common name matches the server. As in libpq, the common name
+/// is used only if the certificate has no subject alternative names.
 pub(super) fn is_for(certificate: &Certificate<'_>, server: &ServerName<'_>) -> bool {
     let names = certificate.read.subject_alternative_name();
     if !matches!(names, Ok(None)) {
@@ -150,7 +151,7 @@ pub(super) fn is_for(certificate: &Certificate<'_>, server: &ServerName<'_>) -> 
     })
 }
 
-/// Compares names as libpq does: `*.` stands for one label at the beginning.
+/// Compares host names as libpq does: a leading `*.` matches exactly one label.
 fn fits(name: &str, server: &str) -> bool {
     let label = name.strip_prefix("*.").zip(server.split_once('.'));
     let is_under = label.is_some_and(|(domain, (first, rest))| {

@@ -1,4 +1,5 @@
-//! What is asked of a TLS connection: versions, trust, our own certificate and its private key.
+//! Builds the TLS client configuration: protocol versions, trusted roots, and the client
+//! certificate and key.
 
 use std::{fmt::Display, fs, os::unix::fs::MetadataExt as _, path::Path, sync::Arc};
 
@@ -20,16 +21,16 @@ use crate::postgres::{
     secret::Secret,
 };
 
-/// How PostgreSQL calls its protocol where TLS begins without a request.
+/// PostgreSQL's ALPN protocol name, for direct TLS negotiation.
 const ALPN: &[u8] = b"postgresql";
 
-/// The group may read a key that belongs to root, as PostgreSQL has it for its own key.
+/// A key owned by root may be group-readable. PostgreSQL has the same rule for its own key.
 const RIGHTS_OF_GROUP: u32 = 0o040;
-/// Rights of the group and of others.
+/// Permission bits for group and others.
 const RIGHTS_OF_OTHERS: u32 = 0o077;
 const ENCRYPTED: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
 
-/// Puts everything together; reads the files that the address names.
+/// Builds the configuration, reading the files that the connection string names.
 pub(super) fn client_config(options: &TlsOptions) -> Result<ClientConfig, String> {
     let provider = Arc::new(ring::default_provider());
     let verifier = verifier(options, &provider)?;
@@ -44,7 +45,8 @@ pub(super) fn client_config(options: &TlsOptions) -> Result<ClientConfig, String
             let key_der = read_key(key, options.key_password.as_ref())?;
             let signer = provider.key_provider.load_private_key(key_der);
             let signer = signer.map_err(|error| format!("{}: {error}", key.display()))?;
-            // Not by the shorter way, which looks whether both fit and cannot read version 1.
+            // Avoid `with_client_auth_cert`: it checks that the key matches the certificate, and
+            // cannot parse X.509 version 1.
             let identity = SingleCertAndKey::from(CertifiedKey::new(chain, signer));
             builder.with_client_cert_resolver(Arc::new(identity))
         }
@@ -120,7 +122,7 @@ fn revoked(options: &TlsOptions) -> Result<Vec<CertificateRevocationListDer<'sta
     Ok(lists)
 }
 
-/// Reads a key; one that others may read is refused, as libpq does.
+/// Reads a private key. Like libpq, rejects a key file that other users can read.
 fn read_key(file: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, String> {
     let refused = |why: String| format!("{}: {why}", file.display());
     let metadata = fs::metadata(file).map_err(|error| refused(error.to_string()))?;

@@ -1,8 +1,8 @@
-//! Who is trusted, as libpq has it and rustls does not offer by itself.
+//! Server certificate verification with libpq's semantics, which rustls does not provide.
 //!
-//! A [`Verifier`] without an authority is for `prefer` and `require`, which encrypt and check nothing; one with a
-//! [`KnownAuthority`] is for `verify-ca`, which checks the authority, and `verify-full`, which checks the name too.
-//! Signatures of the handshake are always checked.
+//! A [`Verifier`] without a CA accepts any certificate, for `prefer` and `require`. With a
+//! [`KnownAuthority`] it checks the CA for `verify-ca`, and also the host name for `verify-full`.
+//! Handshake signatures are always verified.
 
 use std::sync::Arc;
 
@@ -26,16 +26,15 @@ use super::{
     chain::{self, Chain},
 };
 
-/// Judges the server's certificate, and the signatures of the handshake.
+/// Verifies the server's certificate and the handshake signatures.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    /// Without one, every certificate is taken.
+    /// `None` accepts any certificate.
     authority: Option<KnownAuthority>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Verifier {
-    /// Takes every certificate.
     pub(super) fn of_any_certificate(provider: &CryptoProvider) -> Self {
         Self {
             authority: None,
@@ -43,7 +42,7 @@ impl Verifier {
         }
     }
 
-    /// Takes a certificate of a known authority.
+    /// Accepts only certificates issued by a trusted CA.
     pub(super) fn trusting(trust: Trust, provider: &Arc<CryptoProvider>) -> Result<Self, String> {
         Ok(Self {
             authority: Some(KnownAuthority::new(trust, provider)?),
@@ -67,7 +66,8 @@ impl ServerCertVerifier for Verifier {
         }
     }
 
-    /// webpki does not read certificates of the first version, so their signature is checked with the bare key.
+    /// webpki cannot parse X.509 version 1 certificates, so for those the signature is verified
+    /// with the raw public key.
     fn verify_tls12_signature(
         &self,
         message: &[u8],
@@ -96,7 +96,7 @@ impl ServerCertVerifier for Verifier {
         }
     }
 
-    /// As for TLS 1.2.
+    /// Handles version 1 certificates in the same way as for TLS 1.2.
     fn verify_tls13_signature(
         &self,
         message: &[u8],
@@ -120,7 +120,7 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// What a certificate is judged by.
+/// The trusted roots, the revocation lists, and whether to check the host name.
 #[derive(Debug)]
 pub(super) struct Trust {
     pub(super) roots: Vec<CertificateDer<'static>>,
@@ -128,7 +128,7 @@ pub(super) struct Trust {
     pub(super) checks_name: bool,
 }
 
-/// Takes a certificate of a known authority.
+/// Verifies that a certificate was issued by a trusted CA.
 #[derive(Debug)]
 struct KnownAuthority {
     trust: Trust,
@@ -150,7 +150,7 @@ impl KnownAuthority {
         })
     }
 
-    /// Judges what webpki refuses whoever signed it.
+    /// Validates a version 1 or self-issued certificate, which webpki always rejects.
     fn check_plain(
         &self,
         server: &Certificate<'_>,
@@ -184,7 +184,7 @@ impl KnownAuthority {
         } else {
             let (webpki, name) = (&self.webpki, server_name);
             match webpki.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
-                // The name is looked at last: all else was found good.
+                // webpki checks the name last, so all other checks have passed.
                 Err(Error::InvalidCertificate(
                     CertificateError::NotValidForName
                     | CertificateError::NotValidForNameContext { .. },
@@ -203,7 +203,7 @@ impl KnownAuthority {
     }
 }
 
-/// Tells whether a certificate lists the name of the server.
+/// Returns whether a subject alternative name of the certificate matches the server.
 fn is_named(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
     let certificate = ParsedCertificate::try_from(certificate);
     certificate.is_ok_and(|certificate| verify_server_name(&certificate, name).is_ok())
