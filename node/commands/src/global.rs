@@ -1,14 +1,15 @@
-//! What every command takes.
+//! Global flags that every command accepts.
 
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use pgcapture_settings::units::Span;
 
-/// Flags of every command.
+/// Flags that every command accepts.
 #[derive(Args, Clone, Debug)]
 pub struct Global {
-    /// Node to ask: host:port, http://… or https://…; several separated by commas are tried in turn.
+    /// Node to connect to, as host:port, http://… or https://…; a comma-separated list is tried in
+    /// order.
     #[arg(
         long,
         global = true,
@@ -16,13 +17,13 @@ pub struct Global {
         default_value = "127.0.0.1:7700"
     )]
     pub endpoint: String,
-    /// File with the token of the API.
+    /// File that contains the API token.
     #[arg(long, global = true, env = "PGCAPTURE_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Certificate authority of the node, PEM; turns TLS on.
+    /// CA certificate (PEM) for verifying the node; enables TLS.
     #[arg(long, global = true, env = "PGCAPTURE_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// Certificate to show to the node, PEM.
+    /// Client certificate (PEM) to present to the node.
     #[arg(
         long,
         global = true,
@@ -31,7 +32,7 @@ pub struct Global {
         requires = "key"
     )]
     pub cert: Option<PathBuf>,
-    /// Key of that certificate, PEM.
+    /// Private key (PEM) of the client certificate.
     #[arg(
         long,
         global = true,
@@ -40,7 +41,7 @@ pub struct Global {
         requires = "cert"
     )]
     pub key: Option<PathBuf>,
-    /// Give up after this long.
+    /// Time to wait for the node before giving up.
     #[arg(
         long,
         global = true,
@@ -49,30 +50,31 @@ pub struct Global {
         value_name = "TIME"
     )]
     pub timeout: Span,
-    /// Form of the output.
+    /// Output format.
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
     pub output: Format,
-    /// Say nothing but the data and errors.
+    /// Print only data and errors.
     #[arg(short, long, global = true)]
     pub quiet: bool,
-    /// Log more; twice for all of it. Only start, dev and bench log; PGCAPTURE_LOG=debug shows libraries too.
+    /// Log in more detail; pass twice for the most detail. Only start, dev and bench write logs;
+    /// PGCAPTURE_LOG=debug includes libraries.
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
-    /// No colours; NO_COLOR does the same.
+    /// Disable colours; setting NO_COLOR has the same effect.
     #[arg(long, global = true)]
     pub no_color: bool,
 }
 
-/// Forms of output.
+/// Output formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// Aligned columns for people.
+    /// Aligned, human-readable columns.
     Table,
-    /// The same with more columns.
+    /// A table with additional columns.
     Wide,
-    /// One JSON value: an array for lists, an object for one thing.
+    /// One JSON value: an array for a list, an object for a single item.
     Json,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Ndjson,
     /// YAML.
     Yaml,
@@ -81,7 +83,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// Tells whether people read it.
+    /// Returns whether the format is human-readable rather than machine-readable.
     #[must_use]
     pub const fn is_for_people(self) -> bool {
         matches!(self, Self::Table | Self::Wide)

@@ -1,13 +1,14 @@
-//! Being told to end: Ctrl-C, or SIGTERM from an init system.
+//! Handling of SIGINT (Ctrl-C) and SIGTERM in commands.
 //!
-//! Heard from [`Interrupt::listen`] on, also while nobody waits: a command that listens anew at each of its
-//! turns loses what comes between two of them, and goes on.
+//! Signals are recorded from [`Interrupt::listen`] onwards, even while no task is waiting. Create
+//! the listener once: a command that creates a new one in each iteration misses signals that arrive
+//! between iterations.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::Failure;
 
-/// Hears that the command shall end.
+/// Listener for SIGINT and SIGTERM.
 #[derive(Debug)]
 pub struct Interrupt {
     interrupt: Signal,
@@ -15,11 +16,11 @@ pub struct Interrupt {
 }
 
 impl Interrupt {
-    /// Listens from now on; the system does not end the process by itself any more.
+    /// Installs the signal handlers. From then on, these signals no longer terminate the process.
     ///
     /// # Errors
     ///
-    /// When the system takes no handler.
+    /// Fails if a signal handler cannot be installed.
     pub fn listen() -> Result<Self, Failure> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -27,7 +28,7 @@ impl Interrupt {
         })
     }
 
-    /// Returns once it was told to end since the last call; cancellation-safe.
+    /// Returns once a signal has arrived since the previous call. Cancellation-safe.
     pub async fn heard(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => (),
@@ -36,11 +37,11 @@ impl Interrupt {
     }
 }
 
-/// Does the whole work of a command that leaves nothing to tidy up.
+/// Runs `work` until it completes or a signal arrives. For commands that need no cleanup.
 ///
 /// # Errors
 ///
-/// Those of `work`, and [`Failure::interrupted`].
+/// Returns the error of `work`, or [`Failure::interrupted`] on a signal.
 pub(super) async fn until_interrupted(
     work: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
@@ -63,7 +64,8 @@ mod tests {
         let mut other = Interrupt::listen().unwrap();
         for signal in [Signal::INT, Signal::TERM] {
             kill_process(getpid(), signal).unwrap();
-            // The other one has heard it, so that it has come before anybody waits here.
+            // Once the other listener has the signal, it has arrived before `interrupt` starts
+            // waiting.
             other.heard().await;
             interrupt.heard().await;
         }

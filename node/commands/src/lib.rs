@@ -1,7 +1,8 @@
-//! The commands that ask a running node, and those that need none: `pgcapture <noun> <verb>`.
+//! CLI commands (`pgcapture <noun> <verb>`) that call a running node or work without one.
 //!
-//! Data goes to stdout, talk to stderr. They speak `pgcapture.admin.v1` and `pgcapture`, and know nothing of how a
-//! node works. Every failure ends with a next step and an exit code of the table in [`failure`].
+//! Data goes to stdout and messages go to stderr. The commands use only the `pgcapture.admin.v1`
+//! and `pgcapture` gRPC APIs and do not depend on node internals. Every failure prints a suggested
+//! next step and exits with a code from the table in [`failure`].
 
 mod global;
 

@@ -1,22 +1,25 @@
-//! How a command removes something: it says what it would do, and does it when it is told so.
+//! Confirmation flow for removal commands: print the planned actions, and run them only with
+//! `--yes`.
 
 use clap::Args;
 
 use crate::{Failure, show::output};
 
-/// Whether to do what cannot be undone.
+/// Flags that confirm an irreversible action.
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct Consent {
-    /// Do it.
+    /// Confirm the action and carry it out.
     #[arg(long)]
     yes: bool,
-    /// Only say what would happen.
+    /// Print the planned actions without changing anything.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Asks the node for the plan, and with consent has it carried out. `remove` takes whether it is a dry
-/// run and returns the actions; `what` is the thing, as in "source \"shop\"".
+/// Requests the removal plan from the node, and runs it if the user confirmed.
+///
+/// `remove` takes a dry-run flag and returns the actions. `what` describes the object, for example
+/// `source "shop"`.
 pub(super) async fn run(
     what: &str,
     consent: Consent,

@@ -1,4 +1,4 @@
-//! `pgcapture replica …`: where existing rows are read from, and databases that follow a source.
+//! `pgcapture replica …`: manages dump sources and logical replicas.
 
 mod add;
 pub(crate) mod follow;
@@ -18,36 +18,40 @@ use crate::{
     watch::{self, WatchArgs},
 };
 
-/// Commands about replicas.
+/// Commands that manage replicas.
 #[derive(Debug, Subcommand)]
 pub enum ReplicaCommand {
-    /// Check a standby, a logical replica or the source itself, and read existing rows from it; with --follow, copy a source
-    /// to an empty database and keep that up to date.
+    /// Check and add a dump source, or create a logical replica with --follow.
+    ///
+    /// A dump source is a standby, a logical replica or the source itself. With --follow, pgcapture
+    /// copies the source to an empty database and keeps that database up to date.
     Add(add::AddArgs),
     /// List replicas.
     Ls(ListArgs),
     /// Show one replica.
     Show(ShowArgs),
-    /// Write no more changes to one that follows, for now; the log keeps what it lacks.
+    /// Pause applying changes to a logical replica; the change log retains the pending changes.
     Pause(NameArgs),
-    /// Let one that follows go on, also when it had halted.
+    /// Resume applying changes to a paused or halted logical replica.
     Resume(NameArgs),
-    /// Skip the one statement or change at which a replica has halted, and resume it.
+    /// Skip the statement or change that halted a replica, and resume the replica.
     Skip(NameArgs),
-    /// Copy tables of a replica again from the source; this also resumes a replica that has halted.
+    /// Copy tables from the source to a replica again; this also resumes a halted replica.
     Recopy(repair::RecopyArgs),
-    /// Change what a replica does with conflicts.
+    /// Change how a replica handles conflicts.
     Set(repair::SetArgs),
-    /// Compare one that follows with its source at one position, while writes go on; exit code 3 when they differ.
+    /// Compare a logical replica with its source at one position while writes continue; exits with
+    /// code 3 if they differ.
     Verify(verify::VerifyArgs),
-    /// Read no more rows from it, write no more changes to it; its rows stay. Needs --yes.
+    /// Stop dumping from a replica or applying changes to it, and leave its rows in place; requires
+    /// --yes.
     Rm(RemoveArgs),
 }
 
 /// Arguments of `replica ls`.
 #[derive(Args, Debug)]
 pub struct ListArgs {
-    /// Only those of this source.
+    /// List only the replicas of this source.
     #[arg(long)]
     source: Option<String>,
     #[command(flatten)]
@@ -57,29 +61,29 @@ pub struct ListArgs {
 /// Arguments of `replica show`.
 #[derive(Args, Debug)]
 pub struct ShowArgs {
-    /// The replica.
+    /// Name of the replica.
     name: String,
     #[command(flatten)]
     watch: WatchArgs,
 }
 
-/// A replica by its name.
+/// Arguments of the commands that take only a replica name.
 #[derive(Args, Debug)]
 pub struct NameArgs {
-    /// The replica.
+    /// Name of the replica.
     name: String,
 }
 
 /// Arguments of `replica rm`.
 #[derive(Args, Debug)]
 pub struct RemoveArgs {
-    /// The replica.
+    /// Name of the replica.
     name: String,
     #[command(flatten)]
     consent: Consent,
 }
 
-/// Runs one of them.
+/// Runs a `replica` subcommand.
 pub async fn run(global: &Global, command: ReplicaCommand) -> Result<(), Failure> {
     match command {
         ReplicaCommand::Add(args) => add::run(global, args).await,

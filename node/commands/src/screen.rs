@@ -1,4 +1,4 @@
-//! How far something is that takes its time: a bar on a terminal, plain lines elsewhere.
+//! Progress display for long-running operations: a bar on a terminal, plain lines elsewhere.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -14,38 +14,36 @@ use crate::{
     show::{output, plain::plain},
 };
 
-/// Between two plain lines: a log should not fill with them.
+/// Interval between plain progress lines, long enough that they do not flood a log.
 const LINE_EVERY: Duration = Duration::from_secs(2);
 
-/// Steps of the bar.
 const STEPS: u64 = 1_000;
 
-/// Something that comes to an end.
+/// A long-running operation whose progress can be displayed.
 pub(crate) trait Progress: Serialize {
-    /// Says once what it is.
+    /// Describes the operation. Printed once.
     fn heading(&self) -> String;
-    /// How much of it is done, from 0 to 1.
+    /// Completed fraction, from 0 to 1.
     fn ratio(&self) -> f64;
-    /// The same in words.
+    /// Current progress as text.
     fn text(&self) -> String;
-    /// What keeps it from going on.
+    /// The reason why the operation is blocked, if any.
     fn waits_for(&self) -> Option<&str>;
 }
 
-/// Where progress goes: never to stdout, but with `-o ndjson`, whose lines are the data.
+/// Writes progress to stderr. With `-o ndjson`, progress records are data and also go to stdout.
 #[derive(Debug)]
 pub(crate) struct Screen<'a> {
     global: &'a Global,
     bar: Option<ProgressBar>,
     line_at: Option<Instant>,
-    /// What the last line said that it waits for.
+    /// The blocking reason in the last line printed.
     waits_for: Option<String>,
     is_headed: bool,
     is_away: bool,
 }
 
 impl<'a> Screen<'a> {
-    /// Makes one; nothing is shown yet.
     pub(crate) fn new(global: &'a Global) -> Self {
         let is_terminal = io::stderr().is_terminal() && !global.quiet;
         let bar = is_terminal.then(|| ProgressBar::new(STEPS));
@@ -67,7 +65,6 @@ impl<'a> Screen<'a> {
         }
     }
 
-    /// Shows how far something is.
     pub(crate) fn show(&mut self, thing: &impl Progress) {
         self.is_away = false;
         if !self.is_headed {
@@ -75,7 +72,7 @@ impl<'a> Screen<'a> {
             self.line(&thing.heading());
         }
         if self.global.output == Format::Ndjson {
-            // A reader that left ends the command when the result is written.
+            // If stdout is closed, the command fails later, when it writes the result.
             drop(output::value(self.global, thing));
         }
         match &self.bar {
@@ -85,7 +82,8 @@ impl<'a> Screen<'a> {
             }
             None => {
                 let is_due = self.line_at.is_none_or(|at| at.elapsed() >= LINE_EVERY);
-                // Nothing may follow for a long time: another reason to wait is told at once.
+                // Print a changed blocking reason immediately: the next update may take a long
+                // time.
                 if is_due || self.waits_for.as_deref() != thing.waits_for() {
                     self.waits_for = thing.waits_for().map(str::to_owned);
                     self.line_at = Some(Instant::now());
@@ -95,7 +93,7 @@ impl<'a> Screen<'a> {
         }
     }
 
-    /// Says once that nobody knows how far it is.
+    /// Reports that the node is unreachable, once per outage.
     pub(crate) fn away(&mut self, text: &str) {
         if !self.is_away {
             self.is_away = true;
@@ -112,7 +110,7 @@ impl<'a> Screen<'a> {
         }
     }
 
-    /// Takes the bar away.
+    /// Removes the progress bar.
     pub(crate) fn clear(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();

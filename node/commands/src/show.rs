@@ -1,7 +1,7 @@
-//! What people and programs are shown: each thing as a view, and views as tables, JSON, YAML or variables.
+//! Command output: one view type per resource, rendered as a table, JSON, YAML or shell variables.
 //!
-//! `output` has the forms, `check` and `health` say what is wrong and what to do, `awaited` what `--until` waits
-//! for. The other modules have one thing each.
+//! `output` implements the formats. `check` and `health` report problems and next steps. `awaited`
+//! defines the conditions for `--until`. The other modules each cover one kind of resource.
 
 pub mod output;
 

@@ -1,4 +1,5 @@
-//! `pgcapture slot ls|show|move|rebalance`: the slots of all sources, and who reads them.
+//! `pgcapture slot ls|show|move|rebalance`: the replication slots of all sources and the nodes that
+//! read them.
 
 mod place;
 
@@ -11,29 +12,29 @@ use crate::{
     watch::{self, WatchArgs},
 };
 
-/// Commands about slots.
+/// Commands that manage replication slots.
 #[derive(Debug, Subcommand)]
 pub enum SlotCommand {
     /// List slots.
     Ls(WatchArgs),
     /// Show one slot.
     Show(ShowArgs),
-    /// Let another node read a slot.
+    /// Move a slot to another node.
     Move(place::MoveArgs),
-    /// Spread the slots evenly over the nodes, with as few moves as that takes.
+    /// Spread the slots evenly across the nodes, using as few moves as possible.
     Rebalance(place::RebalanceArgs),
 }
 
 /// Arguments of `slot show`.
 #[derive(Args, Debug)]
 pub struct ShowArgs {
-    /// The slot.
+    /// Name of the slot.
     slot: String,
     #[command(flatten)]
     watch: WatchArgs,
 }
 
-/// Runs one of them.
+/// Runs a `slot` subcommand.
 pub async fn run(global: &Global, command: SlotCommand) -> Result<(), Failure> {
     let client = connect::admin(global).await?;
     let fetch = async || {

@@ -18,52 +18,54 @@ use crate::{
     watch::{self, WatchArgs},
 };
 
-/// Commands about sources.
+/// Commands that manage sources.
 #[derive(Debug, Subcommand)]
 pub enum SourceCommand {
-    /// Check a database, show the SQL, create publication and slot, start capturing.
+    /// Check a database, print the setup SQL, create the publication and slot, and start capturing.
     Add(add::AddArgs),
-    /// Change a source: address, login, tables, limits.
+    /// Change the address, credentials, tables or limits of a source.
     Set(set::SetArgs),
     /// List sources.
     Ls(WatchArgs),
     /// Show one source.
     Show(ShowArgs),
-    /// Have statements that change the schema come as well, or no longer.
+    /// Enable or disable DDL capture.
     #[command(subcommand)]
     Ddl(ddl::DdlCommand),
-    /// Stop reading; PostgreSQL keeps WAL until the source is resumed.
+    /// Pause capture; PostgreSQL retains WAL until the source is resumed.
     Pause(NameArgs),
-    /// Go on where it was paused, or after a declared gap.
+    /// Resume capture after a pause or a declared gap.
     Resume(ResumeArgs),
-    /// Drop slot and publication, remove the log; needs --yes.
+    /// Drop the slot and publication and delete the change log; requires --yes.
     Rm(RemoveArgs),
 }
 
 /// Arguments of `source show`.
 #[derive(Args, Debug)]
 pub struct ShowArgs {
-    /// The source.
+    /// Name of the source.
     name: String,
     #[command(flatten)]
     watch: WatchArgs,
 }
 
-/// A source by name.
+/// Arguments of the commands that take only a source name.
 #[derive(Args, Debug)]
 pub struct NameArgs {
-    /// The source.
+    /// Name of the source.
     name: String,
 }
 
 /// Arguments of `source resume`.
 #[derive(Args, Debug)]
 pub struct ResumeArgs {
-    /// The source.
+    /// Name of the source.
     name: String,
-    /// Go on after the gap at which the source has halted: makes the slot anew; what was lost
-    /// stays lost and is declared to consumers. In a cluster what they have not read yet before
-    /// it is then on the source's node alone, and declared as well if that node is lost.
+    /// Accept the gap that halted the source and continue after it.
+    ///
+    /// This recreates the slot. The lost changes are not recovered, and the gap is reported to
+    /// consumers. In a cluster, changes from before the gap that consumers have not yet read then
+    /// exist only on the source's node. If that node is lost, they are also reported as a gap.
     #[arg(long)]
     accept_gap: bool,
 }
@@ -71,16 +73,16 @@ pub struct ResumeArgs {
 /// Arguments of `source rm`.
 #[derive(Args, Debug)]
 pub struct RemoveArgs {
-    /// The source.
+    /// Name of the source.
     name: String,
     #[command(flatten)]
     consent: Consent,
-    /// Leave slot and publication in PostgreSQL; the slot goes on keeping WAL.
+    /// Leave the slot and publication in PostgreSQL; the slot continues to retain WAL.
     #[arg(long)]
     keep_slot: bool,
 }
 
-/// Runs one of them.
+/// Runs a `source` subcommand.
 pub async fn run(global: &Global, command: SourceCommand) -> Result<(), Failure> {
     match command {
         SourceCommand::Add(args) => add::run(global, args).await,

@@ -1,4 +1,4 @@
-//! `pgcapture stream ls|show`: what the logs hold.
+//! `pgcapture stream ls|show`: shows the state and extent of the change logs.
 
 use clap::{Args, Subcommand};
 use pgcapture_proto::admin::v1::{GetStreamRequest, ListStreamsRequest};
@@ -9,7 +9,7 @@ use crate::{
     watch::{self, WatchArgs},
 };
 
-/// Commands about streams.
+/// Commands that inspect streams.
 #[derive(Debug, Subcommand)]
 pub enum StreamCommand {
     /// List streams.
@@ -21,13 +21,13 @@ pub enum StreamCommand {
 /// Arguments of `stream show`.
 #[derive(Args, Debug)]
 pub struct ShowArgs {
-    /// The stream.
+    /// Name of the stream.
     stream: String,
     #[command(flatten)]
     watch: WatchArgs,
 }
 
-/// Runs one of them.
+/// Runs a `stream` subcommand.
 pub async fn run(global: &Global, command: StreamCommand) -> Result<(), Failure> {
     let client = connect::admin(global).await?;
     match command {

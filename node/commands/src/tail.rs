@@ -1,9 +1,9 @@
-//! `pgcapture tail STREAM`: looks into a stream.
+//! `pgcapture tail STREAM`: prints the changes of a stream, one per line, until Ctrl-C.
 //!
-//! Opens a Capture stream with `Peek`: no subscription, nothing to acknowledge, no consumer
-//! disturbed. Prints one line a change; Ctrl-C ends it. With several endpoints it goes on at the next
-//! node when one goes away, after the last change that it has shown; before the first one `--from now`
-//! means the now of whichever node answers.
+//! Opens a Capture stream with `Peek`, which creates no subscription, needs no acknowledgements and
+//! does not affect consumers. With several endpoints, it fails over to the next node and resumes
+//! after the last change printed. If no change has been printed yet, `--from now` refers to the
+//! current position on the node that responds.
 
 mod decode;
 mod guess;
@@ -36,55 +36,56 @@ use crate::{
     show::{output, plain::plain},
 };
 
-/// Changes in one message: fewer wake-ups, still no delay a person could see.
+/// Changes per message. Batching reduces wake-ups without adding a noticeable delay.
 const BATCH_SIZE: f64 = 256.0;
 
-/// Rounds over all endpoints, without one change, before tail gives up: with the pauses about half a
-/// minute, in which a cluster has long found another leader and another owner.
+/// Maximum rounds over all endpoints without receiving a change. With the back-off this takes about
+/// 30 seconds, which is ample time for a cluster to elect a leader and reassign the source.
 const ROUNDS_MAX: usize = 10;
 
-/// The pause before the next endpoint grows by this much with each that brought nothing.
+/// Back-off added for each consecutive endpoint that delivered nothing.
 const PAUSE_STEP: Duration = Duration::from_millis(100);
 
-/// The longest pause: a person waits.
+/// Maximum back-off. It is short because the command is interactive.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Arguments of `tail`.
 #[derive(Args, Debug)]
 pub struct TailArgs {
-    /// The stream.
+    /// Name of the stream.
     stream: String,
-    /// Only these tables: orders, shop.orders, public.*
+    /// Show only these tables, such as orders, shop.orders or public.*
     #[arg(long, value_delimiter = ',')]
     table: Vec<String>,
-    /// Only these operations: insert, update, delete.
+    /// Show only these operations: insert, update, delete.
     #[arg(long, value_delimiter = ',')]
     op: Vec<String>,
-    /// Also statements that change the schema, as rows of pgcapture.ddl_logs.
+    /// Also show DDL statements, as rows of pgcapture.ddl_logs.
     #[arg(long)]
     ddl: bool,
-    /// Where to begin: now, earliest, an LSN, a time such as 2026-01-31T08:00:00Z, or -10m.
+    /// Start position: now, earliest, an LSN, a time such as 2026-01-31T08:00:00Z, or a relative
+    /// time such as -10m.
     #[arg(long, default_value = "now", allow_hyphen_values = true)]
     from: String,
     /// Stop after the last transaction that commits at or before this LSN.
     #[arg(long, value_name = "LSN")]
     to: Option<String>,
-    /// Stop at the end of the log.
+    /// Stop at the end of the change log.
     #[arg(long, conflicts_with = "to")]
     exit_at_end: bool,
     /// Stop after this many changes.
     #[arg(short = 'n', long, value_name = "COUNT")]
     count: Option<u64>,
-    /// Form of a line: %t time, %o operation, %T table, %k key, %j row, %O old values, %l LSN,
-    /// %s place in the transaction, %c checkpoint, %% percent, \n and \t.
+    /// Line format: %t time, %o operation, %T table, %k key, %j row, %O old values, %l LSN, %s
+    /// sequence number in the transaction, %c checkpoint, %% percent sign, \n and \t.
     #[arg(short = 'f', long, value_name = "FMT")]
     format: Option<String>,
-    /// Show long values whole on a terminal, too.
+    /// Do not truncate long values on a terminal.
     #[arg(long)]
     full: bool,
 }
 
-/// Shows the changes.
+/// Runs `tail`.
 pub async fn run(global: &Global, args: TailArgs) -> Result<(), Failure> {
     let shown = async {
         tokio::select! {
@@ -119,7 +120,8 @@ async fn tail(global: &Global, args: &TailArgs) -> Result<(), Failure> {
             Ok(()) => return Ok(()),
             Err(failure) => failure,
         };
-        // Exit code 6 is a node that cannot be reached or went away; everything else is an answer.
+        // Exit code 6 means that the node is unreachable or the connection was lost. Any other
+        // failure is the node's response.
         let rounds = usize::try_from(shown.failures).unwrap_or(usize::MAX) / places.len().max(1);
         if failure.exit != 6 || places.len() == 1 || rounds >= ROUNDS_MAX {
             return Err(failure);
@@ -137,25 +139,25 @@ async fn tail(global: &Global, args: &TailArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What was shown so far, whichever node it came from.
+/// Output state, preserved across failovers between nodes.
 struct Seen {
     lines: Lines,
     printer: Printer,
-    /// How many changes may follow.
+    /// Number of changes still to print.
     left: u64,
-    /// The last place that was seen; another node is asked for what comes after it.
+    /// The last checkpoint received. After a failover, output resumes after it.
     last: Option<(u64, u32)>,
-    /// Nodes in a row that brought nothing.
+    /// Number of consecutive nodes that delivered nothing.
     failures: u32,
 }
 
 impl Seen {
-    /// Shows what is new in some messages.
+    /// Prints the messages that have not been printed yet.
     async fn show(&mut self, messages: Vec<CaptureMessage>) -> Result<(), Failure> {
         let mut out = String::new();
         for message in messages {
             let place = message.checkpoint.as_ref().map(|it| (it.lsn, it.seq));
-            // The transaction where another node left off comes whole.
+            // After a failover, the interrupted transaction is sent again from its start.
             if place.is_some() && place <= self.last {
                 continue;
             }
@@ -172,7 +174,7 @@ impl Seen {
     }
 }
 
-/// Returns the warning for a message which says that the stream lacks rows of a table.
+/// Returns a warning if `message` reports that the stream is missing rows of a table.
 fn missing_rows(message: &CaptureMessage) -> Option<String> {
     let logical = message.logical.as_ref()?;
     let table = stale_message(&logical.prefix, &logical.content)?.name;
@@ -182,7 +184,7 @@ fn missing_rows(message: &CaptureMessage) -> Option<String> {
     ))
 }
 
-/// Shows changes from one node until there are enough, or it can bring no more.
+/// Prints changes from one node until the count is reached or the stream ends.
 async fn follow(
     global: &Global,
     node: &connect::Place,
@@ -196,7 +198,7 @@ async fn follow(
             parameters: Some(parameters(args, shown.last)),
         })),
     };
-    // The request side stays open for as long as we listen.
+    // Keep the request stream open while receiving.
     let requests = futures_util::StreamExt::chain(
         futures_util::stream::once(std::future::ready(init)),
         futures_util::stream::pending(),
@@ -209,7 +211,7 @@ async fn follow(
         };
         let messages = unpack(message);
         let types = &mut shown.lines.types;
-        // Types are the stream's, whichever consumer is named behind it.
+        // Types belong to the stream, so ignore a `/consumer` suffix.
         let stream = args.stream.split('/').next().unwrap_or_default();
         types.learn(global, stream, &messages).await;
         shown.show(messages).await?;
@@ -217,7 +219,7 @@ async fn follow(
     Ok(())
 }
 
-/// A connection that breaks is a node that went away; a status of the node's own is its answer.
+/// Maps a broken connection to an unreachable node. A status that the node itself sent is kept.
 fn cut(status: Status) -> Failure {
     let is_own = status.metadata().contains_key(CODE_KEY);
     let breaks = matches!(
@@ -230,7 +232,7 @@ fn cut(status: Status) -> Failure {
     Failure::from(status)
 }
 
-/// A stream with an end may end; one without was cut.
+/// Handles the end of the stream, which is an error unless an end position was requested.
 fn ended(args: &TailArgs) -> Result<(), Failure> {
     if args.exit_at_end || args.to.is_some() {
         return Ok(());
@@ -249,7 +251,7 @@ fn unpack(mut message: CaptureMessage) -> Vec<CaptureMessage> {
     }
 }
 
-/// What is asked for; `last` is where another node left off.
+/// Builds the capture parameters. `last` is the last checkpoint received from a previous node.
 fn parameters(args: &TailArgs, last: Option<(u64, u32)>) -> Struct {
     let value = |kind| Value { kind: Some(kind) };
     let text = |text: &str| value(Kind::StringValue(text.to_owned()));
@@ -273,7 +275,7 @@ fn parameters(args: &TailArgs, last: Option<(u64, u32)>) -> Struct {
         ("Start".to_owned(), text(&from)),
     ]);
     if !args.table.is_empty() {
-        // `orders` means a table of that name in any schema.
+        // An unqualified name such as `orders` matches that table in any schema.
         let patterns = args.table.iter().map(|table| match table.contains('.') {
             true => table.clone(),
             false => format!("*.{table}"),

@@ -19,37 +19,38 @@ use crate::{
     watch::{self, WatchArgs},
 };
 
-/// Commands about upgrades.
+/// Commands that manage upgrades.
 #[derive(Debug, Subcommand)]
 pub enum UpgradeCommand {
-    /// Say what would not work with the new database, and why; changes nothing.
+    /// Report what would not work with the new database and why, without changing anything.
     Plan(PlanArgs),
-    /// Copy the source to the new database, which must be empty, and keep that up to date.
+    /// Copy the source to the new database, which must be empty, and keep the copy up to date.
     Start(StartArgs),
-    /// Show which database takes writes, how far the other one is, and the last downtime.
+    /// Show which database accepts writes, the progress of the other one, and the last downtime.
     Status(StatusArgs),
-    /// Take every step of a cutover or a rollback, its downtime too, and stay with the same database.
+    /// Run every step of a cutover or rollback, including the downtime, but stay on the same
+    /// database.
     Rehearse(SwitchoverArgs),
-    /// Make the new database the source; the old one follows it, read only.
+    /// Make the new database the source; the old one becomes its read-only logical replica.
     Cutover(SwitchoverArgs),
-    /// Make the old database the source again, with everything that was written since.
+    /// Make the old database the source again, including everything written since the cutover.
     Rollback(SwitchoverArgs),
-    /// Stay with the database that is the source, and keep the other one up to date no longer. Needs --yes.
+    /// Keep the current source and stop replicating to the other database; requires --yes.
     Finish(FinishArgs),
 }
 
 /// Arguments of `upgrade plan`.
 #[derive(Args, Debug)]
 pub struct PlanArgs {
-    /// The source.
+    /// Name of the source.
     source: String,
-    /// The new database: postgres://user@host/database, or host=… dbname=….
+    /// Connection string of the new database: postgres://user@host/database, or host=… dbname=….
     #[arg(long, value_name = "URL")]
     to: String,
-    /// Where the node finds its password: env:NAME or file:/path.
+    /// Password reference for the new database, resolved by the node: env:NAME or file:/path.
     #[arg(long, value_name = "REF")]
     password: Option<String>,
-    /// Let data stay behind that the source does not capture.
+    /// Allow the upgrade to leave behind data that the source does not capture.
     #[arg(long)]
     partial: bool,
     /// Create the roles that the new server lacks, with their memberships, settings and passwords.
@@ -58,7 +59,7 @@ pub struct PlanArgs {
     /// Copy the settings, owner and grants of the database.
     #[arg(long)]
     copy_settings: bool,
-    /// Give tables without a key REPLICA IDENTITY FULL, and capture them, until `upgrade finish`.
+    /// Set REPLICA IDENTITY FULL on tables without a key and capture them, until `upgrade finish`.
     #[arg(long)]
     replica_identity_full: bool,
 }
@@ -68,7 +69,7 @@ pub struct PlanArgs {
 pub struct StartArgs {
     #[command(flatten)]
     plan: PlanArgs,
-    /// Do not wait for the copy.
+    /// Do not wait for the initial copy to finish.
     #[arg(long)]
     detach: bool,
 }
@@ -91,7 +92,7 @@ pub struct FinishArgs {
     consent: Consent,
 }
 
-/// Runs one of them.
+/// Runs an `upgrade` subcommand.
 pub async fn run(global: &Global, command: UpgradeCommand) -> Result<(), Failure> {
     let (kind, args) = match command {
         UpgradeCommand::Plan(args) => return plan(global, args, true).await.map(drop),

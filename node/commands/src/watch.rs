@@ -1,4 +1,4 @@
-//! Showing something once, again and again (`--watch`), or until it is as wanted (`--until`).
+//! Prints a view once, repeatedly (`--watch`), or when a condition is met (`--until`).
 
 use std::io::IsTerminal as _;
 
@@ -15,21 +15,23 @@ use crate::{
     },
 };
 
-/// Flags of commands that can wait.
+/// Flags of the commands that can watch or wait.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct WatchArgs {
-    /// Show again every so often, until Ctrl-C.
+    /// Refresh the output at this interval until Ctrl-C.
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "2s")]
     pub(super) watch: Option<Span>,
-    /// Wait for this, at most --timeout; exit code 6 when it does not come.
+    /// Wait up to --timeout for this condition; exits with code 6 if it is not met.
     #[arg(long, value_enum)]
     pub(super) until: Option<Until>,
 }
 
-/// How often `--until` asks. A person does not notice the wait, a node does not notice the load.
+/// Poll interval of `--until`. Short enough to feel immediate, and long enough to add negligible
+/// load.
 pub(super) const UNTIL_INTERVAL: Span = Span(std::time::Duration::from_millis(200));
 
-/// Shows what `fetch` returns as the flags say; `is_one` shows the first as a single thing.
+/// Prints the result of `fetch` according to the flags. With `is_one`, prints the first item alone
+/// instead of a list.
 pub(super) async fn show<T: Awaited>(
     global: &Global,
     args: WatchArgs,

@@ -1,7 +1,8 @@
-//! Gives memory that the process has freed back to the system.
+//! Returns freed heap memory to the operating system.
 //!
-//! glibc's allocator does so by itself only at the end of a heap. One small value that lives on keeps all that lies
-//! below it, so a node would stay as large as it was when most consumers worked at once.
+//! glibc's allocator does this automatically only at the top of a heap. One small live allocation
+//! pins all memory below it, so a node would otherwise stay at its peak size from when the most
+//! consumers were active.
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 // SAFETY: the signature is that of malloc_trim(3). It takes no pointer, any `pad` is valid, and it is thread-safe.
@@ -9,10 +10,10 @@ unsafe extern "C" {
     safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
 }
 
-/// Returns the whole pages that are free, wherever they lie. Threads that allocate wait while their arena is gone
-/// through. Does nothing with another C library.
+/// Releases all free pages, wherever they are in the heap. An allocating thread blocks while its
+/// arena is scanned. Does nothing with a C library other than glibc.
 pub fn trim() {
-    // Its answer only tells whether there were any.
+    // The return value only reports whether any memory was released.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     malloc_trim(0);
 }

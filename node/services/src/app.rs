@@ -1,7 +1,8 @@
-//! A running node: the order of its start and of its stop.
+//! Node startup and graceful shutdown.
 //!
-//! [`start`] reads from top to bottom as the node comes up: store, logs, dumps, gateway, agents,
-//! gRPC, HTTP, ready. [`Node::stop`] is the reverse under one deadline. Nothing here decides anything.
+//! [`start`] brings the components up in this order: store, change logs, dumps, gateway, agents,
+//! gRPC, HTTP, readiness. [`Node::stop`] stops them in reverse order under a single deadline. This
+//! module only sequences the components.
 
 mod agreeing;
 mod begin;
@@ -51,50 +52,52 @@ use crate::{
     sources::Sources,
 };
 
-/// Who is told that the node stops says goodbye within milliseconds. A client that is frozen, or whose host
-/// is gone, never does: its connection is cut off after this time, which costs it nothing that it had not
-/// to get again anyway.
+/// Time that clients get to close their connections at shutdown.
+///
+/// A responsive client closes within milliseconds. A frozen client, or one whose host is down,
+/// never does, so its connection is dropped. It loses only data that would be redelivered anyway.
 const GOODBYE_MAX: Duration = Duration::from_secs(1);
 
 /// A running node.
 #[derive(Debug)]
 pub struct Node {
-    /// Bound address of gRPC.
+    /// Bound address of the gRPC listener.
     pub listen: SocketAddr,
-    /// Bound address of HTTP.
+    /// Bound address of the HTTP listener.
     pub metrics: SocketAddr,
-    /// Bound address of the second listener, for clients that know neither TLS nor tokens.
+    /// Bound address of the plaintext listener, for clients that support neither TLS nor tokens.
     pub plain: Option<SocketAddr>,
     context: Context,
     _peers: Option<Task<()>>,
     deadline: Duration,
     reconciler: JoinHandle<()>,
-    /// What this node does beside serving, most of it for the cluster.
+    /// Background tasks, mostly for the cluster.
     part: Vec<Task<()>>,
-    /// Whether no other node could take what it owns.
+    /// Whether no other node could take over this node's sources.
     stranded: watch::Receiver<bool>,
-    /// Whether nobody has led for some time.
+    /// Whether the cluster has been without a leader for some time.
     leaderless: Leaderless,
     ready: watch::Sender<bool>,
     health: server::Health,
     servers: Vec<Task<()>>,
-    /// Ends after everything that runs on it.
+    /// Declared last so that it is dropped after everything that runs on it.
     _vital: VitalThread,
 }
 
-/// Starts a node; returns when it serves. A node with peers waits for them, perhaps for ever.
+/// Starts a node and returns once it is serving. A node with peers waits for them, possibly
+/// forever.
 ///
-/// Futures leave this module boxed: one that does not is compiled in whichever crate awaits it, so that the
-/// whole node would be compiled again for the program and for each of its tests.
+/// This module returns boxed futures. An unboxed future is compiled in every crate that awaits it,
+/// which would recompile the whole node for the binary and for each test.
 ///
 /// # Errors
 ///
-/// When the data directory, the configuration's secrets or an address cannot be used; nothing runs
-/// then.
+/// Fails if the data directory, a configured secret or an address is unusable. Nothing is left
+/// running.
 ///
 /// # Panics
 ///
-/// Outside an actix `System` on a tokio runtime.
+/// Panics outside an actix `System` on a tokio runtime.
 pub fn start(config: &Config) -> LocalBoxFuture<'_, anyhow::Result<Node>> {
     Box::pin(async move {
         let started = start_node(config, Options::default(), pending().boxed_local()).await?;
@@ -102,16 +105,18 @@ pub fn start(config: &Config) -> LocalBoxFuture<'_, anyhow::Result<Node>> {
     })
 }
 
-/// The same until it is told to stop while it waits for its peers: `None` then, and nothing runs. Told
-/// later it starts to the end, since there is something to drain by then.
+/// Like `start`, but returns `None` if `stopped` completes while the node is waiting for its peers.
+///
+/// Nothing is left running in that case. After that phase, startup ignores `stopped` and runs to
+/// completion, because components then need draining.
 ///
 /// # Errors
 ///
-/// As [`start`].
+/// See [`start`].
 ///
 /// # Panics
 ///
-/// As [`start`].
+/// See [`start`].
 pub fn start_unless<'a>(
     config: &'a Config,
     options: Options,
@@ -206,21 +211,23 @@ fn tell_ready(config: &Config, listen: SocketAddr, metrics: SocketAddr) {
 }
 
 impl Node {
-    /// Its sources.
     #[must_use]
     pub fn sources(&self) -> &Sources {
         &self.context.sources
     }
 
-    /// Where existing rows of its sources are read from.
+    /// The dump sources of the node's sources.
     #[must_use]
     pub fn replicas(&self) -> &Replicas {
         &self.context.replicas
     }
 
-    /// Stops in order: no new sessions, sessions drained, subscriptions and sources given to others, dumps
-    /// and agents drained, logs closed. Returns whether all of it ended within the configured time; what did
-    /// not is cut off and loses nothing that is durable.
+    /// Shuts down gracefully. Returns whether shutdown completed cleanly within the configured
+    /// timeout.
+    ///
+    /// The order is: reject new sessions, drain sessions, hand subscriptions and sources over to
+    /// other nodes, drain dumps and agents, close the change logs. Anything unfinished at the
+    /// deadline is aborted, without losing durable data.
     pub fn stop(self) -> LocalBoxFuture<'static, bool> {
         Box::pin(self.stop_in_order())
     }
@@ -248,7 +255,7 @@ impl Node {
         is_clean
     }
 
-    /// Waits until the node cannot go on, and returns why.
+    /// Waits for a fatal error and returns its description.
     pub async fn failed(&self) -> String {
         self.context.raft.failed().await
     }
@@ -256,7 +263,7 @@ impl Node {
     async fn drain(self) -> bool {
         let (raft, leaderless) = (self.context.raft.clone(), self.leaderless.clone());
         let name = raft.identity().name.clone();
-        // Whatever waits for a word that cannot come waits no longer then.
+        // On quorum loss, fail pending proposals instead of waiting for commits that cannot happen.
         let hopeless = async {
             leaderless.for_good(&raft, &name, raft.is_alone()).await;
             tracing::warn!(
@@ -281,7 +288,8 @@ impl Node {
             tracing::error!(%error, "the last acknowledgements could not be saved");
             is_clean = false;
         }
-        // Before the sources: consumers are served elsewhere while these move.
+        // Release subscriptions before sources, so that other nodes serve the consumers while the
+        // sources move.
         if let Err(error) = self.context.homes.drain().await {
             tracing::warn!(%error, "the homes of subscriptions were not given back");
         }
@@ -309,8 +317,9 @@ impl Node {
     }
 }
 
-/// Adds what the configuration declares, replicas after the sources that they name. What cannot be
-/// set up must not hold up the node; the tracker owns the attempt.
+/// Adds the configured sources, then the configured replicas, which refer to them.
+///
+/// This runs in tracked background tasks, so that a failing setup does not block startup.
 fn add_configured(config: &Config, context: &Context) {
     let (sources, replicas) = (Arc::clone(&context.sources), Arc::clone(&context.replicas));
     let (orders, stop) = (&context.orders, &context.stops.part);
@@ -331,7 +340,7 @@ fn add_configured(config: &Config, context: &Context) {
                 replicas.add_configured(&name, &section).await;
                 if let Some(rate) = section.rate {
                     let set = replicas.set_configured_rate(&name, rate);
-                    // Given up with the node: the next start sets it again.
+                    // Cancelled at shutdown. The next start sets the rate again.
                     let _: Option<()> = stop.run_until_cancelled(set).await;
                 }
             });

@@ -1,10 +1,16 @@
-//! How connections come in: from the listener to whoever serves them.
+//! Connection acceptor: classifies incoming connections, completes their handshakes and limits
+//! their number.
 //!
-//! Each says in its first byte what it is for, ends its handshakes (TLS, and the opening of HTTP/2) and finds a seat,
-//! of which there are as many as open files allow, all in a named time, or is closed. So silent ones take no seat,
-//! and nobody who has one is disturbed when there is none left. Signs of life of other nodes need none, and readers of
-//! metrics and health have their own. Who came in without TLS at a node that has it is served as well: by a refusal that says so, which
-//! every client can read. Decides nothing about what a caller may do.
+//! A connection must do three things before a deadline, or it is closed. It must send its first
+//! byte, which identifies its purpose. It must complete the TLS handshake and the HTTP/2 preface.
+//! It must acquire a permit, the number of which derives from the open-file limit. Idle sockets
+//! therefore hold no permit, and established connections are unaffected when the permits run out.
+//!
+//! Heartbeat connections from other nodes need no permit. Metrics and health connections have a
+//! separate pool.
+//!
+//! A plaintext connection to a TLS node is accepted, so that it can receive an error that any
+//! client can read. This module does no authorization.
 
 mod connection;
 mod seats;
@@ -23,48 +29,49 @@ use tokio_rustls::TlsAcceptor;
 pub(crate) use self::connection::{Caller, Connection, Way};
 use self::seats::Seats;
 
-/// A connection that has not ended its handshakes within this time is closed.
+/// A connection that has not completed its handshakes within this time is closed.
 pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
-/// The same while many have not: silent ones must not keep newcomers waiting.
+/// Shorter handshake timeout while many handshakes are pending, so that idle sockets do not delay
+/// new connections.
 const HURRIED_MAX: Duration = Duration::from_secs(3);
 
-/// Connections for signs of life that are in their handshakes at once: every other node makes one or two.
+/// Maximum concurrent handshakes of heartbeat connections. Each peer opens one or two.
 const VITAL_MAX: usize = 64;
 
 /// The first byte of every TLS connection.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// What every connection passes. Cheap to clone.
+/// Accepts connections for the listeners of a node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Doors {
     pub(crate) tls: Tls,
     seats: Seats,
-    /// For readers of metrics and health.
+    /// Separate permits for metrics and health connections.
     chairs: Seats,
-    /// Counts handshakes by its copies.
+    /// The reference count tracks the number of pending handshakes.
     crowd: Arc<()>,
 }
 
-/// A connection that has said what it is for.
+/// An incoming connection, classified by its first byte.
 pub(crate) enum Visitor {
-    /// Signs of life: its handshakes are for whoever serves it.
+    /// A heartbeat connection. The receiver must complete its handshakes.
     Vital(TcpStream),
-    /// Anything else, ready to be served.
+    /// Any other connection, ready to be served.
     Any(Connection),
 }
 
-/// What is spoken behind TLS.
+/// The application protocol on top of TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
-    /// HTTP/2, as gRPC needs it.
+    /// HTTP/2, for gRPC.
     Grpc,
     /// HTTP/1, for metrics and health.
     Web,
 }
 
 impl Doors {
-    /// Makes those of a process that may have so many open files.
+    /// Creates an acceptor for a process whose open-file limit is `files`.
     pub(crate) fn new(tls: Tls, files: u64) -> Self {
         Self {
             tls,
@@ -74,7 +81,7 @@ impl Doors {
         }
     }
 
-    /// Returns the doors of another listener of this process, with the same seats.
+    /// Returns an acceptor for another listener that shares the same permits.
     pub(crate) fn with(&self, tls: Tls) -> Self {
         Self {
             tls,
@@ -82,7 +89,7 @@ impl Doors {
         }
     }
 
-    /// Takes the connections of a gRPC listener.
+    /// Accepts connections on a gRPC listener.
     pub(crate) fn visitors(&self, listener: TcpListener) -> impl Stream<Item = Visitor> + use<> {
         let doors = self.clone();
         let accepted = self.seats.accept(listener);
@@ -92,7 +99,7 @@ impl Doors {
     }
 
     async fn come_in(self, stream: TcpStream) -> Option<Visitor> {
-        // While many have not ended theirs, each has little time.
+        // Use the shorter timeout while many handshakes are pending.
         let is_crowded = Arc::strong_count(&self.crowd) > self.seats.handshakes() / 2;
         let limit = if is_crowded {
             HURRIED_MAX
@@ -111,7 +118,7 @@ impl Doors {
         timeout(limit, entered).await.ok().flatten()
     }
 
-    /// Ends the handshakes of connections for signs of life.
+    /// Completes the handshakes of heartbeat connections.
     pub(crate) fn vital(
         &self,
         streams: impl Stream<Item = std::net::TcpStream>,
@@ -121,17 +128,18 @@ impl Doors {
             let doors = doors.clone();
             async move { doors.secure_vital(TcpStream::from_std(stream)?).await }
         });
-        // One that breaks is made anew by its node.
+        // Drop failed connections. The peer reconnects.
         let secured = secured.buffer_unordered(VITAL_MAX);
         secured.filter_map(|secured| ready(secured.ok().map(Ok)))
     }
 
-    /// The same for one. Its node counts on it: it takes no seat.
+    /// Completes the handshakes of one heartbeat connection. It takes no permit, because the peer
+    /// depends on it.
     pub(crate) async fn secure_vital(&self, stream: TcpStream) -> io::Result<Connection> {
         timeout(HANDSHAKE_MAX, self.secure(stream, Protocol::Grpc)).await?
     }
 
-    /// Takes the connections of a listener for metrics and health.
+    /// Accepts connections on the metrics and health listener.
     pub(crate) fn readers(&self, listener: TcpListener) -> impl Stream<Item = Connection> + use<> {
         let doors = self.clone();
         let read = self.chairs.accept(listener).map(move |stream| {
@@ -148,7 +156,7 @@ impl Doors {
         read.buffer_unordered(places).filter_map(ready)
     }
 
-    /// Ends the handshakes of one connection.
+    /// Completes the handshakes of one connection.
     async fn secure(&self, stream: TcpStream, protocol: Protocol) -> io::Result<Connection> {
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {

@@ -1,8 +1,8 @@
-//! What happened to the cluster lately, as this node remembers it: elections, assignments, nodes that
-//! went and came back, how long a take-over took.
+//! Recent cluster events seen by this node: elections, assignments, node failures and recoveries,
+//! and failover durations.
 //!
-//! Memory only, and bounded: a restart forgets, the log of the process does not. Every node keeps its
-//! own; `rpc::cluster` puts them together by time.
+//! The history is bounded and in memory only, so a restart clears it, unlike the process log. Each
+//! node keeps its own history, and `rpc::cluster` merges them by time.
 
 mod watch;
 
@@ -16,10 +16,10 @@ use pgcapture_actors::clock;
 
 pub use self::watch::start;
 
-/// Events that are remembered: those of hours, and far more than anybody reads; some 200 KiB.
+/// Maximum number of stored events. This covers hours of history in about 200 KiB.
 const EVENTS_MAX: usize = 1_000;
 
-/// This node's memory. Cheap to clone.
+/// This node's event history. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Events {
     memory: Arc<Mutex<Memory>>,
@@ -28,52 +28,48 @@ pub struct Events {
 #[derive(Debug, Default)]
 struct Memory {
     events: VecDeque<Event>,
-    /// The last take-over of each source that this node did.
+    /// The most recent failover of each source to this node.
     failovers: BTreeMap<String, Failover>,
 }
 
-/// Something that happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// When, microseconds since 1970.
+    /// Microseconds since the Unix epoch.
     pub at: i64,
-    /// What kind of thing.
     pub kind: EventKind,
-    /// The node or the source that it is about.
+    /// The node or source that the event concerns.
     pub subject: String,
-    /// For people.
+    /// Human-readable description.
     pub text: String,
-    /// How long it took, if that is what it is about.
+    /// Duration, for events that have one.
     pub took: Option<Duration>,
 }
 
-/// Kinds of events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventKind {
-    /// A node leads.
+    /// A node became the leader.
     Elected,
-    /// A source was given to a node.
+    /// A source was assigned to a node.
     Assigned,
-    /// A node reads a source that another one had.
+    /// A node started reading a source that another node owned before.
     TakenOver,
-    /// A node belongs to the cluster from now on.
     NodeJoined,
-    /// A node belongs to it no more.
+    /// A node was removed from the cluster.
     NodeLeft,
-    /// The leader gave a node up.
+    /// The leader declared a node down.
     NodeGone,
-    /// A node that was given up is heard again.
+    /// A node that was declared down is sending heartbeats again.
     NodeBack,
-    /// The WAL that a source of this node keeps stands otherwise to its limit.
+    /// The retained WAL of a local source crossed a threshold of its budget.
     WalBudget,
-    /// Something of a source of this node should be mended, or has been.
+    /// A warning about a local source was raised or cleared.
     Warning,
-    /// A source of this node captures other tables than before.
+    /// The captured tables of a local source changed.
     Tables,
 }
 
 impl EventKind {
-    /// Returns the stable word.
+    /// Returns the stable name used in the API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -91,19 +87,19 @@ impl EventKind {
     }
 }
 
-/// A take-over of a source by this node.
+/// A failover of a source to this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failover {
-    /// When it was done, microseconds since 1970.
+    /// Completion time, in microseconds since the Unix epoch.
     pub at: i64,
-    /// Who had it.
+    /// The previous owner.
     pub from: String,
-    /// From the assignment to the first reading.
+    /// Time from the assignment until reading started.
     pub took: Duration,
 }
 
 impl Events {
-    /// Remembers that a node leads.
+    /// Records a leader election.
     pub fn elected(&self, leader: &str, term: u64) {
         self.record(
             EventKind::Elected,
@@ -112,7 +108,7 @@ impl Events {
         );
     }
 
-    /// Remembers that the leader, this node, gave a node up.
+    /// Records that this node, as the leader, declared `node` down.
     pub fn node_gone(&self, node: &str, why: &str) {
         tracing::warn!(node, why, "a node is gone");
         self.record(
@@ -122,18 +118,18 @@ impl Events {
         );
     }
 
-    /// Remembers that a node which was given up is heard again.
+    /// Records that a node that was declared down is up again.
     pub fn node_back(&self, node: &str) {
         tracing::info!(node, "a node is back");
         self.record(EventKind::NodeBack, node, format!("{node} is back"));
     }
 
-    /// Remembers anything else.
+    /// Records any other event.
     pub fn record(&self, kind: EventKind, subject: &str, text: String) {
         self.push(kind, subject, text, None);
     }
 
-    /// Remembers that this node reads a source which another one had.
+    /// Records that this node has started reading a source that `from` owned before.
     pub fn taken_over(&self, source: &str, from: &str, took: Duration) {
         let text = format!("took {source} over from {from}");
         let at = self.push(EventKind::TakenOver, source, text, Some(took));
@@ -142,13 +138,13 @@ impl Events {
         self.lock().failovers.insert(source.to_owned(), failover);
     }
 
-    /// Returns what is remembered, the oldest first.
+    /// Returns the stored events, oldest first.
     #[must_use]
     pub fn list(&self) -> Vec<Event> {
         self.lock().events.iter().cloned().collect()
     }
 
-    /// Returns the last take-over of a source by this node.
+    /// Returns the most recent failover of `source` to this node.
     #[must_use]
     pub fn last_failover(&self, source: &str) -> Option<Failover> {
         self.lock().failovers.get(source).cloned()
@@ -156,7 +152,7 @@ impl Events {
 
     fn push(&self, kind: EventKind, subject: &str, text: String, took: Option<Duration>) -> i64 {
         let mut memory = self.lock();
-        // The clock may be set back; the order of what happened stays.
+        // Keep timestamps monotonic even if the clock is set back.
         let last = memory.events.back().map_or(0, |event| event.at);
         let at = clock::now().unix_micros().max(last);
         if memory.events.len() >= EVENTS_MAX {
@@ -172,7 +168,7 @@ impl Events {
         at
     }
 
-    /// A panic under the lock leaves a memory that can be read: go on.
+    /// Ignores lock poisoning: the history is still readable after a panic.
     fn lock(&self) -> MutexGuard<'_, Memory> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,10 +1,13 @@
-//! Dumps from controllers and agents in other processes, as `gateway --ControllerAddr` and `AgentURL` ask for.
+//! Dumps served by controllers and agents in other processes, as configured with
+//! `gateway --ControllerAddr` and `AgentURL`.
 //!
-//! While a subscription has a session, it keeps one `PullDumpInfo` stream open for each of its uris, and offers their
-//! ranges to the gateway beside those of the node's own controller.
+//! While a subscription has a session, it keeps one `PullDumpInfo` stream open for each of its
+//! uris. The ranges from these streams are offered to the gateway together with those of the node's
+//! own controller.
 //!
-//! An agent does not report the position of its snapshot. Its rows are therefore delivered directly after the last
-//! change that the snapshot is known to contain. Newer changes follow, even if the rows already contain them.
+//! An agent does not report the position of its snapshot. Its rows are therefore delivered directly
+//! after the last change that the snapshot is known to contain. Newer changes follow, even if the
+//! rows already contain them.
 
 mod agent;
 mod connect;
@@ -29,7 +32,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use self::offers::{Offers, is_external};
 use crate::resolver::{DumpSource, ExternalDumps, SourceResolver, limited};
 
-/// Pauses between calls of a resolver that fails.
+/// Back-off for retrying a failed resolver call.
 const RESOLVER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The node's own ranges, and those of the external controllers that a resolver names.
@@ -39,7 +42,7 @@ pub(crate) struct CombinedRanges {
     resolver: Arc<dyn SourceResolver>,
     tasks: TaskTracker,
     stop: CancellationToken,
-    /// Set in the instance for one subscription.
+    /// Set only in the per-subscription instance.
     external: Option<Arc<External>>,
 }
 
@@ -67,13 +70,13 @@ impl CombinedRanges {
         }
     }
 
-    /// Returns the offers if the ticket is one of theirs.
+    /// Returns the external offers if the ticket is for an external range.
     fn offers_of(&self, ticket: &RangeTicket) -> Option<&Offers> {
         let external = self.external.as_ref().filter(|_| is_external(ticket));
         external.map(|external| &*external.offers)
     }
 
-    /// Fills the offers of a subscription until `stop`.
+    /// Keeps the offers of a subscription filled until `stop`.
     async fn supply(self, id: SubscriptionId, offers: Arc<Offers>, stop: CancellationToken) {
         let mut local = self.local.changes();
         local.mark_changed();

@@ -1,8 +1,8 @@
-//! The replicas that follow: databases into which this node writes every change of a source.
+//! Logical replicas: databases to which this node applies every change of a source.
 //!
-//! The agreed state says which there are; the node that runs a source runs its followers. `operations` is what an
-//! operator asks for, `hosted` starts and stops what runs as the state wants, `worker` is the life of one replica:
-//! its first copy, then its changes.
+//! The cluster state lists the replicas, and the node that owns a source runs that source's
+//! replicas. `operations` implements the operator commands. `hosted` starts and stops workers to
+//! match the cluster state. `worker` runs one replica: first the initial copy, then the changes.
 
 mod catalog;
 mod hosted;
@@ -32,7 +32,7 @@ pub use self::{
 };
 use crate::sources::{Secrets, SourceError, Sources};
 
-/// The followers of this node.
+/// Manages the logical replicas on this node.
 #[derive(Debug)]
 pub struct Followers {
     node: String,
@@ -45,7 +45,7 @@ pub struct Followers {
 }
 
 impl Followers {
-    /// Makes the followers of a node; nothing runs before [`Self::start`].
+    /// No replica runs until [`Self::start`] is called.
     #[must_use]
     pub fn new(
         config: &Config,
@@ -64,12 +64,12 @@ impl Followers {
         }
     }
 
-    /// The passwords that this node keeps for them.
+    /// The replica passwords stored on this node.
     pub(crate) const fn secrets(&self) -> &Secrets {
         &self.secrets
     }
 
-    /// Returns where a follower is, with its password.
+    /// Returns the connection settings of a replica, including its password.
     pub(crate) fn connection_of(
         &self,
         follower: &Follower,
@@ -81,7 +81,7 @@ impl Followers {
         Arc::clone(&self.consensus.state().borrow())
     }
 
-    /// Returns what a follower does, as far as this node knows.
+    /// Returns the status of a replica as known to this node.
     #[must_use]
     pub fn status(&self, follower: &Follower) -> FollowerStatus {
         let running = self.running();
@@ -94,7 +94,7 @@ impl Followers {
         }
     }
 
-    /// A panic under the lock leaves the map as it was: go on.
+    /// Ignores lock poisoning: a panic leaves the map unchanged.
     fn running(&self) -> MutexGuard<'_, BTreeMap<String, Running>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }

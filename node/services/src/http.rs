@@ -1,16 +1,16 @@
-//! HTTP: metrics for Prometheus, health for a supervisor.
+//! HTTP endpoints for Prometheus metrics and health checks.
 //!
-//! | path | answer |
+//! | path | response |
 //! | --- | --- |
-//! | `/metrics` | Prometheus text |
-//! | `/healthz` | 200 while the process works |
-//! | `/readyz` | 200 while the node takes sessions, else 503; the body names what is in trouble |
+//! | `/metrics` | Prometheus text format |
+//! | `/healthz` | 200 while the process is running |
+//! | `/readyz` | 200 while the node accepts sessions, otherwise 503; the body lists problems |
 //!
-//! A node whose disk is full is not ready while there are others: they serve every stream, too. One that
-//! is alone stays ready, since only consumers that read make room.
+//! A node with a full disk reports not ready if there are other nodes, because they can serve every
+//! stream. A single node stays ready, because space is freed only when consumers read.
 //!
-//! With TLS it is spoken on the same port, and needed for more than health by everybody who is not on this
-//! machine. Strangers learn whether the node is ready, and nothing else.
+//! If TLS is configured, it is served on the same port, and remote clients need it for anything
+//! beyond health. Unauthenticated clients learn only whether the node is ready.
 
 mod access;
 
@@ -49,42 +49,44 @@ use crate::{
     sources::Sources,
 };
 
-/// Buckets of durations, in seconds: from a commit to loopback up to a minute's outage.
+/// Histogram buckets for durations, in seconds. They range from commit-to-delivery latency on
+/// loopback to a one-minute outage.
 const SECONDS: [f64; 16] = [
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
     15.0, 60.0,
 ];
 
-/// How often samples of durations are put into their buckets. Until then each one is kept.
+/// How often duration samples are aggregated into buckets. Until then, every sample stays in
+/// memory.
 const UPKEEP_EVERY: Duration = Duration::from_secs(5);
 
-/// A request whose head is not there within this time ends its connection, also between two requests.
+/// Timeout for receiving request headers. It also closes a connection that is idle between
+/// requests.
 const HEAD_MAX: Duration = Duration::from_secs(30);
 
-/// Connections at once: more than scrapers and probes need.
+/// Maximum concurrent connections, well above the needs of scrapers and probes.
 const READERS_MAX: usize = 256;
 
 static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
 
-/// What the pages show.
+/// Shared state of the HTTP handlers.
 #[derive(Clone, Debug)]
 pub struct Pages {
-    /// Whether the node takes sessions.
+    /// Whether the node accepts sessions.
     pub ready: watch::Receiver<bool>,
-    /// The sources.
     pub sources: Arc<Sources>,
-    /// Who knows of consumers.
+    /// Provides the consumer metrics.
     pub gateway: GatewayHandle,
-    /// Who sees what.
     pub(crate) access: Access,
 }
 
-/// Installs the recorder of metrics for the process. The second call does nothing.
+/// Installs the process-wide metrics recorder. Later calls do nothing.
 pub fn install_metrics() {
     RECORDER.get_or_init(|| {
         let builder = PrometheusBuilder::new()
             .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS);
-        // A library user may have a recorder of his own; then /metrics is his.
+        // An embedding program may have installed its own recorder. It then has to expose the
+        // metrics itself.
         let handle = builder.ok()?.install_recorder().ok()?;
         let labels = [("version", version::NUMBER), ("commit", version::commit())];
         metrics::gauge!("pgcapture_build_info", &labels).set(1.0);
@@ -93,7 +95,7 @@ pub fn install_metrics() {
     });
 }
 
-/// Says what each metric means.
+/// Registers the description of each metric.
 fn describe() {
     for known in PARTS.iter().flat_map(|part| part.metrics) {
         match known.kind {
@@ -104,11 +106,7 @@ fn describe() {
     }
 }
 
-/// Serves until `stop`; returns the bound address.
-///
-/// # Errors
-///
-/// When the listener has no address.
+/// Serves until `stop`. Returns the bound address.
 pub(crate) fn serve(
     (listener, doors): (TcpListener, &Doors),
     pages: Pages,
@@ -123,7 +121,7 @@ pub(crate) fn serve(
     Ok((address, run((listener, doors), router, stop)))
 }
 
-/// Serves, and keeps the recorder small whether or not anybody asks for its page.
+/// Serves connections, and runs the recorder's upkeep even if `/metrics` is never scraped.
 fn run(
     (listener, doors): (TcpListener, &Doors),
     router: Router,
@@ -236,7 +234,7 @@ mod tests {
         metrics::histogram!("unasked_seconds").record(1.0);
         let served = tokio::time::timeout(2 * UPKEEP_EVERY, server.join()).await;
         assert!(served.is_err(), "it serves on");
-        // Only what is shown of the recorder itself tells buckets from samples.
+        // Only the recorder's `Debug` output distinguishes buckets from raw samples.
         let recorder = format!("{:?}", recorder().unwrap());
         let (_, buckets) = recorder.split_once("distributions: ").unwrap();
         assert!(buckets.contains("unasked_seconds"), "{buckets}");

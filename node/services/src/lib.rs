@@ -1,6 +1,6 @@
-//! A running node: its sources and replicas, and what it answers over gRPC and HTTP.
+//! The pgcapture server: a running node with its sources, its replicas, and its gRPC and HTTP APIs.
 //!
-//! The modules stand in the order of a start; `app` builds and stops all of it.
+//! The modules are listed in startup order. `app` starts and stops all of them.
 
 mod doors;
 

@@ -1,8 +1,8 @@
-//! Gives sources to nodes while this node leads the Raft group.
+//! Assigns sources to nodes while this node is the Raft leader.
 //!
-//! A thin shell around `cluster::placement`: watches what is agreed on and what was heard, proposes
-//! what is due, and looks again when the next node would be given up. It never starts an agent: the
-//! node that owns a source does that itself, in `sources`.
+//! This is a thin I/O layer around `cluster::placement`. It watches the cluster state and the
+//! heartbeats, proposes the assignments that are due, and re-evaluates when the next node would
+//! time out. It never starts an agent: the node that owns a source does that, in `sources`.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,13 +18,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::events::Events;
 
-/// Assignments under way at once: they share the syncs of the Raft log.
+/// Maximum concurrent assignments. Concurrent proposals share Raft log syncs.
 const ASSIGNMENTS_MAX: usize = 64;
 
-/// Pause after an assignment that could not be agreed on.
+/// Delay before retrying an assignment that failed to commit.
 const RETRY_AFTER: std::time::Duration = std::time::Duration::from_millis(200);
 
-/// Starts the reconciler; it ends after `stop`.
+/// Starts the placement reconciler, which runs until `stop`.
 #[must_use]
 pub fn start(
     consensus: Arc<dyn Consensus>,
@@ -59,7 +59,7 @@ async fn run(consensus: &dyn Consensus, book: &Book, events: &Events) {
     }
 }
 
-/// Proposes what is due, for as long as this node leads.
+/// Proposes assignments as they become due, while this node is the leader.
 async fn lead(consensus: &dyn Consensus, book: &Book, events: &Events) {
     let mut lives = BTreeMap::new();
     let (mut state, mut changes) = (consensus.state(), book.changes());
@@ -90,7 +90,7 @@ async fn lead(consensus: &dyn Consensus, book: &Book, events: &Events) {
     }
 }
 
-/// Tells of nodes that went and came back since the last look.
+/// Records events for nodes that went down or came back since the last evaluation.
 fn note_lives(
     lives: &mut BTreeMap<String, Life>,
     state: &State,
@@ -101,7 +101,7 @@ fn note_lives(
     for node in state.nodes.keys() {
         let now = life(node);
         if now == Life::Silent && !lives.contains_key(node) {
-            // It has joined a moment ago, and has yet to report.
+            // The node has just joined and has not sent a heartbeat yet.
             continue;
         }
         let before = lives.insert(node.clone(), now);
@@ -115,7 +115,7 @@ fn note_lives(
     }
 }
 
-/// Proposes assignments side by side; returns whether one must be tried again.
+/// Proposes assignments concurrently. Returns whether any must be retried.
 async fn propose(consensus: &dyn Consensus, commands: Vec<Command>) -> bool {
     let proposals = commands.into_iter().map(|command| async move {
         let began = Instant::now();
@@ -129,7 +129,8 @@ async fn propose(consensus: &dyn Consensus, commands: Vec<Command>) -> bool {
                 tracing::info!(source, node, epoch = epoch.0, took_ms, "assigned a source");
                 false
             }
-            // Somebody else was faster: the state that comes says what is due then.
+            // A concurrent change won. The next state update determines which assignments are still
+            // due.
             Ok(_) | Err(ProposeError::Refused(_)) => false,
             Err(error) => {
                 tracing::warn!(source, node, %error, "cannot assign a source");

@@ -1,8 +1,8 @@
-//! The replicas of this node's sources: where existing rows are read from.
+//! Registry of dump sources: the replicas from which dumps read rows.
 //!
-//! Checks a PostgreSQL before it is registered, keeps what the user said in the agreed state, and
-//! knows how to connect. Reads no row and hands out no work: that is the worker's, which watches the
-//! state.
+//! This module checks a server before registering it, stores its definition in the cluster state,
+//! and provides its connection settings. The dump worker, which watches the cluster state, reads
+//! the rows and assigns the work.
 
 mod checks;
 mod definition;
@@ -23,16 +23,16 @@ use pgcapture_settings::{
 pub use self::{definition::ReplicaDefinition, login::reader};
 use crate::sources::{Secrets, SourceError, SourcePlan, Sources};
 
-/// What adding a replica found, and the replica when it was added.
+/// The result of adding a dump source.
 #[derive(Clone, Debug)]
 pub struct AddedReplica {
-    /// Every fact that was looked at.
+    /// All checks that were run.
     pub checks: Vec<Check>,
-    /// The replica; `None` when a check failed, or nothing was to be changed.
+    /// `None` if a check failed or this was a dry run.
     pub replica: Option<Replica>,
 }
 
-/// The replicas of this node.
+/// Manages the dump sources on this node.
 #[derive(Debug)]
 pub struct Replicas {
     consensus: Arc<dyn Consensus>,
@@ -41,7 +41,6 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// Makes the replicas of a node.
     #[must_use]
     pub fn new(config: &Config, consensus: Arc<dyn Consensus>, sources: Arc<Sources>) -> Self {
         Self {
@@ -55,16 +54,16 @@ impl Replicas {
         Arc::clone(&self.consensus.state().borrow())
     }
 
-    /// Returns a replica of the agreed state.
+    /// Looks up a replica in the cluster state.
     ///
     /// # Errors
     ///
-    /// [`Refusal`] with the names of those that exist.
+    /// Returns a [`Refusal`] that lists the existing replicas if `name` is unknown.
     pub fn get(&self, name: &str) -> Result<Replica, SourceError> {
         Ok(self.state().replica(name)?.clone())
     }
 
-    /// Returns the replicas of a source by name; of all sources when it is empty.
+    /// Returns the replicas of `source` in name order, or all replicas if `source` is empty.
     #[must_use]
     pub fn list(&self, source: &str) -> Vec<Replica> {
         let state = self.state();
@@ -73,13 +72,12 @@ impl Replicas {
         wanted.cloned().collect()
     }
 
-    /// Checks a replica, and registers it unless a check failed or `dry_run`. The same definition
-    /// again changes nothing.
+    /// Checks a replica and registers it, unless a check fails or `dry_run` is set. Idempotent.
     ///
     /// # Errors
     ///
-    /// When the wish itself makes no sense or cannot be kept; what is wrong with the PostgreSQL is
-    /// part of the answer.
+    /// Fails if the definition is invalid or cannot be stored. Problems with the server are
+    /// returned as failed checks.
     pub async fn add(
         &self,
         mut definition: ReplicaDefinition,
@@ -140,8 +138,10 @@ impl Replicas {
         Ok(AddedReplica { checks, replica })
     }
 
-    /// Adds what the configuration declares and is not there yet, but for its rate
-    /// ([`Self::set_configured_rate`]). What fails is logged with its next step and does not stop the node.
+    /// Adds a replica from the configuration file if it does not exist yet.
+    ///
+    /// Its rate is set separately, by [`Self::set_configured_rate`]. A failure is logged with its
+    /// next step and does not stop the node.
     pub async fn add_configured(&self, name: &str, section: &ReplicaSection) {
         let section = ReplicaSection {
             rate: None,
@@ -182,9 +182,10 @@ impl Replicas {
         }
     }
 
-    /// Gives a replica the rate that the configuration declares, as soon as it is there and all nodes know
-    /// of rates: a cluster that has just begun agrees on its version a moment later, one with nodes of the
-    /// version before perhaps in hours. Dropping the call gives up.
+    /// Sets the configured rate limit once the replica exists and every node supports rate limits.
+    ///
+    /// A new cluster commits its protocol version shortly after it starts. A cluster with nodes of
+    /// the previous version may take hours. Dropping the future cancels the wait.
     pub async fn set_configured_rate(&self, name: &str, rate: Rate) {
         let wanted = Some(rate.0);
         let set = Proposal::State(Command::SetReplicaRate {
@@ -207,11 +208,11 @@ impl Replicas {
         }
     }
 
-    /// Says what [`Self::remove`] will do.
+    /// Describes what [`Self::remove`] will do.
     ///
     /// # Errors
     ///
-    /// [`Refusal`] with the names of those that exist.
+    /// Returns a [`Refusal`] that lists the existing replicas if `name` is unknown.
     pub fn removal_plan(&self, name: &str) -> Result<Vec<String>, SourceError> {
         let replica = self.get(name)?;
         let state = self.state();
@@ -234,11 +235,13 @@ impl Replicas {
         Ok(actions)
     }
 
-    /// Forgets a replica and its password; ranges that run on it are read again elsewhere.
+    /// Removes a replica and its password. Ranges in progress on it are read again from another
+    /// replica.
     ///
     /// # Errors
     ///
-    /// [`SourceError`] when there is none, or the state or the files refuse.
+    /// Fails if the replica does not exist, or if the cluster state or the password file cannot be
+    /// updated.
     pub async fn remove(&self, name: &str) -> Result<(), SourceError> {
         let replica = self.get(name)?;
         let name = replica.name.clone();
@@ -255,13 +258,13 @@ impl Replicas {
         Ok(())
     }
 
-    /// Returns how many bytes of rows all dumps together may read from a replica a second.
+    /// Returns the replica's rate limit in row bytes per second, shared by all dumps.
     #[must_use]
     pub fn rate(&self, name: &str) -> Option<u64> {
         self.state().replica_rate(name)
     }
 
-    /// Returns what must be agreed on for a replica to have this rate; `None` when it is as it shall be.
+    /// Returns the command that sets this rate, or `None` if no change is needed.
     fn change_rate(&self, name: &str, rate: Option<u64>) -> Option<Command> {
         let wanted = rate?;
         (wanted != self.rate(name).unwrap_or(0)).then(|| Command::SetReplicaRate {
@@ -270,7 +273,7 @@ impl Replicas {
         })
     }
 
-    /// Refuses a rate that could not be agreed on, before anything is done.
+    /// Rejects up front a rate that the cluster's protocol version cannot store.
     fn check_rate(&self, definition: &ReplicaDefinition) -> Result<(), SourceError> {
         let Some(change) = self.change_rate(&definition.name, definition.rate) else {
             return Ok(());
@@ -279,7 +282,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// Agrees on the rate of a replica.
+    /// Commits the replica's rate limit to the cluster state.
     async fn agree_rate(&self, name: &str, rate: Option<u64>) -> Result<(), SourceError> {
         if let Some(change) = self.change_rate(name, rate) {
             self.consensus.propose(change).await?;
@@ -287,7 +290,8 @@ impl Replicas {
         Ok(())
     }
 
-    /// Answers for a replica of that name that is there already.
+    /// If the name is taken, returns the existing replica when its definition matches, and an error
+    /// otherwise.
     fn existing(&self, definition: &ReplicaDefinition) -> Option<Result<Replica, SourceError>> {
         let state = self.state();
         if state.follower(&definition.name).is_ok() {

@@ -9,28 +9,28 @@ pub use pgcapture_actors::cursors::SubscriptionId;
 pub use pgcapture_engine::cluster::{ReplicaKind, SecretRef};
 pub use pgcapture_settings::config::SourceSection;
 
-/// A call of a resolver that takes longer counts as failed.
+/// A resolver call that takes longer than this fails.
 const CALL_MAX: Duration = Duration::from_secs(10);
 
 /// Decides where the changes and dumps of a uri come from.
 ///
-/// The node caches no answer, and drops a call after 10 seconds. An error is sent to the client with the status
-/// `UNAVAILABLE`, so its text must not contain secrets.
+/// The node does not cache results, and cancels a call after 10 seconds. An error is sent to the
+/// client with the status `UNAVAILABLE`, so its text must not contain secrets.
 #[async_trait]
 pub trait SourceResolver: Debug + Send + Sync {
-    /// Maps the uri of a consumer or scheduler to a subscription. With `None` the node reads the uri as
-    /// `stream[/consumer]`.
+    /// Maps the uri of a consumer or scheduler to a subscription. With `None`, the node parses the
+    /// uri as `stream[/consumer]`.
     ///
     /// # Errors
     ///
-    /// When the answer is not available now.
+    /// Return an error if the uri cannot be resolved at the moment.
     async fn changes(&self, uri: &str) -> anyhow::Result<Option<Route>>;
 
     /// Returns where the dumps of a subscription are read from.
     ///
     /// # Errors
     ///
-    /// When the answer is not available now.
+    /// Return an error if the dump source cannot be determined at the moment.
     async fn dumps(&self, _subscription: &SubscriptionId) -> anyhow::Result<DumpSource> {
         Ok(DumpSource::Registered)
     }
@@ -45,21 +45,23 @@ pub struct Route {
     pub source: Option<SourceSection>,
 }
 
-/// Where the dumps of a subscription are read from. Replicas that are registered with the node work in every case.
+/// Where the dumps of a subscription are read from. Replicas registered with the node are usable
+/// with every variant.
 #[derive(Clone, Debug)]
 pub enum DumpSource {
     /// Only the replicas that are registered with the node.
     Registered,
-    /// A database that the node registers as a replica, under the stream's name, unless the source has one.
+    /// A database that the node registers as a replica under the stream's name, unless the source
+    /// already has a replica.
     Database {
-        /// Its address.
+        /// Connection string of the database.
         url: String,
-        /// Where its password is stored.
+        /// Reference to the database password.
         password: Option<SecretRef>,
-        /// Its relation to the source.
+        /// How the database relates to the source.
         kind: ReplicaKind,
     },
-    /// Controllers and agents in other processes, of this program or of the Go program.
+    /// Controllers and agents in other processes, of this version or the Go version.
     External(Vec<ExternalDumps>),
 }
 
@@ -74,7 +76,7 @@ pub struct ExternalDumps {
     pub agent: String,
 }
 
-/// Applies the time limit to a call of a resolver.
+/// Applies the timeout to a resolver call.
 pub(crate) async fn limited<T>(call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let answer = tokio::time::timeout(CALL_MAX, call).await;
     answer.with_context(|| format!("no answer within {CALL_MAX:?}"))?

@@ -1,4 +1,5 @@
-//! The gRPC services: each unwraps a request, calls a handle, and maps the error.
+//! The gRPC services. Each one unpacks a request, calls a component's handle, and maps the error to
+//! a status.
 
 pub mod auth;
 
@@ -46,7 +47,7 @@ use tonic::Status;
 
 use crate::sources::SourceError;
 
-/// Runs an order that changes something to its end, even when the caller hangs up.
+/// Runs a mutating operation to completion, even if the caller disconnects.
 async fn order<T, E>(
     orders: &TaskTracker,
     work: impl Future<Output = Result<T, E>> + Send + 'static,
@@ -56,9 +57,9 @@ where
     E: IntoStatus + Send + 'static,
 {
     let (done, outcome) = oneshot::channel();
-    // Nobody takes the outcome when the caller has hung up.
+    // The receiver is gone if the caller has disconnected.
     let work = async move { drop(done.send(work.await)) };
-    // Boxed, all orders are one type of task: each type is compiled anew.
+    // Box the future so that the task machinery is compiled once, not once per operation.
     let ended = orders.spawn(work.boxed()).await;
     ended.map_err(|error| unfinished(&error))?;
     let outcome = outcome.await.map_err(|error| unfinished(&error))?;
@@ -70,7 +71,7 @@ fn unfinished(error: &dyn std::error::Error) -> Status {
     coded(&codes::node::STORE_FAILED, what)
 }
 
-/// An error of a handle that a client may see.
+/// Converts a component's error to a status that is safe to show to a client.
 trait IntoStatus {
     fn into_status(self) -> Status;
 }
@@ -105,21 +106,21 @@ impl IntoStatus for Status {
     }
 }
 
-/// Makes the status of something whose next step is that of its code.
+/// Builds a status with the default next step of the error code.
 fn coded(explanation: &Explanation, what: impl Display) -> Status {
     status(explanation.code, what, explanation.next)
 }
 
-/// Returns a time as answers have it.
+/// Converts a duration to the microseconds used in responses.
 fn micros(span: Duration) -> i64 {
     i64::try_from(span.as_micros()).unwrap_or(i64::MAX)
 }
 
-/// Returns an end of an answer that says how the call ended.
+/// Builds the gRPC trailers that carry `status`.
 fn trailers(status: &Status) -> HeaderMap {
     let mut trailers = HeaderMap::new();
     if status.add_header(&mut trailers).is_err() {
-        // A text that cannot be a header: the code alone says enough.
+        // The message is not a valid header value, so send only the code.
         trailers = HeaderMap::new();
         let code = HeaderValue::from(status.code() as i32);
         trailers.insert(Status::GRPC_STATUS, code);

@@ -1,8 +1,9 @@
-//! The sources of this node: what it captures, and everything that can be done with it.
+//! Source management: the databases that this node captures, and all operations on them.
 //!
-//! The state that the nodes agree on says which sources there are and which node has each. `reconciler` and
-//! `hosted` start and stop agents as that state wants; `adding`, `changing`, `moving`, `operations` and `removal` are
-//! what an operator asks for, `configured` what the node's own file does; `status` and `reach` tell how it goes.
+//! The cluster state lists the sources and their owners. `reconciler` and `hosted` start and stop
+//! agents to match it. `adding`, `changing`, `moving`, `operations` and `removal` implement
+//! operator commands. `configured` applies the configuration file. `status` and `reach` report
+//! status and reachability.
 
 mod adding;
 mod again;
@@ -80,47 +81,48 @@ pub(crate) use self::{
 use self::{host::Shared, named::Named, running::Running, slot_waits::SlotWaits, turns::Turns};
 pub use pgcapture_agreed::floors::Floors;
 
-/// Nodes that are alone, or all of one version, agree on it within a second or two.
+/// Time to wait for a protocol version. A single node, or a cluster whose nodes all run one
+/// version, commits it within a second or two.
 const AGREED_MAX: Duration = Duration::from_secs(10);
 
-/// The sources of this node.
+/// Manages the sources on this node.
 #[derive(Debug)]
 pub struct Sources {
     consensus: Arc<dyn Consensus>,
     floors: Arc<dyn Floors>,
     readers: RemoteReaders,
     logs: Arc<Logs>,
-    /// The ways to whole logs.
+    /// Routes for reading complete change logs, wherever their parts are stored.
     routes: OnceLock<Routes>,
-    /// Held while the log of a source is moved.
+    /// Per-source lock, held while the change log is being moved.
     moves: Turns,
-    /// Held while its agent is started, or must not be.
+    /// Per-source lock, held while the agent is starting or must not be started.
     starts: Turns,
     cluster: ClusterId,
     secrets: Secrets,
-    /// What commands may name.
+    /// The secrets and files that commands may reference.
     named: Named,
-    /// Where it is kept what the configuration said last.
+    /// Where the last applied configuration of the sources is stored.
     configured: PathBuf,
-    /// What PostgreSQL waits for while sources are added.
+    /// The transactions that block slot creation for sources being added.
     slot_waits: SlotWaits,
     /// Shared by the agents.
     shared: Shared,
     node: String,
     limits: AgentLimits,
-    /// How much WAL a source may keep that does not say otherwise.
+    /// The retained WAL limit for sources that do not set their own.
     guard: WalGuard,
     running: watch::Sender<BTreeMap<String, Running>>,
     troubles: Mutex<BTreeMap<String, Trouble>>,
-    /// Epochs that an agent has had, here or in an earlier life of this node.
+    /// Epochs that an agent has already used, including before this node restarted.
     used: Mutex<BTreeMap<String, Epoch>>,
     report: watch::Sender<NodeReport>,
-    /// Cancelled when what is being set up is given up.
+    /// Cancelled to abandon the setups in progress.
     leaving: CancellationToken,
 }
 
 impl Sources {
-    /// Makes the sources of a node; nothing runs before [`Self::start`].
+    /// No source runs until [`Self::start`] is called.
     #[must_use]
     pub fn new(
         config: &Config,
@@ -173,34 +175,37 @@ impl Sources {
         }
     }
 
-    /// Who reads the logs of this node elsewhere: they are entered here by whoever serves them.
+    /// Returns the registry of remote readers of this node's change logs. The service that serves a
+    /// reader registers it there.
     #[must_use]
     pub fn readers(&self) -> RemoteReaders {
         self.readers.clone()
     }
 
-    /// The passwords that this node keeps for them.
+    /// The source passwords stored on this node.
     pub(crate) const fn secrets(&self) -> &Secrets {
         &self.secrets
     }
 
-    /// Returns a source of the agreed state.
+    /// Looks up a source in the cluster state.
     ///
     /// # Errors
     ///
-    /// [`Refusal::UnknownSource`](pgcapture_engine::cluster::Refusal::UnknownSource), which names those that exist.
+    /// Returns [`Refusal::UnknownSource`](pgcapture_engine::cluster::Refusal::UnknownSource), which
+    /// lists the existing sources.
     pub fn get(&self, name: &str) -> Result<Source, SourceError> {
         let state = Arc::clone(&self.consensus.state().borrow());
         Ok(state.source(name)?.clone())
     }
 
-    /// Returns all sources with what was said of each.
+    /// Returns all sources with their settings.
     #[must_use]
     pub fn records(&self) -> Vec<SourceRecord> {
         self.consensus.state().borrow().records().collect()
     }
 
-    /// Returns where a source connects to, with its password: to the server that has its slot.
+    /// Returns the connection settings of a source, including its password. They target the
+    /// primary, which has the slot.
     pub(crate) fn connection_of(&self, source: &Source) -> Result<postgres::Config, SourceError> {
         if !source.has_database() {
             return Err(SourceError::Checks {
@@ -219,15 +224,15 @@ impl Sources {
         Ok(config.on_primary())
     }
 
-    /// How much WAL a source may keep, of what was said about it and of what the node says; `None`: no
-    /// limit.
+    /// Returns the effective retained WAL limit: the source's own settings, with the node's as
+    /// defaults. `None` means no limit.
     #[must_use]
     pub fn guard_of(&self, state: &State, name: &str) -> Option<WalGuard> {
         let wish = state.wal_wishes.get(name).copied();
         wish.unwrap_or_default().or(self.guard)
     }
 
-    /// Returns the mark with which this installation has a slot, or leaves it.
+    /// Returns the mark that records that this installation owns, or has released, a slot.
     fn slot_mark(&self, slot: &str, is_left: bool) -> SlotMark {
         SlotMark {
             installation: self.cluster,
@@ -258,21 +263,22 @@ impl Sources {
             .retain(|name, _| state.sources.contains_key(name));
     }
 
-    /// A panic under the lock leaves the map as it was: go on.
+    /// Ignores lock poisoning: a panic leaves the map unchanged.
     fn troubles(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Trouble>> {
         self.troubles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until the nodes can agree on where a log is.
+    /// Waits until the cluster's protocol version supports this change log backend.
     async fn wait_for_log(&self, log: &LogPlace) {
         if *log != LogPlace::Embedded {
             self.wait_for_protocol(protocol_for_log(log)).await;
         }
     }
 
-    /// Waits until the nodes can agree on what a file says: nodes that have just begun, or were
-    /// upgraded, agree on their version a moment later. With older nodes beside them the change is refused,
-    /// and said.
+    /// Waits briefly for the cluster to reach a protocol version.
+    ///
+    /// New or just-upgraded nodes commit their version shortly after they start. If older nodes
+    /// remain, the caller's change is then rejected with an error.
     pub(crate) async fn wait_for_protocol(&self, version: u32) {
         let mut state = self.consensus.state();
         let agreed = state.wait_for(|state| state.protocol() >= version);

@@ -1,4 +1,4 @@
-//! What the unit tests of this crate share: an agreed state without Raft, and sockets of their own to call.
+//! Shared unit test helpers: a cluster state without Raft, and local sockets to connect to.
 
 use std::sync::{Arc, LazyLock, Mutex};
 
@@ -11,12 +11,12 @@ use pgcapture_engine::{
 };
 use tokio::{net::TcpSocket, sync::watch};
 
-/// A state that others change; agrees to everything at once.
+/// A fake `Consensus` whose state the test controls. It commits every proposal immediately.
 #[derive(Debug, Default)]
 pub(crate) struct Given {
     pub(crate) state: watch::Sender<Arc<State>>,
     pub(crate) leadership: watch::Sender<Leadership>,
-    /// What a proposal, or the question whether this node leads, is answered instead.
+    /// If set, proposals and leadership confirmations fail with this error.
     pub(crate) refusal: Mutex<Option<fn() -> ProposeError>>,
 }
 
@@ -58,7 +58,7 @@ impl Consensus for Given {
     }
 }
 
-/// Adds node `n1`, `n2`, …
+/// Returns the command that adds node `n<id>`.
 pub(crate) fn add_node(id: u64, address: &str) -> Command {
     Command::AddNode(Node {
         name: format!("n{id}"),
@@ -87,7 +87,7 @@ pub(crate) fn add_source(name: &str, url: &str) -> Command {
     }))
 }
 
-/// A socket that has an address and does not listen yet.
+/// Returns a socket that is bound but not listening, and its address.
 pub(crate) fn bound() -> (TcpSocket, String) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -95,7 +95,7 @@ pub(crate) fn bound() -> (TcpSocket, String) {
     (socket, address)
 }
 
-/// An address that refuses connections, and that nobody else can take.
+/// Returns an address that refuses connections. It stays bound, so no other process can take it.
 pub(crate) fn refusing() -> &'static str {
     static BOUND: LazyLock<(TcpSocket, String)> = LazyLock::new(bound);
     &BOUND.1

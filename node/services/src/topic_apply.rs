@@ -1,7 +1,8 @@
-//! An applier as the Go program is told of it: a topic, and a database that keeps the position.
+//! An applier configured like the Go version's: it reads a topic and stores its position in the
+//! target database.
 //!
-//! Its parameters come from a command line (`pgcapture pulsar2pg`) or from `Agent.Configure`. Nothing of it is agreed
-//! on or kept by a node.
+//! The parameters come from `pgcapture pulsar2pg` or from `Agent.Configure`. They are stored
+//! neither in the cluster state nor on the node.
 
 use std::{
     fs::File,
@@ -25,41 +26,39 @@ use pgcapture_engine::{
 
 use crate::sources::trouble;
 
-/// So much is read of the end of a server's log.
+/// Maximum number of bytes read from the end of the server log.
 const SERVER_LOG_BYTES_MAX: u64 = 256 << 20;
 
 /// The parameters of `pulsar2pg`.
 #[derive(Debug)]
 pub struct TopicApply {
-    /// The database.
+    /// The database to write to.
     pub target: Config,
-    /// Where Pulsar is: `pulsar://HOST:PORT`.
+    /// Pulsar service URL: `pulsar://HOST:PORT`.
     pub service: String,
-    /// The topic, as it was typed.
+    /// The topic name as the user gave it.
     pub topic: String,
-    /// The log of a promoted standby, which says what the database has already.
+    /// The server log of a promoted standby, which shows how far the database has already
+    /// recovered.
     pub server_log: Option<PathBuf>,
-    /// Transactions that are committed together, at most.
+    /// Maximum number of source transactions per commit.
     pub transactions_max: u32,
-    /// What happens to a change that does not fit.
+    /// Action to take when a change conflicts with a row.
     pub on_conflict: OnConflict,
 }
 
 impl TopicApply {
-    /// Opens the topic and begins to apply it. Returns the applier, and a reader of its database for dumps.
-    ///
-    /// # Errors
-    ///
-    /// What stands against it, with the next step.
+    /// Opens the topic and starts applying it. Returns the applier and a reader of its database for
+    /// dumps.
     pub async fn start(self, logs: &Logs) -> Result<(Applier, AppliedDatabase), Trouble> {
         let topic = PulsarTopic::new(&self.service, &self.topic);
         let topic = topic.map_err(|error| trouble(&BAD_REQUEST, error.to_string()))?;
-        // Without a position the Go program begins with the oldest message.
+        // Without a stored position, start at the oldest message, as the Go version does.
         let start = match self.server_log {
             None => Position::default(),
             Some(file) => recovered(file).await?,
         };
-        // Of no source: it keeps no subscriptions.
+        // The topic belongs to no source, so it maintains no subscriptions.
         let opened = logs
             .open_beside("", &LogPlace::Followed(topic), "pgcapture/pulsar2pg")
             .await;
@@ -79,7 +78,7 @@ impl TopicApply {
     }
 }
 
-/// Reads from the log of a promoted standby up to where it has its source's changes.
+/// Parses a promoted standby's server log for the position up to which it has its source's changes.
 async fn recovered(file: PathBuf) -> Result<Position, Trouble> {
     let name = file.display().to_string();
     let read = move || read_end(&file).map(|text| recovered_until(&String::from_utf8_lossy(&text)));

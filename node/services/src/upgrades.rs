@@ -1,9 +1,11 @@
-//! Upgrades of PostgreSQL: a source moves to another database, and may move back.
+//! PostgreSQL upgrades: moves a source to another database, with the option to roll back.
 //!
-//! `start`, `operations` and `finish` are the operator's commands. `checks` finds what would not work, and `schemas`
-//! compares the two schemas. A switchover is `attempt`, which may
-//! fail or be cut off anywhere, and then `opening`, which whoever runs the source brings to its end; `hosted` runs
-//! both as the agreed state wants.
+//! `start`, `operations` and `finish` implement the operator commands. `checks` finds problems in
+//! advance, and `schemas` compares the two schemas.
+//!
+//! A switchover has two phases. `attempt` may fail or be interrupted at any point. `opening` is
+//! then run to completion by whichever node owns the source. `hosted` runs both according to the
+//! cluster state.
 
 mod attempt;
 mod checks;
@@ -47,29 +49,28 @@ use crate::{
     sources::{Secrets, SourceError, Sources},
 };
 
-/// The upgrades of this node's sources.
+/// Manages the upgrades of this node's sources.
 #[derive(Debug)]
 pub struct Upgrades {
     node: String,
     consensus: Arc<dyn Consensus>,
     sources: Arc<Sources>,
     followers: Arc<Followers>,
-    /// Passwords of poolers, while a switchover lasts.
+    /// Pooler passwords, stored for the duration of a switchover.
     secrets: Secrets,
-    /// The newest switchover of each source, as this node has seen it.
+    /// This node's journal of the latest switchover of each source.
     journals: Mutex<BTreeMap<String, Arc<Journal>>>,
-    /// Held while a switchover is being agreed on.
+    /// Held while the start of a switchover is being committed.
     beginning: tokio::sync::Mutex<()>,
 }
 
-/// An upgrade with its two databases, as they are agreed on at one moment.
+/// A snapshot of an upgrade and its two databases from the cluster state.
 #[derive(Clone, Debug)]
 pub struct Pair {
-    /// The upgrade.
     pub upgrade: Upgrade,
-    /// The database that takes writes.
+    /// The database that accepts writes.
     pub source: Source,
-    /// The other one.
+    /// The other database, which replicates the source.
     pub replica: Follower,
 }
 
@@ -85,7 +86,7 @@ impl Pair {
 }
 
 impl Upgrades {
-    /// Makes the upgrades of a node; nothing runs before [`Self::serve`].
+    /// No switchover runs until [`Self::serve`] is called.
     #[must_use]
     pub fn new(
         config: &Config,
@@ -108,7 +109,7 @@ impl Upgrades {
     ///
     /// # Errors
     ///
-    /// When there is none.
+    /// Fails if the source has no upgrade.
     pub fn pair(&self, name: &str) -> Result<Pair, SourceError> {
         let state = self.state();
         let upgrade = state.upgrade(name)?.clone();
@@ -119,7 +120,7 @@ impl Upgrades {
         })
     }
 
-    /// Returns what this node has done of a switchover.
+    /// Returns the progress that this node has made on a switchover.
     #[must_use]
     pub fn progress(&self, name: &str, switchover: &Switchover) -> Progress {
         let journal = self.journal(name, switchover);
@@ -131,7 +132,7 @@ impl Upgrades {
         newest.filter(|journal| journal.began_at == switchover.began_at)
     }
 
-    /// A panic under the lock leaves the map as it was: go on.
+    /// Ignores lock poisoning: a panic leaves the map unchanged.
     fn journals(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Journal>>> {
         self.journals.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -157,7 +158,7 @@ impl Upgrades {
             .await
     }
 
-    /// Returns where the source and the replica are, with their passwords.
+    /// Returns the connection settings of the source and the replica, including their passwords.
     fn configs(&self, pair: &Pair) -> Result<(postgres::Config, postgres::Config), SourceError> {
         Ok((
             self.sources.connection_of(&pair.source)?,
@@ -172,22 +173,22 @@ impl Upgrades {
     }
 }
 
-/// One switchover, on the node that runs its source.
+/// A running switchover, on the node that owns its source.
 struct Run {
     upgrades: Arc<Upgrades>,
-    /// Of the source.
+    /// Name of the source.
     name: String,
-    /// As it was when this node took it up.
+    /// The switchover as of the time this node started running it.
     switchover: Switchover,
     journal: Arc<Journal>,
 }
 
-/// The sessions of a switchover.
+/// The database sessions of a switchover.
 struct Sides {
     pair: Pair,
-    /// The source.
+    /// Session on the source.
     from: Database,
-    /// The replica.
+    /// Session on the replica.
     to: Database,
     /// The fingerprints of both catalogs when their schemas were last compared.
     compared: Option<(String, String)>,

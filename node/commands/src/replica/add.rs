@@ -1,4 +1,5 @@
-//! `pgcapture replica add`: check first, then register; with `--follow` show the first copy to its end.
+//! `pgcapture replica add`: checks a replica, then registers it. With `--follow`, shows the
+//! progress of the initial copy until it finishes.
 
 use clap::{Args, ValueEnum};
 use pgcapture_proto::admin::v1::{AddReplicaRequest, ReplicaDefinition};
@@ -15,12 +16,13 @@ use crate::{
 pub struct AddArgs {
     /// Name of the replica.
     name: String,
-    /// The source whose rows it holds.
+    /// Source whose data the replica holds.
     #[arg(long)]
     source: String,
-    /// Where it is: postgres://user@host/database, or host=… dbname=…. What is missing is taken from
-    /// PGSERVICE, PGHOST and the others, and ~/.pgpass, as psql does. A password is kept by the node in a
-    /// file of its own and never shown again.
+    /// Connection string: postgres://user@host/database, or host=… dbname=….
+    ///
+    /// As in psql, missing parameters are taken from PGSERVICE, PGHOST and related variables, and
+    /// from ~/.pgpass. The node stores a password in a separate file and never displays it.
     #[arg(
         long,
         env = "PGCAPTURE_REPLICA_URL",
@@ -29,43 +31,45 @@ pub struct AddArgs {
         hide_default_value = true
     )]
     url: String,
-    /// Where the node finds the password: env:NAME or file:/path.
+    /// Password reference that the node resolves: env:NAME or file:/path.
     #[arg(long, value_name = "REF")]
     password: Option<String>,
-    /// Copy the source to this database, which must be empty, and write every change to it from then on.
+    /// Copy the source to this database, which must be empty, then apply every later change to it.
     #[arg(long, conflicts_with_all = ["kind", "max_ranges", "max_lag", "rate"])]
     follow: bool,
-    /// Only these tables, or patterns of tables such as 'public.*'; all that are captured when not said.
+    /// Tables or table patterns to replicate, such as 'public.*' (default: all captured tables).
     #[arg(long, value_name = "TABLE", value_delimiter = ',', requires = "follow")]
     tables: Vec<String>,
-    /// Copy the whole schema: views, functions, triggers, policies, owners and grants too. Its roles must be there.
+    /// Copy the whole schema, including views, functions, triggers, policies, owners and grants;
+    /// its roles must already exist on the replica.
     #[arg(long, requires = "follow", conflicts_with = "tables")]
     whole_schema: bool,
-    /// What happens to a change that does not fit a row of the replica; halt when not said.
+    /// Action to take when a change conflicts with a row of the replica (default: halt).
     #[arg(long, value_enum, requires = "follow")]
     on_conflict: Option<OnConflict>,
-    /// Do not wait for the first copy.
+    /// Do not wait for the initial copy to finish.
     #[arg(long, requires = "follow")]
     detach: bool,
-    /// What it is.
+    /// Kind of dump source.
     #[arg(long, value_enum, default_value_t = Kind::Standby)]
     kind: Kind,
-    /// Ranges that may be read from it at a time.
+    /// Maximum number of ranges to read from the replica concurrently.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_ranges: Option<u32>,
-    /// Begin no range while it is further behind the source than this, or than 5s.
+    /// Start no new range while the replica lags the source by more than this (default: 5s).
     #[arg(long, value_name = "TIME")]
     max_lag: Option<Span>,
-    /// Read no more rows from it than so many bytes a second, all dumps together, such as 50MiB/s; none
-    /// takes the limit away. For a replica that exists the limit is changed.
+    /// Limit the combined read rate of all dumps from this replica, such as 50MiB/s.
+    ///
+    /// The value none removes the limit. If the replica already exists, its limit is updated.
     #[arg(long, value_name = "SIZE/s", value_parser = limit)]
     rate: Option<u64>,
-    /// Only check.
+    /// Run the checks without adding the replica.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Reads a rate; 0 is none.
+/// Parses a rate limit. Returns 0 for `none`.
 fn limit(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
@@ -73,14 +77,14 @@ fn limit(text: &str) -> Result<u64, String> {
     text.parse().map(|Rate(rate)| rate)
 }
 
-/// What a replica is.
+/// Kind of dump source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Kind {
-    /// A physical standby: the source feels nothing of a dump.
+    /// A physical standby; dumps put no load on the source.
     Standby,
-    /// The source itself, for small set-ups: its reads cost the source.
+    /// The source itself, for small deployments; dumps put load on the source.
     Source,
-    /// A database to which pulsar2pg, ours or the Go program's, applies the source's topic.
+    /// A database to which pulsar2pg (this version or the Go version) applies the source's topic.
     Logical,
 }
 
@@ -94,14 +98,14 @@ impl Kind {
     }
 }
 
-/// What happens to a change that does not fit.
+/// Action to take when a change conflicts with a row of the replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum OnConflict {
-    /// Nothing more is written until `replica resume`.
+    /// Stop applying changes until `replica resume`.
     Halt,
-    /// The change is left out.
+    /// Skip the change.
     Skip,
-    /// The replica gets the row of the source.
+    /// Overwrite the replica's row with the source's row.
     Overwrite,
 }
 
@@ -115,7 +119,7 @@ impl OnConflict {
     }
 }
 
-/// What the API calls a replica that follows.
+/// The API's replica kind for a logical replica that pgcapture writes.
 const FOLLOWER: &str = "follower";
 
 pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {

@@ -1,7 +1,7 @@
-//! Shows the first copy of a replica until it follows.
+//! Shows the progress of a replica's initial copy until the replica reaches the `following` state.
 //!
-//! Only looks: Ctrl-C, a lost node or a closed terminal leave the copy as it is. A node that is away for a moment is
-//! asked again.
+//! This module only polls. Ctrl-C, a lost connection or a closed terminal does not affect the copy.
+//! Polling is retried if the node is briefly unreachable.
 
 use std::time::Duration;
 
@@ -15,10 +15,9 @@ use crate::{
     show::{output, replica::ReplicaView},
 };
 
-/// How often the node is asked.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Shows a replica until it follows; `give_up` is the command that would remove it.
+/// Shows progress until the replica is `following`. `give_up` is the command that would remove it.
 pub(crate) async fn until_following(
     global: &Global,
     name: &str,
@@ -61,7 +60,8 @@ async fn follow(
                 }
                 screen.show(&replica);
             }
-            // Exit code 6 is a node that cannot be reached; everything else is an answer.
+            // Exit code 6 means that the node is unreachable. Any other failure is the node's
+            // response.
             Err(failure) if failure.exit != 6 => return Err(failure),
             Err(failure) if seen_at.elapsed() >= global.timeout.0 => {
                 let next =

@@ -1,4 +1,5 @@
-//! `pgcapture replica skip`, `recopy` and `set`: get a replica past a failure without a new first copy.
+//! `pgcapture replica skip`, `recopy` and `set`: recover a replica from a failure without repeating
+//! the initial copy.
 
 use clap::Args;
 use pgcapture_proto::admin::v1::{ChangeReplicaRequest, RecopyTablesRequest, SkipChangeRequest};
@@ -13,9 +14,9 @@ use crate::{
 /// Arguments of `replica recopy`.
 #[derive(Args, Debug)]
 pub struct RecopyArgs {
-    /// The replica.
+    /// Name of the replica.
     name: String,
-    /// Tables, or patterns of tables such as 'sales.*'.
+    /// Tables or table patterns, such as 'sales.*'.
     #[arg(required = true, value_name = "TABLE")]
     tables: Vec<String>,
 }
@@ -23,9 +24,9 @@ pub struct RecopyArgs {
 /// Arguments of `replica set`.
 #[derive(Args, Debug)]
 pub struct SetArgs {
-    /// The replica.
+    /// Name of the replica.
     name: String,
-    /// What to do with a change that conflicts with a row of the replica.
+    /// Action to take when a change conflicts with a row of the replica.
     #[arg(long, value_enum)]
     on_conflict: OnConflict,
 }

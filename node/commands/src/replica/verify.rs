@@ -1,4 +1,5 @@
-//! `pgcapture replica verify`: compares a replica that follows with its source. Ctrl-C ends the comparison.
+//! `pgcapture replica verify`: compares a logical replica with its source. Ctrl-C cancels the
+//! comparison.
 
 use clap::Args;
 use pgcapture_engine::{codes, verify::PARALLEL_MAX};
@@ -16,22 +17,23 @@ use crate::{
 /// Arguments of `replica verify`.
 #[derive(Args, Debug)]
 pub struct VerifyArgs {
-    /// The replica.
+    /// Name of the replica.
     name: String,
-    /// Only these tables, or patterns of tables such as 'public.*'; all that it follows when not said.
+    /// Tables or table patterns to compare, such as 'public.*' (default: all replicated tables).
     #[arg(long, value_name = "TABLE", value_delimiter = ',')]
     tables: Vec<String>,
-    /// Give the replica the source's rows where they differ, and delete rows that only the replica has.
+    /// Overwrite differing rows with the source's rows, and delete rows that exist only on the
+    /// replica.
     #[arg(long)]
     repair: bool,
     /// Do not compare the schemas.
     #[arg(long)]
     rows_only: bool,
-    /// Processes of each server that may scan a table.
+    /// Maximum number of processes that scan a table on each server.
     #[arg(long, value_name = "N", default_value_t = 1,
         value_parser = clap::value_parser!(u32).range(1..=i64::from(PARALLEL_MAX)))]
     parallel: u32,
-    /// Time for a replica that is behind to reach the source's position.
+    /// Time to wait for a lagging replica to reach the source's position.
     #[arg(long, value_name = "TIME", default_value = "10m")]
     wait: Span,
 }
@@ -47,7 +49,7 @@ pub(super) async fn run(global: &Global, args: VerifyArgs) -> Result<(), Failure
     let view = VerificationView::new(&args.name, ended?);
     let printed = view.print(global);
     let summary = plain(&view.summary);
-    // Before the error of a reader that has left, whose exit code is 0.
+    // Report a difference before a broken-pipe error from printing, which would exit with code 0.
     if !view.equal {
         return Err(Failure::new(3, &codes::verify::DIFFERENT, summary).next(view.advice()));
     }
@@ -70,7 +72,7 @@ async fn ask(
         parallel: args.parallel,
         wait_micros: u64::try_from(args.wait.0.as_micros().max(1)).unwrap_or(u64::MAX),
     };
-    // `--timeout` holds until the stream begins.
+    // `--timeout` applies only until the response stream starts.
     let mut client = connect::replicas(global).await?;
     let mut answers = client.verify_replica(request).await?.into_inner();
     while let Some(answer) = answers.message().await? {

@@ -1,22 +1,22 @@
-//! What can be waited for, and whether a view is so.
+//! Conditions for `--until`, and the trait that evaluates them on a view.
 
 use clap::ValueEnum;
 
 use crate::show::output::View;
 
-/// What can be waited for.
+/// Condition to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Until {
-    /// Everything works.
+    /// Everything is healthy.
     Healthy,
-    /// Nothing is behind.
+    /// Nothing is lagging.
     CaughtUp,
-    /// Everything has ended; for what never ends, nothing is behind.
+    /// Everything has finished; for continuous work, nothing is lagging.
     Done,
 }
 
-/// A view that knows whether it is as wanted.
+/// A view that can be tested against an `--until` condition.
 pub(crate) trait Awaited: View {
-    /// Tells whether it is there.
+    /// Returns whether the condition is met.
     fn reaches(&self, until: Until) -> bool;
 }

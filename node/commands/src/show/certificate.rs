@@ -1,4 +1,4 @@
-//! Certificates as they are shown.
+//! Output views of certificates.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::show::output::{self, Column, View};
 
-/// What was made.
+/// A newly created certificate and its files.
 #[derive(Serialize)]
 pub(crate) struct MadeView {
     pub(crate) name: String,
@@ -38,17 +38,16 @@ impl View for MadeView {
     }
 }
 
-/// One certificate.
 #[derive(Serialize)]
 pub(crate) struct CertificateView {
     pub(crate) name: String,
     pub(crate) file: PathBuf,
-    /// authority, node, client
+    /// One of `authority`, `node` and `client`.
     pub(crate) role: &'static str,
     pub(crate) hosts: Vec<String>,
     pub(crate) expires: String,
     pub(crate) days_left: i64,
-    /// It must be renewed.
+    /// The certificate expires soon and must be renewed.
     pub(crate) ends_soon: bool,
 }
 

@@ -1,4 +1,4 @@
-//! What a node has checked, for people and for machines.
+//! Output of a node's preflight checks, in human-readable and machine-readable form.
 
 use pgcapture_proto::admin::v1::{self as proto, check::Severity};
 use pgcapture_settings::check::{Check, Verdict};
@@ -8,7 +8,7 @@ use crate::{
     show::{output, plain::plain},
 };
 
-/// Everything that was looked at before something is done.
+/// Results of the checks that run before an operation.
 #[derive(Clone, Debug)]
 pub(crate) struct Checks(Vec<Check>);
 
@@ -36,7 +36,7 @@ impl Checks {
         checks.filter(|check| check.verdict == verdict).count()
     }
 
-    /// For people: a line of totals, then what needs attention.
+    /// Human-readable form: a line of totals, then the checks that need attention.
     pub(crate) fn lines(&self) -> String {
         let mut out = format!(
             "checks: {} passed, {} warnings, {} errors\n",
@@ -59,7 +59,7 @@ impl Checks {
         out
     }
 
-    /// For machines.
+    /// Machine-readable form.
     pub(crate) fn value(&self) -> Vec<serde_json::Value> {
         let value = |check: &Check| {
             serde_json::json!({
@@ -70,13 +70,13 @@ impl Checks {
         self.0.iter().map(value).collect()
     }
 
-    /// Shows them, as the data of a dry run or beside that of the real one, and ends the command at an error.
+    /// Prints the checks, as data in a dry run and to stderr otherwise. Fails if any check failed.
     pub(crate) fn report(&self, global: &Global, dry_run: bool) -> Result<(), Failure> {
         output::plan(global, dry_run, &self.value().into(), &self.lines())?;
         self.refuse_errors()
     }
 
-    /// Ends a command that was refused for one of them.
+    /// Fails with exit code 3 if any check failed.
     pub(crate) fn refuse_errors(&self) -> Result<(), Failure> {
         let errors = self.count(Verdict::Error);
         if errors == 0 {

@@ -1,4 +1,4 @@
-//! Nodes, events and hashes as they are shown.
+//! Output views of cluster members, events and state hashes.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,9 @@ use crate::show::{
     output::{Column, View, joined},
 };
 
-/// Digits of a hash that people compare.
+/// Number of hash digits shown in tables.
 const HASH_SHOWN: usize = 16;
 
-/// A cluster.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct ClusterView {
     cluster: String,
@@ -31,7 +30,6 @@ pub(crate) struct ClusterView {
     pub(crate) members: Vec<MemberView>,
 }
 
-/// A member of it.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct MemberView {
     pub(crate) name: String,
@@ -43,7 +41,8 @@ pub(crate) struct MemberView {
     sources: Vec<String>,
     lag_entries: Option<u64>,
     disk_full: bool,
-    /// The group in one line, under the last member.
+    /// One-line cluster summary. Set only on the last member, so that it is printed below the
+    /// table.
     #[serde(skip)]
     headline: Option<String>,
 }
@@ -79,7 +78,7 @@ impl From<ClusterStatus> for ClusterView {
 }
 
 impl ClusterView {
-    /// The group in one line.
+    /// One-line cluster summary.
     fn headline(&self) -> String {
         let leader = if self.leader.is_empty() {
             "! no leader".to_owned()
@@ -107,10 +106,10 @@ impl ClusterView {
         )
     }
 
-    /// The version that nodes speak, and who keeps them from the next one.
+    /// Describes the cluster's protocol version and the nodes that block the next version.
     fn protocol_text(&self) -> String {
         if self.protocol == 0 {
-            // A node of an earlier version answers.
+            // The response came from a node that runs an earlier version.
             return String::new();
         }
         let (protocol, next) = (self.protocol, self.protocol + 1);
@@ -121,7 +120,7 @@ impl ClusterView {
         format!("  protocol {protocol} (not {next} yet: {names})")
     }
 
-    /// The members, with the group in one line under them.
+    /// Returns the members, with the cluster summary attached to the last one.
     pub(crate) fn into_members_with_headline(mut self) -> Vec<MemberView> {
         let headline = self.headline();
         if let Some(last) = self.members.last_mut() {
@@ -130,7 +129,8 @@ impl ClusterView {
         self.members
     }
 
-    /// Tells whether the group itself works, and every node that should vote does.
+    /// Returns whether the leader responds, all members are up, and every node that should be a
+    /// voter is one.
     fn is_healthy(&self) -> bool {
         let voters = self.members.iter().filter(|it| it.role == "voter");
         !self.leader.is_empty()
@@ -224,7 +224,6 @@ impl Awaited for MemberView {
     }
 }
 
-/// Something that happened.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct EventView {
     at: String,
@@ -279,7 +278,7 @@ fn time_text(micros: i64) -> String {
     Timestamp::from_microsecond(micros).map_or_else(|_| "–".to_owned(), |time| format!("{time:.3}"))
 }
 
-/// What one node has applied.
+/// A node's applied index and the hash of its cluster state.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct HashView {
     node: String,
@@ -318,18 +317,18 @@ impl View for HashView {
     }
 }
 
-/// What follows from the hashes; with what is said to people.
+/// Result of comparing state hashes, with a human-readable message.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// All nodes have applied the same and have the same.
+    /// All nodes have the same applied index and the same hash.
     Equal(String),
-    /// Some have applied the same and have something else.
+    /// Some nodes have the same applied index but different hashes.
     Differ(String),
-    /// Not all could be compared.
+    /// Some nodes could not be compared.
     Unknown(String),
 }
 
-/// Compares nodes that have applied equally much.
+/// Compares the hashes of nodes that have the same applied index.
 pub(crate) fn verdict(hashes: &[HashView]) -> Verdict {
     let mut of_index: BTreeMap<u64, Vec<&HashView>> = BTreeMap::new();
     let known = hashes.iter().filter(|it| it.error.is_empty());

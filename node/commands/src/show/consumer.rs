@@ -1,4 +1,4 @@
-//! A consumer as it is shown.
+//! Output view of a consumer.
 
 use std::time::Duration;
 
@@ -23,16 +23,17 @@ pub(crate) struct ConsumerView {
     floor: Option<String>,
     sessions: u32,
     unacked: u64,
-    /// `None` when the log cannot be read now.
+    /// `None` if the change log is currently unreadable.
     lag_bytes: Option<u64>,
-    /// `None` when unknown, as for a consumer that is behind and not connected.
+    /// `None` if unknown, for example when a lagging consumer is not connected.
     lag_seconds: Option<f64>,
     mode: String,
     redelivered: u64,
     open_dumps: Vec<String>,
-    /// Programs that are connected and say their name.
+    /// Names of the connected client programs that report one.
     clients: Vec<String>,
-    /// When there are several, each misses what the others get.
+    /// Number of distinct kinds of client. If there are several, each kind misses the changes that
+    /// the others receive.
     reader_kinds: u32,
 }
 
@@ -93,7 +94,7 @@ impl View for ConsumerView {
 }
 
 impl ConsumerView {
-    /// How many sessions there are, and whether each gets only a part.
+    /// Formats the session count and whether the sessions split the changes between them.
     fn shared(&self) -> String {
         let Self { sessions, mode, .. } = self;
         match (sessions, self.reader_kinds, mode.as_str()) {

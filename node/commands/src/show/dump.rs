@@ -1,4 +1,4 @@
-//! A dump as it is shown.
+//! Output view of a dump.
 
 use std::time::Duration;
 
@@ -14,10 +14,9 @@ use crate::show::{
     stream::time_text,
 };
 
-/// Tables that have failed are listed one by one up to this many; more are counted.
+/// Maximum number of failed tables that are listed individually. The rest are only counted.
 const FAILED_SHOWN_MAX: usize = 20;
 
-/// A dump.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct DumpView {
     pub(crate) id: String,
@@ -50,7 +49,7 @@ pub(crate) struct DumpView {
     reading: Vec<ReadingView>,
     waiting: Vec<RetryView>,
     trouble: Option<TroubleView>,
-    /// One of many: only what needs attention is said of it.
+    /// The dump is shown in a list, so its hints cover only problems.
     #[serde(skip)]
     is_listed: bool,
     #[serde(skip)]
@@ -76,7 +75,7 @@ struct TableView {
     trouble: Option<TroubleView>,
 }
 
-/// A range that runs.
+/// A range that is in progress.
 #[derive(Clone, Debug, Serialize)]
 struct ReadingView {
     table: String,
@@ -202,7 +201,7 @@ impl From<Dump> for DumpView {
     }
 }
 
-/// Prints pages as they are typed.
+/// Formats a page range in command-line syntax.
 fn pages_text(pages: &PageRange) -> String {
     match pages.last {
         Some(last) => format!("{}-{last}", pages.first),
@@ -211,18 +210,18 @@ fn pages_text(pages: &PageRange) -> String {
 }
 
 impl DumpView {
-    /// The same as one of a list.
+    /// Marks the view as part of a list.
     pub(crate) const fn listed(mut self) -> Self {
         self.is_listed = true;
         self
     }
 
-    /// Tells whether nothing more will happen by itself.
+    /// Returns whether the dump is in a terminal state.
     pub(crate) fn has_ended(&self) -> bool {
         matches!(self.state.as_str(), "finished" | "failed" | "cancelled")
     }
 
-    /// How much is done, from 0 to 1.
+    /// Completed fraction, from 0 to 1.
     pub(crate) const fn progress_ratio(&self) -> f64 {
         self.progress_ratio.clamp(0.0, 1.0)
     }
@@ -231,7 +230,7 @@ impl DumpView {
         format!("{:.0} %", (self.progress_ratio() * 100.0).floor())
     }
 
-    /// How many rows: `1.32 M / 2.00 M rows`.
+    /// Formats the row count, for example `1.32 M / 2.00 M rows`.
     pub(crate) fn done_text(&self) -> String {
         let rows = human_count(self.rows);
         if self.row_estimate > self.rows && !self.has_ended() {
@@ -241,7 +240,7 @@ impl DumpView {
         }
     }
 
-    /// One line of how it goes.
+    /// One-line progress summary.
     pub(crate) fn progress_text(&self) -> String {
         let mut parts = vec![self.percent_text(), self.done_text()];
         if self.rows_per_second > 0 {
@@ -263,7 +262,7 @@ impl DumpView {
         parts.join("   ")
     }
 
-    /// What happened, once it has ended.
+    /// One-line summary of a dump that has ended.
     pub(crate) fn end_text(&self) -> String {
         let took = self.took.unwrap_or_default();
         let rate = match took.as_secs_f64() {
@@ -285,12 +284,11 @@ impl DumpView {
         )
     }
 
-    /// What has failed.
     pub(crate) const fn trouble(&self) -> Option<&TroubleView> {
         self.trouble.as_ref()
     }
 
-    /// The tables that have failed, each with its own reason.
+    /// Lists the failed tables, each with its error.
     fn failure_lines(&self) -> Vec<String> {
         let failed = |table: &TableView| {
             let TroubleView { code, text, next } = table.trouble.as_ref()?;

@@ -1,4 +1,4 @@
-//! How a cluster is: everything that was looked at, and the whole in figures.
+//! Cluster health: runs the health checks and summarizes the results.
 
 use pgcapture_engine::{codes, membership::VOTERS_MAX};
 use pgcapture_proto::admin::v1::{
@@ -15,17 +15,16 @@ use crate::{
     },
 };
 
-/// The whole in figures, and what is wrong.
+/// Summary counts, problems and warnings of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct HealthView {
     pub(crate) healthy: bool,
     nodes: usize,
     nodes_alive: usize,
-    /// Nodes that vote.
     voters: usize,
-    /// Those of them that answer.
     voters_alive: usize,
-    /// So many more of them may be lost, and a majority still agrees; unknown when nobody says who lives.
+    /// Number of additional voters that can fail without quorum loss. `None` if the liveness
+    /// information is stale.
     may_lose: Option<usize>,
     leader: String,
     term: u64,
@@ -33,7 +32,7 @@ pub(crate) struct HealthView {
     slots_streaming: usize,
     consumers: usize,
     pub(crate) problems: Vec<String>,
-    /// What should be mended though all works.
+    /// Issues that should be fixed but do not make the cluster unhealthy.
     pub(crate) warnings: Vec<String>,
     #[serde(skip)]
     paused: usize,
@@ -49,7 +48,8 @@ impl HealthView {
         let mut checks = of_nodes(cluster);
         checks.extend(votes.checks(cluster));
         checks.extend(sources.sources.iter().flat_map(of_source));
-        // Without a majority nobody can say: that is a state of the cluster, and no failure to look.
+        // Consumers cannot be listed without a quorum. Report that as a health problem, not as a
+        // failure of the command.
         checks.extend(consumers.as_ref().err().map(|status| {
             let Failure { text, next, .. } = Failure::from((*status).clone());
             let check = Check::named(Verdict::Error, "consumers").next(next);
@@ -102,8 +102,8 @@ impl HealthView {
     }
 }
 
-/// What the cluster survives: it is not who answers that counts, but whether those that vote are still a
-/// majority when one of them is lost.
+/// Fault tolerance of the cluster. It depends on whether the voters still form a quorum after one
+/// more failure, not on the total number of nodes that are up.
 struct Votes {
     all: usize,
     alive: usize,
@@ -125,7 +125,8 @@ impl Votes {
         }
     }
 
-    /// Nodes without the vote that they should have, and a majority that hangs on every one of its nodes.
+    /// Reports nodes that should be voters but are not, and a quorum that cannot survive another
+    /// failure.
     fn checks(&self, cluster: &ClusterStatus) -> Vec<Check> {
         let mut found = Vec::new();
         let members = &cluster.members;
@@ -148,7 +149,7 @@ impl Votes {
     }
 }
 
-/// Whether somebody leads, and how each node is.
+/// Checks the leader and the state of each node.
 fn of_nodes(cluster: &ClusterStatus) -> Vec<Check> {
     let (mut errors, leader) = (Vec::new(), &cluster.leader);
     if leader.is_empty() {
@@ -159,7 +160,7 @@ fn of_nodes(cluster: &ClusterStatus) -> Vec<Check> {
     for member in &cluster.members {
         match member.state.as_str() {
             "alive" => (),
-            // Said once already, above.
+            // The unresponsive leader was already reported above.
             "unknown" if cluster.stale => (),
             state => errors.push(format!("node {} is {state}", member.name)),
         }
@@ -183,7 +184,7 @@ fn is_streaming(state: &str) -> bool {
     matches!(state, "following" | "catching_up")
 }
 
-/// What should be mended of a source, and why it is not read.
+/// Returns the warnings of a source and, if it is not streaming, the reason.
 fn of_source(source: &Source) -> Vec<Check> {
     let name = source.definition.as_ref().map_or("", |it| it.name.as_str());
     let (status, state) = (source.status.clone().unwrap_or_default(), state_of(source));
@@ -305,7 +306,7 @@ mod tests {
         assert_eq!((view.nodes_alive, view.may_lose), (3, Some(0)));
         let hangs = "2 of 2 votes answer: with one less nothing can be agreed on";
         assert_eq!(view.problems, ["node n3 has no vote yet", hangs]);
-        // One that waits for a free vote is as it should be.
+        // A learner is healthy when the cluster already has the maximum number of voters.
         let mut six = cluster(&["alive"; 6]);
         "learner".clone_into(&mut six.members[5].role);
         assert!(health(&six, &[]).healthy);

@@ -1,7 +1,7 @@
-//! Output: the same values as table, JSON, YAML or shell variables.
+//! Renders views as tables, JSON, YAML or shell variables.
 //!
-//! Data to stdout, talk to stderr, and nothing in either that acts on a terminal (`plain`). No colour
-//! unless stderr or stdout is a terminal and nobody asked for none.
+//! Data goes to stdout and messages go to stderr. Terminal control characters are escaped in both
+//! (see `plain`). Colour is used only on a terminal, and only if the user has not disabled it.
 
 use std::io::{self, IsTerminal, Write as _};
 
@@ -13,16 +13,15 @@ use crate::{
     show::plain::{plain, plain_lines},
 };
 
-/// A column: its heading, and whether only `wide` shows it.
+/// A column heading, and whether the column appears only with `-o wide`.
 pub type Column = (&'static str, bool);
 
-/// Something that can be shown in every form.
+/// A value that can be rendered in every output format.
 pub trait View: Serialize {
-    /// Columns of the table.
     const COLUMNS: &'static [Column];
     /// Cells in the order of the columns.
     fn cells(&self) -> Vec<String>;
-    /// A line under the table when something needs attention.
+    /// Text printed below the table when something needs attention.
     fn hint(&self) -> Option<String> {
         None
     }
@@ -41,7 +40,7 @@ pub fn list<T: View>(global: &Global, items: &[T]) -> io::Result<()> {
     }
 }
 
-/// Prints one thing: as lines `NAME: value` in tables.
+/// Prints a single item. The table formats print it as `name: value` lines.
 pub fn one<T: View>(global: &Global, item: &T) -> io::Result<()> {
     match global.output {
         Format::Table | Format::Wide => {
@@ -63,7 +62,7 @@ pub fn one<T: View>(global: &Global, item: &T) -> io::Result<()> {
     }
 }
 
-/// Prints any value in a machine's form; tables fall back to JSON.
+/// Prints any value in a machine-readable format. The table formats fall back to JSON.
 pub fn value<T: Serialize + ?Sized>(global: &Global, value: &T) -> io::Result<()> {
     let json = serde_json::to_value(value).map_err(io::Error::other)?;
     let mut out = String::new();
@@ -88,13 +87,13 @@ pub fn value<T: Serialize + ?Sized>(global: &Global, value: &T) -> io::Result<()
     data(&out)
 }
 
-/// Returns lines of what is done, indented.
+/// Formats `lines` as an indented list.
 pub fn bullets(lines: &[String]) -> String {
     let lines = lines.iter().map(|line| plain(line));
     lines.map(|line| format!("  {line}\n")).collect()
 }
 
-/// Joins names for a cell; a dash when there are none.
+/// Joins names for a table cell. Returns a dash if there are none.
 pub fn joined(names: &[String]) -> String {
     if names.is_empty() {
         "–".to_owned()
@@ -108,26 +107,27 @@ pub fn data(text: &str) -> io::Result<()> {
     raw(&plain_lines(text))
 }
 
-/// Writes to stdout what is meant to act on a terminal, or is plain already.
+/// Writes to stdout without escaping. Use it for intentional control sequences or text that is
+/// already escaped.
 pub(crate) fn raw(text: &str) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(text.as_bytes())?;
     stdout.flush()
 }
 
-/// Writes to stderr. A stderr that is gone cannot be told about, so its error ends here.
+/// Writes to stderr. Write errors are ignored because there is nowhere to report them.
 pub fn talk(text: &str) {
     talk_after("", text);
 }
 
-/// Writes to stderr what `--quiet` leaves out.
+/// Writes to stderr unless `--quiet` is set.
 pub(crate) fn tell(global: &Global, text: &str) {
     if !global.quiet {
         talk(text);
     }
 }
 
-/// Shows what a command is about to do: as the data of a dry run, else as talk.
+/// Prints a command's plan: to stdout in a dry run, otherwise to stderr.
 pub(crate) fn plan(global: &Global, dry_run: bool, json: &Value, text: &str) -> io::Result<()> {
     if !dry_run {
         tell(global, text);
@@ -139,13 +139,13 @@ pub(crate) fn plan(global: &Global, dry_run: bool, json: &Value, text: &str) -> 
     }
 }
 
-/// Writes to stderr after a word with a [`style`].
+/// Writes `text` to stderr after an unescaped prefix produced by [`style`].
 pub(crate) fn talk_after(styled: &str, text: &str) {
     let text = format!("{styled}{}", plain_lines(text));
     drop(io::stderr().lock().write_all(text.as_bytes()));
 }
 
-/// Colours `text` for stderr when a person watches.
+/// Colours `text` if stderr is a terminal and colour is enabled.
 pub(crate) fn style(global: &Global, sgr: &str, text: &str) -> String {
     let is_plain = global.no_color
         || std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
@@ -158,7 +158,7 @@ pub(crate) fn style(global: &Global, sgr: &str, text: &str) -> String {
     }
 }
 
-/// Says which nodes did not answer, under a list that would be longer with them.
+/// Warns that a list is incomplete because `nodes` did not respond.
 pub(crate) fn tell_unreachable(global: &Global, nodes: &[String], what: &str) {
     if !nodes.is_empty() && !global.quiet {
         let nodes = nodes.join(", ");
@@ -221,7 +221,7 @@ fn yaml(out: &mut String, value: &Value, depth: usize) {
             line(out, &head);
             yaml(out, value, depth + 1);
         }
-        // JSON's scalars and empty collections are YAML as they are.
+        // JSON scalars and empty collections are already valid YAML.
         Value::Null
         | Value::Bool(_)
         | Value::Number(_)

@@ -1,25 +1,25 @@
-//! Text that does nothing but be read.
+//! Escapes terminal control characters in command output.
 //!
-//! Names, values and statements come from databases, and whoever wrote them there is not whoever looks. On a
-//! terminal some characters move the cursor, clear the screen or turn the direction of writing, and a line end
-//! makes two lines of one. Everything that commands print goes through here.
+//! Names, values and statements come from databases, so they may be written by someone other than
+//! the user. On a terminal, some characters move the cursor, clear the screen or reverse the text
+//! direction, and a newline splits one line into two. All command output passes through this
+//! module.
 
 use std::borrow::Cow;
 
-/// Writes out, as JSON does within strings, every character that acts on a terminal, line ends and tabs among
-/// them.
+/// Escapes every terminal control character in JSON string syntax, including newlines and tabs.
 pub(crate) fn plain(text: &str) -> Cow<'_, str> {
     written_out(text, |_| false)
 }
 
-/// The same for text that has lines of its own: line ends and tabs stay.
+/// Like `plain`, but keeps newlines and tabs. For multi-line text.
 pub(crate) fn plain_lines(text: &str) -> Cow<'_, str> {
     written_out(text, |character| matches!(character, '\n' | '\t'))
 }
 
 fn written_out(text: &str, is_kept: impl Fn(char) -> bool) -> Cow<'_, str> {
     let acts = |character: char| acts(character) && !is_kept(character);
-    // Values of tens of megabytes are mostly of these.
+    // Fast path: values of tens of megabytes are usually printable ASCII.
     let is_harmless = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
     if is_harmless || !text.contains(acts) {
         return Cow::Borrowed(text);
@@ -31,14 +31,14 @@ fn written_out(text: &str, is_kept: impl Fn(char) -> bool) -> Cow<'_, str> {
             '\n' => plain.push_str("\\n"),
             '\r' => plain.push_str("\\r"),
             '\t' => plain.push_str("\\t"),
-            // All of them have four digits.
+            // Every escaped code point fits in four hex digits.
             _ => plain.push_str(&format!("\\u{:04x}", u32::from(character))),
         }
     }
     Cow::Owned(plain)
 }
 
-/// Control characters of both sets, line ends of Unicode, and what turns the direction of writing.
+/// Matches C0 and C1 control characters, Unicode line separators and bidirectional controls.
 const fn acts(character: char) -> bool {
     matches!(
         character,

@@ -1,4 +1,4 @@
-//! A replica as it is shown.
+//! Output view of a replica.
 
 use std::time::Duration;
 
@@ -19,7 +19,6 @@ use crate::{
 /// A replica counts as caught up below this lag.
 const CAUGHT_UP_SECONDS: f64 = 1.0;
 
-/// A replica.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct ReplicaView {
     pub(crate) name: String,
@@ -33,11 +32,11 @@ pub(crate) struct ReplicaView {
     max_lag_seconds: f64,
     bytes_per_second: Option<u64>,
     trouble: Option<TroubleView>,
-    /// Only of one that follows.
+    /// Set only for a logical replica that pgcapture writes.
     follower: Option<FollowerView>,
 }
 
-/// What is known of a replica that follows.
+/// Settings and progress of a logical replica.
 #[derive(Clone, Debug, Serialize)]
 struct FollowerView {
     tables: Vec<String>,
@@ -50,7 +49,7 @@ struct FollowerView {
     conflicts: u64,
 }
 
-/// How far a first copy is.
+/// Progress of the initial copy.
 #[derive(Clone, Debug, Serialize)]
 struct CopyView {
     step: String,
@@ -126,12 +125,12 @@ impl ReplicaView {
         self.follower.as_ref().map_or_else(|| "-".to_owned(), cell)
     }
 
-    /// Returns how much of the first copy is there, from 0 to 1.
+    /// Returns the completed fraction of the initial copy, from 0 to 1.
     pub(crate) fn copied_ratio(&self) -> f64 {
         self.copy().map_or(0.0, CopyView::ratio)
     }
 
-    /// Says how far the first copy is.
+    /// Describes the progress of the initial copy.
     pub(crate) fn progress_text(&self) -> String {
         let copy = match (self.copy(), &self.trouble) {
             (Some(copy), _) => copy,
@@ -153,12 +152,11 @@ impl ReplicaView {
         }
     }
 
-    /// Returns the code of what is wrong.
     pub(crate) fn trouble_code(&self) -> Option<&str> {
         self.trouble.as_ref().map(|trouble| trouble.code.as_str())
     }
 
-    /// Returns why it does not go on by itself; `None` when it does.
+    /// Returns the error that halted the replica, or `None` if it is not halted.
     pub(crate) fn halted(&self) -> Option<Failure> {
         let trouble = self.trouble.as_ref().filter(|_| self.state == "halted")?;
         let code = codes::find(&trouble.code).map_or("", |known| known.code);

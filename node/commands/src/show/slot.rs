@@ -1,4 +1,4 @@
-//! A slot as it is shown, and a move of one.
+//! Output views of a replication slot and of a slot move.
 
 use pgcapture_actors::clock;
 use pgcapture_engine::lsn::Lsn;
@@ -101,7 +101,7 @@ impl Awaited for SlotView {
     }
 }
 
-/// What moved.
+/// A move of a source from one node to another.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct MoveView {
     pub(crate) source: String,

@@ -1,4 +1,4 @@
-//! A source and its slot as they are shown.
+//! Output view of a source and its replication slot.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::show::{
     plain::plain,
 };
 
-/// A source counts as caught up below this lag: an idle PostgreSQL still writes some WAL.
+/// A source counts as caught up below this lag. It is not zero because an idle PostgreSQL server
+/// still writes some WAL.
 const CAUGHT_UP_BYTES: u64 = 64 * 1024;
 
-/// A source.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct SourceView {
     pub(crate) name: String,
@@ -49,19 +49,19 @@ pub(crate) struct SourceView {
     gaps: Vec<GapView>,
     replicas: Vec<String>,
     warnings: Vec<TroubleView>,
-    /// By name in `source show`; a list of sources has the number only.
+    /// Filled in by `source show`. A source listing has only the table count.
     captured_tables: Vec<String>,
     tables_left_out: Vec<LeftOutView>,
-    /// Who records the statements that change the schema; empty when they do not come.
+    /// The recorder that captures DDL. Empty if DDL is not captured.
     ddl: String,
-    /// Who decodes now, `log` or `slot`; empty when nobody does.
+    /// The active reader: `log` (the WAL reader) or `slot`. Empty if nothing is decoding.
     reader: String,
     reader_reason: String,
     #[serde(skip)]
     status: SourceStatus,
 }
 
-/// How kept WAL stands to its limit.
+/// Retained WAL relative to its limit.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct WalBudgetView {
     level: String,
@@ -83,7 +83,7 @@ impl From<WalOutlook> for WalBudgetView {
     }
 }
 
-/// Returns the limit of kept WAL for people: how much, what happens there, and when.
+/// Formats the retained WAL limit, its policy and the estimated time until it is reached.
 fn budget_text(budget: Option<&WalBudgetView>) -> String {
     let Some(budget) = budget.filter(|budget| budget.limit_bytes > 0) else {
         return "–".to_owned();
@@ -99,7 +99,7 @@ fn budget_text(budget: Option<&WalBudgetView>) -> String {
     }
 }
 
-/// Returns the lines that warn of kept WAL; `None` while it is within its limit.
+/// Returns a warning about retained WAL, or `None` if the alert threshold has not been reached.
 fn budget_warning(name: &str, kept: u64, budget: Option<&WalBudgetView>) -> Option<String> {
     let budget = budget.filter(|budget| matches!(budget.level.as_str(), "warning" | "reached"))?;
     let code = source::WAL_GUARD.code;
@@ -111,7 +111,7 @@ fn budget_warning(name: &str, kept: u64, budget: Option<&WalBudgetView>) -> Opti
     ))
 }
 
-/// A table that matches and is not captured.
+/// A table that matches the patterns but is not captured.
 #[derive(Clone, Debug, Serialize)]
 struct LeftOutView {
     table: String,
@@ -119,10 +119,10 @@ struct LeftOutView {
     next: String,
 }
 
-/// Tables that are named in a cell; `-o json` has all.
+/// Maximum number of table names in one cell. `-o json` lists all of them.
 const NAMED_MAX: usize = 20;
 
-/// Returns how many tables there are, and the first of them by name.
+/// Formats the table count followed by the first few names.
 fn tables_text(count: u32, names: impl ExactSizeIterator<Item = String>) -> String {
     let more = names.len().saturating_sub(NAMED_MAX);
     let mut names: Vec<String> = names.take(NAMED_MAX).collect();
@@ -135,7 +135,7 @@ fn tables_text(count: u32, names: impl ExactSizeIterator<Item = String>) -> Stri
     format!("{count}: {}", names.join(", "))
 }
 
-/// What is wrong and what to do.
+/// A diagnostic: error code, description and suggested next step.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct TroubleView {
     pub(crate) code: String,
@@ -150,10 +150,10 @@ impl From<Trouble> for TroubleView {
     }
 }
 
-/// The last time that another node took the source over.
+/// The most recent failover of the source to another node.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct FailoverView {
-    /// Microseconds since 1970.
+    /// Microseconds since the Unix epoch.
     at: i64,
     from: String,
     to: String,
@@ -172,7 +172,7 @@ impl From<Failover> for FailoverView {
     }
 }
 
-/// Returns the last take-over for people.
+/// Formats the most recent failover.
 pub(crate) fn failover_text(failover: Option<&FailoverView>, now_micros: i64) -> String {
     let Some(failover) = failover else {
         return "–".to_owned();
@@ -207,7 +207,7 @@ impl From<Source> for SourceView {
             url: definition.url,
             slot: definition.slot,
             publication: definition.publication,
-            // A node of an older version knows no other place.
+            // An older node supports only the embedded backend and leaves this field empty.
             log: match definition.log {
                 log if log.is_empty() => LogPlace::Embedded.to_string(),
                 log => log,
@@ -372,12 +372,11 @@ impl Awaited for SourceView {
     }
 }
 
-/// Returns who owns it.
 pub(crate) fn owner_text(owner: &str) -> String {
     if owner.is_empty() { "–" } else { owner }.to_owned()
 }
 
-/// Marks a state that needs attention.
+/// Prefixes a state that needs attention with `!`.
 pub(crate) fn mark(state: &str) -> String {
     match state {
         "blocked" | "halted" | "retrying" | "unreachable" => format!("! {state}"),
@@ -385,7 +384,7 @@ pub(crate) fn mark(state: &str) -> String {
     }
 }
 
-/// Returns lag in bytes and time for people.
+/// Formats the lag in bytes and as a duration.
 pub(crate) fn lag_text(status: &SourceStatus) -> (String, String) {
     if status.server_end_lsn == 0 {
         return ("–".to_owned(), "–".to_owned());
@@ -394,7 +393,7 @@ pub(crate) fn lag_text(status: &SourceStatus) -> (String, String) {
     (human_bytes(status.lag_bytes), human_duration(behind))
 }
 
-/// Returns the lines under a table that say what is wrong and what to do.
+/// Formats a diagnostic and its next step for display below a table.
 pub(crate) fn trouble_text(name: &str, trouble: Option<&TroubleView>) -> Option<String> {
     let trouble = trouble?;
     Some(format!(
@@ -442,7 +441,7 @@ mod tests {
         let text = failover_text(Some(&view), 181_000_000);
         assert_eq!(text, "3m00s ago, 310ms (from n1)");
         assert_eq!(failover_text(None, 0), "–");
-        // A clock that was set back.
+        // The clock was set back.
         assert!(failover_text(Some(&view), 0).starts_with("0ms ago"));
     }
 }

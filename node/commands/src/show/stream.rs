@@ -1,4 +1,4 @@
-//! A stream as it is shown.
+//! Output view of a stream.
 
 use pgcapture_engine::{checkpoint::Checkpoint, lsn::Lsn};
 use pgcapture_proto::admin::v1::{Position, Stream};
@@ -45,12 +45,12 @@ impl From<Stream> for StreamView {
     }
 }
 
-/// Prints a position as everywhere: `16/B374D848|1f`.
+/// Formats a position as a checkpoint, for example `16/B374D848|1f`.
 pub(crate) fn position_text(position: Position) -> String {
     Checkpoint::new(Lsn(position.lsn), position.seq).to_string()
 }
 
-/// Prints microseconds since 1970; nothing when unknown.
+/// Formats microseconds since the Unix epoch. Returns `None` for 0, which means unknown.
 pub(crate) fn time_text(micros: i64) -> Option<String> {
     let moment = jiff::Timestamp::from_microsecond(micros).ok()?;
     (micros != 0).then(|| moment.to_string())

@@ -1,4 +1,4 @@
-//! An upgrade as it is shown.
+//! Output view of an upgrade.
 
 use std::time::Duration;
 
@@ -18,7 +18,6 @@ use crate::{
     },
 };
 
-/// An upgrade.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct UpgradeView {
     pub(crate) source: String,
@@ -29,7 +28,7 @@ pub(crate) struct UpgradeView {
     switchover: Option<SwitchoverView>,
 }
 
-/// Its newest switchover.
+/// The most recent switchover of an upgrade.
 #[derive(Clone, Debug, Serialize)]
 struct SwitchoverView {
     kind: String,
@@ -97,10 +96,11 @@ impl UpgradeView {
         switchover.is_some_and(|it| it.phase != Phase::Ended.as_str())
     }
 
-    /// Returns why the switchover has not done what it was for.
+    /// Returns the error if the switchover did not succeed.
     pub(crate) fn failure(&self) -> Option<Failure> {
         let switchover = self.switchover.as_ref()?;
-        // An application whose queries are still held has no database.
+        // If the pooler still holds queries, the application cannot reach a database, so treat this
+        // warning as a failure.
         let held = switchover.warnings.iter().find(|it| it.code == POOLER.code);
         let trouble = switchover.failure.as_ref().or(held)?.clone();
         Some(Failure {
@@ -111,7 +111,7 @@ impl UpgradeView {
         })
     }
 
-    /// Returns a line for each step that is done, and for what holds the next one up.
+    /// Returns one line per completed step, and one per warning that blocks the next step.
     pub(crate) fn progress_lines(&self) -> Vec<String> {
         let steps = self.switchover.iter().flat_map(|it| &it.steps);
         let steps =

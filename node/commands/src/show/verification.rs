@@ -1,4 +1,4 @@
-//! The comparison of a replica with its source, as it is shown.
+//! Output view of the comparison between a replica and its source.
 
 use std::io;
 
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// All tables.
+/// Comparison result for all tables and the schema.
 #[derive(Debug, Serialize)]
 pub(crate) struct VerificationView {
     replica: String,
@@ -72,7 +72,7 @@ impl VerificationView {
         }
     }
 
-    /// Returns what to do about a replica that is not equal.
+    /// Returns the suggested next step for a replica that differs from its source.
     pub(crate) fn advice(&self) -> String {
         let verify = format!("pgcapture replica verify {}", self.replica);
         let any = |verdict: &str| self.tables.iter().any(|table| table.verdict == verdict);

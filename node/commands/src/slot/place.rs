@@ -1,4 +1,4 @@
-//! `pgcapture slot move|rebalance`: which node reads what.
+//! `pgcapture slot move|rebalance`: changes the placement of slots on nodes.
 
 use clap::Args;
 use pgcapture_engine::codes;
@@ -15,21 +15,21 @@ use crate::{
 /// Arguments of `slot move`.
 #[derive(Args, Debug)]
 pub struct MoveArgs {
-    /// The slot, or the source that it belongs to.
+    /// Name of the slot or of its source.
     slot: String,
-    /// The node that shall read it.
+    /// Node that should read the slot.
     node: String,
 }
 
 /// Arguments of `slot rebalance`.
 #[derive(Args, Debug)]
 pub struct RebalanceArgs {
-    /// Only say what would move.
+    /// Print the planned moves without making them.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Returns the source that `wanted` means: by its slot first, then by its own name.
+/// Resolves `wanted` to a source, first as a slot name and then as a source name.
 fn source_of<'a>(slots: &'a [SlotView], wanted: &str) -> Result<&'a str, Failure> {
     let by_slot = slots.iter().find(|slot| slot.slot == wanted);
     let found = by_slot.or_else(|| slots.iter().find(|slot| slot.source == wanted));

@@ -1,4 +1,4 @@
-//! `pgcapture source add`: check first, show the SQL, then do it.
+//! `pgcapture source add`: runs the checks, prints the setup SQL, then adds the source.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::{
     show::{check::Checks, output, plain::plain, source::SourceView},
 };
 
-/// How often the node is asked what it waits for.
+/// Interval for polling the node for transactions that block slot creation.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Arguments of `source add`.
@@ -28,9 +28,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 pub struct AddArgs {
     /// Name of the source.
     name: String,
-    /// Where PostgreSQL is: postgres://user@host/database, or host=… dbname=…. What is missing is taken
-    /// from PGSERVICE, PGHOST and the others, and ~/.pgpass, as psql does. A password is kept by the node
-    /// in a file of its own and never shown again.
+    /// PostgreSQL connection string: postgres://user@host/database, or host=… dbname=….
+    ///
+    /// As in psql, missing parameters are taken from PGSERVICE, PGHOST and related variables, and
+    /// from ~/.pgpass. The node stores a password in a separate file and never displays it.
     #[arg(
         long,
         env = "PGCAPTURE_SOURCE_URL",
@@ -39,47 +40,52 @@ pub struct AddArgs {
         hide_default_value = true
     )]
     url: String,
-    /// Where the node finds the password: env:NAME or file:/path.
+    /// Password reference that the node resolves: env:NAME or file:/path.
     #[arg(long, value_name = "REF")]
     password: Option<String>,
-    /// Patterns of tables to capture: shop.orders, "my.app".*; default: public.*, or what the publication
-    /// holds where it is there already.
+    /// Table patterns to capture, such as shop.orders or "my.app".* (default: public.*, or the
+    /// tables of the publication if it already exists).
     #[arg(long, value_delimiter = ',')]
     tables: Vec<String>,
-    /// Patterns of tables to leave out.
+    /// Table patterns to exclude.
     #[arg(long, value_delimiter = ',')]
     exclude: Vec<String>,
-    /// Name of the stream; default: as the source.
+    /// Name of the stream (default: the source name).
     #[arg(long)]
     stream: Option<String>,
-    /// Replication slot; default: NAME_pgcapture.
+    /// Name of the replication slot (default: NAME_pgcapture).
     #[arg(long)]
     slot: Option<String>,
-    /// Output plugin of the slot: pgoutput or pglogical_output; default: that of the slot where it is there
-    /// already, else pgoutput.
+    /// Output plugin of the slot: pgoutput or pglogical_output (default: the plugin of the slot if
+    /// it already exists, otherwise pgoutput).
     #[arg(long)]
     plugin: Option<String>,
-    /// Who decodes: PostgreSQL through the slot, the node from the write-ahead log itself, or the log only while the
-    /// slot would fall behind; default: as the node's agent.reader says.
+    /// How changes are decoded (default: the node's agent.reader setting).
+    ///
+    /// With slot, PostgreSQL decodes through the replication slot. With log, the node decodes the
+    /// WAL itself. With auto, the node decodes the WAL only while the slot would fall behind.
     #[arg(long, value_parser = ["slot", "log", "auto"])]
     reader: Option<String>,
-    /// Publication; default: pgcapture_NAME.
+    /// Name of the publication (default: pgcapture_NAME).
     #[arg(long)]
     publication: Option<String>,
-    /// Where the log is: embedded, on the node that runs the source, or
-    /// pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC; default: embedded. With follow: before it the topic is written
-    /// elsewhere, by another cluster or `pgcapture pg2pulsar`, and there is no --url.
+    /// Change log backend: embedded or pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC (default:
+    /// embedded).
+    ///
+    /// An embedded change log is stored on the node that runs the source. Prefix a topic with
+    /// follow: if another cluster or `pgcapture pg2pulsar` writes it; in that case, omit --url.
     #[arg(long, value_name = "PLACE")]
     log: Option<String>,
-    /// Make event triggers that record statements which change the schema, so that those come as well.
+    /// Whether to capture DDL by creating event triggers that record schema changes.
     #[arg(long, value_enum, value_name = "WHEN", default_value_t)]
     ddl: DdlArg,
     #[command(flatten)]
     wal: WalArgs,
-    /// Read a slot on that another installation has read, which then misses what is read here.
+    /// Take over a replication slot that another installation has used; that installation will not
+    /// receive the changes consumed here.
     #[arg(long)]
     take_slot: bool,
-    /// Only check and show the SQL.
+    /// Run the checks and print the SQL without adding the source.
     #[arg(long)]
     dry_run: bool,
 }
@@ -139,12 +145,15 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
     Ok(output::one(global, &view)?)
 }
 
-/// Tells whether a log is written elsewhere: then there is no database.
+/// Returns whether another process writes the change log. Such a source has no database.
 fn is_followed(log: &str) -> bool {
     log.parse().is_ok_and(|place: LogPlace| place.is_followed())
 }
 
-/// A node of an older version does not hear of a place for the log, and would keep it itself; nor of a plugin or reader.
+/// Fails if the node ignored the log backend, plugin or reader setting.
+///
+/// An older node drops fields that it does not know. For example, it would silently use the
+/// embedded backend.
 fn refuse_unheard(
     wanted: &SourceDefinition,
     heard: Option<&SourceDefinition>,
@@ -162,7 +171,8 @@ fn refuse_unheard(
     Err(Failure::new(7, &node::CONFLICT, text).next(next))
 }
 
-/// Adds it, and says meanwhile what PostgreSQL waits for. Whoever ends the command ends the work.
+/// Adds the source and reports the transactions that block slot creation. Cancelling the command
+/// cancels the operation on the node.
 async fn add(
     global: &Global,
     mut client: AdminClient<Authorised>,
@@ -191,7 +201,7 @@ async fn add(
     })
 }
 
-/// Asks again and again what the making of the slot waits for, and says what is new.
+/// Polls for transactions that block slot creation and reports each new one.
 async fn tell_waits(
     global: &Global,
     mut client: AdminClient<Authorised>,
@@ -201,7 +211,7 @@ async fn tell_waits(
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let request = GetSetupRequest { name: name.clone() };
-        // A node of an older version does not know; the source is added all the same.
+        // An older node does not implement this call. Adding the source still works.
         let Ok(answer) = client.get_setup(request).await else {
             continue;
         };
@@ -214,7 +224,7 @@ async fn tell_waits(
     }
 }
 
-/// Returns a statement for a list of them: of one that fills pages, what it is.
+/// Formats a statement for a list. A multi-line statement is shortened to its first line.
 fn shortened(statement: &str) -> String {
     match statement.split_once('\n') {
         None => format!("{};", plain(statement)),

@@ -1,43 +1,44 @@
-//! `pgcapture source ddl install|remove`: what records the statements that change a source's schema.
+//! `pgcapture source ddl install|remove`: manages the event triggers that capture a source's DDL.
 
 use clap::{Args, Subcommand, ValueEnum};
 use pgcapture_proto::admin::v1::SetDdlCaptureRequest;
 
 use crate::{Failure, Global, connect, show::output};
 
-/// Commands about the capture of DDL.
+/// Commands that manage DDL capture.
 #[derive(Debug, Subcommand)]
 pub enum DdlCommand {
-    /// Make event triggers that record every such statement in pgcapture.ddl_logs, and publish that table.
+    /// Create event triggers that record every DDL statement in pgcapture.ddl_logs, and publish
+    /// that table.
     Install(DdlArgs),
-    /// Drop them with the table.
+    /// Drop the event triggers and the pgcapture.ddl_logs table.
     Remove(DdlArgs),
 }
 
-/// Arguments of both.
+/// Arguments of `source ddl install` and `source ddl remove`.
 #[derive(Args, Debug)]
 pub struct DdlArgs {
-    /// The source.
+    /// Name of the source.
     name: String,
-    /// Only print the SQL, for an administrator of the database to run.
+    /// Print the SQL for a database administrator to run, without running it.
     #[arg(long)]
     print: bool,
 }
 
-/// Whether `source add` makes what records DDL.
+/// Whether `source add` enables DDL capture.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(super) enum DdlArg {
-    /// Where the role may make event triggers.
+    /// Capture DDL if the role is allowed to create event triggers.
     #[default]
     Auto,
-    /// No.
+    /// Do not capture DDL.
     Off,
-    /// Yes, or there is no source.
+    /// Capture DDL, and do not add the source if that is impossible.
     Require,
 }
 
 impl DdlArg {
-    /// Returns the word of the API.
+    /// Returns the value used in the API.
     pub(super) const fn as_str(self) -> &'static str {
         match self {
             Self::Auto => "auto",
@@ -78,7 +79,7 @@ pub(super) async fn run(global: &Global, command: DdlCommand) -> Result<(), Fail
     Ok(())
 }
 
-/// One transaction, as psql reads it.
+/// Formats the statements as a psql script with a single transaction.
 fn script(sql: &[String]) -> String {
     if sql.is_empty() {
         return "-- nothing to do: it is so already\n".to_owned();

@@ -1,4 +1,4 @@
-//! `pgcapture source set`: check first, then change what was said and nothing else.
+//! `pgcapture source set`: runs the checks, then changes only the given settings.
 
 use clap::{Args, ValueEnum};
 use pgcapture_engine::cluster::OnGap;
@@ -13,56 +13,63 @@ use crate::{
 /// Arguments of `source set`.
 #[derive(Args, Debug)]
 pub struct SetArgs {
-    /// The source.
+    /// Name of the source.
     name: String,
-    /// Where PostgreSQL is from now on; a password in it is kept by the node in a file of its own.
+    /// New PostgreSQL connection string; the node stores any password in it in a separate file.
     #[arg(long)]
     url: Option<String>,
-    /// The role that logs in.
+    /// Role to log in as.
     #[arg(long)]
     user: Option<String>,
-    /// Where the node finds the password: env:NAME or file:/path.
+    /// Password reference that the node resolves: env:NAME or file:/path.
     #[arg(long, value_name = "REF")]
     password: Option<String>,
-    /// Patterns of tables to capture, all of them.
+    /// Table patterns to capture; replaces the current list.
     #[arg(long, value_delimiter = ',')]
     tables: Option<Vec<String>>,
-    /// Patterns of tables to leave out, all of them; "" for none.
+    /// Table patterns to exclude; replaces the current list, and "" clears it.
     #[arg(long, value_delimiter = ',')]
     exclude: Option<Vec<String>>,
-    /// Publication.
+    /// Name of the publication.
     #[arg(long)]
     publication: Option<String>,
     #[command(flatten)]
     wal: WalArgs,
-    /// Move the log: to embedded, or to pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC. Consumers keep their positions.
-    /// The topic that it is in, with other brokers, says that these have moved.
+    /// Move the change log to another backend: embedded or
+    /// pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC.
+    ///
+    /// Consumers keep their positions. If the brokers have moved, give the current topic with the
+    /// new broker addresses.
     #[arg(long, value_name = "PLACE")]
     log: Option<String>,
-    /// What happens when changes are lost.
+    /// Action to take when changes are lost.
     #[arg(long, value_enum, value_name = "ACTION")]
     on_gap: Option<OnGapArg>,
-    /// Who decodes: PostgreSQL through the slot, the node from the write-ahead log itself, or the log only while the
-    /// slot would fall behind.
+    /// How changes are decoded.
+    ///
+    /// With slot, PostgreSQL decodes through the replication slot. With log, the node decodes the
+    /// WAL itself. With auto, the node decodes the WAL only while the slot would fall behind.
     #[arg(long, value_parser = ["slot", "log", "auto"])]
     reader: Option<String>,
-    /// Read the slot on although another installation has taken it, which then misses what is read here.
+    /// Take the slot back from another installation; that installation will not receive the changes
+    /// consumed here.
     #[arg(long)]
     take_slot: bool,
-    /// The address leads to another server than before: what only that one had is a gap.
+    /// Confirm that the new address points to a different server; changes that only the old server
+    /// had become a gap.
     #[arg(long, requires = "url")]
     other_server: bool,
-    /// Only check, and show the SQL.
+    /// Run the checks and print the SQL without changing the source.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// What happens when changes are lost.
+/// Action to take when changes are lost.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum OnGapArg {
-    /// Declare the gap and stop; somebody decides.
+    /// Declare the gap and halt until an operator decides.
     Halt,
-    /// Declare the gap and go on after it.
+    /// Declare the gap and continue after it.
     Continue,
 }
 

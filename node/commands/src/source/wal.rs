@@ -1,36 +1,38 @@
-//! The flags about WAL that PostgreSQL keeps for a source: the same wherever a source is said.
+//! Flags that limit the WAL retained for a source, shared by the commands that define a source.
 
 use clap::{Args, ValueEnum};
 use pgcapture_engine::wal_guard::WalPolicy;
 use pgcapture_proto::admin::v1::WalGuard;
 use pgcapture_settings::units::{Percent, Size};
 
-/// How much WAL may be kept.
+/// Limits on retained WAL.
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct WalArgs {
-    /// How much WAL PostgreSQL may keep for the slot, such as 20GiB; 0B: no limit; default: as the
-    /// node's configuration says ([agent] wal_guard).
+    /// Maximum WAL that PostgreSQL may retain for the slot, such as 20GiB, or 0B for no limit
+    /// (default: the node's `[agent] wal_guard` setting).
     #[arg(long, value_name = "SIZE")]
     wal_budget: Option<Size>,
-    /// From which part of it on a warning is given, such as 50%.
+    /// Percentage of the WAL budget at which to warn, such as 50%.
     #[arg(long, value_name = "PERCENT")]
     wal_alert: Option<Percent>,
-    /// What happens at the limit.
+    /// Action to take when the WAL budget is reached.
     #[arg(long, value_enum, value_name = "POLICY")]
     wal_policy: Option<PolicyArg>,
 }
 
-/// What happens when a source keeps as much WAL as it may.
+/// Action to take when a source reaches its WAL budget.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum PolicyArg {
-    /// Tell; the source's disk may fill.
+    /// Only raise an alert; the source's disk may fill up.
     #[value(name = "alert", alias = "warn")]
     Alert,
-    /// In a cluster: let the slot go as far as the owner's log goes. A consumer that has not read it gets
-    /// a gap if the owner is lost before; on a single node the same as alert.
+    /// In a cluster, advance the slot up to the end of the owner's change log. If the owner is then
+    /// lost, consumers that have not read those changes get a gap. On a single node, this is the
+    /// same as alert.
     #[value(name = "spill")]
     Spill,
-    /// Let the slot go with a declared gap; the source halts until somebody accepts it.
+    /// Release the retained WAL and declare a gap; the source halts until an operator accepts the
+    /// gap.
     #[value(name = "drop_with_gap", alias = "drop-with-gap")]
     DropWithGap,
 }
@@ -46,7 +48,7 @@ impl From<PolicyArg> for WalPolicy {
 }
 
 impl WalArgs {
-    /// What is said about kept WAL; `None` when nothing is.
+    /// Returns the WAL limits from the flags, or `None` if no flag was given.
     pub(super) fn guard(&self) -> Option<WalGuard> {
         let policy = self.wal_policy.map(WalPolicy::from);
         let guard = WalGuard {

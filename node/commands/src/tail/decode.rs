@@ -1,8 +1,8 @@
-//! PostgreSQL's binary values, for people who look into a stream.
+//! Decodes PostgreSQL binary values for display in `tail`.
 //!
-//! Everything reads as PostgreSQL writes it; what JSON has a form for gets that. A value whose type nobody
-//! knows is shown as `\x…`: bytes that happen to be letters need not be any. Never fails: a value that does not
-//! have the form of its type is shown in hexadecimal, too.
+//! Values use PostgreSQL's text output format, or a native JSON type where one exists. A value of
+//! an unknown type is shown as `\x…`, because bytes that look like text may not be text. Decoding
+//! never fails: a malformed value is also shown in hexadecimal.
 
 mod forms;
 mod nested;
@@ -13,10 +13,10 @@ use pgcapture_proto::pgcapture::{Field, field};
 use self::forms::Bytes;
 use super::{shown::Shown, types::Types};
 
-/// The deepest array that PostgreSQL makes.
+/// Maximum number of array dimensions in PostgreSQL.
 const DIMENSIONS_MAX: usize = 6;
 
-/// Returns a column's value.
+/// Decodes the value of a column.
 pub(super) fn value(types: &Types, field: &Field) -> Shown {
     match &field.value {
         None => Shown::Null,
@@ -32,7 +32,7 @@ fn binary(types: &Types, oid: u32, bytes: &[u8]) -> Shown {
         .unwrap_or_else(|| Shown::Bytes(hex(bytes)))
 }
 
-/// A type that somebody has made, or an extension.
+/// Decodes a value of a user-defined or extension type.
 fn users(types: &Types, oid: u32, bytes: &[u8]) -> Option<Shown> {
     let layout = types.layout(oid)?;
     let text = match (&*layout.kind, &*layout.send) {
@@ -96,7 +96,7 @@ fn built_in(types: &Types, oid: u32, bytes: &[u8]) -> Option<Shown> {
     })
 }
 
-/// The type of the bounds of a range that is built in, or of several.
+/// Returns the subtype OID of a built-in range or multirange type.
 const fn bound(range: u32) -> Option<u32> {
     Some(match range {
         3904 | 4451 => 23,
@@ -115,7 +115,7 @@ fn text(bytes: &[u8]) -> Option<String> {
 
 const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
 
-/// Digits of tens of megabytes are made here.
+/// Hex-encodes `bytes`. Must be fast, because values can be tens of megabytes.
 fn hex(bytes: &[u8]) -> String {
     let digit = |four: u8| HEX_DIGITS.get(usize::from(four)).copied().unwrap_or(b'?');
     let mut digits = Vec::with_capacity(bytes.len() * 2);
@@ -125,7 +125,8 @@ fn hex(bytes: &[u8]) -> String {
     String::from_utf8(digits).unwrap_or_default()
 }
 
-/// `ndim, flags, element OID`, then length and lower bound of each dimension, then the elements.
+/// Decodes an array: `ndim, flags, element OID`, the length and lower bound of each dimension, then
+/// the elements.
 fn array(types: &Types, bytes: &[u8]) -> Option<Shown> {
     let mut rest = bytes;
     let dimensions = usize::try_from(take_i32(&mut rest)?).ok()?;
@@ -148,7 +149,7 @@ fn array(types: &Types, bytes: &[u8]) -> Option<Shown> {
 
 fn array_level(types: &Types, rest: &mut &[u8], oid: u32, lengths: &[usize]) -> Option<Shown> {
     let (length, inner) = lengths.split_first()?;
-    // Each element takes four bytes at least: a damaged length ends here.
+    // Each element takes at least four bytes, so a length above the remaining size is corrupt.
     if *length > rest.len() {
         return None;
     }
@@ -176,14 +177,14 @@ fn take_i32(rest: &mut &[u8]) -> Option<i32> {
     Some(i32::from_be_bytes(*head))
 }
 
-/// Bits of a range's first byte.
+/// Flag bits in the first byte of a range.
 const EMPTY: u8 = 0x01;
 const LOWER_INCLUDED: u8 = 0x02;
 const UPPER_INCLUDED: u8 = 0x04;
 const NO_LOWER: u8 = 0x08;
 const NO_UPPER: u8 = 0x10;
 
-/// `(7,"a b",)`: members in order, nothing for NULL.
+/// Formats a composite such as `(7,"a b",)`. A NULL member is empty.
 fn composite(types: &Types, bytes: &[u8]) -> Option<String> {
     let mut bytes = Bytes(bytes);
     let mut members = Vec::new();
@@ -200,7 +201,7 @@ fn composite(types: &Types, bytes: &[u8]) -> Option<String> {
         .then(|| format!("({})", members.join(",")))
 }
 
-/// `[1,5)`, with bounds of the type `oid`.
+/// Formats a range such as `[1,5)` whose subtype is `oid`.
 fn range(types: &Types, oid: u32, bytes: &[u8]) -> Option<String> {
     let mut bytes = Bytes(bytes);
     let [flags] = bytes.array()?;
@@ -221,7 +222,7 @@ fn range(types: &Types, oid: u32, bytes: &[u8]) -> Option<String> {
     Some(format!("{open}{lower},{upper}{close}"))
 }
 
-/// `{[1,3),[7,9)}`.
+/// Formats a multirange such as `{[1,3),[7,9)}`.
 fn multirange(types: &Types, oid: u32, bytes: &[u8]) -> Option<String> {
     let mut bytes = Bytes(bytes);
     let ranges = (0..bytes.u32()?).map(|_| range(types, oid, bytes.counted()??));
@@ -229,7 +230,7 @@ fn multirange(types: &Types, oid: u32, bytes: &[u8]) -> Option<String> {
     Some(format!("{{{}}}", ranges.join(",")))
 }
 
-/// A value as it stands inside another one.
+/// Formats a value that is nested in another value.
 fn text_inside(types: &Types, oid: u32, bytes: &[u8]) -> String {
     nested::inner(&binary(types, oid, bytes))
 }
@@ -241,7 +242,7 @@ mod tests {
 
     use super::*;
 
-    /// What a program reads.
+    /// Decodes a value and parses its JSON output.
     fn read(types: &Types, oid: u32, bytes: &[u8]) -> Value {
         let mut out = String::new();
         binary(types, oid, bytes).write(&mut out);

@@ -1,25 +1,25 @@
-//! What changes of older nodes, and of segments that they have written, leave to be guessed: which columns are
-//! the key, and which an UPDATE has left out because they did not change.
+//! Infers key columns and unchanged TOASTed columns from the changes seen so far.
+//!
+//! Changes from older nodes, and from segments that they wrote, do not carry this information.
 
 use std::collections::HashMap;
 
 use pgcapture_proto::pgcapture::{Change, Field, change::Operation, field};
 
-/// Tables that are remembered; beyond this the memory starts anew.
+/// Maximum number of cached tables. The cache is cleared when it grows beyond this.
 const TABLES_MAX: usize = 10_000;
 
-/// PostgreSQL stores no smaller value apart from its row, so that an UPDATE could leave it out.
+/// PostgreSQL never TOASTs a smaller value, so an UPDATE cannot omit one.
 const APART_BYTES_MIN: usize = 20;
 
-/// A column as it was last seen.
 #[derive(Clone, Debug)]
 struct Column {
     name: String,
-    /// Whether it has had values that may be stored apart.
+    /// Whether the column has held a value large enough to be TOASTed.
     may_be_apart: bool,
 }
 
-/// Tables as their changes have shown them so far.
+/// Columns and keys of each table, as inferred from its changes.
 #[derive(Debug, Default)]
 pub(super) struct Guess {
     columns: HashMap<(String, String), Vec<Column>>,
@@ -27,20 +27,21 @@ pub(super) struct Guess {
 }
 
 impl Guess {
-    /// Learns from a change, and returns the columns that it has left out.
+    /// Records the columns of `change` and returns those that it omitted as unchanged.
     pub(super) fn unchanged(&mut self, change: &Change) -> Vec<String> {
         self.remember(change);
         let table = (change.schema.clone(), change.table.clone());
         let columns = self.columns.get(&table);
         let columns = columns.filter(|_| change.op() == Operation::Update);
         let is_sent = |column: &Column| change.new.iter().any(|it| it.name == column.name);
-        // Small ones were dropped or renamed.
+        // A missing column with only small values was dropped or renamed.
         let left_out = columns.into_iter().flatten();
         let left_out = left_out.filter(|it| it.may_be_apart && !is_sent(it));
         left_out.map(|column| column.name.clone()).collect()
     }
 
-    /// The key: the columns that a DELETE has shown, else `id`, else the first one.
+    /// Returns the key: the columns of an earlier DELETE, otherwise `id`, otherwise the first
+    /// column.
     pub(super) fn key<'a>(&self, change: &'a Change) -> Vec<&'a Field> {
         if change.op() == Operation::Delete {
             return change.old.iter().collect();

@@ -1,7 +1,7 @@
-//! One change as one line, as text by a template or as JSON.
+//! Formats a change as one line, either with a template or as JSON.
 //!
-//! A column that an UPDATE left out because it did not change is named, and not silently missing: beside the
-//! values in JSON, in its place without quotes in text.
+//! A column that an UPDATE omitted because it is unchanged is always shown. JSON lists it next to
+//! the values. Text shows an unquoted placeholder instead of its value.
 
 use pgcapture_engine::lsn::{Lsn, PgTime};
 use pgcapture_proto::pgcapture::{CaptureMessage, Change, Checkpoint, Field};
@@ -15,31 +15,32 @@ use super::{
 };
 use crate::show::plain::plain;
 
-/// What stands for a column that PostgreSQL did not send because it did not change.
+/// Placeholder for an unchanged column that PostgreSQL did not send.
 const UNCHANGED: &str = "<unchanged-toast>";
 
-/// The same in JSON, as it has always been; `unchanged` tells it from a document of that form.
+/// The JSON placeholder, kept for compatibility. The line's `unchanged` list distinguishes it from
+/// a real document with the same content.
 const UNCHANGED_JSON: &str = "{\"unchanged\":true}";
 
-/// Characters of a value that a terminal gets: more would push the other columns off the screen.
+/// Maximum characters per value on a terminal. Longer values would push other columns off the
+/// screen.
 pub(super) const SHOWN_MAX: usize = 1_000;
 
-/// Writes lines.
+/// Formats messages as output lines.
 #[derive(Debug)]
 pub(super) struct Lines {
-    /// What is known of the types of values.
     pub(super) types: Types,
     template: Option<Template>,
     guess: Guess,
-    /// Longer values are cut to so many characters; not in JSON.
+    /// Values are truncated to this many characters, except in JSON output.
     value_max: Option<usize>,
 }
 
-/// Columns by name.
+/// Column names and values.
 type Row = Vec<(String, Shown)>;
 
 impl Lines {
-    /// Without a template lines are JSON objects.
+    /// Without a template, each line is a JSON object.
     pub(super) fn new(template: Option<Template>, value_max: Option<usize>) -> Self {
         Self {
             types: Types::default(),
@@ -49,7 +50,7 @@ impl Lines {
         }
     }
 
-    /// Writes a message; tells whether it was something to show.
+    /// Appends the line for `message`. Returns false if the message has nothing to show.
     pub(super) fn write(&mut self, out: &mut String, message: &CaptureMessage) -> bool {
         let Some(change) = &message.change else {
             return self.write_other(out, message);
@@ -112,7 +113,7 @@ impl Lines {
         out.push_str("}\n");
     }
 
-    /// Truncations and gaps have no row: they are shown in one form.
+    /// Writes a TRUNCATE or a gap. They have no row, so the template does not apply.
     fn write_other(&self, out: &mut String, message: &CaptureMessage) -> bool {
         let (op, detail) = if let Some(truncate) = &message.truncate {
             let relations = truncate.relations.iter();
@@ -160,7 +161,8 @@ impl Lines {
         pairs.collect::<Vec<_>>().join(",")
     }
 
-    /// JSON for people: what is unchanged or cut stands without quotes, so that it cannot be taken for a value.
+    /// Writes a row as human-readable JSON. The markers for unchanged and truncated values are
+    /// unquoted, so they cannot be mistaken for data.
     fn write_row(&self, out: &mut String, row: &Row, unchanged: &[String]) {
         let columns = row.iter().map(|(name, value)| {
             let mut shown = String::new();
@@ -183,7 +185,8 @@ impl Lines {
     }
 }
 
-/// The key as the node has marked it. A large value of it that did not change is among the old ones.
+/// Returns the fields that the node marked as key. An unchanged TOASTed key value is found in the
+/// old row.
 fn told_key(change: &Change) -> Vec<&Field> {
     let is_new = |field: &&Field| change.new.iter().any(|it| it.name == field.name);
     let old = change.old.iter().filter(|field| !is_new(field));
@@ -218,7 +221,7 @@ fn write_pairs<'a>(out: &mut String, pairs: impl Iterator<Item = (&'a String, St
     out.push('}');
 }
 
-/// Begins an object with fields that are texts.
+/// Opens a JSON object and writes string fields into it.
 fn write_texts<const N: usize>(out: &mut String, texts: [(&str, Option<String>); N]) {
     for (at, (name, text)) in texts.into_iter().enumerate() {
         out.push(if at == 0 { '{' } else { ',' });
@@ -245,7 +248,7 @@ fn time_text(commit_time: u64) -> String {
     }
 }
 
-/// Returns the checkpoint as everywhere: `16/B374D848|1f`.
+/// Formats a checkpoint, for example `16/B374D848|1f`.
 fn checkpoint_text(checkpoint: &Checkpoint) -> String {
     let lsn = pgcapture_engine::lsn::Lsn(checkpoint.lsn);
     pgcapture_engine::checkpoint::Checkpoint::new(lsn, checkpoint.seq).to_string()

@@ -1,7 +1,7 @@
-//! Writes what `tail` shows, in a thread of its own.
+//! Writes the output of `tail` on a dedicated thread.
 //!
-//! A pager that was left open, or a terminal on hold, takes nothing for hours, and holds whoever writes to it.
-//! That is this thread alone: the command still hears that it shall end, and the thread ends with the process.
+//! An open pager or a suspended terminal can block a write for hours. Only this thread blocks, so
+//! the command still reacts to signals. The thread ends with the process.
 
 use std::{io, os::fd::AsFd as _, thread};
 
@@ -9,7 +9,7 @@ use tokio::{io::Interest, net::unix::pipe::Sender, sync::mpsc};
 
 use crate::show::output;
 
-/// The door to the thread.
+/// Handle to the printer thread.
 #[derive(Debug)]
 pub(super) struct Printer {
     texts: mpsc::Sender<String>,
@@ -17,7 +17,6 @@ pub(super) struct Printer {
 }
 
 impl Printer {
-    /// Starts the thread.
     pub(super) fn start() -> io::Result<Self> {
         let (texts, mut received) = mpsc::channel::<String>(1);
         let (results, written) = mpsc::channel(1);
@@ -34,7 +33,7 @@ impl Printer {
         Ok(Self { texts, written })
     }
 
-    /// Returns once everything is written.
+    /// Returns once `text` has been written.
     pub(super) async fn print(&mut self, text: String) -> io::Result<()> {
         let gone = || io::Error::other("the thread that writes has ended");
         self.texts.send(text).await.map_err(|_| gone())?;
@@ -42,10 +41,12 @@ impl Printer {
     }
 }
 
-/// Returns once nobody reads what is written to stdout, as after `| head -1`; never where that cannot be known.
+/// Returns when the reader of stdout has closed it, as `| head -1` does. Never returns if that
+/// cannot be detected.
 pub(super) async fn reader_left() {
     let watched = io::stdout().as_fd().try_clone_to_owned();
-    // It is only watched, never written to. A file takes no watch, and needs none.
+    // The descriptor is only polled, never written. A regular file cannot be polled and does not
+    // need to be.
     let watched = watched.and_then(Sender::from_owned_fd_unchecked);
     if let Ok(stdout) = watched
         && stdout.ready(Interest::ERROR).await.is_ok()

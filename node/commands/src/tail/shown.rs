@@ -1,24 +1,26 @@
-//! A value as it is shown, and how it is written.
+//! Decoded column values and their JSON output.
 //!
-//! Written by hand, because a parsed JSON document keeps neither the digits of its numbers nor a key that it has
-//! twice. What is written is one line of JSON in which nothing acts on a terminal.
+//! The serializer is custom because parsing a JSON document would lose the exact digits of numbers
+//! and any duplicate keys. The output is a single line of JSON with terminal control characters
+//! escaped.
 
 use std::fmt::Display;
 
 use crate::show::plain::plain;
 
-/// A value, in PostgreSQL's own form.
+/// A decoded value in PostgreSQL's text format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Shown {
     Null,
     Bool(bool),
     Number(String),
-    /// A JSON document as it is stored.
+    /// A JSON document, exactly as stored.
     Document(String),
     Text(String),
-    /// Hexadecimal digits, which nothing needs to look through.
+    /// Hex digits, which never need escaping.
     Bytes(String),
-    /// A day or a timestamp, `2026-01-31 08:00:00+00`; by itself as ISO 8601 has it.
+    /// A date or timestamp such as `2026-01-31 08:00:00+00`. Written as ISO 8601 unless it is
+    /// nested in the text of another value.
     Moment(String),
     List(Vec<Self>),
 }
@@ -28,7 +30,7 @@ impl Shown {
         Self::Number(number.to_string())
     }
 
-    /// JSON has no infinity and no NaN: those become text.
+    /// Infinity and NaN become strings, because JSON has no numbers for them.
     pub(super) const fn float(is_finite: bool, text: String) -> Self {
         if is_finite {
             Self::Number(text)
@@ -44,7 +46,8 @@ impl Shown {
             Self::Bool(value) => out.push_str(if *value { "true" } else { "false" }),
             Self::Number(number) => out.push_str(number),
             Self::Document(text) if is_readable(text) => {
-                // Control characters stand between values only, where a blank is as good.
+                // In valid JSON these characters occur only between tokens, where a space is
+                // equivalent.
                 let line = text.replace(['\n', '\r', '\t'], " ");
                 out.push_str(&plain(&line));
             }
@@ -66,7 +69,7 @@ impl Shown {
         }
     }
 
-    /// Returns the value for a place where a text needs no quotes.
+    /// Returns the value with no quotes around strings.
     pub(super) fn bare(&self) -> String {
         match self {
             Self::Text(text) => plain(text).into_owned(),
@@ -81,19 +84,20 @@ impl Shown {
     }
 }
 
-/// Appends a text as JSON.
+/// Appends `text` as a JSON string.
 pub(super) fn write_text(text: &str, out: &mut String) {
     let quoted = serde_json::Value::from(text).to_string();
     out.push_str(&plain(&quoted));
 }
 
-/// Tells whether readers of JSON take a document: many refuse what is nested too deep, and numbers beyond those
-/// of a processor.
+/// Returns whether JSON parsers are likely to accept the document. Many reject deep nesting and
+/// numbers outside the floating-point range.
 fn is_readable(text: &str) -> bool {
     serde_json::from_str::<serde_json::Value>(text).is_ok()
 }
 
-/// `2026-01-31T08:00:00Z`; the year before 1 is 0000, and the one before that -0001. Infinity stays a word.
+/// Converts to ISO 8601, such as `2026-01-31T08:00:00Z`. 1 BC is year 0000 and 2 BC is year -0001.
+/// Infinity is left unchanged.
 fn iso(text: &str) -> String {
     let (moment, is_before) = match text.strip_suffix(" BC") {
         Some(moment) => (moment, true),

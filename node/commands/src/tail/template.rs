@@ -1,4 +1,4 @@
-//! What a line of `tail` is made of: `-f`.
+//! Parses the line template of `tail -f`.
 
 /// A parsed `-f` template.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(super) enum Part {
 }
 
 impl Template {
-    /// Time, operation, table, key and row.
+    /// The default template: time, operation, table, key and row.
     pub(super) fn standard() -> Self {
         let space = || Part::Literal(" ".to_owned());
         Self(vec![
@@ -36,7 +36,7 @@ impl Template {
         ])
     }
 
-    /// Parses `%x` and `\n`.
+    /// Parses `%x` directives and escapes such as `\n`.
     pub(super) fn parse(format: &str) -> Result<Self, String> {
         let mut parts = Vec::new();
         let mut literal = String::new();

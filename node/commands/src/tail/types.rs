@@ -1,5 +1,6 @@
-//! What the types of a stream are that are not built in, and what objects are called: asked of the node
-//! when a change needs it. Without an answer such values are shown as their bytes.
+//! Cache of a stream's user-defined types and object names, fetched from the node on demand.
+//!
+//! If the node does not respond, the affected values are shown as raw bytes.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -15,28 +16,29 @@ use tonic::{Code, Status};
 
 use super::{Global, connect};
 
-/// From here on OIDs are those of users' objects.
+/// The first OID of user-defined objects.
 const FIRST_NORMAL_OID: u32 = 16_384;
 
-/// Names asked for at once.
+/// Maximum number of names per request.
 const NAMES_MAX: usize = 1_000;
 
-/// Changes do not wait each time for a database that is away.
+/// Back-off after a failed lookup, so that an unreachable database does not delay every change.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// Types whose values are numbers of objects, and shown as their names.
+/// OID alias types such as `regclass`, whose values are shown as object names.
 const NAMED: &[u32] = &[
     24, 2202, 2203, 2204, 2205, 2206, 3734, 3769, 4089, 4096, 4191,
 ];
 
-/// The layouts of types, and names of objects.
+/// Cached type layouts and object names.
 #[derive(Debug, Default)]
 pub(super) struct Types {
     layouts: HashMap<u32, TypeLayout>,
     names: HashMap<(u32, u32), String>,
-    /// Types that the node was asked about in vain.
+    /// Types that were already requested. They are not requested again, even if the node had no
+    /// layout.
     unknown: HashSet<u32>,
-    /// When it gave no answer.
+    /// Time of the last failed lookup.
     silent_since: Option<Instant>,
 }
 
@@ -50,7 +52,7 @@ impl Types {
         }
     }
 
-    /// Asks the node for what messages need and is not known yet.
+    /// Fetches the types and names that `messages` need and that are not cached.
     pub(super) async fn learn(
         &mut self,
         global: &Global,
@@ -81,7 +83,8 @@ impl Types {
             Ok(mut admin) => admin.explain_oids(request).await,
             Err(_) => Err(Status::unavailable("")),
         };
-        // An old node does not know the question, and a database may be away: values are shown all the same.
+        // An older node does not implement this call, and the database may be unreachable. Values
+        // are still shown in both cases.
         let answer = match answer {
             Ok(answer) => answer.into_inner(),
             Err(status) if status.code() == Code::Unimplemented => ExplainOidsResponse::default(),
@@ -116,10 +119,10 @@ impl Types {
         }
     }
 
-    /// Returns the type that a domain stands for; every other type is itself.
+    /// Returns the base type of a domain, or `oid` itself for any other type.
     pub(super) fn base(&self, oid: u32) -> u32 {
         let mut base = oid;
-        // Domains over domains; damaged answers must not hold us.
+        // Domains can be nested. The bound prevents an endless loop on a corrupt response.
         for _ in 0..32 {
             match self.layouts.get(&base) {
                 Some(layout) if layout.kind == "d" => base = layout.made_of,
@@ -129,12 +132,12 @@ impl Types {
         base
     }
 
-    /// Returns the layout of a type that is not built in.
+    /// Returns the layout of a user-defined type.
     pub(super) fn layout(&self, oid: u32) -> Option<&TypeLayout> {
         self.layouts.get(&oid)
     }
 
-    /// Returns what an object is called.
+    /// Returns the name of an object.
     pub(super) fn name(&self, type_oid: u32, oid: u32) -> Option<&str> {
         self.names.get(&(type_oid, oid)).map(String::as_str)
     }

@@ -1,6 +1,7 @@
-//! `pgcapture upgrade cutover`, `rollback` and `rehearse`: begins a switchover and shows its steps.
+//! `pgcapture upgrade cutover`, `rollback` and `rehearse`: starts a switchover and shows its steps.
 //!
-//! The node does it: a closed terminal changes nothing, and Ctrl-C asks the node to give it up.
+//! The switchover runs on the node, so closing the terminal does not affect it. Ctrl-C asks the
+//! node to cancel it.
 
 use std::time::Duration;
 
@@ -17,7 +18,6 @@ use crate::{
     show::{output, upgrade::UpgradeView},
 };
 
-/// How often the node is asked.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Arguments of a switchover.
@@ -25,20 +25,22 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 pub struct SwitchoverArgs {
     #[command(flatten)]
     which: Which,
-    /// Give up, and let writers in again, when they were kept out for so long.
+    /// Cancel the switchover and allow writes again once they have been blocked for this long.
     #[arg(long, value_name = "TIME", default_value = "10s")]
     max_downtime: Span,
-    /// Do not compare the rows of both databases first.
+    /// Do not compare the rows of the two databases first.
     #[arg(long)]
     no_verify: bool,
-    /// Go on when the schemas of the two databases differ, and list the differences as a warning.
+    /// Continue if the schemas of the two databases differ, and list the differences as a warning.
     #[arg(long)]
     accept_schema_differences: bool,
-    /// Have a PgBouncer hold the queries meanwhile: postgres://ADMIN@HOST:6432/POOL. Its file must name the other
-    /// database already; it is read during the pause.
+    /// PgBouncer that holds queries during the switchover: postgres://ADMIN@HOST:6432/POOL.
+    ///
+    /// Its configuration file must already point to the other database. The file is reloaded during
+    /// the pause.
     #[arg(long, value_name = "URL")]
     pgbouncer: Option<String>,
-    /// Where the node finds the password for it: env:NAME or file:/path.
+    /// Password reference for PgBouncer, resolved by the node: env:NAME or file:/path.
     #[arg(long, value_name = "REF", requires = "pgbouncer")]
     pgbouncer_password: Option<String>,
 }
@@ -81,7 +83,7 @@ pub(super) async fn run(
     upgrade.failure().map_or(Ok(()), Err)
 }
 
-/// Shows each step when it is done, until the switchover has ended.
+/// Prints each step as it completes, until the switchover ends.
 async fn watch(global: &Global, which: &UpgradeRequest) -> Result<UpgradeView, Failure> {
     let (mut seen_at, mut shown) = (Instant::now(), Vec::new());
     loop {
@@ -100,7 +102,8 @@ async fn watch(global: &Global, which: &UpgradeRequest) -> Result<UpgradeView, F
                     return Ok(upgrade);
                 }
             }
-            // Exit code 6 is a node that cannot be reached; another one may take the source over.
+            // Exit code 6 means that the node is unreachable. Another node may take over the
+            // source.
             Err(failure) if failure.exit == 6 && seen_at.elapsed() < global.timeout.0 => {}
             Err(failure) => {
                 return Err(failure.next(format!(

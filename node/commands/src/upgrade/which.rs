@@ -1,16 +1,16 @@
-//! Which upgrade a command is about.
+//! Arguments that select the upgrade for a command.
 
 use clap::Args;
 use pgcapture_proto::admin::v1::UpgradeRequest;
 
 use crate::{Failure, Global, address, connect, show::upgrade::UpgradeView};
 
-/// An upgrade that was started.
+/// Selects an upgrade that has been started.
 #[derive(Args, Debug)]
 pub(super) struct Which {
-    /// The source.
+    /// Name of the source.
     source: String,
-    /// Refuse unless this is the new database of its upgrade.
+    /// Fail unless this is the new database of the source's upgrade.
     #[arg(long, value_name = "URL")]
     to: Option<String>,
 }
@@ -25,7 +25,7 @@ impl Which {
     }
 }
 
-/// Asks on a new connection: the node of the last time may be gone.
+/// Fetches the upgrade on a new connection, because the previous node may be down.
 pub(super) async fn look(global: &Global, which: &UpgradeRequest) -> Result<UpgradeView, Failure> {
     let mut client = connect::upgrades(global).await?;
     Ok(client.get_upgrade(which.clone()).await?.into_inner().into())

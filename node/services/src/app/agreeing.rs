@@ -1,8 +1,8 @@
-//! Whether anything can be agreed on any more while this node stops.
+//! Detects quorum loss during shutdown.
 //!
-//! A stop hands over and saves what needs the others' word. When a majority is gone that word never comes,
-//! and each wait for it would last to its own end. Waits for nothing itself but for that certainty: a node
-//! that was without a leader for a while before it was told to stop knows it already.
+//! Shutdown hands over work and saves state, which requires Raft commits. Without a quorum, each of
+//! those steps would wait for its full timeout. This module waits only until quorum loss is
+//! certain. A node that was already leaderless for a while before shutdown does not wait at all.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,14 +16,14 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// A cluster that has a majority has a leader whom it confirms within this time, also on a busy machine, and
-/// also while leadership is handed over.
+/// A cluster with a quorum elects and confirms a leader within this time, even on a busy machine or
+/// during a leadership transfer.
 const LEADERLESS_MAX: Duration = Duration::from_secs(4);
 
-/// How often a leader that stops asks whether it still is one.
+/// How often a leader that is shutting down confirms its leadership.
 const CONFIRM_EVERY: Duration = Duration::from_millis(200);
 
-/// Watches whether nobody has led the cluster for some time. Cheap to clone.
+/// Tracks whether the cluster has been without a leader for some time. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Leaderless {
     is_so: watch::Receiver<bool>,
@@ -40,8 +40,10 @@ impl Leaderless {
         }
     }
 
-    /// Ends once nothing can be agreed on: all others are gone, nobody leads, or this node leads nobody.
-    /// Never where nobody else votes: such a node needs nobody's word.
+    /// Returns once the quorum is lost: all other nodes are down, there is no leader, or this node
+    /// cannot confirm its leadership.
+    ///
+    /// Never returns on the only voter, which commits without other nodes.
     pub(super) async fn for_good(&self, consensus: &dyn Consensus, node: &str, is_alone: bool) {
         if is_alone {
             return std::future::pending().await;
@@ -76,7 +78,8 @@ async fn watch_leaders(mut leadership: watch::Receiver<Leadership>, tell: watch:
     }
 }
 
-/// Ends once this node is shown as the leader, and no majority says so.
+/// Returns once this node has been the leader for `LEADERLESS_MAX` without confirmation from a
+/// quorum.
 async fn unconfirmed(consensus: &dyn Consensus) {
     let leadership = consensus.leadership();
     let mut since = None;
@@ -107,7 +110,7 @@ mod tests {
         }
     }
 
-    /// `n1`, and `n2` at an address.
+    /// Builds a cluster of `n1` and, if `other` is set, `n2` at that address.
     fn group(other: Option<&str>, leader: Option<&str>, is_confirmed: bool) -> Given {
         let group = Given::default();
         group.apply([add_node(1, refusing())]);
@@ -121,7 +124,7 @@ mod tests {
         group
     }
 
-    /// Tells whether it ends; the clock stands still until everybody waits.
+    /// Returns whether quorum loss is detected. Paused time advances only when all tasks are idle.
     async fn ends(group: &Given) -> bool {
         let leaderless = Leaderless::watch(group);
         let is_alone = group.state.borrow().nodes.len() == 1;

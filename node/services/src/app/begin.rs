@@ -1,4 +1,4 @@
-//! How a node comes to its cluster: its store, its members, what was agreed on.
+//! Cluster bootstrap: opens the store, joins the cluster and recovers the cluster state.
 
 use anyhow::Context as _;
 use pgcapture_actors::supervise::{Task, TaskKind};
@@ -17,14 +17,14 @@ use super::{
     early::{PeersAlone, serve_peers},
 };
 
-/// A member of the cluster, and what serves other nodes until everything is served.
+/// A node that has joined its cluster, with the peer-only server that runs until full startup.
 pub(super) struct Begun {
     pub(super) raft: RaftConsensus,
-    /// What this node was told of itself and the others.
+    /// This node's configured name, address and peers.
     pub(super) wish: Wish,
-    /// The way to the others.
+    /// Connections to the other nodes.
     pub(super) ways: Peers,
-    /// The same for signs of life.
+    /// Separate connections for Raft and heartbeats.
     pub(super) signs: Peers,
     pub(super) door: Door,
     pub(super) peers: Option<PeersAlone>,
@@ -32,7 +32,7 @@ pub(super) struct Begun {
 }
 
 impl Begun {
-    /// Brings this node to its cluster, and back what was agreed on.
+    /// Joins the cluster and recovers the cluster state.
     pub(super) async fn begin(
         config: &Config,
         (listener, thread): (&TcpListener, &VitalThread),
@@ -86,19 +86,20 @@ impl Begun {
 }
 
 impl Begun {
-    /// Leaves the address to what serves everything: who comes from now on is not served by less.
+    /// Stops the peer-only server from accepting, so that every new connection reaches the full
+    /// server.
     pub(super) async fn leave_address(&mut self) -> Option<Task<()>> {
         self.stop_peers.cancel();
         let PeersAlone { mut task, let_go } = self.peers.take()?;
         tokio::select! {
             () = let_go.cancelled() => Some(task),
-            // It has failed, and said so.
+            // The server has failed and logged the error.
             _ = task.join() => None,
         }
     }
 }
 
-/// Opens the same listener once more: both take connections from one queue.
+/// Duplicates the listener. Both handles accept from the same queue.
 fn listener_again(listener: &TcpListener) -> anyhow::Result<TcpListener> {
     use std::os::fd::AsFd as _;
     let again = listener.as_fd().try_clone_to_owned()?;

@@ -1,4 +1,4 @@
-//! A node that runs for one source: it captures until that ends for good.
+//! Single-source mode: captures one source until it halts permanently.
 
 use std::sync::Arc;
 
@@ -10,10 +10,12 @@ use super::Node;
 use crate::sources::Definition;
 
 impl Node {
-    /// Captures a source as the first of these definitions that serves, or goes on with the one that is there.
-    /// Returns why it ends for good; what may pass by itself is tried again.
+    /// Captures a source using the first usable definition, or resumes the existing source.
     ///
-    /// What is being made in PostgreSQL is made or given up when the node stops, not when this call is dropped.
+    /// Returns the reason once capture halts permanently. Transient errors are retried.
+    ///
+    /// Dropping this future does not cancel setup in PostgreSQL. Setup either completes or is
+    /// abandoned at node shutdown.
     pub async fn capture(&self, definitions: Vec<Definition>) -> Trouble {
         let sources = Arc::clone(&self.context.sources);
         let added = self.context.orders.spawn(async move {

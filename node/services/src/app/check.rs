@@ -1,4 +1,4 @@
-//! What would keep a node from starting, found without a start.
+//! Detects problems that would prevent a node from starting, without starting it.
 
 use std::path::{Path, absolute};
 
@@ -8,19 +8,22 @@ use rustix::fs::{Access, access};
 
 use crate::rpc::auth::Guard;
 
-/// Reads what the configuration refers to, as the start does, or whoever needs it later. Not looked at: whether the addresses are free,
-/// because the node may be running, and what its data directory holds.
+/// Reads the files and secrets that the configuration refers to, whether they are needed at startup
+/// or later.
+///
+/// Does not check that the addresses are free, because the node may be running. Does not inspect
+/// the contents of the data directory.
 ///
 /// # Errors
 ///
-/// Those of the start.
+/// Returns the error that startup would return.
 pub fn check(config: &Config) -> anyhow::Result<()> {
     Guard::read(config, Tls::read(config)?)?;
     config.pulsar.check()?;
     Ok(may_write(&config.node.data_dir)?)
 }
 
-/// The start makes the directory: what is there of the way to it must allow that.
+/// Checks that startup could create `directory`: its nearest existing ancestor must be writable.
 fn may_write(directory: &Path) -> Result<(), StoreError> {
     let refused = |source| StoreError::Unwritable {
         action: "write to",

@@ -1,5 +1,4 @@
-//! What a node is made of while it runs: the one value from which services and all that a node does for its
-//! cluster take what they need.
+//! The components of a running node, shared by the services and the background cluster tasks.
 
 use std::sync::Arc;
 
@@ -39,67 +38,66 @@ use crate::{
     upgrades::Upgrades,
 };
 
-/// What ends each part of a node.
+/// Cancellation tokens for each shutdown stage.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Stops {
-    /// What it does for the cluster.
+    /// Stops the background cluster tasks.
     pub(super) part: CancellationToken,
-    /// Streams about dumps.
+    /// Stops the response streams of the dump API.
     pub(super) dumps: CancellationToken,
-    /// Agents.
     pub(super) agents: CancellationToken,
-    /// Listeners.
+    /// Stops the listeners.
     pub(super) servers: CancellationToken,
 }
 
-/// The parts of a running node.
+/// The components of a running node.
 #[derive(Debug)]
 pub(super) struct Context {
-    /// What this node was told of itself and the others.
+    /// This node's configured name, address and peers.
     pub(super) wish: Wish,
-    /// The cluster that it belongs to.
+    /// The cluster ID.
     pub(super) cluster: String,
     pub(super) raft: RaftConsensus,
     pub(super) consensus: Arc<dyn Consensus>,
-    /// The address of the node that leads.
+    /// The leader's address.
     pub(super) leader: watch::Receiver<Option<String>>,
-    /// What is behind this node's address.
+    /// Tells peers which node this is, and gives their requests access to Raft.
     pub(super) door: Door,
-    /// Who may call what.
+    /// Authenticates and authorizes calls.
     pub(super) guard: Guard,
-    /// The way to the others.
+    /// Connections to the other nodes.
     pub(super) peers: Peers,
     pub(super) logs: Arc<Logs>,
     pub(super) sources: Arc<Sources>,
     pub(super) replicas: Arc<Replicas>,
     pub(super) followers: Arc<Followers>,
     pub(super) upgrades: Arc<Upgrades>,
-    /// Rows of replicas.
+    /// Reads rows from dump sources.
     pub(super) rows: Arc<dyn RowReader>,
-    /// What hands ranges out while this node leads.
+    /// The dump controller, which assigns ranges while this node is the leader.
     pub(super) dumps: DumpControllerHandle,
-    /// Ranges of whichever node leads.
+    /// Supplies dump ranges from the current leader.
     pub(super) ranges: Arc<dyn RangeSource>,
-    /// Where the controller of dumps hears what other nodes can read.
+    /// Informs the dump controller which dump sources the other nodes can read.
     pub(super) others: watch::Sender<OtherNodes>,
     pub(super) gateway: GatewayHandle,
     pub(super) homes: Homes,
     pub(super) uris: Arc<UriRouter>,
-    /// Schedules of unknown uris, in `pgcapture controller`.
+    /// Holds dump schedules for unknown uris. Set only in `pgcapture controller`.
     pub(super) relay: Option<RelayHandle>,
-    /// What says by `Agent.Configure` what is captured.
+    /// Handles `Agent.Configure`, which selects the data to capture.
     pub(super) configurer: Arc<Configurer>,
-    /// Who lives, while this node leads.
+    /// Liveness of the nodes, maintained while this node is the leader.
     pub(super) book: Book,
     pub(super) confirmations: Confirmations,
     pub(super) events: Events,
-    /// Orders under way.
+    /// Administrative operations in progress.
     pub(super) orders: TaskTracker,
     pub(super) stops: Stops,
 }
 
 impl Context {
-    /// Opens the logs, and starts dumps, gateway and homes.
+    /// Opens the change logs and starts dumps, the gateway and subscription ownership.
     pub(super) async fn start(
         (config, options): (&Config, Options),
         begun: &Begun,
@@ -171,7 +169,8 @@ impl Context {
     }
 }
 
-/// Starts the dump controller. The sender tells it what other nodes can read.
+/// Starts the dump controller. The returned sender informs it which dump sources other nodes can
+/// read.
 fn dumps(
     begun: &Begun,
     consensus: &Arc<dyn Consensus>,
@@ -187,7 +186,7 @@ fn dumps(
     (others, dumps)
 }
 
-/// Adds the ranges of the external controllers that a resolver may name.
+/// Adds dump ranges from any external controllers that the resolver names.
 fn with_external(
     local: &Arc<dyn RangeSource>,
     options: &Options,
@@ -202,7 +201,7 @@ fn with_external(
     Arc::new(CombinedRanges::new(local, resolver, tasks, stop))
 }
 
-/// Starts to take ranges from whichever node leads.
+/// Starts fetching dump ranges from the current leader.
 fn ranges(
     begun: &Begun,
     dumps: &DumpControllerHandle,
@@ -220,7 +219,7 @@ fn ranges(
     }))
 }
 
-/// Makes the ways to all logs of the cluster.
+/// Builds the routes to every change log in the cluster.
 fn routes(begun: &Begun, logs: &Arc<Logs>) -> Routes {
     let raft = &begun.raft;
     Routes::new(Known {
@@ -233,7 +232,7 @@ fn routes(begun: &Begun, logs: &Arc<Logs>) -> Routes {
     })
 }
 
-/// Starts the gateway on all logs of the cluster.
+/// Starts the gateway with access to every change log in the cluster.
 fn gateway(
     config: &Config,
     begun: &Begun,

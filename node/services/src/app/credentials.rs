@@ -1,4 +1,4 @@
-//! What protects the listeners: certificates, roles and tokens, and what becomes of them while the node runs.
+//! Loads and hot-reloads the certificates, roles and tokens that protect the listeners.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -8,20 +8,20 @@ use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::{doors::Doors, rpc::auth::Guard};
 
-/// How soon certificates, roles and tokens are taken up that lie in the place of older ones.
+/// Interval for checking whether certificates, roles or tokens have been replaced.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// What protects the listeners; read before anything starts. Cheap to clone.
+/// The credentials that protect the listeners, loaded before anything else starts. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Credentials {
     pub(super) doors: Doors,
     pub(super) guard: Guard,
-    /// Takes up what changes in the files.
+    /// Reloads the files when they change.
     pub(super) watching: Arc<Task<Infallible>>,
 }
 
 impl Credentials {
-    /// Reads the files and the token, and from then on what changes in them.
+    /// Loads the files and the token, and starts watching for changes.
     pub(super) fn read(config: &Config) -> anyhow::Result<Self> {
         let tls = Tls::read(config)?;
         let guard = Guard::read(config, tls.clone())?;
@@ -43,7 +43,8 @@ impl Credentials {
                     Ok((Err(error), _) | (_, Err(error))) => format!("{error:#}"),
                     Err(error) => error.to_string(),
                 };
-                // Not the first time, when a key is there and its certificate not yet; and once for each.
+                // Warn only when an error repeats, because a new key may be written before its
+                // certificate. Log each error once.
                 if failed == before && failed != told {
                     if !failed.is_empty() {
                         tracing::warn!(

@@ -1,4 +1,4 @@
-//! What is served before everything is: other nodes, since this one needs them to come to its cluster.
+//! Peer-only server for early startup. A node must serve its peers before it can join the cluster.
 
 use std::task::Poll;
 
@@ -16,8 +16,9 @@ use crate::rpc::{
     starting::or_starting,
 };
 
-/// Serves other nodes alone, on the listener that everything is served on later, until `stop`: this
-/// node needs them before it can serve anything. All others are told so. Calls that run then run on.
+/// Serves only peer requests until `stop`, on the listener that the full server uses later.
+///
+/// Other callers are told that the node is starting. Calls in progress at `stop` run to completion.
 pub(super) fn serve_peers(
     listener: TcpListener,
     door: Door,
@@ -30,7 +31,7 @@ pub(super) fn serve_peers(
     let routes = or_starting(Routes::new(service), door, &credentials.guard);
     let router = grpc::builder().add_routes(routes);
     let let_go = CancellationToken::new();
-    // One that has not said yet what it is for is closed then, and made again.
+    // A connection that has not been classified by `stop` is closed, and the client reconnects.
     let incoming = lanes::together(listener, &credentials.doors);
     let incoming = incoming.take_until(stop.cancelled_owned());
     let ended = let_go.clone();
@@ -38,18 +39,18 @@ pub(super) fn serve_peers(
         ended.cancel();
         Poll::Pending
     }));
-    // A connection that was made here knows nothing of what is served later: it is told to go
-    // (GOAWAY), what runs on it runs on, and the next call makes another one.
+    // A connection accepted here cannot reach the services that are added later. It receives
+    // GOAWAY: calls in progress continue, and the next call opens a new connection.
     let serving = grpc::serve("peers", router, incoming.boxed(), let_go.clone());
     let task = spawn(TaskKind::Server, "peers", serving);
     PeersAlone { task, let_go }
 }
 
-/// What serves other nodes alone.
+/// Handle to the peer-only server.
 #[derive(Debug)]
 pub(super) struct PeersAlone {
     pub(super) task: Task<()>,
-    /// It takes no connection any more: whoever comes from now on finds all that is served.
+    /// Cancelled once this server has stopped accepting. Later connections reach the full server.
     pub(super) let_go: CancellationToken,
 }
 

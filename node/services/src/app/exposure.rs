@@ -1,16 +1,18 @@
-//! No listener beyond loopback without TLS, and a token or certificates of clients, unless the user says
-//! so aloud.
+//! Rejects an unprotected non-loopback listener.
+//!
+//! Such a listener requires TLS and either tokens or client certificates, unless the user passes
+//! `--insecure`.
 
 use pgcapture_engine::codes;
 use pgcapture_settings::config::{Config, ConfigError, Problem};
 
-/// Refuses an open listener that is not protected; with `is_insecure` it only says so.
+/// Rejects an unprotected non-loopback listener. With `is_insecure`, only logs a warning.
 ///
 /// # Errors
 ///
-/// [`ConfigError`] with what is missing.
+/// Returns a [`ConfigError`] that lists the missing settings.
 pub fn refuse_open_listener(config: &Config, is_insecure: bool) -> Result<(), ConfigError> {
-    // Whoever must show a certificate of ours is known as well as by a token.
+    // A client certificate from the configured CA authenticates a client as well as a token does.
     let has_tokens = config.auth.token.is_some() || config.auth.roles.is_some();
     let knows_clients = has_tokens || config.tls.client_ca.is_some();
     let missing = match (config.tls.cert.is_some(), knows_clients) {

@@ -1,4 +1,4 @@
-//! The gRPC server of every listener.
+//! The gRPC server setup shared by all listeners.
 
 use std::convert::Infallible;
 
@@ -12,9 +12,9 @@ pub(super) fn builder() -> Server {
     capture::configure(Server::builder())
 }
 
-/// Serves until `stop`, and then what has begun to its end.
+/// Serves until `stop`, then lets calls in progress finish.
 ///
-/// The connections come boxed: the whole HTTP/2 server is compiled for each type of stream.
+/// The connection stream is boxed because the whole HTTP/2 server is compiled once per stream type.
 pub(super) async fn serve(
     name: &str,
     router: Router,

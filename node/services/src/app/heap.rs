@@ -1,14 +1,14 @@
-//! Keeps a node as small as what it uses.
+//! Periodically returns freed heap memory to the operating system.
 
 use std::time::Duration;
 
 use pgcapture_actors::supervise::{Task, TaskKind, spawn};
 use tokio_util::sync::CancellationToken;
 
-/// How often freed memory is given back. Seldom, since a busy node takes it again page by page.
+/// Trim infrequently, because a busy node has to fault the memory back in page by page.
 const TRIM_EVERY: Duration = Duration::from_secs(10);
 
-/// Gives freed memory back to the system from time to time, until `stop`.
+/// Trims the heap periodically until `stop`.
 pub(super) fn keep_small(stop: CancellationToken) -> Task<()> {
     spawn(TaskKind::Heap, "trim", async move {
         while tokio::time::timeout(TRIM_EVERY, stop.cancelled())

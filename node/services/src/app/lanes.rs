@@ -1,4 +1,4 @@
-//! Parts the connections of one listener: those for signs of life, and all others.
+//! Splits the connections of a listener into heartbeat connections and all others.
 
 use std::convert::Infallible;
 
@@ -11,11 +11,12 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::doors::{Connection, Doors, Visitor};
 
-/// Connections for signs of life that wait for their thread: every other node makes one or two.
+/// Maximum heartbeat connections queued for the heartbeat thread. Each peer opens one or two.
 const VITAL_WAITING_MAX: usize = 64;
 
-/// Returns all connections but those for signs of life, and those. The latter come while the former are
-/// asked for.
+/// Returns a stream of regular connections and a stream of heartbeat connections.
+///
+/// The second stream makes progress only while the first is polled.
 pub(super) fn part(
     listener: TcpListener,
     doors: &Doors,
@@ -36,7 +37,7 @@ pub(super) fn part(
     (others, ReceiverStream::new(waiting))
 }
 
-/// Returns all connections, whatever they are for.
+/// Returns both kinds of connection in a single stream.
 pub(super) fn together(
     listener: TcpListener,
     doors: &Doors,
@@ -56,9 +57,10 @@ pub(super) fn together(
         .filter_map(ready)
 }
 
-/// One that finds no room is closed: its node makes another.
+/// Passes a connection to the heartbeat thread. If the queue is full, the connection is closed and
+/// the peer reconnects.
 fn hand_over(vital: &mpsc::Sender<std::net::TcpStream>, stream: TcpStream) {
-    // As the system knows it: the other runtime must wait for it by its own means.
+    // Convert to a std socket, because the other runtime must register it with its own reactor.
     let handed = stream.into_std().map(|stream| vital.try_send(stream));
     if !matches!(handed, Ok(Ok(()))) {
         tracing::warn!("a connection for signs of life was not served");

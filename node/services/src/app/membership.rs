@@ -1,4 +1,4 @@
-//! What a node does for its cluster beside serving.
+//! Starts the background tasks that a node runs for its cluster.
 
 use std::sync::Arc;
 
@@ -18,9 +18,11 @@ use tokio_util::sync::CancellationToken;
 use super::context::Context;
 use crate::{events, placement};
 
-/// Begins what this node does for its cluster: it tells that it lives, looks which sources and replicas
-/// it reaches, compares its list of peers with theirs, remembers what happened, and gives sources and
-/// ranges of dumps to nodes while it leads.
+/// Starts the background cluster tasks.
+///
+/// They send heartbeats, probe which sources and replicas are reachable, compare the peer list with
+/// the other nodes' lists, and record events. On the leader, they also assign sources and dump
+/// ranges to nodes.
 pub(super) fn take_part(
     context: &Context,
     (signs, thread): (&Peers, &VitalThread),
@@ -68,7 +70,7 @@ pub(super) fn take_part(
     (standing, part)
 }
 
-/// Runs something until `stop`, if it has not ended before.
+/// Spawns `work` and cancels it on `stop`.
 fn run_until(
     stop: &CancellationToken,
     name: &str,
@@ -80,7 +82,7 @@ fn run_until(
     })
 }
 
-/// Watches the address of the node that leads, until `stop`; `None` while there is none.
+/// Tracks the leader's address until `stop`. The value is `None` while there is no leader.
 pub(super) fn watch_leader(
     consensus: &dyn Consensus,
     stop: CancellationToken,

@@ -1,4 +1,4 @@
-//! What a command or an embedding program adds to a node beyond its configuration.
+//! Node options that a command or an embedding program sets outside the configuration file.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! A second listener, in plain text, for clients of the Go program: they know neither TLS nor tokens.
+//! Plaintext listener for clients of the Go version, which support neither TLS nor tokens.
 //!
-//! It serves consumers, schedulers of dumps and foreign gateways, and nothing of the administration or of what nodes
-//! ask each other. Whoever reaches it reads every captured row: the start says so.
+//! It serves consumers, dump schedulers and external gateways, but not the admin or peer APIs.
+//! Anyone who can reach it can read every captured row, so startup logs a warning.
 
 use std::{convert::Infallible, net::SocketAddr};
 
@@ -19,7 +19,7 @@ use crate::{
     rpc::auth::Guard,
 };
 
-/// Serves until the node stops; with `may_configure` callers may say what is captured.
+/// Serves until the node stops. With `may_configure`, callers can choose what is captured.
 pub(super) fn serve(
     (listener, may_configure): (TcpListener, bool),
     context: &Context,
@@ -34,12 +34,13 @@ pub(super) fn serve(
         .add_service(guard.before(context.capture()))
         .add_service(guard.before(control))
         .add_service(guard.before(AgentServer::new(context.agent())));
-    // The same seats as those of the other listener: together they keep to the open files.
+    // Share connection permits with the main listener, so that together they stay within the
+    // open-file limit.
     let doors = credentials.doors.with(Tls::default());
     let incoming = doors.visitors(listener).filter_map(|visitor| {
         ready(match visitor {
             Visitor::Any(connection) => Some(Ok::<Connection, Infallible>(connection)),
-            // Nodes are at the other listener.
+            // Peers must use the main listener.
             Visitor::Vital(_) => None,
         })
     });

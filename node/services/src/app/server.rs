@@ -1,4 +1,4 @@
-//! The gRPC listener: streams, administration, health and reflection on one port.
+//! The main gRPC listener: serves streaming, admin, health and reflection on one port.
 
 use std::net::SocketAddr;
 
@@ -28,13 +28,13 @@ use crate::rpc::{
     raft, replicas, upgrades,
 };
 
-/// The largest administration request; a definition of a source has some KiB.
+/// Maximum size of an admin request. A source definition takes a few KiB.
 const ADMIN_REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// The largest schedule: 100,000 ranges, as a dump may have, with long names.
+/// Maximum size of a schedule request: 100,000 ranges (the limit for a dump) with long names.
 pub(super) const SCHEDULE_BYTES_MAX: usize = 16 << 20;
 
-/// What the health service says.
+/// Sets the status that the gRPC health service reports.
 #[derive(Clone)]
 pub(super) struct Health {
     reporter: HealthReporter,
@@ -76,8 +76,10 @@ impl Health {
     }
 }
 
-/// Serves until the node stops: connections for signs of life on the thread for them, all others here. Health
-/// answers without a token: probes have none.
+/// Serves until the node stops. Heartbeat connections run on the heartbeat thread, all others on
+/// the current runtime.
+///
+/// The health service requires no token, because probes do not have one.
 pub(super) async fn serve(
     (listener, thread): (TcpListener, &VitalThread),
     context: &Context,
@@ -141,7 +143,7 @@ pub(super) async fn serve(
     Ok((address, health, [task, signs]))
 }
 
-/// What is served on the thread for it.
+/// The services that run on the heartbeat thread.
 fn signs_of_life(guard: &Guard, context: &Context) -> Router {
     let liveness = guard.before(LivenessServer::new(context.liveness()));
     let raft = guard.before(raft_server(context.raft()));

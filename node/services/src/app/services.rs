@@ -1,4 +1,4 @@
-//! The gRPC services of a node: each takes from the context what it stands on.
+//! Builds each of the node's gRPC services from the shared context.
 
 use std::sync::Arc;
 
@@ -92,7 +92,7 @@ impl Context {
         }
     }
 
-    /// For schedulers that were there before.
+    /// The compatibility service for existing dump schedulers.
     pub(super) fn dump_control(&self) -> DumpControlService {
         DumpControlService {
             consensus: Arc::clone(&self.consensus),
@@ -105,7 +105,7 @@ impl Context {
         }
     }
 
-    /// For gateways that were there before.
+    /// The compatibility service for existing gateways.
     pub(super) fn agent(&self) -> AgentService {
         let (consensus, rows) = (Arc::clone(&self.consensus), Arc::clone(&self.rows));
         let agent = AgentService::new(consensus, rows, self.dumps.clone());

@@ -1,4 +1,4 @@
-//! A connection that was let in: its bytes, who is behind it, and its seat.
+//! An accepted connection: its byte stream, the client's certificate and its permit.
 
 use std::{
     io::{self, IoSlice},
@@ -15,37 +15,37 @@ use tokio::{
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-/// With what a client opens HTTP/2, before the frame with its settings.
+/// The HTTP/2 client preface, which precedes the SETTINGS frame.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The same with the head of that frame.
+/// Length of the preface plus the SETTINGS frame header.
 const OPENING_BYTES: usize = PREFACE.len() + 9;
 
-/// Who calls, as far as the connection tells.
+/// The client identity that the transport provides.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Caller {
-    /// The certificate that was shown, and those between it and the authority; empty without one.
+    /// The client certificate and its intermediates. Empty if the client presented none.
     pub(crate) chain: Arc<[rustls::pki_types::CertificateDer<'static>]>,
     pub(crate) way: Way,
 }
 
-/// How a connection is protected.
+/// Transport security of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// Not at all, at a node without TLS.
+    /// Plaintext, on a node without TLS.
     #[default]
     Plain,
-    /// Not at all, though the node has TLS.
+    /// Plaintext, although the node has TLS enabled.
     PlainAtTls,
-    /// By TLS.
     Tls,
 }
 
-/// A connection with its handshakes behind it.
+/// A connection that has completed its handshakes.
 #[derive(Debug)]
 pub(crate) struct Connection {
     stream: Stream,
-    /// What was read of it to see that it goes on, and how much of that was passed on.
+    /// Bytes consumed while waiting for the HTTP/2 preface. `read` is their length, and `passed`
+    /// counts those already replayed to the server.
     opening: [u8; OPENING_BYTES],
     read: usize,
     passed: usize,
@@ -88,7 +88,7 @@ impl Connection {
         Self::new(Stream::Secure(Box::new(stream)), caller)
     }
 
-    /// Gives back the seat when the connection ends.
+    /// Attaches a permit, which is released when the connection is dropped.
     pub(super) fn seated(self, seat: OwnedSemaphorePermit) -> Self {
         Self {
             _seat: Some(seat),
@@ -100,7 +100,8 @@ impl Connection {
         &self.caller
     }
 
-    /// Waits until the client has opened HTTP/2, or has sent what is none: then the server answers that.
+    /// Waits for the HTTP/2 preface. Returns early on any other data, so that the server can
+    /// respond to it.
     pub(super) async fn await_opening(&mut self) -> io::Result<()> {
         let mut opening = [0; OPENING_BYTES];
         let mut length = 0;

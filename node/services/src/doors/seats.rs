@@ -1,7 +1,8 @@
-//! As many connections as open files allow.
+//! Limits the number of connections according to the open-file limit.
 //!
-//! The node's own files, its way to PostgreSQL and to other nodes keep a share of them, so that whoever
-//! connects can never take the last one; so do handshakes, so that other nodes come in while all seats are taken.
+//! A share of the descriptors is reserved for the node's own files and its connections to
+//! PostgreSQL and to peers, so clients cannot exhaust them. Another share is reserved for
+//! handshakes, so peers can connect even when all permits are taken.
 
 use std::{
     io,
@@ -16,31 +17,33 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// One part of so many is the node's own, at most [`OWN_MAX`]; the same of the rest is for handshakes.
+/// The node reserves `1 / PART` of the descriptors, up to [`OWN_MAX`]. Handshakes get `1 / PART` of
+/// the rest.
 const PART: u64 = 4;
 
-/// More than logs of hundreds of sources, with their connections, need.
+/// More than enough for the change logs and connections of hundreds of sources.
 const OWN_MAX: u64 = 4_096;
 
-/// Connections that are in their handshakes at once.
+/// Maximum number of concurrent handshakes.
 const HANDSHAKES_MAX: u64 = 4_096;
 
-/// Readers of metrics and health at once: more than there are scrapers and probes.
+/// Maximum concurrent metrics and health connections, well above any realistic number of scrapers
+/// and probes.
 const READERS_MAX: u64 = 256;
 
-/// After a failure that is not the connection's own the listener is asked again this late.
+/// Back-off after an accept error that is not specific to one connection.
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
 
-/// What is wrong is told again this late at the earliest.
+/// Minimum interval between warnings.
 const TOLD_AGAIN_AFTER: Duration = Duration::from_secs(600);
 
-/// The seats of one listener. Cheap to clone.
+/// A pool of connection permits. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Seats {
     free: Arc<Semaphore>,
     all: usize,
     handshakes: usize,
-    /// When it was told last that there is no room.
+    /// Time of the last warning.
     told: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -56,25 +59,26 @@ impl Seats {
         }
     }
 
-    /// Makes the seats for clients and nodes of a process that may have so many open files.
+    /// Creates the pool for clients and peers, given an open-file limit of `files`.
     pub(super) fn of(files: u64) -> Self {
         let others = files - (files / PART).min(OWN_MAX);
         let handshakes = (others / PART).clamp(1, HANDSHAKES_MAX);
         Self::new(others.saturating_sub(handshakes), handshakes)
     }
 
-    /// The same for readers of metrics and health, who must see a node that is full: of the node's own share.
+    /// Creates the pool for metrics and health. It comes out of the node's reserved share, so that
+    /// a saturated node can still be monitored.
     pub(super) fn for_readers(files: u64) -> Self {
         let few = (files / PART / PART / 2).clamp(1, READERS_MAX);
         Self::new(few, few)
     }
 
-    /// Connections that may be in their handshakes at once.
+    /// Maximum number of concurrent handshakes.
     pub(super) const fn handshakes(&self) -> usize {
         self.handshakes
     }
 
-    /// Waits for a seat.
+    /// Waits for a permit.
     pub(super) async fn take(&self) -> Option<OwnedSemaphorePermit> {
         if self.free.available_permits() == 0 && self.may_tell() {
             tracing::warn!(
@@ -86,7 +90,7 @@ impl Seats {
         Arc::clone(&self.free).acquire_owned().await.ok()
     }
 
-    /// Takes connections from a listener.
+    /// Accepts connections from `listener`.
     pub(super) fn accept(&self, listener: TcpListener) -> impl Stream<Item = TcpStream> + use<> {
         stream::unfold((listener, self.clone()), |(listener, seats)| async move {
             let stream = seats.next(&listener).await;
@@ -98,13 +102,13 @@ impl Seats {
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    // Without it answers only come a little later.
+                    // Not fatal: without `TCP_NODELAY`, responses are only slightly delayed.
                     if let Err(error) = stream.set_nodelay(true) {
                         tracing::debug!(%error, "a connection keeps its delay");
                     }
                     return stream;
                 }
-                // One that ended before it was taken is no reason to wait.
+                // A connection that closed before it was accepted needs no back-off.
                 Err(error) if is_its_own(&error) => {}
                 Err(error) => {
                     if self.may_tell() {

@@ -1,4 +1,4 @@
-//! Connections that say nothing cost little, and newcomers come in all the same.
+//! Tests that idle connections use few resources and do not block new connections.
 
 use std::{net::SocketAddr, pin::pin};
 
@@ -14,10 +14,10 @@ async fn listener() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-/// Waits until the other side has closed.
+/// Waits until the server closes the connection.
 async fn closed(client: &mut TcpStream) {
     let mut rest = Vec::new();
-    // A reset is an end as well.
+    // A reset also counts as closed.
     drop(client.read_to_end(&mut rest).await);
 }
 
@@ -48,7 +48,7 @@ async fn who_does_not_open_http2_in_time_is_closed() {
 #[tokio::test]
 async fn at_the_limit_those_inside_are_served_and_the_next_one_waits_for_a_seat() {
     let (listener, address) = listener().await;
-    // One file of four is the node's own, another one is for handshakes.
+    // Of four descriptors, one is reserved for the node and one for handshakes.
     let doors = Doors::new(Tls::default(), 4);
     let mut visitors = pin!(doors.visitors(listener));
     let mut clients = Vec::new();
@@ -68,7 +68,7 @@ async fn at_the_limit_those_inside_are_served_and_the_next_one_waits_for_a_seat(
         panic!("it is let in");
     };
     connection.write_all(b"served").await.unwrap();
-    // Other nodes come in all the same.
+    // Peers can still connect.
     let mut node = TcpStream::connect(address).await.unwrap();
     node.write_all(&[pgcapture_agreed::peers::vital::MARK])
         .await

@@ -1,4 +1,4 @@
-//! Finds out what happened by comparing the agreed state with what it was before.
+//! Derives events by comparing successive versions of the cluster state.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,25 +18,24 @@ use tokio_util::sync::CancellationToken;
 use super::{EventKind, Events};
 use crate::sources::Sources;
 
-/// How often a source that was just given to this node is looked at until it is read: fine enough
-/// for a figure in hundredths of a second, and nothing to do when no source moves.
+/// Poll interval while a newly assigned source is not being read yet. It gives failover times a 10
+/// ms resolution. There is no polling while no source is moving.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// How often kept WAL is compared with its limit; agents look every few seconds.
+/// Interval for comparing retained WAL with its limit. Agents measure it every few seconds.
 const LEVELS_EVERY: Duration = Duration::from_secs(1);
 
-/// A take-over that is not done after this time is none to be proud of; the source's trouble says
-/// why.
+/// Stop timing a failover after this long. The source's diagnostic explains the delay.
 const TAKE_OVER_MAX: Duration = Duration::from_secs(300);
 
-/// A source that this node was given and does not read yet.
+/// A source that is assigned to this node but not being read yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Coming {
     from: String,
     since: Instant,
 }
 
-/// Watches until `stop`.
+/// Records events until `stop`.
 #[must_use]
 pub fn start(
     node: String,
@@ -51,7 +50,8 @@ pub fn start(
         let mut known = Arc::clone(&state.borrow_and_update());
         let mut coming: BTreeMap<String, Coming> = BTreeMap::new();
         let (mut levels, mut warnings) = (BTreeMap::new(), BTreeMap::new());
-        // By the clock: the state may change hundreds of times a second, and all sources are looked at.
+        // Use a timer: this check visits every source, and the state can change hundreds of times
+        // per second.
         let mut look_at_levels = interval(LEVELS_EVERY);
         look_at_levels.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -94,7 +94,7 @@ pub fn start(
     })
 }
 
-/// Records where the WAL that sources keep stands otherwise to its limit than at the last look.
+/// Records an event for each source whose retained WAL level changed since the last poll.
 fn note_levels(
     events: &Events,
     levels: &mut BTreeMap<String, WalLevel>,
@@ -116,7 +116,7 @@ fn note_levels(
     }
 }
 
-/// Records what should be mended of a source since the last look, and what has been.
+/// Records the source warnings that were raised or cleared since the last poll.
 fn note_warnings(
     events: &Events,
     known: &mut BTreeMap<String, Vec<Trouble>>,
@@ -139,7 +139,7 @@ fn note_warnings(
     *known = now;
 }
 
-/// Records what differs.
+/// Records membership and ownership changes between `old` and `new`.
 fn compare(events: &Events, old: &State, new: &State) {
     for (name, node) in &new.nodes {
         if !old.nodes.contains_key(name) {
@@ -156,7 +156,7 @@ fn compare(events: &Events, old: &State, new: &State) {
     }
     for (source, owner) in &new.owners {
         let before = old.owner(source);
-        // An agent that starts again takes a new epoch on its own node: nothing moved.
+        // A restarted agent gets a new epoch on the same node, which is not a move.
         if before != Some(owner.as_str()) {
             let epoch = new.epochs.get(source).map_or(0, |epoch| epoch.0);
             let from = before.map_or_else(String::new, |from| format!(" from {from}"));
@@ -166,7 +166,7 @@ fn compare(events: &Events, old: &State, new: &State) {
     }
 }
 
-/// Keeps the list of the sources that `node` must read and does not yet.
+/// Updates the set of sources that `node` has been assigned but is not reading yet.
 fn follow(
     coming: &mut BTreeMap<String, Coming>,
     node: &str,
@@ -272,7 +272,7 @@ mod tests {
         let before = owned(&[("a", "n1"), ("b", "n2")]);
         let after = owned(&[("a", "n2"), ("b", "n2"), ("c", "n2")]);
         follow(&mut coming, "n2", &before, &after, now);
-        // The first owner of a source takes nothing over.
+        // The first assignment of a source is not a failover.
         let names: Vec<&str> = coming.keys().map(String::as_str).collect();
         assert_eq!(names, ["a"]);
         assert_eq!(coming["a"].from, "n1");

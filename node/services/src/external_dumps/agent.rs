@@ -17,18 +17,19 @@ use tonic::{Code, Status, Streaming, transport::Channel};
 
 use super::connect::{channel, describe, failed};
 
-/// An agent that sends nothing for this long has failed. The changes of the subscription wait meanwhile.
+/// An agent that sends nothing for this long has failed. The subscription's changes are blocked in
+/// the meantime.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// A Go agent rejects a range at once while its database lags. It is asked again for this long, because the
-/// controller's back-off would let the gateway get ahead of the database again.
+/// A Go agent immediately rejects a range while its database lags. Retry here for this long,
+/// because the controller's back-off would let the gateway get ahead of the database again.
 const LAG_MAX: Duration = Duration::from_secs(3);
 const LAG_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
-/// The largest row: the default limit of a source, and room for the message around it.
+/// Maximum row size: a source's default limit, plus room for the enclosing message.
 const ROW_BYTES_MAX: usize = 65 << 20;
 
-/// A batch is passed on at this size, or at the end of the range.
+/// A batch is sent when it reaches this size, or at the end of the range.
 const BATCH_BYTES: usize = 256 << 10;
 
 /// An external agent. Cheap to clone.
@@ -47,7 +48,8 @@ impl Agent {
         })
     }
 
-    /// Sends the rows of a range from a snapshot with every commit before `at_least`. Ends when `rows` is closed.
+    /// Sends the rows of a range from a snapshot that contains every commit before `at_least`.
+    /// Stops if `rows` is closed.
     pub(super) async fn read(
         mut self,
         range: DumpInfoResponse,
@@ -80,7 +82,7 @@ impl Agent {
                 RowEvent::Failed(error)
             }
         };
-        // Fails only if the session has given the range up.
+        // Fails only if the session has abandoned the range.
         drop(rows.send(end).await);
     }
 
@@ -94,10 +96,11 @@ impl Agent {
         while let Some(change) = next {
             let r#type = Some(message::Type::Change(change));
             let row = Message { r#type }.encode_to_vec();
-            // Both are far below 4 GiB.
+            // The offset and the length are both far below 4 GiB.
             places.push((bytes.len() as u32, row.len() as u32));
             bytes.extend(row);
-            // The rows before an error are incomplete, so it must not pass for a missing table.
+            // An error after the first row leaves the range incomplete. Map it to `Aborted` so that
+            // it is not mistaken for a missing table.
             let received = unless_silent(stream.message()).await;
             next = received.map_err(|status| Status::aborted(describe(&status)))?;
             if next.is_none() || bytes.len() >= BATCH_BYTES {

@@ -8,7 +8,8 @@ use tonic::transport::{Channel, Endpoint};
 
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 
-/// Dead peers are detected by TCP: a Go server closes a connection that sends HTTP/2 pings this often.
+/// Use TCP keepalive to detect dead peers, because a Go server closes a connection that sends
+/// HTTP/2 pings this often.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// Returns a channel that connects on first use. Accepts the targets of Go's gRPC: `host:port`, `:port` and

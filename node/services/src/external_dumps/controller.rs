@@ -23,7 +23,8 @@ use crate::resolver::ExternalDumps;
 
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
-/// A stream that lasted this long was healthy: its end starts a new outage, with a new warning.
+/// A stream that lasted this long was healthy. Its failure counts as a new outage and logs a new
+/// warning.
 const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 
 /// How long a closing stream waits for the controller to read the last acknowledgement.

@@ -1,4 +1,4 @@
-//! The ranges that external controllers have sent for one subscription: at most one for each stream.
+//! The ranges that external controllers have sent for one subscription, at most one per stream.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::agent::Agent;
 
-/// The dump of external tickets. The node's own dumps count from 1.
+/// The dump ID of external tickets. The node's own dump IDs start at 1.
 const EXTERNAL: DumpId = DumpId(0);
 
 pub(super) fn is_external(ticket: &RangeTicket) -> bool {
@@ -75,7 +75,7 @@ impl Offers {
         (number, reason)
     }
 
-    /// Returns a ticket for a range that has none yet.
+    /// Returns a ticket for a range that has not been taken yet.
     pub(super) fn take(&self) -> Option<RangeTicket> {
         let mut open = self.lock();
         let (number, offer) = open.by_number.iter_mut().find(|(_, it)| !it.is_taken)?;
@@ -83,7 +83,7 @@ impl Offers {
         Some(ticket(*number, &offer.range))
     }
 
-    /// Returns what to read for a ticket.
+    /// Returns the agent and the range for a ticket.
     pub(super) fn range(
         &self,
         ticket: &RangeTicket,
@@ -113,7 +113,8 @@ impl Offers {
     }
 }
 
-/// The gateway only logs the table and the pages of a ticket; the fields for the node's own readers stay empty.
+/// Builds a ticket for an external range. The gateway only logs its table and pages. The fields
+/// used by the node's own readers stay empty.
 fn ticket(number: u64, range: &DumpInfoResponse) -> RangeTicket {
     let name = TableName {
         schema: range.schema.clone(),

@@ -1,4 +1,5 @@
-//! Keeps in a follower what dumps must know of its source's catalog. Changes are applied whatever becomes of this.
+//! Syncs the source catalog data that dumps need into a logical replica. A failure here does not
+//! affect applying changes.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -9,16 +10,17 @@ use tokio::time::{Instant, sleep, timeout};
 use super::wish::patterns;
 use crate::sources::{Secrets, SourceError, Sources};
 
-/// Pause between two looks at the source's catalog.
+/// Minimum interval between polls of the source's catalog.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// The same until the copy has begun to write the replica.
+/// Poll interval until the initial copy has started writing to the replica.
 const FIRST_LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A large catalog is looked at for one part of the time in so many.
+/// The pause is this multiple of the poll's duration, which limits the time spent polling a large
+/// catalog.
 const LOOK_PART: u32 = 20;
-/// A look that takes longer is begun again, and no pause is longer.
+/// Timeout of one poll, after which it is retried. Also the maximum pause between polls.
 const LOOK_MAX: Duration = Duration::from_secs(30);
 
-/// Runs until it is dropped.
+/// Syncs the catalog until the future is dropped.
 pub(super) async fn keep(follower: Follower, sources: Arc<Sources>, secrets: Secrets) {
     let mut told = String::new();
     loop {

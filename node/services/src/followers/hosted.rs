@@ -1,7 +1,8 @@
-//! Starts and stops what runs, as the agreed state wants.
+//! Starts and stops replica workers to match the cluster state.
 //!
-//! A follower is served by the node that runs its source, while that holds its lease. It need not wait for the one
-//! before: whoever writes a replica holds a lock there, and begins from the position that stands beside the rows.
+//! A replica runs on the node that owns its source, while that node holds its lease. A new owner
+//! does not need to wait for the previous one: the writer holds a lock in the replica's database,
+//! and resumes from the position stored there with the rows.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 use super::{Followers, catalog, status::Running, worker::Worker};
 
 impl Followers {
-    /// Serves this node's followers until `stop`. In a cluster they are written to only while the node holds its
-    /// `lease`.
+    /// Runs this node's replicas until `stop`. In a cluster, they are written only while the node
+    /// holds its `lease`.
     #[must_use]
     pub fn start(
         self: &Arc<Self>,

@@ -1,4 +1,4 @@
-//! What an operator asks of followers, and whether a database can be one.
+//! Operator commands for logical replicas, and the checks that a database can become one.
 
 use std::time::Duration;
 
@@ -20,26 +20,25 @@ use tokio::time::timeout;
 use super::{FollowerWish, Followers, wish::scope};
 use crate::sources::{SourceError, SourcePlan};
 
-/// Time to remove our objects from the database of a follower, which may be gone.
+/// Timeout for removing pgcapture's objects from a replica's database, which may be unreachable.
 const CLEAN_MAX: Duration = Duration::from_secs(8);
 
-/// What adding a follower found, and the follower when it was added.
+/// The result of adding a logical replica.
 #[derive(Clone, Debug)]
 pub struct AddedFollower {
-    /// Every fact that was looked at.
+    /// All checks that were run.
     pub checks: Vec<Check>,
-    /// The follower; `None` when a check failed, or nothing was to be changed.
+    /// `None` if a check failed or this was a dry run.
     pub follower: Option<Follower>,
 }
 
 impl Followers {
-    /// Returns the follower of that name, if there is one.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<Follower> {
         self.state().follower(name).ok().cloned()
     }
 
-    /// Returns the followers of a source by name; of all sources when it is empty.
+    /// Returns the replicas of `source` in name order, or all replicas if `source` is empty.
     #[must_use]
     pub fn list(&self, source: &str) -> Vec<Follower> {
         let state = self.state();
@@ -48,11 +47,13 @@ impl Followers {
         wanted.cloned().collect()
     }
 
-    /// Checks a database, and has it follow unless a check failed or `dry_run`. The same wish again changes nothing.
+    /// Checks a database and adds it as a logical replica, unless a check fails or `dry_run` is
+    /// set. Idempotent.
     ///
     /// # Errors
     ///
-    /// When the wish itself makes no sense or cannot be kept; what is wrong with the database is part of the answer.
+    /// Fails if the request is invalid or cannot be stored. Problems with the database are returned
+    /// as failed checks.
     pub async fn add(
         &self,
         mut wish: FollowerWish,
@@ -106,7 +107,8 @@ impl Followers {
         Ok(AddedFollower { checks, follower })
     }
 
-    /// Answers for a replica of that name that is there already.
+    /// If the name is taken, returns the existing replica when its definition matches, and an error
+    /// otherwise.
     fn existing(&self, wish: &FollowerWish) -> Option<Result<Follower, SourceError>> {
         let name = wish.follower.name.clone();
         let state = self.state();
@@ -126,11 +128,11 @@ impl Followers {
         })
     }
 
-    /// Lets a follower rest, or go on.
+    /// Applies an action, such as pause or resume, to a replica.
     ///
     /// # Errors
     ///
-    /// When there is none, or the nodes do not agree.
+    /// Fails if the replica does not exist or the command cannot be committed.
     pub async fn act(&self, name: &str, action: FollowerAction) -> Result<Follower, SourceError> {
         let command = Command::ActOnFollower {
             name: name.to_owned(),
@@ -140,7 +142,7 @@ impl Followers {
         Ok(self.state().follower(name)?.clone())
     }
 
-    /// Says what [`Self::remove`] will do.
+    /// Describes what [`Self::remove`] will do.
     #[must_use]
     pub fn removal_plan(follower: &Follower) -> Vec<String> {
         let Follower {
@@ -154,11 +156,13 @@ impl Followers {
         ]
     }
 
-    /// Forgets a follower and its password, and removes our objects from its database. Returns a warning when they stay.
+    /// Removes a replica and its password, and drops pgcapture's objects from its database. Returns
+    /// a warning if those objects remain.
     ///
     /// # Errors
     ///
-    /// When there is none, or the state or the files refuse.
+    /// Fails if the replica does not exist, or if the cluster state or the password file cannot be
+    /// updated.
     pub async fn remove(&self, follower: &Follower) -> Result<Option<Remark>, SourceError> {
         let name = follower.name.clone();
         let config = self.connection_of(follower);
@@ -186,7 +190,8 @@ impl Followers {
     }
 }
 
-/// Looks whether a database can follow a source; changes nothing. A server that cannot be asked is a failed check.
+/// Checks whether a database can be a logical replica of a source, without changing anything. An
+/// unreachable server is a failed check.
 async fn check(
     follower: &Follower,
     source: &Source,

@@ -1,6 +1,8 @@
-//! Gets a replica past a failure: skips a change, copies tables again, or changes the conflict rule.
+//! Recovers a replica from a failure: skips a change, copies tables again, or changes the conflict
+//! rule.
 //!
-//! A skip or a new copy is requested in the replica's database, where the applier finds it after any restart.
+//! A request to skip or recopy is stored in the replica's database, where the applier finds it
+//! after any restart.
 
 use std::collections::BTreeSet;
 
@@ -42,11 +44,12 @@ impl Followers {
         Ok(skipped)
     }
 
-    /// Has the tables that match `wanted` copied again, and returns their names. Resumes a replica that has halted.
+    /// Requests a new copy of the tables that match `wanted`, and returns their names. Resumes a
+    /// halted replica.
     ///
     /// # Errors
     ///
-    /// When a pattern matches no table of the replica, or a database cannot be reached.
+    /// Fails if a pattern matches no table of the replica, or a database is unreachable.
     pub async fn recopy(
         &self,
         name: &str,
@@ -77,11 +80,11 @@ impl Followers {
         })
     }
 
-    /// Changes what a replica does with a change that conflicts. A replica that has halted tries again with the new rule.
+    /// Changes how a replica handles conflicts. A halted replica retries with the new rule.
     ///
     /// # Errors
     ///
-    /// During a switchover, and while the cluster has nodes of an older version.
+    /// Fails during a switchover, and while the cluster has nodes of an older version.
     pub async fn set_conflict_rule(
         &self,
         name: &str,

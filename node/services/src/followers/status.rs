@@ -1,4 +1,4 @@
-//! A follower that this node serves, and what it does, for those who look.
+//! Status of a logical replica, and the handle to its running worker.
 
 use std::time::Duration;
 
@@ -6,26 +6,25 @@ use pgcapture_actors::{agent::Trouble, log::gate::Gate, supervise::Task};
 use pgcapture_engine::{checkpoint::Checkpoint, cluster::Follower, copy::CopyProgress};
 use tokio::sync::watch;
 
-/// Where a follower stands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FollowerState {
-    /// Nobody knows: no node runs its source, or it has just been added.
+    /// No node runs the replica's source, or the replica was just added.
     #[default]
     Unknown,
-    /// It gets its first copy, or some table again.
+    /// The initial copy, or a new copy of some table, is in progress.
     Copying,
-    /// It gets the changes.
+    /// Changes are being applied.
     Following,
-    /// Something failed, and is tried again by itself.
+    /// An error occurred and is being retried automatically.
     Retrying,
-    /// Somebody must act, then let it go on.
+    /// An operator must fix the problem and then resume the replica.
     Halted,
-    /// It rests by an operator's wish.
+    /// Paused by an operator.
     Paused,
 }
 
 impl FollowerState {
-    /// Returns the stable lower-case word.
+    /// Returns the stable lower-case name used in the API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -39,29 +38,28 @@ impl FollowerState {
     }
 }
 
-/// What a follower does.
+/// State and progress of a logical replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FollowerStatus {
-    /// Where it stands.
     pub state: FollowerState,
-    /// How far its first copy is; `None` unless one is made.
+    /// Progress of the initial copy. `None` unless that copy is running.
     pub copy: Option<CopyProgress>,
-    /// The last change that it has.
+    /// Checkpoint of the last applied change.
     pub applied: Option<Checkpoint>,
-    /// How old what it has is; zero when it lacks nothing.
+    /// Age of the replica's data. Zero when the replica is caught up.
     pub lag: Duration,
-    /// Transactions that were applied since the node took it.
+    /// Transactions applied since this node took over the replica.
     pub transaction_count: u64,
-    /// Changes in them.
+    /// Changes in those transactions.
     pub change_count: u64,
-    /// Changes that did not fit.
+    /// Changes that conflicted.
     pub conflict_count: u64,
-    /// The last trouble, until it is over.
+    /// The most recent problem, until it is resolved.
     pub trouble: Option<Trouble>,
 }
 
 impl FollowerStatus {
-    /// Nothing more is known than where it stands.
+    /// Creates a status with only the state set.
     #[must_use]
     pub fn of(state: FollowerState) -> Self {
         Self {
@@ -71,7 +69,9 @@ impl FollowerStatus {
     }
 }
 
-/// What runs, and what it was started for. Its drop ends it, without harm: what is not committed is not there.
+/// A running worker and the definition that it was started with.
+///
+/// Dropping it aborts the worker. This is safe, because uncommitted work is rolled back.
 #[derive(Debug)]
 pub(super) struct Running {
     pub(super) follower: Follower,
@@ -83,7 +83,8 @@ pub(super) struct Running {
 }
 
 impl Running {
-    /// Tells whether it does what is wanted now. That its copy is there it knows by itself.
+    /// Returns whether the worker matches the `wanted` definition. Ignores `is_copied`, which the
+    /// worker tracks itself.
     pub(super) fn fits(&self, wanted: &Follower) -> bool {
         let wanted = Follower {
             is_copied: self.follower.is_copied,

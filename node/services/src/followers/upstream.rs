@@ -1,4 +1,5 @@
-//! What a follower asks of its source beside the log: rows of stale tables, and where sequences are.
+//! Data that a replica reads directly from its source rather than the change log: rows of stale
+//! tables and sequence values.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,12 +18,12 @@ use tokio::{
 use super::status::{FollowerState, FollowerStatus};
 use crate::sources::Sources;
 
-/// Pause between two looks at the source's sequences.
+/// Interval between polls of the source's sequences.
 const SEQUENCES_EVERY: Duration = Duration::from_secs(5);
-/// Time for one.
+/// Timeout of one round of sequence sync.
 const SEQUENCES_MAX: Duration = Duration::from_secs(60);
 
-/// A source as the agreed state has it at each moment.
+/// A source whose definition is looked up in the current cluster state on each use.
 #[derive(Debug)]
 pub(super) struct FollowedSource {
     pub(super) name: String,
@@ -51,7 +52,7 @@ impl Upstream for FollowedSource {
 }
 
 impl FollowedSource {
-    /// Keeps the sequences of a replica near the source's, for ever.
+    /// Keeps the replica's sequences close to the source's. Never returns.
     pub(super) async fn lead_sequences(
         self: Arc<Self>,
         replica: String,
@@ -61,7 +62,8 @@ impl FollowedSource {
         let mut told = None;
         loop {
             sleep(SEQUENCES_EVERY).await;
-            // Further behind, a name may mean another sequence than on the source.
+            // On a replica that lags further, a name may refer to a different sequence than on the
+            // source.
             let FollowerStatus { state, lag, .. } = *status.borrow();
             if state != FollowerState::Following || lag > SEQUENCES_EVERY {
                 continue;

@@ -1,4 +1,4 @@
-//! Compares a follower with its source, on the node that writes it.
+//! Compares a logical replica with its source, on the node that writes the replica.
 
 use pgcapture_actors::{
     causes::with_causes,
@@ -17,11 +17,13 @@ use super::{FollowerState, Followers, wish::patterns};
 use crate::sources::SourceError;
 
 impl Followers {
-    /// Compares a follower with its source at one position. Dropping the call ends the comparison.
+    /// Compares a replica with its source at one position. Dropping the future cancels the
+    /// comparison.
     ///
     /// # Errors
     ///
-    /// When the two cannot be compared. That they differ is no error: it stands in the answer.
+    /// Fails if the comparison cannot be made. Differences are reported in the result, not as an
+    /// error.
     pub async fn verify(
         &self,
         name: &str,
@@ -31,7 +33,7 @@ impl Followers {
             .await
     }
 
-    /// The same, and tells how far it is.
+    /// Like `verify`, but also reports progress.
     pub(crate) async fn verify_watched(
         &self,
         name: &str,

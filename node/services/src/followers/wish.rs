@@ -1,4 +1,4 @@
-//! What a user said about a follower, checked, with the password taken out of its url.
+//! A validated logical replica definition, with the password split out of its URL.
 
 use pgcapture_actors::{copy::Scope, postgres};
 use pgcapture_engine::{
@@ -9,22 +9,25 @@ use pgcapture_engine::{
 
 use crate::sources::{SourceError, connection, split_password, word};
 
-/// A checked wish. Its `Debug` shows no password: the url has none, the inline one is a `Secret`.
+/// A validated replica definition. Its `Debug` output contains no password: the URL has none, and
+/// `inline` is a `Secret`.
 #[derive(Clone, Debug)]
 pub struct FollowerWish {
     pub(super) follower: Follower,
-    /// The password that stood in the url.
+    /// The password that was in the URL.
     pub(super) inline: Option<postgres::Secret>,
-    /// The whole schema is wanted; see [`Follower::is_whole`].
+    /// Whether to copy the whole schema; see [`Follower::is_whole`].
     pub is_whole: bool,
 }
 
 impl FollowerWish {
-    /// Checks names and values; `password` is a reference or empty, `on_conflict` a word or empty.
+    /// Validates names and values. `password` is a secret reference or empty. `on_conflict` is a
+    /// rule name or empty.
     ///
     /// # Errors
     ///
-    /// [`SourceError::Invalid`] says what to correct, never repeating a secret.
+    /// Returns [`SourceError::Invalid`], whose text says what to correct and never includes a
+    /// secret.
     pub fn new(
         (name, source): (&str, &str),
         (url, password): (&str, &str),
@@ -57,7 +60,7 @@ impl FollowerWish {
         })
     }
 
-    /// Returns where to connect to, with the password.
+    /// Returns the connection settings, including the password.
     pub(crate) fn connection(&self) -> Result<postgres::Config, SourceError> {
         let password = self.follower.password.as_ref();
         Ok(connection(
@@ -68,13 +71,13 @@ impl FollowerWish {
     }
 }
 
-/// Returns the patterns of the tables that a follower holds.
+/// Returns the table patterns of a replica.
 pub(super) fn patterns(follower: &Follower) -> Vec<TablePattern> {
     let tables = follower.tables.iter();
     tables.map(|text| TablePattern::lenient(text)).collect()
 }
 
-/// Returns what a follower has of its source.
+/// Returns the part of the source that a replica holds.
 pub(super) fn scope(follower: &Follower, source: &Source) -> Scope {
     Scope {
         publication: source.publication.clone(),

@@ -1,7 +1,8 @@
-//! The life of one follower: its first copy, then its changes.
+//! Worker for one logical replica: runs the initial copy, then applies changes.
 //!
-//! Before the copy takes its snapshot a subscription keeps the log from where it ends then: neither the log nor the
-//! slot lets go of what the replica will lack. Afterwards the subscription follows the replica, never before it.
+//! Before the copy takes its snapshot, a subscription is created at the current end of the change
+//! log. This makes both the change log and the slot retain the changes that the replica will need.
+//! Afterwards, the subscription advances with the replica and never gets ahead of it.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -38,25 +39,25 @@ use super::{
 };
 use crate::sources::{Secrets, SourceError, Sources, trouble};
 
-/// First pause after something has failed.
+/// Initial back-off after a failure.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
-/// Longest pause: a copy that begins anew is dear for both sides.
+/// Maximum back-off. Restarting a copy is expensive for both databases.
 const RETRY_MAX: Duration = Duration::from_secs(60);
-/// Time for a source that has just been added to begin its log.
+/// Time that a newly added source gets to start its change log.
 const LOG_MAX: Duration = Duration::from_secs(30);
-/// How often it is looked how far the replica is. Each time costs the nodes a write when it has moved.
+/// Interval for polling the replica's position. Each poll that finds progress costs a Raft write.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Halts that a new copy of the table resolves.
+/// Errors that a new copy of the table resolves.
 const ROW_CONFLICTS: [&Explanation; 2] = [&apply::ROW_MISSING, &apply::ROW_EXISTS];
-/// Halts that a new copy would run into as well.
+/// Errors that a new copy of the table would hit as well.
 const SCHEMA_CONFLICTS: [&Explanation; 3] = [
     &apply::VALUES_REFUSED,
     &apply::TABLE_DIFFERS,
     &apply::DDL_FAILED,
 ];
 
-/// What serves one follower.
+/// Runs one logical replica.
 pub(super) struct Worker {
     pub(super) follower: Follower,
     pub(super) consensus: Arc<dyn Consensus>,
@@ -64,14 +65,15 @@ pub(super) struct Worker {
     pub(super) sources: Arc<Sources>,
     pub(super) secrets: Secrets,
     pub(super) log: Arc<RoutedLog>,
-    /// Where a comparison with the source stops the applier.
+    /// Lets verification pause the applier at a given position.
     pub(super) gate: Gate,
     pub(super) status: watch::Sender<FollowerStatus>,
     pub(super) copy: watch::Sender<CopyProgress>,
 }
 
 impl Worker {
-    /// Runs until it is dropped. One that has halted only looks on: whoever lets the follower go on makes a new one.
+    /// Runs until dropped. After a halt, the worker only reports status. Resuming the replica
+    /// creates a new worker.
     pub(super) async fn run(mut self) {
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         loop {
@@ -81,7 +83,7 @@ impl Worker {
         }
     }
 
-    /// Copies if need be, and follows.
+    /// Runs the initial copy if necessary, then applies changes.
     async fn live(&mut self) -> Result<Infallible, Trouble> {
         if !self.follower.is_copied {
             self.copy().await?;
@@ -115,7 +117,7 @@ impl Worker {
             .map_err(of_source)
     }
 
-    /// Returns the subscription that keeps the log for the replica.
+    /// Returns the subscription that retains the change log for the replica.
     fn subscription(&self) -> Result<SubscriptionId, Trouble> {
         let source = self.sources.get(&self.follower.source).map_err(of_source)?;
         Ok(self.follower.subscription(&source.stream))
@@ -173,7 +175,7 @@ impl Worker {
         noted.map_err(|error| trouble(error.explanation(), error.text()))
     }
 
-    /// Waits until the log has begun, and returns its last entry.
+    /// Waits until the change log has started, and returns its last checkpoint.
     async fn end_of_log(&self) -> Result<Checkpoint, Trouble> {
         let mut tail = self.log.tail();
         let begun = tail.wait_for(|tail| tail.last.is_some() || tail.resume_lsn > Lsn::ZERO);
@@ -186,7 +188,7 @@ impl Worker {
         }
     }
 
-    /// Has the log kept from behind this entry on.
+    /// Moves the subscription so that the change log is retained after `floor`.
     async fn keep_from(&self, id: &SubscriptionId, floor: Checkpoint) -> Result<(), Trouble> {
         let cursor = Cursor {
             floor,
@@ -194,7 +196,8 @@ impl Worker {
         };
         let kept = self.cursors.seek(id, cursor).await;
         kept.map_err(|error| trouble(error.explanation, error.to_string()))?;
-        // It was removed meanwhile, and its subscription with it: that must not come back.
+        // If the replica was removed concurrently, the seek has recreated its subscription, which
+        // must be removed again.
         let is_there = {
             let state = self.consensus.state();
             let state = state.borrow();
@@ -208,7 +211,7 @@ impl Worker {
         removed.map_err(|error| trouble(error.explanation, error.to_string()))
     }
 
-    /// Applies what comes.
+    /// Applies changes from the change log.
     async fn follow(&self) -> Result<Infallible, Trouble> {
         let subscription = self.subscription()?;
         let mut log: Arc<dyn ChangeLog> = self.gate.before(Arc::<RoutedLog>::clone(&self.log));
@@ -232,7 +235,8 @@ impl Worker {
             let ended = tokio::select! {
                 ended = applier.join(), if !has_halted => Some(ended),
                 () = sleep(LOOK_EVERY) => None,
-                // Whoever waits for it learns at once that it follows, or does not.
+                // Publish a state change immediately, so that waiting clients do not wait for the
+                // next poll.
                 _ = status.wait_for(|status| status.state != state), if !has_halted => None,
             };
             let now = status.borrow().clone();
@@ -240,7 +244,8 @@ impl Worker {
             let newest = self.log.tail().borrow().last;
             self.status.send_replace(look.at(&now, newest));
             if let Some(durable) = now.durable.filter(|durable| kept < Some(*durable)) {
-                // The next look tries again: until then the log keeps more than it must.
+                // On failure, the next poll retries. Until then, the change log retains more than
+                // necessary.
                 match self.keep_from(&subscription, durable).await {
                     Ok(()) => kept = Some(durable),
                     Err(trouble) => {
@@ -255,7 +260,7 @@ impl Worker {
             }
             match ended {
                 None => {}
-                // Its lag grows, and somebody looks at it.
+                // The applier has halted. Keep polling so that the growing lag stays visible.
                 Some(Ok(_)) => has_halted = true,
                 Some(Err(end)) => {
                     let text = format!("the applier {end}");
@@ -266,10 +271,10 @@ impl Worker {
     }
 }
 
-/// Makes of what an applier says what is shown and counted.
+/// Converts the applier's status into the replica status and metrics.
 struct Look {
     replica: String,
-    /// When the replica lacked nothing last.
+    /// When the replica was last caught up.
     had_all_at: PgTime,
     lag: Gauge,
     changes: Counter,
@@ -296,7 +301,7 @@ impl Look {
         if lacks_nothing {
             self.had_all_at = now;
         }
-        // A source at rest makes nothing older.
+        // Time during which the source was idle does not count as lag.
         let since = self.had_all_at.max(status.commit_time);
         let lag = match since {
             PgTime(0) => Duration::ZERO,
@@ -330,7 +335,7 @@ impl Look {
         }
     }
 
-    /// Adds the commands that get a halted replica going again.
+    /// Appends the commands that recover a halted replica to the suggested next step.
     fn with_commands(&self, trouble: Trouble, state: ApplyState) -> Trouble {
         if state != ApplyState::Halted {
             return trouble;

@@ -1,20 +1,20 @@
-//! Who sees more over HTTP than whether the node is ready.
+//! Authorization for the HTTP metrics and the readiness details.
 
 use http::HeaderValue;
 use pgcapture_settings::config::Config;
 
 use crate::{doors::Caller, rpc::auth::Guard};
 
-/// What strangers are told instead of metrics.
+/// Response body for an unauthenticated request for metrics.
 pub(super) const REFUSAL: &str = "metrics are for those who come over TLS with a token or a certificate; [node] \
                                   metrics_open = true shows them to everybody\n";
 
-/// The rule of one node.
+/// The HTTP access policy of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct Access {
-    /// Only this machine reaches the listener.
+    /// The listener is bound to loopback.
     is_local: bool,
-    /// The operator shows metrics to everybody.
+    /// `metrics_open` is set, so metrics need no authentication.
     is_open: bool,
     guard: Guard,
 }
@@ -28,7 +28,7 @@ impl Access {
         }
     }
 
-    /// Tells whether a caller may see why the node is not well: that names sources.
+    /// Returns whether the caller may see the node's problems, which reveal source names.
     pub(super) fn has_reasons(&self, caller: &Caller, token: Option<&HeaderValue>) -> bool {
         self.is_local || self.guard.knows(caller, token)
     }

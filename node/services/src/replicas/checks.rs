@@ -1,4 +1,4 @@
-//! Looks whether a PostgreSQL can serve as a replica of a source; changes nothing.
+//! Read-only checks that a PostgreSQL server can serve as a dump source.
 
 use pgcapture_actors::{
     causes::with_causes,
@@ -18,13 +18,13 @@ use pgcapture_settings::check::{Check, Verdict};
 use super::ReplicaDefinition;
 use crate::sources::SourcePlan;
 
-/// Tables that the role may not read are named one by one up to this many; more are counted.
+/// Maximum number of unreadable tables that are listed individually. The rest are only counted.
 const NAMED_MAX: usize = 10;
 
-/// TID range scans exist since then; without them every range would read the whole table.
+/// PostgreSQL 14 added TID range scans. Without them, every range would scan the whole table.
 const VERSION_MIN: u32 = 140_000;
 
-/// Looks at both servers and judges. A server that cannot be asked is a failed check.
+/// Checks the replica against its source. An unreachable server is a failed check.
 pub(super) async fn run(
     definition: &ReplicaDefinition,
     config: &Config,
@@ -37,7 +37,8 @@ pub(super) async fn run(
     found
 }
 
-/// Looks whether the source's topic is applied to a database, under one of these `ids`. The source is not asked.
+/// Checks that the source's topic is applied to the database under one of `ids`. Does not contact
+/// the source.
 pub(super) async fn run_logical(config: &Config, source: &Source, ids: &[String]) -> Found {
     let (mut plan, name) = (SourcePlan::default(), &source.name);
     if ids.is_empty() {
@@ -51,7 +52,7 @@ pub(super) async fn run_logical(config: &Config, source: &Source, ids: &[String]
             Err(error) => plan.fail(error.explanation(), with_causes(&error)),
         }
     }
-    // It is known by its position, whichever server it is on.
+    // A logical replica is identified by its applied position, not by its server.
     let system_identifier = Some(0);
     Found {
         plan,
@@ -59,12 +60,11 @@ pub(super) async fn run_logical(config: &Config, source: &Source, ids: &[String]
     }
 }
 
-/// What was found.
+/// The outcome of the checks.
 #[derive(Debug, Default)]
 pub(super) struct Found {
-    /// The checks.
     pub(super) plan: SourcePlan,
-    /// Identity of the source's server, when both could be asked.
+    /// The source's system identifier, if both servers could be queried.
     pub(super) system_identifier: Option<u64>,
 }
 
@@ -121,7 +121,7 @@ async fn look(
     Some(on_source.system_identifier)
 }
 
-/// Whether it has the rows of the source at all.
+/// Checks that the replica holds the source's database and is of the declared kind.
 fn judge(
     plan: &mut SourcePlan,
     definition: &ReplicaDefinition,
@@ -176,7 +176,7 @@ fn judge(
     ));
 }
 
-/// Whether the role may read what is captured.
+/// Checks that the role can read the captured tables.
 async fn judge_rights(
     plan: &mut SourcePlan,
     connection: &mut Connection,

@@ -1,4 +1,5 @@
-//! What a user said about a replica, with everything filled in and the password taken out.
+//! A validated dump source definition, with defaults filled in and the password split out of its
+//! URL.
 
 use std::ops::Deref;
 
@@ -11,17 +12,19 @@ use pgcapture_settings::config::{ReplicaSection, parse_kind};
 
 use crate::sources::{SourceError, connection, split_password, word};
 
-/// A checked wish: the replica as the state would keep it, and what only the adding of it needs. Its `Debug` shows no
-/// password: the url has none, the inline one is a `Secret`.
+/// A validated definition: the replica as stored in the cluster state, plus the values needed only
+/// to add it.
+///
+/// Its `Debug` output contains no password: the URL has none, and `inline` is a `Secret`.
 #[derive(Clone, Debug)]
 pub struct ReplicaDefinition {
     pub(super) replica: Replica,
-    /// The password that stood in the url.
+    /// The password that was in the URL.
     pub(super) inline: Option<postgres::Secret>,
-    /// Bytes of rows that all dumps together may read from it a second, 0 for no limit; `None` leaves what
-    /// was said before.
+    /// Rate limit in row bytes per second, shared by all dumps. 0 means no limit. `None` keeps the
+    /// current limit.
     pub rate: Option<u64>,
-    /// The node's own configuration says so, which may name any password.
+    /// The definition comes from the node's configuration file, which may reference any secret.
     pub(super) is_configured: bool,
 }
 
@@ -34,11 +37,12 @@ impl Deref for ReplicaDefinition {
 }
 
 impl ReplicaDefinition {
-    /// Checks names and values; `password` is a reference or empty.
+    /// Validates names and values. `password` is a secret reference or empty.
     ///
     /// # Errors
     ///
-    /// [`SourceError::Invalid`] says what to correct, never repeating a secret.
+    /// Returns [`SourceError::Invalid`], whose text says what to correct and never includes a
+    /// secret.
     pub fn new(name: &str, section: ReplicaSection, password: &str) -> Result<Self, SourceError> {
         check_name("replica", name).map_err(SourceError::invalid)?;
         if section.url.trim().is_empty() {
@@ -76,7 +80,7 @@ impl ReplicaDefinition {
         })
     }
 
-    /// Returns where to connect to, with the password.
+    /// Returns the connection settings, including the password.
     pub(super) fn connection(&self) -> Result<postgres::Config, SourceError> {
         Ok(connection(
             &self.url,
@@ -85,7 +89,7 @@ impl ReplicaDefinition {
         )?)
     }
 
-    /// Returns the replica as the state keeps it.
+    /// Converts the definition to the form stored in the cluster state.
     pub(super) fn into_replica(self, created_at: PgTime, system_identifier: u64) -> Replica {
         Replica {
             system_identifier,

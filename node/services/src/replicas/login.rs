@@ -1,4 +1,5 @@
-//! How rows are read from replicas: with the password that the reference leads to at that moment.
+//! Connection settings for reading rows from dump sources. Password references are resolved on each
+//! use.
 
 use std::sync::Arc;
 
@@ -16,8 +17,8 @@ use pgcapture_settings::config::Config;
 
 use crate::sources::Secrets;
 
-/// Makes the reader of rows; it connects when it is asked. A larger row than the limit is an error,
-/// as it is for the source's agent.
+/// Creates the row reader, which connects on demand. A row above the size limit is an error, as it
+/// is for the source's agent.
 #[must_use]
 pub fn reader(config: &Config, consensus: Arc<dyn Consensus>, routes: Routes) -> PostgresReader {
     let limits = ReadLimits {
@@ -60,7 +61,8 @@ impl ReplicaConfigs for Login {
         let published = Published::Matching {
             tables: patterns(&source.tables),
             exclude: patterns(&source.exclude),
-            // Ours are made so; those of the Go program are not.
+            // Publications that pgcapture creates publish via the partition root. Those of the Go
+            // version do not.
             via_root: source.owns_publication,
         };
         Applied::new(state.log_place(&source.name).applied_ids(), published, log)

@@ -1,10 +1,11 @@
-//! `pgcapture.admin.v1.Admin`: what the CLI and the console ask.
+//! The `pgcapture.admin.v1.Admin` service, used by the CLI and the console.
 //!
-//! Unwraps a request, calls the sources or the gateway, fills an answer. No answer holds a password:
-//! the state has none, and urls lose theirs before anything else happens.
+//! Each method unpacks a request, calls the sources or the gateway, and builds a response.
+//! Responses never contain a password: the cluster state stores none, and passwords are stripped
+//! from URLs first.
 //!
-//! A source's requests go to the node that owns it, lists are put together from all owners. What an owner that does
-//! not answer would have said is shown as missing, never left out.
+//! A request about a source is forwarded to the node that owns it. Lists are merged from all
+//! owners. If an owner does not respond, its entries are marked as unreachable, never omitted.
 
 pub(super) mod answer;
 mod consumers;
@@ -58,49 +59,43 @@ use crate::{
     upgrades::Upgrades,
 };
 
-/// Name of the service in health and reflection.
+/// Service name for health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Admin";
 
-/// How often the owner of a new source is asked how it does: an agent needs some tens of milliseconds.
+/// Poll interval for the status of a new source on another node. An agent starts in some tens of
+/// milliseconds.
 const LOOK_EVERY: Duration = Duration::from_millis(25);
 
-/// What the node says of itself.
+/// Static information about this node.
 #[derive(Clone, Debug)]
 pub struct NodeInfo {
-    /// Its name.
     pub name: String,
-    /// When it started, microseconds since 1970.
+    /// Start time, in microseconds since the Unix epoch.
     pub started_at: i64,
-    /// Where its files lie.
     pub data_dir: PathBuf,
-    /// Bound address of gRPC.
+    /// Bound address of the gRPC listener.
     pub listen: SocketAddr,
-    /// Bound address of HTTP.
+    /// Bound address of the HTTP listener.
     pub metrics: SocketAddr,
 }
 
-/// The service. Cheap to clone.
+/// The admin gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AdminService {
-    /// What the node says of itself.
     pub info: Arc<NodeInfo>,
-    /// Whether it takes sessions.
+    /// Whether the node accepts sessions.
     pub ready: watch::Receiver<bool>,
-    /// The agreed state, and the way to other nodes.
+    /// Provides the cluster state and forwards requests to other nodes.
     pub forward: Forward,
-    /// What this node remembers.
     pub events: Events,
-    /// Who keeps the books of subscriptions.
+    /// Subscription ownership.
     pub homes: Homes,
-    /// Its sources.
     pub sources: Arc<Sources>,
-    /// The upgrades and replicas that end with a source.
+    /// Removes a source's upgrade and logical replicas when the source is removed.
     pub upgrades: Arc<Upgrades>,
-    /// Its logs.
     pub logs: Arc<Logs>,
-    /// Its consumers.
     pub gateway: GatewayHandle,
-    /// Orders under way; awaited when the node stops.
+    /// Operations in progress. Shutdown waits for them.
     pub orders: TaskTracker,
 }
 
@@ -115,7 +110,7 @@ impl AdminService {
         )))
     }
 
-    /// Adds what this node remembers of a source that it owns.
+    /// Adds the last failover from this node's event history, if this node owns the source.
     fn remember(&self, source: &mut Source) {
         if source.owner != self.forward.node || source.last_failover.is_some() {
             return;
@@ -129,8 +124,10 @@ impl AdminService {
         });
     }
 
-    /// Returns a source that another node was just given, once that node reads it or is in trouble with
-    /// it, but waits no longer than it would for an own one. That node may not know of it yet.
+    /// Polls a source that was just assigned to another node, until that node reads it or reports a
+    /// problem.
+    ///
+    /// The timeout is the same as for a local source. The owner may not know about the source yet.
     async fn first_status(
         &self,
         name: String,
@@ -141,7 +138,7 @@ impl AdminService {
             let request = Request::new(GetSourceRequest { name: name.clone() });
             match self.get_source(request).await {
                 Ok(answer) => known = answer,
-                // It is added, whatever this look finds.
+                // The source has been added even if this poll fails.
                 Err(status) => tracing::debug!(name, %status, "no word of a new source yet"),
             }
             let status = known.get_ref().status.as_ref();
@@ -154,7 +151,7 @@ impl AdminService {
         }
     }
 
-    /// Asks the owners of all sources for their parts of a list.
+    /// Requests each source owner's part of a list.
     async fn ask_owners<T: Message, R: Message + Default>(
         &self,
         method: &str,
@@ -165,8 +162,8 @@ impl AdminService {
         self.forward.ask_all(&owners, method, message).await
     }
 
-    /// Returns which subscriptions of a stream (of all for an empty name) are at home on other nodes,
-    /// by uri, and those nodes.
+    /// Returns the remote owner of each subscription of `stream`, keyed by uri, and the list of
+    /// those owners. An empty `stream` selects all streams.
     fn homes(&self, stream: &str) -> (BTreeMap<String, String>, Vec<Target>) {
         let state = self.forward.state();
         let wanted = state
@@ -183,7 +180,7 @@ impl AdminService {
         (home_of.collect(), targets.into_iter().collect())
     }
 
-    /// Returns which node owns each stream, other nodes only.
+    /// Returns the owner of each stream that another node owns.
     fn owners_of_streams(&self) -> BTreeMap<String, String> {
         let state = self.forward.state();
         let sources = state.sources.values();
@@ -236,7 +233,7 @@ impl Admin for AdminService {
         } = request.into_inner();
         let definition = definition::read(wanted, take_slot, &ddl)?;
         let sources = Arc::clone(&self.sources);
-        // Dropped with the call: a caller who hangs up does not wait for a slot any more.
+        // The guard is dropped with the call, so a client disconnect cancels the wait for the slot.
         let gone = CancellationToken::new();
         let _gone = gone.clone().drop_guard();
         let added = async move { sources.add(definition, &gone).await };
@@ -278,7 +275,7 @@ impl Admin for AdminService {
         let answer = match self.forward.owner(&request, name) {
             None => self.source_answer(name),
             Some(owner) => match self.forward.ask(&owner, "Admin/GetSource", &request).await {
-                // What is agreed on is known here as well.
+                // Fall back to the cluster state, which this node also has.
                 Err(status) if is_away(&status) => {
                     let mut answer = self.source_answer(name)?;
                     merge::unreachable_source(answer.get_mut());
@@ -296,7 +293,8 @@ impl Admin for AdminService {
         &self,
         request: Request<PauseSourceRequest>,
     ) -> Result<Response<Source>, Status> {
-        // To pause is agreed on, and idempotent: whoever owns the source next obeys as well.
+        // Pausing is idempotent and stored in the cluster state, so any node can commit it and a
+        // later owner honours it.
         let owner = self.forward.owner(&request, &request.get_ref().name);
         let asked = self.forward.try_ask(owner, "Admin/PauseSource", &request);
         if let Some(answer) = asked.await {
@@ -361,7 +359,7 @@ impl Admin for AdminService {
         &self,
         request: Request<ChangeSourceRequest>,
     ) -> Result<Response<ChangeSourceResponse>, Status> {
-        // An owner of an older version would not hear of a place for the log, or of a reader.
+        // An owner of an older version would ignore the log backend and reader fields.
         let hears = |said: &str, since| said.is_empty() || self.forward.state().protocol() >= since;
         let ChangeSourceRequest {
             name, log, reader, ..
@@ -370,7 +368,8 @@ impl Admin for AdminService {
         let owner = owner.filter(|_| hears(log, PROTOCOL_SIXTH) && hears(reader, PROTOCOL_SEVENTH));
         let asked = self.forward.try_ask(owner, "Admin/ChangeSource", &request);
         match asked.await {
-            // It is agreed on: an owner that cannot be asked, or is of an older version, obeys as well.
+            // Commit the change from this node. An unreachable or older owner picks it up from the
+            // cluster state.
             None => {}
             Some(Err(status)) if status.code() == Code::Unimplemented => {}
             Some(answer) => return answer,
@@ -501,7 +500,8 @@ impl Admin for AdminService {
         request: Request<GetConsumerRequest>,
     ) -> Result<Response<Consumer>, Status> {
         let uri = &request.get_ref().uri;
-        // Where it stands is agreed on; how many sessions it has is not known while its home is away.
+        // If the subscription owner is unreachable, the committed position is still in the cluster
+        // state, but the session count is unknown.
         let home = self.forward.home(&request, &subscription_of(uri));
         let asked = self.forward.try_ask(home, "Admin/GetConsumer", &request);
         if let Some(answer) = asked.await {

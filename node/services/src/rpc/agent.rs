@@ -1,17 +1,17 @@
-//! `pgcapture.Agent`: existing rows for existing gateways, read from our replicas.
+//! The `pgcapture.Agent` service: serves dumps to existing gateways from this node's dump sources.
 //!
-//! An old gateway asks one agent a database; it names a table and nothing else. A node has one
-//! source in most houses: its replicas are read. With more than one source the call says which by
-//! the metadata key [`SOURCE_KEY`], or by the host that it is made to, whose name begins with the source's
-//! (`shop.agents.internal`); else it is the one that has a replica with such a table. An agent that was configured with
-//! `pulsar2pg` reads the database that it writes, unless the call names a source.
+//! Such a gateway expects one agent per database, so a request names only a table. Most deployments
+//! have one source per node, and its replicas are read. With several sources, a call selects one
+//! with the metadata key [`SOURCE_KEY`], or with a host name that starts with the source name
+//! (`shop.agents.internal`). Otherwise, the source whose replica has the table is used. An agent
+//! configured with `pulsar2pg` reads the database that it writes, unless the call names a source.
 //!
 //! | status | meaning |
 //! | --- | --- |
 //! | `NOT_FOUND` | no such table, or no such source |
 //! | `PERMISSION_DENIED` | the source's stream is not in the caller's `streams` |
-//! | `UNAVAILABLE` | the replica cannot be reached, or has no position yet |
-//! | `FAILED_PRECONDITION` | the replica is behind `min_lsn`, or the table cannot be dumped |
+//! | `UNAVAILABLE` | the replica is unreachable, or has no position yet |
+//! | `FAILED_PRECONDITION` | the replica has not reached `min_lsn`, or the table cannot be dumped |
 //! | `ABORTED` | no dumper is ready: the source has no replica |
 
 mod configure;
@@ -48,19 +48,21 @@ use super::{
     dumps::refuse,
 };
 
-/// Name of the service in health and reflection.
+/// Service name for health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.Agent";
 
-/// Metadata key by which a call names a source.
+/// Metadata key that selects a source.
 pub const SOURCE_KEY: &str = "pgcapture-source";
 
-/// Calls served at once; each is a connection to a replica. The Go agent has one. Others wait.
+/// Maximum concurrent calls; further calls wait. Each call uses one connection to a replica. The Go
+/// agent has a single connection.
 const CALLS_MAX: usize = 4;
 
-/// The largest answer of `Dump`; larger ranges are for `StreamDump`, which holds nothing.
+/// Maximum response size of `Dump`. Larger ranges need `StreamDump`, which does not buffer the
+/// range.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// The service. Cheap to clone.
+/// The `Agent` gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AgentService {
     consensus: Arc<dyn Consensus>,
@@ -70,14 +72,14 @@ pub struct AgentService {
     configurer: Option<Arc<Configurer>>,
 }
 
-/// A range that is read, and the right to read it.
+/// An open range and its concurrency permit.
 struct Reading {
     opened: OpenedRows,
     _permit: OwnedSemaphorePermit,
 }
 
 impl AgentService {
-    /// Serves rows of the replicas that the state knows.
+    /// Serves rows from the replicas in the cluster state.
     #[must_use]
     pub fn new(
         consensus: Arc<dyn Consensus>,
@@ -93,7 +95,7 @@ impl AgentService {
         }
     }
 
-    /// Lets callers say what is captured.
+    /// Enables `Agent.Configure`, which lets callers choose what is captured.
     #[must_use]
     pub(crate) fn configured_by(self, configurer: Arc<Configurer>) -> Self {
         let configurer = Some(configurer);
@@ -113,7 +115,8 @@ impl AgentService {
             let what = format!("pages {first}-{last} of {table} run backwards");
             return Err(refuse(&codes::dump::PAGES_BACKWARDS, what).into_status());
         }
-        // They wait in line, as at an agent of the Go program: a refusal costs a gateway a pause of seconds.
+        // Queue the call, as the Go agent does. A rejection would make the gateway back off for
+        // seconds.
         let permit = Arc::clone(&self.calls).acquire_owned().await;
         let permit = permit.map_err(|_| not_ready("the node stops".to_owned()))?;
         let (pages, at_least) = (PageRange { first, last }, after(request.min_lsn));
@@ -134,7 +137,7 @@ impl AgentService {
         let sources = allowed_sources(sources, &streams)?;
         let (target, heap) = self.find(&state, &sources, &table).await?;
         let order = RangeOrder {
-            // A foreign gateway's dump has no number here.
+            // An external gateway's dump has no ID on this node.
             dump: DumpId::default(),
             heap,
             extent: Extent::Pages(pages),
@@ -172,13 +175,14 @@ impl AgentService {
                 Err(error) => return Err(error.into_status()),
             }
         }
-        // Gateways skip a table that is not found, so that answer needs a look at every source.
+        // Gateways skip a table that is not found, so return `NOT_FOUND` only if every source was
+        // checked.
         let refusal = without_replica.or(missing);
         let idle = "the node has no source, and is not configured with pulsar2pg";
         found.ok_or_else(|| refusal.unwrap_or_else(|| not_ready(idle.to_owned())))
     }
 
-    /// The replica to read: a ready one of the source, the least busy first.
+    /// Chooses the replica to read from, preferring healthy replicas and then the least busy.
     async fn target(&self, state: &State, source: &Source) -> Result<ReadTarget, Status> {
         let statuses = self.dumps.replicas().await.unwrap_or_default();
         let rank = |replica: &&Replica| {
@@ -195,7 +199,8 @@ impl AgentService {
             .replicas_of(&source.name)
             .filter(|it| !it.is_logical());
         let replica = physical.min_by_key(rank).map(Cow::Borrowed);
-        // Of logical ones always the same, or page numbers would mean other rows from call to call.
+        // Always choose the same logical replica. Otherwise, page numbers would refer to different
+        // rows in different calls.
         let replica = replica.or_else(|| state.all_readable().find(|it| it.source == source.name));
         let replica = replica.ok_or_else(|| {
             let name = &source.name;
@@ -209,7 +214,7 @@ impl AgentService {
         })
     }
 
-    /// The heap that the name leads to.
+    /// Resolves a table name to its heap.
     async fn heap(&self, target: &ReadTarget, table: &TableName) -> Result<Heap, DumpError> {
         let mut found = self.reader.look(target, &[table.to_string()]).await?;
         if let Some(problem) = found.problems.pop() {
@@ -229,12 +234,13 @@ impl AgentService {
     }
 }
 
-/// A gateway names the last transaction that it has delivered, which must be in the rows; 0 for none.
+/// Converts `min_lsn` to the LSN that the snapshot must have reached. `min_lsn` is the last
+/// transaction that the gateway delivered, which the rows must include, or 0 for none.
 fn after(min_lsn: u64) -> Lsn {
     Lsn(min_lsn.saturating_add(u64::from(min_lsn > 0)))
 }
 
-/// Returns the source that a call names by its metadata or by the host that it dials.
+/// Returns the source that a call selects through its metadata or its host name.
 fn named_source<'a>(
     state: &'a State,
     metadata: &MetadataMap,
@@ -262,7 +268,8 @@ fn sources_with_rows(state: &State) -> Vec<&Source> {
     sources.filter(has_rows).collect()
 }
 
-/// Keeps the sources whose stream the caller may use. The others are not even asked whether they have a table.
+/// Keeps the sources whose stream the caller may use. The other sources are not even searched for
+/// the table.
 fn allowed_sources<'a>(
     mut sources: Vec<&'a Source>,
     streams: &Streams,
@@ -293,7 +300,7 @@ fn not_ready(what: String) -> Status {
     Status::new(Code::Aborted, format!("no dumper is ready: {what}"))
 }
 
-/// The changes of a batch, in order.
+/// Decodes the changes of a batch, in order.
 fn changes(batch: &RowBatch) -> impl Iterator<Item = Result<Change, Status>> + use<> {
     let bytes = batch.bytes.clone();
     batch.rows.clone().into_iter().map(move |(offset, length)| {
@@ -313,7 +320,8 @@ fn changes(batch: &RowBatch) -> impl Iterator<Item = Result<Change, Status>> + u
 impl Agent for AgentService {
     type StreamDumpStream = Pin<Box<dyn Stream<Item = Result<Change, Status>> + Send>>;
 
-    /// Adds a source that is captured into a topic, and reports: see `configure`.
+    /// Adds a source that is captured into a topic, and returns a status report. See the
+    /// `configure` module.
     async fn configure(
         &self,
         request: Request<AgentConfigRequest>,
@@ -331,7 +339,7 @@ impl Agent for AgentService {
         }))
     }
 
-    /// All rows of a range in one answer.
+    /// Returns all rows of a range in one response.
     async fn dump(
         &self,
         request: Request<AgentDumpRequest>,
@@ -355,7 +363,7 @@ impl Agent for AgentService {
         Ok(Response::new(AgentDumpResponse { change }))
     }
 
-    /// The rows of a range one by one, read as they are taken.
+    /// Streams the rows of a range, reading them as the client consumes them.
     async fn stream_dump(
         &self,
         request: Request<AgentDumpRequest>,

@@ -1,10 +1,13 @@
-//! Who may call what.
+//! Authentication and authorization of gRPC calls.
 //!
-//! A caller is known by the certificate of its connection and by its token (`authorization: Bearer …`). While no
-//! file names roles (`[auth] roles`), the one token of `[auth] token` opens everything, and where clients show
-//! certificates that of a node is needed for what nodes ask of each other. With such a file only what it grants is
-//! let in, and certificates of nodes. Keeps hashes of tokens only, and compares them in constant time. A call whose
-//! grant is taken away ends.
+//! A caller is identified by its client certificate and by its token (`authorization: Bearer …`).
+//!
+//! Without a roles file (`[auth] roles`), the single token in `[auth] token` grants everything. If
+//! client certificates are in use, peer calls also require a node certificate. With a roles file,
+//! only its grants and node certificates are accepted.
+//!
+//! Only hashes of tokens are kept, and they are compared in constant time. A call ends when its
+//! grant is revoked.
 
 mod certificates;
 pub(crate) mod methods;
@@ -32,7 +35,7 @@ use self::{
 };
 use crate::doors::{Caller, Way};
 
-/// Lets calls through, or refuses them. Cheap to clone; the default lets everybody in.
+/// Admits or rejects calls. Cheap to clone. The default admits every call.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Guard {
     inner: Arc<Inner>,
@@ -41,26 +44,26 @@ pub(crate) struct Guard {
 #[derive(Default)]
 struct Inner {
     tls: Tls,
-    /// The one token, while no roles are named.
+    /// Hash of the single token, used when there is no roles file.
     token: Option<Hash>,
     roles: Option<Roles>,
     seen: Seen,
-    /// Nobody shows anything; `true`: whoever comes may say what is captured.
+    /// Set for a listener without authentication. `Some(true)` also allows `Agent.Configure`.
     strangers: Option<bool>,
 }
 
-/// A hash is no secret, and nobody needs it.
+/// Omits all fields. The token hash is not a secret, but it is of no use in logs.
 impl std::fmt::Debug for Inner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Inner").finish_non_exhaustive()
     }
 }
 
-/// What a call that was let in may do.
+/// The permissions of an admitted call.
 #[derive(Clone, Debug)]
 pub(crate) struct Admitted {
     pub(crate) streams: Streams,
-    /// The caller has shown that it is a node, or nobody here must show anything.
+    /// The caller has authenticated as a node, or this node requires no authentication.
     pub(crate) is_node: bool,
     revoked: Option<CancellationToken>,
 }
@@ -76,11 +79,7 @@ impl Admitted {
 }
 
 impl Guard {
-    /// Reads the token and the roles.
-    ///
-    /// # Errors
-    ///
-    /// When one of them cannot be read.
+    /// Loads the token and the roles file.
     pub(crate) fn read(config: &Config, tls: Tls) -> anyhow::Result<Self> {
         let token = config.auth.token.as_ref().map(read_secret).transpose()?;
         let roles = config.auth.roles.as_deref().map(Roles::read).transpose()?;
@@ -95,7 +94,8 @@ impl Guard {
         })
     }
 
-    /// Lets everybody in to consume and to dump, and to nothing else; `may_configure`: to `Agent.Configure` too.
+    /// Creates a guard that lets any client consume and dump, and nothing else. `may_configure`
+    /// also allows `Agent.Configure`.
     pub(crate) fn for_strangers(may_configure: bool) -> Self {
         Self {
             inner: Arc::new(Inner {
@@ -105,11 +105,11 @@ impl Guard {
         }
     }
 
-    /// Takes up what the files say now. Blocking.
+    /// Reloads the roles file and its tokens. Blocking.
     ///
     /// # Errors
     ///
-    /// When they cannot be used; what they said before goes on to hold.
+    /// Fails if the file is unusable. The previous roles then stay in effect.
     pub(crate) fn refresh(&self) -> anyhow::Result<()> {
         let Some(roles) = &self.inner.roles else {
             return Ok(());
@@ -120,12 +120,12 @@ impl Guard {
         Ok(())
     }
 
-    /// What should be done about certificates that have been shown here, and the node's own.
+    /// Returns expiry warnings for this node's certificates and those that its peers presented.
     pub(crate) fn warnings(&self) -> Vec<String> {
         self.inner.seen.warnings(&self.inner.tls.now())
     }
 
-    /// Decides on a call.
+    /// Authenticates and authorizes a call.
     fn admit(
         &self,
         path: &str,
@@ -163,7 +163,7 @@ impl Guard {
         }
     }
 
-    /// Tells whether metrics may be shown to a caller. A token that came in the clear is nobody's.
+    /// Returns whether the caller may see metrics. A token sent in plaintext is not accepted.
     pub(crate) fn knows(&self, caller: &Caller, authorization: Option<&HeaderValue>) -> bool {
         if caller.way != Way::Tls {
             return false;
@@ -186,7 +186,7 @@ impl Guard {
         self.inner.seen.known(&caller.chain, &self.inner.tls.now())
     }
 
-    /// While no roles are named.
+    /// Authorizes a call when there is no roles file.
     fn as_ever(
         &self,
         need: Need,
@@ -214,7 +214,7 @@ impl Guard {
                 "only nodes may ask this, and the certificate is none of a node",
                 "give nodes certificates made with `pgcapture cert issue NAME --host HOST`",
             ),
-            // Else whoever has a token for it could bring a node of his own.
+            // Otherwise, anyone with the token could add their own node to the cluster.
             false => (
                 "only nodes may ask this, and here nobody can show that it is one",
                 "set [tls] client_ca on every node",
@@ -223,7 +223,7 @@ impl Guard {
         Err(status(codes::node::DENIED.code, what, next))
     }
 
-    /// By what the file grants to the certificate and to the token, and to nobody else.
+    /// Authorizes a call by the grants in the roles file for its certificate and its token.
     fn by_roles(
         &self,
         roles: &Roles,
@@ -279,7 +279,7 @@ pub(crate) fn allowed_streams<T>(request: &Request<T>) -> Streams {
     admitted.map_or(Streams::All, |it| it.streams.clone())
 }
 
-/// Refuses a request about a stream that its caller may not use.
+/// Rejects a request for a stream that the caller may not use.
 pub(crate) fn check_stream<T>(request: &Request<T>, stream: &str) -> Result<(), Status> {
     match allowed_streams(request).know(stream) {
         true => Ok(()),
@@ -287,7 +287,7 @@ pub(crate) fn check_stream<T>(request: &Request<T>, stream: &str) -> Result<(), 
     }
 }
 
-/// Refuses the uri of a consumer that is not among the allowed streams.
+/// Rejects a consumer uri that is not in the allowed streams.
 pub(crate) fn check_uri(streams: &Streams, uri: &str) -> Result<(), Status> {
     match streams.allow(uri) {
         true => Ok(()),
@@ -295,12 +295,12 @@ pub(crate) fn check_uri(streams: &Streams, uri: &str) -> Result<(), Status> {
     }
 }
 
-/// The refusal of a stream, whether there is such a one or not.
+/// The error for a forbidden stream. It does not reveal whether the stream exists.
 pub(crate) fn no_stream(uri: &str) -> Status {
     not_allowed(&format!("\"{uri}\""))
 }
 
-/// The refusal of something that belongs to a stream outside the caller's list.
+/// The error for a resource that belongs to a stream outside the caller's list.
 pub(crate) fn not_allowed(subject: &str) -> Status {
     let what = format!("the caller's streams do not include {subject}");
     refuse("role", &codes::config::NO_ROLE, what)

@@ -1,9 +1,13 @@
-//! `pgcapture.DBLogGateway` over gRPC: the transport around a session of the gateway.
+//! The `pgcapture.DBLogGateway` service: the gRPC transport for gateway sessions.
 //!
-//! A stream whose subscription is at home on another node is forwarded there (`forward`). Written by hand,
-//! without a tonic codec: a session hands over whole gRPC frames, hundreds of messages in one piece, and the
-//! body passes them on untouched. Owns nothing but the two ends of the stream. Response headers go out at once,
-//! so that a client may wait for them before it sends init; every error comes as the status at the end.
+//! If another node owns the subscription, the stream is forwarded to that node (see `forward`).
+//!
+//! The service does not use a tonic codec. A session produces complete gRPC frames, hundreds of
+//! messages per chunk, and the response body passes them through unchanged. This module holds no
+//! state beyond the two ends of the stream.
+//!
+//! Response headers are sent immediately, so a client may wait for them before it sends init. All
+//! errors are reported in the trailing status.
 
 mod call;
 
@@ -46,26 +50,30 @@ use super::{
 };
 use crate::rpc::trailers;
 
-/// What a client may send on one stream before the gateway has read it. Acknowledgements are small
-/// and read at once; 1 MiB holds some 60,000.
+/// HTTP/2 receive window per stream. Acknowledgements are small and read immediately; 1 MiB holds
+/// about 60,000.
 pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
-/// The same for all streams of a connection.
+/// HTTP/2 receive window per connection.
 pub const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Streams on one connection: a proxy may bring all consumers over a single one.
+/// Maximum streams per connection. A proxy may multiplex all consumers over one connection.
 pub const CONCURRENT_STREAMS_MAX: u32 = 10_000;
 
-/// A connection that is silent for this long is asked whether it lives; without an answer within the
-/// same time it is closed, and what its sessions held is delivered to others.
+/// A connection that is idle for this long is pinged. If the ping is not answered within the same
+/// time, the connection is closed and its sessions' in-flight messages are redelivered to other
+/// sessions.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Streams of a connection that were given up before this node had looked at them; one more ends the
-/// connection. A node that is busy for a moment finds that many calls of another one that had a deadline, and
-/// all logs and sessions between the two are on the same connection; a flood has no end.
+/// Maximum streams per connection that the client reset before this node accepted them. One more
+/// closes the connection.
+///
+/// The limit is high because a briefly busy node can find this many timed-out calls from a peer,
+/// and all change log reads and sessions between the two nodes share that connection. A reset flood
+/// is unbounded, so it still hits the limit.
 pub const RESETS_WAITING_MAX: usize = CONCURRENT_STREAMS_MAX as usize;
 
-/// Sets a tonic server up for Capture streams.
+/// Configures a tonic server for Capture streams.
 #[must_use]
 pub fn configure(server: Server) -> Server {
     server
@@ -78,11 +86,11 @@ pub fn configure(server: Server) -> Server {
         .tcp_nodelay(true)
 }
 
-/// Chunks that a connection has taken from a session and not written yet: one on its way, and the next one.
-/// The connection itself would take 400 KiB for each stream.
+/// Maximum chunks taken from a session but not yet written: one in flight and the next. Without
+/// this limit, the connection would buffer 400 KiB per stream.
 const UNWRITTEN_MAX: usize = 2;
 
-/// The service. Cheap to clone.
+/// The Capture gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct CaptureService {
     gateway: GatewayHandle,
@@ -101,7 +109,7 @@ impl CaptureService {
         }
     }
 
-    /// Serves the sessions of `gateway` whose home is here, and forwards the others.
+    /// Serves the subscriptions that this node owns from `gateway`, and forwards the others.
     #[must_use]
     pub fn with_homes(gateway: GatewayHandle, homes: Homes) -> Self {
         Self {
@@ -179,18 +187,18 @@ fn respond(stage: Stage, opening: Option<Opening>) -> http::Response<Body> {
     response
 }
 
-/// Frames of messages, then the status.
+/// Response body: message frames followed by the status.
 struct DeliveryBody {
     stage: Stage,
-    /// How to open the stream again elsewhere; `None` once it is served here.
+    /// State for reopening the stream on another node. `None` once the stream is served locally.
     opening: Option<Opening>,
-    /// For chunks that are not written yet.
+    /// Limits the number of unwritten chunks.
     places: PollSemaphore,
-    /// That of the next chunk.
+    /// The permit for the next chunk.
     place: Option<OwnedSemaphorePermit>,
 }
 
-/// A chunk that has its place until the connection lets go of it.
+/// A chunk that holds its permit until the connection drops it.
 struct Unwritten {
     bytes: Bytes,
     _place: Option<OwnedSemaphorePermit>,
@@ -202,16 +210,16 @@ impl AsRef<[u8]> for Unwritten {
     }
 }
 
-/// Who serves the stream.
+/// Where the stream is served.
 enum Stage {
-    /// It is being found out.
+    /// The subscription owner is being determined.
     Opening(BoxFuture<'static, Result<Opened, Status>>),
-    /// This node; the subscription stays at home here meanwhile.
+    /// Served by this node, which keeps ownership of the subscription while the stream is open.
     Here {
         deliveries: Deliveries,
         _held: Option<Held>,
     },
-    /// Another node.
+    /// Forwarded to another node.
     There(Box<Forwarded>),
     Ended,
 }
@@ -263,7 +271,8 @@ impl HttpBody for DeliveryBody {
                 },
                 Stage::Opening(opening) => match std::task::ready!(opening.as_mut().poll(cx)) {
                     Ok(Opened::Here(deliveries, _held)) => {
-                        // It stays here; an idle stream keeps nothing that it does not need.
+                        // A local stream is never reopened, so free this state to keep idle streams
+                        // small.
                         self.opening = None;
                         self.stage = Stage::Here { deliveries, _held };
                     }
@@ -291,7 +300,7 @@ mod tests {
 
     use super::*;
 
-    /// Kinds of frames.
+    /// HTTP/2 frame types.
     const HEADERS: u8 = 1;
     const RST_STREAM: u8 = 3;
     const SETTINGS: u8 = 4;
@@ -317,11 +326,12 @@ mod tests {
                 .await
         });
         let mut client = TcpStream::connect(address).await.unwrap();
-        // All of it is there when the node looks for the first time.
+        // Send everything at once, so that it is all buffered before the server's first read.
         let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         sent.extend(frame(SETTINGS, 0, 0, &[]));
         for call in 0..200 {
-            // POST, http and / of the static table; headers and stream end here.
+            // `POST`, `http` and `/` from the HPACK static table, with `END_HEADERS` and
+            // `END_STREAM` set.
             sent.extend(frame(HEADERS, 5, call * 2 + 1, &[0x83, 0x86, 0x84]));
             sent.extend(frame(RST_STREAM, 0, call * 2 + 1, &8_u32.to_be_bytes()));
         }

@@ -1,7 +1,8 @@
-//! `pgcapture.admin.v1.Cluster`: who belongs to the cluster, who leads, who owns what.
+//! The `pgcapture.admin.v1.Cluster` service: membership, leadership and source placement.
 //!
-//! What only the leader knows is asked of the leader; when it does not answer, this node says what it
-//! knows by itself, and that it may be old. Decides nothing: the group and the engine do.
+//! Requests that need the leader's knowledge are forwarded to the leader. If the leader does not
+//! respond to a status request, this node returns its own view and marks it as stale. Raft and the
+//! engine make all decisions.
 
 mod answer;
 
@@ -34,28 +35,25 @@ use super::{
 };
 use crate::{events::Events, sources::SourceError};
 
-/// Name of the service in health and reflection.
+/// Service name for health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Cluster";
 
-/// The service. Cheap to clone.
+/// The cluster gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ClusterService {
-    /// The group of nodes.
     pub raft: RaftConsensus,
-    /// Who lives, while this node leads.
+    /// Liveness of the nodes, maintained while this node is the leader.
     pub book: Book,
-    /// The way to others.
     pub forward: Forward,
-    /// What this node remembers.
     pub events: Events,
-    /// Orders under way; awaited when the node stops.
+    /// Operations in progress. Shutdown waits for them.
     pub orders: TaskTracker,
-    /// Who has seen the certificates of the others.
+    /// Provides expiry warnings for the certificates that peers presented.
     pub(crate) guard: Guard,
 }
 
 impl ClusterService {
-    /// Returns the leader, if that is another node and the request may go there.
+    /// Returns the leader if it is another node and the request has not been forwarded already.
     fn leader<T>(&self, request: &Request<T>) -> Option<Target> {
         if is_marked(request) {
             return None;
@@ -64,7 +62,7 @@ impl ClusterService {
         self.forward.target_in(&self.forward.state(), &leader)
     }
 
-    /// How the nodes are, by name; `None` unless this node leads.
+    /// Returns the liveness of each node by name, or `None` unless this node is the leader.
     fn lives(&self, state: &State) -> Option<BTreeMap<String, Life>> {
         self.book.read(|liveness, now| {
             let life = |node: &String| (node.clone(), liveness.life(node, now));
@@ -163,7 +161,7 @@ impl ClusterService {
     }
 }
 
-/// The hash of another node, or why there is none.
+/// Converts another node's response to its hash or an error text.
 fn told_hash((node, answer): Part<GetHashResponse>) -> NodeHash {
     let error = match answer.map(|answer| answer.nodes.into_iter().next()) {
         Ok(Some(hash)) => return hash,
@@ -177,7 +175,7 @@ fn told_hash((node, answer): Part<GetHashResponse>) -> NodeHash {
     }
 }
 
-/// Proposes an assignment and returns the epoch that it began.
+/// Proposes an assignment and returns the new epoch.
 async fn propose_assignment(consensus: &dyn Consensus, assign: Command) -> Result<u64, Status> {
     match consensus.propose(assign).await {
         Ok(Answer::Assigned(epoch)) => Ok(epoch.0),

@@ -1,8 +1,8 @@
-//! Reads `CaptureRequest`s from the body of a gRPC request.
+//! Decodes `CaptureRequest`s from a gRPC request body.
 //!
-//! Acknowledgements come as fast as rows go out, so those are read by hand, in the form that every
-//! client sends, without a protobuf value; anything else goes through prost. Owns the bytes of
-//! incomplete frames, never more than one frame above the limit.
+//! Acknowledgements arrive as fast as rows are sent, so a custom fast path parses their usual
+//! encoding without building a protobuf value. Everything else goes through prost. The decoder
+//! buffers incomplete frames, and never exceeds the limit by more than one frame.
 
 use async_trait::async_trait;
 use bytes::{Buf, BytesMut};
@@ -19,19 +19,20 @@ use pgcapture_proto::pgcapture::{CaptureAck, CaptureRequest, capture_request};
 use prost::{Message, encoding::decode_varint};
 use tonic::body::Body;
 
-/// A larger request is refused: an init with a thousand table patterns has some 64 KiB.
+/// Maximum request size. An init with a thousand table patterns takes about 64 KiB.
 pub const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// Acknowledgements that are handed on together at most.
+/// Maximum acknowledgements per batch.
 const ACKS_TOGETHER_MAX: usize = 4_096;
 
-/// A reason is kept with the range and shown; a consumer that sends a whole trace is cut short.
+/// A requeue reason is stored with the range and displayed, so a long one, such as a stack trace,
+/// is truncated.
 const REASON_CHARS_MAX: usize = 500;
 
-/// Compressed flag and length.
+/// The gRPC frame header: compressed flag and length.
 pub(super) const FRAME_HEADER_BYTES: usize = 5;
 
-/// An idle stream keeps no more room than this for what it may receive.
+/// Maximum buffer capacity that an idle stream keeps.
 const IDLE_BUFFER_BYTES: usize = 4_096;
 
 /// The requests of one Capture stream.
@@ -53,7 +54,7 @@ impl CaptureRequests {
         }
     }
 
-    /// Reads requests from what has come already, then from `body`.
+    /// Reads requests from the already received `buffer`, then from `body`.
     #[must_use]
     pub fn after(buffer: BytesMut, body: Body) -> Self {
         Self {
@@ -63,7 +64,8 @@ impl CaptureRequests {
         }
     }
 
-    /// Takes requests from the buffer: acknowledgements until something else comes.
+    /// Decodes buffered acknowledgements into `acks`, up to the first other request, which it
+    /// returns.
     fn take(&mut self, acks: &mut Vec<Ack>) -> Result<Option<Requested>, RequestError> {
         while acks.len() < ACKS_TOGETHER_MAX {
             let Some(length) = frame_length(&self.buffer)? else {
@@ -127,7 +129,7 @@ impl RequestSource for CaptureRequests {
             if self.is_ended {
                 return Ok(Requested::End);
             }
-            // What has arrived already is handed on together with what was there.
+            // Add data that has already arrived to the batch, but do not wait for more.
             let frame = if acks.is_empty() {
                 self.body.frame().await
             } else {
@@ -146,13 +148,13 @@ enum Decoded {
     Other(Requested),
 }
 
-/// Returns the first frame's message once all of it is there.
+/// Returns the message of the first frame, if it is complete.
 pub(super) fn first_frame(buffer: &[u8]) -> Result<Option<&[u8]>, RequestError> {
     let length = frame_length(buffer)?;
     Ok(length.and_then(|length| buffer.get(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + length)))
 }
 
-/// Returns the length of the first frame's message once all of it is there.
+/// Returns the message length of the first frame, if it is complete.
 fn frame_length(buffer: &[u8]) -> Result<Option<usize>, RequestError> {
     let Some(([flag, length @ ..], rest)) = buffer.split_first_chunk::<FRAME_HEADER_BYTES>() else {
         return Ok(None);
@@ -172,8 +174,8 @@ fn frame_length(buffer: &[u8]) -> Result<Option<usize>, RequestError> {
     Ok((rest.len() >= length).then_some(length))
 }
 
-/// Reads `CaptureRequest { ack: CaptureAck { checkpoint, requeue_reason, cumulative } }` as every
-/// client encodes it; `None` when it is anything else.
+/// Fast path for `CaptureRequest { ack: CaptureAck { checkpoint, requeue_reason, cumulative }
+/// }` in the encoding that every client uses. Returns `None` for anything else.
 #[inline]
 fn parse_ack(frame: &[u8]) -> Option<Ack> {
     let (ack, rest) = field(frame, 0x12)?;
@@ -193,8 +195,7 @@ fn parse_ack(frame: &[u8]) -> Option<Ack> {
     }
     let lsn = varint(&mut checkpoint, 0x08)?;
     let seq = varint(&mut checkpoint, 0x10)?;
-    // `data` is empty on everything that this gateway sends; left out or sent as empty.
-    // `data` is empty on changes, left out or sent as empty, and short on rows of dumps.
+    // For changes, `data` is omitted or empty. For dump rows, it is short.
     let data = match checkpoint {
         [] => &[],
         [0x1A, length, data @ ..] if usize::from(*length) == data.len() => data,
@@ -203,7 +204,7 @@ fn parse_ack(frame: &[u8]) -> Option<Ack> {
     if !rest.is_empty() || (lsn != 0 && !data.is_empty()) {
         return None;
     }
-    // The reason of a row that is sent back counts: see `decode`.
+    // A requeued dump row needs its reason, which only `decode` extracts.
     if lsn == 0 && kind == AckKind::Requeue {
         return None;
     }
@@ -213,8 +214,10 @@ fn parse_ack(frame: &[u8]) -> Option<Ack> {
     })
 }
 
-/// A cumulative acknowledgement of a row of a dump says by `data` how far. Without it, in a session
-/// without batches, it can stand for no more than one row: which one is not known.
+/// Interprets `data`, which gives the extent of a cumulative acknowledgement of dump rows.
+///
+/// In a session without batches, `data` may be missing. The acknowledgement then counts for a
+/// single, unidentified row.
 fn with_data(kind: AckKind, lsn: u64, data: &[u8]) -> AckKind {
     match (kind, lsn, data) {
         (AckKind::UpTo, 0, [LAST_ROW]) => AckKind::UpToRow(ALL_ROWS),
@@ -224,7 +227,7 @@ fn with_data(kind: AckKind, lsn: u64, data: &[u8]) -> AckKind {
     }
 }
 
-/// Splits off a length-delimited field of this tag.
+/// Splits off the next field if it is length-delimited and has this tag.
 #[inline]
 fn field(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     let (found, mut rest) = bytes.split_first()?;
@@ -235,7 +238,8 @@ fn field(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(length)
 }
 
-/// Reads the varint of this tag if it comes next; 0 is left out by proto3.
+/// Reads the next field if it is a varint with this tag. Otherwise returns 0, the value that proto3
+/// omits.
 #[inline]
 fn varint(bytes: &mut &[u8], tag: u8) -> Option<u64> {
     match bytes.split_first() {
@@ -270,7 +274,7 @@ fn decode(frame: &[u8]) -> Result<Decoded, RequestError> {
                 }
             }
         }
-        // Nothing that this version knows: a newer client's, to be ignored.
+        // Ignore an unknown request type from a newer client.
         None => Decoded::Other(Requested::Acks),
     })
 }
@@ -340,8 +344,8 @@ mod tests {
                 for (reason, cumulative) in answers {
                     let request = ack(lsn, seq, reason, cumulative);
                     let bytes = request.encode_to_vec();
-                    // A reason beside `cumulative` is rare enough for the slow path, and one about a
-                    // row of a dump is no mere acknowledgement.
+                    // A reason combined with `cumulative` is rare enough for the slow path. A
+                    // reason on a dump row is a rejection, not an acknowledgement.
                     let is_rare = !reason.is_empty() && (cumulative || lsn == 0);
                     match decode(&bytes) {
                         Ok(Decoded::Ack(expected)) => {
@@ -368,7 +372,8 @@ mod tests {
                 panic!("an ack");
             };
             assert!(parse_ack(&bytes).is_none_or(|fast| fast == slow));
-            // What is answered a million times a second must not take the slow path.
+            // Acknowledgements of dump rows can arrive a million times per second, so they must
+            // take the fast path.
             assert!(parse_ack(&bytes).is_some() || lsn > 0);
             slow.kind
         };

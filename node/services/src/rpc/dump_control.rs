@@ -1,9 +1,11 @@
-//! `pgcapture.DBLogController`: dumps for existing gateways and schedulers.
+//! The `pgcapture.DBLogController` service: dumps for existing gateways and schedulers.
 //!
-//! A scheduler hands in ranges of pages; a foreign gateway pulls them one by one, reads them from an
-//! agent of its own, and says for each whether it is done. Both meet our own sessions at the same
-//! controller, which hands each range to the first gateway that requests one. `pgcapture controller` also accepts uris
-//! that name no stream of the node, and relays their ranges from memory.
+//! A scheduler submits page ranges. An external gateway pulls them one at a time, reads each from
+//! its own agent, and reports whether it succeeded. These clients share the dump controller with
+//! this node's own sessions, and each range goes to the first gateway that requests one.
+//!
+//! `pgcapture controller` also accepts uris that name no stream of the node, and relays their
+//! ranges from memory.
 
 mod relay;
 
@@ -49,32 +51,31 @@ use super::{
     router::UriRouter,
 };
 
-/// Name of the service in health and reflection.
+/// Service name for health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.DBLogController";
 
-/// A uri whose stream is not there is waited for so long. Gateways of the Go program take every uri, and ask again at
-/// once and for ever when they are refused.
+/// How long a pull waits for an unknown stream to appear. Go gateways accept any uri, and retry a
+/// rejected pull immediately and forever.
 const UNKNOWN_MAX: Duration = Duration::from_secs(60);
 
-/// For the same reason no pull is refused sooner than this.
+/// Minimum delay before a pull is rejected, because Go gateways retry immediately.
 const REFUSED_AFTER: Duration = Duration::from_millis(250);
 
-/// The service. Cheap to clone.
+/// The `DBLogController` gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct DumpControlService {
-    /// The agreed state.
     pub consensus: Arc<dyn Consensus>,
-    /// Who takes schedules.
+    /// The dump controller, which accepts schedules.
     pub dumps: DumpControllerHandle,
-    /// Who hands out ranges.
+    /// Supplies the ranges for pulls.
     pub ranges: Arc<dyn RangeSource>,
-    /// Orders and pulls under way; awaited when the node stops.
+    /// Operations and pulls in progress. Shutdown waits for them.
     pub orders: TaskTracker,
     /// Ends the pulls when the node stops.
     pub stop: CancellationToken,
     /// Maps the uris of clients to subscriptions.
     pub uris: Arc<UriRouter>,
-    /// Takes the schedules of unknown uris; without it they are rejected.
+    /// Accepts schedules for unknown uris. If `None`, they are rejected.
     pub relay: Option<RelayHandle>,
 }
 
@@ -89,7 +90,7 @@ impl DumpControlService {
         relay.filter(|_| !uri.is_empty() && self.known(uri).is_err())
     }
 
-    /// The subscription of a uri whose stream exists.
+    /// Returns the subscription of `uri`, or an error if its stream does not exist.
     fn known(&self, uri: &str) -> Result<SubscriptionId, DumpError> {
         let (subscription, state) = (subscription_of(uri), self.state());
         if state.source_of_stream(&subscription.stream).is_some() {
@@ -128,14 +129,18 @@ fn scheduled(info: DumpInfoResponse) -> Result<ScheduledRange, DumpError> {
 impl DbLogController for DumpControlService {
     type PullDumpInfoStream = Pin<Box<dyn Stream<Item = Result<DumpInfoResponse, Status>> + Send>>;
 
-    /// Hands out the ranges of one uri, one at a time: the first request names the uri, each later
-    /// one ends the range that was sent before it. An empty reason means done, any other one means
-    /// again, after a pause. A stream that ends gives its range back.
+    /// Streams the ranges of one uri, one at a time.
     ///
-    /// A range to the end of the table ends at a page well behind it: existing gateways count pages in
-    /// signed numbers, and some ask for each of them. The final pass of a dump over rows that have
-    /// moved has no form here, and is left out: consumers of those gateways get such rows as changes. How many
-    /// rows a range had is not told on this stream, so that they are not counted.
+    /// The first request names the uri. Each later request completes the previous range: an empty
+    /// reason means success, and any other reason requeues the range after a delay. If the stream
+    /// ends, its range is requeued.
+    ///
+    /// An open-ended range is sent with a last page well past the end of the table, rather than the
+    /// maximum value. Existing gateways use signed page numbers, and some request every page.
+    ///
+    /// This protocol cannot express a dump's final sweep over moved rows, so the sweep is skipped.
+    /// Consumers of these gateways receive such rows as changes. The protocol does not report row
+    /// counts either, so these rows are not counted.
     async fn pull_dump_info(
         &self,
         request: Request<Streaming<DumpInfoRequest>>,
@@ -151,8 +156,7 @@ impl DbLogController for DumpControlService {
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
-    /// Starts a dump of ranges that are handed out exactly as they are given. Nothing is to be done
-    /// for none of them.
+    /// Starts a dump whose ranges are handed out exactly as given. An empty schedule is a no-op.
     async fn schedule(
         &self,
         request: Request<ScheduleRequest>,
@@ -180,8 +184,8 @@ impl DbLogController for DumpControlService {
         Ok(Response::new(ScheduleResponse {}))
     }
 
-    /// Hands out no more ranges of a uri; those that run end. Nothing is to be done for a uri
-    /// without work, known or not.
+    /// Stops handing out ranges for a uri. Ranges in progress run to completion. A no-op for a uri
+    /// that is unknown or has no work.
     async fn stop_schedule(
         &self,
         request: Request<StopScheduleRequest>,
@@ -201,8 +205,8 @@ impl DbLogController for DumpControlService {
         Ok(Response::new(StopScheduleResponse {}))
     }
 
-    /// Sets the pause after each range for the dumps of a uri that run; it ends with them. Nothing is to be done for a
-    /// uri that nobody knows.
+    /// Sets the pause after each range for the running dumps of a uri. The setting ends with those
+    /// dumps. A no-op for an unknown uri.
     async fn set_schedule_cool_down(
         &self,
         request: Request<SetScheduleCoolDownRequest>,
@@ -229,7 +233,7 @@ impl DbLogController for DumpControlService {
     }
 }
 
-/// One foreign gateway that pulls.
+/// The `PullDumpInfo` stream of one external gateway.
 struct Pull {
     service: DumpControlService,
     streams: Streams,
@@ -239,9 +243,9 @@ struct Pull {
 
 /// Why a pull ends.
 enum PullEnd {
-    /// The other side has gone.
+    /// The client disconnected.
     Gone,
-    /// It is told why.
+    /// The pull is rejected with this status.
     Told(Status),
 }
 
@@ -260,12 +264,12 @@ impl Pull {
                 () = gone => return,
                 () = tokio::time::sleep(REFUSED_AFTER) => {}
             }
-            // Whoever has gone needs no reason.
+            // Sending fails only if the client has disconnected.
             drop(answers.send(Err(status)).await);
         }
     }
 
-    /// Goes on until an end.
+    /// Serves ranges until the pull ends.
     async fn serve(&mut self) -> Result<(), PullEnd> {
         let first = self.request().await?;
         let uri = self.service.uris.resolve(&first.uri, &self.streams).await;
@@ -315,7 +319,7 @@ impl Pull {
         Ok(())
     }
 
-    /// Finds the subscription of a uri; waits for one whose stream is not there yet.
+    /// Returns the subscription of `uri`, waiting for its stream if it does not exist yet.
     async fn subscription(&mut self, uri: &str) -> Result<SubscriptionId, PullEnd> {
         let mut state = self.service.consensus.state();
         let deadline = Instant::now() + UNKNOWN_MAX;
@@ -354,7 +358,7 @@ impl Pull {
         let mut changes = ranges.changes();
         loop {
             changes.mark_unchanged();
-            // A foreign gateway is on no node.
+            // An external gateway has no node name.
             if let Some(ticket) = ranges.pull_for(id, "").await? {
                 return Ok(ticket);
             }
@@ -365,7 +369,8 @@ impl Pull {
         }
     }
 
-    /// Waits, while there is no range to end, for the end of the pull.
+    /// Waits for the pull to end while no range is outstanding. A request in this state is an
+    /// error.
     async fn unasked(&mut self) -> PullEnd {
         match self.request().await {
             Ok(_) => {
@@ -376,7 +381,7 @@ impl Pull {
         }
     }
 
-    /// Sends a range and waits for its end. The range is given back whatever happens.
+    /// Sends a range and waits for its result. The range is always either finished or requeued.
     async fn serve_range(&mut self, ticket: RangeTicket) -> Result<(), PullEnd> {
         let ranges = Arc::clone(&self.service.ranges);
         let answer = match ticket.extent {
@@ -388,7 +393,7 @@ impl Pull {
         };
         match answer {
             Ok(reason) if reason.is_empty() => {
-                // What could not be recorded is handed out again.
+                // If the completion cannot be recorded, the range is handed out again.
                 ranges.finish(ticket, Delivered::default()).await?;
                 Ok(())
             }
@@ -403,7 +408,7 @@ impl Pull {
         }
     }
 
-    /// Sends pages and returns the answer: why they are to come again, or nothing.
+    /// Sends a page range and returns the requeue reason, which is empty on success.
     async fn serve_pages(
         &mut self,
         table: &TableName,
@@ -426,9 +431,9 @@ fn stopping() -> PullEnd {
     PullEnd::Told(status(draining.code, draining.title, draining.next))
 }
 
-/// Returns pages as gateways know them.
+/// Gives an open-ended range a last page that external gateways can handle.
 fn with_end(ticket: &RangeTicket, pages: PageRange, state: &State) -> PageRange {
-    // A dump that was forgotten meanwhile needs no range.
+    // If the dump was removed in the meantime, its range no longer matters.
     table_of(ticket, state).map_or(pages, |table| cut::with_end(table, pages))
 }
 

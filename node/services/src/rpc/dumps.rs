@@ -1,6 +1,6 @@
-//! `pgcapture.admin.v1.Dumps`: existing rows on demand.
+//! The `pgcapture.admin.v1.Dumps` service: starts and manages dumps.
 //!
-//! Unwraps a request, calls the controller of dumps, fills an answer.
+//! Each method unpacks a request, calls the dump controller, and builds a response.
 
 mod answer;
 
@@ -28,17 +28,15 @@ use tonic::{Request, Response, Status};
 
 use super::{IntoStatus as _, order};
 
-/// Name of the service in health and reflection.
+/// Service name for health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Dumps";
 
-/// The service. Cheap to clone.
+/// The dumps gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct DumpsService {
-    /// The agreed state.
     pub consensus: Arc<dyn Consensus>,
-    /// Who hands out the work.
     pub dumps: DumpControllerHandle,
-    /// Orders under way; awaited when the node stops.
+    /// Operations in progress. Shutdown waits for them.
     pub orders: TaskTracker,
     /// Ends the watches when the node stops.
     pub stop: CancellationToken,
@@ -74,7 +72,7 @@ fn parse(id: &str) -> Result<DumpId, Status> {
         })
 }
 
-/// A request that cannot be used.
+/// Builds a non-retryable error for an invalid request.
 pub(super) fn refuse(explanation: &'static codes::Explanation, what: String) -> DumpError {
     DumpError {
         explanation,
@@ -83,7 +81,7 @@ pub(super) fn refuse(explanation: &'static codes::Explanation, what: String) -> 
     }
 }
 
-/// What is asked for, with defaults filled in.
+/// Validates a request and fills in defaults.
 fn request(wanted: StartDumpRequest, state: &State) -> Result<DumpRequest, DumpError> {
     let subscription = subscription_of(&wanted.uri);
     if state.source_of_stream(&subscription.stream).is_none() {
@@ -224,7 +222,7 @@ impl DumpsRpc for DumpsService {
     }
 }
 
-/// One watched dump.
+/// State of a `WatchDump` stream.
 #[derive(Debug)]
 struct Watch {
     service: DumpsService,
@@ -233,7 +231,7 @@ struct Watch {
 }
 
 impl Watch {
-    /// Returns the dump at once, then after each change.
+    /// Returns the current status on the first call. Later calls wait for a change.
     async fn next(&mut self) -> Result<Arc<DumpStatus>, DumpError> {
         let away = |what: &str| refuse(&codes::dump::CONTROLLER_AWAY, what.to_owned());
         if self.is_begun {

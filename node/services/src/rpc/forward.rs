@@ -1,9 +1,11 @@
-//! Requests on any node: what another node must answer is sent there, and its answer given back.
+//! Request forwarding, which lets any node accept a request that another node must handle.
 //!
-//! A request goes at most one step: it carries a mark, and a node answers a marked one by itself. The
-//! other node is asked with the token of the cluster, and for no longer than the caller waits. Who
-//! has to answer is read from the agreed state, which may be old: then the other node's own refusal
-//! tells. A subscription's books are with one node; when that is gone, this one takes them over.
+//! A request is forwarded at most once: it carries a marker, and a node handles a marked request
+//! locally. The forwarded call uses the cluster's token and the caller's deadline.
+//!
+//! The target comes from the cluster state, which may be stale. In that case, the target's own
+//! error is returned. A subscription is owned by one node, and this node takes it over if the owner
+//! is down.
 
 pub(super) mod at_home;
 mod deadline;
@@ -29,33 +31,32 @@ use tonic::{
 
 use super::coded;
 
-/// Marks a request that another node has sent on.
+/// Metadata key that marks a forwarded request.
 const MARK: &str = "pgcapture-forwarded";
 
-/// A request without a deadline of its own is given up after this time.
+/// Timeout of a forwarded request that has no deadline, and the cap on any longer deadline.
 const FORWARD_MAX: Duration = Duration::from_secs(30);
 
-/// A part of a list that another node has: a list must not wait for a node that is away.
+/// Timeout for another node's part of a list, so that an unreachable node does not block the list.
 const PART_MAX: Duration = Duration::from_secs(2);
 
-/// A node, and what it answered for its part of a list.
+/// A node name and that node's part of a list.
 pub(super) type Part<R> = (String, Result<R, Status>);
 
-/// The way to the node that has to answer. Cheap to clone.
+/// Forwards requests to the responsible node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Forward {
-    /// This node.
+    /// This node's name.
     pub node: String,
-    /// The way to others.
+    /// Connections to the other nodes.
     pub peers: Peers,
-    /// Who they are and what they own.
+    /// Provides membership and ownership.
     pub consensus: Arc<dyn Consensus>,
 }
 
-/// Another node that has to answer.
+/// Another node to which a request is forwarded.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {
-    /// Its name.
     pub name: String,
     address: String,
 }
@@ -65,7 +66,7 @@ impl Forward {
         Arc::clone(&self.consensus.state().borrow())
     }
 
-    /// Returns who answers for a source; `None`: this node.
+    /// Returns the owner of `source`, or `None` if this node should handle the request.
     #[must_use]
     pub fn owner<T>(&self, request: &Request<T>, source: &str) -> Option<Target> {
         if is_marked(request) {
@@ -74,7 +75,7 @@ impl Forward {
         self.owner_in(&self.state(), source)
     }
 
-    /// The same for the source of a stream.
+    /// Like `owner`, for the source of `stream`.
     #[must_use]
     pub fn owner_of_stream<T>(&self, request: &Request<T>, stream: &str) -> Option<Target> {
         if is_marked(request) {
@@ -85,8 +86,8 @@ impl Forward {
         self.owner_in(&state, &source.name)
     }
 
-    /// Returns who keeps the books of a subscription; `None`: this node, or nobody while it has no
-    /// session.
+    /// Returns the owner of a subscription. Returns `None` if this node owns it, or if it has no
+    /// owner because it has no session.
     #[must_use]
     pub fn home<T>(&self, request: &Request<T>, id: &SubscriptionId) -> Option<Target> {
         if is_marked(request) {
@@ -96,7 +97,8 @@ impl Forward {
         self.target_in(&state, state.homes.get(id)?)
     }
 
-    /// Returns who leads, and so knows who reads what; `None`: this node, or nobody now.
+    /// Returns the leader, which tracks the dump ranges in progress. Returns `None` if this node is
+    /// the leader or there is none.
     #[must_use]
     pub fn leader<T>(&self, request: &Request<T>) -> Option<Target> {
         if is_marked(request) {
@@ -110,7 +112,7 @@ impl Forward {
         self.target_in(state, state.owner(source)?)
     }
 
-    /// Returns a node by name; `None`: this one, or one that is not known.
+    /// Looks up a node by name. Returns `None` for this node and for an unknown node.
     pub(super) fn target_in(&self, state: &State, node: &str) -> Option<Target> {
         let known = state.nodes.get(node).filter(|_| node != self.node)?;
         Some(Target {
@@ -119,7 +121,7 @@ impl Forward {
         })
     }
 
-    /// All nodes but this one.
+    /// Returns all other nodes.
     pub(super) fn others(&self) -> Vec<Target> {
         let state = self.state();
         let names = state.nodes.keys();
@@ -128,7 +130,7 @@ impl Forward {
             .collect()
     }
 
-    /// The owners of some sources but this node, each once.
+    /// Returns the distinct owners of `sources`, excluding this node.
     pub(super) fn owners_in<'a>(
         &self,
         state: &State,
@@ -138,11 +140,11 @@ impl Forward {
         Vec::from_iter(BTreeSet::from_iter(owners))
     }
 
-    /// Has a node answer a request. `method` is one of `pgcapture.admin.v1`, such as `Admin/GetSource`.
+    /// Forwards a request. `method` is a method of `pgcapture.admin.v1`, such as `Admin/GetSource`.
     ///
     /// # Errors
     ///
-    /// What it answers; `PGC-N18` when it does not.
+    /// Returns the target's error, or `PGC-N18` if the target does not respond.
     pub(super) async fn ask<T: Message, R: Message + Default>(
         &self,
         target: &Target,
@@ -156,7 +158,8 @@ impl Forward {
         Ok(Response::from_parts(metadata, answer, extensions))
     }
 
-    /// The same for what this node can answer as well; `None` when it has to: there is no other one, or that is away.
+    /// Forwards a request that this node can also handle. Returns `None` if there is no target or
+    /// it is unreachable, in which case the caller handles the request.
     pub(super) async fn try_ask<T: Message, R: Message + Default>(
         &self,
         target: Option<Target>,
@@ -167,7 +170,7 @@ impl Forward {
         Some(answer).filter(|answer| !answer.as_ref().is_err_and(is_away))
     }
 
-    /// Asks nodes side by side for their parts of a list.
+    /// Requests each target's part of a list, concurrently.
     pub(super) async fn ask_all<T: Message, R: Message + Default>(
         &self,
         targets: &[Target],
@@ -194,7 +197,7 @@ impl Forward {
         self.call(target, request, call).await
     }
 
-    /// Has a node answer any call, also one whose answer is a stream.
+    /// Forwards any call, including one with a streaming response.
     pub(super) async fn call<T, R, F>(
         &self,
         target: &Target,
@@ -213,8 +216,8 @@ impl Forward {
 }
 
 impl Target {
-    /// Tells a node that did not answer from one that answered with a refusal: our own refusals
-    /// carry their code.
+    /// Maps a transport failure to `PGC-N18`. An error that the node itself returned carries a
+    /// pgcapture code and is kept.
     fn away(&self, answer: Status) -> Status {
         let is_lost = matches!(
             answer.code(),
@@ -236,32 +239,33 @@ impl Target {
             self.name, self.address
         );
         let mut told = coded(&codes::node::OWNER_AWAY, what);
-        // Whether the node is proven to be gone stands in the causes.
+        // Keep the cause, which shows whether the connection was refused and the node is therefore
+        // known to be down.
         told.set_source(Arc::new(answer));
         told
     }
 }
 
-/// Tells whether a node that had to answer did not.
+/// Returns whether `status` means that the target did not respond.
 pub(super) fn is_away(status: &Status) -> bool {
     let code = status.metadata().get(CODE_KEY);
     code.is_some_and(|code| code.as_bytes() == codes::node::OWNER_AWAY.code.as_bytes())
 }
 
-/// Makes a request for a part of a list.
+/// Builds a request for part of a list, with the short timeout.
 pub(super) fn part<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(PART_MAX);
     request
 }
 
-/// Tells whether another node has sent the request on.
+/// Returns whether another node forwarded the request.
 pub(super) fn is_marked<T>(request: &Request<T>) -> bool {
     request.metadata().get(MARK).is_some()
 }
 
-/// Makes the request that goes to the other node. Nothing of the caller's metadata goes with it but
-/// the deadline: the token is the cluster's.
+/// Builds the forwarded request. It keeps only the deadline from the caller's metadata, because it
+/// authenticates with the cluster's token.
 fn passed_on<T>(request: Request<T>, node: &str) -> Request<T> {
     let left = deadline::of(request.metadata()).unwrap_or(FORWARD_MAX);
     let mut passed = Request::new(request.into_inner());

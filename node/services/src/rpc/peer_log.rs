@@ -1,10 +1,11 @@
-//! `pgcapture.peer.v1.PeerLog`: the logs of this node, for the other nodes of the cluster.
+//! The `pgcapture.peer.v1.PeerLog` service: serves this node's change logs to the other nodes.
 //!
-//! Serves the log of a source while the agreed state says that this node runs it under the asked
-//! epoch; the first change of that ends every stream with *not the owner*. A caller that knows of an
-//! assignment before this node does is let wait. What an earlier owner still holds is served to whoever lacks it.
-//! Streams of batches keep to the reader's credit and
-//! copy nothing.
+//! A source's change log is served while the cluster state assigns the source to this node under
+//! the requested epoch. When that changes, every stream ends with a *not the owner* error. If the
+//! caller has learned of an assignment before this node, the call waits.
+//!
+//! Entries that this node still holds as a previous owner are served to any node that lacks them.
+//! Batch streams respect the reader's credit and do not copy data.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -32,38 +33,37 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Name of the service in health and reflection.
+/// Service name for health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.peer.v1.PeerLog";
 
-/// How long a caller that knows more than this node waits for it to learn the same, and for the log to
-/// be opened: an entry of the common log takes milliseconds.
+/// How long a call waits for this node to catch up with the caller's cluster state and open the
+/// change log. A Raft entry normally arrives within milliseconds.
 const KNOWLEDGE_MAX: Duration = Duration::from_secs(1);
 
-/// The service. Cheap to clone.
+/// The `PeerLog` gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct PeerLogService {
     /// Name of this node.
     pub node: String,
-    /// The cluster that it belongs to.
+    /// The cluster ID.
     pub cluster: String,
-    /// The agreed state.
+    /// The cluster state.
     pub state: watch::Receiver<Arc<State>>,
-    /// Its logs.
     pub logs: Arc<Logs>,
-    /// Who reads them elsewhere.
+    /// Tracks the readers on other nodes.
     pub readers: RemoteReaders,
     /// Ends the streams when the node stops.
     pub stop: CancellationToken,
 }
 
-/// A log that this node has, and the right to serve it.
+/// A local change log, with the watch on this node's ownership of it.
 struct Served {
     log: Arc<dyn ChangeLog>,
     name: LogName,
     watched: Watched,
 }
 
-/// Tells when the right to serve a log ends.
+/// Detects when this node may no longer serve a change log.
 struct Watched {
     node: String,
     state: watch::Receiver<Arc<State>>,
@@ -72,7 +72,8 @@ struct Watched {
 }
 
 impl PeerLogService {
-    /// Finds the log that is asked for; waits a moment for what the caller knows already.
+    /// Finds the requested change log. Waits briefly if the caller's cluster state is newer than
+    /// this node's.
     async fn find(&self, name: Option<LogName>) -> Result<Served, LogRefusal> {
         let name = name.ok_or_else(|| malformed("no log is named"))?;
         if name.cluster != self.cluster {
@@ -134,12 +135,12 @@ impl PeerLogService {
 }
 
 impl Watched {
-    /// Returns the refusal when this node does not run the source under that epoch.
+    /// Returns a rejection if this node does not own the source under the requested epoch.
     fn lost(&self, name: &LogName) -> Option<LogRefusal> {
         lost(&self.state.borrow(), &self.node, name)
     }
 
-    /// Waits until it does not.
+    /// Waits until this node loses ownership or stops.
     async fn until_lost(&mut self, name: &LogName) -> LogRefusal {
         let node = &self.node;
         let changed = self
@@ -179,7 +180,7 @@ fn closed(reason: &str) -> LogRefusal {
     })
 }
 
-/// News of one log.
+/// State of a `WatchLog` stream.
 struct Watching {
     served: Served,
     tail: watch::Receiver<Tail>,
@@ -188,7 +189,7 @@ struct Watching {
 }
 
 impl Watching {
-    /// Waits for something new, at the first call for nothing.
+    /// Returns the current state on the first call. Later calls wait for a change.
     async fn next(mut self) -> Option<(LogNews, Option<Self>)> {
         let Served { name, watched, .. } = &mut self.served;
         if self.is_told {
@@ -204,7 +205,7 @@ impl Watching {
             }
         }
         self.is_told = true;
-        // What comes after these two is news again.
+        // Mark both values as seen, so that any later change produces a new update.
         let tail = *self.tail.borrow_and_update();
         let health = self.health.borrow_and_update().clone();
         let mut extent = self.served.log.extent();
@@ -222,22 +223,22 @@ fn news(name: LogName, kind: log_news::Kind) -> LogNews {
     }
 }
 
-/// One reader and what its caller allows.
+/// State of a `ReadLog` stream: the reader and the caller's credit.
 struct Reading {
     served: Served,
     reader: Box<dyn LogReader>,
     requests: Streaming<ReadLogRequest>,
     allowance: Allowance,
     place: ReaderPlace,
-    /// To be answered once everything durable is sent.
+    /// A pending probe, answered once all durable entries have been sent.
     probe: Option<u64>,
 }
 
-/// What a step of reading comes to.
+/// The result of one read step.
 enum Sent {
     Answer(read_log_answer::Kind),
     Refusal(LogRefusal),
-    /// The caller went away.
+    /// The caller disconnected.
     End,
 }
 
@@ -325,7 +326,7 @@ impl PeerLogService {
         let start = start.ok_or_else(|| malformed("no position is named"))?;
         let start = wire::to_start(start);
         let served = self.find(open.log).await?;
-        // Entered first: what it will read must not be let go meanwhile.
+        // Register the reader first, so that the entries it needs are not removed in the meantime.
         let place = self
             .readers
             .enter(&served.name.source, has_all_to(&served, start));
@@ -342,7 +343,7 @@ impl PeerLogService {
     }
 }
 
-/// Returns the entry up to which a reader that starts there wants nothing.
+/// Returns the checkpoint up to which a reader that starts at `start` needs no entries.
 fn has_all_to(served: &Served, start: Start) -> Checkpoint {
     let before = |at: Checkpoint| Checkpoint::new(Lsn(at.lsn.0.saturating_sub(1)), 0);
     match start {

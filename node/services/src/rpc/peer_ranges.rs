@@ -1,10 +1,14 @@
-//! `pgcapture.peer.v1.PeerRanges`: the controller of dumps of the leader, for the sessions of all nodes, and
-//! what this node reads for them, whoever leads.
+//! The `pgcapture.peer.v1.PeerRanges` service: dump ranges across nodes.
 //!
-//! A node joins the leader and keeps the stream of that open; whatever it pulled and has not ended when
-//! the stream ends is given up, as if its consumers had disconnected. Rows keep to the caller's credit
-//! and are not copied. A range is read for whoever has a ticket of this cluster: that the ticket still
-//! counts is asked when the range is finished, by the leader.
+//! On the leader, it exposes the dump controller to the sessions of all nodes. On every node, it
+//! reads ranges for sessions on other nodes.
+//!
+//! A node joins the leader and keeps the `Join` stream open. When that stream ends, the node's
+//! unfinished ranges are requeued as if its consumers had disconnected.
+//!
+//! Row streams respect the caller's credit and do not copy data. A range is read for any caller
+//! with a ticket of this cluster. The leader checks that the ticket is still valid when the range
+//! is finished.
 
 mod controller;
 mod members;
@@ -29,7 +33,7 @@ use self::{
     reading::{Reading, Said},
 };
 
-/// Name of the service in health and reflection.
+/// Service name for health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.peer.v1.PeerRanges";
 
 /// The service behind [`RangesServer`]. Cheap to clone.
@@ -40,7 +44,6 @@ pub struct PeerRangesService {
 }
 
 impl PeerRangesService {
-    /// Makes the service.
     #[must_use]
     pub fn new(controller: Controller) -> Self {
         let controller = Arc::new(controller);
@@ -92,7 +95,8 @@ impl PeerRanges for PeerRangesService {
         }))
     }
 
-    /// The same as [`RangesServer`] does by hand, in the form of the version before; a test compares them.
+    /// Generated-code equivalent of the custom implementation in [`RangesServer`], using the
+    /// previous version's encoding. A test compares the two.
     async fn open(
         &self,
         request: Request<Streaming<OpenRangeRequest>>,
@@ -124,7 +128,7 @@ impl PeerRanges for PeerRangesService {
 
     async fn finish(&self, request: Request<FinishRange>) -> Result<Response<RangeEnded>, Status> {
         let (members, request) = (Arc::clone(&self.members), request.into_inner());
-        // It comes to its end though the caller hangs up: the row is acknowledged.
+        // Run to completion even if the caller disconnects, because the row has been acknowledged.
         let finished = self
             .controller
             .orders

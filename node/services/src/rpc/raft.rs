@@ -1,7 +1,8 @@
-//! `pgcapture.peer.v1.Raft`: what nodes of one cluster ask each other.
+//! The `pgcapture.peer.v1.Raft` service: Raft and membership calls between nodes.
 //!
-//! Unwraps a message, hands it to the member behind the door, and maps the error. It answers before
-//! the member is there: then it tells the cluster of this node's store, or that this node waits.
+//! Each method unpacks a message, passes it to the local Raft member, and maps the error. The
+//! service also responds before that member exists. It then reports the cluster that this node's
+//! store belongs to, or that the node is waiting.
 
 use std::pin::Pin;
 
@@ -25,13 +26,13 @@ use tonic::{Request, Response, Status, Streaming};
 use super::auth::Admitted;
 pub(crate) use pgcapture_agreed::raft::MESSAGE_BYTES_MAX;
 
-/// The name of the service, for health.
+/// Service name for health checks.
 pub const SERVICE_NAME: &str = "pgcapture.peer.v1.Raft";
 
-/// The service.
+/// The Raft gRPC service.
 #[derive(Clone, Debug)]
 pub struct RaftService {
-    /// What is behind this node's address.
+    /// Provides this node's identity and, once it has started, its Raft member.
     pub door: Door,
 }
 
@@ -59,7 +60,7 @@ impl RaftService {
     }
 }
 
-/// The version in which a message was sent.
+/// Returns the protocol version of a message.
 fn protocol_of(envelope: Option<&Envelope>) -> u32 {
     envelope.map_or(PROTOCOL_FIRST, |envelope| envelope.protocol)
 }
@@ -164,7 +165,7 @@ impl Raft for RaftService {
             peers,
             ..IdentifyResponse::default()
         };
-        // A node that starts is a member before it can act as one.
+        // A starting node already belongs to a cluster before its Raft member runs.
         if let Some(cluster) = self.door.cluster() {
             answer.cluster = cluster.0.to_be_bytes().to_vec().into();
         }
@@ -180,7 +181,7 @@ impl Raft for RaftService {
         let admitted = request.extensions().get::<Admitted>();
         let is_node = admitted.is_none_or(|admitted| admitted.is_node);
         let request = request.into_inner();
-        // A token that clients have as well does not make a node.
+        // The token alone does not prove that the caller is a node, because clients have it too.
         if !is_node && !self.door.told().peers.contains(&request.address) {
             let what = format!(
                 "{} is no node of [node] peers here, and nothing but a token speaks for it",

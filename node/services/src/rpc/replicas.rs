@@ -1,7 +1,10 @@
-//! `pgcapture.admin.v1.Replicas`: where existing rows are read from, and where changes are written to.
+//! The `pgcapture.admin.v1.Replicas` service: dump sources and logical replicas.
 //!
-//! Unwraps a request, calls the node's replicas, fills an answer. No answer holds a password. What a replica that
-//! follows does is known by the node that runs its source, and its password is kept there: that node is asked.
+//! Each method unpacks a request, calls the node's replica managers, and builds a response.
+//! Responses never contain a password.
+//!
+//! Only the node that owns a logical replica's source has the replica's status and password, so
+//! those requests are forwarded to that node.
 
 mod verify;
 
@@ -39,44 +42,43 @@ use crate::{
     sources::SourceError,
 };
 
-/// Name of the service in health and reflection.
+/// Service name for health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Replicas";
 
-/// What the nodes agree on reaches each within milliseconds; one that lags behind is not waited for.
+/// Time to wait for a committed change to reach this node. That normally takes milliseconds, so a
+/// lagging node gives up instead of waiting longer.
 const HEARD_MAX: Duration = Duration::from_secs(2);
 
-/// Room for the report of a comparison of several hundred thousand tables.
+/// Large enough for the verification report of several hundred thousand tables.
 const REPORT_BYTES_MAX: usize = 64 << 20;
 
-/// The word for a replica that follows, among those for the others.
+/// The API's replica kind for a logical replica that pgcapture writes.
 const FOLLOWER: &str = "follower";
 
-/// The service. Cheap to clone.
+/// The replicas gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ReplicasService {
-    /// The node's replicas.
+    /// The dump sources.
     pub replicas: Arc<Replicas>,
-    /// Those that follow.
+    /// The logical replicas.
     pub followers: Arc<Followers>,
-    /// Who knows how they are.
+    /// Provides the health of the dump sources.
     pub dumps: DumpControllerHandle,
-    /// The way to others.
     pub forward: Forward,
-    /// Orders under way; awaited when the node stops.
+    /// Operations in progress. Shutdown waits for them.
     pub orders: TaskTracker,
-    /// Ends comparisons: the node stops.
+    /// Cancels verifications when the node stops.
     pub stop: CancellationToken,
 }
 
-/// Returns the name of a replica.
 fn name_of(replica: &Replica) -> &str {
     let definition = replica.definition.as_ref();
     definition.map_or("", |definition| &definition.name)
 }
 
 impl ReplicasService {
-    /// How every replica is, by name; nothing while the controller is away: the definitions are
-    /// there all the same.
+    /// Returns the status of each dump source by name. Empty while the controller is unavailable,
+    /// so that the definitions can still be listed.
     async fn statuses(&self) -> BTreeMap<String, ReplicaStatus> {
         let statuses = self.dumps.replicas().await.unwrap_or_default().into_iter();
         statuses
@@ -145,7 +147,8 @@ impl ReplicasService {
         }))
     }
 
-    /// Waits until this node knows a replica that another one has added: its client asks for it next.
+    /// Waits until a replica that another node added appears in the local cluster state, because
+    /// the client requests it next.
     async fn hear_of(&self, name: &str) {
         let mut state = self.forward.consensus.state();
         let heard = state.wait_for(|state| state.follower(name).is_ok());
@@ -157,13 +160,14 @@ impl ReplicasService {
         }
     }
 
-    /// Returns who serves a replica that follows; `None`: this node, or it does not follow.
+    /// Returns the node that runs a logical replica. Returns `None` if that is this node, or if
+    /// `name` is not a logical replica.
     fn server<T>(&self, request: &Request<T>, name: &str) -> Option<Target> {
         let source = self.forward.state().follower(name).ok()?.source.clone();
         self.forward.owner(request, &source)
     }
 
-    /// Puts what their nodes say in the place of what this one knows of replicas that follow.
+    /// Replaces this node's view of each logical replica with that of the node that runs it.
     async fn ask_servers(&self, wanted: ListReplicasRequest, replicas: &mut [Replica]) {
         let state = self.forward.state();
         let sources = state.added_sixth.followers.values().map(|it| &it.source);
@@ -172,7 +176,7 @@ impl ReplicasService {
         for (node, told) in self.forward.ask_all(&owners, method, wanted).await {
             let told = match told {
                 Ok(ListReplicasResponse { replicas }) => replicas,
-                // What is agreed on is shown all the same.
+                // Keep the definitions from the cluster state.
                 Err(status) => {
                     tracing::debug!(node, %status, "no word of its replicas");
                     continue;
@@ -190,7 +194,8 @@ impl ReplicasService {
         }
     }
 
-    /// That a standby does not follow says more than that it is unknown.
+    /// Fails unless `name` is a logical replica. A dump source gets a more specific error than an
+    /// unknown name.
     fn check_follows(&self, name: &str) -> Result<(), Status> {
         if self.followers.find(name).is_some() {
             return Ok(());
@@ -470,7 +475,7 @@ impl ReplicasRpc for ReplicasService {
     }
 }
 
-/// What keeps ranges from being read there.
+/// Returns the reason why ranges cannot be read from a replica, if any.
 fn trouble(health: &ReplicaHealth) -> Option<Trouble> {
     let (code, text) = match health {
         ReplicaHealth::Unknown | ReplicaHealth::Ready { .. } => return None,

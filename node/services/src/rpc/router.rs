@@ -1,7 +1,9 @@
-//! Maps the uri of a client to `stream[/consumer]`: first by the aliases of the configuration, then by the resolver.
+//! Maps a client's uri to `stream[/consumer]`, first through the configured aliases and then
+//! through the resolver.
 //!
-//! A stream that the configuration or the resolver declares is never reported as unknown. A call waits briefly for its
-//! source to be added and then fails with `UNAVAILABLE`, because consumers give up at `NOT_FOUND`.
+//! A stream that the configuration or the resolver declares is never reported as unknown. A call
+//! waits briefly for its source to be added and then fails with `UNAVAILABLE`, because consumers
+//! give up on `NOT_FOUND`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,17 +40,17 @@ use crate::{
 /// How long a call waits for the source of its stream.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Streams that are being set up for the resolver at the same time.
+/// Maximum number of concurrent stream setups for the resolver.
 const SETUPS_MAX: usize = 32;
 
-/// A failed setup is repeated by the first call after this pause.
+/// After this delay, the next call retries a failed setup.
 const SETUP_PAUSE: Duration = Duration::from_secs(2);
 
-/// Resolves uris. The default knows no alias and no resolver.
+/// Resolves uris. The default has no aliases and no resolver.
 #[derive(Debug, Default)]
 pub struct UriRouter {
     aliases: Uris,
-    /// Streams of the configuration whose sources have not been added yet.
+    /// Configured streams whose sources have not been added yet.
     pending: Mutex<BTreeSet<String>>,
     resolver: Option<Arc<dyn SourceResolver>>,
     node: Option<Arc<Registry>>,
@@ -62,7 +64,7 @@ pub(crate) struct Registry {
     pub(crate) replicas: Arc<Replicas>,
     /// Owns the setups, which outlive the calls that start them.
     orders: TaskTracker,
-    /// The setups by stream; a token is cancelled when its attempt has ended.
+    /// Setups by stream. Each token is cancelled when its attempt ends.
     setups: Mutex<BTreeMap<String, CancellationToken>>,
 }
 
@@ -82,7 +84,8 @@ impl UriRouter {
         }
     }
 
-    /// Records that a source of the configuration exists, so that its stream is unknown again after `source rm`.
+    /// Records that a configured source has been added, so that its stream is reported as unknown
+    /// after a later `source rm`.
     pub(crate) fn source_added(&self, name: &str, section: &SourceSection) {
         lock(&self.pending).remove(stream_of(name, section));
     }
@@ -154,7 +157,8 @@ impl Registry {
         source.is_some_and(|source| state.all_readable().any(|it| it.source == source.name))
     }
 
-    /// Adds what a route lacks. Waits only for a missing source: a replica must not delay changes.
+    /// Adds the missing source or replica of a route. Waits only for the source, because replica
+    /// setup must not delay changes.
     async fn prepare(self: &Arc<Self>, route: Route, dumps: DumpSource) -> Result<(), Status> {
         let stream = route.subscription.stream;
         let source = route.source.filter(|_| !self.has_stream(&stream));

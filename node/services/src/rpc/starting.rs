@@ -1,8 +1,9 @@
-//! What a node answers to everything but other nodes while it starts: that it will be there, and what it
-//! waits for.
+//! Fallback service for client calls during startup. It reports that the node is starting and what
+//! it is waiting for.
 //!
-//! A service that is not served is `UNIMPLEMENTED` to gRPC, and to clients that is the last word. A node on
-//! its way to its cluster says `UNAVAILABLE`: consumers and commands go to another node, or come again.
+//! gRPC returns `UNIMPLEMENTED` for a service that is not registered, and clients treat that as
+//! permanent. A node that is still joining its cluster returns `UNAVAILABLE` instead, so consumers
+//! and commands retry or use another node.
 
 use std::{
     convert::Infallible,
@@ -18,17 +19,17 @@ use tower::{Service, ServiceExt as _};
 
 use super::auth::Guard;
 
-/// What to do meanwhile.
+/// The suggested next step in the error.
 const NEXT: &str = "ask another node, or again in a moment; the log of this one says more";
 
-/// Answers every call.
+/// Responds to every call with `UNAVAILABLE`.
 #[derive(Clone, Debug)]
 struct Starting {
     door: Door,
 }
 
-/// Has whatever `routes` does not serve answered in this way; what is waited for is told to whoever may
-/// call.
+/// Adds the fallback for all calls that `routes` does not serve. Only authorized callers see what
+/// the node is waiting for.
 pub(crate) fn or_starting(mut routes: Routes, door: Door, guard: &Guard) -> Routes {
     let router = std::mem::take(routes.axum_router_mut());
     let starting = guard.before(Starting { door });

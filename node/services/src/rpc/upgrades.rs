@@ -1,4 +1,5 @@
-//! `pgcapture.admin.v1.Upgrades` on any node: the one that runs the source answers.
+//! The `pgcapture.admin.v1.Upgrades` service. Any node accepts a call and forwards it to the
+//! source's owner.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,20 +18,18 @@ use crate::{
     upgrades::{Pair, StartOptions, SwitchoverOptions, Upgrades},
 };
 
-/// Its name, for health checks.
+/// Service name for health checks.
 pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Upgrades";
 
-/// The longest downtime when a request names none.
+/// Maximum downtime if the request does not set one.
 const DOWNTIME_MAX: Duration = Duration::from_secs(10);
 
-/// The service. Cheap to clone.
+/// The upgrades gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct UpgradesService {
-    /// The node's upgrades.
     pub upgrades: Arc<Upgrades>,
-    /// Tells of the database that follows.
+    /// Reports the status of the upgrade's logical replica.
     pub replicas: ReplicasService,
-    /// The way to others.
     pub forward: Forward,
 }
 

@@ -1,8 +1,11 @@
-//! `source add`: says what it would do, or does it.
+//! `source add`: plans and performs the setup of a new source.
 //!
-//! Step by step, so that a failure in the middle leaves what can be tried again: the state knows a source only
-//! after its slot exists. A slot is made only once every older transaction has ended, which may take hours. Whoever
-//! asked for the source hears which ones they are; when he goes away, nothing of it is left.
+//! The steps are ordered so that a failure partway through can be retried: a source enters the
+//! cluster state only after its slot exists.
+//!
+//! PostgreSQL creates a slot only after every older transaction has ended, which may take hours.
+//! The client is told which transactions block the slot. If the client disconnects, the setup is
+//! undone.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -30,17 +33,17 @@ use super::{
     setup::{self, Made},
 };
 
-/// A slot is made in some milliseconds when nothing holds it up: from then on it is looked why.
+/// Delay before looking for blocking transactions. Unblocked slot creation takes only milliseconds.
 const LOOK_AFTER: Duration = Duration::from_millis(500);
 
-/// How often it is looked again.
+/// Interval between polls for blocking transactions.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// What a new source needs.
+/// The setup plan of a new source.
 #[derive(Clone, Debug)]
 struct NewSource {
     plan: SourcePlan,
-    /// Whether the publication was made by an installation of pgcapture, now or before.
+    /// Whether a pgcapture installation creates the publication now or created it earlier.
     owns_publication: bool,
 }
 
@@ -54,11 +57,12 @@ fn held_up(open: &OpenTransaction) -> Check {
 }
 
 impl Sources {
-    /// Checks a database and says what adding it would run; changes nothing.
+    /// Checks a database and returns the SQL that adding it would run. Changes nothing.
     ///
     /// # Errors
     ///
-    /// When the database cannot be looked at; what is wrong with it is part of the plan.
+    /// Fails if the database cannot be queried. Problems with its configuration are returned as
+    /// failed checks in the plan.
     pub async fn plan(&self, definition: &Definition) -> Result<SourcePlan, SourceError> {
         if let Some(source) = self.find(&definition.name) {
             return self.plan_again(definition, &source).await;
@@ -75,14 +79,16 @@ impl Sources {
         Ok(plan)
     }
 
-    /// Sets a source up and starts capturing. Of a source that is there it changes how to get in and the limit
-    /// of kept WAL, where that is said otherwise, and adds tables that can be captured since. Gives up when
-    /// `gone` is cancelled before the slot is made.
+    /// Sets up a source and starts capturing. Aborts if `gone` is cancelled before the slot is
+    /// created.
+    ///
+    /// For an existing source, updates the login and the retained WAL limit if they differ, and
+    /// adds tables that have become capturable.
     ///
     /// # Errors
     ///
-    /// [`SourceError`]; what was made in PostgreSQL for a failed attempt is dropped again, unless the
-    /// source may have been added all the same.
+    /// On failure, the objects created in PostgreSQL are dropped again, unless the source may have
+    /// been added despite the error.
     pub async fn add(
         &self,
         mut definition: Definition,
@@ -129,11 +135,11 @@ impl Sources {
         Ok(source)
     }
 
-    /// Returns the first of several ways to a source that nothing stands against, or the first of all.
+    /// Returns the first definition that passes all checks, or the first definition if none passes.
     ///
     /// # Errors
     ///
-    /// [`SourceError::Invalid`] when there is none.
+    /// Returns [`SourceError::Invalid`] if `definitions` is empty.
     pub(crate) async fn choose(
         &self,
         definitions: Vec<Definition>,
@@ -158,9 +164,11 @@ impl Sources {
         self.consensus.state().borrow().record(name).ok()
     }
 
-    /// Adds a source whose log somebody else writes: there is no database to look at.
+    /// Adds a source whose change log another process writes. Such a source has no database to
+    /// check.
     async fn follow(&self, definition: Definition) -> Result<Source, SourceError> {
-        // What the configuration of a node says is tried again until it works.
+        // A source from the configuration file skips the checks, because it is retried until it
+        // works.
         if definition.origin == Origin::Command {
             setup::refuse_errors(&self.plan_followed(&definition).await)?;
         }
@@ -181,7 +189,8 @@ impl Sources {
         plan
     }
 
-    /// Refuses a place for a log that the nodes could not agree on, before anything is made.
+    /// Rejects a change log backend that the cluster state would not accept, before anything is
+    /// created.
     fn check_log(&self, definition: &Definition) -> Result<(), SourceError> {
         let state = self.consensus.state();
         let checked = state.borrow().check_log(&definition.name, &definition.log);
@@ -200,13 +209,13 @@ impl Sources {
         })
     }
 
-    /// Returns the transactions that hold up a source that this node is adding.
+    /// Returns the transactions that block slot creation for a source that this node is adding.
     #[must_use]
     pub fn setup_waits_for(&self, source: &str) -> Vec<OpenTransaction> {
         self.slot_waits.get(source)
     }
 
-    /// Looks and plans everything that a new source needs; changes nothing.
+    /// Runs the checks and builds the plan for a new source. Changes nothing.
     async fn plan_new(
         &self,
         definition: &Definition,
@@ -217,7 +226,8 @@ impl Sources {
             let owner = self.topic_owner(&definition.name);
             let look = self.logs.look_at_topic(topic, &owner).await;
             plan.judge_topic(topic, &look);
-            // The source waits until it may: whoever replaces another program starts this one first.
+            // Only a warning, because the source waits until it may write. A user who replaces
+            // another program starts pgcapture first.
             if look.is_ok_and(|look| look.exists)
                 && let Err(error) = self.logs.may_write(topic, &owner).await
             {
@@ -225,7 +235,8 @@ impl Sources {
                 plan.checks.push(check);
             }
             if definition.on_gap == OnGap::Continue {
-                // What lies between is declared to consumers.
+                // The changes between the end of the topic and the slot are reported to consumers
+                // as a gap.
                 plan.tolerate(&codes::pulsar::OCCUPIED);
             }
         }
@@ -240,14 +251,15 @@ impl Sources {
                 .await?
         };
         let was_marked = comment.as_deref().and_then(SlotMark::parse).is_some();
-        // A publication of somebody else keeps its own comment. The mark comes before the slot, which is
-        // the last thing to be made.
+        // Do not overwrite the comment of a publication that someone else created. Write the mark
+        // before the slot, which is created last.
         if plan.makes_publication || (was_marked && comment.as_deref() != Some(&mark)) {
             let at = plan.sql.len() - usize::from(plan.makes_slot && !plan.sql.is_empty());
             let mark = self.slot_mark(&definition.slot, false);
             let mark = mark_slot_sql(&definition.publication, &mark);
             let mark = unrecorded(&mut connection, mark).await?;
-            // An extension that the plan creates would record the mark.
+            // Write the mark before the plan creates the extension, which would otherwise record it
+            // as DDL.
             let extension = plan.sql.iter().position(|sql| sql == CREATE_EXTENSION);
             plan.sql.insert(extension.unwrap_or(at), mark);
         }
@@ -257,7 +269,7 @@ impl Sources {
         })
     }
 
-    /// A slot that is there is read on only if nobody else reads it. Returns the comment of its publication.
+    /// Checks that no other client reads an existing slot. Returns the comment of its publication.
     async fn judge_slot(
         &self,
         definition: &Definition,
@@ -302,7 +314,8 @@ impl Sources {
         Ok(past.comment)
     }
 
-    /// Runs the plan until the node stops or whoever wants it is gone, and says what it waits for.
+    /// Runs the plan and reports blocking transactions. Aborts if the node stops or the client
+    /// disconnects.
     async fn make(
         &self,
         definition: &Definition,
@@ -326,7 +339,7 @@ impl Sources {
         made
     }
 
-    /// Looks for ever what the making of a slot waits for.
+    /// Polls for the transactions that block slot creation. Never returns.
     async fn look_why(&self, source: &str, slot: &str, config: &postgres::Config) -> Infallible {
         sleep(LOOK_AFTER).await;
         loop {
@@ -343,8 +356,10 @@ impl Sources {
     }
 }
 
-/// Drops what was made for a source that was not added. Where that is not known it stays: an agent may
-/// read the slot already, and without it changes would be lost.
+/// Drops the objects created for a source whose proposal was rejected.
+///
+/// If the outcome of the proposal is unknown, they are kept: an agent may already be reading the
+/// slot, and dropping it would lose changes.
 async fn not_added(
     error: ProposeError,
     source: &Source,

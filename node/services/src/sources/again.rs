@@ -1,7 +1,8 @@
-//! `source add` of a source that is there, and a configuration that is read again.
+//! Handles `source add` for an existing source, and reapplying the configuration file.
 //!
-//! What is unambiguous is done: a new login, another address of the same server, the limits of kept WAL, and
-//! tables that can be captured since. For the rest the answer names the command that changes it.
+//! Unambiguous changes are applied: a new login, a new address of the same server, the retained WAL
+//! limits, and tables that have become capturable. For any other difference, the error names the
+//! command that makes the change.
 
 use pgcapture_actors::postgres::{
     Config, Connection, PgError, Replication,
@@ -16,11 +17,11 @@ use pgcapture_settings::check::{Check, Verdict};
 
 use super::{Definition, SourceError, SourcePlan, Sources, change::Difference, setup};
 
-/// SQLSTATE of a table that is in the publication.
+/// SQLSTATE `duplicate_object`: the table is already in the publication.
 const ALREADY_THERE: &str = "42710";
 
 impl Sources {
-    /// Says what adding a source again would change.
+    /// Returns the changes that adding an existing source again would make.
     pub(super) async fn plan_again(
         &self,
         definition: &Definition,
@@ -48,7 +49,7 @@ impl Sources {
         Ok(plan)
     }
 
-    /// Changes what [`Self::plan_again`] names.
+    /// Applies the changes that [`Self::plan_again`] describes.
     pub(super) async fn add_again(
         &self,
         definition: &Definition,
@@ -63,7 +64,8 @@ impl Sources {
         Ok(source)
     }
 
-    /// Tells whether another installation has taken the slot. What cannot be looked at is left to the agent.
+    /// Returns whether another installation has taken over the slot. Returns false if the check
+    /// fails, and leaves the decision to the agent.
     async fn is_taken(&self, source: &Source) -> bool {
         let Source {
             slot, publication, ..
@@ -78,8 +80,10 @@ impl Sources {
         SlotMark::other(comment.as_deref(), self.cluster, slot).is_some()
     }
 
-    /// Plans the tables that a captured source lacks. A publication that others keep is left alone, unless
-    /// somebody names tables; and a node that starts does not wait for its databases.
+    /// Plans adding the matching tables that are missing from the publication.
+    ///
+    /// A publication that someone else manages is changed only if the command names tables. Sources
+    /// from the configuration file are skipped, so that startup does not wait for their databases.
     async fn missing_tables(&self, source: &Source, definition: &Definition) -> SourcePlan {
         let mut plan = SourcePlan {
             patterns: source.tables.clone(),
@@ -100,7 +104,7 @@ impl Sources {
             Ok((config, Some(found))) => {
                 plan.judge_tables(&found.coverage, Some(&found.publication), config.user());
                 plan.sql = found.statements;
-                // The source is captured whatever they say.
+                // Downgrade errors to warnings, because the source is already being captured.
                 let checks = plan.checks.iter_mut();
                 let errors = checks.filter(|check| check.is_error());
                 errors.for_each(|check| check.verdict = Verdict::Warning);
@@ -114,7 +118,7 @@ impl Sources {
         plan
     }
 
-    /// Runs what [`Self::missing_tables`] plans.
+    /// Runs the plan from [`Self::missing_tables`].
     async fn add_missing_tables(
         &self,
         source: &Source,
@@ -129,7 +133,7 @@ impl Sources {
         for statement in &plan.sql {
             tracing::info!(source = source.name, sql = statement, "adding tables");
             match connection.query(statement).await {
-                // The agent that runs may have added them a moment ago.
+                // The running agent may have just added them.
                 Err(error) if error.has_sqlstate(ALREADY_THERE) => {}
                 added => drop(added?),
             }
@@ -139,8 +143,10 @@ impl Sources {
     }
 }
 
-/// Returns what differs, if that is for `source add` to change. A file is written with all its keys in mind;
-/// a command may only have been typed in short.
+/// Returns the difference if `source add` may apply it, and an error otherwise.
+///
+/// A configuration file may change more than a command may. A file is a complete definition,
+/// whereas a command may simply omit options.
 fn checked(definition: &Definition, source: &SourceRecord) -> Result<Difference, SourceError> {
     let mut difference = Difference::between(definition, source);
     difference.change.is_configured = definition.origin == Origin::Config;

@@ -1,8 +1,8 @@
-//! Changes what a source captures: its tables, or the publication that it is read with.
+//! Changes what a source captures: its tables or its publication.
 //!
-//! A slot is decoded with the publications as they were when each change was written. So another publication
-//! must be older than everything that was not read yet: servers up to 17 would fail for ever where it was
-//! not there, and later ones leave the changes out.
+//! PostgreSQL decodes each change with the publications as they were when the change was written. A
+//! new publication must therefore be older than all unread WAL. Otherwise, servers up to version 17
+//! fail permanently at changes that predate it, and later versions skip those changes.
 
 use std::time::Duration;
 
@@ -25,15 +25,15 @@ use tokio::time::{Instant, sleep};
 
 use super::{SourceError, SourcePlan, Sources};
 
-/// A source that follows has read everything within a second or two. One that is behind is asked for again
-/// later.
+/// Time to wait for the slot to catch up. A streaming source needs a second or two. For a lagging
+/// source, the user must repeat the command later.
 const READ_MAX: Duration = Duration::from_secs(20);
 
-/// How often the slot is looked at meanwhile: PostgreSQL tells nobody.
+/// Poll interval for the slot position, because PostgreSQL sends no notification.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 impl Sources {
-    /// Refuses what nodes of an older version could not read, before anything is done.
+    /// Rejects up front a change that older nodes could not decode.
     pub(super) fn check_capture(&self, before: &Source, after: &Source) -> Result<(), SourceError> {
         if let Some(command) = command(before, after, false) {
             let state = self.consensus.state();
@@ -42,7 +42,8 @@ impl Sources {
         Ok(())
     }
 
-    /// Plans the publication of a source as it shall be; returns whether it is ours.
+    /// Plans the SQL that brings the publication to the desired state. Returns whether pgcapture
+    /// owns the publication.
     pub(super) async fn plan_capture(
         &self,
         (before, after): (&Source, &Source),
@@ -71,14 +72,15 @@ impl Sources {
                 }
                 let mut changes = changes(found, &wish, &tables);
                 if !is_ours {
-                    // Others may need what we do not.
+                    // Other subscribers may need the tables that this source no longer captures.
                     changes.drop.clear();
                 }
                 if !is_ours && after.tables == before.tables {
                     changes.add.clear();
                 }
                 plan.sql.extend(changes.statements(name));
-                // The agent does this too, but until then a new table would be published by the old patterns.
+                // The agent also updates the patterns, but until it does, a new table would be
+                // published according to the old ones.
                 if is_ours
                     && ddl_capture(connection, name).await?.is_current()
                     && selection_of_slot(connection, &after.slot).await?.is_none()
@@ -99,7 +101,7 @@ impl Sources {
         Ok(is_ours)
     }
 
-    /// Has the nodes agree on what is captured.
+    /// Commits the change of tables, publication or gap policy to the cluster state.
     pub(super) async fn agree_capture(
         &self,
         before: &Source,
@@ -113,7 +115,7 @@ impl Sources {
     }
 }
 
-/// Returns what has to be agreed on; `None` when nothing of it changes.
+/// Returns the command to commit, or `None` if nothing changes.
 fn command(before: &Source, after: &Source, is_ours: bool) -> Option<Command> {
     let other =
         |before: &Vec<String>, after: &Vec<String>| (before != after).then(|| after.clone());
@@ -130,8 +132,8 @@ fn command(before: &Source, after: &Source, is_ours: bool) -> Option<Command> {
     (change != SourceChange::default()).then_some(Command::ChangeSource { name, change })
 }
 
-/// Waits until everything was read that was written, or begun, before now: the publications that are there
-/// now hold for the rest.
+/// Waits until the slot has consumed all transactions that were committed or started before now.
+/// The current publications then cover all remaining WAL.
 pub(super) async fn wait_until_read(
     connection: &mut Connection,
     slot: &str,

@@ -1,7 +1,7 @@
-//! What somebody wants changed of a source that is there: as it is said, or as a wish differs from the source that
-//! has its name.
+//! A requested change to an existing source, either given explicitly or derived by comparing a
+//! definition with the source.
 //!
-//! Pure: a definition and a source in, the change out, with the command that makes it.
+//! This module does no I/O. It computes the change and the equivalent `source set` command.
 
 use pgcapture_actors::postgres::Secret;
 use pgcapture_engine::{
@@ -18,47 +18,47 @@ use super::{
     login::{is_same_address, split_password},
 };
 
-/// What somebody wants changed of a source; what is not said stays. Its `Debug` shows no password.
+/// A requested change to a source. Unset fields keep their value. Its `Debug` output contains no
+/// password.
 #[derive(Clone, Debug, Default)]
 pub struct Change {
-    /// Which source.
+    /// Name of the source.
     pub name: String,
-    /// Where it is from now on; no password.
+    /// New connection string, without a password.
     pub url: Option<String>,
-    /// The role that logs in.
+    /// Role to log in as.
     pub user: Option<String>,
-    /// Where the password is.
     pub password: Option<SecretRef>,
-    /// The password that stood in the url.
+    /// The password that was in the URL.
     pub(crate) inline: Option<Secret>,
-    /// Patterns of captured tables.
+    /// Table patterns to capture.
     pub tables: Option<Vec<String>>,
-    /// Patterns of tables left out.
+    /// Table patterns to exclude.
     pub exclude: Option<Vec<String>>,
-    /// The publication.
     pub publication: Option<String>,
-    /// What is said about the WAL that may be kept.
+    /// Retained WAL limits.
     pub wal: WalWish,
-    /// What happens when changes are lost.
+    /// Action to take when changes are lost.
     pub on_gap: Option<OnGap>,
-    /// Who decodes it.
+    /// Whether the slot or the WAL reader decodes the changes.
     pub reader: Option<ReaderWish>,
-    /// Where the log is: the same topic at another address, or a place that it is moved to.
+    /// New change log backend: either the same topic at a new broker address, or a backend to move
+    /// the change log to.
     pub log: Option<LogPlace>,
-    /// The slot is ours from now on, whoever has read it.
+    /// Take over the slot, even if another installation has read it.
     pub takes_slot: bool,
-    /// The address may lead to another server.
+    /// The new address may point to a different server.
     pub other_server: bool,
-    /// The node's own configuration says so, which may name any password.
+    /// The change comes from the node's configuration file, which may reference any secret.
     pub(crate) is_configured: bool,
 }
 
 impl Change {
-    /// Takes what a user wrote about the login: a password in the url is moved out of it.
+    /// Sets the login from user input, and moves any password out of the URL.
     ///
     /// # Errors
     ///
-    /// [`SourceError::Invalid`], never repeating a secret.
+    /// Returns [`SourceError::Invalid`], whose text never includes a secret.
     pub fn with_login(
         mut self,
         url: &str,
@@ -77,7 +77,7 @@ impl Change {
         Ok(self)
     }
 
-    /// Returns the command that makes it, without a password.
+    /// Returns the equivalent `source set` command, without any password.
     pub(super) fn command(&self) -> String {
         let mut command = format!("pgcapture source set {}", self.name);
         let mut add = |flag: &str, value: Option<String>| {
@@ -104,17 +104,19 @@ impl Change {
     }
 }
 
-/// What stands between a wish and the source that is there.
+/// The difference between a requested definition and the existing source.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Difference {
-    /// What can be changed; the limit of kept WAL is always in it.
+    /// The differences that can be applied. Always includes the retained WAL limits.
     pub(super) change: Change,
-    /// What cannot, one reason each: a slot and a stream are what the source is.
+    /// One reason for each difference that cannot be applied. The slot and the stream are part of a
+    /// source's identity.
     pub(super) fixed: Vec<String>,
 }
 
 impl Difference {
-    /// Compares a wish with what is there. What the wish does not say stays.
+    /// Compares a definition with the existing source. Fields that the definition does not specify
+    /// are left unchanged.
     pub(super) fn between(wanted: &Definition, source: &SourceRecord) -> Self {
         let said = wanted.said;
         let mut change = Change {
@@ -154,8 +156,8 @@ impl Difference {
         Self { change, fixed }
     }
 
-    /// Tells whether nothing differs but how to get in, and the limit of kept WAL: what `source add` does
-    /// by itself.
+    /// Returns whether only the login and the retained WAL limits differ. `source add` applies
+    /// those automatically.
     pub(super) const fn is_login_only(&self) -> bool {
         let change = &self.change;
         self.fixed.is_empty()
@@ -164,7 +166,7 @@ impl Difference {
             && change.publication.is_none()
     }
 
-    /// Refuses what a source cannot become.
+    /// Fails if any difference cannot be applied.
     pub(super) fn refuse_fixed(&self) -> Result<(), SourceError> {
         if self.fixed.is_empty() {
             return Ok(());
@@ -172,7 +174,7 @@ impl Difference {
         Err(self.refusal())
     }
 
-    /// Says how a source that is there differs from the wish, and which command makes it so.
+    /// Builds an error that describes the difference and names the command that resolves it.
     pub(super) fn refusal(&self) -> SourceError {
         let name = &self.change.name;
         let (text, next) = if self.fixed.is_empty() {

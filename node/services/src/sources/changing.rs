@@ -1,8 +1,11 @@
-//! Changes a source that is there: where it is, how to get in, what is captured, what may be lost.
+//! `source set`: changes the address, login, captured tables and data loss policies of an existing
+//! source.
 //!
-//! Everything is checked against the database before anything is agreed on, and a wish that changes nothing
-//! asks nobody. A password that is only new lies in the same place as before: nothing is agreed on then, and
-//! the agent reads it at its next login.
+//! Every change is checked against the database before anything is committed. A request that
+//! changes nothing contacts neither the database nor other nodes.
+//!
+//! A new password with an unchanged reference needs no commit. The agent reads it at its next
+//! login.
 
 use std::sync::Arc;
 
@@ -30,44 +33,46 @@ use super::{
     same_server,
 };
 
-/// What a change would do, or did.
+/// The result of a change or of its dry run.
 #[derive(Clone, Debug, Default)]
 pub struct Changed {
-    /// What was looked at, and the statements.
+    /// The checks and the SQL statements.
     pub plan: SourcePlan,
-    /// What changes, one line each; none when it is so already.
+    /// One line per change. Empty if nothing changes.
     pub lines: Vec<String>,
-    /// Whether it is so now; false after a dry run and a failed check.
+    /// Whether the source is now in the requested state. False after a dry run or a failed check.
     pub is_done: bool,
 }
 
-/// Another place of a log.
+/// A new change log backend.
 #[derive(Debug)]
 struct OtherLog {
     place: LogPlace,
-    /// Whether it has to be brought there; else only the brokers of its topic have another address.
+    /// Whether the change log must be copied. If false, only the broker address of its topic
+    /// changes.
     is_copied: bool,
 }
 
-/// A source as it shall be.
+/// The desired state of a source.
 #[derive(Debug)]
 struct Wanted {
     before: Source,
     source: Source,
-    /// What holds for its WAL, when that changes.
+    /// The new retained WAL limits, if they change.
     wal: Option<WalWish>,
-    /// Where its log is, when that changes.
+    /// The new change log backend, if it changes.
     log: Option<OtherLog>,
-    /// A new password for the file that this node keeps.
+    /// A new password to store in this node's password file.
     inline: Option<Secret>,
     takes_slot: bool,
-    /// Whether we made the publication.
+    /// Whether pgcapture created the publication.
     is_publication_ours: bool,
     lines: Vec<String>,
 }
 
 impl Wanted {
-    /// Says what a change makes of a source; `kept` is the password that this node keeps for it.
+    /// Applies `change` to a copy of `source`. `kept` is the password that this node currently
+    /// stores for the source.
     fn of(source: &Source, change: &Change, kept: Option<&str>) -> Result<Self, SourceError> {
         let mut wanted = Self {
             before: source.clone(),
@@ -107,7 +112,7 @@ impl Wanted {
         Ok(wanted)
     }
 
-    /// Says what is another one than before.
+    /// Fills `lines` with a description of each change.
     fn tell(&mut self) {
         let (before, after) = (&self.before, &self.source);
         let mut lines = Vec::new();
@@ -142,17 +147,18 @@ impl Wanted {
         self.lines = lines;
     }
 
-    /// Tells whether the way to the database is another one.
+    /// Returns whether the connection string changes.
     fn is_moved(&self) -> bool {
         self.source.url != self.before.url
     }
 
-    /// Tells whether the agreed connection is another one.
+    /// Returns whether the connection string or the password reference in the cluster state
+    /// changes.
     fn has_connection(&self) -> bool {
         self.is_moved() || self.source.password != self.before.password
     }
 
-    /// Tells whether the database has to be asked.
+    /// Returns whether the change must be checked against the database.
     fn asks_database(&self) -> bool {
         self.has_connection()
             || self.inline.is_some()
@@ -160,7 +166,7 @@ impl Wanted {
             || self.captures_otherwise()
     }
 
-    /// Tells whether other tables are captured, or with another publication.
+    /// Returns whether the captured tables or the publication change.
     fn captures_otherwise(&self) -> bool {
         let (before, after) = (&self.before, &self.source);
         before.tables != after.tables
@@ -181,12 +187,12 @@ impl Wanted {
 }
 
 impl Sources {
-    /// Changes a source, or says what that would do. A failed check changes nothing.
+    /// Changes a source, or describes the change in a dry run. Nothing changes if a check fails.
     ///
     /// # Errors
     ///
-    /// When there is no such source, the wish makes no sense, or the nodes do not agree; what is wrong with
-    /// the database is part of the answer.
+    /// Fails if the source does not exist, the request is invalid, or the change cannot be
+    /// committed. Problems with the database are returned as failed checks.
     pub async fn change(&self, change: Change, dry_run: bool) -> Result<Changed, SourceError> {
         let before = self.get(&change.name)?;
         let log = self.other_log(&change).await?;
@@ -234,7 +240,8 @@ impl Sources {
         if dry_run || changed.plan.has_errors() {
             return Ok(changed);
         }
-        // First: the rest starts the agent anew, and nothing has changed if this fails.
+        // Move the change log first: the other steps restart the agent, and nothing has changed yet
+        // if the move fails.
         if let Some(log) = wanted.log.take_if(|log| log.is_copied) {
             Box::pin(self.move_log(&change.name, log.place)).await?;
         }
@@ -247,8 +254,8 @@ impl Sources {
         Ok(changed)
     }
 
-    /// Returns what holds for a source's WAL with what is said now, `None` when that changes nothing.
-    /// What is not said now stays.
+    /// Merges `wish` into the source's current WAL limits, keeping the values that it does not set.
+    /// Returns `None` if nothing changes.
     fn other_wish(&self, name: &str, wish: WalWish) -> Option<WalWish> {
         let state = Arc::clone(&self.consensus.state().borrow());
         let known = state.wal_wishes.get(name).copied().unwrap_or_default();
@@ -256,7 +263,7 @@ impl Sources {
         (wish != known).then_some(wish)
     }
 
-    /// Returns what becomes of the log, if anything.
+    /// Returns the requested change of the change log backend, if any.
     async fn other_log(&self, change: &Change) -> Result<Option<OtherLog>, SourceError> {
         let state = Arc::clone(&self.consensus.state().borrow());
         let (name, now) = (&change.name, state.log_place(&change.name));
@@ -272,7 +279,8 @@ impl Sources {
         Ok(Some(OtherLog { place, is_copied }))
     }
 
-    /// Looks whether a topic can be the log. One that it is copied to must hold nothing but what this source wrote.
+    /// Checks that a topic can hold the change log. A copy target may contain only messages that
+    /// this source wrote.
     async fn check_topic(&self, name: &str, log: &OtherLog, plan: &mut SourcePlan) {
         let Some(topic) = log.place.topic() else {
             return;
@@ -304,7 +312,7 @@ impl Sources {
         plan.checks.push(check.next(next));
     }
 
-    /// Two sources would read one slot.
+    /// Fails if the change would make two sources read the same slot.
     fn refuse_taken_slot(&self, wanted: &Wanted) -> Result<(), SourceError> {
         let Source {
             name, url, slot, ..
@@ -320,7 +328,7 @@ impl Sources {
         }
     }
 
-    /// Logs in as the source will, and sees that it finds what it needs.
+    /// Logs in with the new settings and checks the server, the slot and the publication.
     async fn check_change(
         &self,
         change: &Change,
@@ -328,7 +336,7 @@ impl Sources {
         plan: &mut SourcePlan,
     ) -> Result<(), SourceError> {
         if wanted.has_connection() && !change.is_configured {
-            // A new password is whoever's who typed it.
+            // An inline password was supplied by the caller, so it needs no authorization check.
             let password = wanted.source.password.as_ref();
             let password = password.filter(|_| wanted.inline.is_none());
             self.check_named(&wanted.source.url, password).await?;
@@ -376,7 +384,8 @@ impl Sources {
         Ok(())
     }
 
-    /// Runs the statements, and has it agreed on; then the agent tries the new way at once.
+    /// Runs the SQL and commits the change, then makes the agent retry immediately with the new
+    /// settings.
     async fn carry_out(&self, wanted: Wanted, plan: &SourcePlan) -> Result<(), SourceError> {
         if !plan.sql.is_empty() {
             let mut connection =
@@ -440,13 +449,13 @@ impl Sources {
     }
 }
 
-/// Which server the nodes have agreed on that a source is read from.
+/// Returns the system identifier that the cluster state records for the source's server.
 fn known_system(state: &State, name: &str) -> Option<u64> {
     let history = state.added_third.histories.get(name);
     history.map(|history| history.server.system_identifier)
 }
 
-/// Which publication the nodes have agreed on that a source is captured with.
+/// Returns the publication OID that the cluster state records for the source.
 fn known_publication(state: &State, name: &str) -> Option<u32> {
     state.added.publications.get(name).copied()
 }

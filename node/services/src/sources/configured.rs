@@ -1,8 +1,9 @@
-//! Sources of the configuration: added when they are new, changed when the file has changed.
+//! Applies the sources in the configuration file: adds new ones, and updates those whose section
+//! has changed.
 //!
-//! A source may be changed by a command as well. So the node remembers what its file said last, and leaves
-//! alone what the file has not changed since: a node that starts again must not bring
-//! back an address that was given up.
+//! Commands can also change a source. The node therefore stores each section as last applied, and
+//! ignores sections that have not changed since. Otherwise, a restart could restore an address that
+//! an operator had replaced.
 
 use std::{fs, io, path::PathBuf};
 
@@ -12,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Definition, SourceError, Sources, secrets::replace_file};
 
-/// What the configuration said last of each source: a file each, in JSON.
+/// The last applied section of each source, stored as one JSON file per source.
 #[derive(Debug)]
 struct Configured {
     directory: PathBuf,
@@ -23,30 +24,31 @@ impl Configured {
         Self { directory }
     }
 
-    /// Tells whether a section is another one than the last that was kept; true when none was.
+    /// Returns whether `section` differs from the stored one. True if none is stored.
     fn is_changed(&self, name: &str, section: &SourceSection) -> bool {
         let said = fs::read_to_string(self.directory.join(name));
         said.ok() != Some(text(section))
     }
 
-    /// Keeps a section that has taken effect.
+    /// Stores a section that has been applied.
     fn keep(&self, name: &str, section: &SourceSection) -> io::Result<()> {
         replace_file(&self.directory, name, &text(section))
     }
 }
 
-/// No password is in it: the configuration takes none but by reference.
+/// Serializes a section. It contains no password, because the configuration accepts only
+/// references.
 fn text(section: &SourceSection) -> String {
-    // What cannot be written counts as changed, and is applied again.
+    // A section that cannot be serialized counts as changed and is applied again.
     let text = serde_json::to_string(section).unwrap_or_default();
-    // What was kept before there were these keys is the same without them.
+    // Omit these keys when unset, so that files stored before the keys existed still compare equal.
     ["log", "on_gap", "reader"].iter().fold(text, |text, key| {
         text.replace(&format!("\"{key}\":null,"), "")
     })
 }
 
 impl Sources {
-    /// Adds what the configuration declares, or changes it as the file has changed. What fails is logged with
+    /// Adds a configured source, or updates it if its section has changed. A failure is logged with
     /// its next step and does not stop the node.
     pub async fn add_configured(&self, name: &str, section: &SourceSection) {
         if let Err(error) = self.apply_section(name, section).await {
@@ -98,7 +100,7 @@ mod tests {
         for key in ["on_gap", "\"log\""] {
             assert!(!text(&first).contains(key), "{}", text(&first));
         }
-        // No name is in the way of another.
+        // Names that share a prefix must not overwrite each other's files.
         configured.keep("shop.new", &first).unwrap();
         configured.keep("shop.eu", &first).unwrap();
         assert!(!configured.is_changed("shop.new", &first));

@@ -1,7 +1,8 @@
-//! What a command logs in with: which credentials it may use, and where its password is kept.
+//! Controls which credentials a command may use, and stores passwords.
 //!
-//! What the nodes have agreed on already goes on, at the servers for which it was agreed on; another server must
-//! prove by SCRAM that it knows the password, which never sends it. For the rest see [`Named`](super::named::Named).
+//! A credential in the cluster state may be reused for the servers that it is already used with.
+//! Any other server must prove through SCRAM that it knows the password, which SCRAM never
+//! transmits. For all other credentials, see [`Named`](super::named::Named).
 
 use std::sync::Arc;
 
@@ -13,14 +14,14 @@ use pgcapture_engine::cluster::{Origin, SecretRef, State};
 
 use super::{Definition, SourceError, Sources, connection};
 
-/// What a source, a replica or a follower logs in with.
+/// The address and password reference of a source, dump source or logical replica.
 struct Use {
     address: Address,
     password: Option<SecretRef>,
 }
 
 impl Use {
-    /// Tells whether whoever comes here by that address comes to the same places.
+    /// Returns whether this address includes every host in `hosts`.
     fn has(&self, hosts: &[Host]) -> bool {
         hosts.iter().all(|host| self.address.hosts().contains(host))
     }
@@ -45,8 +46,10 @@ fn uses(state: &State) -> Vec<Use> {
 }
 
 impl Sources {
-    /// Refuses a login of a command that names what it may not, or that brings a password to a server that does
-    /// not know it. A password in the address is whoever's who typed it: `password` is `None` then.
+    /// Rejects a login that references a secret that commands may not use, or that would send a
+    /// password to a server that does not already know it.
+    ///
+    /// For a password in the URL, which the caller supplied, `password` is `None`.
     pub(crate) async fn check_named(
         &self,
         url: &str,
@@ -85,12 +88,12 @@ impl Sources {
         Ok(())
     }
 
-    /// Refuses a file of this node that a command may not name.
+    /// Rejects a local file that commands may not reference.
     pub(crate) fn check_file(&self, path: &str) -> Result<(), SourceError> {
         self.named.check(&SecretRef::File(path.to_owned()))
     }
 
-    /// Refuses a new source of a command that names what it may not.
+    /// Checks the login of a new source, unless the source comes from the configuration file.
     pub(super) async fn check_login(&self, definition: &Definition) -> Result<(), SourceError> {
         if definition.origin == Origin::Config {
             return Ok(());
@@ -99,7 +102,7 @@ impl Sources {
         self.check_named(&definition.url, password).await
     }
 
-    /// Keeps a password in a file of this node.
+    /// Stores a password in a file on this node.
     pub(super) fn keep_secret(
         &self,
         name: &str,
@@ -109,8 +112,8 @@ impl Sources {
         kept.map_err(SourceError::of_secret)
     }
 
-    /// A password in the url would lie in a file of this node, and the node that takes over would not
-    /// find it.
+    /// Rejects an inline password in a cluster. It would be stored only on this node, so another
+    /// node could not read it after a failover.
     pub(crate) fn refuse_own_secret(&self) -> Result<(), SourceError> {
         if self.consensus.state().borrow().nodes.len() <= 1 {
             return Ok(());
@@ -121,7 +124,7 @@ impl Sources {
         ))
     }
 
-    /// Returns where a password is that some source or replica has.
+    /// Resolves the location of a password that a source or replica uses.
     fn locate(&self, password: &SecretRef) -> Option<SecretRef> {
         let state = Arc::clone(&self.consensus.state().borrow());
         let mut sources = state.sources.values();

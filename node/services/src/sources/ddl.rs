@@ -1,6 +1,6 @@
-//! Has the statements that change a source's schema come, or no longer.
+//! Enables or disables DDL capture for a source.
 //!
-//! Whether they do is read from the database alone: nothing of it is agreed on.
+//! The setting exists only in the source's database, not in the cluster state.
 
 use pgcapture_actors::{
     causes::with_causes,
@@ -18,11 +18,13 @@ use pgcapture_engine::{cluster::Source, codes};
 use super::{SourceError, Sources, setup::first_line};
 
 impl Sources {
-    /// Installs or removes what records DDL, and returns the statements; with `dry_run` only these.
+    /// Installs or removes DDL capture and returns the SQL statements. With `dry_run`, does not run
+    /// them.
     ///
     /// # Errors
     ///
-    /// When the role of the source may not do so, or others need what is to be removed.
+    /// Fails if the source's role lacks the privileges, or if others still need the objects to be
+    /// removed.
     pub async fn set_ddl_capture(
         &self,
         name: &str,

@@ -1,4 +1,4 @@
-//! What a user asked to capture, with everything filled in and the password taken out.
+//! A validated source definition, with defaults filled in and the password split out of its URL.
 
 use std::{ops::Deref, str::FromStr};
 
@@ -19,27 +19,30 @@ use super::{
     login::{connection, split_password},
 };
 
-/// Names of slots and publications end here in PostgreSQL.
+/// PostgreSQL's length limit for slot and publication names.
 const NAME_BYTES_MAX: usize = 63;
 
-/// A checked wish: the source as the state would keep it, and what only the making of it needs. Its `Debug` shows no
-/// password: the url has none, the inline one is a `Secret`.
+/// A validated definition: the source as stored in the cluster state, plus the values needed only
+/// for setup.
+///
+/// Its `Debug` output contains no password: the URL has none, and `inline` is a `Secret`.
 #[derive(Clone, Debug)]
 pub struct Definition {
     pub(super) record: SourceRecord,
-    /// The password that stood in the url.
+    /// The password that was in the URL.
     pub(super) inline: Option<postgres::Secret>,
-    /// What was said and not filled in: of a source that is there, the rest stays.
+    /// The fields that were given explicitly. For an existing source, all other fields keep their
+    /// value.
     pub(super) said: Said,
-    /// Whether a slot is taken over that another installation has read.
+    /// Whether to take over a slot that another installation has read.
     pub(super) takes_slot: bool,
-    /// The plugin of the slot, where one was named.
+    /// The slot's output plugin, if specified.
     pub(super) plugin: Option<Plugin>,
-    /// Who decodes it, where that was said.
+    /// The reader mode, if specified.
     pub(crate) reader: Option<ReaderWish>,
-    /// What is made so that DDL comes as well.
+    /// Whether to set up DDL capture.
     pub(super) ddl: DdlWish,
-    /// Whether the database is set up as the Go program's `pg2pulsar` would.
+    /// Whether to set up the database as the Go version's `pg2pulsar` does.
     pub(super) has_go_defaults: bool,
 }
 
@@ -51,7 +54,8 @@ impl Deref for Definition {
     }
 }
 
-/// Which parts of a definition were said. A configuration says everything, also by leaving it out.
+/// Which fields of a definition were given explicitly. In a configuration file, omitting the
+/// stream, slot, publication or exclusions also counts as explicit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Said {
     pub(super) stream: bool,
@@ -79,11 +83,12 @@ impl Said {
 }
 
 impl Definition {
-    /// Fills in defaults and checks names; `password` is a reference or empty.
+    /// Fills in defaults and validates names. `password` is a secret reference or empty.
     ///
     /// # Errors
     ///
-    /// [`SourceError::Invalid`] says what to correct, never repeating a secret.
+    /// Returns [`SourceError::Invalid`], whose text says what to correct and never includes a
+    /// secret.
     pub fn new(
         name: &str,
         section: SourceSection,
@@ -166,41 +171,40 @@ impl Definition {
         Ok(())
     }
 
-    /// Says whether a slot is taken over that another installation has read.
+    /// Sets whether to take over a slot that another installation has read.
     #[must_use]
     pub fn taking_slot(self, takes_slot: bool) -> Self {
         Self { takes_slot, ..self }
     }
 
-    /// Names the plugin of the slot; an empty text names none.
+    /// Sets the slot's output plugin. An empty name leaves it unspecified.
     ///
     /// # Errors
     ///
-    /// [`SourceError::Invalid`] for one that is not read.
+    /// Returns [`SourceError::Invalid`] for an unsupported plugin.
     pub fn with_plugin(self, name: &str) -> Result<Self, SourceError> {
         let plugin = word(name)?;
         Ok(Self { plugin, ..self })
     }
 
-    /// Returns the name of the plugin, empty when none was named.
+    /// Returns the plugin name, or an empty string if it is unspecified.
     #[must_use]
     pub fn plugin(&self) -> &'static str {
         self.plugin.map_or("", Plugin::as_str)
     }
 
-    /// Says what is made so that DDL comes as well.
     #[must_use]
     pub fn with_ddl(self, ddl: DdlWish) -> Self {
         Self { ddl, ..self }
     }
 
-    /// Returns what is made so that DDL comes as well.
     #[must_use]
     pub const fn ddl(&self) -> DdlWish {
         self.ddl
     }
 
-    /// Captures what the Go program captures: all schemas unless tables are named, tables without a key, and DDL.
+    /// Uses the Go version's defaults: all schemas unless tables are named, tables without a key,
+    /// and DDL.
     #[must_use]
     pub fn with_go_defaults(self) -> Self {
         Self {
@@ -210,13 +214,14 @@ impl Definition {
         }
     }
 
-    /// Returns where to connect to, with the password: to the server where slots are made.
+    /// Returns the connection settings, including the password. They target the primary, where
+    /// slots are created.
     pub(super) fn connection(&self) -> Result<postgres::Config, SourceError> {
         let (inline, password) = (self.inline.as_ref(), self.password.as_ref());
         Ok(connection(&self.url, inline, password)?.on_primary())
     }
 
-    /// Returns the source as the state keeps it.
+    /// Converts the definition to the form stored in the cluster state.
     pub(super) fn into_record(
         mut self,
         created_at: PgTime,
@@ -228,20 +233,20 @@ impl Definition {
     }
 }
 
-/// What is wanted of a source's DDL.
+/// Whether to set up DDL capture for a source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DdlWish {
-    /// Nothing is made for it. What records it already is published all the same.
+    /// Install nothing. DDL that the database already records is still published.
     #[default]
     Off,
-    /// It is captured where that is possible.
+    /// Capture DDL if possible.
     Auto,
-    /// Without it there is no source.
+    /// Capture DDL, and do not add the source if that is impossible.
     Require,
 }
 
 impl DdlWish {
-    /// Returns the word for it.
+    /// Returns the value used in the API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -255,7 +260,8 @@ impl DdlWish {
 impl FromStr for DdlWish {
     type Err = SourceError;
 
-    /// Nothing said is what older clients say, who show their users no such statements.
+    /// An empty string means `Off`. Older clients send it, and they would not show the setup
+    /// statements to their users.
     fn from_str(text: &str) -> Result<Self, SourceError> {
         match text {
             "" | "off" => Ok(Self::Off),

@@ -1,4 +1,4 @@
-//! Why an operation on a source fails, or the source is in trouble, and what to do about it.
+//! Errors and diagnostics of sources, with their error codes and next steps.
 
 use std::{fmt::Display, str::FromStr};
 
@@ -17,81 +17,72 @@ use pgcapture_engine::{
 /// Why an operation on a source failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum SourceError {
-    /// The agreed state refuses.
+    /// The cluster state rejected the command.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The wish makes no sense.
+    /// The request is invalid.
     #[error("{text}")]
     Invalid {
-        /// What to correct.
+        /// Describes what to correct.
         text: String,
     },
-    /// PostgreSQL, or the way to it.
+    /// PostgreSQL returned an error or is unreachable.
     #[error("{text}")]
     Postgres {
-        /// What it means.
         explanation: &'static Explanation,
-        /// What happened.
         text: String,
     },
-    /// The checks found something that must be mended first.
+    /// Checks failed, and the problems must be fixed first.
     #[error("{text}")]
     Checks {
-        /// The first of them.
+        /// The error code of the first failed check.
         explanation: &'static Explanation,
-        /// All of them.
+        /// Describes all failed checks.
         text: String,
-        /// What to do about the first.
+        /// The next step for the first failed check.
         next: String,
     },
     /// There is no gap to accept.
     #[error("source \"{name}\" has not halted at a gap: it is {state}")]
     NoGap {
-        /// The source.
         name: String,
-        /// What it does.
+        /// The source's current state.
         state: &'static str,
     },
-    /// The nodes did not agree.
+    /// The command was not committed.
     #[error("{text}")]
     NotAgreed {
-        /// What it means.
         explanation: &'static Explanation,
-        /// What happened.
         text: String,
     },
-    /// Whether the nodes agreed is not known.
+    /// It is unknown whether the command was committed.
     #[error("{text}")]
     Unsettled {
-        /// What it means.
         explanation: &'static Explanation,
-        /// What happened, and what was left.
+        /// Describes the failure and the objects left behind.
         text: String,
-        /// How to find out and go on.
+        /// How to determine the outcome and proceed.
         next: String,
     },
-    /// The node's own disk.
+    /// An error of the node's local storage.
     #[error("{text}")]
     Store {
-        /// What happened.
         text: String,
     },
 }
 
 impl SourceError {
-    /// The wish makes no sense.
     pub(crate) fn invalid(what: impl Display) -> Self {
         let text = what.to_string();
         Self::Invalid { text }
     }
 
-    /// The file of a password cannot be written or removed.
+    /// Wraps a failure to write or remove a password file.
     pub(crate) fn of_secret(error: std::io::Error) -> Self {
         let text = format!("the password cannot be kept: {error}");
         Self::Store { text }
     }
 
-    /// Returns what the error means.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         match self {
@@ -124,7 +115,7 @@ impl SourceError {
         }
     }
 
-    /// Returns what to do.
+    /// Returns the suggested next step.
     #[must_use]
     pub fn next(&self) -> &str {
         match self {
@@ -159,7 +150,7 @@ impl From<HostError> for SourceError {
 
 impl From<ProposeError> for SourceError {
     fn from(error: ProposeError) -> Self {
-        // The code is shown by whoever shows the error.
+        // Use the text without the error code, which is added when the error is displayed.
         let (explanation, text) = (error.explanation(), error.text());
         match error {
             ProposeError::Refused(refusal) => Self::Refused(refusal),
@@ -171,13 +162,13 @@ impl From<ProposeError> for SourceError {
     }
 }
 
-/// Reads what somebody says by a word; nothing for an empty text.
+/// Parses an optional value. An empty string is `None`.
 pub(crate) fn word<T: FromStr<Err: Display>>(text: &str) -> Result<Option<T>, SourceError> {
     let said = (!text.is_empty()).then(|| text.parse()).transpose();
     said.map_err(SourceError::invalid)
 }
 
-/// What is wrong, as a status tells it.
+/// Builds a diagnostic with the default next step of the error code.
 pub(crate) fn trouble(explanation: &Explanation, text: String) -> Trouble {
     Trouble {
         code: explanation.code,
@@ -190,7 +181,7 @@ pub(super) fn log_trouble(error: &LogError) -> Trouble {
     trouble(log_explanation(error), with_causes(error))
 }
 
-/// Returns the code of a log that cannot be opened or removed.
+/// Returns the error code for a change log that cannot be opened or removed.
 fn log_explanation(error: &LogError) -> &'static Explanation {
     match error {
         LogError::InUse { .. } => &codes::node::DATA_DIR_IN_USE,
@@ -210,7 +201,7 @@ pub(super) fn propose_trouble(error: &ProposeError) -> Trouble {
     trouble(error.explanation(), error.text())
 }
 
-/// Writes a word of a next step so that a shell hands it on as it is.
+/// Quotes an argument of a suggested command for the shell.
 pub(super) fn shell_word(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@,=+%".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {

@@ -1,4 +1,5 @@
-//! What a source's agent gets from this node: the way to PostgreSQL and the agreed state.
+//! The node's implementation of `AgentHost`, which gives an agent its PostgreSQL connection
+//! settings and access to the cluster state.
 
 use std::{
     collections::VecDeque,
@@ -24,10 +25,11 @@ use pgcapture_engine::{
 
 use super::{login::connection, secrets::Secrets};
 
-/// It is taken every second: more is left out, the oldest first.
+/// Queue capacity. The queue is drained every second. On overflow, the oldest entry is dropped.
 const NEWS_MAX: usize = 1_000;
 
-/// What agents did by themselves, each with its source, until the node's memory of events takes it. Cheap to clone.
+/// Queue of actions that agents took automatically, each with its source, until the event history
+/// collects them. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(super) struct News {
     told: Arc<Mutex<VecDeque<(String, String)>>>,
@@ -42,23 +44,23 @@ impl News {
         told.push_back((source.to_owned(), text));
     }
 
-    /// Returns what was told since the last call, the oldest first.
+    /// Drains the queue, oldest first.
     pub(super) fn take(&self) -> Vec<(String, String)> {
         self.lock().drain(..).collect()
     }
 
-    /// A panic under the lock leaves a list that can be read: go on.
+    /// Ignores lock poisoning: the queue is still readable after a panic.
     fn lock(&self) -> std::sync::MutexGuard<'_, VecDeque<(String, String)>> {
         self.told.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What all agents of a node share. Cheap to clone.
+/// State shared by all agents of a node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Shared {
-    /// Looks at servers.
+    /// Server probes shared between agents.
     looks: Looks,
-    /// What they did by themselves.
+    /// Actions that agents took automatically.
     pub(super) news: News,
     replica_secrets: Secrets,
 }
@@ -86,7 +88,7 @@ pub(super) struct SourceHost {
 }
 
 impl SourceHost {
-    /// Makes the host of a source whose password is there now.
+    /// Creates the host. `password` is the resolved location of the source's password.
     pub(super) fn new(
         consensus: Arc<dyn Consensus>,
         shared: Shared,
@@ -162,7 +164,8 @@ impl AgentHost for SourceHost {
         self.agree("a gap", Command::DeclareGap { name, gap }).await
     }
 
-    /// This node's state contains the assignment of the agent's epoch, and so all before it.
+    /// A local read is sufficient: this node's state contains the assignment of the agent's epoch,
+    /// and therefore every earlier entry.
     async fn attested(&self) -> Result<Option<Origin>, HostError> {
         let state = self.consensus.state();
         let attested = state.borrow().attested.get(&self.name).copied();
@@ -187,7 +190,7 @@ impl AgentHost for SourceHost {
             open_gap: state.open_gap(&self.name).cloned(),
             captured_to: state.captured_to(&self.name),
             seam: state.added_sixth.seams.get(&self.name).copied(),
-            // Alone there is no other node to ask.
+            // A single node has no peer from which to fetch missing ranges.
             keeps_holes: state.protocol() >= PROTOCOL_FOURTH && state.nodes.len() > 1,
         })
     }
@@ -199,7 +202,7 @@ impl AgentHost for SourceHost {
     }
 
     async fn keep_publication(&self, epoch: Epoch, oid: u32) -> Result<bool, HostError> {
-        // Nodes of the version before could not read what is proposed.
+        // Nodes of the previous version could not decode this command.
         if self.consensus.state().borrow().protocol() < PROTOCOL_SECOND {
             return Ok(false);
         }

@@ -1,14 +1,15 @@
-//! The agents of this node: started and stopped as the agreed state wants.
+//! Starts and stops this node's agents to match the cluster state.
 //!
-//! A source that was given to this node gets its log and an agent; one that is paused, removed, given to
-//! another node or connects elsewhere is drained. Whatever fails is kept as the source's trouble and tried
-//! again. What the state wants is never changed here, and no source is taken that was given to another node.
+//! For a source assigned to this node, the change log is opened and an agent is started. The agent
+//! is drained when the source is paused, removed, reassigned, or given a new connection. A failure
+//! is stored as the source's diagnostic and retried. This module never changes the desired state,
+//! and never takes over a source assigned to another node.
 //!
 //! # Invariants
 //!
-//! - At most one agent a source, and one piece of work on it: what runs is drained before what is wanted
-//!   begins. No source waits for another one's drain.
-//! - No two agents run under one epoch: one that starts again begins a new one.
+//! - Each source has at most one agent and at most one reconciliation in progress. The running
+//!   agent is drained before its replacement starts. No source waits for another source's drain.
+//! - No two agents run under the same epoch. A restarted agent gets a new epoch.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,14 +40,13 @@ use super::{
     running::Running,
 };
 
-/// An agent that does not drain within this time is dropped: its epoch keeps it harmless.
+/// An agent that has not drained within this time is dropped. Its epoch fences it.
 const DRAIN_MAX: Duration = Duration::from_secs(10);
 
-/// What an agent is given beside its source: the lease, unless the node is alone, and the limit of
-/// kept WAL.
+/// Additional inputs of an agent: the lease (`None` on a single node) and the retained WAL limit.
 type Given = (Option<watch::Receiver<bool>>, Option<WalGuard>);
 
-/// The sources of a node while they are brought in step.
+/// State of the reconciler for this node's sources.
 struct Hosted<'a> {
     sources: &'a Sources,
     lease: watch::Receiver<bool>,
@@ -55,7 +55,7 @@ struct Hosted<'a> {
 }
 
 impl Hosted<'_> {
-    /// Tells whether an agent runs that the state does not want as it is.
+    /// Returns whether a running agent no longer matches the cluster state.
     fn is_unwanted(&self, name: &str, state: &State) -> bool {
         let running = self.sources.running.borrow();
         let source = state.sources.get(name);
@@ -75,11 +75,12 @@ impl Hosting for Hosted<'_> {
     fn due(&self, state: &State) -> Vec<String> {
         self.sources.keep_troubles_of(state);
         let running: Vec<String> = self.sources.running.borrow().keys().cloned().collect();
-        // Asked after every change and every start: sets, since a node may have hundreds.
+        // Use sets: this runs after every state change and every start, and a node may have
+        // hundreds of sources.
         let (unwanted, running): (BTreeSet<_>, BTreeSet<_>) = running
             .into_iter()
             .partition(|name| self.is_unwanted(name, state));
-        // Without an agent a source has its log, for those who read it.
+        // A source without an agent still needs its change log open for readers.
         let has_all = |source: &Source| {
             let name = &source.name;
             let has_log = || {
@@ -111,7 +112,8 @@ impl Hosting for Hosted<'_> {
         let (Some(source), Ok(_permit), false) = (source, permit, self.stop.is_cancelled()) else {
             return true;
         };
-        // An agent keeps the log that it was started with, even one that has failed.
+        // A running agent keeps the change log that it was started with, even if that log has
+        // failed.
         if sources.running.borrow().contains_key(name) {
             return true;
         }
@@ -128,17 +130,20 @@ impl Hosting for Hosted<'_> {
     }
 }
 
-/// A paused source has none, nor has one whose log somebody else writes.
+/// A paused source has no agent, nor does a source whose change log another process writes.
 const fn has_agent(source: &Source) -> bool {
     source.has_database() && !source.paused
 }
 
-/// A node without others: nobody takes its sources over, and nobody need be asked.
+/// Returns whether this is a single node, which has no failover and needs no quorum.
 fn is_alone(state: &State) -> bool {
     state.nodes.len() <= 1
 }
 
-/// Where others may take over, the slot is the truth; alone, the log is, and so is one that all nodes reach.
+/// Chooses where changes count as durable.
+///
+/// If another node may take over, only the slot counts. On a single node, or with a change log that
+/// all nodes can reach, the change log counts.
 fn durability(state: &State, name: &str) -> Durability {
     if is_alone(state) || state.log_place(name).topic().is_some() {
         Durability::Log
@@ -148,12 +153,13 @@ fn durability(state: &State, name: &str) -> Durability {
 }
 
 impl Sources {
-    /// Starts the reconciler on the current arbiter; it ends after `stop` with every agent drained.
-    /// In a cluster agents write only while the node holds its `lease`.
+    /// Starts the reconciler on the current arbiter. After `stop`, it drains every agent and ends.
+    ///
+    /// In a cluster, agents write only while the node holds its `lease`.
     ///
     /// # Panics
     ///
-    /// Outside an actix `System`.
+    /// Panics outside an actix `System`.
     pub fn start(
         self: &Arc<Self>,
         lease: watch::Receiver<bool>,
@@ -239,8 +245,8 @@ impl Sources {
         Ok(())
     }
 
-    /// Returns the epoch of an agent that starts now: the one under which the source was given to
-    /// this node, or a new one when an agent has had that already.
+    /// Returns the epoch for a new agent: the epoch of the current assignment, or a new one if an
+    /// agent has already used that epoch.
     pub(super) async fn begin(&self, source: &Source) -> Result<Epoch, Trouble> {
         let used = self.used().get(&source.name).copied();
         let epoch = if used.is_none_or(|used| used < source.epoch) {
@@ -264,12 +270,12 @@ impl Sources {
         Ok(epoch)
     }
 
-    /// A panic under the lock leaves the map as it was: go on.
+    /// Ignores lock poisoning: a panic leaves the map unchanged.
     fn used(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Epoch>> {
         self.used.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Drains agents, all at once, and forgets them.
+    /// Drains the named agents concurrently and removes them.
     pub(super) async fn drain(&self, names: Vec<String>) {
         let drains = names.iter().filter_map(|name| {
             let running = self.running.borrow().get(name).cloned()?;

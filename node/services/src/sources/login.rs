@@ -1,8 +1,8 @@
-//! The address of a database: how its password is taken out and put in again, whether two are the same, and how
-//! another role comes in.
+//! Connection string helpers: split out and restore the password, compare addresses, and replace
+//! the role.
 //!
-//! No password reaches state, logs, errors or answers. What an address means is known in one place, [`Config`]; an
-//! address that it cannot read is refused, never kept.
+//! No password reaches the cluster state, logs, errors or responses. [`Config`] is the only parser
+//! of connection strings. A string that it cannot parse is rejected and never stored.
 
 use pgcapture_actors::{
     agent::HostError,
@@ -12,12 +12,12 @@ use pgcapture_engine::{cluster::SecretRef, codes};
 
 use super::error::SourceError;
 
-/// Splits an address into a URL without a password, and the password. The URL leads to the same server
-/// with the same login.
+/// Splits a connection string into a URL without a password, and the password. The URL keeps the
+/// same server and login.
 ///
 /// # Errors
 ///
-/// [`SourceError`] when nobody could connect with it; it does not repeat the address.
+/// Fails if the connection string is invalid. The error does not include the string.
 pub(crate) fn split_password(address: &str) -> Result<(String, Option<Secret>), SourceError> {
     let split = Config::split_password(address.trim());
     split.map_err(|error| SourceError::Postgres {
@@ -26,8 +26,8 @@ pub(crate) fn split_password(address: &str) -> Result<(String, Option<Secret>), 
     })
 }
 
-/// Returns how to connect, with the password that stood in the url, or the one that the reference
-/// leads to now.
+/// Returns the connection settings, using the inline password or else the current value of the
+/// password reference.
 pub(crate) fn connection(
     url: &str,
     inline: Option<&Secret>,
@@ -56,17 +56,18 @@ fn read(reference: &SecretRef) -> Result<Secret, HostError> {
     Ok(Secret::new(secret))
 }
 
-/// Tells whether two addresses say the same; earlier versions kept them as they were typed.
+/// Returns whether two connection strings are equivalent. Earlier versions stored them without
+/// normalization.
 pub(crate) fn is_same_address(one: &str, other: &str) -> bool {
     let read = |url: &str| Config::parse(url).ok().map(|config| config.redacted());
     one == other || read(one).is_some_and(|one| read(other) == Some(one))
 }
 
-/// Returns the address with this role, whatever role stood in it.
+/// Returns the connection string with its role replaced by `user`.
 ///
 /// # Errors
 ///
-/// For an address that cannot be read.
+/// Fails if the connection string cannot be parsed.
 pub(super) fn with_user(address: &str, user: &str) -> Result<String, SourceError> {
     let (url, _) = split_password(address)?;
     let (scheme, rest) = url.split_once("://").unwrap_or(("postgres", &url));

@@ -1,5 +1,7 @@
-//! The logs of this node's sources: opened for their readers, closed once another node has the source, removed
-//! when it is gone.
+//! Lifecycle of the change logs of this node's sources.
+//!
+//! A change log is opened for its readers, closed once another node owns the source, and deleted
+//! when the source is removed.
 
 use std::sync::Arc;
 
@@ -14,13 +16,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Sources, error::log_trouble, reconciler::RETRY_AFTER};
 
-/// Agents that are started, and logs that are opened, side by side: each agent waits for the others to
-/// agree, each log for its disk.
+/// Maximum concurrent agent starts or change log opens. A start waits for a Raft commit, and an
+/// open waits for the disk.
 pub(super) const STARTS_MAX: usize = 16;
 
 impl Sources {
-    /// Opens the log of every source that the state knows, so that consumers can read before any
-    /// agent runs. What fails is kept as the source's trouble.
+    /// Opens the change log of every source that this node owns, so that consumers can read before
+    /// any agent runs. A failure is stored as the source's diagnostic.
     pub async fn open_logs(&self) {
         let state = Arc::clone(&self.consensus.state().borrow());
         let own = state.sources.values();
@@ -30,7 +32,8 @@ impl Sources {
         opened.for_each(|_| std::future::ready(())).await;
     }
 
-    /// Returns what the producers of this cluster for a source are called: it may throw out these.
+    /// Returns the producer name that this cluster uses for a source. The cluster may evict
+    /// producers with this name.
     pub(super) fn topic_owner(&self, name: &str) -> String {
         format!("pgcapture/{}/{name}", self.cluster)
     }
@@ -51,11 +54,12 @@ impl Sources {
         false
     }
 
-    /// Removes the logs that others left here by removing their source, whenever one is gone, and closes
-    /// those of sources that went elsewhere; until `stop`.
+    /// Until `stop`, deletes the change logs of sources that were removed through other nodes, and
+    /// closes those of sources that moved to another node.
     pub(super) async fn sweep_until(&self, stop: &CancellationToken) {
         let mut state = self.consensus.state();
-        // For which sources everything was swept; most changes of the state are about something else.
+        // The state as of the last complete sweep. Most state changes do not affect sources and
+        // need no sweep.
         let mut swept: Option<Arc<State>> = None;
         while !stop.is_cancelled() {
             let wanted = Arc::clone(&state.borrow_and_update());
@@ -69,7 +73,7 @@ impl Sources {
             } else if !swept.as_ref().is_some_and(is_same) {
                 swept = Some(Arc::clone(&wanted));
             }
-            // A reader has it until it has found the new owner.
+            // A reader keeps the change log open until it has found the new owner.
             let is_elsewhere = |name: &str| self.is_elsewhere(name);
             let is_done = self.logs.close_unused(is_elsewhere).await && is_done;
             tokio::select! {
@@ -80,7 +84,7 @@ impl Sources {
         }
     }
 
-    /// Removes the logs of sources that are gone; returns whether nothing is left to try again.
+    /// Deletes the change logs of removed sources. Returns true if nothing needs a retry.
     pub(super) async fn sweep_logs(&self) -> bool {
         let logs = Arc::clone(&self.logs);
         let names = tokio::task::spawn_blocking(move || logs.names()).await;
@@ -94,7 +98,8 @@ impl Sources {
         let is_known = |name: &str| self.consensus.state().borrow().sources.contains_key(name);
         let mut is_done = self.logs.let_go_topics(is_known).await;
         for name in names {
-            // Whether they are of an earlier source of that name is looked at when they are opened.
+            // Files from an earlier source of the same name are detected when the change log is
+            // opened.
             if is_known(&name) {
                 is_done &= self.sweep_left(&name).await;
                 continue;
@@ -114,13 +119,14 @@ impl Sources {
         is_done
     }
 
-    /// Removes the files of a log that has moved to a topic; returns whether nothing is left to try again.
+    /// Deletes the local files of a change log that has moved to a topic. Returns true if nothing
+    /// needs a retry.
     async fn sweep_left(&self, name: &str) -> bool {
         let state = Arc::clone(&self.consensus.state().borrow());
         let (Ok(source), Some(_)) = (state.source(name), state.log_place(name).topic()) else {
             return true;
         };
-        // A reader may be on its way around a hole, through these files.
+        // A reader may still need these files to fill a missing range.
         let end = Checkpoint::new(Lsn(u64::MAX), u32::MAX);
         let floor = self.floors.floor(&source.stream).unwrap_or(end);
         if state.first_hole(name, None, floor, end).is_some() {
@@ -134,13 +140,14 @@ impl Sources {
         })
     }
 
-    /// Tells by the newest state whether another node has the source.
+    /// Returns whether another node owns the source in the latest cluster state.
     pub(super) fn is_elsewhere(&self, name: &str) -> bool {
         let state = Arc::clone(&self.consensus.state().borrow());
         matches!(state.route(name, &self.node), Route::There { .. })
     }
 
-    /// Tells it by the newest state: the name may have been given anew meanwhile.
+    /// Returns whether a change log belongs to a removed source. Uses the latest cluster state,
+    /// because the name may have been reused in the meantime.
     pub(super) fn is_former_log(&self, name: &str, epoch: Epoch) -> bool {
         self.consensus.state().borrow().is_former_log(name, epoch)
     }

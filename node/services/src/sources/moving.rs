@@ -1,13 +1,18 @@
-//! Moves the log of a source to another place: from this node's disk to a topic, back, or to another topic.
+//! Moves a source's change log to another backend: from local disk to a topic, from a topic to
+//! disk, or between topics.
 //!
-//! The owner copies the log while its agent goes on, then stops the agent, copies the rest, and has the new place
-//! agreed on. Entries keep their checkpoints, so no cursor changes. That one command is the whole move: whatever fails
-//! or dies before it, the source goes on where it was, and the next attempt goes on with the copy.
+//! The owner copies the change log while the agent keeps running. It then stops the agent, copies
+//! the remainder, and commits the new backend to the cluster state. Entries keep their checkpoints,
+//! so committed positions do not change.
+//!
+//! That single commit makes the move atomic. After any failure or crash before it, the source
+//! continues on the old backend, and the next attempt resumes the copy.
 //!
 //! # Invariants
 //!
-//! - The rest is copied under an epoch that no agent has. An agent that starts needs the next one, and then the
-//!   command is refused: the slot is never confirmed beyond what the new log holds.
+//! - The remainder is copied under an epoch that no agent holds. A starting agent needs the next
+//!   epoch, which causes the commit to be rejected. The slot is therefore never confirmed beyond
+//!   the contents of the new change log.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -33,10 +38,10 @@ use tokio::{
 
 use super::{SourceError, Sources};
 
-/// The agent is stopped once no more than this (bytes) came during a round of copying.
+/// The agent is stopped once at most this many bytes were appended during a copy round.
 const REST_BYTES_MAX: u64 = 4 << 20;
 
-/// Or after so many rounds, where the source writes as fast as is copied.
+/// Maximum copy rounds before the agent is stopped, for a source that writes as fast as the copy.
 const ROUNDS_MAX: usize = 10;
 
 /// How long a move waits for a source that is retrying, for example after it has briefly lost its lease.
@@ -44,12 +49,12 @@ const RETRY_WAIT_MAX: Duration = Duration::from_secs(20);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The logs of a move.
+/// The change logs involved in a move.
 struct Move<'a> {
     source: &'a Source,
-    /// This node's.
+    /// This node's change log.
     own: Arc<dyn ChangeLog>,
-    /// The same with what it lacks and earlier owners have.
+    /// This node's change log, with its missing ranges read from previous owners.
     whole: Arc<dyn ChangeLog>,
     target: Arc<dyn ChangeLog>,
 }
@@ -70,12 +75,12 @@ impl From<LogError> for SourceError {
 }
 
 impl Sources {
-    /// Says how whole logs are read. The second call does nothing.
+    /// Sets the routes for reading complete change logs. Later calls do nothing.
     pub fn read_by(&self, routes: Routes) {
         self.routes.get_or_init(|| routes);
     }
 
-    /// Refuses a move that cannot be made here and now.
+    /// Rejects a move that this node cannot perform now.
     pub(super) async fn check_move(&self, name: &str, to: &LogPlace) -> Result<(), SourceError> {
         if to.is_followed() || !self.get(name)?.has_database() {
             let text =
@@ -100,12 +105,13 @@ impl Sources {
         Ok(())
     }
 
-    /// Tells whether a topic that holds changes has them from this source, by the epoch of its last entry.
+    /// Returns whether this source wrote a non-empty topic, based on the epoch of the topic's last
+    /// entry.
     pub(super) fn has_written(&self, name: &str, epoch: Epoch) -> bool {
         epoch != Epoch(0) && !self.is_former_log(name, epoch)
     }
 
-    /// Moves a log, after any move of it that is under way.
+    /// Moves a change log, after waiting for any move of it that is in progress.
     pub(super) async fn move_log(&self, name: &str, to: LogPlace) -> Result<(), SourceError> {
         let _turn = self.moves.take(name).await;
         if *self.consensus.state().borrow().log_place(name) == to {
@@ -147,7 +153,8 @@ impl Sources {
         Ok(())
     }
 
-    /// Returns a source whose agent has taken the slot: only then is this node's log known to reach up to it.
+    /// Returns the source once its agent holds the slot. Only then is this node's change log known
+    /// to reach the slot's position.
     async fn captured(&self, name: &str) -> Result<Source, SourceError> {
         if !self.get(name)?.paused {
             self.wait_for_first_status(name).await;
@@ -180,7 +187,8 @@ impl Sources {
         Ok(())
     }
 
-    /// Copies a log and has its new place agreed on; returns what keeps the agent from starting again.
+    /// Copies a change log and commits its new backend. Returns the guard that prevents the agent
+    /// from restarting.
     async fn switch(
         &self,
         logs: Move<'_>,
@@ -204,7 +212,8 @@ impl Sources {
         Ok(stopped)
     }
 
-    /// Copies everything; returns the end of the copy, and what keeps the agent from starting again.
+    /// Copies the whole change log. Returns the end of the copy and the guard that prevents the
+    /// agent from restarting.
     async fn copy_log(&self, logs: Move<'_>) -> Result<(Tail, OwnedMutexGuard<()>), SourceError> {
         let Move {
             source,
@@ -231,14 +240,14 @@ impl Sources {
             )));
         }
         let stopped = self.starts.take(&source.name).await;
-        // The new epoch also has the reconciler start an agent, however this ends.
+        // The new epoch also makes the reconciler start an agent, whether or not the move succeeds.
         let epoch = self.begin(source).await.map_err(|it| not_moved(it.text))?;
         self.drain(vec![source.name.clone()]).await;
-        // Before the fence, while a topic still has its newest entries in memory.
+        // Copy before fencing, while a topic's newest entries are still in memory.
         let end = *own.tail().borrow();
         transfer::copy(&*whole, &mut *writer, end, &cursors()).await?;
         drop(writer);
-        // Fences an agent that did not drain in time.
+        // Fence an agent that did not drain in time.
         let end = step(async { own.open_writer(epoch).await?.flush().await }).await?;
         if end.is_of_go_program() && end.last.is_some_and(|last| end.resume_lsn <= last.lsn) {
             return Err(not_moved(

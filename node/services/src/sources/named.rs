@@ -1,8 +1,8 @@
-//! What a command may name: a password, a key, a certificate that lie on this node.
+//! Allowlist of the passwords, keys and certificates on this node that a command may reference.
 //!
-//! A command says where a password is and which server gets it. Whoever may add a source could so have every
-//! file of the node sent to himself. Only what `[node] secrets` allows is read for a command, and nothing that is
-//! the node's own.
+//! A command chooses both a secret and the server that receives it. Without an allowlist, anyone
+//! who can add a source could make the node send them any of its files. A command may use only the
+//! entries in `[node] secrets`, and never the node's own files or variables.
 
 use std::{
     fs,
@@ -14,13 +14,13 @@ use pgcapture_settings::config::Config;
 
 use super::SourceError;
 
-/// What `[node] secrets` says, and what no command has whatever it says.
+/// The `[node] secrets` allowlist, and the node's own secrets, which are always denied.
 #[derive(Debug)]
 pub(crate) struct Named {
     allowed: Vec<String>,
-    /// Files of the node, and folders with all that is in them.
+    /// The node's own files and directories, including everything below them.
     own: Vec<PathBuf>,
-    /// Variables with its tokens and passwords.
+    /// Environment variables that hold the node's own tokens and passwords.
     own_variables: Vec<String>,
 }
 
@@ -49,7 +49,8 @@ impl Named {
         }
     }
 
-    /// Tells whether a command may name it. Nobody learns from that whether it is there.
+    /// Returns whether a command may use `reference`. The result does not reveal whether the secret
+    /// exists.
     fn allows(&self, reference: &SecretRef) -> bool {
         match reference {
             SecretRef::Env(name) => {
@@ -68,7 +69,7 @@ impl Named {
         }
     }
 
-    /// Looks behind links.
+    /// Returns whether `path` is one of the node's own files, after resolving symbolic links.
     fn is_own(&self, path: &Path) -> bool {
         let real = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let path = real(path);
@@ -101,8 +102,10 @@ impl Named {
     }
 }
 
-/// Tells whether a file is the one of a pattern, or lies below it; `*` stands for a part of one name, and what
-/// ends with one allows nothing below.
+/// Returns whether `path` matches `pattern` or is below it.
+///
+/// `*` matches within one path component. If the last component of the pattern contains `*`, paths
+/// below it do not match.
 fn covers(pattern: &Path, path: &Path) -> bool {
     let is_plain = |part: &Component<'_>| matches!(part, Component::RootDir | Component::Normal(_));
     if !path.is_absolute() || !path.components().all(|part| is_plain(&part)) {
@@ -120,7 +123,7 @@ fn covers(pattern: &Path, path: &Path) -> bool {
     !last.is_empty() && (!last.contains('*') || parts.next().is_none())
 }
 
-/// Tells whether a name fits a pattern in which `*` stands for any characters.
+/// Returns whether `name` matches `pattern`, in which `*` matches any characters.
 fn fits(pattern: &str, name: &str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else {
         return pattern == name;

@@ -1,8 +1,9 @@
-//! A capture as the Go program is told of it: two addresses of a database, and a topic.
+//! Converts the Go version's capture parameters (two connection strings and a topic) to a source
+//! definition.
 //!
-//! The topic names everything: the source, its slot and its publication have the name that the Go program gives
-//! them, so that each program can go on where the other one has ended. Its parameters come from a command line
-//! (`pgcapture pg2pulsar`) or from `Agent.Configure`.
+//! The names of the source, slot and publication derive from the topic exactly as in the Go
+//! version, so that either program can resume where the other stopped. The parameters come from
+//! `pgcapture pg2pulsar` or from `Agent.Configure`.
 
 use pgcapture_engine::{
     cluster::Origin,
@@ -14,27 +15,27 @@ use pgcapture_settings::config::SourceSection;
 
 use super::{Definition, SourceError, login::is_same_address};
 
-/// The plugin that PostgreSQL has by itself.
+/// PostgreSQL's built-in output plugin.
 pub const PLUGIN: &str = Plugin::Pgoutput.as_str();
 
 /// The parameters of `pg2pulsar`.
 #[derive(Clone, Default)]
 pub struct TopicCapture {
-    /// Where PostgreSQL is.
+    /// PostgreSQL connection string.
     pub url: String,
-    /// The same for replication; perhaps another role, or a way around a pooler.
+    /// Connection string for replication. It may use another role or bypass a pooler.
     pub replication_url: String,
-    /// Where Pulsar is: `pulsar://HOST:PORT`.
+    /// Pulsar service URL: `pulsar://HOST:PORT`.
     pub service: String,
-    /// The topic, as it was typed.
+    /// The topic name as the user gave it.
     pub topic: String,
     /// The decoding plugin.
     pub plugin: String,
-    /// Tables as `schema.table` or, of `public`, `table`; none: all tables.
+    /// Tables as `schema.table`, or as `table` in schema `public`. Empty means all tables.
     pub tables: Vec<String>,
 }
 
-/// The addresses may hold passwords.
+/// Omits the connection strings, which may contain passwords.
 impl std::fmt::Debug for TopicCapture {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut debug = f.debug_struct("TopicCapture");
@@ -43,18 +44,18 @@ impl std::fmt::Debug for TopicCapture {
 }
 
 impl TopicCapture {
-    /// Returns the name of source, slot and publication.
+    /// Returns the name shared by the source, the slot and the publication.
     #[must_use]
     pub fn name(&self) -> String {
         object_name(&self.topic)
     }
 
-    /// Returns what to capture: by the first address and, where that does not serve, by the second. A slot that is
-    /// there is read on, whoever has read it.
+    /// Returns candidate definitions: one for `url`, and a fallback for `replication_url` if it
+    /// differs. An existing slot is taken over regardless of its previous reader.
     ///
     /// # Errors
     ///
-    /// [`SourceError`], which says what to correct.
+    /// Fails if a parameter is invalid. The error says what to correct.
     pub fn definitions(
         &self,
         section: &SourceSection,
@@ -74,7 +75,7 @@ impl TopicCapture {
             section.exclude.push("pglogical.*".to_owned());
         }
         let mut urls = vec![&self.url];
-        // They differ in a parameter that says nothing here, as a rule.
+        // The two usually differ only in a parameter that is irrelevant here.
         let is_other = !is_same_address(&self.url, &self.replication_url);
         urls.extend(is_other.then_some(&self.replication_url));
         let definition = |url: &String| {

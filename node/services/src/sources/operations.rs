@@ -1,6 +1,6 @@
-//! What an operator does with a source that is there: pause it, resume it, accept its gap.
+//! Operator commands on an existing source: pause, resume and accept a gap.
 //!
-//! Each returns once the agent of the source shows the effect, or some seconds have passed.
+//! Each returns once the source's agent reflects the change, or after a few seconds.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -9,22 +9,18 @@ use pgcapture_engine::cluster::{Answer, Command, Source, State};
 
 use super::{Running, SourceError, Sources};
 
-/// `source add` answers after this long even when the agent is not reading yet.
+/// `source add` returns after this time even if the agent is not reading yet.
 pub(crate) const FIRST_STATUS_MAX: Duration = Duration::from_secs(5);
 
 impl Sources {
-    /// Has the agent of a source try at once what it would try again in a while.
+    /// Makes the source's agent skip its back-off and retry immediately.
     pub(super) fn try_again(&self, name: &str) {
         if let Some(running) = self.running.borrow().get(name) {
             running.handle.try_again();
         }
     }
 
-    /// Pauses a source, or lets it go on; returns once its agent has ended or begun.
-    ///
-    /// # Errors
-    ///
-    /// [`SourceError`].
+    /// Pauses or resumes a source. Returns once its agent has stopped or started.
     pub async fn set_paused(&self, name: &str, paused: bool) -> Result<Source, SourceError> {
         let command = Command::SetPaused {
             name: name.to_owned(),
@@ -42,12 +38,12 @@ impl Sources {
         self.get(name)
     }
 
-    /// Lets a source that has halted at a gap go on after it, this once; returns once its agent
-    /// reads or is in trouble again.
+    /// Lets a source that halted at a gap continue after it, for this gap only. Returns once its
+    /// agent is reading or reports another problem.
     ///
     /// # Errors
     ///
-    /// [`SourceError::NoGap`] when it has not halted at one.
+    /// Returns [`SourceError::NoGap`] if the source has not halted at a gap.
     pub async fn accept_gap(&self, name: &str) -> Result<(), SourceError> {
         let agent = self.running.borrow().get(name).cloned();
         let Some(agent) = agent.filter(|agent| agent.handle.accept_gap()) else {
@@ -58,12 +54,12 @@ impl Sources {
         tracing::warn!(source = name, "an operator has accepted a gap");
         let mut status = agent.handle.status();
         let goes_on = status.wait_for(|status| status.state != AgentState::Halted);
-        // The caller shows whatever the status is by then.
+        // Ignore the timeout: the caller reports the status at that point.
         drop(tokio::time::timeout(FIRST_STATUS_MAX, goes_on).await);
         Ok(())
     }
 
-    /// Waits until the source has halted, and returns why: somebody has to act.
+    /// Waits until the source halts and needs operator action. Returns the reason.
     pub async fn halted(&self, name: &str) -> Trouble {
         let mut running = self.running.subscribe();
         loop {
@@ -78,27 +74,30 @@ impl Sources {
                 });
                 match halted.await {
                     Ok(status) => status.trouble.clone(),
-                    // The agent is gone: another one follows.
+                    // The agent has stopped. Wait for its replacement.
                     Err(_) => std::future::pending().await,
                 }
             };
             tokio::select! {
                 trouble = halted => if let Some(trouble) = trouble { return trouble },
-                // The sender lives in self: the wait cannot fail.
+                // `self` owns the sender, so the wait cannot fail.
                 _ = running.changed() => (),
             }
         }
     }
 
-    /// Waits until no agent of the source runs.
+    /// Waits until the source has no running agent.
     async fn wait_until_stopped(&self, name: &str) {
         let mut running = self.running.subscribe();
-        // The sender lives in self: the wait cannot fail.
+        // `self` owns the sender, so the wait cannot fail.
         drop(running.wait_for(|all| !all.contains_key(name)).await);
     }
 
-    /// Waits until the agent reads the source as it is now, or is in trouble, but not for long, and not at all
-    /// once the source is another node's, which alone knows how it does.
+    /// Waits briefly until an agent with the source's current definition is reading or reports a
+    /// problem.
+    ///
+    /// Returns immediately once another node owns the source, because only the owner knows its
+    /// status.
     pub(super) async fn wait_for_first_status(&self, name: &str) {
         let mut state = self.consensus.state();
         let is_elsewhere = |state: &Arc<State>| {
@@ -123,7 +122,7 @@ impl Sources {
             });
             drop(is_known.await);
         };
-        // The caller shows whatever the status is by then.
+        // Ignore the timeout: the caller reports the status at that point.
         tokio::select! {
             _ = tokio::time::timeout(FIRST_STATUS_MAX, wait) => (),
             _ = state.wait_for(is_elsewhere) => (),

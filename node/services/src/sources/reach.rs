@@ -1,9 +1,11 @@
-//! Which sources this node can reach: whether anybody listens where their PostgreSQL is.
+//! Probes which sources this node can reach, by opening a connection to their PostgreSQL servers.
 //!
-//! Looks at the server of every source, its own or not, so that the leader knows where one could go
-//! before it must; once however many sources a server has, since each look costs it a process.
-//! A connection that is taken is enough: whether the login works is the agent's business, and the
-//! same on every node.
+//! Every source is probed, including those of other nodes, so that the leader knows the possible
+//! failover targets in advance. A server is probed once regardless of its number of sources,
+//! because each probe costs it a process.
+//!
+//! An accepted connection is sufficient. The agent checks the login, which is the same on every
+//! node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,24 +32,25 @@ use tokio_util::sync::CancellationToken;
 
 use super::Sources;
 
-/// Every server is looked at this often; an agent that cannot connect tells of it earlier by itself.
+/// Probe interval. An agent that cannot connect reports the failure sooner.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The same while one cannot be reached: the leader takes its sources away after some seconds, and must hear
-/// before that it is back.
+/// Probe interval while a server is unreachable. The leader reassigns the sources after a few
+/// seconds, so it must learn of a recovery before then.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
-/// A server that does not take a connection within this time cannot be reached.
+/// A server that does not accept a connection within this time is unreachable.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
 
-/// Other nodes take the sources of one that stops within this time, or they stop as well.
+/// Time that a stopping node waits for other nodes to take over its sources. If they take longer,
+/// they are stopping too.
 const HAND_OVER_MAX: Duration = Duration::from_secs(3);
 
-/// A cluster that has lost its leader has another one within this time, or there is no majority that
-/// could give a source to anybody.
+/// A cluster elects a new leader within this time. Otherwise it has no quorum and cannot reassign a
+/// source.
 const LEADERLESS_MAX: Duration = Duration::from_secs(1);
 
-/// Servers looked at side by side.
+/// Maximum number of concurrent probes.
 const LOOKS_MAX: usize = 32;
 
 impl Reachable for Sources {
@@ -57,15 +60,17 @@ impl Reachable for Sources {
 }
 
 impl Sources {
-    /// Gives up what is being set up, for a node that stops: making a slot waits for every open
-    /// transaction, perhaps for hours.
+    /// Aborts the setups in progress at shutdown. Slot creation waits for every open transaction,
+    /// possibly for hours.
     pub fn give_up_setups(&self) {
         self.leaving.cancel();
     }
 
-    /// Tells the leader that this node wants to stop, and waits until its sources are elsewhere; not
-    /// for long, and not at all when no other node could take them: there is none, or all stop as well
-    /// (`stranded`, as the leader says).
+    /// Notifies the leader that this node is stopping, and waits briefly until its sources are
+    /// reassigned.
+    ///
+    /// Does not wait if no other node could take them, because there is none or because all are
+    /// stopping. The leader reports that through `stranded`.
     pub async fn hand_over(&self, mut stranded: watch::Receiver<bool>) {
         if self.consensus.state().borrow().nodes.len() <= 1 {
             return;
@@ -95,7 +100,7 @@ impl Sources {
         }
     }
 
-    /// Tells the leader which replicas this node may read from for dumps, for ever.
+    /// Continuously reports to the leader which dump sources this node can read.
     pub async fn tell_reach(&self, mut readable: watch::Receiver<Arc<BTreeSet<String>>>) {
         loop {
             let replicas = BTreeSet::clone(&readable.borrow_and_update());
@@ -113,8 +118,8 @@ impl Sources {
         }
     }
 
-    /// Has the leader know whether this node's disk is full, for ever: that of its store, as `full` tells,
-    /// or that of its logs, which is asked.
+    /// Continuously reports to the leader whether this node's disk is full. `full` covers the
+    /// store, and the change logs are polled.
     pub async fn tell_full(&self, mut full: watch::Receiver<bool>) {
         loop {
             let is_full = *full.borrow_and_update() || self.logs.is_any_blocked();
@@ -129,7 +134,7 @@ impl Sources {
         }
     }
 
-    /// Looks at every source again and again until `stop`.
+    /// Probes every source periodically until `stop`.
     pub async fn look_around(&self, stop: CancellationToken) {
         let mut state = self.consensus.state();
         while !stop.is_cancelled() {
@@ -152,7 +157,7 @@ impl Sources {
     }
 }
 
-/// Ends once nobody has led for longer than an election takes.
+/// Returns once the cluster has had no leader for longer than an election takes.
 async fn leaderless(mut leadership: watch::Receiver<Leadership>) {
     loop {
         let lost = leadership.wait_for(|now| now.leader.is_none()).await;
@@ -166,11 +171,12 @@ async fn leaderless(mut leadership: watch::Receiver<Leadership>) {
     }
 }
 
-/// Looks at every server once and returns the sources whose server nobody listens at.
+/// Probes every server once and returns the sources whose server is unreachable.
 async fn unreachable(state: &State) -> BTreeSet<String> {
     let mut servers: BTreeMap<Vec<Host>, Vec<String>> = BTreeMap::new();
     for source in state.sources.values() {
-        // What cannot be looked at counts as reachable: moving it elsewhere would not mend it.
+        // A source with an unparsable URL counts as reachable, because moving it to another node
+        // would not help.
         if let Ok(config) = Config::parse(&source.url) {
             let of_server = servers.entry(config.hosts().to_vec()).or_default();
             of_server.push(source.name.clone());
@@ -192,7 +198,7 @@ async fn unreachable(state: &State) -> BTreeSet<String> {
         .collect()
 }
 
-/// Tells whether anybody listens at one of a server's addresses.
+/// Returns whether any of a server's addresses accepts a connection.
 async fn is_reachable(hosts: &[Host]) -> bool {
     for host in hosts {
         let connected = match host {

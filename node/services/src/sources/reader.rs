@@ -1,4 +1,5 @@
-//! Who decodes a source: what is said of it, and what the log reader would lack.
+//! The reader mode of a source (slot or WAL reader): validation, storage, and the preflight check
+//! of the WAL reader.
 
 use pgcapture_actors::{
     causes::with_causes,
@@ -15,7 +16,8 @@ use pgcapture_settings::check::{Check, Verdict};
 use super::{Definition, SourceError, SourcePlan, Sources};
 
 impl Sources {
-    /// Refuses a wish that the nodes could not agree on, before anything is made.
+    /// Rejects a reader mode that the cluster's protocol version cannot store, before anything is
+    /// created.
     pub(super) async fn check_reader(&self, reader: Option<ReaderWish>) -> Result<(), SourceError> {
         if reader.is_none() {
             return Ok(());
@@ -42,7 +44,8 @@ impl Sources {
         Ok(())
     }
 
-    /// Tries the log reader for a source that could be added. Without it the source works all the same.
+    /// Tests the WAL reader for a source that passed the other checks. A failure is not an error,
+    /// because the source also works without the WAL reader.
     pub(super) async fn judge_reader(
         &self,
         definition: &Definition,

@@ -1,9 +1,10 @@
-//! Brings what runs in step with the agreed state, each source by itself.
+//! Reconciliation loop that makes each source match the cluster state, independently of the others.
 //!
-//! One task for all: it looks which sources are due whenever the state changes, one of them is done, or
-//! something failed a while ago, and works on all that are due side by side. A source is worked on by
-//! one piece of work at a time, so that its own drain ends before its own start; no source waits for
-//! another one's drain.
+//! A single task checks which sources need work when the state changes, when a source finishes, and
+//! when a retry is due. It processes those sources concurrently.
+//!
+//! Each source has at most one reconciliation in progress, so its drain completes before its next
+//! start. No source waits for another source's drain.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -15,21 +16,21 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How long the reconciler waits before it tries again what failed. An operator who mends a
-/// password file sees the effect at once; a broken one costs a log line each time.
+/// Delay before a failed source is retried. It is short so that a fixed password file takes effect
+/// quickly, but each failed attempt logs a line.
 pub(super) const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// What is brought in step.
+/// The sources that the reconciler manages.
 pub(super) trait Hosting {
-    /// Returns the sources that are not as the state wants them.
+    /// Returns the sources that do not match `state`.
     fn due(&self, state: &State) -> Vec<String>;
 
-    /// Does what the newest state wants of one source; returns whether nothing is left to try again.
+    /// Makes one source match the latest state. Returns true if nothing needs a retry.
     async fn settle(&self, source: &str) -> bool;
 }
 
-/// Reconciles until `stop`, or until nobody can change the state any more. Returns with nothing under
-/// way.
+/// Reconciles until `stop`, or until the state's sender is dropped. Waits for work in progress
+/// before it returns.
 pub(super) async fn reconcile_until(
     hosting: &impl Hosting,
     mut state: watch::Receiver<Arc<State>>,
@@ -37,8 +38,8 @@ pub(super) async fn reconcile_until(
 ) {
     let mut settling = FuturesUnordered::new();
     let mut busy = BTreeSet::new();
-    // Sources that were worked on under the present state: not again before it changes or, if that
-    // failed, before some time has passed.
+    // Sources already reconciled under the current state. They are skipped until the state changes
+    // or, after a failure, until the retry delay has passed.
     let mut tried = BTreeSet::new();
     let mut retry_at: Option<Instant> = None;
     while !stop.is_cancelled() {
@@ -73,7 +74,7 @@ pub(super) async fn reconcile_until(
                 if !is_done {
                     retry_at.get_or_insert_with(|| Instant::now() + RETRY_AFTER);
                 }
-                // What was done under an older state may not fit this one.
+                // Work done under an older state may not match the current one.
                 if Arc::ptr_eq(&seen, &wanted) {
                     tried.insert(source);
                 }
@@ -102,15 +103,15 @@ mod tests {
 
     use super::*;
 
-    /// Sources that take as long as somebody wants.
+    /// Fake sources whose reconciliation time the test controls.
     #[derive(Default)]
     struct Scripted {
-        /// Epochs that are wanted and that run, by source.
+        /// The desired epoch of each source. `runs` has the running epochs.
         wanted: Mutex<BTreeMap<String, u64>>,
         runs: watch::Sender<BTreeMap<String, u64>>,
-        /// What was begun and ended, in order.
+        /// The begin and end events, in order.
         told: Mutex<Vec<String>>,
-        /// `slow` ends once for each of these.
+        /// Each notification lets one reconciliation of `slow` finish.
         go: Notify,
         is_failing: AtomicBool,
     }
@@ -172,7 +173,7 @@ mod tests {
             hosting.want(&state, "slow", 1);
             hosting.want(&state, "a", 1);
             hosting.until("a", 1).await;
-            // The state wants something else of a source that is under way.
+            // Change the desired state of a source while it is being reconciled.
             hosting.want(&state, "slow", 2);
             hosting.want(&state, "a", 2);
             hosting.until("a", 2).await;

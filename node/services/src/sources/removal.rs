@@ -1,7 +1,8 @@
-//! Removes a source, also when its database is gone.
+//! Removes a source, even if its database no longer exists.
 //!
-//! What can be dropped is dropped; what cannot be reached in time is named, with the ways to go on. A slot
-//! that another installation has taken stays with that one.
+//! Objects are dropped where possible. If the database cannot be reached in time, the error lists
+//! the remaining objects and the ways to proceed. A slot that another installation has taken over
+//! is left to that installation.
 
 use std::time::Duration;
 
@@ -28,13 +29,14 @@ use super::{
     setup::{self, Made},
 };
 
-/// A database that has not let go of slot and publication by then is taken for gone.
+/// Timeout for dropping the slot and the publication. After it, the database is considered
+/// unreachable.
 const DROP_MAX: Duration = Duration::from_secs(10);
 
-/// Time to say in the database that the slot is free for others; nobody waits longer for a courtesy.
+/// Timeout for marking the slot as released. It is short because the mark is best effort.
 const LEAVE_MAX: Duration = Duration::from_secs(3);
 
-/// Says what becomes of slot and publication.
+/// Describes what happens to the slot and the publication.
 fn of_database(source: &Source, keep_slot: bool) -> Vec<String> {
     if keep_slot {
         let slot = &source.slot;
@@ -50,11 +52,11 @@ fn of_database(source: &Source, keep_slot: bool) -> Vec<String> {
 }
 
 impl Sources {
-    /// Says what [`Self::detach`] and [`Self::forget`] will do.
+    /// Describes what [`Self::detach`] and [`Self::forget`] will do.
     ///
     /// # Errors
     ///
-    /// [`pgcapture_engine::cluster::Refusal::UnknownSource`].
+    /// Returns [`pgcapture_engine::cluster::Refusal::UnknownSource`] if the source does not exist.
     pub fn removal_plan(&self, name: &str, keep_slot: bool) -> Result<Vec<String>, SourceError> {
         let source = self.get(name)?;
         let log = self.consensus.state().borrow().log_place(name).clone();
@@ -78,15 +80,17 @@ impl Sources {
         Ok(actions)
     }
 
-    /// Stops the agent and drops slot and publication; the source stays known, paused.
+    /// Stops the agent and drops the slot and the publication. The source stays in the cluster
+    /// state, paused.
     ///
     /// # Errors
     ///
-    /// When the database does not let go of them within ten seconds: says what is left there, and how to
-    /// go on. The source is then as it was.
+    /// Fails if they cannot be dropped within ten seconds. The error lists what remains and how to
+    /// proceed, and the source is restored to its previous state.
     pub async fn detach(&self, name: &str, keep_slot: bool) -> Result<Source, SourceError> {
         let before = self.get(name)?;
-        // Nobody would take the fence away. Who leaves the database as it is has said so.
+        // Removing a source during a switchover would leave the write fence in place. With
+        // `keep_slot`, the user has asked to leave the database as it is.
         if !keep_slot {
             self.consensus.state().borrow().check_not_switching(name)?;
         }
@@ -141,8 +145,10 @@ impl Sources {
         Ok(setup::drop_objects(&config, &made).await?)
     }
 
-    /// Says in the database that whoever wants the slot may have it. It stays ours where that cannot be
-    /// said: then only this installation takes it without a question.
+    /// Marks the slot as released in the database, so that any installation may take it.
+    ///
+    /// If that fails, the slot stays marked as ours, and other installations must take it over
+    /// explicitly.
     async fn leave_slot(&self, source: &Source) {
         if !source.owns_publication {
             return;
@@ -167,11 +173,12 @@ impl Sources {
         }
     }
 
-    /// Forgets a detached source, its log and its password.
+    /// Removes a detached source from the cluster state, and deletes its change log and its
+    /// password.
     ///
     /// # Errors
     ///
-    /// [`SourceError::Store`] when the state or the files refuse.
+    /// Returns [`SourceError::Store`] if the state or the files cannot be updated.
     pub async fn forget(&self, source: &Source) -> Result<(), SourceError> {
         let name = source.name.clone();
         self.consensus
@@ -200,7 +207,7 @@ async fn leave(config: &Config, source: &Source, mark: &SlotMark) -> Result<(), 
     Ok(())
 }
 
-/// Says what is left on the server, and every way on.
+/// Builds an error that lists the objects left on the server and the ways to proceed.
 fn not_dropped(error: &SourceError, source: &Source) -> SourceError {
     let Source {
         name,

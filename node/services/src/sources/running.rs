@@ -1,4 +1,4 @@
-//! An agent that runs, and for what it was started.
+//! A running agent and the settings that it was started with.
 
 use std::sync::Arc;
 
@@ -8,22 +8,23 @@ use pgcapture_engine::{
     checkpoint::Epoch, cluster::Source, reader_choice::ReaderWish, wal_guard::WalGuard,
 };
 
-/// A running agent and what it was started for.
+/// A running agent and the settings that it was started with.
 #[derive(Clone, Debug)]
 pub(super) struct Running {
     pub(super) handle: AgentHandle,
     pub(super) epoch: Epoch,
     pub(super) durability: Durability,
-    /// Followed for as long as the agent runs.
+    /// Keeps the low watermark updated while the agent runs.
     pub(super) _floor: Arc<Floor>,
     pub(super) guard: Option<WalGuard>,
     pub(super) reader: Option<ReaderWish>,
-    /// As it was then.
+    /// The source definition at the time the agent started.
     pub(super) source: Source,
 }
 
 impl Running {
-    /// Tells whether it was started for the source as it is now, whatever its epoch.
+    /// Returns whether the agent was started with the source's current definition, ignoring the
+    /// epoch.
     pub(super) fn is_for(&self, source: &Source) -> bool {
         let then = &self.source;
         then.url == source.url
@@ -32,7 +33,7 @@ impl Running {
             && then.on_gap == source.on_gap
     }
 
-    /// Tells whether it is what the state wants of the source.
+    /// Returns whether the agent matches the desired state of the source.
     pub(super) fn fits(
         &self,
         source: &Source,

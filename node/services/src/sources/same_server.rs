@@ -1,8 +1,8 @@
-//! Tells whether another address leads to the same database.
+//! Checks whether a new address points to the same database.
 //!
-//! Every server has an identifier of its own, which its standbys share. Where the old address does not
-//! answer any more, the publication tells it: the nodes have agreed on which one the source is captured
-//! with, and a copy made by hand has another one of that name.
+//! Every server has a unique system identifier, which its standbys share. If the old address no
+//! longer responds, the publication identifies the database: the cluster state records its OID, and
+//! a manual copy has a different OID for the same name.
 
 use std::time::Duration;
 
@@ -16,34 +16,33 @@ use tokio::time::timeout;
 
 use super::{Change, SourceError, SourcePlan, error::shell_word};
 
-/// The old address is asked for this long who it is; it may be gone.
+/// Timeout for querying the identity at the old address, which may be down.
 const OLD_SERVER_MAX: Duration = Duration::from_secs(3);
 
-/// What is known of the database of a source.
+/// The known identity of a source's database.
 #[derive(Clone, Debug)]
 pub(super) struct Known {
-    /// Who answers at the old address.
+    /// The identity of the database at the old address, if it responds.
     pub(super) before: Option<DatabaseIdentity>,
-    /// The system identifier of the server that it was read from last.
+    /// The system identifier of the server that the source last read from.
     pub(super) system_identifier: Option<u64>,
-    /// The publication that the source is captured with.
+    /// The OID of the source's publication.
     pub(super) publication: Option<u32>,
-    /// Whether the slot is at the new address.
+    /// Whether the slot exists at the new address.
     pub(super) has_slot: bool,
 }
 
-/// What a new address leads to.
+/// Whether a new address points to the same database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Found {
-    /// The same database.
     Same,
-    /// Another one: why it is that.
+    /// A different database, with the reason for that conclusion.
     Another(String),
-    /// Another one, which was said.
+    /// A different database, which the user accepted with `--other-server`.
     Accepted(String),
 }
 
-/// Asks who answers at an address; `None` when nobody does in time.
+/// Returns the identity of the database at an address, or `None` if it does not respond in time.
 pub(super) async fn identity_at(
     config: Result<Config, SourceError>,
     publication: &str,
@@ -57,7 +56,7 @@ pub(super) async fn identity_at(
 }
 
 impl Known {
-    /// Compares what was found at the new address with what is known.
+    /// Compares the identity found at the new address with the known identity.
     pub(super) fn judge(&self, found: &DatabaseIdentity, change: &Change) -> Found {
         let known = self.before.as_ref().map(|before| before.system_identifier);
         let known = self.system_identifier.or(known);
@@ -87,7 +86,7 @@ impl Known {
 }
 
 impl Found {
-    /// Says it in a plan.
+    /// Adds the result to `plan` as a check.
     pub(super) fn add_to(&self, plan: &mut SourcePlan, source: &Source) {
         let problem = &codes::OTHER_SERVER;
         match self {
@@ -127,13 +126,15 @@ mod tests {
         let found = identity(1, Some(7));
         for (before, publication, has_slot, is_same) in [
             (Some(identity(1, Some(7))), Some(7), true, true),
-            // A copy made with pg_dump: its publication has another number, or by chance the same.
+            // A copy made with pg_dump. Its publication usually has another OID, but may have the
+            // same by chance.
             (Some(identity(2, Some(7))), Some(7), true, false),
             (None, Some(7), true, true),
-            // A promoted standby without the slot is the same database; its agent decides.
+            // A promoted standby without the slot is the same database. The agent handles the
+            // missing slot.
             (None, Some(7), false, true),
             (None, Some(8), true, false),
-            // Nothing was agreed on yet.
+            // The cluster state has no publication OID yet.
             (None, None, true, true),
             (None, None, false, false),
         ] {

@@ -1,7 +1,8 @@
-//! Passwords that came inside a url: each in a file of its own, readable by the node only.
+//! Stores passwords that were given inside a URL, each in its own file that only the node can read.
 //!
-//! `data_dir/secrets/<source>` and `data_dir/replica_secrets/<replica>`, mode 0600. The state refers
-//! to them as `file:…`, with the whole path of that time; where the directory lies now is found here.
+//! The files are `data_dir/secrets/<source>` and `data_dir/replica_secrets/<replica>`, with
+//! mode 0600. The cluster state refers to them as `file:…`, with the full path at the time of
+//! writing. This module resolves such a reference to the directory's current location.
 
 use std::{
     fs::{self, OpenOptions},
@@ -16,7 +17,7 @@ use pgcapture_settings::config::{Config, read_secret};
 
 use super::{SourceError, login::connection};
 
-/// The directory of secrets.
+/// A directory of password files.
 #[derive(Clone, Debug)]
 pub(crate) struct Secrets {
     directory: PathBuf,
@@ -27,19 +28,22 @@ impl Secrets {
         Self { directory }
     }
 
-    /// Not beside the passwords of sources: both are files by name.
+    /// Replicas use a separate directory, because a replica and a source may have the same name.
     pub(crate) fn of_replicas(config: &Config) -> Self {
         Self::new(config.node.data_dir.join("replica_secrets"))
     }
 
-    /// Keeps a password durably and returns its reference.
+    /// Stores a password durably and returns its reference.
     pub(crate) fn keep(&self, name: &str, password: &str) -> io::Result<SecretRef> {
         replace_file(&self.directory, name, password)?;
         Ok(self.reference(name))
     }
 
-    /// Returns what somebody logs in with once it has the login of somebody else. A password that `others` keep is
-    /// kept here too, beside the one in use: which of the two counts is decided later, by the agreed state.
+    /// Returns the password reference that `name` will use after it takes over the login of
+    /// `other`.
+    ///
+    /// If `others` stores that password, it is copied into this directory, next to the password in
+    /// use. The cluster state later decides which of the two applies.
     pub(crate) fn adopt(
         &self,
         (name, in_use): (&str, Option<&SecretRef>),
@@ -56,20 +60,20 @@ impl Secrets {
             .map(Some)
     }
 
-    /// Returns the password that we keep, if the reference leads to it.
+    /// Returns the stored password, if `reference` points to one of this directory's files.
     pub(crate) fn kept(&self, name: &str, reference: Option<&SecretRef>) -> Option<String> {
         let own = self.reference(&self.file_of(name, reference)?);
         read_secret(&own).ok()
     }
 
-    /// Returns where a password is now.
+    /// Resolves a reference to the password's current location.
     pub(crate) fn locate(&self, name: &str, reference: Option<&SecretRef>) -> Option<SecretRef> {
         let own = self.file_of(name, reference);
         own.map(|file| self.reference(&file))
             .or_else(|| reference.cloned())
     }
 
-    /// Returns how to connect to an address, with the password that its reference leads to now.
+    /// Returns the connection settings for `url`, with the current value of the password reference.
     pub(crate) fn connection(
         &self,
         name: &str,
@@ -79,7 +83,7 @@ impl Secrets {
         connection(url, None, self.locate(name, reference).as_ref())
     }
 
-    /// Returns where a follower is, with its password.
+    /// Returns the connection settings of a logical replica, including its password.
     pub(crate) fn connection_of(
         &self,
         follower: &Follower,
@@ -87,7 +91,7 @@ impl Secrets {
         Ok(self.connection(&follower.name, &follower.url, follower.password.as_ref())?)
     }
 
-    /// Forgets the password of a replica that was removed.
+    /// Deletes the password of a removed replica.
     pub(crate) fn forget_replica(
         &self,
         name: &str,
@@ -99,7 +103,7 @@ impl Secrets {
             })
     }
 
-    /// Forgets a password that we kept; others' files are left alone. Idempotent.
+    /// Deletes a stored password. Files outside this directory are left alone. Idempotent.
     pub(crate) fn forget(&self, name: &str, reference: Option<&SecretRef>) -> io::Result<()> {
         match self.file_of(name, reference) {
             Some(_) => self.forget_unused(name, None),
@@ -107,7 +111,7 @@ impl Secrets {
         }
     }
 
-    /// Forgets what we keep under a name, but for the password in use. Idempotent.
+    /// Deletes the files stored for `name`, except the password in use. Idempotent.
     pub(crate) fn forget_unused(&self, name: &str, in_use: Option<&SecretRef>) -> io::Result<()> {
         let in_use = self.file_of(name, in_use);
         for file in files(name).iter().filter(|it| Some(*it) != in_use.as_ref()) {
@@ -126,8 +130,8 @@ impl Secrets {
             .find(|file| self.is_kept(file, reference))
     }
 
-    /// Tells whether a reference leads to what we keep, also when the data directory was elsewhere when it was
-    /// made: it was moved, or is a copy.
+    /// Returns whether `reference` points to a file stored here, even if the data directory was
+    /// moved or copied after the reference was created.
     fn is_kept(&self, name: &str, reference: &SecretRef) -> bool {
         if *reference == self.reference(name) {
             return true;
@@ -152,13 +156,15 @@ impl Secrets {
     }
 }
 
-/// The two files that a name may have; no name ends like the second.
+/// The two file names that `name` may use. A valid name never ends in `+`.
 fn files(name: &str) -> [String; 2] {
     [name.to_owned(), format!("{name}+")]
 }
 
-/// Writes the file of a source or a replica, readable by this user only. A crash leaves the old text or the new
-/// one. Until it is whole it has a name that none of them can have.
+/// Atomically replaces the file of a source or replica, readable only by this user.
+///
+/// A crash leaves either the old or the new contents. The temporary file has a name that no source
+/// or replica can have.
 pub(super) fn replace_file(directory: &Path, name: &str, text: &str) -> io::Result<()> {
     fs::DirBuilder::new()
         .recursive(true)
@@ -230,7 +236,8 @@ mod tests {
         let moved = at("after").locate("shop", Some(&reference)).unwrap();
         assert_eq!(read_secret(&moved).unwrap(), "hunter2");
 
-        // A copy beside the first one has its own; what an operator wrote to a folder of that name is his.
+        // A copied data directory uses its own file. An operator's file in a directory of the same
+        // name is not treated as the node's.
         let copy = at("copy");
         copy.keep("shop", "other").unwrap();
         let found = copy.locate("shop", Some(&moved)).unwrap();

@@ -1,8 +1,10 @@
-//! Looks whether a database can be captured (its DDL, plugin, standbys and topic too), and makes or drops publication and slot.
+//! Preflight checks and setup of a source database: creates or drops the publication and the slot.
 //!
-//! The publication is made before the slot: a slot that has to decode WAL from before its
-//! publication existed fails for good up to PostgreSQL 17. Every statement is in the plan, so that
-//! it can be shown before it runs.
+//! The checks also cover DDL capture, the plugin, synchronous standbys and the topic.
+//!
+//! The publication is created before the slot. Up to PostgreSQL 17, a slot fails permanently if it
+//! has to decode WAL from before its publication existed. Every statement is part of the plan, so
+//! that it can be shown before it runs.
 
 use pgcapture_actors::{
     causes::with_causes,
@@ -40,29 +42,30 @@ mod tables;
 /// The pattern that every table matches.
 const ALL_TABLES: &str = "*.*";
 
-/// What was found and what would be done.
+/// The results of the checks and the SQL to run.
 #[derive(Clone, Debug, Default)]
 pub struct SourcePlan {
-    /// Every fact that was looked at.
+    /// All checks that were run.
     pub checks: Vec<Check>,
-    /// Statements in the order in which they run.
+    /// Statements in execution order.
     pub sql: Vec<String>,
-    /// The tables that are captured once it ran.
+    /// The tables that are captured after the plan has run.
     pub tables: Vec<String>,
-    /// Patterns of tables, with what holds when nobody says any; none: what the publication holds.
+    /// Table patterns, with the default filled in. Empty means the publication's current tables.
     pub patterns: Vec<String>,
-    /// Whether the publication is ours to make.
+    /// Whether the plan creates the publication.
     pub makes_publication: bool,
-    /// Whether the slot is ours to make.
+    /// Whether the plan creates the slot.
     pub makes_slot: bool,
-    /// Whether what records DDL is ours to make.
+    /// Whether the plan installs DDL capture.
     pub makes_ddl_capture: bool,
-    /// Whether the publication is `FOR ALL TABLES` once the plan has run; set only with the Go program's defaults.
+    /// Whether the publication is `FOR ALL TABLES` after the plan has run. Set only with the Go
+    /// version's defaults.
     pub publishes_all: bool,
 }
 
 impl SourcePlan {
-    /// Tells whether something stands against it.
+    /// Returns whether any check failed.
     #[must_use]
     pub fn has_errors(&self) -> bool {
         self.checks.iter().any(Check::is_error)
@@ -72,7 +75,7 @@ impl SourcePlan {
         self.checks.push(Check::passed(text));
     }
 
-    /// Nothing is wrong, but it is worth knowing.
+    /// Adds an informational note.
     pub(crate) fn note(&mut self, text: impl Into<String>) {
         let verdict = Verdict::Note;
         self.checks.push(Check {
@@ -81,20 +84,20 @@ impl SourcePlan {
         });
     }
 
-    /// Something that works all the same should be mended.
+    /// Adds a warning about a problem that should be fixed but does not prevent capture.
     pub(crate) fn warn(&mut self, problem: &'static Explanation, text: impl Into<String>) {
         let check = Check::found(Verdict::Warning, problem, text);
         self.checks.push(check);
     }
 
-    /// Makes a warning of what stood against it.
+    /// Downgrades the errors with this code to warnings.
     pub(crate) fn tolerate(&mut self, problem: &Explanation) {
         let found = self.checks.iter_mut();
         let found = found.filter(|check| check.is_error() && check.code == problem.code);
         found.for_each(|check| check.verdict = Verdict::Warning);
     }
 
-    /// Returns the plugin that will be read: a slot that is there keeps its own.
+    /// Returns the plugin to use. An existing slot keeps its plugin.
     fn judge_plugin(&mut self, definition: &Definition, slot: Option<&SlotState>) -> Plugin {
         let found = slot.and_then(SlotState::known_plugin);
         if let Some((found, wanted)) = found.zip(definition.plugin)
@@ -121,13 +124,13 @@ impl SourcePlan {
         self.checks.push(check);
     }
 
-    /// Something stands against it.
+    /// Adds a failed check.
     pub(crate) fn fail(&mut self, problem: &'static Explanation, text: impl Into<String>) {
         let check = Check::found(Verdict::Error, problem, text);
         self.checks.push(check);
     }
 
-    /// Plans what records DDL and brings it into the stream, before the slot is made.
+    /// Plans installing DDL capture and publishing its table, before the slot is created.
     async fn plan_ddl(
         &mut self,
         connection: &mut Connection,
@@ -147,7 +150,7 @@ impl SourcePlan {
         let refusal = if is_published && is_recorded {
             None
         } else if is_recorded || (found.publication.is_some() && !is_published) {
-            // Others may read one that is there.
+            // Do not alter an existing publication, because others may subscribe to it.
             Some(format!(
                 "publication \"{name}\" does not hold pgcapture.ddl_logs"
             ))
@@ -235,7 +238,8 @@ impl SourcePlan {
         self.checks.push(check);
     }
 
-    /// Tries the plugin and plans its replication set, which like the publication comes before the slot.
+    /// Tests the plugin and plans its replication set. Like the publication, the set is created
+    /// before the slot.
     async fn plan_pglogical(
         &mut self,
         definition: &Definition,
@@ -277,7 +281,7 @@ impl SourcePlan {
         Ok(())
     }
 
-    /// Warns when commits may wait for what reads the slot.
+    /// Warns if `synchronous_standby_names` could make commits wait for pgcapture.
     fn judge_standbys(&mut self, standbys: &Standbys) {
         if !standbys.part(APPLICATION_PREFIX).is_counted() {
             return;
@@ -292,7 +296,7 @@ impl SourcePlan {
         self.checks.push(check);
     }
 
-    /// Takes in what was found at the brokers.
+    /// Adds checks for the topic's contents and policies as reported by the brokers.
     pub(crate) fn judge_topic(
         &mut self,
         topic: &PulsarTopic,
@@ -352,7 +356,7 @@ impl SourcePlan {
     }
 }
 
-/// Looks and plans; changes nothing.
+/// Runs the checks and builds the plan. Changes nothing.
 pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<SourcePlan, PgError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
     let mut plan = SourcePlan::default();
@@ -375,7 +379,7 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
     for problem in preflight(&mut connection, &request).await? {
         plan.fail(problem.explanation(), with_causes(&problem));
     }
-    // Only whoever reads the slot would notice that a pooler stands in between.
+    // Only a replication connection reveals a pooler in front of the server.
     if !plan.has_errors()
         && let Err(problem) = try_replication(config).await
     {
@@ -419,7 +423,7 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
     Ok(plan)
 }
 
-/// Refuses a plan that something stands against.
+/// Returns an error if any check in the plan failed.
 pub(super) fn refuse_errors(plan: &SourcePlan) -> Result<(), SourceError> {
     let errors: Vec<_> = plan
         .checks
@@ -437,8 +441,8 @@ pub(super) fn refuse_errors(plan: &SourcePlan) -> Result<(), SourceError> {
     })
 }
 
-/// Runs the plan until `stop`. When a later statement fails, or does not end in time, what the earlier ones
-/// made is dropped again.
+/// Runs the plan. If a statement fails or `stop` interrupts it, drops the objects that earlier
+/// statements created.
 pub(super) async fn create(
     definition: &Definition,
     config: &Config,
@@ -446,7 +450,8 @@ pub(super) async fn create(
     stop: &CancellationToken,
 ) -> Result<(), SourceError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
-    // Without us nobody would read the slot that it waits for.
+    // Make the session end if this process disconnects. Otherwise it could still create a slot that
+    // nothing reads.
     connection.end_with_us().await?;
     let mut made = Made {
         slot: None,
@@ -485,7 +490,8 @@ pub(super) async fn create(
     Ok(())
 }
 
-/// Ends a session in the middle of its statement; what it was making is whole or gone then.
+/// Terminates a session during a statement. The object that it was creating then either exists
+/// completely or not at all.
 async fn end_session(config: &Config, backend_pid: i32) {
     let ended = async {
         let mut connection = Connection::connect(config, Replication::Off).await?;
@@ -496,26 +502,26 @@ async fn end_session(config: &Config, backend_pid: i32) {
     }
 }
 
-/// What is to be dropped.
+/// The objects to drop.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Made<'a> {
     pub(super) slot: Option<&'a String>,
     pub(super) publication: Option<&'a String>,
-    /// What records DDL.
+    /// The event triggers and the table for DDL capture.
     pub(super) ddl_capture: bool,
 }
 
-/// Of a statement of many lines the first one says what it is.
+/// Returns the first line, which identifies a multi-line statement.
 pub(super) fn first_line(statement: &str) -> &str {
     statement.lines().next().unwrap_or_default()
 }
 
-/// Drops slot and publication, the slot first so that it never lacks its publication. What is
-/// gone already is no error.
+/// Drops the slot and then the publication, so that the slot never exists without its publication.
+/// Missing objects are ignored.
 pub(super) async fn drop_objects(config: &Config, made: &Made<'_>) -> Result<(), PgError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
     if let Some(slot) = made.slot {
-        // Our own agent has ended; whoever else holds the slot is not ours to end.
+        // This node's agent has stopped. Do not terminate another client that holds the slot.
         drop_slot(&mut connection, slot, false).await?;
         drop_set(&mut connection, slot).await?;
     }
@@ -526,13 +532,13 @@ pub(super) async fn drop_objects(config: &Config, made: &Made<'_>) -> Result<(),
     if made.ddl_capture
         && let Err(error) = change_ddl_capture(&mut connection, REMOVE).await
     {
-        // It harms nobody, and a source must not stay for it.
+        // Leftover DDL capture is harmless and must not block removing the source.
         tracing::warn!(%error, "DDL is recorded on: an administrator can remove it");
     }
     Ok(())
 }
 
-/// The same as [`drop_objects`] while another error is on its way: a second one is only logged.
+/// Like [`drop_objects`], for cleanup after another error. A failure is only logged.
 pub(super) async fn drop_made(config: &Config, made: &Made<'_>) {
     if let Err(error) = drop_objects(config, made).await {
         tracing::warn!(%error, "cannot drop what a failed set-up had made");

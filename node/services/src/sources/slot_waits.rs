@@ -1,4 +1,4 @@
-//! What PostgreSQL waits for before it makes a slot: transactions that are still open.
+//! Tracks the open transactions that block slot creation.
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +8,7 @@ use std::{
 use pgcapture_actors::postgres::catalog::OpenTransaction;
 use pgcapture_engine::codes::source as codes;
 
-/// What PostgreSQL waits for, by the source that is being added.
+/// The blocking transactions of each source that is being added.
 #[derive(Debug, Default)]
 pub(super) struct SlotWaits(Mutex<BTreeMap<String, Vec<OpenTransaction>>>);
 

@@ -1,4 +1,4 @@
-//! What a source is doing, for the API, metrics and readiness.
+//! Source status for the API, metrics and readiness.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,10 +11,10 @@ use pgcapture_settings::check::{Check, Verdict};
 
 use super::{Running, Sources, error::trouble};
 
-/// A source that has no agent by an operator's wish.
+/// The state of a source that an operator has paused. It has no agent.
 const PAUSED: &str = "paused";
 
-/// The states of a source, for the gauge that is 1 for one of them, on its owner.
+/// All source states. On the source's owner, the state gauge is 1 for the current one.
 const STATES: [&str; 8] = [
     AgentState::Starting.as_str(),
     AgentState::Following.as_str(),
@@ -26,7 +26,7 @@ const STATES: [&str; 8] = [
     PAUSED,
 ];
 
-/// Codes of what a source is warned of.
+/// The error codes that can appear as warnings of a source.
 const WARNINGS: [&str; 11] = [
     codes::source::READER_DIFFERS.code,
     codes::log::DISK_SHORT.code,
@@ -42,7 +42,7 @@ const WARNINGS: [&str; 11] = [
 ];
 
 impl Sources {
-    /// Returns what the source's agent does, and in which word: `paused` has no agent.
+    /// Returns the source's state name and its agent's status. A `paused` source has no agent.
     #[must_use]
     pub fn status(&self, source: &Source) -> (&'static str, AgentStatus) {
         let agent = {
@@ -57,7 +57,8 @@ impl Sources {
         if status.trouble.is_none() {
             status.trouble = self.troubles().get(&source.name).cloned();
         }
-        // The agent learns of it only once its queue is full.
+        // Query the change log directly, because the agent notices a blocked log only when its
+        // queue is full.
         let blocked = (agent.is_some() || !source.has_database())
             .then(|| self.logs.blocked(&source.name))
             .flatten();
@@ -89,7 +90,7 @@ impl Sources {
         warnings.map(|(code, text)| trouble(code, text)).collect()
     }
 
-    /// Tells whether the source is read here and not paused.
+    /// Returns whether this node is reading the source and the source is not paused.
     #[must_use]
     pub fn is_read(&self, source: &Source) -> bool {
         let running = self.running.borrow();
@@ -100,7 +101,7 @@ impl Sources {
         (is_read || is_followed) && !source.paused
     }
 
-    /// Returns how long the WAL lasts that the sources keep whose agents run here.
+    /// Returns the retained WAL forecast of each source whose agent runs on this node.
     #[must_use]
     pub fn wal_outlooks(&self) -> BTreeMap<String, WalOutlook> {
         let running = self.running.borrow();
@@ -110,7 +111,7 @@ impl Sources {
         running.iter().map(outlook).collect()
     }
 
-    /// Returns what should be mended of the sources whose agents run here.
+    /// Returns the warnings of each source whose agent runs on this node.
     #[must_use]
     pub fn warnings(&self) -> BTreeMap<String, Vec<Trouble>> {
         let running = self.running.borrow();
@@ -122,19 +123,20 @@ impl Sources {
         running.iter().map(warnings).collect()
     }
 
-    /// Returns what agents did by themselves since the last call, each with its source.
+    /// Returns the actions that agents took automatically since the last call, each with its
+    /// source.
     #[must_use]
     pub fn take_news(&self) -> Vec<(String, String)> {
         self.shared.news.take()
     }
 
-    /// Tells whether consumers are better off on another node: the disk of this one is full.
+    /// Returns whether consumers should use another node because this node's disk is full.
     #[must_use]
     pub fn should_be_spared(&self) -> bool {
         self.report.borrow().is_full && self.consensus.state().borrow().nodes.len() > 1
     }
 
-    /// Returns what is wrong with the disk, and with each source that needs attention.
+    /// Returns the problems of the disk and of each source that needs attention.
     #[must_use]
     pub fn complaints(&self) -> Vec<Check> {
         let state = std::sync::Arc::clone(&self.consensus.state().borrow());
@@ -213,7 +215,8 @@ impl Sources {
     }
 }
 
-/// Sets the gauges of what a source captures, by which reader, and of what should be mended: 1 while a warning stands.
+/// Sets a source's gauges for captured tables, the active reader and warnings. A warning gauge is 1
+/// while the warning is active.
 fn report_tables(source: &str, status: &AgentStatus) {
     let tables = status.tables.as_deref();
     let counts = tables.map_or((0, 0), |it| (it.captured.len(), it.left_out.len()));
@@ -238,7 +241,7 @@ fn report_tables(source: &str, status: &AgentStatus) {
     }
 }
 
-/// WAL that the server has written and the log does not hold.
+/// Bytes of WAL that the server has written and the change log does not hold yet.
 pub(crate) fn lag_bytes(status: &AgentStatus) -> u64 {
     let safe = status.durable_lsn.max(status.confirmed_lsn);
     status.server_end_lsn.bytes_since(safe)

@@ -1,5 +1,5 @@
-//! What a node does with the logs of sources that came, went, and came again; what it leaves in
-//! PostgreSQL when a source cannot be added.
+//! Tests of change log handling when sources are assigned, removed and recreated, and of cleanup in
+//! PostgreSQL when adding a source fails.
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use pgcapture_actors::{
@@ -22,7 +22,7 @@ use crate::testing::{Given, add_node, add_source, bound, refusing};
 
 mod changes;
 
-/// Nobody consumes anything.
+/// Low watermarks of a node without consumers.
 #[derive(Debug)]
 struct NoFloors;
 
@@ -40,7 +40,7 @@ impl Floors for NoFloors {
     }
 }
 
-/// The sources of node `n2`.
+/// Creates the sources of node `n2`.
 fn sources(consensus: &Arc<Given>) -> (TempDir, Sources) {
     sources_of(consensus, ClusterId(1))
 }
@@ -58,7 +58,7 @@ fn sources_of(consensus: &Arc<Given>, cluster: ClusterId) -> (TempDir, Sources) 
     (folder, sources)
 }
 
-/// Where the database of a source would be.
+/// Returns a database URL at which nothing listens.
 fn url_of(name: &str) -> String {
     format!("postgres://pgcapture@{}/{name}", refusing())
 }
@@ -80,7 +80,7 @@ fn remove(name: &str) -> Command {
     Command::RemoveSource { name }
 }
 
-/// Two nodes, and a source that this one had: its log ends at 5/0.
+/// Sets up two nodes and a source that this node used to own. Its local change log ends at 5/0.
 async fn a_log_was_left() -> (Arc<Given>, TempDir, Sources) {
     let consensus = Arc::<Given>::default();
     consensus.apply([
@@ -107,11 +107,12 @@ fn resume_lsn(sources: &Sources) -> Lsn {
 #[tokio::test]
 async fn a_source_of_the_same_name_does_not_go_on_in_the_log_of_another() {
     let (consensus, _folder, sources) = a_log_was_left().await;
-    // Back again, it is still its own.
+    // When the same source returns, it keeps its change log.
     consensus.apply([assign("shop", "n2", 2)]);
     assert!(sources.open_log("shop").await);
     assert_eq!(resume_lsn(&sources), Lsn(5 << 32));
-    // The server was built anew, and this node hears of it all at once.
+    // The source is removed and recreated for a rebuilt server, and this node sees all the changes
+    // at once.
     consensus.apply([remove("shop"), add("shop"), assign("shop", "n2", 3)]);
     assert!(sources.open_log("shop").await);
     assert_eq!(resume_lsn(&sources), Lsn(0));
@@ -141,7 +142,7 @@ async fn the_log_of_a_source_that_others_removed_leaves_the_disk() {
     assert!(sources.sweep_logs().await);
     assert!(left(), "it may come back");
     consensus.apply([remove("shop")]);
-    // After a restart, too.
+    // This must also work after a restart.
     sources.logs.close().await;
     assert!(sources.sweep_logs().await);
     assert!(!left() && sources.logs.get("shop").is_none());
@@ -233,7 +234,8 @@ async fn a_limit_of_kept_wal_changes_in_what_is_named() {
     assert_eq!(known.limit_bytes, Some(20 << 30));
 }
 
-/// What the server would refuse with its own words after everything was said to be well.
+/// Without this check, all checks would pass and the server would then reject the setup with its
+/// own error.
 #[tokio::test]
 async fn a_role_that_may_not_publish_is_told_so_before() {
     let (server, mut owner) = server_with_table().await;
@@ -259,13 +261,14 @@ async fn a_role_that_may_not_publish_is_told_so_before() {
         "{found:?}"
     );
     assert!(found[1].1.contains("\"public\".\"t\""), "{found:?}");
-    // The owner runs the printed statement; the rest is the role's own.
+    // Once the owner has run the printed statement, the role can do the rest.
     let publish = "CREATE PUBLICATION pgcapture_shop FOR TABLE t";
     owner.query(publish).await.unwrap();
     assert_eq!(problems().await, []);
 }
 
-/// Adds `shop` where the nodes answer so; returns the error, and whether the slot is there afterwards.
+/// Adds `shop` while proposals fail with `refusal`. Returns the error and whether the slot still
+/// exists.
 async fn add_where(
     server: &Server,
     sources: &Sources,
@@ -290,7 +293,7 @@ async fn connect(server: &Server) -> Connection {
         .unwrap()
 }
 
-/// A server with a table, and a session on it.
+/// Starts a server with one table and opens a session on it.
 async fn server_with_table() -> (Server, Connection) {
     let server = Server::start().await.unwrap();
     let mut connection = connect(&server).await;
@@ -307,7 +310,7 @@ async fn a_slot_that_waits_for_a_transaction_is_given_up_with_the_node() {
     let stop = async {
         let waits = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'transactionid'";
         while open.query(waits).await.unwrap().is_empty() {
-            // Within a transaction the view stays as it was first seen.
+            // Statistics views are cached for the duration of a transaction.
             open.query("SELECT pg_stat_clear_snapshot()").await.unwrap();
         }
         sources.give_up_setups();
@@ -352,12 +355,12 @@ async fn a_slot_stays_when_its_source_may_have_been_added() {
         assert!(!error.to_string().contains("PGC-"), "{error}");
         assert!(error.next().contains("again, which is safe"), "{error:?}");
     }
-    // Nothing stands against the next try.
+    // The next attempt passes all checks.
     let plan = sources.plan(&definition_of(&server)).await.unwrap();
     assert!(!plan.has_errors(), "{plan:?}");
 }
 
-/// The page's lines about one metric, as this node writes them.
+/// Returns the lines of one metric as this node exports them.
 fn page(sources: &Sources, metric: &str) -> Vec<String> {
     let recorder = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&recorder, || sources.report_metrics());

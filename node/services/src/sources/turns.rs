@@ -1,4 +1,4 @@
-//! A lock for each source, for work that two must not do at once.
+//! Per-source locks for operations that must not run concurrently.
 
 use std::{
     collections::BTreeMap,
@@ -7,7 +7,7 @@ use std::{
 
 use tokio::sync::OwnedMutexGuard;
 
-/// The locks that somebody holds or waits for.
+/// The locks that are currently held or awaited, keyed by source.
 #[derive(Debug, Default)]
 pub(super) struct Turns(Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>);
 
@@ -15,7 +15,7 @@ impl Turns {
     /// Waits for the lock of a source.
     pub(super) async fn take(&self, source: &str) -> OwnedMutexGuard<()> {
         let lock = {
-            // A panic under the lock leaves the map as it was: go on.
+            // Ignore lock poisoning: a panic leaves the map unchanged.
             let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             locks.retain(|_, lock| Arc::strong_count(lock) > 1);
             Arc::clone(locks.entry(source.to_owned()).or_default())

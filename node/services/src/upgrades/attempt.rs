@@ -1,4 +1,6 @@
-//! A switchover up to its decision. It may end anywhere: nothing here has to be undone but by `opening`.
+//! The first phase of a switchover, up to the commit that swaps the databases.
+//!
+//! It may be interrupted at any point. `opening` does all the necessary cleanup.
 
 use std::time::Duration;
 
@@ -26,14 +28,16 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{Pair, Run, Sides, StartOptions, failure, journal::SwitchoverOptions};
 use crate::{followers::FollowerState, sources::SourceError};
 
-/// Time for the replica to come close to the source, while that takes writes.
+/// Time for the replica to get close to the source while the source still accepts writes.
 const CATCH_UP_MAX: Duration = Duration::from_secs(120);
 
-/// Attempts to compare the schemas while a migration changes or locks them, and the pause after each.
+/// Maximum attempts to compare the schemas while a migration changes or locks them.
+/// `COMPARISON_DELAY` is the pause after each.
 const COMPARISONS_MAX: u32 = 5;
 const COMPARISON_DELAY: Duration = Duration::from_millis(500);
 
-/// It is close when a commit reaches it within this part of the longest downtime.
+/// The replica is close enough when a commit reaches it within the maximum downtime divided by this
+/// value.
 const CLOSE_PART: u32 = 10;
 
 fn migrating() -> SourceError {
@@ -42,7 +46,8 @@ fn migrating() -> SourceError {
 }
 
 impl Sides {
-    /// Puts into the stream what fires no event trigger and has not been noticed yet, such as `REASSIGN OWNED`.
+    /// Emits schema changes that fire no event trigger and have not been detected yet, such as
+    /// `REASSIGN OWNED`.
     async fn report_silent_changes(&mut self) -> Result<(), SourceError> {
         let publication = &self.pair.source.publication;
         Ok(maintain_ddl_capture(self.from.connection(), publication, true).await?)
@@ -50,7 +55,7 @@ impl Sides {
 }
 
 impl Run {
-    /// Has the databases change places; a rehearsal leaves out only that.
+    /// Runs the switchover and swaps the databases. A rehearsal skips only the swap.
     pub(super) async fn attempt(&self, options: SwitchoverOptions) -> Result<(), SourceError> {
         let (journal, limit) = (&self.journal, options.downtime_max);
         let pair = self.upgrades.pair(&self.name)?;
@@ -69,7 +74,8 @@ impl Run {
             None => None,
         };
         let catch_up = Box::pin(async {
-            // Preparing has changed both catalogs. After this the fence usually needs only their fingerprints.
+            // Preparing has changed both catalogs. After this comparison, the check during the
+            // fence usually needs only their fingerprints.
             self.compare_live_schemas(&mut sides, options).await?;
             self.catch_up(&mut sides, limit).await
         });
@@ -90,8 +96,11 @@ impl Run {
         journal.step("change places", exchange).await
     }
 
-    /// The database may have changed since the upgrade was planned. What it captures is read first, and compared
-    /// behind the fence: so the checks hold until then.
+    /// Repeats the upgrade checks, because the database may have changed since the upgrade was
+    /// planned.
+    ///
+    /// The set of captured tables is read first and compared again during the fence, which confirms
+    /// that the checks still hold.
     async fn check(&self, pair: Pair) -> Result<(Sides, Capture), SourceError> {
         let status = self.upgrades.followers.status(&pair.replica);
         let rests = matches!(status.state, FollowerState::Halted | FollowerState::Paused);
@@ -134,7 +143,8 @@ impl Run {
         Ok((sides, capture))
     }
 
-    /// Compares the schemas while the source takes writes. A migration that runs meanwhile causes another attempt.
+    /// Compares the schemas while the source accepts writes. Retries if a migration runs
+    /// concurrently.
     async fn compare_live_schemas(
         &self,
         sides: &mut Sides,
@@ -161,7 +171,7 @@ impl Run {
 
     async fn verify(&self, pair: &Pair) -> Result<(), SourceError> {
         let followers = &self.upgrades.followers;
-        // The replica's status may not show yet that a table has been copied again.
+        // The replica's status may not yet show that a table copy has finished.
         let deadline = Instant::now() + CATCH_UP_MAX;
         while followers.status(&pair.replica).state == FollowerState::Copying
             && Instant::now() < deadline
@@ -176,14 +186,15 @@ impl Run {
         }
     }
 
-    /// Does all that needs no fence. The positions of the exchange are found behind it.
+    /// Does all the work that needs no fence. The positions in the returned `Exchange` are filled
+    /// in during the fence.
     async fn prepare(
         &self,
         sides: &mut Sides,
         capture: &Capture,
         options: SwitchoverOptions,
     ) -> Result<Exchange, SourceError> {
-        // The replica must have every table that is published.
+        // The replica must have every published table.
         self.catch_up(sides, options.downtime_max).await?;
         let Sides { pair, from, to, .. } = sides;
         let Pair {
@@ -228,7 +239,8 @@ impl Run {
         })
     }
 
-    /// Waits until the replica is close behind the source: what it lacks at the fence is downtime.
+    /// Waits until the replica's lag is small, because any lag remaining at the fence adds to the
+    /// downtime.
     async fn catch_up(&self, sides: &mut Sides, downtime_max: Duration) -> Result<(), SourceError> {
         let close = downtime_max / CLOSE_PART;
         let rounds = async {
@@ -247,7 +259,7 @@ impl Run {
         })
     }
 
-    /// Waits until the replica has everything that the source has committed by now.
+    /// Waits until the replica has applied everything that the source has committed so far.
     async fn drain(&self, sides: &mut Sides) -> Result<Position, SourceError> {
         let mark = sides.from.mark().await?;
         let history = self.upgrades.state().history(&self.name).cloned();
@@ -255,7 +267,8 @@ impl Run {
         Ok(sides.to.applied(&sides.pair.replica.log_id(), mark).await?)
     }
 
-    /// The downtime. Returns the last entry of the source, and where the slot of the next one begins.
+    /// Runs the steps of the downtime. Returns the old source's last checkpoint and the start LSN
+    /// of the new source's slot.
     async fn fence(
         &self,
         sides: &mut Sides,
@@ -292,7 +305,7 @@ impl Run {
             to.create_slot(&pair.source.slot).await
         };
         let slot_lsn = journal.step("set up replication back", reverse).await?;
-        // Last, since we cannot undo it.
+        // Do this last, because it cannot be undone.
         if self.switchover.kind != SwitchoverKind::Rehearsal
             && let (Some(console), Some(pooler)) = (&mut console, &self.switchover.pooler)
         {

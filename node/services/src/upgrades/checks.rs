@@ -1,4 +1,4 @@
-//! Looks whether another database can take the place of a source; changes nothing.
+//! Checks whether another database can replace a source, without making lasting changes.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -23,14 +23,14 @@ use tokio::time::{Instant, sleep};
 use super::Upgrades;
 use crate::sources::{SourceError, SourcePlan};
 
-/// The agent looks for new tables at least this often.
+/// The agent polls for new tables at least this often.
 pub(super) const NEW_TABLES_WAIT_MAX: Duration = Duration::from_secs(45);
 const NEW_TABLES_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The options of `upgrade plan` and `upgrade start`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StartOptions {
-    /// Data that the source does not capture may stay behind.
+    /// Allow leaving behind data that the source does not capture.
     pub is_partial: bool,
     /// Roles and settings to copy.
     pub globals: Globals,
@@ -47,7 +47,8 @@ pub(super) async fn keyless_tables(
     from.keyless_tables(&source.publication, &wish).await
 }
 
-/// Checks that the other database is on another server and can be captured. Returns false if it is not on another.
+/// Checks that the other database is on a different server and can be captured. Returns false if it
+/// is on the same server.
 async fn check_capture(
     plan: &mut SourcePlan,
     source: &Source,
@@ -56,7 +57,7 @@ async fn check_capture(
 ) -> Result<bool, PgError> {
     let (from, to, slot) = (from.connection(), to.connection(), &source.slot);
     let server = catalog::server_info(from).await?.system_identifier;
-    // A restored copy has the identifier too, but nobody reads a slot of that name there.
+    // A restored copy has the same system identifier, but no active slot of that name.
     if server == catalog::server_info(to).await?.system_identifier
         && catalog::slot_holder(to, slot).await?.is_some()
     {
@@ -85,8 +86,9 @@ async fn check_capture(
     Ok(true)
 }
 
-/// Returns the inventory that the other database will have once roles and settings are copied. They are copied in a
-/// transaction that is rolled back, which also shows whether the role may.
+/// Returns the inventory that the other database will have once roles and settings are copied.
+///
+/// They are copied in a transaction that is rolled back, which also checks the role's privileges.
 async fn future_inventory(
     plan: &mut SourcePlan,
     source: &Source,
@@ -159,7 +161,8 @@ async fn check_features(
 }
 
 impl Upgrades {
-    /// Waits for the agent to publish the tables of a recent migration, or to report that it leaves them out.
+    /// Waits for the agent to publish the tables of a recent migration, or to report them as not
+    /// captured.
     async fn await_new_tables(&self, source: &Source, from: &mut Database) -> Result<(), PgError> {
         let wish = Wish::new(&source.tables, &source.exclude);
         let unpublished = Why::NotPublished.to_string();
@@ -183,7 +186,8 @@ impl Upgrades {
         Ok(())
     }
 
-    /// A database that `is_new` has got nothing from us yet.
+    /// Runs all upgrade checks. `is_new` means that pgcapture has not written to the other database
+    /// yet.
     pub(super) async fn check(
         &self,
         source: &Source,
@@ -207,7 +211,8 @@ impl Upgrades {
                 ours.remove(Topic::Uncaptured, table);
             }
         }
-        // A wrong address must not make somebody else's database read only.
+        // Require an empty database, so that a wrong address cannot make an unrelated database
+        // read-only.
         let tables = theirs.count(Topic::Uncaptured) + theirs.count(Topic::Unlogged);
         if is_new && tables > 0 {
             plan.fail(
@@ -251,7 +256,8 @@ impl Upgrades {
         }
     }
 
-    /// What the nodes themselves know by the address of the source.
+    /// Adds notes about pgcapture's own settings that are tied to the source's current server: its
+    /// dump sources and the configuration file.
     fn check_own(&self, plan: &mut SourcePlan, source: &Source) {
         let state = self.state();
         for replica in state

@@ -1,6 +1,7 @@
-//! Ends an upgrade and removes pgcapture's objects from its databases: `upgrade finish`, and a part of `source rm`.
+//! Ends an upgrade and removes pgcapture's objects from its databases, for `upgrade finish` and
+//! `source rm`.
 //!
-//! A database that cannot be reached holds nothing up. What stays there is reported.
+//! An unreachable database does not block the operation. The objects left there are reported.
 
 use pgcapture_actors::postgres::{Config, upgrade::Database};
 use pgcapture_engine::{
@@ -31,11 +32,11 @@ fn check_restored(kept: &[String]) -> Result<(), SourceError> {
 }
 
 impl Upgrades {
-    /// Ends an upgrade where it is, and says what was done.
+    /// Ends an upgrade, keeping the current source. Returns the actions taken.
     ///
     /// # Errors
     ///
-    /// During a switchover, or when the nodes do not agree.
+    /// Fails during a switchover, or if the change cannot be committed.
     pub async fn finish(&self, pair: &Pair, dry_run: bool) -> Result<Vec<String>, SourceError> {
         let Pair {
             source, replica, ..
@@ -56,7 +57,7 @@ impl Upgrades {
     }
 
     async fn end(&self, pair: &Pair) -> Result<Vec<Remark>, SourceError> {
-        // Removing the replica forgets its password.
+        // Resolve the connection first, because removing the replica deletes its password.
         let other = self.followers.connection_of(&pair.replica);
         self.agree(&pair.source.name, UpgradeCommand::Finish)
             .await?;
@@ -70,11 +71,11 @@ impl Upgrades {
         Ok(left)
     }
 
-    /// Leaves only the read-only setting in the database that is not the source.
+    /// Removes everything except the read-only setting from the database that is not the source.
     async fn retire(&self, pair: &Pair, config: &Config) -> Result<(), SourceError> {
         let publication = &pair.source.publication;
         let mut other = Database::take(config).await?;
-        // In the new database the publication is always ours.
+        // pgcapture always owns the publication in the new database.
         if pair.source.owns_publication || !pair.upgrade.is_cut_over {
             other.unpublish(publication).await?;
         }
@@ -84,7 +85,8 @@ impl Upgrades {
             let mut source = Database::connect(&self.sources.connection_of(&pair.source)?).await?;
             Ok::<_, SourceError>(source.former_identities().await?)
         };
-        // Without the source, the list that the last switchover has left here must do.
+        // If the source is unreachable, use the list that the last switchover stored in this
+        // database.
         let listed = listed.await;
         other
             .remember_identities(listed.as_deref().unwrap_or_default())
@@ -94,7 +96,8 @@ impl Upgrades {
         check_restored(&kept)
     }
 
-    /// Removes from a source what an upgrade has put there. `log` is the upgrade's, if the source has applied one.
+    /// Removes the objects that an upgrade created in a source. `log` is the ID of the upgrade's
+    /// change log, if the source has applied one.
     pub(super) async fn clean_source(&self, source: &Source, log: Option<&str>) -> Option<Remark> {
         let state = self.state();
         let names = state.added_sixth.upgrades.keys();
@@ -120,19 +123,21 @@ impl Upgrades {
         tidily(&what, Box::pin(clean)).await
     }
 
-    /// Says what [`Self::release`] will do.
+    /// Describes what [`Self::release`] will do.
     #[must_use]
     pub fn release_plan(&self, name: &str) -> Vec<String> {
         let followers = self.followers.list(name);
         followers.iter().flat_map(Followers::removal_plan).collect()
     }
 
-    /// Ends the upgrade and the replicas of a source that is being removed, and returns what stays in their databases.
-    /// With `keeps_database` the source's database and those of its upgrade stay as they are.
+    /// Ends the upgrade and the replicas of a source that is being removed. Returns the objects
+    /// left in their databases.
+    ///
+    /// With `keeps_database`, the source's database and those of its upgrade are left unchanged.
     ///
     /// # Errors
     ///
-    /// When the nodes do not agree.
+    /// Fails if a change cannot be committed.
     pub async fn release(
         &self,
         source: &Source,

@@ -1,10 +1,11 @@
-//! Text forms of the built-in types that JSON has nothing for, as PostgreSQL writes them with ISO dates.
+//! Text output of built-in types that have no JSON equivalent. Matches PostgreSQL's output with ISO
+//! dates.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use pgcapture_engine::lsn::Lsn;
 
-/// Takes numbers off the front of a value.
+/// Cursor that reads fields from the front of a binary value.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bytes<'a>(pub(super) &'a [u8]);
 
@@ -39,7 +40,7 @@ impl<'a> Bytes<'a> {
         Some(format!("({},{})", self.float()?, self.float()?))
     }
 
-    /// A length and so many bytes; the inner `None` is NULL.
+    /// Reads a length-prefixed byte string. The inner `None` is NULL.
     pub(super) fn counted(&mut self) -> Option<Option<&'a [u8]>> {
         match usize::try_from(self.i32()?) {
             Ok(length) => self.take(length).map(Some),
@@ -48,7 +49,7 @@ impl<'a> Bytes<'a> {
     }
 }
 
-/// Returns the text form; `None` for other types, and for bytes that are none of their type.
+/// Returns the text form, or `None` for an unsupported type or a malformed value.
 pub(super) fn text(oid: u32, value: &[u8]) -> Option<String> {
     let mut bytes = Bytes(value);
     let text = match oid {
@@ -98,7 +99,7 @@ pub(super) fn text(oid: u32, value: &[u8]) -> Option<String> {
     bytes.0.is_empty().then_some(text)
 }
 
-/// `ndigits, weight, sign, dscale`, then digits of base 10,000.
+/// Formats a `numeric`: `ndigits, weight, sign, dscale`, then base-10,000 digits.
 pub(super) fn numeric(bytes: &[u8]) -> Option<String> {
     let mut words = bytes
         .chunks_exact(2)
@@ -169,7 +170,8 @@ pub(super) fn single(number: f32) -> String {
     shortest(number.to_string(), &format!("{number:e}"), 6)
 }
 
-/// Chooses as PostgreSQL does: very large and small numbers have an exponent, of two digits at least.
+/// Chooses the notation as PostgreSQL does. Very large and very small numbers get an exponent of at
+/// least two digits.
 fn shortest(fixed: String, scientific: &str, digits: i32) -> String {
     let Some((mantissa, exponent)) = scientific.split_once('e') else {
         return fixed.replace("inf", "Infinity");
@@ -182,7 +184,7 @@ fn shortest(fixed: String, scientific: &str, digits: i32) -> String {
     format!("{mantissa}e{sign}{:02}", exponent.unsigned_abs())
 }
 
-/// The one byte of a `"char"`.
+/// Formats a single-byte `"char"`.
 pub(super) fn character(bytes: &[u8]) -> Option<String> {
     match bytes {
         [0] | [] => Some(String::new()),
@@ -192,7 +194,8 @@ pub(super) fn character(bytes: &[u8]) -> Option<String> {
     }
 }
 
-/// With two decimals and the dollar of the locale C: what the database's own locale is nobody told.
+/// Formats `money` in the C locale, with `$` and two decimals, because the database's locale is
+/// unknown.
 fn money(cents: i64) -> String {
     let sign = if cents < 0 { "-" } else { "" };
     let (whole, cents) = (cents.unsigned_abs() / 100, cents.unsigned_abs() % 100);
@@ -207,7 +210,7 @@ fn money(cents: i64) -> String {
     format!("{sign}${grouped}.{cents:02}")
 }
 
-/// Family, bits of the mask, whether it is a `cidr`, and the address.
+/// Formats an `inet` or `cidr`: family, mask bits, `cidr` flag, address length, then the address.
 fn network(bytes: &mut Bytes<'_>) -> Option<String> {
     let [_family, mask, is_cidr, length] = bytes.array()?;
     let (address, bits) = match length {
@@ -221,7 +224,7 @@ fn network(bytes: &mut Bytes<'_>) -> Option<String> {
     Some(format!("{address}/{mask}"))
 }
 
-/// An address that holds one of the old kind ends with it.
+/// Formats an IPv6 address. An IPv4-compatible address ends in dotted IPv4 notation.
 fn ipv6(bytes: [u8; 16]) -> String {
     match bytes {
         [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, a, b, c, d] if a | b != 0 => {
@@ -243,7 +246,7 @@ pub(super) fn clock(micros: i64) -> String {
     text
 }
 
-/// PostgreSQL keeps seconds to the west.
+/// Formats a time zone offset. PostgreSQL stores it as seconds west of UTC.
 fn zone(west: i32) -> String {
     let sign = if west > 0 { '-' } else { '+' };
     let size = west.unsigned_abs();
@@ -257,7 +260,8 @@ fn zone(west: i32) -> String {
     format!("{sign}{}", parts.collect::<Vec<_>>().join(":"))
 }
 
-/// `1 year 2 mons -3 days +04:05:06`: after a part below zero a sign stands before every other.
+/// Formats an interval such as `1 year 2 mons -3 days +04:05:06`. A part that follows a negative
+/// part has an explicit sign.
 fn interval(micros: i64, days: i32, months: i32) -> String {
     match (micros, days, months) {
         (i64::MAX, i32::MAX, i32::MAX) => return "infinity".to_owned(),
@@ -295,7 +299,7 @@ fn bits(bytes: &mut Bytes<'_>) -> Option<String> {
     Some(text)
 }
 
-/// `'cat':3 'fat':2A`: words with their places and weights.
+/// Formats a `tsvector` such as `'cat':3 'fat':2A`: lexemes with their positions and weights.
 fn words(bytes: &mut Bytes<'_>) -> Option<String> {
     let mut words = Vec::new();
     for _ in 0..bytes.u32()? {
@@ -315,7 +319,7 @@ fn words(bytes: &mut Bytes<'_>) -> Option<String> {
     Some(words.join(" "))
 }
 
-/// `10:20:10,14`: the first transaction that runs, the first that has not begun, and those between.
+/// Formats a snapshot such as `10:20:10,14`: xmin, xmax and the transactions in progress.
 fn snapshot(bytes: &mut Bytes<'_>) -> Option<String> {
     let count = bytes.u32()?;
     let (first, next) = (bytes.i64()?, bytes.i64()?);
@@ -324,16 +328,17 @@ fn snapshot(bytes: &mut Bytes<'_>) -> Option<String> {
     Some(format!("{first}:{next}:{}", running.join(",")))
 }
 
-/// A part of a `tsquery`, and how strongly it holds together.
+/// A `tsquery` subexpression and its operator precedence.
 struct Clause {
     text: String,
     priority: u8,
 }
 
-/// Clauses in one another that are read; PostgreSQL's own have a limit, too.
+/// Maximum nesting depth of a `tsquery`. PostgreSQL also limits the depth.
 const CLAUSES_MAX: usize = 1_000;
 
-/// `'fat' & ( 'cat' | !'rat' )`: the operator comes first, then what stands right and left of it.
+/// Formats a `tsquery` such as `'fat' & ( 'cat' | !'rat' )`. The binary form has the operator
+/// first, then the right operand, then the left.
 fn query(bytes: &mut Bytes<'_>, depth: usize) -> Option<Clause> {
     if depth > CLAUSES_MAX {
         return None;
@@ -377,7 +382,7 @@ fn query(bytes: &mut Bytes<'_>, depth: usize) -> Option<Clause> {
         return Some(Clause { text, priority });
     }
     let left = query(bytes, depth + 1)?;
-    // Only the distance between words depends on the order in which they are put together.
+    // The phrase operator is the only one that is not associative.
     let is_open = right.priority < priority || operator == 4 && right.priority == priority;
     let right = grouped(right, is_open);
     let is_open = left.priority < priority;

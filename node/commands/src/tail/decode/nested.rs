@@ -1,8 +1,8 @@
-//! How a value stands inside another one, as PostgreSQL writes it: with quotes where it needs them.
+//! Formats values nested in other values, using PostgreSQL's quoting rules.
 
 use super::{Shown, forms::Bytes};
 
-/// `"k"=>"v", "none"=>NULL`.
+/// Formats an `hstore` such as `"k"=>"v", "none"=>NULL`.
 pub(super) fn hstore(bytes: &[u8]) -> Option<String> {
     let mut bytes = Bytes(bytes);
     let quote = |text: &[u8]| {
@@ -24,7 +24,7 @@ pub(super) fn hstore(bytes: &[u8]) -> Option<String> {
     bytes.0.is_empty().then(|| pairs.join(", "))
 }
 
-/// A value as it stands inside another one.
+/// Returns the unquoted text of a nested value.
 pub(super) fn inner(value: &Shown) -> String {
     match value {
         Shown::Null => String::new(),
@@ -37,7 +37,7 @@ pub(super) fn inner(value: &Shown) -> String {
     }
 }
 
-/// `{1,NULL,"a b"}`.
+/// Formats an array such as `{1,NULL,"a b"}`.
 fn array(items: &[Shown]) -> String {
     let items = items.iter().map(|item| match item {
         Shown::Null => "NULL".to_owned(),
@@ -60,17 +60,17 @@ fn array(items: &[Shown]) -> String {
     format!("{{{}}}", items.collect::<Vec<_>>().join(","))
 }
 
-/// `1 2 3`, as vectors of the catalog are written.
+/// Formats an `int2vector` or `oidvector` such as `1 2 3`.
 pub(super) fn vector(items: &[Shown]) -> String {
     items.iter().map(inner).collect::<Vec<_>>().join(" ")
 }
 
-/// What PostgreSQL takes for a blank, whatever the locale.
+/// Matches the characters that PostgreSQL treats as whitespace in every locale.
 const fn is_blank(character: char) -> bool {
     matches!(character, ' ' | '\t'..='\r')
 }
 
-/// Doubles quotes and backslashes, where there is anything to quote.
+/// Quotes `text` if necessary, doubling any quotes and backslashes in it.
 pub(super) fn quoted(text: &str, is_special: impl Fn(char) -> bool) -> String {
     let is_special = |c: char| is_special(c) || is_blank(c);
     if !text.is_empty() && !text.contains(is_special) {

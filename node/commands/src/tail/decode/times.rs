@@ -1,4 +1,4 @@
-//! Dates and times, from the first to the last that PostgreSQL has.
+//! Formats dates and times over PostgreSQL's full range.
 
 use super::forms::clock;
 
@@ -7,7 +7,7 @@ const UNIX_TO_POSTGRES_DAYS: i64 = 10_957;
 
 const DAY_MICROS: i64 = 86_400_000_000;
 
-/// `0044-03-15 BC`, from days since 2000-01-01.
+/// Formats days since 2000-01-01 as a date such as `0044-03-15 BC`.
 pub(super) fn date(days: i32) -> String {
     match days {
         i32::MAX => "infinity".to_owned(),
@@ -19,12 +19,12 @@ pub(super) fn date(days: i32) -> String {
     }
 }
 
-/// `04:05:06.789`; `None` for what is none.
+/// Formats a time such as `04:05:06.789`. Returns `None` for a negative value.
 pub(super) fn time(micros: i64) -> Option<String> {
     (micros >= 0).then(|| clock(micros))
 }
 
-/// `2026-01-31 08:00:00+00`, from microseconds since 2000-01-01.
+/// Formats microseconds since 2000-01-01 as a timestamp such as `2026-01-31 08:00:00+00`.
 pub(super) fn timestamp(micros: i64, has_zone: bool) -> String {
     match micros {
         i64::MAX => "infinity".to_owned(),
@@ -38,8 +38,9 @@ pub(super) fn timestamp(micros: i64, has_zone: bool) -> String {
     }
 }
 
-/// Returns a day, and ` BC` when it lies before the year 1. (Years begin in March here, so that a leap day is
-/// the last of its year.)
+/// Returns the date and its suffix, which is ` BC` before year 1.
+///
+/// The calculation starts each year in March, so that the leap day is the last day of the year.
 fn day(days: i64) -> (String, &'static str) {
     let days = days + UNIX_TO_POSTGRES_DAYS + 719_468;
     let (era, of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));

@@ -1,4 +1,4 @@
-//! Lines say what changed and never hide what was left out.
+//! Tests of `tail` line formatting, including the markers for omitted values.
 
 use pgcapture_proto::pgcapture::{Checkpoint, Gap, change::Operation, field};
 use serde_json::{Value, json};
@@ -115,7 +115,7 @@ fn what_the_node_tells_is_not_guessed() {
         (&both, &json!(["doc"]))
     );
     assert_eq!(shown["new"].get("dropped"), None);
-    // Under REPLICA IDENTITY FULL the old row is whole.
+    // With REPLICA IDENTITY FULL, the old row has all columns.
     let delete = read(&message(Operation::Delete, vec![], fields()));
     assert_eq!(
         (&delete["key"], delete["old"].as_object().unwrap().len()),

@@ -1,4 +1,4 @@
-//! Fills the messages of the administration API from the node's values.
+//! Builds admin API responses from the node's internal values.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ use crate::{
     sources::{self, Changed, Definition, Sources},
 };
 
-/// A source with what its agent does.
+/// Builds a source with the status of its agent.
 pub(in crate::rpc) fn source(
     sources: &Sources,
     state: &cluster::State,
@@ -73,7 +73,7 @@ pub(in crate::rpc) fn source(
             .map(|replica| replica.name.clone())
             .collect(),
         owner: state.owner(&source.name).unwrap_or_default().to_owned(),
-        // What the node remembers is added by who has the memory.
+        // Filled in by the caller, which has the event history.
         last_failover: None,
         on_gap: source.on_gap.as_str().to_owned(),
     }
@@ -103,7 +103,8 @@ fn tables(list: &agent::TableList) -> CapturedTables {
     }
 }
 
-/// Leaves of the tables their number: a list of sources must not grow with them.
+/// Keeps only the table counts, so that the size of a source list does not grow with the number of
+/// tables.
 pub(in crate::rpc) fn without_tables(mut source: Source) -> Source {
     let status = source.status.as_mut();
     if let Some(tables) = status.and_then(|status| status.tables.as_mut()) {
@@ -122,7 +123,7 @@ fn gap(gap: &cluster::Gap) -> Gap {
     }
 }
 
-/// What adding a source would find and do.
+/// Builds the checks and actions that adding a source would run.
 pub(in crate::rpc) fn plan(asked: &Definition, plan: sources::SourcePlan) -> SourcePlan {
     SourcePlan {
         checks: plan.checks.into_iter().map(check).collect(),
@@ -138,7 +139,7 @@ pub(in crate::rpc) fn plan(asked: &Definition, plan: sources::SourcePlan) -> Sou
     }
 }
 
-/// What a change did, or would do.
+/// Builds the result of a source change or of its dry run.
 pub(super) fn changed(changed: Changed, source: Option<Source>) -> ChangeSourceResponse {
     let checks = changed.plan.checks.into_iter().map(check);
     ChangeSourceResponse {
@@ -149,7 +150,6 @@ pub(super) fn changed(changed: Changed, source: Option<Source>) -> ChangeSourceR
     }
 }
 
-/// One fact that was looked at.
 pub(in crate::rpc) fn check(check: check::Check) -> Check {
     let severity = match check.verdict {
         Verdict::Ok => Severity::Ok,
@@ -165,7 +165,7 @@ pub(in crate::rpc) fn check(check: check::Check) -> Check {
     }
 }
 
-/// A stream with what its log holds.
+/// Builds a stream with the extent and health of its change log.
 pub(in crate::rpc) fn stream(
     logs: &Logs,
     source: &cluster::Source,
@@ -207,7 +207,7 @@ pub(in crate::rpc) const fn position(checkpoint: Checkpoint) -> Position {
     }
 }
 
-/// Zero stays zero: unknown.
+/// Converts to Unix microseconds. Zero means unknown and stays zero.
 pub(in crate::rpc) const fn unix_micros(time: PgTime) -> i64 {
     if time.0 == 0 { 0 } else { time.unix_micros() }
 }

@@ -1,4 +1,4 @@
-//! The orders of the administration API that concern consumers.
+//! Admin API operations on consumers.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ use crate::{
     sources::SourceError,
 };
 
-/// Returns the consumers of a stream; of all when it is empty.
+/// Returns the consumers of `stream`, or all consumers if `stream` is empty.
 pub(super) async fn list(
     gateway: &GatewayHandle,
     state: &State,
@@ -48,7 +48,6 @@ pub(super) async fn counts(gateway: &GatewayHandle) -> Result<BTreeMap<String, u
     Ok(counts)
 }
 
-/// Returns one consumer.
 pub(super) async fn get(
     gateway: &GatewayHandle,
     state: &State,
@@ -78,7 +77,7 @@ pub(super) fn known_stream<'a>(state: &'a State, name: &str) -> Result<&'a Sourc
     })
 }
 
-/// Moves a consumer, or checks that it could be moved. A consumer that does not exist is made.
+/// Moves a consumer, creating it if necessary. A dry run only validates the request.
 pub(super) async fn seek(
     gateway: &GatewayHandle,
     state: &State,
@@ -108,7 +107,7 @@ pub(super) async fn seek(
     Ok(SeekConsumerResponse { before, after })
 }
 
-/// Forgets a consumer, or says where it stands.
+/// Removes a consumer and returns its committed position. A dry run only returns the position.
 pub(super) async fn remove(
     gateway: &GatewayHandle,
     consensus: &dyn Consensus,
@@ -129,7 +128,7 @@ pub(super) async fn remove(
     })
 }
 
-/// Forgets every consumer of a stream.
+/// Removes every consumer of a stream.
 pub(super) async fn remove_all(
     gateway: &GatewayHandle,
     consensus: &dyn Consensus,
@@ -147,8 +146,10 @@ pub(super) async fn remove_all(
     Ok(())
 }
 
-/// Takes back the pauses between ranges that were set for consumers who go: one of the same name, who
-/// may come later, has not asked for them. First of all, so that the order can be given again when it fails.
+/// Clears the dump cool-downs of consumers that are being removed, so that a later consumer of the
+/// same name does not inherit them.
+///
+/// Call this before removing the consumers, so that the operation can be retried if it fails.
 async fn forget_cool_downs(
     consensus: &dyn Consensus,
     is_going: impl Fn(&str, &str) -> bool,

@@ -1,4 +1,4 @@
-//! A source's definition between the administration API and the node's values, in both directions.
+//! Converts source definitions between the admin API and the node's internal types.
 
 use pgcapture_engine::cluster::{Origin, SecretRef, SourceRecord};
 use pgcapture_proto::admin::v1::{ChangeSourceRequest, SourceDefinition};
@@ -7,7 +7,7 @@ use pgcapture_settings::config::SourceSection;
 use super::wal;
 use crate::sources::{Change, Definition, SourceError, word};
 
-/// What a request wants captured.
+/// Parses the source definition of a request.
 pub(super) fn read(
     wanted: Option<SourceDefinition>,
     takes_slot: bool,
@@ -32,7 +32,7 @@ pub(super) fn read(
     Ok(definition.taking_slot(takes_slot).with_ddl(ddl.parse()?))
 }
 
-/// What a request wants changed.
+/// Parses a request to change a source.
 pub(super) fn read_change(request: ChangeSourceRequest) -> Result<Change, SourceError> {
     let text = |text: String| Some(text).filter(|text| !text.is_empty());
     let change = Change {
@@ -51,7 +51,7 @@ pub(super) fn read_change(request: ChangeSourceRequest) -> Result<Change, Source
     change.with_login(&request.url, &request.user, &request.password)
 }
 
-/// A source as it was asked for.
+/// Converts a stored source definition to its API form.
 pub(super) fn answer(record: &SourceRecord) -> SourceDefinition {
     SourceDefinition {
         name: record.name.clone(),
@@ -69,7 +69,7 @@ pub(super) fn answer(record: &SourceRecord) -> SourceDefinition {
     }
 }
 
-/// Where a password is, as it was given.
+/// Formats a password reference as the user gave it.
 pub(in crate::rpc) fn reference(password: Option<&SecretRef>) -> String {
     password.map(ToString::to_string).unwrap_or_default()
 }
@@ -103,7 +103,7 @@ mod tests {
             let definition = read(Some(wanted(log)), false, "auto").unwrap();
             assert_eq!(answer(&definition), wanted(log));
         }
-        // As clients say it that know of no other place.
+        // An older client leaves the log backend empty.
         let definition = read(Some(wanted("")), false, "").unwrap();
         assert_eq!(answer(&definition).log, "embedded");
         assert_eq!(definition.created_at, PgTime(0));

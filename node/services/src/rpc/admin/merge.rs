@@ -1,7 +1,7 @@
-//! One list out of those of several nodes: the owner of a source knows how it is, and what an owner
-//! that does not answer would have said is shown as missing.
+//! Merges list responses from several nodes.
 //!
-//! Pure: values in, values out.
+//! The owner of an item is authoritative for its status. If the owner does not respond, the item is
+//! marked as unreachable. These functions do no I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,20 +10,21 @@ use pgcapture_proto::admin::v1::{Consumer, Source, SourceStatus, Stream, Trouble
 
 use crate::rpc::forward::Part;
 
-/// State and health of what only a node knows that does not answer.
+/// State and health reported for an item whose owner does not respond.
 const UNREACHABLE: &str = "unreachable";
 
-/// What other nodes said.
+/// The lists that other nodes returned.
 #[derive(Debug)]
 pub(super) struct Told<T> {
-    /// By the name of the node.
+    /// Keyed by node name.
     pub(super) answers: BTreeMap<String, Vec<T>>,
-    /// Nodes that said nothing.
+    /// Nodes that did not respond.
     pub(super) unreachable: Vec<String>,
 }
 
 impl<T> Told<T> {
-    /// Sorts answers; `items` takes the list out of one.
+    /// Splits the results into responses and unreachable nodes. `items` extracts the list from a
+    /// response.
     pub(super) fn new<R>(all: Vec<Part<R>>, items: fn(R) -> Vec<T>) -> Self {
         let (mut answers, mut unreachable) = (BTreeMap::new(), Vec::new());
         for (node, answer) in all {
@@ -48,7 +49,8 @@ impl<T> Told<T> {
     }
 }
 
-/// A source whose owner does not answer: what is agreed on, and nothing of what it does.
+/// Marks a source whose owner does not respond. Keeps its definition from the cluster state and
+/// replaces its runtime status.
 pub(super) fn unreachable_source(source: &mut Source) {
     let away = &codes::node::OWNER_AWAY;
     source.status = Some(SourceStatus {
@@ -62,7 +64,7 @@ pub(super) fn unreachable_source(source: &mut Source) {
     });
 }
 
-/// Puts what the owners said in the place of what this node knows.
+/// Replaces this node's view of each source with its owner's.
 pub(super) fn sources(list: &mut [Source], told: &Told<Source>) {
     let name = |source: &Source| source.definition.as_ref().map(|it| it.name.clone());
     for source in list {
@@ -78,7 +80,8 @@ pub(super) fn sources(list: &mut [Source], told: &Told<Source>) {
     }
 }
 
-/// The same of streams; `owner_of` says which other node owns a stream.
+/// Replaces this node's view of each stream with its owner's. `owner_of` lists the streams that
+/// other nodes own.
 pub(super) fn streams(
     list: &mut [Stream],
     owner_of: &BTreeMap<String, String>,
@@ -101,9 +104,11 @@ pub(super) fn streams(
     }
 }
 
-/// The same of consumers. Every node knows of all; the home of one knows how it is: `home_of` has
-/// those, by uri, that are at home on another node. What this node knows stands in for a home that
-/// does not answer.
+/// Replaces this node's view of each consumer with its subscription owner's, and returns the
+/// unreachable nodes.
+///
+/// Every node knows all consumers, but only the owner knows their status. `home_of` maps the uris
+/// that other nodes own to those nodes. If an owner does not respond, this node's view is kept.
 pub(super) fn consumers(
     mut list: Vec<Consumer>,
     home_of: &BTreeMap<String, String>,
@@ -160,7 +165,7 @@ mod tests {
             source("c", "n3", "starting"),
             source("d", "", "starting"),
         ];
-        // What n2 says of a is hearsay: n1, this node, owns it.
+        // n2's status for `a` is ignored, because this node (n1) owns `a`.
         let answer = vec![
             source("a", "n1", "starting"),
             source("b", "n2", "following"),

@@ -1,4 +1,4 @@
-//! What stands behind the numbers of types and objects, asked of the source's database.
+//! Resolves type and object OIDs by querying the source's database.
 
 use pgcapture_actors::postgres::{Connection, Replication, catalog};
 use pgcapture_engine::cluster::Source;
@@ -6,10 +6,10 @@ use pgcapture_proto::admin::v1::{ExplainOidsResponse, Reference, TypeLayout};
 
 use crate::sources::{SourceError, Sources};
 
-/// Names that are looked up for one request.
+/// Maximum number of names looked up per request.
 const NAMES_MAX: usize = 1_000;
 
-/// Asks a source's database for its types, and for the names of objects.
+/// Queries the source's database for its user-defined types and for the names of `references`.
 pub(super) async fn explain(
     sources: &Sources,
     source: &Source,

@@ -1,4 +1,4 @@
-//! The limit of kept WAL between the administration API and the node's values.
+//! Converts the retained WAL limit between the admin API and the node's internal types.
 
 use pgcapture_actors::agent::AgentStatus;
 use pgcapture_engine::wal_guard::{self, WalWish};
@@ -10,7 +10,7 @@ use pgcapture_settings::{
 
 use crate::sources::SourceError;
 
-/// What a request says about WAL.
+/// Parses the WAL limits of a request.
 pub(super) fn section(wanted: WalGuard) -> Result<WalGuardSection, SourceError> {
     let alert = match wanted.alert_percent {
         None => None,
@@ -34,7 +34,7 @@ pub(super) fn section(wanted: WalGuard) -> Result<WalGuardSection, SourceError> 
     })
 }
 
-/// What was said about a source; `None` when nothing was.
+/// Converts a source's own WAL limits to their API form. Returns `None` if none are set.
 pub(super) fn guard(wish: &WalWish) -> Option<WalGuard> {
     let policy = wish.policy.map_or("", wal_guard::WalPolicy::as_str);
     (*wish != WalWish::default()).then(|| WalGuard {
@@ -44,7 +44,7 @@ pub(super) fn guard(wish: &WalWish) -> Option<WalGuard> {
     })
 }
 
-/// How kept WAL stands to the limit.
+/// Reports retained WAL relative to its limit.
 pub(super) fn outlook(
     guard: Option<wal_guard::WalGuard>,
     agent: &AgentStatus,

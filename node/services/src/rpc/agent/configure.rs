@@ -1,8 +1,11 @@
-//! `Agent.Configure`: how the Go program's `configure` says what an agent shall do, again and again.
+//! `Agent.Configure`, which the Go version's `configure` command calls repeatedly to assign work to
+//! an agent.
 //!
-//! That agent keeps nothing; a node keeps its sources, and goes on with them by itself. So the first call adds a
-//! source, and every later one is answered with how it does, unless it says that the brokers have moved. What comes back
-//! never holds a password. An applier is not kept: it lives until the node stops, and the next call starts it again.
+//! The Go agent is stateless, but a node persists its sources and resumes them automatically. The
+//! first call therefore adds a source, and later calls return its status, unless they change the
+//! broker address. Responses never contain a password.
+//!
+//! An applier is not persisted. It runs until the node stops, and the next call starts it again.
 
 use std::sync::{Arc, Weak};
 
@@ -30,22 +33,24 @@ use crate::{
     topic_apply::TopicApply,
 };
 
-/// The ways in which the Go agent finds the end of its topic. We always read the topic's last message.
+/// The Go agent's methods for finding the end of its topic. This implementation always reads the
+/// topic's last message.
 const TRACKERS: [&str; 3] = ["", "pulsar", "pulsarSub"];
 
 /// The subscription of the tracker `pulsarSub`. Left in place, it would make the broker retain every message.
 const TRACKER_SUBSCRIPTION: &str = "pulsar-subscription-tracker-consumer";
 
-/// Transactions that are applied together when nothing is said.
+/// Default number of transactions applied per batch.
 const BATCH_SIZE: u32 = 100;
 
-/// What configures the sources of a node.
+/// Implements `Agent.Configure` for a node.
 #[derive(Debug)]
 pub(crate) struct Configurer {
     sources: Arc<Sources>,
     logs: Arc<Logs>,
     orders: TaskTracker,
-    /// What was asked first, without passwords. Held while a source is added: the next call comes soon.
+    /// The first accepted configuration, without passwords. The lock is held while a source is
+    /// being added, because the next call follows soon.
     first: Mutex<Option<Configured>>,
     /// The database of the applier in `first`, for dumps that must not wait for that lock.
     applied: watch::Sender<Weak<AppliedDatabase>>,
@@ -59,7 +64,7 @@ struct Configured {
 
 #[derive(Clone, Debug)]
 enum Work {
-    /// The source of this name.
+    /// Captures the source with this name.
     Capture(String),
     Apply {
         applier: Arc<Applier>,
@@ -69,8 +74,8 @@ enum Work {
 }
 
 impl Configured {
-    /// Tells whether it is an applier that has worked, and will again by itself. One that never has may have been
-    /// given a wrong address.
+    /// Returns whether this is an applier that has worked before and retries automatically. An
+    /// applier that has never worked may have a wrong address.
     fn tries_again(&self) -> bool {
         let Work::Apply { applier, .. } = &self.work else {
             return false;
@@ -79,8 +84,8 @@ impl Configured {
         now.state != ApplyState::Halted && now.applied.is_some()
     }
 
-    /// Tells whether somebody says that the brokers of the same topic are at another address. Whatever else is said
-    /// again has no effect, as ever.
+    /// Returns whether `parameters` give the same topic a new broker address. Any other change in a
+    /// repeated call is ignored.
     fn has_moved(&self, parameters: Option<&Struct>) -> bool {
         parameters.is_some_and(|said| {
             let is_same = |name| text(said, name) == text(&self.parameters, name);
@@ -90,7 +95,7 @@ impl Configured {
 }
 
 impl Configurer {
-    /// `orders` are awaited when the node stops.
+    /// Shutdown waits for the tasks in `orders`.
     pub(crate) fn new(sources: Arc<Sources>, logs: Arc<Logs>, orders: TaskTracker) -> Self {
         Self {
             sources,
@@ -106,14 +111,14 @@ impl Configurer {
         self.applied.borrow().upgrade()
     }
 
-    /// Does what the parameters say, unless it was told before, and reports.
+    /// Applies the parameters unless the agent is already configured, and returns a status report.
     pub(super) async fn configure(&self, parameters: Option<Struct>) -> Result<Struct, Status> {
         let mut first = self.first.lock().await;
         let has_moved = |configured: &Configured| configured.has_moved(parameters.as_ref());
         if let Some(configured) = first.clone().filter(|first| !has_moved(first)) {
             let report = self.report(&configured);
             if report.is_err() && !configured.tries_again() {
-                // Somebody has to act; the next call tells the node anew.
+                // The error needs operator action. Let the next call configure the node again.
                 *first = None;
             }
             return report;
@@ -123,7 +128,8 @@ impl Configurer {
         let configured = match text(&parameters, "Command") {
             "pg2pulsar" => self.add(parameters).await?,
             "pulsar2pg" => {
-                // One whose brokers have moved holds the lock of the database.
+                // Drop the previous applier first. After a broker move, it still holds the database
+                // lock.
                 *first = None;
                 self.apply(parameters).await?
             }
@@ -139,7 +145,7 @@ impl Configurer {
         Ok(report)
     }
 
-    /// Adds the source, or goes on with the one that is there.
+    /// Adds the source, or reuses the existing one.
     async fn add(&self, parameters: Struct) -> Result<Configured, Status> {
         let capture = read(&parameters)?;
         let source = capture.name();
@@ -169,7 +175,7 @@ impl Configurer {
         }
     }
 
-    /// Begins to apply a topic to a database.
+    /// Starts applying a topic to a database.
     async fn apply(&self, parameters: Struct) -> Result<Configured, Status> {
         let url = needed(&parameters, "PGConnURL")?;
         self.sources.check_named(&url, None).await?;
@@ -197,7 +203,7 @@ impl Configurer {
         })
     }
 
-    /// Returns a source that was added in an earlier life of this node, as parameters would say it.
+    /// Reconstructs the parameters of a source that was added before this node restarted.
     fn kept(&self) -> Option<Configured> {
         let records = self.sources.records();
         let is_captured =
@@ -219,7 +225,8 @@ impl Configurer {
         })
     }
 
-    /// The parameters with the count of transactions or the lag, or why nothing goes on.
+    /// Returns the parameters plus the transaction count or the lag. Returns the error if the work
+    /// is failing.
     fn report(&self, configured: &Configured) -> Result<Struct, Status> {
         let (name, number) = match &configured.work {
             Work::Capture(source) => ("SourceTxCounter", self.transactions(source)?),
@@ -240,7 +247,8 @@ impl Configurer {
     }
 }
 
-/// Returns milliseconds, and -1 before the first commit. Any trouble is told, as the Go agent ends at any.
+/// Returns the lag in milliseconds, or -1 before the first commit. Every problem is returned as an
+/// error, because the Go agent exits on any error.
 fn lag(applier: &Applier) -> Result<f64, Status> {
     let now = applier.status().borrow().clone();
     match now.trouble {
@@ -314,7 +322,8 @@ fn string(text: String) -> Value {
     }
 }
 
-/// An address that cannot be read is left out: nobody knows what of it is a password.
+/// Redacts the connection strings. One that cannot be parsed is removed, because any part of it
+/// could be a password.
 fn without_passwords(mut parameters: Struct) -> Struct {
     for name in ["PGConnURL", "PGReplURL"] {
         let address = text(&parameters, name);

@@ -1,4 +1,4 @@
-//! What certificates that were shown say, found out once for each.
+//! Cache of verified client certificates, so that each is verified and parsed only once.
 
 use std::{
     collections::BTreeMap,
@@ -14,12 +14,12 @@ use pgcapture_settings::tls::{
 use rustls::pki_types::CertificateDer;
 use sha2::{Digest as _, Sha256};
 
-/// Certificates that are remembered. More nodes and clients than a cluster has; with one more all are
-/// forgotten, and verified anew as they come.
+/// Maximum number of cached certificates, which exceeds the nodes and clients of a cluster. On
+/// overflow, the cache is cleared and certificates are verified again on use.
 const REMEMBERED_MAX: usize = 1_024;
 
-/// What is known of a certificate. It says so for good; that it has not expired is checked with every
-/// connection, and goes on to hold while it is open.
+/// The immutable properties of a certificate. Expiry is checked once per connection, and an open
+/// connection stays valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Known {
     pub(super) name: String,
@@ -27,7 +27,7 @@ pub(super) struct Known {
     validity: Validity,
 }
 
-/// All that were shown.
+/// Cache of the certificates that callers have presented.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
     memory: Mutex<Memory>,
@@ -35,19 +35,20 @@ pub(super) struct Seen {
 
 #[derive(Debug, Default)]
 struct Memory {
-    /// The files of the node against which they were verified.
+    /// Hash of the node's TLS files against which the entries were verified.
     files: [u8; 32],
-    /// By hash.
+    /// Keyed by certificate hash.
     known: BTreeMap<[u8; 32], Known>,
 }
 
 impl Seen {
-    /// Returns what is known of the first certificate of a chain; `None` when it is good for nothing.
+    /// Verifies a chain and returns the properties of its leaf certificate, or `None` if it is not
+    /// valid for any purpose.
     pub(super) fn known(&self, chain: &[CertificateDer<'_>], now: &Now) -> Option<Known> {
         let end = chain.first()?;
         let authority = now.secure.as_ref()?.authority.as_ref()?;
         let hash = Sha256::digest(end).into();
-        // A panic under the lock leaves the map as it was: go on.
+        // Ignore lock poisoning: a panic leaves the map unchanged.
         let lock = || self.memory.lock().unwrap_or_else(PoisonError::into_inner);
         {
             let seen = lock();
@@ -72,8 +73,8 @@ impl Seen {
         Some(known)
     }
 
-    /// Says which certificates end soon: the node's own, and those of other nodes that were shown here. One that
-    /// was replaced is not shown any more.
+    /// Returns warnings for certificates that expire soon: this node's own, and those that its
+    /// peers presented. A certificate that has been replaced is not reported.
     pub(super) fn warnings(&self, now: &Now) -> Vec<String> {
         let time = clock::now().unix_micros() / 1_000_000;
         let own = now.secure.iter().flat_map(|secure| &secure.validity);
@@ -85,7 +86,7 @@ impl Seen {
             whose => (format!("the certificate of the {whose}"), *validity),
         });
         let seen = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
-        // Of one name the newest counts.
+        // For each name, use the certificate that expires last.
         let mut others = BTreeMap::<&str, Validity>::new();
         for known in seen.known.values().filter(|it| it.purpose == Purpose::Node) {
             let newest = others.entry(&known.name).or_insert(known.validity);
@@ -110,7 +111,7 @@ impl Seen {
     }
 }
 
-/// Says once that somebody comes with a certificate that ends soon.
+/// Logs a warning, once per certificate, if a presented certificate expires soon.
 fn tell(known: &Known) {
     let time = clock::now().unix_micros() / 1_000_000;
     if known.validity.is_near_end(time) {

@@ -1,17 +1,18 @@
-//! Which role each method needs: the one table.
+//! The table of the role that each gRPC method requires.
 //!
-//! A method that does not stand here is refused, and a test compares the table with the `.proto` files.
+//! A method that is not listed is denied to everyone except nodes. A test checks the table against
+//! the `.proto` files.
 
 use super::roles::Role;
 
-/// What a caller must be.
+/// The access requirement of a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// Anybody: probes show nothing.
+    /// No authentication, because health probes have no credentials.
     Nothing,
-    /// Somebody who is known, with whatever role.
+    /// Any authenticated caller, regardless of role.
     Known,
-    /// Somebody with this role.
+    /// A caller with this role.
     Role(Role),
 }
 
@@ -20,17 +21,17 @@ const DUMP: Need = Need::Role(Role::Dump);
 const OPERATE: Need = Need::Role(Role::Operate);
 const NODE: Need = Need::Role(Role::Node);
 
-/// The path by which the Go program's `configure` says what an agent shall do.
+/// The method that the Go version's `configure` command calls to assign work to an agent.
 pub(super) const CONFIGURE: &str = "/pgcapture.Agent/Configure";
 
-/// Services that are not ours, whole.
+/// Standard gRPC services, with one requirement for all their methods.
 const STANDARD: [(&str, Need); 3] = [
     ("grpc.health.v1.Health", Need::Nothing),
     ("grpc.reflection.v1.ServerReflection", Need::Known),
     ("grpc.reflection.v1alpha.ServerReflection", Need::Known),
 ];
 
-/// Service, method, need.
+/// The requirement of each method, grouped by service.
 #[rustfmt::skip]
 const TABLE: &[(&str, &[(&str, Need)])] = &[
     ("pgcapture.DBLogGateway", &[("Capture", READ)]),
@@ -59,7 +60,7 @@ const TABLE: &[(&str, &[(&str, Need)])] = &[
         ("ResumeDump", DUMP), ("CancelDump", DUMP), ("RetryDump", DUMP),
     ]),
     ("pgcapture.admin.v1.Cluster", &[
-        // Consumers learn from it where else to connect.
+        // Consumers use this to discover other endpoints.
         ("GetCluster", Need::Known),
         ("RemoveNode", OPERATE), ("TransferLeadership", OPERATE), ("GetHash", OPERATE), ("MoveSource", OPERATE),
         ("Rebalance", OPERATE), ("ListEvents", OPERATE),
@@ -76,12 +77,12 @@ const TABLE: &[(&str, &[(&str, Need)])] = &[
     ]),
 ];
 
-/// Returns what the method of a path (`/SERVICE/METHOD`) needs.
+/// Returns the requirement of the method at `path` (`/SERVICE/METHOD`).
 pub(super) fn need(path: &str) -> Need {
     find(path).unwrap_or(NODE)
 }
 
-/// Tells whether a path is that of a method.
+/// Returns whether `path` is a known method.
 pub(in crate::rpc) fn is_listed(path: &str) -> bool {
     find(path).is_some()
 }

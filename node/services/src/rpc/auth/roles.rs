@@ -1,4 +1,4 @@
-//! The file of `[auth] roles`: who may do what, by certificate and by token.
+//! The `[auth] roles` file, which grants roles to certificates and tokens.
 //!
 //! ```toml
 //! [token.search]
@@ -11,8 +11,9 @@
 //! roles = ["operate"]
 //! ```
 //!
-//! It is read again while the node runs, with the tokens that it names. What is gone from it, has changed or
-//! has expired ends the calls that were let in by it. A file that cannot be read leaves what was.
+//! The file and the tokens that it references are reloaded while the node runs. When a grant is
+//! removed, changed or expired, the calls that it admitted are terminated. If the file cannot be
+//! read, the previous grants stay in effect.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,20 +32,21 @@ use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 use tokio_util::sync::CancellationToken;
 
-/// The hash of a token.
 pub(super) type Hash = [u8; 32];
 
-/// What somebody may do.
+/// A role that can be granted to a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
-    /// Follow the streams that are named beside it.
+    /// Consume the streams listed in the grant.
     Read,
-    /// Start and steer dumps, and read existing rows: of the streams that are named, or of all if none is.
+    /// Start and manage dumps and read their rows, for the listed streams, or for all streams if
+    /// none are listed.
     Dump,
-    /// All that commands do. Whoever adds sources and consumers has their rows as well.
+    /// Run every CLI command. This includes reading rows, because the caller can add sources and
+    /// consumers.
     Operate,
-    /// What nodes ask of each other, and so everything.
+    /// Call the peer APIs. Includes all other roles.
     Node,
 }
 
@@ -67,17 +69,16 @@ impl Role {
     }
 }
 
-/// Which streams a caller may follow or dump.
+/// The streams that a caller may consume or dump.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Streams {
-    /// All.
     All,
-    /// Each with all its consumers, or one consumer's (`shop/search`).
+    /// Each entry is a stream with all its consumers, or a single consumer (`shop/search`).
     Named(Vec<String>),
 }
 
 impl Streams {
-    /// Tells whether a consumer's uri may be used.
+    /// Returns whether the consumer `uri` is allowed.
     pub(crate) fn allow(&self, uri: &str) -> bool {
         let Self::Named(names) = self else {
             return true;
@@ -87,7 +88,8 @@ impl Streams {
         names.iter().any(|it| *it == id.stream || *it == uri)
     }
 
-    /// Tells whether anything of a stream may be read, so that its shape may be known.
+    /// Returns whether the caller has access to any consumer of `stream`, which allows it to see
+    /// the stream's metadata.
     pub(crate) fn know(&self, stream: &str) -> bool {
         let Self::Named(names) = self else {
             return true;
@@ -115,11 +117,11 @@ struct Section {
     expires: Option<String>,
 }
 
-/// What was granted to one holder.
+/// The permissions granted to one token or certificate.
 #[derive(Debug)]
 pub(crate) struct Grant {
     what: What,
-    /// Cancelled when it does not hold any more.
+    /// Cancelled when the grant is revoked.
     pub(crate) revoked: CancellationToken,
 }
 
@@ -137,7 +139,7 @@ impl Grant {
 
     pub(super) fn streams(&self) -> Streams {
         let streams = &self.what.streams;
-        // The role `read` is refused without a list, so an empty one only opens dumps.
+        // The role `read` requires a stream list, so an empty list can only grant dumps.
         let is_free =
             self.covers(Role::Operate) || streams.is_empty() || streams.iter().any(|it| it == "*");
         match is_free {
@@ -146,7 +148,7 @@ impl Grant {
         }
     }
 
-    /// For whoever is refused.
+    /// Formats the roles for an error message.
     pub(super) fn roles(&self) -> String {
         let roles: Vec<&str> = self.what.roles.iter().map(|role| role.as_str()).collect();
         if roles.is_empty() {
@@ -156,20 +158,19 @@ impl Grant {
     }
 }
 
-/// All that holds now, by `token NAME` and `certificate NAME`.
+/// The current grants, keyed by `token NAME` or `certificate NAME`.
 type Grants = BTreeMap<String, Arc<Grant>>;
 
-/// The file, and what it said last.
+/// The roles file and the grants last loaded from it.
 #[derive(Debug)]
 pub(super) struct Roles {
     path: PathBuf,
     now: RwLock<Arc<Grants>>,
-    /// Tokens whose secret is not there, as they were told.
+    /// Tokens whose secret could not be read, as last logged.
     missing: Mutex<Vec<String>>,
 }
 
 impl Roles {
-    /// Reads the file.
     pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
         let roles = Self {
             path: path.to_owned(),
@@ -180,7 +181,7 @@ impl Roles {
         Ok(roles)
     }
 
-    /// Reads it again; tells whether anything has changed. Blocking.
+    /// Reloads the file and returns whether any grant changed. Blocking.
     pub(super) fn refresh(&self) -> anyhow::Result<bool> {
         let (unreadable, bad) = (
             codes::config::UNREADABLE.code,
@@ -212,7 +213,7 @@ impl Roles {
             grants.insert(name, grant);
         }
         let grants = Arc::new(grants);
-        // A panic under the lock leaves one or the other: go on.
+        // Ignore lock poisoning: the value is always either the old or the new map.
         *self.now.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&grants);
         for (name, grant) in before.iter() {
             if !grants.get(name).is_some_and(|new| Arc::ptr_eq(new, grant)) {
@@ -239,12 +240,12 @@ impl Roles {
         Arc::clone(&now.unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Returns what a certificate of this name was granted.
+    /// Returns the grant of the certificate with this name.
     pub(super) fn of_certificate(&self, name: &str) -> Option<Arc<Grant>> {
         self.now().get(&format!("certificate {name}")).cloned()
     }
 
-    /// Returns what a token was granted. It takes as long whatever the token is.
+    /// Returns the grant of a token. Takes the same time for every token.
     pub(super) fn of_token(&self, token: &Hash) -> Option<Arc<Grant>> {
         let now = self.now();
         let mut found = None;
@@ -265,7 +266,8 @@ pub(super) fn hash(token: &str) -> Hash {
     Sha256::digest(token.as_bytes()).into()
 }
 
-/// Returns what holds at a time, in seconds since 1970, and which tokens have no secret.
+/// Returns the grants that are valid at `now` (Unix seconds), and the tokens whose secret is
+/// missing.
 fn parse(text: &str, now: i64) -> anyhow::Result<(BTreeMap<String, What>, Vec<String>)> {
     let Text { token, certificate } = toml::from_str(text)?;
     let tokens = token
@@ -291,7 +293,7 @@ fn parse(text: &str, now: i64) -> anyhow::Result<(BTreeMap<String, What>, Vec<St
             None => None,
             Some(reference) => match read_secret(&reference?) {
                 Ok(secret) if !secret.is_empty() => Some(hash(&secret)),
-                // It was taken away: nobody has this token any more.
+                // A missing or empty secret revokes the token.
                 Ok(_) | Err(_) => {
                     missing.push(name);
                     continue;
@@ -313,7 +315,7 @@ fn parse(text: &str, now: i64) -> anyhow::Result<(BTreeMap<String, What>, Vec<St
     Ok((wanted, missing))
 }
 
-/// A day counts to its end, UTC.
+/// Parses an expiry time. A date without a time expires at the end of that day in UTC.
 fn end_of(text: &str) -> anyhow::Result<i64> {
     if let Ok(day) = text.parse::<jiff::civil::Date>() {
         let next = day.tomorrow()?.to_zoned(jiff::tz::TimeZone::UTC)?;

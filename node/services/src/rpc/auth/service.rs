@@ -1,4 +1,4 @@
-//! The guard before a service: it sees every call first, and its end when a grant is taken away.
+//! Middleware that authorizes each call, and terminates it when its grant is revoked.
 
 use std::{
     convert::Infallible,
@@ -19,7 +19,7 @@ use tower::Service;
 use super::Guard;
 use crate::{doors::Caller, rpc::trailers};
 
-/// A service behind the guard.
+/// A service wrapped by the guard.
 #[derive(Clone, Debug)]
 pub(crate) struct Guarded<S> {
     service: S,
@@ -27,7 +27,7 @@ pub(crate) struct Guarded<S> {
 }
 
 impl Guard {
-    /// Puts the guard before a service.
+    /// Wraps `service` with this guard.
     pub(crate) fn before<S>(&self, service: S) -> Guarded<S> {
         Guarded {
             service,
@@ -63,7 +63,7 @@ where
         };
         let revoked = admitted.revoked.clone();
         request.extensions_mut().insert(admitted);
-        // Services see headers only, and some go by the host that was dialled.
+        // Services see only the headers, but some need the host name that the client dialled.
         if let Some(authority) = request.uri().authority().cloned() {
             request.extensions_mut().insert(authority);
         }
@@ -87,11 +87,11 @@ fn taken_away() -> Status {
     status(denied.code, what, denied.next)
 }
 
-/// An answer that ends when its caller may not have it any more.
+/// A response body that ends when the caller's grant is revoked.
 struct Revocable {
     body: Body,
     revoked: CancellationToken,
-    /// Wakes whoever waits for the next frame.
+    /// Wakes the task that is waiting for the next frame.
     waiting: Pin<Box<WaitForCancellationFutureOwned>>,
     has_ended: bool,
 }
@@ -108,7 +108,7 @@ impl Revocable {
 
     fn end(&mut self) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.has_ended = true;
-        // What serves the call ends with it.
+        // Dropping the inner body stops the call's handler.
         self.body = Body::empty();
         let trailers: HeaderMap = trailers(&taken_away());
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
@@ -140,7 +140,7 @@ impl HttpBody for Revocable {
         self.has_ended || self.body.is_end_stream()
     }
 
-    // It may end before the body does.
+    // The response may end before the inner body does, so its size is unknown.
     fn size_hint(&self) -> SizeHint {
         SizeHint::default()
     }

@@ -1,4 +1,4 @@
-//! Who is let in by what: a token, a certificate, a file of roles.
+//! Tests of authentication and authorization with tokens, certificates and the roles file.
 
 use std::{fs, path::Path};
 
@@ -17,7 +17,7 @@ const CAPTURE: &str = "/pgcapture.DBLogGateway/Capture";
 const REMOVE: &str = "/pgcapture.admin.v1.Admin/RemoveSource";
 const PROBE: &str = "/grpc.health.v1.Health/Check";
 
-/// An authority, and the files of a node.
+/// A test CA and the credential files of a node.
 struct World {
     folder: TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -109,7 +109,7 @@ fn anybody(way: Way) -> Caller {
     }
 }
 
-/// The answer to a call: `None` when it is let in.
+/// Returns the status code of a rejected call, or `None` if the call is admitted.
 fn refusal(guard: &Guard, path: &str, caller: &Caller, token: Option<&str>) -> Option<Code> {
     let header = token.map(|token| HeaderValue::from_str(token).unwrap());
     let admitted = guard.admit(path, caller, header.as_ref());
@@ -141,12 +141,13 @@ fn only_the_right_token_passes() {
 fn a_token_does_not_make_a_node() {
     let world = World::new();
     let token = Some("Bearer secret");
-    // Without TLS the token is all there is: whether the node is one of [node] peers counts then.
+    // Without TLS, the token is the only credential. Membership in `[node] peers` then decides
+    // whether a node may join.
     let plain = world.guard(&world.token());
     let header = HeaderValue::from_static("Bearer secret");
     let admitted = plain.admit(JOIN, &anybody(Way::Plain), Some(&header));
     assert!(!admitted.unwrap().is_node);
-    // With TLS only an authority can say who is a node.
+    // With TLS, only a certificate from the CA can identify a node.
     let alone = world.guard(&(world.pair() + &world.token()));
     let denied = Some(Code::Unauthenticated);
     assert_eq!(refusal(&alone, JOIN, &anybody(Way::Tls), token), denied);
@@ -164,7 +165,8 @@ fn without_roles_a_certificate_opens_what_it_ever_did() {
         assert_eq!(refusal(&guard, JOIN, &client, None), denied);
         assert_eq!(refusal(&guard, REMOVE, &client, None), None);
     }
-    // One that has expired, or is another authority's, is none of a node, however often it is shown.
+    // An expired certificate or one from another CA is not a node certificate, even on repeated
+    // attempts.
     let expired = world.caller("n2", ExtendedKeyUsagePurpose::ServerAuth, 2001);
     let foreign = World::new().node("n2");
     for caller in [&expired, &foreign, &anybody(Way::Tls)] {
@@ -195,7 +197,7 @@ fn once_roles_are_named_nobody_else_is_let_in() {
         (JOIN, &operator, None, denied),
         (CAPTURE, &other, None, unknown),
         (CAPTURE, &anybody(Way::Tls), search, None),
-        // What every client had is worth nothing now.
+        // The shared token is no longer accepted.
         (CAPTURE, &other, Some("Bearer secret"), unknown),
         (CAPTURE, &other, search, None),
         (REMOVE, &other, search, denied),
@@ -229,7 +231,7 @@ fn who_comes_without_tls_is_told_so() {
     );
     assert!(!guard.knows(&anybody(Way::PlainAtTls), Some(&header)));
     assert!(guard.knows(&anybody(Way::Tls), Some(&header)));
-    // Where no token is asked for, none speaks for anybody.
+    // If no token is configured, no token authenticates a caller.
     let guard = world.guard(&(world.pair() + &world.authority()));
     assert!(!guard.knows(&anybody(Way::Tls), Some(&header)));
 }

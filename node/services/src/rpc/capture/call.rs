@@ -1,22 +1,22 @@
-//! A Capture call as it stands in HTTP: its path, its headers, and how it is refused.
+//! HTTP details of a Capture call: its path, headers and error statuses.
 
 use pgcapture_actors::{causes::with_causes, gateway::CaptureError};
 use pgcapture_proto::status::status;
 use tonic::{Code, Status, body::Body, metadata::MetadataValue};
 
-/// Name of the service in paths, health and reflection.
+/// Service name for paths, health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.DBLogGateway";
 
-/// The one method.
+/// Path of the service's only method.
 pub(super) const CAPTURE_PATH: &str = "/pgcapture.DBLogGateway/Capture";
 
-/// Tells the home that it must serve the stream itself, and who forwarded it.
+/// Header that names the forwarding node. The receiving owner must serve the stream itself.
 pub(super) const FORWARDED_KEY: &str = "pgcapture-forwarded-by";
 
-/// The deadline of a client's call.
+/// Header that carries the deadline of the client's call.
 pub(super) const TIMEOUT_KEY: &str = "grpc-timeout";
 
-/// Refuses what is not a call that this service understands.
+/// Returns an error status for an unknown method or a compressed request.
 pub(super) fn refuse(request: &http::Request<Body>) -> Option<Status> {
     if request.uri().path() != CAPTURE_PATH {
         return Some(Status::new(Code::Unimplemented, "no such method"));
@@ -33,7 +33,7 @@ pub(super) fn refuse(request: &http::Request<Body>) -> Option<Status> {
     None
 }
 
-/// Returns the status that a client sees of an error.
+/// Converts a capture error to the status sent to the client.
 pub(super) fn capture_status(error: &CaptureError) -> Status {
     let explanation = error.explanation();
     status(explanation.code, with_causes(error), explanation.next)

@@ -1,7 +1,8 @@
-//! The client's half of a stream that may be served elsewhere.
+//! The request side of a Capture stream that may be forwarded to another node.
 //!
-//! What the client sent first is kept until it is certain who serves it, so that a stream can be offered
-//! to one node after another. As soon as something else of it went on, it belongs to that node.
+//! The client's first bytes are buffered until the serving node is known, so that the stream can be
+//! offered to several nodes in turn. Once any later bytes have been forwarded, the stream is bound
+//! to that node.
 
 use std::{
     pin::Pin,
@@ -18,7 +19,7 @@ use tonic::{Status, body::Body};
 
 use crate::rpc::codec::{CaptureRequests, FRAME_HEADER_BYTES, first_frame};
 
-/// What a client has sent so far, and the rest.
+/// A request stream: the bytes received so far and the rest of the body.
 #[derive(Debug)]
 pub(super) struct Client {
     sent: BytesMut,
@@ -33,7 +34,8 @@ impl Client {
         }
     }
 
-    /// Reads up to init; `None` when something else comes, which is for the gateway to refuse.
+    /// Reads the init message. Returns `None` if the stream starts with anything else, which the
+    /// gateway then rejects.
     pub(super) async fn init(&mut self) -> Option<CaptureInit> {
         loop {
             if let Some(frame) = first_frame(&self.sent).ok()? {
@@ -51,7 +53,7 @@ impl Client {
         }
     }
 
-    /// Has whoever reads its requests find another init.
+    /// Replaces the buffered init message.
     pub(super) fn replace_init(&mut self, init: CaptureInit) {
         let Ok(Some(before)) = first_frame(&self.sent) else {
             return;
@@ -67,7 +69,7 @@ impl Client {
         self.sent.unsplit(rest);
     }
 
-    /// Its requests, from the first one.
+    /// Returns the request stream, starting from the first request.
     pub(super) fn requests(self) -> CaptureRequests {
         CaptureRequests::after(self.sent, self.body)
     }
@@ -84,7 +86,7 @@ impl Client {
     }
 }
 
-/// A client that is offered to nodes, one at a time.
+/// A request stream that can be offered to one node at a time.
 #[derive(Clone, Debug)]
 pub(super) struct SharedClient {
     half: Arc<Mutex<Half>>,
@@ -93,16 +95,16 @@ pub(super) struct SharedClient {
 #[derive(Debug)]
 struct Half {
     sent: Bytes,
-    /// `None` once it is served here.
+    /// `None` once the stream is served locally.
     body: Option<Body>,
-    /// Counts the nodes; only the newest may read.
+    /// Incremented on each offer. Only the latest offer may read.
     turn: u64,
-    /// Something after `sent` went on.
+    /// Data after `sent` has been forwarded.
     has_more: bool,
 }
 
 impl SharedClient {
-    /// Its bytes for the next node; whoever had them before gets no more.
+    /// Returns a body for the next node, and ends the body of the previous offer.
     pub(super) fn offer(&self) -> OfferedBody {
         let mut half = self.lock();
         half.turn += 1;
@@ -113,13 +115,13 @@ impl SharedClient {
         }
     }
 
-    /// Tells whether another node may have it from the beginning.
+    /// Returns whether the stream can still be replayed to another node from the start.
     pub(super) fn is_unspent(&self) -> bool {
         let half = self.lock();
         !half.has_more && half.body.is_some()
     }
 
-    /// Takes it back to serve it here; once.
+    /// Takes the stream back to serve it locally. Returns `None` on later calls.
     pub(super) fn take(&self) -> Option<Client> {
         let mut half = self.lock();
         half.turn += 1;
@@ -130,13 +132,14 @@ impl SharedClient {
         })
     }
 
-    /// A panic under the lock is one of the body's; it ends the stream anyway.
+    /// Ignores lock poisoning. Only the body can panic under the lock, and that ends the stream
+    /// anyway.
     fn lock(&self) -> MutexGuard<'_, Half> {
         self.half.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The bytes of a client, untouched, for one node.
+/// The client's unmodified request bytes, as offered to one node.
 #[derive(Debug)]
 pub(super) struct OfferedBody {
     client: SharedClient,

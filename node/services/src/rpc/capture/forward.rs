@@ -1,9 +1,11 @@
-//! A Capture stream that comes in here and is served by the home of its subscription.
+//! Forwards a Capture stream to the node that owns its subscription.
 //!
-//! Bytes go through untouched in both directions; deadlines and errors are the home's. Before anything was
-//! delivered a home that dies, or is not the home any more, is replaced inside the same stream. Afterwards
-//! the client holds messages that the next home does not know to be delivered, so the stream ends
-//! with UNAVAILABLE (`PGC-G19`) and the client connects again.
+//! Bytes pass through unchanged in both directions. The owner enforces deadlines and produces
+//! errors.
+//!
+//! If the owner fails or loses ownership before anything was delivered, the stream switches to the
+//! new owner transparently. After a delivery, the client holds messages that the next owner does
+//! not know about. The stream then ends with UNAVAILABLE (`PGC-G19`) and the client reconnects.
 
 use std::{
     future::poll_fn,
@@ -30,47 +32,47 @@ use super::{
 };
 use crate::rpc::trailers;
 
-/// Pause before the home is tried again.
+/// Initial back-off before retrying the owner.
 const RETRY_FIRST: Duration = Duration::from_millis(20);
 
-/// The longest pause.
+/// Maximum back-off.
 const RETRY_MAX: Duration = Duration::from_millis(250);
 
-/// Tries of a home that cannot be reached and has not refused a connection either: some two seconds. A
-/// host that is silent for so long is taken for dead.
+/// Attempts on an owner that is unreachable but has not refused the connection, about two seconds
+/// in total. After that, the owner is considered down.
 const SILENT_TRIES_MAX: u32 = 6;
 
-/// Tries of all nodes together; then the client comes again. With the pauses between them they last
-/// longer than a home that stops takes to give its subscriptions back.
+/// Maximum attempts across all nodes, after which the client must reconnect. With the back-off,
+/// they outlast the time that an owner needs to release its subscriptions at shutdown.
 const TRIES_MAX: u32 = 20;
 
-/// A node sends the head of its answer before it looks at anything: one that has not within this time,
-/// though the connection lives, does not serve.
+/// Timeout for response headers. A node sends them before doing any work, so a node that misses
+/// this timeout on a live connection is not serving.
 const HEAD_MAX: Duration = Duration::from_secs(3);
 
-/// Why a node does not serve a stream that nothing was delivered on.
+/// Why a node failed to serve a stream before anything was delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::rpc) enum Lost {
-    /// It refuses connections: its process is gone.
+    /// The node refuses connections, so its process is down.
     Refused,
-    /// It cannot be reached, or the connection broke.
+    /// The node is unreachable, or the connection broke.
     Away,
-    /// It says that it is not the home, or is about to give it back.
+    /// The node reports that it is not the owner, or is about to release the subscription.
     NotHome,
 }
 
-/// What to do next.
+/// The action to take after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::rpc) enum Next {
-    /// Claim the home instead of the node.
+    /// Claim ownership from the failed node.
     Replace,
-    /// Wait, and look for the home again.
+    /// Back off, then look up the owner again.
     Pause(Duration),
-    /// Tell the client.
+    /// Return an error to the client.
     Fail,
 }
 
-/// The attempts of one stream.
+/// Retry state of one stream.
 #[derive(Debug)]
 pub(in crate::rpc) struct Attempts {
     backoff: Backoff,
@@ -112,22 +114,22 @@ pub(super) struct Forwarded {
     pub(super) client: SharedClient,
     pub(super) attempts: Attempts,
     body: Body,
-    /// Trailers that came instead of a body.
+    /// The status of a trailers-only response.
     refusal: Option<HeaderMap>,
     has_delivered: bool,
     stopping: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-/// What a forwarded stream has next.
+/// The next event of a forwarded stream.
 pub(super) enum Event {
     Frame(Frame<Bytes>),
-    /// The last frame.
+    /// The trailers that end the stream.
     End(HeaderMap),
-    /// Offer it to another node.
+    /// The stream must be offered to another node.
     Lost(Lost),
 }
 
-/// Opens the stream at its home.
+/// Opens the stream on the subscription owner.
 pub(super) async fn open(
     peers: &Peers,
     address: &str,
@@ -160,7 +162,7 @@ pub(super) async fn open(
     Ok(response.map(Body::new))
 }
 
-/// Returns what a node's failure to answer proves.
+/// Classifies a transport error as a refused connection or an unreachable node.
 pub(in crate::rpc) fn lost_of(error: &(dyn std::error::Error + 'static)) -> Lost {
     let mut cause = Some(error);
     while let Some(error) = cause {
@@ -237,8 +239,8 @@ impl Forwarded {
     }
 }
 
-/// Tells whether a node says that it is not the home, or will not be in a moment: it stops, and gives its
-/// subscriptions back once its sessions have ended.
+/// Returns whether the node reports that it is not the owner, or that it is draining. A draining
+/// node releases its subscriptions once its sessions have ended.
 fn is_no_home(trailers: &HeaderMap) -> bool {
     let code = trailers.get(CODE_KEY).map(HeaderValue::as_bytes);
     [&codes::gateway::HOME_ELSEWHERE, &codes::gateway::DRAINING]
@@ -246,14 +248,14 @@ fn is_no_home(trailers: &HeaderMap) -> bool {
         .any(|it| code == Some(it.code.as_bytes()))
 }
 
-/// The status of a stream whose home went away.
+/// The status for a stream whose subscription owner was lost.
 pub(super) fn home_lost(node: &str, why: &str) -> Status {
     let lost = &codes::gateway::HOME_LOST;
     let what = format!("{node}, which keeps the subscription, went away: {why}");
     status(lost.code, what, lost.next)
 }
 
-/// The status of a subscription whose home could not be found or changed.
+/// The status for a subscription whose owner could not be determined or changed.
 pub(in crate::rpc) fn unplaced(error: &HomeError) -> Status {
     let (explanation, text) = match error {
         HomeError::Propose(error) => (error.explanation(), error.text()),
@@ -263,7 +265,7 @@ pub(in crate::rpc) fn unplaced(error: &HomeError) -> Status {
     status(explanation.code, text, explanation.next)
 }
 
-/// The status for a node that forwarded a stream to one that is not its home.
+/// The status for a stream that was forwarded to a node that does not own the subscription.
 pub(super) fn elsewhere() -> Status {
     let elsewhere = &codes::gateway::HOME_ELSEWHERE;
     let what = "this node is not the home of the subscription";
@@ -299,7 +301,7 @@ mod tests {
         assert!(is_no_home(&said(&codes::gateway::DRAINING)));
         assert!(is_no_home(&said(&codes::gateway::HOME_ELSEWHERE)));
         assert!(!is_no_home(&said(&codes::gateway::STREAM_UNAVAILABLE)));
-        // It goes on to be asked until it has given back what it had.
+        // The retries must last until a draining owner has released its subscriptions.
         let mut attempts = Attempts::new();
         let pauses = (0..TRIES_MAX).map(|_| match attempts.on_lost(Lost::NotHome, 0.0) {
             Next::Pause(pause) => pause,

@@ -1,4 +1,4 @@
-//! Finds out who serves a Capture stream: this node, or the home of its subscription.
+//! Routes a Capture stream to this node or to the owner of its subscription.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,24 +25,24 @@ use crate::rpc::{
     router::UriRouter,
 };
 
-/// What it takes to open a stream. Cheap to clone.
+/// The context needed to open a stream. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Opening {
     pub(super) gateway: GatewayHandle,
     pub(super) homes: Homes,
     pub(super) uris: Arc<UriRouter>,
-    /// The deadline that the client set.
+    /// The client's `grpc-timeout` header.
     pub(super) timeout: Option<HeaderValue>,
 }
 
-/// Who serves it.
+/// An open stream, served locally or forwarded.
 pub(super) enum Opened {
     Here(Deliveries, Option<Held>),
     There(Box<Forwarded>),
 }
 
 impl Opening {
-    /// Reads init and opens the stream where it belongs.
+    /// Reads the init message and opens the stream on the node that must serve it.
     pub(super) async fn open(
         self,
         mut client: Client,
@@ -52,7 +52,7 @@ impl Opening {
         let deadline: Duration = GatewayLimits::default().init_deadline;
         let init = tokio::time::timeout(deadline, client.init()).await;
         let mut init = init.map_err(|_| capture_status(&CaptureError::InitTooLate(deadline)))?;
-        // A node that forwards a stream has said what the name means.
+        // The forwarding node has already resolved the uri.
         if let Some(init) = init.as_mut().filter(|_| !is_forwarded) {
             let resolved = self.uris.resolve(&init.uri, &streams).await?;
             if resolved != init.uri {
@@ -74,7 +74,7 @@ impl Opening {
         self.find(id, client.share(), Attempts::new()).await
     }
 
-    /// Opens a stream anew that was lost before anything was delivered.
+    /// Reopens a stream that was lost before anything was delivered.
     pub(super) async fn open_again(
         self,
         forwarded: Forwarded,
@@ -91,8 +91,10 @@ impl Opening {
         self.find(id, client, attempts).await
     }
 
-    /// The subscription whose home must serve the stream; `None` when any node can: a peek leaves
-    /// no trace, and what is wrong is refused by this node's gateway.
+    /// Returns the subscription whose owner must serve the stream, or `None` if any node can.
+    ///
+    /// Any node can serve a peek, which stores no state. An invalid request is rejected by the
+    /// local gateway.
     fn subscription(&self, init: Option<&CaptureInit>) -> Option<SubscriptionId> {
         let init = init?;
         let parameters = init.parameters.clone().unwrap_or_default();
@@ -138,7 +140,7 @@ impl Opening {
         }
     }
 
-    /// Does what the loss of a node asks for.
+    /// Handles a failed attempt: replaces the owner, backs off, or gives up.
     async fn after(
         &self,
         id: &SubscriptionId,

@@ -1,4 +1,4 @@
-//! Fills the messages of the cluster's administration from the node's values.
+//! Builds cluster API responses from the node's internal values.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,11 +17,11 @@ use crate::{
     rpc::micros,
 };
 
-/// Assignments and joins that two nodes remember within this time are one: every node sees the same
-/// entry of the common log, a little earlier or later.
+/// Identical events that two nodes record within this window are duplicates. Every node applies the
+/// same Raft log entry, at slightly different times.
 const SAME_WITHIN: Duration = Duration::from_secs(5);
 
-/// The cluster as the node knows it; `lives` only when it leads.
+/// Builds this node's view of the cluster. `lives` is set only on the leader.
 pub(super) fn status(
     node: &str,
     state: &State,
@@ -60,7 +60,7 @@ pub(super) fn status(
     }
 }
 
-/// What the removal of a node would do.
+/// Describes what removing a node would do.
 pub(super) fn removal(
     state: &State,
     standing: &GroupStatus,
@@ -97,7 +97,7 @@ pub(super) fn removal(
     Ok(actions)
 }
 
-/// Events of one node.
+/// Converts the events of one node.
 pub(super) fn events(node: &str, events: Vec<Event>) -> Vec<ClusterEvent> {
     let event = |event: Event| ClusterEvent {
         at: event.at,
@@ -110,8 +110,8 @@ pub(super) fn events(node: &str, events: Vec<Event>) -> Vec<ClusterEvent> {
     events.into_iter().map(event).collect()
 }
 
-/// Puts the events of all nodes in the order of their times and leaves out what several nodes saw;
-/// at most `limit` of the newest, all when it is 0.
+/// Sorts the events of all nodes by time and removes duplicates. Keeps the newest `limit` events,
+/// or all of them if `limit` is 0.
 pub(super) fn merged(mut events: Vec<ClusterEvent>, limit: u32) -> Vec<ClusterEvent> {
     events.sort_by(|one, other| (one.at, &one.node).cmp(&(other.at, &other.node)));
     let within = micros(SAME_WITHIN);
@@ -123,7 +123,8 @@ pub(super) fn merged(mut events: Vec<ClusterEvent>, limit: u32) -> Vec<ClusterEv
     let mut kept: Vec<ClusterEvent> = Vec::new();
     for event in events {
         let is_own = own_kinds.iter().any(|kind| kind.as_str() == event.kind);
-        // One node leads in a term: whoever hears of it late says nothing new.
+        // A term has only one leader, so the same election is a duplicate however late a node
+        // records it.
         let is_elected = event.kind == EventKind::Elected.as_str();
         let is_recent = |it: &&ClusterEvent| is_elected || event.at - it.at <= within;
         let recent = kept.iter().rev().take_while(is_recent);

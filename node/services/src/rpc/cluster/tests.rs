@@ -1,4 +1,4 @@
-//! What is told of the cluster, and how the memories of its nodes are put together.
+//! Tests of the cluster status and of merging events from several nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -50,7 +50,7 @@ impl RelayHandle {
         let mut turn = Turn::Idle;
         self.0.send_if_modified(|relay| {
             turn = relay.take(uri, idle_for);
-            // No other pull can go on because of this.
+            // Taking a range cannot unblock another pull, so do not notify.
             false
         });
         turn

@@ -1,4 +1,4 @@
-//! Fills the messages of dumps from what the controller says.
+//! Builds dump API responses from the controller's status.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use pgcapture_settings::units::human_duration;
 
 use crate::rpc::{admin::answer::unix_micros, micros};
 
-/// Tells whether nothing more will happen by itself.
+/// Returns whether the dump is in a terminal state.
 pub(super) const fn has_ended(status: &DumpStatus) -> bool {
     match status.state {
         DumpState::Active | DumpState::Paused => false,
@@ -25,12 +25,12 @@ pub(super) const fn has_ended(status: &DumpStatus) -> bool {
     }
 }
 
-/// A dump with how it goes.
+/// Builds a dump with its progress.
 pub(super) fn dump(status: &DumpStatus, state: &State) -> Dump {
     let agreed = state.dumps.get(&status.id);
     let options = &status.options;
     let labels = status.tables.iter().map(|table| table.label.to_string());
-    // One label for all leaves of a partitioned table.
+    // Deduplicate: all leaf partitions of a table share one label.
     let labels: BTreeSet<_> = labels.collect();
     let mut table_progress: Vec<_> = status.tables.iter().map(table).collect();
     if let Some(agreed) = agreed {
@@ -151,7 +151,7 @@ fn trouble(failure: &TableFailure) -> Trouble {
     }
 }
 
-/// The first failed table, and how many more there are.
+/// Describes the first failed table and the number of other failed tables.
 fn failed_first(status: &DumpStatus) -> Option<Trouble> {
     let failed = |table: &TableStatus| Some((table.name.clone(), table.failure.clone()?));
     let mut failures = status.tables.iter().filter_map(failed);
@@ -188,7 +188,7 @@ fn reading(reading: &RangeReading) -> DumpReading {
     }
 }
 
-/// The one range that was asked for by hand, if it was one.
+/// Returns the page range if the dump was requested for exactly one explicit range.
 fn pages(dump: &cluster::Dump) -> Option<wire::PageRange> {
     let [table] = dump.tables.as_slice() else {
         return None;

@@ -1,7 +1,9 @@
-//! Orders to the node that keeps a subscription, also when that node is gone.
+//! Forwards an operation to a subscription's owner, and takes over the subscription if the owner is
+//! down.
 //!
-//! The rule is that of streams: a node that refuses connections is gone, and one that is silent is taken
-//! for gone after a while. Then this node becomes the home instead and does what was ordered.
+//! The rule is the same as for Capture streams: a node that refuses connections is down, and a node
+//! that does not respond is considered down after several attempts. This node then becomes the
+//! owner and runs the operation.
 
 use pgcapture_agreed::homes::{Held, Homes};
 use pgcapture_engine::cluster::SubscriptionId;
@@ -12,17 +14,20 @@ use tonic::{Request, Response, Status};
 use super::{Forward, deadline, is_away};
 use crate::rpc::capture::forward::{Attempts, Next, lost_of, unplaced};
 
-/// Where an order was, or is to be, done.
+/// Where an operation runs.
 pub(in crate::rpc) enum AtHome<R> {
-    /// The home has done it.
+    /// The owner has run the operation.
     Answered(Response<R>),
-    /// This node does it; what it took over from another node stays here while this is kept.
+    /// This node must run the operation. If it took over the subscription, it remains the owner
+    /// while the guard is held.
     Here(Option<Held>),
 }
 
 impl Forward {
-    /// Has the home of a subscription do what is ordered. One that is gone is replaced by this node if the
-    /// order will change something; else this node answers from what is agreed on.
+    /// Runs an operation on the subscription's owner.
+    ///
+    /// If the owner is down, this node takes over for a mutating operation. For a read-only
+    /// operation, it responds from the cluster state.
     pub(in crate::rpc) async fn at_home<T: Message + Clone, R: Message + Default>(
         &self,
         homes: &Homes,

@@ -1,13 +1,14 @@
-//! How long a caller waits: the header `grpc-timeout`, which tonic writes and does not show.
+//! Parses the caller's deadline from the `grpc-timeout` header, which tonic writes but does not
+//! expose.
 
 use std::time::Duration;
 
 use tonic::metadata::MetadataMap;
 
-/// At most this many digits, by the protocol.
+/// The gRPC protocol allows at most this many digits.
 const DIGITS_MAX: usize = 8;
 
-/// Returns how long the caller waits; `None` when it does not say.
+/// Returns the caller's timeout, or `None` if it has none.
 pub(super) fn of(metadata: &MetadataMap) -> Option<Duration> {
     parse(metadata.get("grpc-timeout")?.to_str().ok()?)
 }

@@ -1,10 +1,13 @@
-//! `pgcapture.admin.v1.Dumps` on any node: the one that leads hands ranges out, so it knows who reads what.
+//! Forwards `pgcapture.admin.v1.Dumps` calls to the leader, which assigns ranges and therefore
+//! knows their progress.
 //!
-//! When it does not answer, this node tells what is agreed on; nobody knows more then. What is asked for
-//! is agreed on as well, and idempotent, so that any node may take it; but a dump is created here, and not
-//! again elsewhere.
+//! If the leader does not respond, this node responds from the cluster state, which is then the
+//! best information available. Actions on a dump are idempotent and committed to the cluster state,
+//! so any node can handle them. `StartDump` is never forwarded, so that a dump cannot be created
+//! twice.
 //!
-//! The caller's `streams` are checked here: a forwarded request carries this node's credentials, not the caller's.
+//! The caller's `streams` are checked here, because a forwarded request carries this node's
+//! credentials, not the caller's.
 
 use std::pin::Pin;
 
@@ -23,17 +26,16 @@ use crate::rpc::{
     dumps::DumpsService,
 };
 
-/// The service. Cheap to clone.
+/// The dumps gRPC service with forwarding. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ForwardingDumps {
-    /// What this node answers by itself.
+    /// Handles the calls that are not forwarded.
     pub local: DumpsService,
-    /// The way to others.
     pub forward: Forward,
 }
 
 impl ForwardingDumps {
-    /// Returns the answer of the node that leads; `None` when this one has to answer.
+    /// Returns the leader's response, or `None` if this node must handle the request.
     async fn ask_leader<T: Message, R: Message + Default>(
         &self,
         method: &str,
@@ -60,7 +62,7 @@ impl ForwardingDumps {
         Ok(response)
     }
 
-    /// Refuses a request about a dump of a stream that its caller may not use.
+    /// Rejects a request for a dump of a stream that the caller may not use.
     async fn authorize<T>(&self, request: &Request<T>, id: &str) -> Result<(), Status> {
         let streams = allowed_streams(request);
         if streams == Streams::All {
@@ -103,7 +105,7 @@ impl Dumps for ForwardingDumps {
         self.allowed_dump(&streams, request).await
     }
 
-    /// The stream ends with the node that leads; whoever watches asks again.
+    /// The stream ends when the leader stops. The client must then watch again.
     async fn watch_dump(
         &self,
         request: Request<WatchDumpRequest>,

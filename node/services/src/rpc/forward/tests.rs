@@ -1,4 +1,4 @@
-//! Who answers, what goes with a request, and what is told when nobody does.
+//! Tests of target selection, forwarded metadata, and errors for unreachable nodes.
 
 use pgcapture_proto::{
     admin::v1::{GetNodeRequest, Node},
@@ -11,7 +11,8 @@ use crate::{
     testing::{Given, add_node, refusing},
 };
 
-/// `n1`, which knows `n2` where nobody listens; `n2` owns shop, `n1` owns audit, `gone` owns old.
+/// Builds node `n1` with a peer `n2` that refuses connections. `n2` owns `shop`, `n1` owns `audit`,
+/// and the non-member `gone` owns `old`.
 fn forward() -> Forward {
     let given = Given::default();
     given.apply([add_node(1, refusing()), add_node(2, refusing())]);
@@ -93,7 +94,8 @@ async fn a_refusal_of_the_other_node_stays_what_it_is() {
     assert_eq!(missing.code(), Code::NotFound);
 }
 
-/// No type holds these names, and a node that is asked for a wrong one would pass for one that is away.
+/// The compiler does not check these method names, and a call to a misspelled one would look like
+/// an unreachable node.
 #[test]
 fn every_method_that_is_sent_on_exists() {
     for service in [

@@ -1,6 +1,6 @@
-//! A call of the administration at another node, with messages that are encoded already.
+//! Unary admin API calls to another node, with pre-encoded messages.
 //!
-//! A generated client would be compiled once more for every method that is sent on.
+//! A generated client would be compiled once for every forwarded method.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use http::uri::PathAndQuery;
@@ -20,7 +20,7 @@ pub(super) async fn call(
     request: Request<Vec<u8>>,
 ) -> Result<Response<Bytes>, Status> {
     let path = format!("/pgcapture.admin.v1.{method}");
-    // The other node would pass for one of an older version.
+    // A misspelled method would make the other node look like an older version.
     debug_assert!(is_listed(&path), "{path} is no method");
     let path = PathAndQuery::try_from(path).map_err(|error| Status::internal(error.to_string()))?;
     let mut grpc = Grpc::new(channel);
@@ -29,7 +29,7 @@ pub(super) async fn call(
     grpc.unary(request, path, AsItIs).await
 }
 
-/// Leaves messages as they are.
+/// A codec that passes bytes through unchanged.
 struct AsItIs;
 
 impl Codec for AsItIs {

@@ -1,4 +1,4 @@
-//! What the service stands on.
+//! Dependencies of the `PeerRanges` service.
 
 use std::sync::Arc;
 
@@ -6,20 +6,20 @@ use pgcapture_actors::dump::{RangeReader, RangeSource};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// What the service stands on.
+/// Dependencies of the `PeerRanges` service.
 #[derive(Debug)]
 pub struct Controller {
-    /// The cluster that this node belongs to.
+    /// The cluster ID.
     pub cluster: String,
     /// This node's address.
     pub address: String,
     /// The leader's address; only the leader hands out ranges.
     pub leader: watch::Receiver<Option<String>>,
-    /// This node's controller.
+    /// This node's dump controller.
     pub ranges: Arc<dyn RangeSource>,
-    /// What reads on this node.
+    /// Reads ranges on this node.
     pub reader: Arc<dyn RangeReader>,
-    /// Ends of ranges under way; awaited when the node stops.
+    /// Pending `Finish` and `GiveUp` operations. Shutdown waits for them.
     pub orders: TaskTracker,
     /// Ends the streams when the node stops.
     pub stop: CancellationToken,

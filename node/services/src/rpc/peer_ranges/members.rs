@@ -1,4 +1,4 @@
-//! The nodes that take part in dumps, and what each has pulled and not ended.
+//! The nodes that have joined this leader for dumps, and the unfinished ranges of each.
 
 use std::{
     collections::HashMap,
@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::controller::Controller;
 
-/// The members, by their numbers.
+/// The joined nodes, keyed by member number.
 #[derive(Debug)]
 pub(super) struct Members {
     controller: Arc<Controller>,
@@ -29,7 +29,7 @@ pub(super) struct Members {
 struct Member {
     /// Name of the node.
     node: String,
-    /// What it has pulled and not ended.
+    /// Tickets that the node has pulled and not yet finished or given up.
     taken: HashMap<u64, RangeTicket>,
 }
 
@@ -41,7 +41,7 @@ impl Members {
         }
     }
 
-    /// A panic under the lock leaves the maps as they were: go on.
+    /// Ignores lock poisoning: a panic leaves the maps unchanged.
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Member>> {
         self.by_number
             .lock()
@@ -52,7 +52,7 @@ impl Members {
         self.controller.leader.borrow().as_ref() == Some(&self.controller.address)
     }
 
-    /// Lets a node take part until its stream ends.
+    /// Registers a node as a member until its stream ends.
     pub(super) fn join(self: &Arc<Self>, cluster: &str, node: String) -> Result<Joined, Status> {
         if cluster != self.controller.cluster {
             return Err(Status::failed_precondition("this is another cluster"));
@@ -61,7 +61,8 @@ impl Members {
             return Err(Status::unavailable("this node does not lead"));
         }
         let mut members = self.lock();
-        // A number of an earlier process must not be taken for one of this.
+        // Use a random number, so that a number from an earlier process is not mistaken for a
+        // current member.
         let number = std::iter::repeat_with(rand::random::<u64>)
             .find(|number| !members.contains_key(number));
         let number = number.ok_or_else(|| Status::internal("no number is left"))?;
@@ -80,7 +81,7 @@ impl Members {
         })
     }
 
-    /// Keeps a ticket for a member; gives it back when the member has left.
+    /// Records a ticket for a member. Returns false if the member has left.
     fn keep(&self, member: u64, ticket: &RangeTicket) -> bool {
         let mut members = self.lock();
         let member = members.get_mut(&member);
@@ -142,7 +143,8 @@ impl Members {
             bytes: request.bytes,
         };
         let finished = self.controller.ranges.finish(ticket, delivered).await;
-        // A finish that is refused leaves no ticket either: the controller hands the range out again.
+        // Drop the ticket even if the finish was rejected. The controller then hands the range out
+        // again.
         self.forget(member, number);
         finished
     }
@@ -157,7 +159,7 @@ impl Members {
     }
 }
 
-/// A member, as long as its stream is open.
+/// Guard that removes the member and requeues its ranges when the stream closes.
 struct Membership {
     members: Arc<Members>,
     number: u64,
@@ -180,7 +182,7 @@ impl Drop for Membership {
     }
 }
 
-/// The stream of a member.
+/// State of a member's `Join` stream.
 pub(super) struct Joined {
     membership: Membership,
     changes: watch::Receiver<u64>,
@@ -189,7 +191,7 @@ pub(super) struct Joined {
 }
 
 impl Joined {
-    /// Returns what is said next; `None` when nothing will be any more.
+    /// Returns the next notification, or `None` when the stream ends.
     pub(super) async fn next(mut self) -> Option<(RangesChanged, Self)> {
         let controller = &self.membership.members.controller;
         if self.is_told {
@@ -201,7 +203,7 @@ impl Joined {
                 () = controller.stop.cancelled() => return None,
             };
             if !may_come {
-                // There never will be a range while this node leads.
+                // No range will ever become available while this node is the leader.
                 drop(self.leader.wait_for(is_over).await);
                 return None;
             }

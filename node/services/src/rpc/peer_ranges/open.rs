@@ -1,7 +1,7 @@
-//! `PeerRanges/Open` without generated code: the rows of a range as they were read.
+//! Zero-copy implementation of `PeerRanges/Open`, without generated code.
 //!
-//! A batch goes out as a head and its bytes, shared with whoever read them. Every other call of the service is
-//! left to the generated server.
+//! Each batch is sent as a header followed by the reader's shared buffer. All other methods go to
+//! the generated server.
 
 use std::{
     convert::Infallible,
@@ -35,7 +35,7 @@ use super::{
 };
 use crate::rpc::trailers;
 
-/// The service as it is served. Cheap to clone.
+/// The `PeerRanges` server with the custom `Open` method. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct RangesServer {
     controller: Arc<Controller>,
@@ -43,7 +43,6 @@ pub struct RangesServer {
 }
 
 impl RangesServer {
-    /// Serves all calls.
     #[must_use]
     pub fn new(service: PeerRangesService) -> Self {
         Self {
@@ -83,7 +82,7 @@ impl Service<http::Request<Body>> for RangesServer {
     }
 }
 
-/// Decodes what a session's node asks.
+/// Decodes the requests from the session's node.
 struct Requests;
 
 impl Decoder for Requests {
@@ -97,7 +96,7 @@ impl Decoder for Requests {
     }
 }
 
-/// Opens a range and returns the frames of the answer; they begin once it is open.
+/// Opens a range and returns the response frames, which start once the range is open.
 async fn frames(
     controller: &Controller,
     requests: Streaming<OpenRangeRequest>,
@@ -117,12 +116,12 @@ fn other(kind: Kind) -> Bytes {
     encoded::message(&OpenRangeAnswer { kind: Some(kind) })
 }
 
-/// What is said next.
+/// State of the response stream.
 enum Stage {
-    /// This, and then what follows of the range, if anything does.
+    /// Send these bytes, then continue with the range if there is one.
     Says(Bytes, Option<Box<Reading>>),
     Reads(Box<Reading>),
-    /// The last word.
+    /// Send the trailers.
     Ends,
     Ended,
 }

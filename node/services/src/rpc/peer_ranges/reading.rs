@@ -1,4 +1,4 @@
-//! A range that this node reads for a member, within the credit that the member gives.
+//! Reads a range for another node, within the credit that the node grants.
 
 use pgcapture_actors::dump::{DumpError, OpenedRange, RangeRemedy, ReadOrder, RowBatch, RowEvent};
 use pgcapture_agreed::{peer_log::credit::Allowance, peer_ranges::wire};
@@ -13,7 +13,7 @@ use tonic::Streaming;
 
 use super::controller::Controller;
 
-/// A range that is read for a member.
+/// A range being read for another node.
 pub(super) struct Reading {
     rows: OpenedRange,
     requests: Streaming<OpenRangeRequest>,
@@ -21,15 +21,15 @@ pub(super) struct Reading {
     stop: CancellationToken,
 }
 
-/// What a reader says.
+/// The next item from a range reader.
 pub(super) enum Said {
     Rows(RowBatch),
-    /// Nothing follows.
+    /// The final message: the end of the range or a failure.
     Last(Kind),
 }
 
 impl Reading {
-    /// Opens the range that the first request asks for.
+    /// Opens the range named in the first request.
     pub(super) async fn open(
         controller: &Controller,
         mut requests: Streaming<OpenRangeRequest>,
@@ -52,7 +52,7 @@ impl Reading {
             ticket: ticket.ok_or_else(|| wire::away(wire::MALFORMED))?,
             at_least: Lsn(at_least),
             stop: controller.stop.child_token(),
-            // Whoever takes the rows tells the leader.
+            // The node that receives the rows notifies the leader.
             on_read: Box::pin(std::future::ready(())),
         };
         let opened = controller.reader.read(order).await;
@@ -71,12 +71,12 @@ impl Reading {
         })
     }
 
-    /// The position at which the range is read.
+    /// The LSN of the snapshot in which the range is read.
     pub(super) const fn at(&self) -> Lsn {
         self.rows.at
     }
 
-    /// Returns what is said next; `None` when nothing is any more.
+    /// Returns the next item, or `None` when the stream ends.
     pub(super) async fn next(&mut self) -> Option<Said> {
         loop {
             let is_open = self.allowance.is_open();
@@ -92,7 +92,8 @@ impl Reading {
                 () = self.stop.cancelled() => return None,
                 event = self.rows.rows.recv(), if is_open => event,
             };
-            // Without a last word the reader died; so does the stream.
+            // If the channel closes without a final event, the reader has failed, so end the stream
+            // too.
             return Some(match event? {
                 RowEvent::Rows(batch) => {
                     self.allowance.spend(batch.bytes.len());
@@ -109,7 +110,7 @@ fn failure(error: &DumpError) -> Kind {
     Kind::Failure(wire::failure(error))
 }
 
-/// Tells whether this node cannot read now, whichever range it is.
+/// Returns whether the error means that this node cannot read any range at the moment.
 fn is_of_this_node(error: &DumpError) -> bool {
     error.explanation.code == codes::dump::CONTROLLER_AWAY.code
 }

@@ -1,4 +1,4 @@
-//! The comparison of a follower with its source, as the API has it: progress, then the report.
+//! The `VerifyReplica` response stream: progress updates, then the report.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,20 +23,21 @@ use tonic::Status;
 
 use crate::{followers::Followers, rpc::coded, sources::SourceError};
 
-/// How often progress is told.
+/// Interval between progress updates.
 const TELL_EVERY: Duration = Duration::from_millis(500);
 
-/// What the caller gets.
+/// The response stream.
 pub(super) type Verifying = BoxStream<'static, Result<VerifyReplicaResponse, Status>>;
 
-/// Compares on this node.
+/// Runs the comparison on this node.
 pub(super) fn run(
     followers: Arc<Followers>,
     request: VerifyReplicaRequest,
 ) -> Result<Verifying, SourceError> {
     let options = options(&request).map_err(SourceError::invalid)?;
     let (progress_tx, progress) = watch::channel(VerifyProgress::default());
-    // A task that the stream owns: a caller that stops reading must not keep the replica standing.
+    // Use a task owned by the stream, so that a caller that stops reading does not leave the
+    // replica paused.
     let task = spawn(TaskKind::Followers, "verify", async move {
         followers
             .verify_watched(&request.name, options, progress_tx)

@@ -1,7 +1,9 @@
-//! Plans the publication and DDL capture of `pg2pulsar`, so that its topic holds what the Go program would write.
+//! Plans the publication and DDL capture for `pg2pulsar`, so that its topic holds what the Go
+//! version would write.
 //!
-//! Unlike `source add`, this publishes tables without a replica identity. PostgreSQL then refuses their UPDATE and
-//! DELETE, as it does with the Go program; the agent warns about each such table.
+//! Unlike `source add`, this publishes tables without a replica identity. PostgreSQL then rejects
+//! UPDATE and DELETE on them, as it does with the Go version. The agent warns about each such
+//! table.
 
 use pgcapture_actors::postgres::{
     Connection, PgError, catalog,
@@ -28,7 +30,7 @@ impl SourcePlan {
         let name = &definition.publication;
         self.publishes_all = found.publication.as_ref().is_some_and(|it| it.all_tables);
         let mut publication = None;
-        // pglogical sends its replication set, whatever the publication holds.
+        // pglogical sends its replication set regardless of the publication's contents.
         if self.makes_publication && plugin == Plugin::Pgoutput {
             if definition.tables.is_empty() {
                 let for_all = create_publication_for_all(name);
@@ -56,8 +58,10 @@ impl SourcePlan {
         self.plan_ddl(connection, definition, &found).await
     }
 
-    /// Plans the Go program's extension where the server has it, and returns whether it did. That program creates the
-    /// extension at every start, which would fail beside our event triggers.
+    /// Plans creating the Go version's extension if the server has it, and returns whether it did.
+    ///
+    /// The Go version creates the extension at every start, which would fail if pgcapture's event
+    /// triggers were installed.
     async fn plan_extension(
         &mut self,
         connection: &mut Connection,

@@ -1,4 +1,4 @@
-//! What is told of the tables of a source before it is set up.
+//! Preflight checks of the tables that a new source would capture.
 
 use pgcapture_engine::{
     codes::{node, source},
@@ -12,11 +12,12 @@ use pgcapture_settings::check::{Check, Verdict};
 
 use super::{ALL_TABLES, Definition, SourcePlan};
 
-/// Tables of which there is the same to say are named one by one up to here; more are counted.
+/// Maximum number of tables listed individually for one finding. The rest are only counted.
 const NAMED_MAX: usize = 20;
 
 impl SourcePlan {
-    /// What is no pattern would match nothing, and so leave nothing out.
+    /// Rejects invalid patterns. An invalid pattern would match nothing, so an exclusion would
+    /// silently have no effect.
     pub(super) fn refuse_patterns(&mut self, definition: &Definition) {
         for text in definition.tables.iter().chain(&definition.exclude) {
             if let Err(error) = TablePattern::parse(text) {
@@ -25,7 +26,7 @@ impl SourcePlan {
         }
     }
 
-    /// Says what is captured from now on, and what is not. `role` is that of the source.
+    /// Reports which tables will be captured and which will not. `role` is the source's login role.
     pub(in crate::sources) fn judge_tables(
         &mut self,
         found: &Coverage,
@@ -34,7 +35,7 @@ impl SourcePlan {
     ) {
         let captured = found.captured.iter().map(|captured| &captured.table);
         let tables = captured.chain(found.publishable());
-        // That of DDL is nobody's wish.
+        // Hide the DDL log table, which the user did not request.
         let tables = tables.filter(|table| table.schema != OWN_SCHEMA);
         self.tables = tables.map(sql_name).collect();
         self.tables.sort();
@@ -85,7 +86,7 @@ impl SourcePlan {
             }
         }
         if !silent.is_empty() {
-            // People seldom expect anything of them.
+            // Not a warning, because users rarely expect changes from these tables.
             self.passed(format!(
                 "{} unlogged or foreign table(s) match, whose changes cannot be captured: {}",
                 silent.len(),
@@ -128,7 +129,7 @@ impl SourcePlan {
         }
     }
 
-    /// Says what follows from a publication that is used though we did not make it.
+    /// Reports the consequences of using an existing publication that pgcapture did not create.
     fn tell_published(&mut self, found: &Coverage, publication: &Publication) {
         for captured in &found.captured {
             self.tell_harmed(captured, publication);
@@ -161,8 +162,10 @@ impl SourcePlan {
         }
     }
 
-    /// Who published a table by its name did so for its changes; one that came with all others may have none
-    /// but INSERT.
+    /// Reports published tables without a usable replica identity.
+    ///
+    /// This is an error for a table published by name, because its changes are clearly wanted. It
+    /// is a warning for a table included with all others, which may be insert-only.
     fn tell_harmed(&mut self, captured: &Captured, publication: &Publication) {
         let is_named = !publication.all_tables && publication.schemas.is_empty();
         for (table, help) in captured.harmed.iter().take(NAMED_MAX) {

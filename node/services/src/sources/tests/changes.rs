@@ -1,4 +1,4 @@
-//! Sources that change, that are given up, and whose slot somebody else has.
+//! Tests of changing a source, aborting its setup, and slots that another client uses.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use pgcapture_world::{Server, Stop};
 
 use super::*;
 
-/// Adds `shop`, which another node then runs: nobody waits for an agent here.
+/// Adds `shop` and assigns it to another node, so that the test does not wait for a local agent.
 async fn add_elsewhere(
     sources: &Sources,
     consensus: &Given,
@@ -41,7 +41,7 @@ fn code(error: &SourceError) -> &'static str {
     error.explanation().code
 }
 
-/// A server that asks the role `cdc` for a password.
+/// Starts a server that requires a password for the role `cdc`.
 async fn guarded_server() -> (Server, Connection) {
     let (server, mut session) = server_with_table().await;
     let role = "CREATE ROLE cdc LOGIN SUPERUSER REPLICATION PASSWORD 'old'";
@@ -71,7 +71,7 @@ async fn a_new_password_for_the_same_address_is_taken_once_it_works() {
             .kept("shop", source.password.as_ref())
             .unwrap()
     };
-    // The rules are read by new sessions a moment after they were told.
+    // The reloaded `pg_hba.conf` applies to new sessions only after a short delay.
     while connect_as(&server, "wrong").await.is_ok() {}
     add_elsewhere(&sources, &consensus, with("old"))
         .await
@@ -155,7 +155,7 @@ async fn the_slot_of_another_installation_is_a_question() {
     let refused = refused.unwrap_err();
     assert_eq!(code(&refused), "PGC-S70", "{refused}");
     assert!(refused.next().contains("--take-slot"), "{}", refused.next());
-    // Given up, it is for everybody, and for whoever had it.
+    // A released slot is available to any installation, including its previous owner.
     ours.detach("shop", true).await.unwrap();
     assert!(
         !theirs
@@ -168,7 +168,7 @@ async fn the_slot_of_another_installation_is_a_question() {
     add_elsewhere(&ours, &first, definition_of(&server))
         .await
         .unwrap();
-    // Taken by a word.
+    // Take the slot over explicitly.
     let taken = Definition {
         takes_slot: true,
         ..definition_of(&server)
@@ -180,7 +180,7 @@ async fn the_slot_of_another_installation_is_a_question() {
     theirs.detach("shop", false).await.unwrap();
     assert_eq!(left(&server).await, 0);
 
-    // Made by the administrator for us, and read by nobody.
+    // A slot that an administrator created and that has never been read.
     let made = "CREATE PUBLICATION pgcapture_shop FOR TABLE t; \
                 SELECT pg_create_logical_replication_slot('shop_pgcapture', 'pgoutput')";
     for statement in made.split(';') {
@@ -189,7 +189,7 @@ async fn the_slot_of_another_installation_is_a_question() {
     second.apply([remove("shop")]);
     let plan = theirs.plan(&definition_of(&server)).await.unwrap();
     assert!(!plan.has_errors(), "{plan:?}");
-    // Read by somebody who left no word.
+    // A slot that an unknown client has read without leaving a mark.
     let read = "INSERT INTO t VALUES (1); \
                 SELECT count(*) FROM pg_logical_slot_get_binary_changes('shop_pgcapture', NULL, NULL, \
                 'proto_version', '1', 'publication_names', 'pgcapture_shop')";
@@ -204,7 +204,7 @@ async fn the_slot_of_another_installation_is_a_question() {
             .unwrap()
             .has_errors()
     };
-    // The server's statistics come a moment later.
+    // The server's statistics are updated with a short delay.
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     while !is_refused().await {
         assert!(
