@@ -1,9 +1,11 @@
 //! The agent of one source: a decoder and a publisher, always started and stopped together.
 //!
-//! [`start`] owns the pipeline: it opens the log under its epoch, reads the log's tail, takes the
-//! slot, starts replication there and drops what the log has already. Whatever fails, the pipeline
-//! is torn down as a whole and built again from the tail of the log; nothing is ever resent from
-//! memory.
+//! [`start`] supervises the pipeline. The pipeline opens the change log under the agent's epoch,
+//! reads the log's tail and takes over the slot. It then starts replication at the tail and drops
+//! changes that the log already has.
+//!
+//! After any failure, the whole pipeline is torn down and rebuilt from the tail of the change log.
+//! Nothing is ever resent from memory.
 
 mod pipeline;
 
@@ -72,20 +74,23 @@ use crate::{
     supervise::{Task, TaskKind, spawn},
 };
 
-/// First pause after a pipeline has failed: a server that restarts is back within this.
+/// Back-off after the first pipeline failure. A restarting server is back within this time.
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 
-/// Longest pause after passing troubles: a promoted server without our slot is to get one soon.
+/// Maximum back-off after transient errors. It is short because a promoted server that lacks the
+/// slot needs a new one quickly.
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Pause while an operator must act: the repair is noticed soon, the server is not bothered.
+/// Retry interval for errors that an operator must fix. It detects the fix soon without loading the
+/// server.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A life that lasted this long starts the back-off anew: what fails at once, again and again, fails earlier,
-/// and a server that restarts several times is read again as soon each time.
+/// A pipeline run that lasts this long resets the back-off. A persistent error fails sooner than
+/// this, whereas a server that restarts several times gets the shortest back-off each time.
 const HEALTHY_AFTER: Duration = Duration::from_secs(2);
 
-/// The door to a running agent. Cheap to clone; the agent ends when the last clone is dropped.
+/// Handle to a running agent. It is cheap to clone, and the agent ends when the last clone is
+/// dropped.
 #[derive(Clone, Debug)]
 pub struct AgentHandle {
     status: watch::Receiver<AgentStatus>,
@@ -95,18 +100,20 @@ pub struct AgentHandle {
 }
 
 impl AgentHandle {
-    /// Watches what the agent does.
+    /// Subscribes to the agent's status.
     #[must_use]
     pub fn status(&self) -> watch::Receiver<AgentStatus> {
         self.status.clone()
     }
 
-    /// Publishes what was decoded, confirms it, gives the slot back and ends; returns when that is
-    /// done. The second call waits for the same end.
+    /// Shuts the agent down gracefully and waits until it has stopped. The agent publishes and
+    /// confirms the decoded changes, then releases the slot. A second call waits for the same
+    /// shutdown.
     pub async fn drain(&self) {
         self.drain.cancel();
         let mut status = self.status.clone();
-        // The sender is dropped only after the end: an error means the same.
+        // The sender is dropped only after the agent has stopped, so an error also means that it
+        // has stopped.
         drop(
             status
                 .wait_for(|status| status.state == AgentState::Stopped)
@@ -114,14 +121,15 @@ impl AgentHandle {
         );
     }
 
-    /// Has an agent that waits before its next try do that at once: what held it up may be mended. One that
-    /// reads goes on reading.
+    /// Makes a waiting agent retry immediately, because the cause of its error may be fixed. An
+    /// agent that is reading continues to read.
     pub fn try_again(&self) {
         self.decision.made.notify_one();
     }
 
-    /// Lets an agent that has halted at a gap go on after it, this once: the next gap halts it
-    /// again. Returns whether it has halted at a gap; the second call changes nothing.
+    /// Lets an agent that has halted at a gap resume after it. The next gap halts the agent again.
+    ///
+    /// Returns whether the agent was halted at a gap. The call is idempotent.
     #[must_use]
     pub fn accept_gap(&self) -> bool {
         let status = self.status.borrow();
@@ -135,12 +143,12 @@ impl AgentHandle {
     }
 }
 
-/// Starts the agent of a source; it runs until drained. Its actors live on the arbiter of the
-/// calling thread, its tasks on the current runtime.
+/// Starts the agent of a source, which runs until it is drained. Its actors run on the calling
+/// thread's arbiter, and its tasks on the current runtime.
 ///
 /// # Panics
 ///
-/// Outside an actix `System`.
+/// Panics if called outside an actix `System`.
 #[must_use]
 pub fn start(spec: AgentSpec, host: Arc<dyn AgentHost>, log: Arc<dyn ChangeLog>) -> AgentHandle {
     let (status_tx, status) = watch::channel(AgentStatus::default());
@@ -170,7 +178,7 @@ pub fn start(spec: AgentSpec, host: Arc<dyn AgentHost>, log: Arc<dyn ChangeLog>)
     }
 }
 
-/// Builds the pipeline again and again until drained.
+/// Runs the pipeline and rebuilds it after each failure, until the agent is drained.
 async fn run(parts: Arc<PipelineParts>) {
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     while !parts.drain.is_cancelled() {
@@ -206,14 +214,15 @@ async fn run(parts: Arc<PipelineParts>) {
     info!(source = %parts.spec.source, "the agent has stopped");
 }
 
-/// Begins the back-off anew after a life that was healthy.
+/// Resets the back-off if the pipeline ran long enough to count as healthy.
 fn after_life(backoff: &mut Backoff, life: Duration) {
     if life > HEALTHY_AFTER {
         backoff.reset();
     }
 }
 
-/// Tells what happened and returns how long to wait; `None` waits for an operator for ever.
+/// Logs the error, updates the status and returns the delay before the next attempt. `None` means
+/// waiting indefinitely for an operator.
 fn settle(parts: &PipelineParts, error: &AgentError, backoff: &mut Backoff) -> Option<Duration> {
     let source = parts.spec.source.as_str();
     let (code, mut trouble) = (error.code(), error.trouble());
@@ -235,7 +244,7 @@ fn settle(parts: &PipelineParts, error: &AgentError, backoff: &mut Backoff) -> O
             tell_operator(parts, &trouble, "the source cannot be captured");
             (AgentState::Retrying, Some(ASK_INTERVAL))
         }
-        // What may be passed is passed at the next start.
+        // The source accepts gaps, so the next start resumes after this one.
         Remedy::Halt if parts.spec.accepts_gap && matches!(error, AgentError::Gap { .. }) => {
             let pause = backoff.next_delay(rand::random());
             error!(
@@ -246,13 +255,13 @@ fn settle(parts: &PipelineParts, error: &AgentError, backoff: &mut Backoff) -> O
             );
             (AgentState::Retrying, Some(pause))
         }
-        // The right server may be behind the address again in a moment.
+        // Keep retrying, because the address may soon lead to the right server again.
         Remedy::Halt if matches!(error, AgentError::WrongServer { .. }) => {
             tell_operator(parts, &trouble, "the source is not read from this server");
             (AgentState::Halted, Some(ASK_INTERVAL))
         }
         Remedy::Halt => {
-            // What was accepted was another gap, or none.
+            // An earlier acceptance does not apply to this error.
             parts.decision.is_accepted.store(false, Ordering::SeqCst);
             error!(
                 source,
@@ -275,7 +284,7 @@ fn settle(parts: &PipelineParts, error: &AgentError, backoff: &mut Backoff) -> O
     pause
 }
 
-/// Says what waits for an operator, once.
+/// Logs an error that needs an operator. Repeats of the same error are logged at debug level.
 fn tell_operator(parts: &PipelineParts, trouble: &Trouble, what: &str) {
     let Trouble { code, text, next } = trouble;
     let source = parts.spec.source.as_str();
@@ -303,7 +312,7 @@ mod tests {
         for _ in 0..10 {
             after_life(&mut backoff, Duration::from_secs(3));
             assert_eq!(backoff.next_delay(1.0), RETRY_FIRST);
-            // It refuses connections while it restarts.
+            // The server refuses connections while it restarts.
             for _ in 0..5 {
                 after_life(&mut backoff, Duration::from_millis(5));
                 assert!(backoff.next_delay(1.0) <= RETRY_MAX);

@@ -1,8 +1,11 @@
-//! The applier: carries the changes of a log into another PostgreSQL database, each exactly once.
+//! The applier: applies a change log to another PostgreSQL database, each change exactly once.
 //!
-//! An [`Applier`] owns one task. It takes the database's lock, reads how far the database is, reads the log from
-//! there, and commits whole transactions of the source together with the new position. Whatever fails,
-//! everything is torn down and begun again from the position in the database; nothing is resent from memory.
+//! An [`Applier`] owns one task. The task takes the database's apply lock, reads the position
+//! stored in the database, and reads the change log from there. It commits whole source
+//! transactions together with the new position.
+//!
+//! After any failure, the task tears everything down and restarts from the stored position. Nothing
+//! is resent from memory.
 
 mod options;
 
@@ -44,12 +47,12 @@ use crate::{
     supervise::{Task, TaskEnd, TaskKind, spawn},
 };
 
-/// First pause after an attempt has failed: a server that restarts is back within this.
+/// Back-off after the first failed attempt. A restarting server is back within this time.
 const RETRY_FIRST: Duration = Duration::from_millis(100);
-/// Longest pause after passing troubles.
+/// Maximum back-off after transient errors.
 const RETRY_MAX: Duration = Duration::from_secs(5);
 
-/// A running applier. It ends when it is dropped, without harm: what was not committed is not there.
+/// A running applier. Dropping it stops it safely, because uncommitted work is rolled back.
 #[derive(Debug)]
 pub struct Applier {
     status: watch::Receiver<ApplyStatus>,
@@ -58,11 +61,11 @@ pub struct Applier {
 }
 
 impl Applier {
-    /// Starts to apply, on the current runtime.
+    /// Starts the applier on the current runtime.
     ///
     /// # Panics
     ///
-    /// Outside a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     #[must_use]
     pub fn start(options: ApplyOptions) -> Self {
         let (status_tx, status) = watch::channel(ApplyStatus::default());
@@ -76,31 +79,35 @@ impl Applier {
         }
     }
 
-    /// Watches what the applier does.
+    /// Subscribes to the applier's status.
     #[must_use]
     pub fn status(&self) -> watch::Receiver<ApplyStatus> {
         self.status.clone()
     }
 
-    /// Asks the applier to end. What it has begun to apply is rolled back and comes again at the next start.
+    /// Asks the applier to stop. Uncommitted changes are rolled back and are applied again at the
+    /// next start.
     pub fn stop(&self) {
         self.stop.cancel();
     }
 
-    /// Waits for the end. Cancellation-safe; not to be called again after it has returned.
+    /// Waits for the applier to end. This is cancellation-safe, but must not be called again after
+    /// it has returned.
     ///
     /// # Errors
     ///
-    /// What halted the applier, or the end of its task by a panic.
+    /// The inner error is the one that halted the applier. The outer error means that its task
+    /// panicked.
     pub async fn join(&mut self) -> Result<Result<(), ApplyError>, TaskEnd> {
         self.task.join().await
     }
 }
 
-/// A type that changes on the source after the snapshot makes a copy fail too, but not the next one.
+/// Maximum consecutive attempts to recopy a stale table that rejects the copied rows. A type change
+/// on the source after the snapshot also causes that error, but only for one attempt.
 const RECOPY_ATTEMPTS_MAX: u32 = 3;
 
-/// Tries until it is stopped or must not go on.
+/// Retries attempts until the applier is stopped or must halt.
 async fn run(
     options: ApplyOptions,
     status: watch::Sender<ApplyStatus>,

@@ -1,9 +1,12 @@
-//! A reader that follows a log from node to node: what to do when it breaks off, moves or begins again.
+//! Retry and resume logic for a reader whose change log fails, moves to another node or is
+//! recreated.
 //!
-//! The same changes have the same checkpoints wherever they are decoded. So the only thing that a
-//! reader must remember is the last checkpoint it has returned: at the next place it reads on after
-//! that one, and leaves out what lies before. Owns that position and the number of failures; reads
-//! nothing, waits for nothing, and never lets an entry through twice or over a hole.
+//! A change has the same checkpoint on every node that decodes it. A reader therefore only has to
+//! remember the last checkpoint it returned. At the new location it resumes after that checkpoint
+//! and skips earlier entries.
+//!
+//! This module tracks that position and the failure count. It does no I/O and never waits. It never
+//! passes an entry twice and never skips a missing range.
 
 use std::time::Duration;
 
@@ -13,80 +16,84 @@ use crate::{
     ledger::before,
 };
 
-/// Pause after the first failure: a restarted reader of a node that lives costs less than this.
+/// Back-off after the first failure. Restarting a reader on a node that is up takes less time than
+/// this.
 pub const RETRY_FIRST: Duration = Duration::from_millis(5);
 
-/// The longest pause. The place of a log is watched, and a change of it ends every pause; this is for a
-/// node that is unreachable while nobody has taken over.
+/// Maximum back-off. A change of the change log's location ends any back-off early, so this limit
+/// only matters while a node is unreachable and no other node has taken over.
 pub const RETRY_MAX: Duration = Duration::from_millis(250);
 
-/// A log of this node that was closed is looked for again this often, together some two seconds; then
-/// it is not about to be opened anew.
+/// Maximum retries for a closed change log on this node, about two seconds in total. After that the
+/// log is not expected to reopen.
 pub const CLOSED_TRIES_MAX: u32 = 12;
 
-/// Why a reader broke off.
+/// The reason that a read failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trouble {
-    /// The node cannot be reached, or does not run the source (any more).
+    /// The node is unreachable or does not currently run the source.
     Away,
-    /// The log was closed there.
+    /// The node closed the change log.
     Closed,
-    /// Retention has removed what comes after the reader's position; this is the first entry left.
+    /// Retention has removed the entries after the reader's position.
     Removed {
-        /// The first entry left.
+        /// The earliest remaining entry.
         earliest: Checkpoint,
     },
-    /// Damaged, or refused by the operating system: no better for being tried again.
+    /// Corruption or an operating system error. A retry cannot help.
     Definite,
 }
 
-/// Where the reader was when it broke off.
+/// The location and epochs of the change log when the read failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Standing {
-    /// Whether the log lies on this node.
+    /// Whether the change log is stored on this node.
     pub is_here: bool,
-    /// The epoch under which the source was assigned to that node.
+    /// The epoch under which the source was assigned to the node that stores the change log.
     pub assigned: Epoch,
-    /// The epoch of the log's writer: behind `assigned` until the agent has taken the log over.
+    /// The epoch of the change log's writer. It is lower than `assigned` until the agent has taken
+    /// over the log.
     pub written: Epoch,
 }
 
-/// What to do.
+/// The reader's next action after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Wait that long, or until the log has another place, and open again.
+    /// Wait for this duration or until the change log moves, then reopen it.
     Pause(Duration),
-    /// Open at the earliest entry: nothing between the position and it is missing.
+    /// Reopen at the earliest entry. No entry is missing between the reader's position and that
+    /// entry.
     FromEarliest,
-    /// Tell whoever reads.
+    /// Return the error to the caller.
     Fail,
 }
 
-/// What to do with a batch.
+/// The part of a batch to return to the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// Return it.
+    /// Return the whole batch.
     Whole,
-    /// Return what comes after this entry.
+    /// Return only the entries after this checkpoint.
     After(Checkpoint),
-    /// Return nothing of it.
+    /// Skip the whole batch.
     Nothing,
-    /// Entries before it were removed meanwhile; this is the first one left.
+    /// Retention has since removed entries before the batch. Holds the earliest remaining entry.
     Removed(Checkpoint),
 }
 
-/// A reader's memory.
+/// The resume position and retry state of one reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Follow {
     position: Option<Checkpoint>,
-    /// The first batch must begin here or before.
+    /// The first batch must begin at or before this checkpoint.
     must_begin: Option<Checkpoint>,
     backoff: Backoff,
     has_moved: bool,
 }
 
 impl Follow {
-    /// Begins after an entry; `None` when that is not known before the first batch.
+    /// Starts after `position`. Pass `None` if the position is unknown until the first batch
+    /// arrives.
     #[must_use]
     pub const fn new(position: Option<Checkpoint>) -> Self {
         Self {
@@ -97,20 +104,20 @@ impl Follow {
         }
     }
 
-    /// The last entry that was returned, or after which reading began.
+    /// Returns the last entry that was returned, or the entry after which reading began.
     #[must_use]
     pub const fn position(&self) -> Option<Checkpoint> {
         self.position
     }
 
-    /// The log has another place now.
+    /// Records that the change log has moved to another location.
     pub const fn moved(&mut self) {
         self.has_moved = true;
         self.must_begin = None;
         self.backoff.reset();
     }
 
-    /// Decides what follows from a trouble; `jitter` is a random number from 0 to 1.
+    /// Decides how to handle a failed read. `jitter` is a random number from 0 to 1.
     pub fn on_trouble(&mut self, trouble: Trouble, standing: Standing, jitter: f64) -> Step {
         match trouble {
             Trouble::Away => self.pause(jitter),
@@ -125,8 +132,9 @@ impl Follow {
                     self.must_begin = Some(earliest);
                     return Step::FromEarliest;
                 }
-                // A log that an earlier assignment left is told from the one that comes by its epoch;
-                // who reads for the first time takes what it says.
+                // An older epoch identifies a change log left by an earlier assignment. After a
+                // move, wait for the new agent to take that log over. A reader that has not moved
+                // accepts the log's response as final.
                 if self.has_moved && standing.written < standing.assigned {
                     return self.pause(jitter);
                 }
@@ -136,7 +144,7 @@ impl Follow {
         }
     }
 
-    /// Decides about the next batch, from its first to its last entry, and moves over it.
+    /// Decides which part of the batch `first..=last` to return, and advances the position past it.
     pub fn admit(&mut self, first: Checkpoint, last: Checkpoint) -> Admission {
         if let Some(earliest) = self.must_begin.take()
             && first > earliest
@@ -178,7 +186,7 @@ mod tests {
         ..THERE
     };
 
-    /// Its agent has not taken the log over.
+    /// The agent has not taken over the change log yet.
     const TAKING_OVER: Standing = Standing {
         written: Epoch(1),
         ..HERE

@@ -1,28 +1,30 @@
-//! The version of every form that outlives a process: what lies on disks, and what nodes of different versions
-//! say to each other.
+//! Version numbers of all persistent formats and of the protocols between nodes.
 //!
-//! | what | number | kept examples |
+//! | Format | Version | Fixtures |
 //! | --- | --- | --- |
-//! | segments of the log | [`SEGMENT`] | `engine/fixtures/segment-*.txt` |
-//! | the node's store, and the rows of snapshots | [`STORE`] | `node/agreed/fixtures/store-*-rows.txt` |
-//! | single values in it, and in messages | [`VALUE`] | `node/agreed/fixtures/form-*.txt` |
-//! | messages of Raft | [`MESSAGE`] | `node/agreed/fixtures/protocol-*-messages.txt` |
-//! | files of snapshots | [`SNAPSHOT`] | `node/agreed/fixtures/snapshot-*.txt` |
-//! | what nodes say and agree on | [`PROTOCOL`] | `node/agreed/fixtures/protocol-*-requests.txt` |
-//! | notes about a Pulsar topic | [`TOPIC_NOTES`] | the test in `actors/src/log/pulsar/notes.rs` |
-//! | connections for signs of life | [`VITAL`] | the byte itself |
+//! | Change log segments | [`SEGMENT`] | `engine/fixtures/segment-*.txt` |
+//! | Node store and snapshot rows | [`STORE`] | `node/agreed/fixtures/store-*-rows.txt` |
+//! | Values in the store and in messages | [`VALUE`] | `node/agreed/fixtures/form-*.txt` |
+//! | Raft messages | [`MESSAGE`] | `node/agreed/fixtures/protocol-*-messages.txt` |
+//! | Snapshot files | [`SNAPSHOT`] | `node/agreed/fixtures/snapshot-*.txt` |
+//! | Cluster protocol | [`PROTOCOL`] | `node/agreed/fixtures/protocol-*-requests.txt` |
+//! | Pulsar topic metadata | [`TOPIC_NOTES`] | the test in `actors/src/log/pulsar/notes.rs` |
+//! | Heartbeat connections | [`VITAL`] | the byte itself |
 //!
-//! Tests compare the bytes that are written now with the examples. Bytes that must change get a new number, an
-//! example of their own beside the old ones, and a reader of the old form.
+//! Tests compare the current encoding with the fixtures. A changed encoding needs a new version
+//! number, a new fixture next to the old ones, and a decoder for the old format.
 
-/// Segments of the log.
+/// Format version of change log segments.
 pub const SEGMENT: u32 = 1;
 
-/// The newest form of the node's store.
+/// Newest format version of the node store.
 pub const STORE: u32 = 12;
 
-/// The form of a store whose cluster speaks a version of the protocol; each has added rows or commands. A file
-/// keeps the older form until its cluster agrees on more, so that the older program can go on with it.
+/// Returns the store format version for a cluster protocol version. Each version added rows or
+/// commands.
+///
+/// A store file keeps its older format until the cluster commits a newer protocol version, so that
+/// the older binary can still open it.
 #[must_use]
 pub const fn store_of(protocol: u32) -> u32 {
     match protocol {
@@ -37,20 +39,22 @@ pub const fn store_of(protocol: u32) -> u32 {
     }
 }
 
-/// The oldest form of the store whose rows a snapshot may hold: there were no snapshots before.
+/// Oldest store format version that a snapshot can contain. Earlier versions had no snapshots.
 pub const STORE_IN_SNAPSHOTS_MIN: u32 = 4;
 
-/// Single values in the store and in messages between nodes, encoded by bincode: their first byte.
+/// First byte of each bincode-encoded value in the store and in messages between nodes.
 pub const VALUE: u8 = 1;
 
-/// Messages of Raft in protobuf, since version 4 of the protocol: their first byte. [`VALUE`] before.
+/// First byte of a protobuf-encoded Raft message, from protocol version 4 on. Earlier versions use
+/// [`VALUE`].
 pub const MESSAGE: u8 = 2;
 
-/// Files of snapshots: the last byte of their mark. Since the second form they begin with a message.
+/// Last byte of a snapshot file's magic number. From version 2 on, the file begins with a protobuf
+/// message.
 pub const SNAPSHOT: u8 = 2;
 
-/// The form of a snapshot whose rows have a form of the store: the older program reads it as long as there may be
-/// nodes of it.
+/// Returns the snapshot format version for a store format version. The older binary must be able to
+/// read snapshots for as long as nodes may still run it.
 #[must_use]
 pub const fn snapshot_of(store: u32) -> u8 {
     if store < STORE_WITH_MESSAGES {
@@ -60,16 +64,16 @@ pub const fn snapshot_of(store: u32) -> u8 {
     }
 }
 
-/// The first form of the store whose nodes say Raft's messages in protobuf.
+/// First store format version whose nodes encode Raft messages as protobuf.
 const STORE_WITH_MESSAGES: u32 = 8;
 
 /// The newest version of the protocol between nodes.
 pub const PROTOCOL: u32 = 8;
 
-/// The notes about a Pulsar topic in the data directory: their field `version`.
+/// The `version` field of the Pulsar topic metadata in the data directory.
 pub const TOPIC_NOTES: u32 = 1;
 
-/// Connections for signs of life: their first byte.
+/// First byte of a heartbeat connection.
 pub const VITAL: u8 = 1;
 
 #[cfg(test)]
@@ -84,7 +88,7 @@ mod tests {
         segment::{BlockHeader, SegmentHeader, encode_mark},
     };
 
-    /// One of each form: a segment's header, its mark, and a block with its entries.
+    /// One fixture per format version: a segment header, its mark, and a block with entries.
     const SEGMENTS: [&str; SEGMENT as usize] = [include_str!("../fixtures/segment-1.txt")];
 
     fn line(name: &str, bytes: &[u8]) -> String {

@@ -1,18 +1,18 @@
-//! The history of a source's server, and what it means for the positions of the source's log.
+//! Timeline history of a source server, and the mapping between its LSNs and change log positions.
 //!
-//! A server that is promoted, restored or replaced goes on at a position of its own, which may lie below
-//! what the log holds already: the same bytes are written a second time. So a position of the log is more
-//! than the server's LSN: above it stands the *incarnation* of the source, which grows by one whenever a
-//! history begins that lacks something of the one before ([`Lsn::incarnation`]). Positions then only grow,
-//! whatever servers do, and everything that orders by them stays right: cursors, splices, old clients.
+//! A server that is promoted, restored or replaced may continue at an LSN below the end of the
+//! change log, so the same LSNs are used twice. A change log position therefore holds the source's
+//! *incarnation* in the bits above the server's LSN ([`Lsn::incarnation`]). The incarnation
+//! increases by one whenever a new history lacks part of the previous one. Positions thus only
+//! increase, and committed positions, splices and old clients can rely on their order.
 //!
-//! Where two histories share their beginning, so do their positions: the same transaction has the same
-//! checkpoint, whichever server and whichever node it is read from.
+//! Two histories have the same positions for their common prefix. A transaction has the same
+//! checkpoint regardless of the server and the node that it is read from.
 //!
 //! # Invariants
 //!
-//! - The position of a later LSN of one history is later.
-//! - A new branch makes positions that are greater than any that was ever given.
+//! - Within one history, a later LSN maps to a later position.
+//! - Positions on a new branch are greater than all positions assigned before.
 
 use std::fmt;
 
@@ -20,17 +20,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::lsn::Lsn;
 
-/// Incarnations that a source can have: what stands above the server's LSN has twelve bits.
+/// Highest incarnation of a source. A position has twelve bits above the server's LSN.
 pub const INCARNATION_MAX: u16 = 0xFFF;
 
-/// Which history a server has, as it says itself.
+/// The identity and timeline history that a server reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
-    /// Made with the data directory, and kept by every copy of it.
+    /// Generated with the data directory and shared by every copy of it.
     pub system_identifier: u64,
-    /// The timeline that it writes now.
+    /// The timeline that the server currently writes.
     pub timeline: u32,
-    /// The timelines before it, oldest first, each with its end.
+    /// The earlier timelines with their end LSNs, oldest first.
     pub switches: Vec<Switch>,
 }
 
@@ -39,42 +39,43 @@ pub struct Server {
 pub struct Switch {
     /// The timeline that ended.
     pub timeline: u32,
-    /// Where the next one begins.
+    /// The LSN at which the next timeline begins.
     pub end: Lsn,
 }
 
 /// How much of their history two servers have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shared {
-    /// Another system: nothing.
+    /// The system identifiers differ.
     Nothing,
-    /// Everything that both have written.
+    /// The servers have the same timeline history.
     All,
-    /// What lies before this LSN.
+    /// The servers share the WAL before this LSN.
     UpTo(Lsn),
 }
 
-/// A stretch of WAL with an incarnation of its own: it reaches to the next branch, or to the server's end.
+/// A range of WAL with its own incarnation. It extends to the next branch or to the end of the
+/// server's WAL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Branch {
-    /// Its incarnation.
     pub incarnation: u16,
-    /// The server's LSN from which on the history is another one.
+    /// The server LSN at which the history diverges.
     pub begins: Lsn,
-    /// The position up to which the log had followed the history that was left.
+    /// The position that the change log had reached in the abandoned history.
     pub left_at: Lsn,
-    /// How many transactions of the log were undone with it; `None` when nobody could count them.
+    /// The number of transactions in the change log that the server lost. `None` if they could not
+    /// be counted.
     pub undone: Option<u64>,
 }
 
 impl Branch {
-    /// Returns the first position on it.
+    /// Returns the first position on this branch.
     #[must_use]
     pub const fn position(&self) -> Lsn {
         self.begins.in_incarnation(self.incarnation)
     }
 
-    /// Returns the position up to which the log holds what this history has too.
+    /// Returns the position up to which the change log matches this branch's history.
     #[must_use]
     pub fn shared_until(&self) -> Lsn {
         let left = self.left_at.on_server().min(self.begins);
@@ -82,7 +83,7 @@ impl Branch {
     }
 }
 
-/// Says what was undone, for people.
+/// Describes the lost transactions for operators.
 impl fmt::Display for Branch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let from = self.shared_until();
@@ -102,34 +103,36 @@ impl fmt::Display for Branch {
 /// The history that a source is read from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The server, as it was when it was last compared.
+    /// The server's state at the last comparison.
     pub server: Server,
-    /// The branches that lead to it, by LSN and by incarnation. None where nothing was ever undone.
+    /// The branches that lead to `server`, ordered by LSN and by incarnation. Empty if no
+    /// transaction was ever lost.
     pub branches: Vec<Branch>,
 }
 
-/// No incarnation is left for another branch.
+/// All incarnation numbers are used up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the source had {INCARNATION_MAX} histories; remove it and add it again")]
 pub struct TooManyBranches;
 
-/// What a server means for a log that has followed another one, or the same, so far.
+/// The result of comparing a server with the history that the change log has followed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// All that the log holds.
+    /// The server has everything that the change log holds.
     AsBefore,
-    /// The server has lost what comes from this LSN on.
+    /// The server has lost the WAL from this LSN on.
     Diverged(Lsn),
-    /// The server writes an older timeline than the one that was read: a former primary that is still
-    /// there, or one that was restored from before a promotion. Both share what lies before this LSN.
+    /// The server is on an older timeline than the one that was read. It is a former primary that
+    /// is still running, or was restored from before a promotion. Both timelines share the WAL
+    /// before this LSN.
     Older(Lsn),
-    /// Another system.
+    /// The system identifiers differ.
     Foreign,
 }
 
 impl Server {
-    /// Reads the file that says where the timelines before `timeline` have ended: a line for each, with
-    /// its number, its end and a reason.
+    /// Parses a timeline history file. Each line holds an earlier timeline's number, its end LSN
+    /// and a reason.
     #[must_use]
     pub fn read_switches(file: &str) -> Option<Vec<Switch>> {
         let lines = file.lines().map(str::trim);
@@ -143,7 +146,7 @@ impl Server {
         lines.map(switch).collect()
     }
 
-    /// Returns what this server and another one have in common.
+    /// Returns how much history this server shares with `other`.
     #[must_use]
     pub fn shared_with(&self, other: &Self) -> Shared {
         if self.system_identifier != other.system_identifier {
@@ -174,7 +177,7 @@ impl Server {
         ended.map_or(self.timeline, |switch| switch.timeline)
     }
 
-    /// Every timeline with its end; the last has none.
+    /// Iterates over all timelines with their end LSNs. The current timeline has no end.
     fn stretches(&self) -> impl Iterator<Item = (u32, Option<Lsn>)> {
         let ended = self.switches.iter();
         let ended = ended.map(|switch| (switch.timeline, Some(switch.end)));
@@ -183,13 +186,13 @@ impl Server {
 }
 
 impl History {
-    /// Returns the incarnation that is written now.
+    /// Returns the current incarnation.
     #[must_use]
     pub fn incarnation(&self) -> u16 {
         self.branches.last().map_or(0, |branch| branch.incarnation)
     }
 
-    /// Returns the position of an LSN of the server.
+    /// Converts a server LSN to a change log position.
     #[must_use]
     pub fn position(&self, on_server: Lsn) -> Lsn {
         let branch = self.branches.iter().rev();
@@ -197,8 +200,8 @@ impl History {
         on_server.in_incarnation(branch.map_or(0, |branch| branch.incarnation))
     }
 
-    /// Returns the position of the end of something, which belongs to what ends there and not to what
-    /// begins there.
+    /// Converts an exclusive end LSN to a position. At a branch point, the result has the
+    /// incarnation of the WAL before that point.
     #[must_use]
     pub fn position_of_end(&self, on_server: Lsn) -> Lsn {
         let last = Lsn(on_server.0.saturating_sub(1));
@@ -206,8 +209,8 @@ impl History {
         on_server.in_incarnation(incarnation)
     }
 
-    /// Returns the LSN of the server up to which everything lies before a position. What was undone lies
-    /// behind the place where its history was left.
+    /// Converts a position to the server LSN below which all WAL precedes that position. A position
+    /// in lost WAL maps to the LSN at which its history diverged.
     #[must_use]
     pub fn lsn(&self, position: Lsn) -> Lsn {
         let later = self.branches.iter();
@@ -217,9 +220,11 @@ impl History {
         left.map_or(lsn, |left| lsn.min(left))
     }
 
-    /// Compares a server with the one that the log has followed up to `reached`, the greatest position that
-    /// anybody may have. Where others may have got more than is known here, `is_all_known` is false: a
-    /// timeline that ended is left then, whether or not something was undone with it.
+    /// Compares `found` with the server that the change log has followed.
+    ///
+    /// `reached` is the highest position known to have been delivered. `is_all_known` is false if
+    /// other nodes may have read further. In that case a timeline that has ended counts as
+    /// diverged, whether or not any transaction was lost.
     #[must_use]
     pub fn compare(&self, found: &Server, reached: Lsn, is_all_known: bool) -> Found {
         match self.server.shared_with(found) {
@@ -231,7 +236,7 @@ impl History {
         }
     }
 
-    /// Returns the branches that a log enters on its way from one position to another.
+    /// Returns the branches that the change log enters between two positions.
     pub fn crossed(&self, from: Lsn, to: Lsn) -> impl Iterator<Item = &Branch> {
         let (from, to) = (from.incarnation(), to.incarnation());
         let branches = self.branches.iter();
@@ -254,11 +259,8 @@ impl History {
         }
     }
 
-    /// Begins a new incarnation at an LSN: the log has followed another history up to `left_at`.
-    ///
-    /// # Errors
-    ///
-    /// [`TooManyBranches`].
+    /// Starts a new incarnation at `begins`. The change log followed the previous history up to
+    /// `left_at`.
     pub fn branch_off(
         &mut self,
         begins: Lsn,
@@ -269,7 +271,7 @@ impl History {
         if incarnation > INCARNATION_MAX {
             return Err(TooManyBranches);
         }
-        // What began later is undone as a whole.
+        // Branches from `begins` on are lost entirely.
         self.branches.retain(|branch| branch.begins < begins);
         self.branches.push(Branch {
             incarnation,

@@ -1,16 +1,18 @@
-//! Who has which message of a subscription, and how far everything is acknowledged.
+//! Acknowledgement tracking for one subscription: which session holds each message, and the
+//! committed position.
 //!
-//! Owns the parcels that were taken from the log and are not fully acknowledged, the queue of what
-//! must be delivered again, and the books of the connected sessions. Never reads the log, never sends
-//! and has no clock: time comes in as the duration since any fixed moment.
+//! The ledger holds the in-flight batches, the redelivery queue and the state of each connected
+//! session. An in-flight batch was read from the change log and is not fully acknowledged. The
+//! ledger does no I/O and has no clock. Callers pass the time as a duration since any fixed
+//! instant.
 //!
 //! # Invariants
 //!
-//! - Every entry that was admitted is done, held by a session, or queued: nothing is lost.
-//! - Only an entry that was sent back, timed out or lost its session is delivered again.
-//! - The floor never falls and never passes an entry that is not acknowledged.
-//! - Memory is bounded by what sessions may hold: fully acknowledged parcels keep no bytes and
-//!   neighbours of them become one.
+//! - Every admitted entry is acknowledged, held by a session or queued for redelivery.
+//! - An entry is redelivered only if it was requeued, timed out, or its session ended.
+//! - The low watermark never decreases and never passes an unacknowledged entry.
+//! - The sessions' limits bound memory use. Fully acknowledged batches hold no payload, and
+//!   adjacent ones are merged.
 
 mod acks;
 mod books;
@@ -40,27 +42,28 @@ use self::{
 };
 use crate::{checkpoint::Checkpoint, lsn::PgTime};
 
-/// Acknowledged bytes that parcels may keep beside open ones before they are copied small.
+/// Acknowledged bytes that in-flight batches may retain before they are compacted.
 const SLACK_BYTES: usize = 4 << 20;
 
-/// The acknowledgements of one subscription.
+/// The acknowledgement state of one subscription.
 #[derive(Debug)]
 pub struct Ledger {
     is_ordered: bool,
-    /// Everything up to here is done; the exact floor may lie later, in the first parcel.
+    /// All entries up to here are acknowledged. The exact low watermark may be later, inside the
+    /// first in-flight batch.
     floor: Checkpoint,
-    /// Commit time of the newest transaction at the floor; zero when unknown.
+    /// Commit time of the newest transaction at the low watermark, or zero if unknown.
     floor_time: PgTime,
-    /// Last entry that was taken from the log.
+    /// The last entry read from the change log.
     admitted: Checkpoint,
-    /// What lies between the two, by first position, without holes.
+    /// Contiguous spans that cover the range from `floor` to `admitted`, keyed by first checkpoint.
     spans: BTreeMap<Checkpoint, Span>,
-    /// What is delivered again, and when.
+    /// The redelivery queue, ordered by due time.
     requeued: BTreeSet<(Duration, Checkpoint)>,
-    /// In order, nothing is delivered again before this.
+    /// In ordered mode, no message is redelivered before this time.
     ordered_pause_until: Duration,
     sessions: BTreeMap<SessionId, Books>,
-    /// Acknowledged above the floor by an earlier life.
+    /// Ranges above the low watermark that were acknowledged before the ledger was restored.
     restored: Vec<(Checkpoint, Checkpoint)>,
     open_count: usize,
     open_bytes: usize,
@@ -68,22 +71,22 @@ pub struct Ledger {
     shrink_above: usize,
 }
 
-/// A piece of the log, as it is handed to a session.
+/// A range of the change log that is handed to a session.
 #[derive(Clone, Debug)]
 pub struct Part {
-    /// First entry it stands for, filtered ones included.
+    /// First checkpoint of the range, including filtered entries.
     pub first: Checkpoint,
-    /// Last entry it stands for.
+    /// Last checkpoint of the range.
     pub last: Checkpoint,
-    /// Commit time of the newest transaction in it.
+    /// Commit time of the newest transaction in the range.
     pub commit_time: PgTime,
-    /// What is delivered of it.
+    /// The entries to deliver.
     pub body: Arc<ParcelBody>,
-    /// Whether entries were left out because an earlier life had them acknowledged.
+    /// Whether entries were omitted because they were acknowledged before the ledger was restored.
     pub has_restored: bool,
 }
 
-/// A consumer acknowledged what was never delivered.
+/// A consumer acknowledged a message that was never delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("checkpoint {0} was not delivered on this subscription")]
 pub struct UnknownCheckpoint(pub Checkpoint);
@@ -98,7 +101,7 @@ enum Span {
 }
 
 impl Ledger {
-    /// Starts where an earlier life of the subscription ended.
+    /// Creates a ledger that resumes from a saved cursor.
     #[must_use]
     pub fn restore(cursor: Cursor, is_ordered: bool) -> Self {
         Self {
@@ -118,7 +121,8 @@ impl Ledger {
         }
     }
 
-    /// Returns the exact cursor, with the first `runs_max` runs above the floor.
+    /// Returns the exact cursor, with at most the first `runs_max` acknowledged ranges above the
+    /// low watermark.
     #[must_use]
     pub fn cursor(&self, runs_max: usize) -> Cursor {
         let mut collector = Collector::default();
@@ -127,7 +131,8 @@ impl Ledger {
                 Span::Done { .. } => collector.has_done = true,
                 Span::Open(parcel) => {
                     for (mark, slot) in parcel.marks.iter().zip(&parcel.body.slots) {
-                        // What was left out of the parcel may lie before each slot that is kept.
+                        // Compaction may have removed acknowledged entries before any remaining
+                        // slot.
                         collector.has_done |= parcel.is_compacted || mark.owner == Owner::Done;
                         if mark.owner != Owner::Done {
                             collector.open(slot.checkpoint, runs_max);
@@ -162,7 +167,7 @@ impl Ledger {
         }
     }
 
-    /// Opens the books of a session.
+    /// Registers a session.
     pub fn join(&mut self, session: SessionId, terms: Terms) {
         let books = Books {
             terms,
@@ -174,13 +179,15 @@ impl Ledger {
         self.sessions.insert(session, books);
     }
 
-    /// Tells whether the session is the one that is served now. In shared mode all are.
+    /// Returns whether the session may receive messages. In shared mode every session may. In
+    /// ordered mode only the oldest session may.
     #[must_use]
     pub fn is_active(&self, session: SessionId) -> bool {
         !self.is_ordered || self.sessions.keys().next() == Some(&session)
     }
 
-    /// Returns how much more the session may get, `bytes_max` being its share of the node's memory.
+    /// Returns the session's remaining capacity. `bytes_max` is the session's share of the node's
+    /// memory.
     #[must_use]
     pub fn room(&self, session: SessionId, bytes_max: usize) -> Room {
         self.sessions.get(&session).map_or(
@@ -195,7 +202,8 @@ impl Ledger {
         )
     }
 
-    /// Records that the next part of the log went to a session. Parts come in the order of the log.
+    /// Records that the next part of the change log was handed to a session. Parts must arrive in
+    /// log order.
     pub fn admit(&mut self, session: SessionId, part: Part, now: Duration) {
         debug_assert!(part.first > self.admitted, "the log is read in order");
         self.admitted = part.last;
@@ -224,40 +232,40 @@ impl Ledger {
         self.shrink_if_needed();
     }
 
-    /// Messages that are not acknowledged.
+    /// Returns the number of unacknowledged messages.
     #[must_use]
     pub const fn open_count(&self) -> usize {
         self.open_count
     }
 
-    /// Messages that the session has not answered.
+    /// Returns the number of messages that the session has neither acknowledged nor requeued.
     #[must_use]
     pub fn unacked(&self, session: SessionId) -> usize {
         self.sessions.get(&session).map_or(0, |books| books.unacked)
     }
 
-    /// Bytes of rows that are kept in memory until they are acknowledged.
+    /// Returns the payload bytes held in memory until they are acknowledged.
     #[must_use]
     pub const fn retained_bytes(&self) -> usize {
         self.retained_bytes
     }
 
-    /// Commit time of the newest transaction that is wholly done; zero when unknown.
+    /// Returns the commit time of the newest fully acknowledged transaction, or zero if unknown.
     #[must_use]
     pub const fn floor_time(&self) -> PgTime {
         self.floor_time
     }
 
-    /// Returns the first message that is not acknowledged.
+    /// Returns the checkpoint of the first unacknowledged message.
     #[must_use]
     pub fn first_open(&self) -> Option<Checkpoint> {
         self.first_open_length().map(|(checkpoint, _)| checkpoint)
     }
 
-    /// Returns the same with its length.
+    /// Returns the checkpoint and the payload length of the first unacknowledged message.
     #[must_use]
     pub fn first_open_length(&self) -> Option<(Checkpoint, usize)> {
-        // Done spans at the front have become the floor: the first one is open.
+        // Leading `Done` spans are merged into the low watermark, so the first span is open.
         let Some(Span::Open(parcel)) = self.spans.values().next() else {
             return None;
         };
@@ -267,25 +275,25 @@ impl Ledger {
             .map(|(_, slot)| (slot.checkpoint, slot.length as usize))
     }
 
-    /// Last entry that was taken from the log.
+    /// Returns the last entry read from the change log.
     #[must_use]
     pub const fn admitted(&self) -> Checkpoint {
         self.admitted
     }
 
-    /// Tells whether the checkpoint lies where everything is done.
+    /// Returns whether the checkpoint is in a fully acknowledged range.
     fn is_past(&self, checkpoint: Checkpoint) -> bool {
         if checkpoint > self.admitted {
             return false;
         }
         match self.spans.range(..=checkpoint).next_back() {
-            // What was left out of a parcel copied small was done before.
+            // An entry that compaction removed was already acknowledged.
             Some((_, Span::Open(parcel))) => checkpoint > parcel.last || parcel.is_compacted,
             Some((_, Span::Done { .. })) | None => true,
         }
     }
 
-    /// Slots of a parcel that the session holds and that are selected.
+    /// Returns the indexes of the selected slots that the session holds in the batch at `key`.
     fn held_slots(
         &self,
         key: Checkpoint,
@@ -304,7 +312,7 @@ impl Ledger {
             .collect()
     }
 
-    /// Marks a slot as done; tells whether it was not before.
+    /// Marks a slot as acknowledged. Returns `false` if it already was.
     #[inline]
     fn finish_slot(&mut self, key: Checkpoint, index: usize) -> bool {
         let Some(Span::Open(parcel)) = self.spans.get_mut(&key) else {
@@ -332,7 +340,8 @@ impl Ledger {
         true
     }
 
-    /// Joins a done span with done neighbours; at the front it becomes the floor.
+    /// Merges a `Done` span with adjacent `Done` spans. A leading span advances the low watermark
+    /// instead.
     fn settle(&mut self, key: Checkpoint) {
         let Some(Span::Done {
             mut last,
@@ -372,8 +381,8 @@ impl Ledger {
         }
     }
 
-    /// Copies parcels small once they keep much more than is open. The threshold then follows what
-    /// is left, so that the work stays in proportion.
+    /// Compacts the in-flight batches once they retain far more bytes than are unacknowledged. The
+    /// next threshold scales with the remaining bytes, which amortizes the cost.
     fn shrink_if_needed(&mut self) {
         if self.retained_bytes <= self.shrink_above {
             return;

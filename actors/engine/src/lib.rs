@@ -1,8 +1,8 @@
-//! The decisions of pgcapture as pure values: values in, values out.
+//! The decision logic of pgcapture, as pure functions and state machines without I/O.
 //!
-//! Nothing here owns a clock, a socket, a task, a thread or a random source; the manifest and a
-//! tidy test enforce it. The modules stand in the order of the data: from PostgreSQL's positions
-//! through the decoder to the session.
+//! This crate uses no clock, socket, task, thread or random source. The manifest and a tidy test
+//! enforce that. The modules are listed in data flow order, from PostgreSQL positions through the
+//! decoder to the session.
 
 // Positions
 pub mod lsn;
@@ -63,7 +63,7 @@ pub mod synchronous;
 
 pub mod wal_guard;
 
-// Keeping a log
+// Change log storage
 pub mod log_place;
 
 pub mod uris;
@@ -78,14 +78,14 @@ pub mod segment;
 
 pub mod retention;
 
-// Which tables are captured
+// Table selection
 pub mod table_pattern;
 
 pub mod coverage;
 
 pub mod table_watch;
 
-// Replicas, existing rows and upgrades
+// Logical replicas, dumps and upgrades
 pub mod apply;
 
 pub mod dump;
@@ -100,7 +100,7 @@ pub mod upgrade;
 
 pub mod verify;
 
-// Delivering to consumers, and their acknowledgements
+// Delivery to consumers and acknowledgements
 pub mod capture_options;
 
 pub mod readers;
@@ -120,12 +120,12 @@ pub mod duty_cycle;
 
 pub mod follow;
 
-// What operators are told
+// Error codes and metrics
 pub mod codes;
 
 pub mod metrics;
 
-// What nodes agree on
+// Cluster state and formats
 pub mod cluster;
 
 pub mod membership;

@@ -1,36 +1,38 @@
-//! Where the log of a source is kept: on the node that runs its agent, or in a topic of Apache Pulsar.
+//! The backend that stores a source's change log: files on the agent's node, or an Apache Pulsar
+//! topic.
 //!
-//! A topic may be written elsewhere, by another cluster or by the Go program. Then the source is nothing but its log:
-//! it has no database, no slot and no agent.
+//! Another cluster or the Go implementation may write the topic. Such a source consists only of its
+//! change log and has no database, slot or agent.
 //!
-//! Holds addresses and names, never credentials: each node reads those from its own configuration.
+//! These types hold addresses and names, never credentials. Each node reads credentials from its
+//! own configuration.
 
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// The tenant and the namespace of a topic that names neither, as Pulsar has it.
+/// Pulsar's default tenant and namespace for a short topic name.
 const DEFAULT_NAMESPACE: [&str; 2] = ["public", "default"];
 
-/// Longer topics are refused: a broker keeps them as names in ZooKeeper and in answers of its own.
+/// Topic names are limited because brokers store them in ZooKeeper and include them in responses.
 const TOPIC_BYTES_MAX: usize = 512;
 
-/// Longer lists of brokers are refused: the agreed state keeps them for every source.
+/// Broker lists are limited because the cluster state stores one for every source.
 const BROKERS_BYTES_MAX: usize = 1024;
 
-/// Where the log of a source is kept.
+/// The backend that stores a source's change log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogPlace {
-    /// In files of the node that runs the source's agent.
+    /// Files on the node that runs the source's agent.
     #[default]
     Embedded,
-    /// In a topic that every node reads.
+    /// A topic that every node can read.
     Pulsar(PulsarTopic),
-    /// In a topic that somebody else writes.
+    /// A topic written by an external producer.
     Followed(PulsarTopic),
 }
 
-/// Stands before the address of a topic that somebody else writes.
+/// Address prefix for a topic written by an external producer.
 const FOLLOW: &str = "follow:";
 
 /// The scheme of a service URL.
@@ -91,31 +93,31 @@ impl Scheme {
 pub struct PulsarTopic {
     /// The protocol of the addresses in `brokers`.
     pub scheme: Scheme,
-    /// `host:port` of each broker that may be asked first.
+    /// `host:port` of each bootstrap broker.
     pub brokers: Vec<String>,
     /// Tenant, such as `public`.
     pub tenant: String,
     /// Namespace, such as `default`.
     pub namespace: String,
-    /// The topic's own name.
+    /// The topic name without tenant and namespace.
     pub name: String,
 }
 
-/// A text does not say where a log is.
+/// A change log address that failed to parse.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{text}\" is no place for a log: {why}; write embedded, {EXAMPLE} or {FOLLOW}{EXAMPLE}")]
 pub struct InvalidLogPlace {
-    /// What was written.
+    /// The input text.
     pub text: String,
-    /// What is wrong with it.
     pub why: &'static str,
 }
 
-/// What a place looks like.
+/// Example address for error messages.
 const EXAMPLE: &str = "pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC";
 
 impl LogPlace {
-    /// Returns what `pulsar2pg` may call the log in a replica: that depends on how the topic was written for it.
+    /// Returns the IDs under which `pulsar2pg` may have recorded this change log in a logical
+    /// replica. The ID depends on how the topic name was spelled for `pulsar2pg`.
     #[must_use]
     pub fn applied_ids(&self) -> Vec<String> {
         let Some(full) = self.topic().map(PulsarTopic::full_name) else {
@@ -126,7 +128,7 @@ impl LogPlace {
         spellings.map(object_name).collect()
     }
 
-    /// Returns the topic, if it is one.
+    /// Returns the Pulsar topic, or `None` for the embedded backend.
     #[must_use]
     pub const fn topic(&self) -> Option<&PulsarTopic> {
         match self {
@@ -135,7 +137,7 @@ impl LogPlace {
         }
     }
 
-    /// Tells whether another place is the same topic, at brokers that moved.
+    /// Returns whether `other` is the same topic with different broker addresses.
     #[must_use]
     pub fn has_moved_to(&self, other: &Self) -> bool {
         let (Some(topic), Some(moved)) = (self.topic(), other.topic()) else {
@@ -145,7 +147,7 @@ impl LogPlace {
         is_same && topic != moved && self.is_followed() == other.is_followed()
     }
 
-    /// Tells whether somebody else writes it.
+    /// Returns whether an external producer writes the change log.
     #[must_use]
     pub const fn is_followed(&self) -> bool {
         matches!(self, Self::Followed(_))
@@ -177,12 +179,8 @@ impl FromStr for LogPlace {
 }
 
 impl PulsarTopic {
-    /// Joins the address of a service, `pulsar://HOST:PORT`, and the name of a topic as Pulsar's own programs
-    /// take it: `persistent://TENANT/NAMESPACE/TOPIC`, or the last part alone.
-    ///
-    /// # Errors
-    ///
-    /// [`InvalidLogPlace`], which says what is wrong.
+    /// Parses a service URL, `pulsar://HOST:PORT`, and a topic name. As in Pulsar's own tools, the
+    /// name is `persistent://TENANT/NAMESPACE/TOPIC` or just `TOPIC`.
     pub fn new(service: &str, topic: &str) -> Result<Self, InvalidLogPlace> {
         let invalid = |text: &str, why| InvalidLogPlace {
             text: text.to_owned(),
@@ -226,15 +224,15 @@ impl PulsarTopic {
         format!("{}://{}", self.scheme.as_str(), self.brokers.join(","))
     }
 
-    /// Returns the name by which brokers know it: `persistent://TENANT/NAMESPACE/TOPIC`.
+    /// Returns the fully qualified name: `persistent://TENANT/NAMESPACE/TOPIC`.
     #[must_use]
     pub fn full_name(&self) -> String {
         let (tenant, namespace, name) = (&self.tenant, &self.namespace, &self.name);
         format!("persistent://{tenant}/{namespace}/{name}")
     }
 
-    /// Tells whether both are one topic: of one name, on clusters that have a broker in common. A broker has one
-    /// port for each scheme.
+    /// Returns whether both refer to the same topic: the names are equal and the broker lists
+    /// overlap. Ports are ignored if the schemes differ, because a broker has one port per scheme.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         let is_broker = |one: &String, two: &String| {
@@ -247,18 +245,19 @@ impl PulsarTopic {
     }
 }
 
-/// Returns the name that the Go program gives to the slot, the publication and the progress of a replica of a
-/// topic. `topic` is the text that was given to it: a short name stays short.
+/// Returns the name that the Go implementation derives from a topic for the slot, the publication
+/// and a logical replica's progress row. `topic` is the name as it was passed to that program: a
+/// short name is not expanded.
 #[must_use]
 pub fn object_name(topic: &str) -> String {
     let name = topic.strip_prefix("persistent://public/").unwrap_or(topic);
     name.replace(['/', '-'], "_")
 }
 
-/// Adds the usual port where none is named.
+/// Appends the default port if `host` has none.
 fn with_port(host: &str, port: u16) -> Option<String> {
     let (name, named) = match host.rsplit_once(':') {
-        // A colon inside the brackets of an IPv6 address begins no port.
+        // A colon inside the brackets of an IPv6 address is not a port separator.
         Some((name, named)) if !named.contains(']') => (name, Some(named)),
         _ => (host, None),
     };
@@ -271,7 +270,7 @@ fn with_port(host: &str, port: u16) -> Option<String> {
     Some(format!("{name}:{port}"))
 }
 
-/// Parts the path of a topic.
+/// Splits a topic path into tenant, namespace and name.
 fn parts(path: &str) -> Result<[&str; 3], &'static str> {
     let parts: Vec<&str> = path.split('/').collect();
     let [tenant, namespace] = DEFAULT_NAMESPACE;
@@ -294,7 +293,7 @@ fn parts(path: &str) -> Result<[&str; 3], &'static str> {
     {
         return Err("tenant and namespace consist of a-z, A-Z, 0-9 and -=:._");
     }
-    // Pulsar takes more; these would end the name in an address.
+    // Pulsar allows more characters, but these would terminate the name in a URL.
     if !name
         .bytes()
         .all(|byte| byte.is_ascii_graphic() && !b"?#%\\\"".contains(&byte))
@@ -333,7 +332,7 @@ impl FromStr for PulsarTopic {
     }
 }
 
-/// Repeats what was written, without what may be a password.
+/// Returns `text` with any credentials redacted.
 fn shown(text: &str) -> String {
     match (text.split_once("://"), text.rsplit_once('@')) {
         (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://…@{rest}"),

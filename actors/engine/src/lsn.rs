@@ -1,7 +1,7 @@
-//! Positions and times as PostgreSQL counts them.
+//! PostgreSQL log sequence numbers (LSNs) and timestamps.
 //!
-//! Both are newtypes over the integer that travels on the wire, so that a byte position is never
-//! mistaken for a time, nor either for a count. Neither reads a clock.
+//! Both are newtypes over their wire integers, so that they cannot be confused with each other or
+//! with a count. Neither reads a clock.
 
 use std::{fmt, str::FromStr};
 
@@ -15,17 +15,18 @@ use serde::{Deserialize, Serialize};
 )]
 pub struct Lsn(pub u64);
 
-/// Bits of a position that count the server's bytes: 4 PiB of WAL. The twelve above them count the
-/// incarnations of the source.
+/// Number of low bits that hold the server's LSN, enough for 4 PiB of WAL. The upper twelve bits
+/// hold the source's incarnation.
 const INCARNATION_SHIFT: u32 = 52;
 
 impl Lsn {
-    /// Zero: before everything. PostgreSQL calls it invalid and never writes there.
+    /// Sorts before every other LSN. PostgreSQL treats it as invalid and never writes a record
+    /// there.
     pub const ZERO: Self = Self(0);
 
-    /// Returns how many bytes of WAL lie between `earlier` and `self`; 0 when `self` is not later. Between
-    /// two incarnations of a source (see [`History`](crate::history::History)) it is what the server's own
-    /// positions say.
+    /// Returns the WAL bytes from `earlier` to `self`, or 0 if `self` is not later. If the
+    /// incarnations differ (see [`History`](crate::history::History)), the distance is measured
+    /// between the server's own LSNs.
     #[must_use]
     pub const fn bytes_since(self, earlier: Self) -> u64 {
         if self.incarnation() == earlier.incarnation() {
@@ -37,19 +38,19 @@ impl Lsn {
         }
     }
 
-    /// Returns which incarnation of its source a position of a log belongs to; 0 for the first.
+    /// Returns the source incarnation of a change log position. The first incarnation is 0.
     #[must_use]
     pub const fn incarnation(self) -> u16 {
         (self.0 >> INCARNATION_SHIFT) as u16
     }
 
-    /// Returns the position as the server counts it: without the incarnation.
+    /// Returns the server's LSN, without the incarnation.
     #[must_use]
     pub const fn on_server(self) -> Self {
         Self(self.0 & ((1 << INCARNATION_SHIFT) - 1))
     }
 
-    /// Returns the same place of the server in another incarnation.
+    /// Returns the same server LSN in another incarnation.
     #[must_use]
     pub const fn in_incarnation(self, incarnation: u16) -> Self {
         Self(self.on_server().0 | (incarnation as u64) << INCARNATION_SHIFT)
@@ -88,20 +89,20 @@ impl FromStr for Lsn {
 /// Seconds from 1970-01-01 to 2000-01-01, both UTC.
 const UNIX_TO_POSTGRES_SECONDS: i64 = 946_684_800;
 
-/// A moment as PostgreSQL sends it: microseconds since 2000-01-01 UTC.
+/// A PostgreSQL timestamp: microseconds since 2000-01-01 UTC.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct PgTime(pub i64);
 
 impl PgTime {
-    /// Returns the moment as microseconds since 1970-01-01 UTC.
+    /// Returns the timestamp as microseconds since 1970-01-01 UTC.
     #[must_use]
     pub const fn unix_micros(self) -> i64 {
         self.0.saturating_add(UNIX_TO_POSTGRES_SECONDS * 1_000_000)
     }
 
-    /// Makes a moment from microseconds since 1970-01-01 UTC.
+    /// Creates a timestamp from microseconds since 1970-01-01 UTC.
     #[must_use]
     pub const fn from_unix_micros(micros: i64) -> Self {
         Self(micros.saturating_sub(UNIX_TO_POSTGRES_SECONDS * 1_000_000))

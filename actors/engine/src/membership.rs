@@ -1,55 +1,56 @@
-//! Who shall take part in agreeing: one step from what is to what is wanted.
+//! Raft membership reconciliation: computes the next step from the current members to the desired
+//! ones.
 //!
-//! The wanted members are the nodes of the agreed state; the present ones are Raft's own. Whoever
-//! leads takes one step after the other, so that changes of members are queued by themselves and a new
-//! leader goes on where the last one stood. Every new node learns first, and votes once it has caught
-//! up, while fewer than [`VOTERS_MAX`] do.
+//! The desired members are the nodes in the cluster state. The current members are those in Raft's
+//! configuration. The leader takes one step at a time, so membership changes queue automatically
+//! and a new leader resumes where the previous one stopped. A new node joins as a learner. It
+//! becomes a voter once it has caught up, if there are fewer than [`VOTERS_MAX`] voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// At most this many nodes vote: five survive the loss of two, and more make every change slower.
+/// Five voters survive the loss of two. More voters would slow down every commit.
 pub const VOTERS_MAX: usize = 5;
 
-/// What there is, as the leader sees it.
+/// The current Raft membership, as the leader sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Present {
-    /// The leader's number.
+    /// The leader's node ID.
     pub leader: u64,
-    /// Address of every member.
+    /// The address of every member, by node ID.
     pub addresses: BTreeMap<u64, String>,
-    /// Those that vote.
     pub voters: BTreeSet<u64>,
-    /// Those that know all but the newest entries.
+    /// Members whose Raft log lacks at most the newest entries.
     pub caught_up: BTreeSet<u64>,
-    /// A change of votes was agreed on in its first half only: until the second is, nothing is agreed on
-    /// without a majority of those that voted before *and* one of those that vote from then on.
+    /// Whether Raft is in joint consensus. Until the change is finished, a commit needs a quorum of
+    /// the old voters *and* a quorum of the new voters.
     pub is_half_changed: bool,
 }
 
-/// What to do next.
+/// One membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Lets another one lead: the leader is to go.
+    /// Transfers leadership, because the leader is being removed.
     HandOver {
-        /// Who shall lead.
+        /// The new leader.
         to: u64,
     },
-    /// Takes away the vote of a member that is to go.
+    /// Demotes a voter that is being removed to a learner.
     TakeVote(u64),
-    /// Lets go of a member without a vote.
+    /// Removes a learner.
     Remove(u64),
-    /// Lets a node learn.
+    /// Adds a node as a learner.
     Add(u64),
-    /// Gives a vote.
+    /// Promotes a learner to a voter.
     GiveVote(u64),
-    /// Tells everybody where a member is reached now.
+    /// Updates a member's address.
     Readdress(u64),
-    /// Ends a change of votes that somebody began: a leader that died, or this one while a node hung.
+    /// Leaves joint consensus. The change was started by a leader that died, or by this leader
+    /// while a node was unresponsive.
     Finish,
 }
 
-/// Returns the next step; `None` when all is as it should be, or nothing can be done now. `wanted` has
-/// the address of every node.
+/// Returns the next step, or `None` if the membership is as desired or no step is possible now.
+/// `wanted` maps every desired node to its address.
 #[must_use]
 pub fn next_step(wanted: &BTreeMap<u64, String>, present: &Present) -> Option<Step> {
     if present.is_half_changed {
@@ -91,62 +92,55 @@ pub fn next_step(wanted: &BTreeMap<u64, String>, present: &Present) -> Option<St
     Some(Step::HandOver { to: *heir })
 }
 
-/// Where a node says that it is reached, and the nodes that it was told of, in their order.
+/// A node's advertised address and its configured peer list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Told {
-    /// Its own address; empty: it does not say.
+    /// The advertised address. Empty if the node does not report one.
     pub address: String,
-    /// All addresses of the list.
+    /// The peer addresses, in configured order.
     pub peers: Vec<String>,
 }
 
-/// How two nodes were told different things.
+/// A mismatch between the peer configurations of two nodes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Difference {
-    /// The peer calls itself something else than the list does.
+    /// The peer advertises an address that differs from its entry in the peer list.
     #[error("the peer listed as {listed} says that it is reached at {advertised}")]
     Address {
-        /// As it is listed.
         listed: String,
-        /// As it says.
         advertised: String,
     },
-    /// Not the same nodes.
+    /// The peer lists contain different nodes.
     #[error(
         "{peer} lists the peers {}, this node {}",
         joined(theirs),
         joined(ours)
     )]
     List {
-        /// Who.
         peer: String,
-        /// What it lists.
         theirs: Vec<String>,
-        /// What this node lists.
         ours: Vec<String>,
     },
-    /// The same nodes with another one first: two would begin a cluster.
+    /// The peer lists contain the same nodes but start with different ones, so two nodes would each
+    /// bootstrap a cluster.
     #[error("{peer} lists {theirs} first, this node {ours}")]
     First {
-        /// Who.
         peer: String,
-        /// Its first one.
         theirs: String,
-        /// This node's first one.
         ours: String,
     },
 }
 
 impl Difference {
-    /// Tells whether it matters only before there is a cluster.
+    /// Returns whether the mismatch matters only before the cluster is bootstrapped.
     #[must_use]
     pub const fn is_about_beginning(&self) -> bool {
         matches!(self, Self::First { .. })
     }
 }
 
-/// Compares what this node was told with what the peer at `listed` was. A peer that says nothing about
-/// itself is of an older version.
+/// Compares this node's peer configuration with that of the peer at `listed`. A peer that reports
+/// no address runs an older version and is not compared.
 #[must_use]
 pub fn differences(ours: &Told, listed: &str, theirs: &Told) -> Vec<Difference> {
     if theirs.address.is_empty() {
@@ -201,7 +195,7 @@ mod tests {
         let ours = told("a:1", &["a:1", "b:1"]);
         let theirs = told("b:1", &["a:1", "b:1"]);
         assert_eq!(differences(&ours, "b:1", &theirs), []);
-        // An older version says nothing.
+        // An older version reports no peer configuration.
         assert_eq!(differences(&ours, "b:1", &Told::default()), []);
     }
 
@@ -289,7 +283,7 @@ mod tests {
         assert_eq!(next_step(&others, &now), Some(Step::HandOver { to: 2 }));
         now.caught_up = BTreeSet::from([1, 3]);
         assert_eq!(next_step(&others, &now), Some(Step::HandOver { to: 3 }));
-        // The last one that votes stays: there would be nobody to agree.
+        // The last voter stays, because the cluster could not commit anything without it.
         assert_eq!(next_step(&nodes([]), &present(1, 1)), None);
     }
 

@@ -1,38 +1,34 @@
-//! Every metric of the product, with what it means.
+//! The catalog of all metrics with their descriptions.
 //!
-//! `/metrics` explains what it shows from here, and so does `docs/reference/metrics.md`. They are counted where
-//! things happen; a tidy test compares the names. A name is stable, and so are its labels.
+//! The help text of `/metrics` and `docs/reference/metrics.md` come from this catalog. The metrics
+//! are recorded elsewhere, and a tidy test checks that the names match. Metric names and labels are
+//! stable.
 
-/// What a metric counts as.
+/// The Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Only grows while the process lives.
+    /// Only increases during the life of the process.
     Counter,
-    /// Goes up and down.
+    /// Can increase and decrease.
     Gauge,
-    /// Samples in buckets.
+    /// Counts samples in buckets.
     Histogram,
 }
 
-/// One metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metric {
-    /// Stable name.
     pub name: &'static str,
-    /// What it counts as.
     pub kind: Kind,
-    /// Names of its labels.
+    /// Label names.
     pub labels: &'static [&'static str],
-    /// What it says.
+    /// The help text.
     pub text: &'static str,
 }
 
-/// The metrics of one part of the product.
+/// The metrics of one component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// What they are about.
     pub title: &'static str,
-    /// They themselves.
     pub metrics: &'static [Metric],
 }
 
@@ -50,7 +46,7 @@ macro_rules! parts {
     };
 }
 
-/// All metrics, in the order of the data.
+/// All metrics, in data flow order.
 pub const PARTS: &[Part] = parts! {
     "Sources and slots" {
         Gauge pgcapture_slot_state(source slot state)

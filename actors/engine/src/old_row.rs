@@ -1,8 +1,9 @@
-//! Restores the column defaults that pgoutput of PostgreSQL 14 leaves out of a partition's old row.
+//! Restores the column defaults that pgoutput in PostgreSQL 14 omits from a partition's old row.
 //!
-//! A row that is older than a column added with a default does not store that column. pgoutput 14 reads a partition's
-//! row with the root's definition, which has no such defaults, and sends NULL. That NULL looks like a stored one. The
-//! plugin `test_decoding` reads the same WAL record with the partition's definition, so its output tells the two apart.
+//! A row written before a column was added with a default does not store that column. pgoutput 14
+//! reads a partition's row with the root table's definition, which lacks these defaults, and sends
+//! NULL. That NULL is indistinguishable from a stored NULL. The `test_decoding` plugin reads the
+//! same WAL record with the partition's definition, so its output distinguishes the two cases.
 
 use std::collections::BTreeMap;
 
@@ -13,22 +14,22 @@ use crate::pgoutput::{ColumnValue, Message, Tuple};
 /// A column that older rows of some partitions do not store.
 #[derive(Clone, Debug, Default)]
 pub struct ColumnDefault {
-    /// Its name as SQL quotes it.
+    /// The column name, quoted for SQL.
     pub quoted_name: String,
-    /// Its value in those rows, by the quoted name of the partition.
+    /// The column's value in those rows, keyed by quoted partition name.
     pub values: BTreeMap<String, DefaultValue>,
 }
 
 /// A value in the form in which pgoutput would send it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DefaultValue {
-    /// Of the type's send function.
+    /// The result of the type's send function.
     Binary(Vec<u8>),
-    /// Of the type's output function.
+    /// The result of the type's output function.
     Text(String),
 }
 
-/// Such columns of one partitioned table, by name.
+/// The `ColumnDefault` entries of one partitioned table, by column name.
 pub type Defaults = BTreeMap<String, ColumnDefault>;
 
 /// An old row as `test_decoding` prints it.
@@ -74,12 +75,13 @@ fn split_unquoted<'a>(text: &'a str, separator: &str) -> Option<(&'a str, &'a st
 pub struct AmbiguousRow<'a> {
     message: &'a [u8],
     old: Tuple<'a>,
-    /// By the position of the column.
+    /// The NULL columns that have a default, by column index.
     nulls: BTreeMap<usize, &'a ColumnDefault>,
 }
 
 impl<'a> AmbiguousRow<'a> {
-    /// Returns `None` when the message is right as it is. `description` is the Relation message of its table.
+    /// Returns `None` if the message needs no correction. `description` is the Relation message of
+    /// the table.
     #[must_use]
     pub fn find(message: &'a [u8], description: &[u8], defaults: &'a Defaults) -> Option<Self> {
         let old = match Message::parse(message) {
@@ -102,8 +104,8 @@ impl<'a> AmbiguousRow<'a> {
         })
     }
 
-    /// Returns the message with a default in every column that has a value in the printed row; `None` when it is
-    /// unclear which partition's default applies.
+    /// Returns the message with the default in each ambiguous column that is not NULL in `printed`.
+    /// Returns `None` if the partition whose default applies cannot be determined.
     #[must_use]
     pub fn complete(&self, printed: &PrintedRow<'_>) -> Option<Vec<u8>> {
         // The message type, the relation, the tuple type and the number of columns.
@@ -129,7 +131,8 @@ impl<'a> AmbiguousRow<'a> {
 
 impl ColumnDefault {
     fn value_in(&self, partition: &str) -> Option<&DefaultValue> {
-        // The partition may have been renamed since.
+        // The partition may have been renamed since the change. Accept a default that all
+        // partitions share.
         self.values.get(partition).or_else(|| {
             let mut values = self.values.values();
             values

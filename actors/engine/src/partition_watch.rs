@@ -1,34 +1,35 @@
-//! Finds the DDL of [`crate::cache_guard`] by comparing two reads of the catalog.
+//! Detects the DDL described in [`crate::cache_guard`] by comparing two catalog snapshots.
 //!
-//! This works without DDL capture, but only afterwards: rows written in between may be missing or misnamed.
+//! This works without DDL capture, but only after the fact. Rows written between the two snapshots
+//! may be missing or carry the wrong table name.
 
 use std::collections::BTreeMap;
 
-/// What a catalog entry is about.
+/// The kind of catalog object that an entry tracks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// The name and the replica identity of a partitioned table.
     Root,
-    /// The name of a schema; before PostgreSQL 18 only.
+    /// The name of a schema. Tracked only before PostgreSQL 18.
     Schema,
-    /// The ancestors of a partition; PostgreSQL 14 only.
+    /// The ancestors of a partition. Tracked only on PostgreSQL 14.
     Partition,
 }
 
-/// One object whose change pgoutput does not notice.
+/// A catalog object whose changes pgoutput does not notice.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
-    /// Its name, quoted for SQL.
+    /// The object name, quoted for SQL.
     pub name: String,
     /// The properties that pgoutput caches.
     pub state: String,
-    /// Changes with them, also when they are changed back.
+    /// Changes whenever `state` changes, even if the change is later reverted.
     pub version: String,
-    /// Whether the publication depends on it.
+    /// Whether the publication depends on the object.
     pub is_published: bool,
-    /// Whether it may have changed after the slot's position.
+    /// Whether the object may have changed after the slot's position.
     pub is_recent: bool,
-    /// Whether a partition was a table of its own first.
+    /// Whether the partition was a standalone table before it was attached.
     pub was_attached: bool,
     /// The transaction ID and the command ID of `ATTACH PARTITION`, if that transaction also created the partition.
     pub attached_by_creator: Option<(u32, u32)>,
@@ -40,9 +41,9 @@ pub type Entries = BTreeMap<(Kind, u32), Entry>;
 /// A change that may have affected rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A partitioned table or a schema has another name, or the table has another replica identity.
+    /// A partitioned table or a schema was renamed, or the table's replica identity changed.
     Altered,
-    /// A partition has another ancestor.
+    /// A partition's ancestors changed.
     Attached,
     /// A partition was detached or dropped.
     Detached,
@@ -51,13 +52,13 @@ pub enum Change {
 /// The result of a comparison.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Whether a pgoutput session that is open now may have a stale cache.
+    /// Whether a running pgoutput session may have a stale cache.
     pub needs_restart: bool,
-    /// With the OID and the entry of each object.
+    /// The change, OID and entry of each affected object.
     pub objects: Vec<(Change, u32, Entry)>,
 }
 
-/// Compares the catalog with an earlier read, if there was one.
+/// Compares the catalog with the previous snapshot, if there is one.
 #[must_use]
 pub fn compare(before: Option<&Entries>, now: &Entries) -> Changes {
     let mut changes = Changes::default();

@@ -1,8 +1,10 @@
-//! Messages of the output plugin `pglogical_output` (native protocol, version 1), rewritten as those of pgoutput.
+//! Translates messages of the `pglogical_output` plugin (native protocol, version 1) into pgoutput
+//! messages.
 //!
-//! There is one decoder, so both plugins give the same log, and a source of pgoutput pays nothing for this one.
-//! pglogical names the columns of a relation and not their types: the caller looks those up when [`described`] says
-//! so. It reports TRUNCATE as a row of its table `pglogical.queue`. Never panics, whatever the bytes are.
+//! Both plugins thus share one decoder and produce the same change log, at no cost to sources that
+//! use pgoutput. pglogical sends column names without types, so the caller looks up the types when
+//! [`described`] returns a relation. pglogical reports TRUNCATE as a row of its `pglogical.queue`
+//! table. No input causes a panic.
 
 mod relation;
 
@@ -14,37 +16,38 @@ pub use self::relation::{CatalogColumn, CatalogTable};
 use self::relation::{Relation, Role, put_head};
 use crate::{relations::RELATIONS_MAX, transcode::pieces::Pieces};
 
-/// The id under which a truncated table is described: the queue has only its name, and no table has this OID.
+/// The relation ID used for a truncated table. The queue row holds only the table's name, and no
+/// real table has this OID.
 const TRUNCATED: u32 = 0;
 
-/// The bytes are no message of the protocol, or a row does not fit the description of its relation.
+/// The message is not valid in the protocol, or a row does not match its relation's description.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("pglogical_output sent a message of kind {0:?} that cannot be read")]
 pub struct Malformed(char);
 
-/// What one message comes to. Used again for the next one, so that a row allocates nothing.
+/// The pgoutput messages for one pglogical message. The buffers are reused, so that a row needs no
+/// allocation.
 #[derive(Debug, Default)]
 pub struct Translated {
-    /// The description of a relation, if one is due.
+    /// A Relation message to send first. Empty if none is needed.
     relation: Vec<u8>,
     message: Vec<u8>,
-    /// Columns, as `schema.table.column`, that go without a type from here on.
+    /// Columns whose type is unknown from this message on, as `schema.table.column`.
     pub untyped: Vec<String>,
-    /// The table that the message empties; it counts once [`Self::keep_truncate`] is called.
+    /// The table that the message truncates. The TRUNCATE is emitted only if
+    /// [`Self::keep_truncate`] is called.
     pub truncated: Option<Truncated>,
 }
 
-/// A table that was emptied.
+/// A truncated table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Truncated {
-    /// Its schema.
     pub schema_name: String,
-    /// Its name.
     pub table_name: String,
 }
 
 impl Translated {
-    /// Returns the messages of pgoutput, in order.
+    /// Returns the pgoutput messages in order.
     pub fn messages(&self) -> impl Iterator<Item = &[u8]> {
         let both = [self.relation.as_slice(), self.message.as_slice()];
         let count = usize::from(!self.message.is_empty()) + 1;
@@ -52,7 +55,8 @@ impl Translated {
         both.into_iter().take(count).skip(first)
     }
 
-    /// Writes the TRUNCATE. That of a partition whose rows come under another name is not kept, as with pgoutput.
+    /// Emits the TRUNCATE. To match pgoutput, the caller skips this for a partition whose rows are
+    /// published under another name.
     pub fn keep_truncate(&mut self) {
         let Some(table) = self.truncated.take() else {
             return;
@@ -65,33 +69,30 @@ impl Translated {
     }
 }
 
-/// Returns the relation that a message describes.
+/// Returns the relation ID if `message` is a Relation message.
 #[must_use]
 pub fn described(message: &[u8]) -> Option<u32> {
     Pieces(message.strip_prefix(b"R")?.get(1..)?).u32()
 }
 
-/// Rewrites the messages of one slot.
+/// Translates the messages of one slot.
 #[derive(Debug, Default)]
 pub struct Translator {
     relations: HashMap<u32, Relation>,
     xid: u32,
-    /// The values of the tuple at hand: their kind, and their place in the message.
+    /// The kind and the byte range in the message of each value of the current tuple.
     values: Vec<(u8, Range<usize>)>,
 }
 
 impl Translator {
-    /// Returns the id of the transaction that began last.
+    /// Returns the transaction ID from the latest Begin message.
     #[must_use]
     pub const fn xid(&self) -> u32 {
         self.xid
     }
 
-    /// Rewrites a message. `catalog` is what the catalog has of the relation that it describes, if anything.
-    ///
-    /// # Errors
-    ///
-    /// [`Malformed`].
+    /// Translates one message into `out`. For a Relation message, `catalog` is the table's catalog
+    /// entry, if it has one.
     pub fn translate(
         &mut self,
         message: &[u8],
@@ -102,7 +103,7 @@ impl Translator {
         out.message.clear();
         out.untyped.clear();
         out.truncated = None;
-        // An origin that has no name any more is an empty message.
+        // pglogical sends an empty message for an origin whose name no longer exists.
         let kind = message.first().copied().unwrap_or(b'O');
         let written = match kind {
             b'I' | b'U' | b'D' => self.row(kind, message, out),
@@ -112,7 +113,7 @@ impl Translator {
                 Some(())
             }
             b'R' => self.describe(message, catalog, out),
-            // Origins and the parameters of the start have no place in the log.
+            // The change log does not store origin and startup messages.
             b'O' | b'S' => Some(()),
             _ => None,
         };
@@ -186,7 +187,7 @@ impl Translator {
     }
 }
 
-/// Finds the values of a tuple in a message of `length` bytes, of which `pieces` is the rest.
+/// Locates the values of a tuple. `pieces` is the unread remainder of a message of `length` bytes.
 fn read_values(
     pieces: &mut Pieces<'_>,
     length: usize,

@@ -1,10 +1,8 @@
-//! The messages of PostgreSQL's output plugin pgoutput, protocol version 1, borrowed from the bytes
-//! that carried them.
+//! Zero-copy parser for the messages of PostgreSQL's pgoutput plugin, protocol version 1.
 //!
-//! [`Message::parse`] checks every length before it hands anything out, so that walking a parsed
-//! [`Tuple`] cannot fail. It copies nothing, keeps no state, knows no relation and never panics,
-//! whatever the bytes are. The layout is that of "Logical Replication Message Formats" in
-//! PostgreSQL's manual.
+//! [`Message::parse`] checks every length before it returns, so iterating over a parsed [`Tuple`]
+//! cannot fail. The parser is stateless and does not track relations. No input causes a panic. The
+//! layout follows "Logical Replication Message Formats" in the PostgreSQL manual.
 
 mod reader;
 mod relation;
@@ -18,28 +16,22 @@ pub use tuple::{ColumnValue, ColumnValues, OldTuple, Tuple};
 
 use crate::lsn::{Lsn, PgTime};
 
-/// One message of pgoutput.
+/// A pgoutput message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Message<'a> {
-    /// A transaction starts.
     Begin(Begin),
-    /// The transaction ends.
     Commit(Commit),
-    /// The transaction was first committed elsewhere.
+    /// The transaction was first committed on another server.
     Origin(Origin<'a>),
-    /// Describes a relation before its first row, and again after each change of it.
+    /// Describes a relation before its first row, and again after each change to its definition.
     Relation(RelationMessage<'a>),
     /// Names a type that is not built in.
     Type(TypeName<'a>),
-    /// A row was inserted.
     Insert(Insert<'a>),
-    /// A row was updated.
     Update(Update<'a>),
-    /// A row was deleted.
     Delete(Delete<'a>),
-    /// Relations were emptied.
     Truncate(Truncate<'a>),
-    /// What `pg_logical_emit_message` wrote.
+    /// A message written by `pg_logical_emit_message`.
     Logical(Logical<'a>),
 }
 
@@ -48,9 +40,7 @@ pub enum Message<'a> {
 pub struct Begin {
     /// Commit LSN of the transaction, known before its rows.
     pub final_lsn: Lsn,
-    /// Commit time.
     pub commit_time: PgTime,
-    /// Transaction id.
     pub xid: u32,
 }
 
@@ -61,60 +51,50 @@ pub struct Commit {
     pub commit_lsn: Lsn,
     /// End of the commit record.
     pub end_lsn: Lsn,
-    /// Commit time.
     pub commit_time: PgTime,
 }
 
-/// Where a replicated transaction came from.
+/// The origin of a replicated transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin<'a> {
     /// Commit LSN on the origin.
     pub commit_lsn: Lsn,
-    /// Name of the origin.
     pub name: &'a str,
 }
 
-/// The name of a type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TypeName<'a> {
-    /// Type OID.
     pub oid: u32,
     /// Namespace; empty means `pg_catalog`.
     pub schema: &'a str,
-    /// Name.
     pub name: &'a str,
 }
 
-/// A row was inserted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Insert<'a> {
-    /// Relation id of a [`RelationMessage`] that came before.
+    /// The ID from an earlier [`RelationMessage`].
     pub relation_id: u32,
-    /// The row.
     pub new: Tuple<'a>,
 }
 
-/// A row was updated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Update<'a> {
-    /// Relation id of a [`RelationMessage`] that came before.
+    /// The ID from an earlier [`RelationMessage`].
     pub relation_id: u32,
     /// The old key, if it changed, or the old row under REPLICA IDENTITY FULL.
     pub old: Option<OldTuple<'a>>,
-    /// The new row.
     pub new: Tuple<'a>,
 }
 
-/// A row was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delete<'a> {
-    /// Relation id of a [`RelationMessage`] that came before.
+    /// The ID from an earlier [`RelationMessage`].
     pub relation_id: u32,
     /// The key, or the row under REPLICA IDENTITY FULL.
     pub old: OldTuple<'a>,
 }
 
-/// Relations were emptied by one command.
+/// The relations truncated by one command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Truncate<'a> {
     /// `TRUNCATE … CASCADE`.
@@ -125,31 +105,30 @@ pub struct Truncate<'a> {
 }
 
 impl<'a> Truncate<'a> {
-    /// Returns the ids of the relations.
     pub fn relation_ids(&self) -> impl ExactSizeIterator<Item = u32> + use<'a> {
         self.ids.iter().map(|id| u32::from_be_bytes(*id))
     }
 }
 
-/// What `pg_logical_emit_message` wrote.
+/// A message written by `pg_logical_emit_message`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Logical<'a> {
-    /// Whether it belongs to the transaction around it.
+    /// Whether the message is part of the enclosing transaction.
     pub is_transactional: bool,
-    /// Its own place in the WAL.
+    /// The LSN of the message itself.
     pub lsn: Lsn,
-    /// Its prefix.
     pub prefix: &'a str,
-    /// Its content, any bytes.
+    /// Arbitrary bytes.
     pub content: &'a [u8],
 }
 
 impl<'a> Message<'a> {
-    /// Parses one whole message.
+    /// Parses one complete message.
     ///
     /// # Errors
     ///
-    /// [`ParseError`] when a byte is missing, left over or unknown.
+    /// Returns [`ParseError`] if the message is truncated, has trailing bytes or contains an
+    /// unknown tag.
     #[inline]
     pub fn parse(bytes: &'a [u8]) -> Result<Self, ParseError> {
         let (&kind, rest) = bytes.split_first().ok_or(ParseError::Empty)?;

@@ -1,19 +1,21 @@
-//! The output plugins whose slots are read. A slot has its plugin for life, so nothing else remembers it.
+//! The supported logical decoding output plugins.
+//!
+//! A slot's plugin never changes, so pgcapture does not store it separately.
 
 use std::str::FromStr;
 
-/// An output plugin of logical decoding.
+/// A logical decoding output plugin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Plugin {
-    /// PostgreSQL's own.
+    /// PostgreSQL's built-in plugin.
     #[default]
     Pgoutput,
-    /// That of the extension pglogical; see [`crate::pglogical`].
+    /// The plugin of the pglogical extension. See [`crate::pglogical`].
     Pglogical,
 }
 
 impl Plugin {
-    /// Returns the name that PostgreSQL knows it by.
+    /// Returns the plugin's name in PostgreSQL.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -23,7 +25,7 @@ impl Plugin {
     }
 }
 
-/// The text names no plugin that is read.
+/// The name is not a supported plugin.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the plugin {0:?} is not read; use pgoutput or pglogical_output")]
 pub struct UnknownPlugin(String);
@@ -38,8 +40,8 @@ impl FromStr for Plugin {
     }
 }
 
-/// Returns the name of the replication set of a slot of [`Plugin::Pglogical`]. Both may have 63 bytes: the checksum
-/// tells long names apart.
+/// Returns the replication set name for a [`Plugin::Pglogical`] slot. Slot and set names are both
+/// limited to 63 bytes, so the slot name is truncated and a checksum keeps long names distinct.
 #[must_use]
 pub fn replication_set(slot: &str) -> String {
     format!(

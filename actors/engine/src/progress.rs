@@ -1,20 +1,24 @@
-//! Decides which LSN may be confirmed to PostgreSQL, and when the log should hear of WAL in which
-//! nothing was for it.
+//! Tracks the LSN that may be confirmed to PostgreSQL, and emits progress batches for WAL without
+//! captured changes.
 //!
-//! Knows what was handed to the log, what the log has made durable and what the server's keepalives
-//! said. Never talks to either: the agent feeds events in, appends the batch that comes out and
-//! confirms [`Progress::confirmable`].
+//! The tracker knows which batches were handed to the change log, which are durable, and the
+//! positions in the server's keepalives. It does no I/O. The agent feeds it events, appends the
+//! batches that it returns, and confirms [`Progress::confirmable`].
 //!
-//! A keepalive carries the position up to which the server has decoded and sent. Heard while the
-//! decoder is quiet (no transaction open, everything taken), it says that nothing is missing up to
-//! there: every transaction committed before was received, and every later one commits after.
-//! Such a position is still not confirmed at once. It goes through the log like a change does, as
-//! a batch without entries, so that the slot never stands past what the log can prove.
+//! A keepalive carries the LSN up to which the server has decoded and sent. The decoder is *quiet*
+//! when no transaction is open and all its output was taken. A keepalive received while the decoder
+//! is quiet proves that nothing is missing up to its LSN: every earlier commit was received, and
+//! every other transaction commits later.
+//!
+//! That LSN is still not confirmed immediately. It first goes through the change log as a *progress
+//! batch*, a batch without entries, so that the slot never passes what the change log holds
+//! durably.
 //!
 //! # Invariants
 //!
-//! - `confirmable` never goes back and never passes what the log has reported as durable.
-//! - A progress batch never lies before anything that was emitted.
+//! - `confirmable` never decreases and never passes the position that the change log has reported
+//!   as durable.
+//! - A progress batch never has a position before that of an earlier batch.
 
 use std::time::Duration;
 
@@ -24,21 +28,21 @@ use crate::{
     lsn::{Lsn, PgTime},
 };
 
-/// Progress batches come no closer than this: each costs a sync of the log, and one a second is
-/// enough to keep an idle database from retaining WAL.
+/// Minimum interval between progress batches. Each one costs a sync of the change log, and one per
+/// second is enough to keep an idle database from retaining WAL.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the server says in a keepalive.
+/// The contents of a server keepalive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keepalive {
     /// The position up to which the server has sent everything.
     pub server_end: Lsn,
-    /// The server waits for an answer. It does so when it wants to shut down, and then waits until
-    /// its last position is confirmed: progress is not held back by the interval.
+    /// Whether the server requests a reply. A server that is shutting down requests one and waits
+    /// until its last position is confirmed, so the progress interval does not apply.
     pub is_reply_requested: bool,
 }
 
-/// What was emitted, what is durable, what may be confirmed.
+/// Tracks the emitted, durable and confirmable positions.
 #[derive(Clone, Debug)]
 pub struct Progress {
     emitted_last: Option<Checkpoint>,
@@ -46,18 +50,18 @@ pub struct Progress {
     durable_last: Option<Checkpoint>,
     durable_resume: Lsn,
     commit_time: PgTime,
-    /// Nothing is missing up to here.
+    /// All changes up to this LSN have been emitted.
     quiet_end: Lsn,
     is_urgent: bool,
-    /// Readers of the log wait for this position.
+    /// Readers of the change log are waiting for this position.
     wanted: Lsn,
     interval: Duration,
     last_progress: Option<Duration>,
 }
 
 impl Progress {
-    /// Starts at the durable end of the log: its last entry, its resume position and the commit
-    /// time of its newest transaction.
+    /// Starts at the durable end of the change log, given as its last entry, its resume LSN and the
+    /// commit time of its newest transaction.
     #[must_use]
     pub const fn new(last: Option<Checkpoint>, resume_lsn: Lsn, commit_time: PgTime) -> Self {
         Self {
@@ -74,15 +78,17 @@ impl Progress {
         }
     }
 
-    /// Changes the interval between progress batches.
+    /// Sets the interval between progress batches.
     #[must_use]
     pub const fn with_interval(mut self, interval: Duration) -> Self {
         self.interval = interval;
         self
     }
 
-    /// Records that a batch is handed to the log. Call it before the log can report it. `now` is the
-    /// time since any fixed moment: a progress batch begins its interval.
+    /// Records that a batch is handed to the change log. Call this before the change log can report
+    /// the batch as durable.
+    ///
+    /// `now` is the time since any fixed instant. A progress batch restarts the progress interval.
     pub fn emitted(&mut self, batch: &Batch, now: Duration) {
         match batch.span {
             Some((_, last)) => self.emitted_last = self.emitted_last.max(Some(last)),
@@ -95,16 +101,16 @@ impl Progress {
         self.commit_time = self.commit_time.max(batch.commit_time);
     }
 
-    /// Records the durable end of the log. Older reports than the last one change nothing.
+    /// Records the durable end of the change log. Stale reports are ignored.
     pub fn durable(&mut self, last: Option<Checkpoint>, resume_lsn: Lsn) {
         self.durable_last = self.durable_last.max(last);
         self.durable_resume = self.durable_resume.max(resume_lsn);
     }
 
-    /// Records a keepalive and returns the progress batch that is due, if any; see [`Self::poll`].
+    /// Records a keepalive and returns the progress batch that is due, if any. See [`Self::poll`].
     ///
-    /// `is_quiet` is [`crate::decoder::Decoder::is_quiet`]; a keepalive in the middle of something
-    /// says nothing. `now` is the time since any fixed moment.
+    /// `is_quiet` is [`crate::decoder::Decoder::is_quiet`]. The keepalive's position is ignored
+    /// unless the decoder is quiet. `now` is the time since any fixed instant.
     pub fn keepalive(
         &mut self,
         keepalive: Keepalive,
@@ -118,29 +124,32 @@ impl Progress {
         self.poll(now)
     }
 
-    /// Records that everything up to `lsn` was read and all of it emitted, whoever says so: the end
-    /// of a chunk that was read by COPY, or a run of empty transactions.
+    /// Records that all changes up to `lsn` were read and emitted. Besides keepalives, this applies
+    /// to the end of a chunk read with COPY and to a run of empty transactions.
     pub fn passed(&mut self, lsn: Lsn) {
         self.quiet_end = self.quiet_end.max(lsn);
     }
 
-    /// Returns the position before which everything was emitted.
+    /// Returns the position before which all changes were emitted.
     #[must_use]
     pub fn reached(&self) -> Lsn {
         self.quiet_end.max(self.emitted_resume)
     }
 
-    /// Records that readers of the log wait to hear that nothing is missing up to `lsn`: that is not
-    /// held back by the interval. Tells whether the log does not say so yet.
+    /// Records that readers are waiting for the change log to reach `lsn`. The progress batch that
+    /// reaches it is exempt from the interval. Returns whether no emitted batch has reached the
+    /// requested position yet.
     pub fn want(&mut self, lsn: Lsn) -> bool {
         self.wanted = self.wanted.max(lsn);
         self.wanted > self.emitted_resume
     }
 
-    /// Returns a batch without entries that must be appended to the log next, when positions have
-    /// moved, nothing is in flight and the interval is over. It is due until [`Self::emitted`] hears
-    /// of it: one that is forgotten on the way comes again. Call it after [`Self::durable`] as well:
-    /// what a keepalive said while something was in flight is due then.
+    /// Returns the progress batch to append next, if one is due.
+    ///
+    /// A batch is due when the position has advanced, no batch is in flight and the interval has
+    /// elapsed. It stays due until it is passed to [`Self::emitted`], so a dropped batch is
+    /// returned again. Also call this after [`Self::durable`], because a keepalive received while a
+    /// batch was in flight becomes due then.
     pub fn poll(&mut self, now: Duration) -> Option<Batch> {
         if self.quiet_end <= self.emitted_resume {
             self.is_urgent = false;
@@ -154,13 +163,14 @@ impl Progress {
         Some(Batch::progress(self.quiet_end, self.commit_time))
     }
 
-    /// Tells whether something was emitted that is not durable yet.
+    /// Returns whether an emitted batch is not durable yet.
     #[must_use]
     pub fn is_in_flight(&self) -> bool {
         self.emitted_last > self.durable_last || self.emitted_resume > self.durable_resume
     }
 
-    /// Returns the LSN that may be confirmed to PostgreSQL as flushed: what the log holds durably.
+    /// Returns the LSN that may be confirmed to PostgreSQL as flushed, which is the durable end of
+    /// the change log.
     #[must_use]
     pub const fn confirmable(&self) -> Lsn {
         self.durable_resume
@@ -200,7 +210,7 @@ mod tests {
 
     const START: Duration = Duration::ZERO;
 
-    /// What a keepalive makes due, handed to the log.
+    /// Feeds a keepalive and marks the resulting progress batch as emitted.
     fn hear(progress: &mut Progress, keepalive: Keepalive, now: Duration) -> Option<Batch> {
         let due = progress.keepalive(keepalive, true, now);
         if let Some(batch) = &due {
@@ -217,7 +227,7 @@ mod tests {
             ..keepalive(20)
         };
         assert!(progress.keepalive(waiting, true, START).is_some());
-        // The next one overtakes it, as when several come in one read.
+        // The next keepalive supersedes it, as happens when several arrive in one read.
         let batch = progress.keepalive(keepalive(30), true, START).unwrap();
         assert_eq!(batch.resume_lsn, Lsn(30));
         assert!(!progress.is_in_flight(), "nobody was told of either");
@@ -328,7 +338,7 @@ mod tests {
     }
 
     proptest! {
-        /// A model log that makes batches durable in order, at any time.
+        /// Uses a model change log that makes batches durable in order, at arbitrary times.
         #[test]
         fn the_confirmed_position_is_monotonic_and_durable(events in prop::collection::vec(event(), 0..200)) {
             let mut progress = progress();
@@ -350,8 +360,8 @@ mod tests {
                         }
                     }
                     Event::Keepalive { ahead, is_urgent, is_quiet } => {
-                        // While it is not quiet, a transaction may be half sent: the position
-                        // must not be believed.
+                        // While the decoder is not quiet, a transaction may be partly sent, so the
+                        // keepalive's position must be ignored.
                         let server_end = if is_quiet { server += ahead; server } else { u64::MAX };
                         let keepalive = Keepalive { server_end: Lsn(server_end), is_reply_requested: is_urgent };
                         produced = progress.keepalive(keepalive, is_quiet, now);

@@ -1,13 +1,16 @@
-//! Steers when a replication socket is read next: by the clock while data flows fast, on readiness
+//! Read pacing for a replication socket: timed reads while the stream is fast, reads on readiness
 //! otherwise.
 //!
-//! The walsender makes one `send()` for every message. A reader that waits for readiness on TCP
-//! makes each of them a segment, a wake-up and an acknowledgement, and the server's core drowns in
-//! them. A reader that comes by the clock lets its window fill; `send()` then only appends, and the
-//! server is two to three times as fast. A unix socket has no segments, but a wake-up a message too;
-//! it holds less than half a millisecond of a fast stream, so its naps are shorter than that. A nap
-//! costs latency, so it is taken only while the stream is fast. Decides only: the caller reads, naps
-//! and waits. Owns no clock, `now` is passed in.
+//! The walsender calls `send()` once per message. If a TCP reader waits for readiness, each message
+//! costs a segment, a wake-up and an ACK, which saturates the server's CPU core. A reader that
+//! sleeps between reads lets its receive window fill. `send()` then only appends to a buffer, and
+//! the server is two to three times as fast.
+//!
+//! A Unix socket has no segments but also costs one wake-up per message. It buffers less than half
+//! a millisecond of a fast stream, so its read delays are shorter than that.
+//!
+//! A read delay adds latency, so it is used only while the stream is fast. This module only
+//! decides, and has no clock. The caller reads, sleeps, waits and passes in `now`.
 
 mod trial;
 
@@ -15,58 +18,63 @@ use std::time::Duration;
 
 use self::trial::NapTrial;
 
-/// From this backlog (bytes of WAL) on, changes have waited longer than any nap takes.
+/// Backlog in bytes of WAL above which longer read delays are tried. The changes have then already
+/// waited longer than any delay.
 const TRIAL_ABOVE: u64 = 8 << 20;
 
-/// What a logical walsender sends in a microsecond at most, and the least window: below loopback's segment it stands still.
+/// The maximum send rate of a logical walsender, and the minimum receive window. A window smaller
+/// than a loopback segment stalls the stream.
 const SENT_BYTES_PER_MICROSECOND: u128 = 256;
 const WINDOW_BYTES_MIN: usize = 64 << 10;
 
-/// A stream that begins with such a backlog has a narrow window until that is read: beside writers a wide one brings more.
+/// A stream that starts with at least this backlog uses a narrow receive window until the backlog
+/// is read. With concurrent writers on the server, a wide window gives more throughput.
 const NARROW_FROM: u64 = 16 << 20;
 const WIDE_BELOW: u64 = 1 << 20;
 
-/// Tells whether a stream over TCP that begins with this backlog gets the receive buffer of [`window_bytes`].
+/// Returns whether a TCP stream that starts with this backlog uses the receive buffer size from
+/// [`window_bytes`].
 #[must_use]
 pub const fn begins_narrow(backlog: u64) -> bool {
     backlog >= NARROW_FROM
 }
 
-/// Returns the receive buffer for a logical walsender: no more than the line needs, so that a nap does fill it.
+/// Returns the receive buffer size for a logical walsender. It is no larger than the
+/// bandwidth-delay product requires, so that it fills during a read delay.
 #[must_use]
 pub fn window_bytes(round_trip: Duration) -> usize {
     WINDOW_BYTES_MIN.max((round_trip.as_micros() * SENT_BYTES_PER_MICROSECOND) as usize)
 }
 
-/// How the pace is chosen. Rates are those of the replication stream's bytes.
+/// Pacing thresholds. Rates refer to bytes of the replication stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadPaceOptions {
-    /// Rate (bytes/s) from which the stream is read by the clock. 8 MB/s are some 30,000 one-row
-    /// transactions a second, far above what needs its latency, and half of what the server sends to
-    /// a reader on readiness, so that a backlog is always recognised.
+    /// Rate in bytes/s at which timed reads start. 8 MB/s is about 30,000 single-row transactions
+    /// per second, far above latency-sensitive workloads. It is also half of the rate that the
+    /// server reaches with reads on readiness, so a backlog is always detected.
     pub fast_from: u64,
-    /// Rate (bytes/s) below which it is read on readiness again: half, so that it does not flap.
+    /// Rate in bytes/s below which reads on readiness resume. It is half of `fast_from`, to prevent
+    /// flapping.
     pub slow_below: u64,
-    /// The rate is measured over at least this long; also how long a burst goes unnoticed.
+    /// Minimum period over which the rate is measured. A burst goes undetected for this long.
     pub window: Duration,
-    /// A fast stream must be slow for this long to be read on readiness again. A server that was
-    /// not scheduled for some milliseconds is no slow stream, and one that fell back to a segment a
-    /// message takes long to recover (measured: a third of the rate for the rest of a backlog).
+    /// How long a fast stream must be slow before reads on readiness resume. A server that is
+    /// descheduled for a few milliseconds must not count as slow. After falling back to one segment
+    /// per message, it recovers slowly (measured: a third of the rate for the rest of a backlog).
     pub patience: Duration,
-    /// Shortest nap. Over TCP the window did not fill under 1.5 ms (measured).
+    /// Shortest read delay. In measurements over TCP, the window did not fill in less than 1.5 ms.
     pub nap_min: Duration,
-    /// Longest nap: what a fast stream pays in latency at most.
+    /// Longest read delay, which is the maximum latency added to a fast stream.
     pub nap_max: Duration,
-    /// By how much a nap changes from read to read.
+    /// The adjustment of the delay from one read to the next.
     pub nap_step: Duration,
-    /// A nap that brought less was too short for the window to fill: the next one is longer.
+    /// If a delay yields fewer bytes, the window did not fill, and the next delay is longer.
     pub read_bytes_min: usize,
-    /// A nap that brought more may have let the server wait: the next one is shorter.
+    /// If a delay yields more bytes, the server may have blocked, and the next delay is shorter.
     pub read_bytes_max: usize,
 }
 
 impl ReadPaceOptions {
-    /// For TCP.
     pub const TCP: Self = Self {
         fast_from: 8_000_000,
         slow_below: 4_000_000,
@@ -79,15 +87,17 @@ impl ReadPaceOptions {
         read_bytes_max: 256 * 1024,
     };
 
-    /// For answers to one question at a time: always on readiness.
+    /// Always reads on readiness. For request-response traffic.
     pub const READINESS: Self = Self {
         fast_from: u64::MAX,
         ..Self::TCP
     };
 
-    /// For unix sockets. The sender's buffer bounds what is on the way, counted in kernel memory:
-    /// of 170-byte messages 277, some 48 KB, of 2 KB messages 100 KB. A nap should bring a quarter
-    /// to a half of the former, so that the server never waits.
+    /// Options for Unix sockets.
+    ///
+    /// The sender's buffer limits the data in flight and is accounted in kernel memory. It holds
+    /// 277 messages of 170 bytes (about 48 KB), or 100 KB of 2 KB messages. A delay should yield a
+    /// quarter to a half of the 48 KB, so that the server never blocks.
     pub const UNIX: Self = Self {
         nap_min: Duration::from_micros(50),
         nap_max: Duration::from_micros(400),
@@ -101,15 +111,15 @@ impl ReadPaceOptions {
 /// What to do before the next read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
-    /// Read again at once: there is more.
+    /// Read again immediately, because more data is pending.
     Now,
-    /// Sleep, then read what has come, without waiting for readiness.
+    /// Sleep, then read the available data without waiting for readiness.
     Nap(Duration),
     /// Wait until the socket is readable.
     OnReadiness,
 }
 
-/// The pace of one socket.
+/// The pacing state of one socket.
 #[derive(Clone, Debug)]
 pub struct ReadPace {
     options: ReadPaceOptions,
@@ -117,16 +127,16 @@ pub struct ReadPace {
     nap: Duration,
     window_start: Option<Duration>,
     window_bytes: u64,
-    /// Bytes since the last nap.
+    /// Bytes read since the last delay.
     nap_bytes: usize,
     trial: NapTrial,
     is_trying: bool,
-    /// What the receive buffer holds while it is narrow.
+    /// The receive buffer size while it is narrowed.
     narrow_bytes: Option<usize>,
 }
 
 impl ReadPace {
-    /// Starts on readiness.
+    /// Starts with reads on readiness.
     #[must_use]
     pub fn new(options: ReadPaceOptions) -> Self {
         Self {
@@ -142,13 +152,13 @@ impl ReadPace {
         }
     }
 
-    /// Hears that the receive buffer was narrowed to so many bytes.
+    /// Records that the receive buffer was narrowed to `bytes`.
     pub const fn narrowed(&mut self, bytes: usize) {
         self.narrow_bytes = Some(bytes);
     }
 
-    /// Hears how much WAL is left to be sent: for a backlog over TCP longer naps are tried. Returns whether the
-    /// receive buffer is to be widened now.
+    /// Records the bytes of WAL that remain to be sent. With a backlog over TCP, longer delays are
+    /// tried. Returns whether the caller must now widen the receive buffer.
     #[must_use]
     pub fn set_backlog(&mut self, bytes: u64) -> bool {
         self.is_trying = bytes > TRIAL_ABOVE && self.options == ReadPaceOptions::TCP;
@@ -158,15 +168,18 @@ impl ReadPace {
         self.narrow_bytes.take_if(|_| bytes < WIDE_BELOW).is_some()
     }
 
-    /// Decides after a read. `bytes_read` is 0 when nothing was there; `buffer_was_filled` tells
-    /// that the read ended because the buffer did. `now` is the time since any fixed moment.
+    /// Returns what to do before the next read.
+    ///
+    /// `bytes_read` is 0 if no data was available. `buffer_was_filled` means that the read stopped
+    /// because the caller's buffer was full. `now` is the time since any fixed instant.
     pub fn after_read(
         &mut self,
         bytes_read: usize,
         buffer_was_filled: bool,
         now: Duration,
     ) -> Pace {
-        // A read of nearly a narrow window has found it shut: more waits at the sender.
+        // A read of almost the whole narrow window means that the window was full, so more data is
+        // waiting at the sender.
         let is_shut = self
             .narrow_bytes
             .is_some_and(|bytes| bytes_read >= bytes / 4 * 3);
@@ -195,13 +208,13 @@ impl ReadPace {
         Pace::Nap(self.nap)
     }
 
-    /// Tells whether the stream is read by the clock.
+    /// Returns whether timed reads are in use.
     #[must_use]
     pub const fn is_fast(&self) -> bool {
         self.is_fast || self.is_trying
     }
 
-    /// Closes a window that is long enough and compares its rate with the thresholds.
+    /// Ends the measurement window if it is long enough, and compares its rate with the thresholds.
     fn measure(&mut self, now: Duration) {
         let Some(start) = self.window_start else {
             self.window_start = Some(now);
@@ -232,7 +245,7 @@ impl ReadPace {
         self.window_bytes = 0;
     }
 
-    /// Fits the nap to what the last one brought.
+    /// Adjusts the delay according to the bytes that the last delay yielded.
     fn steer(&mut self) {
         let brought = std::mem::take(&mut self.nap_bytes);
         if brought < self.options.read_bytes_min {
@@ -252,7 +265,7 @@ mod tests {
 
     const MICROS: fn(u64) -> Duration = Duration::from_micros;
 
-    /// Feeds reads of `bytes` every `every` and returns the paces.
+    /// Feeds `count` reads of `bytes` at intervals of `every` and returns the decisions.
     fn feed(
         pace: &mut ReadPace,
         now: &mut Duration,
@@ -278,7 +291,7 @@ mod tests {
     #[test]
     fn a_backlog_is_read_by_the_clock_within_two_windows() {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
-        // 150-byte messages, one a wake-up, as the slow regime has them: 15 MB/s.
+        // One 150-byte message per wake-up, as with reads on readiness: 15 MB/s.
         let paces = feed(&mut pace, &mut now, 1_000, MICROS(10), 150);
         let first_nap = paces.iter().position(|pace| matches!(pace, Pace::Nap(_)));
         assert!(first_nap.is_some_and(|place| place <= 800), "{first_nap:?}");
@@ -363,7 +376,8 @@ mod tests {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::UNIX), Duration::ZERO);
         feed(&mut pace, &mut now, 1_000, MICROS(10), 150);
         assert!(pace.is_fast());
-        // 100 MB/s, whatever the nap is: it settles where a read is neither small nor large.
+        // The stream delivers 100 MB/s regardless of the delay. The delay must settle where reads
+        // are within the size limits.
         let mut nap = ReadPaceOptions::UNIX.nap_min;
         for _ in 0..50 {
             now += nap;

@@ -1,7 +1,9 @@
-//! Decides who decodes a source: PostgreSQL through the slot, or the node from the log itself ([`crate::wal`]).
+//! Chooses how a source's WAL is decoded: by PostgreSQL through the slot, or by the node's WAL
+//! reader ([`crate::wal`]).
 //!
-//! The log reader is several times as fast, but is sent the log of all databases with its page images, and takes three
-//! connections. So `auto` takes it when the slot falls behind, and keeps it while the load lasts and it is the faster one.
+//! The WAL reader is several times as fast. However, it receives the WAL of all databases,
+//! including full-page images, and uses three connections. `auto` therefore switches to it when the
+//! slot lags, and keeps it while the load lasts and it is the faster reader.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -9,34 +11,36 @@ use serde::{Deserialize, Serialize};
 
 use crate::lsn::Lsn;
 
-/// Rates are measured over this time. A server notes its running transactions as often, and a slot that takes over
-/// decodes again from such a note: after a calm window that is little.
+/// The period over which rates are measured. PostgreSQL logs its running transactions at the same
+/// interval. A slot that takes over decodes again from such a record, which is little WAL after a
+/// window with low load.
 const WINDOW: Duration = Duration::from_secs(15);
 
-/// Bytes of WAL a second that any walsender keeps up with.
+/// A WAL rate in bytes/s that any walsender can keep up with.
 const CALM_RATE: u64 = 2 << 20;
 
-/// What the slot is taken to manage until it was measured.
+/// The slot's assumed throughput in bytes/s until it has been measured.
 const SLOT_RATE_ASSUMED: u64 = 16 << 20;
 
-/// The slot keeps a source so long after a handover, and twice as long after each further one.
+/// Back-off before the WAL reader is tried again after a handover to the slot. It doubles with each
+/// further handover.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// Which reader is asked for.
+/// The configured reader mode of a source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReaderWish {
-    /// The log while there is a backlog or lasting load.
+    /// Use the WAL reader during a backlog or sustained load.
     #[default]
     Auto,
-    /// The log wherever it can be read.
+    /// Use the WAL reader whenever possible.
     Log,
-    /// Never the log.
+    /// Never use the WAL reader.
     Slot,
 }
 
 impl ReaderWish {
-    /// Returns the stable lower-case word.
+    /// Returns the stable lowercase name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -53,7 +57,7 @@ impl fmt::Display for ReaderWish {
     }
 }
 
-/// The text names no reader.
+/// The text is not a valid reader mode.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is no reader; use auto, log or slot")]
 pub struct UnknownReader(String);
@@ -68,32 +72,33 @@ impl FromStr for ReaderWish {
     }
 }
 
-/// Where a reader stands.
+/// A sample of a reader's progress.
 #[derive(Clone, Copy, Debug)]
 pub struct Standing {
-    /// Everything before was read.
+    /// All WAL before this LSN has been read.
     pub reached: Lsn,
-    /// Bytes of WAL behind that.
+    /// Bytes of WAL after `reached`.
     pub backlog: u64,
-    /// The time since any fixed moment.
+    /// The time since any fixed instant.
     pub now: Duration,
 }
 
-/// Why the log reader hands over to the slot.
+/// The reason that the WAL reader hands over to the slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Handover {
     /// The load has ended.
     Calm,
-    /// It passes less WAL a second than the slot does: the line is slow, or most of the log is of no use.
+    /// The WAL reader's throughput is below the slot's. The network is slow, or most of the WAL is
+    /// irrelevant to the source.
     Slower,
-    /// It cannot read what ends here.
+    /// The WAL reader cannot decode the WAL that ends at this LSN.
     Doubt(Lsn),
-    /// The server does not send its log.
+    /// The server does not stream its WAL.
     Unavailable,
 }
 
 impl Handover {
-    /// Returns the stable lower-case word.
+    /// Returns the stable lowercase name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -105,21 +110,21 @@ impl Handover {
     }
 }
 
-/// See the module.
+/// The state for switching one source between the slot and the WAL reader.
 #[derive(Clone, Debug)]
 pub struct ReaderChoice {
     wish: ReaderWish,
     log_above: u64,
-    /// The slot keeps the source until it has passed both.
+    /// The slot stays in use until both this LSN and this time have passed.
     held_until: (Lsn, Duration),
     pause: Duration,
-    /// Where the window began, with the least backlog since.
+    /// The sample at the start of the window, with `backlog` lowered to the minimum seen since.
     window: Option<Standing>,
     slot_rate: u64,
 }
 
 impl ReaderChoice {
-    /// `log_above` is the backlog from which `auto` takes the log.
+    /// `log_above` is the backlog in bytes above which `auto` switches to the WAL reader.
     #[must_use]
     pub const fn new(wish: ReaderWish, log_above: u64) -> Self {
         Self {
@@ -132,7 +137,7 @@ impl ReaderChoice {
         }
     }
 
-    /// Tells the slot reader whether to make way.
+    /// Returns whether the slot reader must hand over to the WAL reader.
     pub fn takes_log(&mut self, at: Standing) -> bool {
         if let Some((rate, true)) = self.measure(at) {
             self.slot_rate = rate;
@@ -147,11 +152,13 @@ impl ReaderChoice {
         takes
     }
 
-    /// Tells the log reader, between transactions, whether to make way.
+    /// Returns the reason if the WAL reader must hand over to the slot. Call this between
+    /// transactions.
     pub fn leaves_log(&mut self, at: Standing) -> Option<Handover> {
         let (rate, was_behind) = self.measure(at)?;
         let is_auto = self.wish == ReaderWish::Auto;
-        // Where our own log is the limit both are equal, and the source has less to do with this one.
+        // Require a clear margin. If the change log is the bottleneck, both readers are equally
+        // fast, and the WAL reader puts less load on the source.
         if is_auto && was_behind && rate < self.slot_rate / 3 * 2 {
             return Some(Handover::Slower);
         }
@@ -164,10 +171,10 @@ impl ReaderChoice {
     pub fn handed_over(&mut self, why: Handover, now: Duration) {
         let (until, pause) = match why {
             Handover::Calm => (Lsn::ZERO, Duration::ZERO),
-            // Long enough to be measured.
+            // Keep the slot long enough to measure its rate.
             Handover::Slower => (Lsn::ZERO, self.pause.max(2 * WINDOW)),
             Handover::Doubt(until) => (until, self.pause),
-            // Each try interrupts a slot that is behind.
+            // Back off for the maximum time, because each attempt interrupts a lagging slot.
             Handover::Unavailable if self.wish == ReaderWish::Auto => (Lsn::ZERO, PAUSE_MAX),
             Handover::Unavailable => (Lsn::ZERO, self.pause),
         };
@@ -176,7 +183,8 @@ impl ReaderChoice {
         self.window = None;
     }
 
-    /// Returns the rate of a window that ends now, and whether there was a backlog all the time.
+    /// If a window ends now, returns its rate and whether the backlog stayed above `log_above`
+    /// throughout.
     fn measure(&mut self, at: Standing) -> Option<(u64, bool)> {
         let window = self.window.get_or_insert(at);
         window.backlog = window.backlog.min(at.backlog);
@@ -187,7 +195,8 @@ impl ReaderChoice {
     }
 }
 
-/// When the slot is moved behind the log reader. Each move has the server read the WAL from the slot's restart position again.
+/// Paces slot advances while the WAL reader is active. Each advance makes the server reread the WAL
+/// from the slot's `restart_lsn`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MovePace {
     ended: Duration,
@@ -195,14 +204,15 @@ pub struct MovePace {
 }
 
 impl MovePace {
-    /// Moves take about one part in so many of a processor of the server.
+    /// Advances should use about 1/N of one server CPU.
     const PART_OF_TIME: u32 = 50;
-    /// But no pause is longer.
+    /// Maximum interval between advances.
     const PAUSE_MAX: Duration = Duration::from_secs(30);
-    /// And no more than this part of the WAL that a source may keep is kept for want of a move.
+    /// An advance is always due once it would release 1/N of the source's retained WAL limit.
     const PART_OF_WAL: u64 = 8;
 
-    /// Tells whether to move it by `bytes`; `allowed` is the WAL that may be kept, 0 without a limit.
+    /// Returns whether to advance the slot by `bytes` now. `allowed` is the retained WAL limit in
+    /// bytes, or 0 for no limit.
     #[must_use]
     pub fn is_due(&self, bytes: u64, allowed: u64, is_behind: bool, now: Duration) -> bool {
         let pause = match is_behind {
@@ -213,45 +223,47 @@ impl MovePace {
         bytes > 0 && (is_much || now >= self.ended + pause)
     }
 
-    /// Records a move.
+    /// Records the start and end time of an advance.
     pub const fn moved(&mut self, began: Duration, ended: Duration) {
         (self.ended, self.took) = (ended, ended.saturating_sub(began));
     }
 }
 
-/// When a standby is asked to send the log, and when it is left.
+/// Decides when the WAL reader streams from a standby, and when it falls back to the primary.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StandbyWatch {
     due: Duration,
     failures: usize,
-    /// Since when the standby sends.
+    /// The time at which streaming from the standby began.
     since: Duration,
-    /// At the last look: how far the log was read, and where the primary's ended.
+    /// The read position and the primary's WAL end at the last probe.
     last: Option<(Lsn, Lsn)>,
 }
 
 impl StandbyWatch {
-    /// A standby holds changes back for twice as long at most.
+    /// A lagging standby delays changes by at most twice this interval.
     const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-    /// Tells whether to look at the one that sends, or to try one.
+    /// Returns whether it is time to probe the current standby or to try one.
     #[must_use]
     pub fn is_due(&self, now: Duration) -> bool {
         now >= self.due
     }
 
-    /// Returns how often one was left or refused: the next one has its turn then.
+    /// Returns how often a standby was abandoned or refused the connection. The caller uses this
+    /// count to rotate through the standbys.
     #[must_use]
     pub const fn failures(&self) -> usize {
         self.failures
     }
 
-    /// Records that one sends from now on.
+    /// Records that streaming from a standby has begun.
     pub const fn began(&mut self, now: Duration) {
         (self.since, self.last) = (now, None);
     }
 
-    /// Tells whether to stay: it has sent what the primary had at the last look, or has more and is sending.
+    /// Returns whether to stay on the standby. That requires that it has sent all WAL that the
+    /// primary had at the last probe, or that it has more WAL and is making progress.
     pub fn keeps_up(
         &mut self,
         read: Lsn,
@@ -259,7 +271,8 @@ impl StandbyWatch {
         primary_end: Lsn,
         now: Duration,
     ) -> bool {
-        // We were held up ourselves: what it has sent meanwhile waits in the socket.
+        // This probe is late, so this node was stalled and the standby's data may be waiting in the
+        // socket. Skip the comparison.
         self.last.take_if(|_| now > self.due + Self::LOOK_EVERY / 2);
         if now > self.since + PAUSE_MAX {
             self.failures = 0;
@@ -269,7 +282,8 @@ impl StandbyWatch {
         last.is_none_or(|(before, owed)| read >= owed || (read != before && read < standby_end))
     }
 
-    /// Records that the primary sends, for twice as long as the last time.
+    /// Records a fallback to the primary. The time until a standby is tried again doubles with each
+    /// fallback.
     pub fn failed(&mut self, now: Duration) {
         self.due = now + PAUSE_MAX.min(PAUSE_MIN * 2_u32.saturating_pow(self.failures as u32));
         self.failures += 1;
@@ -280,7 +294,7 @@ impl StandbyWatch {
 mod tests {
     use super::*;
 
-    /// MiB read, MiB of backlog, seconds.
+    /// Arguments are in MiB, MiB and seconds.
     fn at(reached: u64, backlog: u64, now: u64) -> Standing {
         Standing {
             reached: Lsn(reached << 20),

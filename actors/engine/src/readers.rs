@@ -1,8 +1,9 @@
-//! Who reads one subscription together, and whether they can mean it.
+//! Detects incompatible consumers that share one subscription.
 //!
-//! Sessions of one uri share its changes. That is what two processes of one program want; two programs,
-//! or one program with two filters, each miss what the other one gets. Owns a count for each kind of
-//! reader that is connected, and remembers of which it was told.
+//! The sessions of a URI divide its changes among them. That suits two processes of one
+//! application. Two applications, or one application with two filters, each miss the changes that
+//! the other receives. This module counts the connected sessions per kind of reader and remembers
+//! which kinds were reported.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,10 +12,12 @@ use std::{
 
 use crate::capture_options::CaptureOptions;
 
-/// Kinds that are told of while a subscription is in use. Whoever has more has been told often enough.
+/// Maximum number of reader kinds to report while a subscription is in use. Further reports would
+/// add nothing.
 const TOLD_MAX: usize = 64;
 
-/// One kind of reader: what it calls itself and what it wants. How fast it goes makes no difference.
+/// A kind of reader, identified by its client name and a hash of its filter options. Flow control
+/// options are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Reader {
     client: String,
@@ -22,7 +25,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Returns the kind of a session with these options.
+    /// Returns the reader kind of a session with these options.
     #[must_use]
     pub fn of(options: &CaptureOptions) -> Self {
         let mut wants = DefaultHasher::new();
@@ -46,14 +49,14 @@ impl Reader {
         }
     }
 
-    /// What the program calls itself; empty when it does not say.
+    /// Returns the client name, or an empty string if the client sent none.
     #[must_use]
     pub fn client(&self) -> &str {
         &self.client
     }
 }
 
-/// The readers of one subscription that are connected.
+/// The connected readers of one subscription.
 #[derive(Debug, Default)]
 pub struct Readers {
     connected: BTreeMap<Reader, usize>,
@@ -61,8 +64,8 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Takes a session in. Returns a reader of another kind that is there already, when that has to be told:
-    /// once for each kind as long as anybody is connected.
+    /// Registers a session. Returns a connected reader of another kind if the mismatch must be
+    /// reported. Each kind is reported once, until all sessions have disconnected.
     pub fn join(&mut self, reader: &Reader) -> Option<&Reader> {
         *self.connected.entry(reader.clone()).or_default() += 1;
         let other = self.connected.keys().find(|other| *other != reader)?;
@@ -70,7 +73,7 @@ impl Readers {
         is_new.then_some(other)
     }
 
-    /// Lets a session go.
+    /// Unregisters a session.
     pub fn leave(&mut self, reader: &Reader) {
         if let Some(count) = self.connected.get_mut(reader) {
             *count -= 1;
@@ -83,13 +86,13 @@ impl Readers {
         }
     }
 
-    /// How many kinds are connected; more than one miss changes.
+    /// Returns the number of connected reader kinds. With more than one kind, each misses changes.
     #[must_use]
     pub fn kind_count(&self) -> usize {
         self.connected.len()
     }
 
-    /// The names of the programs that are connected and say one.
+    /// Returns the non-empty names of the connected clients.
     #[must_use]
     pub fn clients(&self) -> BTreeSet<&str> {
         let names = self.connected.keys().map(Reader::client);

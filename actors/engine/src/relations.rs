@@ -1,9 +1,11 @@
-//! What pgoutput told of each relation, with the constant bytes of its changes prepared.
+//! Cache of pgoutput Relation messages, with the constant parts of each relation's changes
+//! pre-encoded.
 //!
-//! Column names and types come from here alone, never from today's catalog: the server describes a
-//! relation before its first row and again after each DDL, also inside a transaction, and the
-//! latest description replaces the one before. Nothing is ever evicted: the server sends a
-//! description once per connection, so one thrown away would be missed for good.
+//! Column names and types come only from this cache, never from the current catalog. The server
+//! describes a relation before its first row and again after each DDL, even within a transaction.
+//! The latest description replaces the previous one.
+//!
+//! Entries are never evicted, because the server sends each description only once per connection.
 
 use std::{
     collections::HashMap,
@@ -14,68 +16,62 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 
 use crate::pgoutput::{RelationColumn, RelationMessage, ReplicaIdentity};
 
-/// Relations that one connection may describe: some 250 MB at 1 KB each. A database with more
-/// tables than that needs more than one source; after a long life with many dropped tables a new
-/// connection starts from nothing.
+/// Maximum relations per connection, about 250 MB at 1 KB each. A database with more tables needs
+/// several sources. If dropped tables fill the cache of a long-lived connection, a reconnect clears
+/// it.
 pub const RELATIONS_MAX: usize = 262_144;
 
 /// The namespace that pgoutput sends as an empty string.
 const CATALOG_SCHEMA: &str = "pg_catalog";
 
-/// One relation as last described.
+/// The latest description of a relation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Relation {
-    /// By this id rows refer to it.
+    /// The ID by which row messages refer to the relation.
     pub id: u32,
-    /// Namespace.
     pub schema: String,
-    /// Name.
     pub table: String,
-    /// What old rows contain.
+    /// Determines which columns an old row contains.
     pub identity: ReplicaIdentity,
-    /// Columns in order.
     pub columns: Vec<Column>,
-    /// `op`, `schema` and `table` of a change, encoded, with a place for the operation.
+    /// The encoded `op`, `schema` and `table` fields of an UPDATE. INSERT uses the same bytes
+    /// without `op`.
     update_head: Box<[u8]>,
-    /// The same for DELETE.
+    /// The encoded `op`, `schema` and `table` fields of a DELETE.
     delete_head: Box<[u8]>,
 }
 
-/// One column of a relation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
-    /// Name.
     pub name: String,
-    /// Type OID.
     pub type_oid: u32,
-    /// Part of the key: the replica identity, or what [`Relations::name_key`] said where that is the whole row.
+    /// Whether the column is part of the replica identity. With `REPLICA IDENTITY FULL`, the key
+    /// comes from [`Relations::name_key`] instead.
     pub is_key: bool,
-    /// `name`, `oid` and `key` of a field, encoded.
+    /// The encoded `name`, `oid` and `key` of the column's protobuf field.
     pub(crate) prefix: Box<[u8]>,
-    /// The same with places for the tag and the length before it and for those of a value after it;
-    /// `None` when the name is too long for a piece.
+    /// `prefix` in a fixed-size template, with room for a tag and a length before it and for the
+    /// value's tag and length after it. `None` if the name is too long.
     pub(crate) piece: Option<[u8; PIECE_BYTES]>,
 }
 
-/// Size of a prepared piece: names of 18 bytes fit, and copying it takes an instruction or two.
+/// Size of a field template. Names of up to 18 bytes fit, and a copy takes one or two instructions.
 pub(crate) const PIECE_BYTES: usize = 32;
 
-/// The kinds of row changes; the numbers of `Change.Operation`.
+/// The kind of a row change. The discriminants are those of `Change.Operation`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Operation {
-    /// INSERT.
     Insert = 0,
-    /// UPDATE.
     Update = 1,
-    /// DELETE.
     Delete = 2,
 }
 
-/// Bytes of `Change.op` in front of a prepared head; left out for INSERT, the default value.
+/// Length of the encoded `Change.op` at the start of a change head. INSERT omits it, because it is
+/// the protobuf default.
 const OPERATION_BYTES: usize = 2;
 
 impl Relation {
-    /// Prepares a relation from its description.
+    /// Builds a relation from its Relation message.
     #[must_use]
     pub fn new(message: &RelationMessage<'_>) -> Self {
         let schema = match message.schema {
@@ -96,7 +92,7 @@ impl Relation {
         }
     }
 
-    /// Returns the bytes with which every change of that kind starts.
+    /// Returns the encoded prefix of every change with this operation.
     #[inline]
     pub(crate) fn change_head(&self, operation: Operation) -> &[u8] {
         match operation {
@@ -109,7 +105,7 @@ impl Relation {
 
 impl Column {
     fn new(column: RelationColumn<'_>, identity: ReplicaIdentity) -> Self {
-        // The server flags every column when all of them together are the identity.
+        // With `REPLICA IDENTITY FULL`, the server flags every column as a key.
         let is_key = column.is_key && identity != ReplicaIdentity::Full;
         Self::prepared(column.name.to_owned(), column.type_oid, is_key)
     }
@@ -126,18 +122,18 @@ impl Column {
     }
 }
 
-/// Returns the relation that a message describes when its identity is the whole row: the server flags all
-/// columns then, and does not tell the key.
+/// Returns the relation ID if `message` is a Relation message with `REPLICA IDENTITY FULL`. Such a
+/// message flags all columns and so does not identify the key.
 #[must_use]
 #[inline]
 pub fn without_key(message: &[u8]) -> Option<u32> {
     let (id, rest) = message.strip_prefix(b"R")?.split_first_chunk()?;
-    // After the namespace and the name.
+    // The replica identity follows the namespace and the name.
     let identity = rest.splitn(3, |byte| *byte == 0).nth(2)?.first()?;
     (*identity == b'f').then_some(u32::from_be_bytes(*id))
 }
 
-/// Leaves two bytes free before and after the prefix.
+/// Builds a field template with two free bytes before and after the prefix.
 fn piece(prefix: &[u8]) -> Option<[u8; PIECE_BYTES]> {
     let mut piece = [0; PIECE_BYTES];
     let (place, after) = piece.get_mut(2..)?.split_at_mut_checked(prefix.len())?;
@@ -148,8 +144,8 @@ fn piece(prefix: &[u8]) -> Option<[u8; PIECE_BYTES]> {
     Some(piece)
 }
 
-/// Encodes `name`, `oid` and `key` of a field: all that does not depend on the row. The mark of a key stands
-/// before the value for that, not in the order of the numbers, which readers of protobuf do not ask for.
+/// Encodes the row-independent parts of a field: `name`, `oid` and `key`. This puts `key` before
+/// the value, out of field number order, which protobuf permits.
 pub(crate) fn field_prefix(name: &str, type_oid: u32, is_key: bool) -> Box<[u8]> {
     let mut prefix = Vec::with_capacity(name.len() + 8);
     put_string(1, name, &mut prefix);
@@ -174,7 +170,7 @@ pub(crate) fn change_head(operation: Operation, schema: &str, table: &str) -> Bo
     head.into_boxed_slice()
 }
 
-/// Leaves an empty string out, as proto3 does.
+/// Omits an empty string, as proto3 does.
 fn put_string(tag: u32, text: &str, bytes: &mut Vec<u8>) {
     if text.is_empty() {
         return;
@@ -189,7 +185,8 @@ fn put_string(tag: u32, text: &str, bytes: &mut Vec<u8>) {
 pub struct Relations {
     places: HashMap<u32, usize, BuildHasherDefault<IdHasher>>,
     relations: Vec<Relation>,
-    /// Place of the relation that was asked for last: rows of one table come in runs.
+    /// Index of the most recently requested relation, cached because rows of one table arrive in
+    /// runs.
     last_place: usize,
 }
 
@@ -199,11 +196,12 @@ pub struct Relations {
 pub struct TooManyRelations;
 
 impl Relations {
-    /// Keeps a description; replaces the one before of the same id.
+    /// Stores a description, replacing any earlier one with the same ID.
     ///
     /// # Errors
     ///
-    /// [`TooManyRelations`]; a new connection starts from nothing.
+    /// Returns [`TooManyRelations`] if the cache is full. A new connection starts with an empty
+    /// cache.
     pub fn insert(&mut self, relation: Relation) -> Result<(), TooManyRelations> {
         let place = *self
             .places
@@ -220,8 +218,8 @@ impl Relations {
         Ok(())
     }
 
-    /// Marks the key of a relation as last described; nothing when it lacks a column of it: half a key would
-    /// take two rows for one.
+    /// Marks the key columns in a relation's latest description. Does nothing if a key column is
+    /// missing, because a partial key could match two different rows.
     pub fn name_key(&mut self, id: u32, key: &[String]) {
         let place = self.places.get(&id);
         let Some(relation) = place.and_then(|place| self.relations.get_mut(*place)) else {
@@ -252,27 +250,25 @@ impl Relations {
         self.relations.get(self.last_place)
     }
 
-    /// Returns how many relations are known.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.relations.len()
     }
 
-    /// Tells whether none is known.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.relations.is_empty()
     }
 
-    /// Forgets everything, for a new connection.
+    /// Clears the cache for a new connection.
     pub fn clear(&mut self) {
         self.places.clear();
         self.relations.clear();
     }
 }
 
-/// Spreads OIDs over the table with one multiplication (by 2^64 divided by the golden ratio). They
-/// come from the server's own counter, so nobody can choose them to collide.
+/// Fibonacci hashing for OIDs: one multiplication by 2^64 divided by the golden ratio. OIDs come
+/// from the server's own counter, so an attacker cannot choose colliding values.
 #[derive(Debug, Default)]
 struct IdHasher(u64);
 

@@ -1,55 +1,55 @@
-//! Decides which segments of a log are removed.
+//! Retention policy of the change log: decides which segments to delete.
 //!
-//! Whole segments only, oldest first, never the last one: the log keeps at least what it is
-//! writing, and may therefore exceed a limit by up to one segment.
+//! Only whole segments are deleted, oldest first. The open segment is never deleted, so the change
+//! log may exceed a limit by up to one segment.
 //!
-//! A disk that runs short takes segments before their time, but only those that every consumer has
-//! done with: for what somebody still lacks the log rather waits, and the source keeps its WAL.
+//! When disk space is low, segments are deleted early, but only if every consumer has acknowledged
+//! them. Otherwise the change log stops accepting writes and the source retains its WAL.
 
 use crate::{checkpoint::Checkpoint, lsn::PgTime};
 
-/// How much a log keeps. The first limit that is reached removes.
+/// The retention limits of a change log. Exceeding either limit deletes segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
-    /// Bytes kept; `None`: as many as there are.
+    /// Maximum size in bytes. `None` means no limit.
     pub bytes: Option<u64>,
-    /// Microseconds a closed segment is kept; `None`: for ever.
+    /// Maximum age of a closed segment in microseconds. `None` means no limit.
     pub micros: Option<i64>,
 }
 
-/// What retention looks at of a closed segment.
+/// The properties of a closed segment that retention uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClosedSegment {
     /// Bytes on disk.
     pub bytes: u64,
-    /// When its last entry was written, by the clock of the machine. The commit times inside do
-    /// not count: a backlog that is read late must not be removed as soon as it is written.
+    /// The local wall-clock time of the segment's last write. Commit times are not used, so that an
+    /// old backlog is not deleted as soon as it is written.
     pub closed: PgTime,
-    /// The last entry up to its end; `None` when there is none.
+    /// The last entry in this segment or an earlier one. `None` if there is no such entry.
     pub last: Option<Checkpoint>,
 }
 
-/// What the disk lacks.
+/// A shortage of disk space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shortage {
-    /// Bytes that should become free.
+    /// The number of bytes to free.
     pub bytes: u64,
-    /// What every consumer has done with; `None` when that is not known.
+    /// The checkpoint that every consumer has acknowledged. `None` if unknown.
     pub done: Option<Checkpoint>,
 }
 
-/// What is removed.
+/// The segments to delete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Expired {
-    /// So many segments, oldest first.
+    /// The number of segments, counted from the oldest.
     pub count: usize,
-    /// Those of them that go before their time.
+    /// How many of those segments are deleted early because disk space is low.
     pub early: usize,
 }
 
 impl Retention {
-    /// Returns which of the `closed` segments are removed at `now` while the open one holds
-    /// `open_bytes`.
+    /// Returns which of the `closed` segments to delete at `now`. `open_bytes` is the size of the
+    /// open segment.
     #[must_use]
     pub fn expired(
         &self,

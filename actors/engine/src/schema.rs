@@ -1,8 +1,9 @@
 //! Compares the schemas of two databases, which may run different major versions.
 //!
-//! A [`Schema`] is a set of facts read from the catalog. PostgreSQL does not print an expression the same way on every
-//! major, or after a dump and restore. A fact that holds an expression therefore carries a probe, with which the caller
-//! has one server parse and print both versions before it believes the [`Difference`].
+//! A [`Schema`] is a set of facts read from the catalog. PostgreSQL may print the same expression
+//! differently on another major version, or after a dump and restore. A fact that contains an
+//! expression therefore carries probe SQL. The caller uses it to have one server parse and print
+//! both expressions before reporting the [`Difference`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,10 +12,10 @@ use std::{
 
 use crate::{coverage::sql_name, dump::TableName};
 
-/// Differences that [`summary`] names; it counts the others.
+/// Maximum number of differences that [`summary`] lists. The rest are only counted.
 const NAMED_MAX: usize = 20;
 
-/// Aspects whose values are shown. Other definitions can be long or hold secrets.
+/// Aspects whose values appear in messages. Other definitions can be long or contain secrets.
 const SHOWN_ASPECTS: [&str; 7] = [
     "owner",
     "grants",
@@ -30,7 +31,7 @@ const SHOWN_ASPECTS: [&str; 7] = [
 pub struct Key {
     /// The kind of the object, such as `table` or `event trigger`.
     pub kind: String,
-    /// Its qualified name.
+    /// The object's qualified name.
     pub identity: String,
     /// A part of the object, such as `column id` or `index orders_pkey`; empty for the object itself.
     pub part: String,
@@ -41,11 +42,12 @@ pub struct Key {
 /// The value of a fact.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
-    /// Text that is equal on both sides when the fact is.
+    /// The text that is compared between the two databases.
     pub definition: String,
     /// SQL that recreates the definition's expressions as a temporary object.
     pub probe: Option<String>,
-    /// The fact changed its form in this major version, and is not compared across it.
+    /// The major version in which the fact's representation changed. The fact is not compared
+    /// across that version.
     pub boundary: Option<u32>,
 }
 
@@ -58,7 +60,8 @@ pub struct Schema {
 }
 
 impl Schema {
-    /// Returns an empty schema of a server with this major version and these quoted tablespaces.
+    /// Creates an empty schema for a server with the given major version and quoted tablespace
+    /// names.
     #[must_use]
     pub fn new(major: u32, tablespaces: &[String]) -> Self {
         Self {
@@ -89,7 +92,8 @@ impl Schema {
         self.entries.iter()
     }
 
-    /// Returns whether this schema has the object or part of a fact, and the other schema lacks it.
+    /// Returns whether the object or part that `key` belongs to exists in this schema but not in
+    /// `other`.
     fn alone_has_parent(&self, other: &Self, key: &Key) -> bool {
         ["", key.part.as_str()].into_iter().any(|part| {
             let parent = Key {
@@ -103,7 +107,7 @@ impl Schema {
         })
     }
 
-    /// Returns whether the other database can be expected to have a fact of this one.
+    /// Returns whether the database `other` can be expected to have this schema's fact `key`.
     fn is_comparable(&self, other: &Self, key: &Key) -> bool {
         self.entries.get(key).is_none_or(|entry| {
             let is_crossed = |major| (self.major >= major) != (other.major >= major);
@@ -116,19 +120,19 @@ impl Schema {
     }
 }
 
-/// A fact that is not the same in both databases.
+/// A fact that differs between the two databases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// The fact.
     pub key: Key,
-    /// Its value in the source; `None` when only the replica has it.
+    /// The value in the source. `None` if only the replica has the fact.
     pub source: Option<Entry>,
-    /// Its value in the replica; `None` when only the source has it.
+    /// The value in the replica. `None` if only the source has the fact.
     pub replica: Option<Entry>,
 }
 
 impl Difference {
-    /// Returns the probes of the source and the replica, when the difference may be one of printing only.
+    /// Returns the probes of the source and the replica if both have one, in which case the
+    /// difference may only be in formatting.
     #[must_use]
     pub fn probes(&self) -> Option<(&str, &str)> {
         let source = self.source.as_ref()?.probe.as_deref()?;
@@ -158,8 +162,10 @@ impl fmt::Display for Difference {
     }
 }
 
-/// Returns the facts whose text differs. An object that one side lacks counts once, without its parts. An object may
-/// be stored elsewhere when the other server lacks its tablespace.
+/// Returns the facts whose text differs.
+///
+/// An object that is missing on one side is reported once, without its parts. A different
+/// tablespace is not reported if the other server lacks that tablespace.
 #[must_use]
 pub fn differences(source: &Schema, replica: &Schema) -> Vec<Difference> {
     let keys: BTreeSet<&Key> = source
@@ -187,7 +193,7 @@ pub fn table_identity(table: &TableName) -> String {
     unquoted(&sql_name(table))
 }
 
-/// Names differences in one line.
+/// Formats the differences as one line.
 #[must_use]
 pub fn summary(differences: &[Difference]) -> String {
     let named = differences.iter().take(NAMED_MAX).map(ToString::to_string);
@@ -198,7 +204,8 @@ pub fn summary(differences: &[Difference]) -> String {
     }
 }
 
-/// Splits SQL into quoted names, string literals and the text between them. A doubled quote gives two pieces.
+/// Splits SQL into quoted identifiers, string literals and the text between them. A doubled quote
+/// yields two pieces.
 fn pieces(mut sql: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let end = match sql.chars().next()? {
@@ -211,7 +218,8 @@ fn pieces(mut sql: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Removes the quotes of lower-case names. Some types are keywords on newer majors, which print them without quotes.
+/// Removes the quotes from lowercase identifiers. Some type names are keywords in newer major
+/// versions, which print them without quotes.
 fn unquoted(sql: &str) -> String {
     let is_plain = |name: &&str| {
         name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
@@ -230,7 +238,8 @@ fn unquoted(sql: &str) -> String {
     result
 }
 
-/// Removes the default of `XMLSERIALIZE` that 16 and later print, and that older majors cannot parse.
+/// Removes the `NO INDENT` default of `XMLSERIALIZE`. PostgreSQL 16 and later print it, but older
+/// versions cannot parse it.
 fn portable(sql: &str) -> String {
     let pieces = pieces(sql).map(|piece| match piece.starts_with(['"', '\'']) {
         true => piece.to_owned(),
@@ -243,7 +252,7 @@ fn portable(sql: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Facts about table `t`: part, aspect and definition.
+    /// Builds a schema from `(part, aspect, definition)` facts about table `t`.
     fn table(major: u32, tablespaces: &[&str], facts: &[(&str, &str, &str)]) -> Schema {
         let tablespaces: Vec<_> = tablespaces.iter().map(|it| (*it).to_owned()).collect();
         let mut schema = Schema::new(major, &tablespaces);

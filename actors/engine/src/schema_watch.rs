@@ -1,19 +1,20 @@
-//! Changes of tables, as the Relation messages of pgoutput show them.
+//! Detects schema changes from pgoutput Relation messages, for sources without DDL capture.
 //!
-//! For sources whose DDL nobody records. The server describes a table before its first row after a change, so a
-//! change shows only then, and only when a row came before. It is told as a difference, never as a statement: a
-//! renamed column looks like one that went and one that came.
+//! The server describes a table before its first row after a change. A change is therefore detected
+//! only at that row, and only if the table was described before. It is reported as a difference,
+//! never as a DDL statement: a renamed column appears as one removed and one added column.
 
 use std::{collections::HashMap, mem};
 
 use crate::relations::Relation;
 
-/// Tables that are remembered; beyond them it begins from nothing, which forgets those that were dropped.
+/// Maximum number of tracked tables. At this limit the map is cleared, which discards dropped
+/// tables.
 const TABLES_MAX: usize = 10_000;
-/// Differences that wait to be taken; of a migration with more the first ones are told.
+/// Maximum number of pending reports. A larger migration reports only its first differences.
 const WAITING_MAX: usize = 100;
 
-/// What was described last, on whichever connection.
+/// The latest description of each table, kept across connections.
 #[derive(Debug, Default)]
 pub struct SchemaWatch {
     known: HashMap<u32, Shape>,
@@ -27,7 +28,7 @@ struct Shape {
 }
 
 impl SchemaWatch {
-    /// Compares a description with the one before.
+    /// Compares a description with the previous one and queues a report if they differ.
     pub fn look(&mut self, relation: &Relation) {
         let columns = relation.columns.iter();
         let now = Shape {
@@ -48,7 +49,7 @@ impl SchemaWatch {
         self.known.insert(relation.id, now);
     }
 
-    /// Returns what was noticed since the last call.
+    /// Returns the schema changes detected since the last call.
     pub fn take(&mut self) -> Vec<String> {
         mem::take(&mut self.waiting)
     }

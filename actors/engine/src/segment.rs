@@ -1,4 +1,5 @@
-//! The format of a segment file of the embedded log, and what may be concluded from damaged bytes.
+//! The segment file format of the embedded change log, and the classification of damage during
+//! recovery.
 //!
 //! ```text
 //! segment: header page of 4,096 bytes | block | block | … | zeros up to the allocated length
@@ -6,9 +7,9 @@
 //! block: BlockHeader | the bytes of `Batch.entries`
 //! ```
 //!
-//! An *offset* counts the bytes of all blocks since the first one ever; the header says which
-//! offset the first block of its segment has. Every block says its own offset, so that bytes left
-//! over from an earlier use of the same disk space are never taken for a block.
+//! An *offset* counts the bytes of all blocks since the start of the change log. The segment header
+//! stores the offset of the segment's first block. Each block stores its own offset, so that stale
+//! bytes from an earlier use of the disk space are never mistaken for a block.
 
 mod block;
 
@@ -21,12 +22,12 @@ pub use block::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BadBlock, BlockHeader};
 
 pub use crate::formats::SEGMENT as FORMAT_VERSION;
 
-/// Length of the header page: one page, so that a mark and a header are written without touching
-/// a block, and blocks begin on a page.
+/// The header occupies a whole page. Writing the header or the mark then never touches a block, and
+/// the first block is page-aligned.
 pub const HEADER_PAGE_BYTES: u64 = 4_096;
 
-/// Place of the durable mark in the header page: in another sector than the header, so that a
-/// torn write of the one cannot damage the other.
+/// Position of the durable mark in the header page. It is in a different sector from the header, so
+/// that a torn write of one cannot damage the other.
 pub const MARK_AT: u64 = 2_048;
 
 /// Length of an encoded [`SegmentHeader`].
@@ -39,45 +40,45 @@ const SEGMENT_MAGIC: &[u8; 8] = b"PGCAPLOG";
 const HAS_PREVIOUS: u32 = 1;
 const STARTS_ANEW: u32 = 2;
 
-/// What stands at the head of every segment file.
+/// The header at the start of every segment file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// Number of the segment; they follow one another without a hole.
+    /// Segment numbers are consecutive.
     pub number: u64,
-    /// The epoch that may write when the segment begins.
+    /// The writer's epoch at the start of the segment.
     pub epoch: Epoch,
     /// Offset of the first block.
     pub base_offset: u64,
-    /// Last entry before the segment; `None` when there never was one.
+    /// The last entry before the segment. `None` if there was no earlier entry.
     pub previous: Option<Checkpoint>,
-    /// The log's `resume_lsn` when the segment begins.
+    /// The change log's `resume_lsn` at the start of the segment.
     pub resume_lsn: Lsn,
-    /// Newest commit time before the segment; zero when unknown.
+    /// The newest commit time before the segment, or zero if unknown.
     pub commit_time: PgTime,
-    /// When the segment was begun, by the clock of the machine that writes. It is also when the
-    /// segment before was closed: what retention by time compares.
+    /// The creation time by the writer's clock. Time-based retention also uses it as the time at
+    /// which the previous segment was closed.
     pub created: PgTime,
-    /// The log was started anew with this segment: older ones, if a crash left any, are not part of
-    /// it.
+    /// Whether the change log was reset at this segment. Older segments left behind by a crash are
+    /// not part of the log.
     pub starts_anew: bool,
 }
 
-/// The first bytes of a file are not a segment header that this program can read.
+/// The file does not start with a readable segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadSegment {
-    /// Another kind of file.
+    /// The file is not a segment.
     #[error("it does not begin as a pgcapture log segment does")]
     Foreign,
-    /// Written by a newer pgcapture.
+    /// The segment was written by a newer pgcapture.
     #[error("it has format version {0}, newer than {FORMAT_VERSION}")]
     Newer(u32),
-    /// Too short, or the checksum does not match.
+    /// The header is truncated or fails its checksum.
     #[error("the segment header does not match its checksum")]
     Damaged,
 }
 
 impl SegmentHeader {
-    /// Returns the bytes of the header, checksum included.
+    /// Encodes the header, including its checksum.
     #[must_use]
     pub fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let previous = self.previous.unwrap_or_default();
@@ -105,12 +106,10 @@ impl SegmentHeader {
         bytes
     }
 
-    /// Reads a header from the first bytes of a file.
+    /// Decodes a header from the first bytes of a file.
     ///
-    /// # Errors
-    ///
-    /// [`BadSegment`]. The version is looked at before the checksum: a newer version may keep its
-    /// checksum elsewhere.
+    /// The version is checked before the checksum, because a newer version may store its checksum
+    /// elsewhere.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadSegment> {
         let mut at = Reader(bytes);
         match at.array::<8>() {
@@ -149,7 +148,7 @@ impl SegmentHeader {
     }
 }
 
-/// The checksum of everything in the header but the checksum itself.
+/// Computes the checksum over the whole header except the checksum field.
 fn header_crc(bytes: &[u8]) -> u32 {
     let (head, tail) = bytes.split_at(12.min(bytes.len()));
     crc32c::crc32c_append(crc32c::crc32c(head), tail.get(4..).unwrap_or_default())
@@ -165,8 +164,8 @@ pub fn encode_mark(offset: u64) -> [u8; MARK_BYTES] {
     bytes
 }
 
-/// Decodes the durable mark; `None` when none was written or it is damaged, which only means that
-/// less is known.
+/// Decodes the durable mark. Returns `None` if it was never written or is damaged. That is not an
+/// error: recovery only has less evidence of what was durable.
 #[must_use]
 pub fn decode_mark(bytes: &[u8]) -> Option<u64> {
     let mut at = Reader(bytes);
@@ -174,30 +173,34 @@ pub fn decode_mark(bytes: &[u8]) -> Option<u64> {
     (at.u32()? == mark_crc(offset)).then_some(offset)
 }
 
-/// The constant keeps twelve zero bytes from being a valid mark.
+/// The constant prefix keeps twelve zero bytes from being a valid mark.
 fn mark_crc(offset: u64) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(b"mark"), &offset.to_le_bytes())
 }
 
-/// What a damaged place in the last segment is.
+/// The classification of a damaged block in the last segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Damage {
-    /// The rest of a write that a crash interrupted: nobody was told that it is durable. Cut it.
+    /// A write that a crash interrupted. It was never reported as durable, so it is safe to
+    /// truncate.
     TornTail,
-    /// Bytes that were durable once. Never cut: that would lose acknowledged entries in silence.
+    /// Data that was once durable. Truncating it would silently lose acknowledged entries.
     Corruption,
 }
 
-/// Judges a damaged block at `offset`, when everything before `known_durable` is known to have
-/// been durable.
+/// Classifies a damaged block at `offset`, given that everything before `known_durable` was
+/// durable.
 ///
-/// A crash may leave the un-synced writes of the last group in any state: the disk persists pages
-/// in any order, so that a good block may follow a damaged one. What may be cut is therefore not
-/// told by what follows but by what can have been acknowledged. A group is written only after the
-/// fsync of the group before has returned, and each block carries the durable offset of that
-/// moment; when the log comes to rest, a mark in the header page says the same of the last group.
-/// `known_durable` is the greatest of all these in the file: below it a damaged block had been
-/// synced, at or beyond it the block belongs to the last group, whose fsync had not been attested.
+/// A crash may leave the unsynced writes of the last group commit in any state. The disk persists
+/// pages in any order, so a valid block may follow a damaged one. The blocks that follow therefore
+/// do not show whether truncation is safe. The criterion is whether the damaged block can have been
+/// acknowledged.
+///
+/// A group is written only after the previous group's fsync has returned, and each block stores the
+/// durable offset at that moment. When the change log goes idle, the mark in the header page
+/// records the durable offset after the last group. `known_durable` is the highest of these offsets
+/// in the file. A damaged block below it had been synced. A block at or above it belongs to the
+/// last group, whose fsync is not recorded.
 #[must_use]
 pub const fn judge_damage(offset: u64, known_durable: u64) -> Damage {
     if offset < known_durable {
@@ -207,12 +210,12 @@ pub const fn judge_damage(offset: u64, known_durable: u64) -> Damage {
     }
 }
 
-/// Length of the first segment of a log. Its space is reserved at once: the logs of five hundred idle
-/// sources must not fill a disk.
+/// Size of a change log's first segment. It is small because its space is preallocated, and 500
+/// idle sources must not fill a disk.
 pub const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Returns the length of the segment after one of `before` bytes: twice as much, up to `bytes_max`, so that
-/// a log that fills has large ones after a few.
+/// Returns the size of the segment that follows one of `before` bytes. The size doubles up to
+/// `bytes_max`, so a busy change log soon has large segments.
 #[must_use]
 pub fn next_segment_bytes(before: u64, bytes_max: u64) -> u64 {
     before
@@ -220,24 +223,27 @@ pub fn next_segment_bytes(before: u64, bytes_max: u64) -> u64 {
         .clamp(FIRST_SEGMENT_BYTES.min(bytes_max), bytes_max)
 }
 
-/// How the space of the next segment is prepared.
+/// How the next segment's space is preallocated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Preparation {
-    /// Written with zeros: later writes change no metadata, so that an fdatasync is one write to
-    /// the device and no journal commit.
+    /// Filled with zeros. Later writes change no metadata, so an fdatasync is one device write
+    /// without a journal commit.
     Zeroed,
-    /// Allocated only: later writes turn unwritten extents into written ones, which costs a
-    /// journal commit an fdatasync, but the device is not made to write everything twice.
+    /// Only allocated. Later writes convert unwritten extents, which costs one journal commit per
+    /// fdatasync. In exchange, the device does not write every byte twice.
     Allocated,
 }
 
-/// Bytes per second above which zeroing no longer pays. Measured on ext4 over virtio: a zeroed
-/// file takes 2 to 2.5 times as many syncs a second when a group has 2 to 20 kB, but only 1.2 times
-/// when it has 200 kB, and the zeros are as many bytes as the log itself. A log that fills at this
-/// rate is catching up, in large groups, and needs the device for the data.
+/// Write rate in bytes/s above which zeroing is not worthwhile.
+///
+/// Measured on ext4 over virtio: a zeroed file allows 2 to 2.5 times as many syncs per second with
+/// groups of 2 to 20 kB, but only 1.2 times as many with 200 kB. Zeroing doubles the bytes written.
+/// A change log that fills at this rate is catching up in large groups and needs the device's
+/// bandwidth for data.
 const ZEROING_RATE_MAX: u64 = 32 << 20;
 
-/// Decides how to prepare the segment after one that took `bytes` in `micros`.
+/// Chooses the preallocation for the next segment, given that the previous one received `bytes` in
+/// `micros` microseconds.
 #[must_use]
 pub const fn preparation(bytes: u64, micros: u64) -> Preparation {
     let micros = if micros == 0 { 1 } else { micros };
@@ -248,7 +254,7 @@ pub const fn preparation(bytes: u64, micros: u64) -> Preparation {
     }
 }
 
-/// Writes fields one after another into a buffer of known length.
+/// Writes consecutive fields into a buffer of known length.
 struct Fields<'a> {
     rest: &'a mut [u8],
 }
@@ -266,7 +272,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Reads fields one after another; `None` past the end.
+/// Reads consecutive fields. Returns `None` past the end.
 #[derive(Clone, Copy)]
 struct Reader<'a>(&'a [u8]);
 
@@ -368,7 +374,7 @@ mod tests {
         assert_eq!(lengths, [1, 2, 4, 8, 16, 32, 64, 64, 64].map(|it| it * mib));
         assert_eq!(next_segment_bytes(0, 65_536), 65_536);
         assert_eq!(next_segment_bytes(65_536, 65_536), 65_536);
-        // A large batch made a larger one.
+        // A large batch produced a segment above the limit.
         assert_eq!(next_segment_bytes(80 * mib, 64 * mib), 64 * mib);
     }
 

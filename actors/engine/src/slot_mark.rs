@@ -1,58 +1,58 @@
-//! Says whose a replication slot is.
+//! Determines which installation owns a replication slot.
 //!
-//! PostgreSQL keeps no owner of a slot, and a slot that is read by two loses changes for both. So the
-//! installation that captures a source leaves a mark in the database: the comment of the publication that
-//! it made there. Where it could leave none (the publication is somebody else's), the server's own count
-//! of what was decoded tells whether the slot was ever read. Never talks to a server.
+//! PostgreSQL records no owner for a slot, and two clients that read one slot both lose changes.
+//! The installation that captures a source therefore stores an ownership mark as the comment on the
+//! publication that it created. It cannot mark a publication that belongs to another user. In that
+//! case the server's decoding statistics show whether the slot was ever read. This module does no
+//! I/O.
 
 use std::fmt;
 
 use crate::fence::ClusterId;
 
-/// How every mark begins.
 const PREFIX: &str = "pgcapture ";
 
-/// What stands between the installation and the slot, while it reads and after it has left.
+/// The text between the installation ID and the slot name, for a slot in use and for a released
+/// slot.
 const READS: &str = " reads slot ";
 const LEFT: &str = " has left slot ";
 
-/// Who reads a slot, as it stands in the database.
+/// The ownership mark stored in a publication's comment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotMark {
-    /// The cluster or single node.
+    /// The ID of the cluster or single node.
     pub installation: ClusterId,
-    /// The slot.
     pub slot: String,
-    /// It has given the slot up for whoever wants it.
+    /// Whether the installation has released the slot, so that any client may take it.
     pub is_left: bool,
 }
 
-/// What is known of a slot that is there before a source is added.
+/// Evidence about the past use of a slot that already exists when a source is added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotPast {
-    /// What the comment of the publication says.
+    /// The publication's comment.
     pub comment: Option<String>,
-    /// Whether changes were read from it since the server's statistics began.
+    /// Whether changes were read from the slot since the server's statistics were last reset.
     pub was_read: bool,
-    /// Whether this installation has captured a source of that name before.
+    /// Whether this installation has captured a source with this name before.
     pub is_known_here: bool,
 }
 
-/// Whose a slot is.
+/// The owner of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Whose {
-    /// This installation's, from before.
+    /// This installation used the slot before.
     Ours,
-    /// Nobody's: it was made for us, or given up.
+    /// The slot has no owner. It was created for this installation, or was released.
     Free,
-    /// Another installation's.
+    /// Another installation owns the slot.
     Another(ClusterId),
-    /// Somebody has read it, who did not say who he is.
+    /// An unidentified client has read the slot.
     Unknown,
 }
 
 impl SlotMark {
-    /// Reads a comment; `None` for one that is no mark.
+    /// Parses a comment. Returns `None` if it is not an ownership mark.
     #[must_use]
     pub fn parse(comment: &str) -> Option<Self> {
         let rest = comment.strip_prefix(PREFIX)?;
@@ -72,7 +72,7 @@ impl SlotMark {
         })
     }
 
-    /// Returns the other installation that a comment gives this slot to, if it does.
+    /// Returns the slot's owner if the comment assigns the slot to another installation.
     #[must_use]
     pub fn other(comment: Option<&str>, us: ClusterId, slot: &str) -> Option<ClusterId> {
         let mark = Self::parse(comment?)?;
@@ -89,7 +89,7 @@ impl fmt::Display for SlotMark {
 }
 
 impl SlotPast {
-    /// Tells whose the slot is.
+    /// Determines the slot's owner.
     #[must_use]
     pub fn judge(&self, us: ClusterId, slot: &str) -> Whose {
         let mark = self.comment.as_deref().and_then(SlotMark::parse);
@@ -133,16 +133,17 @@ mod tests {
             past.judge(US, "shop_pgcapture")
         };
         for (comment, was_read, is_known_here, wanted) in [
-            // Made by the administrator for us.
+            // Created for this installation by the administrator.
             (None, false, false, Whose::Free),
             (Some("shop's changes".to_owned()), false, false, Whose::Free),
-            // Ours before `source rm --keep-slot`.
+            // Owned by this installation before `source rm --keep-slot`.
             (mark(US, true), true, true, Whose::Ours),
             (mark(US, false), true, false, Whose::Ours),
             (None, true, true, Whose::Ours),
-            // Given up by another one.
+            // Released by another installation.
             (mark(THEM, true), true, false, Whose::Free),
-            // Somebody else's, even if he has read nothing yet, and even if we had the name once.
+            // Owned by another client, even if that client has read nothing yet or this
+            // installation once had a source with the same name.
             (mark(THEM, false), false, false, Whose::Another(THEM)),
             (mark(THEM, false), true, true, Whose::Another(THEM)),
             (None, true, false, Whose::Unknown),

@@ -1,37 +1,44 @@
-//! Decides how a slot is read: followed by walsender, or its backlog caught up by COPY from the
-//! slot's SQL functions, and in which chunks.
+//! Chooses how to read a slot: streaming from a walsender, or catching up in chunks with COPY from
+//! the slot's SQL functions.
 //!
-//! Catching up is up to ten times as fast, but each call decodes from `restart_lsn` again and takes
-//! temporary space on the source: it pays only for a backlog, or one that is seen to come, and ends
-//! where it is measured to be the slower way. Owns the present mode and when
-//! catching up may be tried again. Decides only; the agent changes modes at transaction boundaries.
+//! COPY is up to ten times as fast. However, each call decodes again from `restart_lsn` and uses
+//! temporary space on the source. COPY is therefore used only for an existing or predicted backlog,
+//! and is stopped if it is measured to be slower.
+//!
+//! This module holds the current mode and the retry time for catching up. It only decides. The
+//! agent switches modes at transaction boundaries.
 
 use std::time::Duration;
 
 use crate::{lsn::Lsn, reader_choice::Standing};
 
-/// The rate of a walsender is measured over at least this time, that of COPY over several chunks.
+/// Minimum periods for measuring the rate of a walsender and of COPY. The COPY window spans several
+/// chunks.
 const FOLLOW_WINDOW: Duration = Duration::from_secs(2);
 const COPY_WINDOW: Duration = Duration::from_secs(10);
 
-/// One slow window may be a huge transaction, all of whose rows come at one position.
+/// One slow window is tolerated. It may be due to a huge transaction, whose rows all have the same
+/// LSN.
 const SLOW_WINDOWS_MAX: u32 = 1;
 
-/// A backlog counts as what it will be in this time, if it goes on growing. COPY that was the slower one rests as long.
+/// How far ahead a growing backlog is extrapolated. Also the back-off after COPY was measured to be
+/// slower.
 const FORESIGHT: Duration = Duration::from_secs(30);
 
-/// A chunk without any transaction doubles the next one at most up to this many chunks: every call
-/// reads again from `restart_lsn`, so that many small ones would take quadratic time to reach the
-/// end of one huge transaction, and endless ones would take endless space.
+/// Maximum growth factor of the chunk size, which doubles after each chunk without transactions.
+///
+/// Every call rereads from `restart_lsn`, so small chunks would take quadratic time to get through
+/// one huge transaction. Unbounded chunks would take unbounded temporary space.
 pub const CHUNK_GROWTH_MAX: u64 = 16;
 
-/// What fails again and again is not worth a try every time: the pause between two grows up to this many
-/// times its first length.
+/// Maximum back-off after repeated catch-up failures, as a multiple of the first back-off.
 pub const RETRY_GROWTH_MAX: u32 = 16;
 
-/// Tells by SQLSTATE whether an error of the server is about the way in which a backlog is caught up, so
-/// that following goes on all the same: a limit on temporary files, on a statement's or transaction's time,
-/// on locks or memory. A walsender has no statement, and no such limit.
+/// Returns whether a SQLSTATE is specific to catching up with COPY, so that streaming can still
+/// continue.
+///
+/// These are the limits on temporary files, statement or transaction time, locks and memory. They
+/// do not apply to a walsender, which runs no statement.
 #[must_use]
 pub fn is_about_catching_up(sqlstate: &str) -> bool {
     let class = sqlstate.get(..2).unwrap_or_default();
@@ -41,24 +48,24 @@ pub fn is_about_catching_up(sqlstate: &str) -> bool {
 /// How a slot is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SlotMode {
-    /// By walsender.
+    /// Streaming from a walsender.
     Follow,
-    /// By COPY, in chunks.
+    /// Reading in chunks with COPY.
     CatchUp,
 }
 
-/// When to change the mode.
+/// Thresholds for switching modes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotModeOptions {
     /// Backlog (bytes of WAL) above which catching up starts.
     pub catch_up_above: u64,
-    /// Backlog below which the slot is followed again. A value above `catch_up_above` counts as
-    /// that one.
+    /// Backlog below which streaming resumes. Capped at `catch_up_above`.
     pub follow_below: u64,
-    /// WAL distance of one chunk.
+    /// Bytes of WAL per chunk.
     pub chunk_bytes: u64,
-    /// Catching up that failed (no free slot, no right, a limit of the server) is tried again after
-    /// this long, and after twice as long each further time ([`RETRY_GROWTH_MAX`]).
+    /// Back-off after catching up has failed, for example for lack of a free slot or a privilege,
+    /// or at a server limit. It doubles with each further failure, up to [`RETRY_GROWTH_MAX`] times
+    /// this value.
     pub retry_after: Duration,
 }
 
@@ -79,21 +86,22 @@ pub struct SlotModeSwitch {
     options: SlotModeOptions,
     mode: SlotMode,
     not_before: Option<Duration>,
-    /// By how much the next pause is longer than the first.
+    /// The next back-off as a multiple of `retry_after`.
     retry_growth: u32,
     chunk_growth: u64,
-    /// Where the measuring of this mode began.
+    /// The sample at the start of the current measurement window.
     window: Option<Standing>,
-    /// Bytes of WAL a second of a walsender that was behind, just before the mode changed.
+    /// The rate of the lagging walsender just before the mode changed, in bytes of WAL per second.
     follow_rate: u64,
-    /// By how much the backlog is going to grow within [`FORESIGHT`] from the beginning of `window`.
+    /// Predicted growth of the backlog in bytes within [`FORESIGHT`] from the start of `window`.
     growth: u64,
-    /// Windows in a row in which COPY has passed less WAL than that.
+    /// Consecutive windows in which COPY was slower than `follow_rate`.
     slow_windows: u32,
 }
 
 impl SlotModeSwitch {
-    /// Starts by following; the first [`Self::decide`] changes that if there is a backlog.
+    /// Starts in streaming mode. The first [`Self::decide`] switches to catching up if there is a
+    /// backlog.
     #[must_use]
     pub fn new(options: SlotModeOptions) -> Self {
         let follow_below = options.follow_below.min(options.catch_up_above);
@@ -113,15 +121,15 @@ impl SlotModeSwitch {
         }
     }
 
-    /// Returns the present mode.
     #[must_use]
     pub const fn mode(&self) -> SlotMode {
         self.mode
     }
 
-    /// Decides on the mode for what comes next. Inside a transaction it never changes. `backlog` is
-    /// the WAL between the position read and the server's end; `now` the time since any fixed
-    /// moment.
+    /// Returns the mode for the next read. The mode never changes inside a transaction.
+    ///
+    /// `backlog` is the bytes of WAL between the read position and the server's WAL end. `now` is
+    /// the time since any fixed instant.
     pub fn decide(&mut self, backlog: u64, is_at_boundary: bool, now: Duration) -> SlotMode {
         match self.mode {
             _ if !is_at_boundary => {}
@@ -138,7 +146,8 @@ impl SlotModeSwitch {
         self.mode
     }
 
-    /// Hears where a reader stands that is behind, each time the server has said where its WAL ends.
+    /// Records the progress of a lagging reader. Call this each time the server reports its WAL
+    /// end.
     pub fn measure(&mut self, at: Standing) {
         let from = *self.window.get_or_insert(at);
         let elapsed = at.now.saturating_sub(from.now);
@@ -159,7 +168,7 @@ impl SlotModeSwitch {
         self.window = Some(at);
     }
 
-    /// Forgets what was measured: another reader has been at work since.
+    /// Discards the measurements, which are stale after another reader has been active.
     pub const fn forget_rates(&mut self) {
         (
             self.window,
@@ -174,7 +183,7 @@ impl SlotModeSwitch {
         self.forget_rates();
     }
 
-    /// Records that catching up is not to be had now; the slot is followed meanwhile.
+    /// Records that catching up failed. The slot is streamed until the back-off has elapsed.
     pub fn catch_up_failed(&mut self, now: Duration) {
         self.follow();
         let pause = self.options.retry_after.saturating_mul(self.retry_growth);
@@ -182,8 +191,8 @@ impl SlotModeSwitch {
         self.retry_growth = (self.retry_growth * 2).min(RETRY_GROWTH_MAX);
     }
 
-    /// Returns up to where the next chunk that starts at `from` should read, or `None` when nothing
-    /// is left before `server_end`.
+    /// Returns the end LSN for a chunk that starts at `from`, or `None` if no WAL is left before
+    /// `server_end`.
     #[must_use]
     pub fn next_chunk(&self, from: Lsn, server_end: Lsn) -> Option<Lsn> {
         let distance = self.chunk_distance();
@@ -191,8 +200,8 @@ impl SlotModeSwitch {
         (upto > from).then_some(upto)
     }
 
-    /// Returns up to where the chunk behind the one that is read should go, from `from` where that
-    /// one ends; `None` when what is left is better followed.
+    /// Returns the end LSN for a chunk to prefetch. `from` is the end of the current chunk. Returns
+    /// `None` if the remaining WAL is better streamed.
     #[must_use]
     pub fn chunk_ahead(&self, from: Lsn, server_end: Lsn) -> Option<Lsn> {
         let is_worth_it = server_end.bytes_since(from) >= self.options.follow_below;
@@ -200,13 +209,15 @@ impl SlotModeSwitch {
         upto.filter(|_| is_worth_it && self.slow_windows <= SLOW_WINDOWS_MAX)
     }
 
-    /// Changes to catching up, whatever the backlog: the walsender does not send what is needed.
+    /// Switches to catching up regardless of the backlog, for when the walsender cannot send the
+    /// required data.
     pub const fn must_catch_up(&mut self) {
         self.mode = SlotMode::CatchUp;
     }
 
-    /// Records how a chunk ended. One without any transaction lies inside a huge one, or in WAL of
-    /// other databases: the next is twice as long, up to [`CHUNK_GROWTH_MAX`].
+    /// Records the end of a chunk. A chunk without transactions is inside a huge transaction or
+    /// covers only WAL of other databases. The next chunk is then twice as long, up to
+    /// [`CHUNK_GROWTH_MAX`].
     pub fn chunk_finished(&mut self, has_transactions: bool) {
         self.retry_growth = 1;
         self.chunk_growth = if has_transactions {
@@ -216,8 +227,8 @@ impl SlotModeSwitch {
         };
     }
 
-    /// Returns the WAL distance of the next chunk, which bounds the temporary space it takes on the
-    /// source, but for the one transaction that crosses its end.
+    /// Returns the next chunk's size in bytes of WAL. This bounds the chunk's temporary space on
+    /// the source, except for the one transaction that crosses its end.
     #[must_use]
     pub fn chunk_distance(&self) -> u64 {
         self.options
@@ -226,12 +237,13 @@ impl SlotModeSwitch {
             .saturating_mul(self.chunk_growth)
     }
 
-    /// Tells whether catching up would begin at the end of the open transaction.
+    /// Returns whether catching up would start at the end of the open transaction.
     #[must_use]
     pub fn may_catch_up(&self, backlog: u64, now: Duration) -> bool {
-        // A smaller one would be followed again after the first chunk.
+        // With a smaller backlog, streaming would resume after the first chunk.
         let is_worth_it = backlog / 2 > self.options.follow_below;
-        // Nothing is measured while the reader stands or keeps up.
+        // The prediction can be stale, because nothing is measured while the reader is stalled or
+        // caught up.
         let is_recent = |from: Standing| now.saturating_sub(from.now) < FORESIGHT;
         let counts = is_worth_it && self.window.is_some_and(is_recent);
         let coming = backlog.saturating_add(if counts { self.growth } else { 0 });
@@ -331,7 +343,7 @@ mod tests {
         for sqlstate in ["53400", "53100", "57014", "25P04"] {
             assert!(is_about_catching_up(sqlstate), "{sqlstate}");
         }
-        // Told to end, starting, a slot that is in use or invalid
+        // admin_shutdown, cannot_connect_now, slot in use, slot invalidated
         for sqlstate in ["57P01", "57P03", "55006", "55000", ""] {
             assert!(!is_about_catching_up(sqlstate), "{sqlstate}");
         }

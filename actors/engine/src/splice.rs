@@ -1,53 +1,54 @@
-//! Where the rows of a dump go between the changes of a subscription.
+//! Splices the rows of a dump into a subscription's stream of changes.
 //!
-//! A range is read in one snapshot whose position `at` is known: the rows are those after every
-//! transaction that commits before `at` and before every one that commits at or after it. The
-//! splice holds the feed of changes at such bounds, gives each range to one session, counts what that
-//! session acknowledges, and says how each range ended. It never reads rows or the log, never
-//! sends and has no clock.
+//! Each dump range is read in one snapshot with a known position `at`. Its rows reflect every
+//! transaction that commits before `at` and none that commits at or after it. The splice holds the
+//! change feed at these positions, assigns each range to one session, counts that session's
+//! acknowledgements and reports how each range ended. It does no I/O and has no clock.
 //!
-//! # The life of a range
+//! # Range lifecycle
 //!
 //! ```text
 //! request ─► Opening ─opened─► Waiting ─take─► Delivering ─last row─► Sent ─acknowledged─► finished
 //!               └────────────────┴───────────────┴──────────────────────┴─► given up
 //! ```
 //!
-//! - *Opening* at `at_least`, a position that the feed has not passed and may not pass now. So a
-//!   snapshot that contains everything before it is never too old when it comes. The hold ends
-//!   with [`HOLD_MAX`]. A range that is opened while another is delivered is asked for at that
-//!   one's bound, where the feed stands anyway: the two overlap.
-//! - *Waiting* until every change before `at` was handed out ([`Splice::reached`]).
-//! - *Delivering* to one session. No session gets a change from `at` on.
-//! - *Sent*. A lone session has the rows before whatever comes next on its stream: the feed goes
-//!   on. Beside others it does not, until the rows are acknowledged: another session would apply a
-//!   newer change first and the row after it, and a row has no position by which a consumer
-//!   could tell.
+//! - *Opening*: the snapshot must be at or after `at_least`. The feed has not passed that position
+//!   and is held there, so the snapshot cannot be too old when it arrives. The hold lasts at most
+//!   [`HOLD_MAX`]. A range that is requested while another is being delivered uses that range's
+//!   bound, where the feed is held anyway, so opening overlaps with delivery.
+//! - *Waiting*: the changes before `at` are still being delivered ([`Splice::reached`]).
+//! - *Delivering*: one session receives the rows. No session receives a change at or after `at`.
+//! - *Sent*: with a single session the feed resumes, because later changes follow the rows on the
+//!   same stream. With several sessions the feed is held until the rows are acknowledged. Otherwise
+//!   another session could apply a newer change before the row, and a row carries no position from
+//!   which a consumer could detect that.
 //!
-//! A range that fails, or of which a row is sent back, stops, but keeps its place until every row
-//! that is out was answered: only then may newer changes go to others. Time-outs end this ([`STALL_MAX`],
-//! the session's own time-out of acknowledgements): a consumer that is so late and goes on all the
-//! same may then be overtaken, with rows as with changes. In order nobody can overtake.
+//! A range stops if it fails or one of its rows is requeued. It still holds the feed until every
+//! sent row is acknowledged or requeued. Only then may newer changes go to other sessions.
+//! [`STALL_MAX`] and the session's acknowledgement timeout limit this wait. If a consumer keeps
+//! processing after a timeout, newer changes may overtake its rows, just as they may overtake its
+//! changes. In ordered mode nothing can overtake.
 //!
 //! # Redelivery of older changes
 //!
-//! *Ordered*: a change that comes again is followed by everything that came after it, so a range
-//! delivered after it is given up (it is read again, newer), and a range is finished only once no
-//! change before `at` can come again: all of them are acknowledged ([`Splice::settle`]).
+//! In *ordered* mode, a redelivered change is followed by everything that came after it. A range
+//! delivered after that change is therefore abandoned and is reread from a newer snapshot. A range
+//! finishes only when all changes before `at` are acknowledged and so cannot be redelivered
+//! ([`Splice::settle`]).
 //!
-//! *Shared*: a change that comes again comes out of order, after younger changes of its row. The
-//! rows need no rule of their own here: a row shows what the youngest change before `at` left, and
-//! that change was handed out too. A late change overwrites the row exactly where it would
-//! overwrite that younger change, and where it is itself the youngest it says the same as the row. So
-//! waiting for acknowledgements before the rows would buy nothing, and let one stuck session starve
-//! the dumps of all.
+//! In *shared* mode, a redelivered change arrives out of order, after newer changes to its row.
+//! Dump rows need no extra rule. A dump row has the state left by the latest change before `at`,
+//! and that change was delivered too. A late change overwrites the dump row only where it would
+//! also overwrite that latest change. If the late change is itself the latest, it equals the dump
+//! row. Waiting for acknowledgements before sending rows would thus gain nothing, and one stuck
+//! session could starve the dumps of all sessions.
 //!
 //! # Invariants
 //!
-//! - Rows come after every change before `at` and before every change from `at` on.
-//! - A range is finished only when its last row was sent and every row was acknowledged.
-//! - Every range ends exactly once, finished or given up, whatever sessions do.
-//! - Nothing of a row is kept; the books of a range have at most one note for each chunk sent.
+//! - Rows are delivered after every change before `at` and before every change at or after `at`.
+//! - A range finishes only when its last row was sent and every row was acknowledged.
+//! - Every range ends exactly once, finished or abandoned, regardless of what sessions do.
+//! - No row data is retained. A range holds at most one record per sent chunk.
 
 mod range;
 
@@ -58,69 +59,73 @@ pub use range::{RangeEnd, RowsSent, UnknownRows};
 
 use crate::{checkpoint::Checkpoint, ledger::SessionId, lsn::Lsn};
 
-/// Ranges of one subscription with a reader, at most. Each holds what was received and not looked at (4
-/// MiB), a few batches of rows on their way (256 KiB each) and a snapshot on the replica: together they stay
-/// below the 64 MiB that a dump may cost a node, whatever its consumer does.
+/// Maximum ranges per subscription that have an open reader.
+///
+/// Each one holds a receive buffer (4 MiB), a few row batches in transit (256 KiB each) and a
+/// snapshot on the dump source. Together they stay below a dump's memory budget of 64 MiB per node,
+/// regardless of the consumer's behaviour.
 pub const RANGES_OPEN_MAX: u32 = 8;
 
-/// One is delivered while the next is opened, however few are wanted at once.
+/// At least two, so that the next range opens while the current one is delivered.
 const RANGES_OPEN_MIN: u32 = 2;
 
-/// All ranges, those included that wait for acknowledgements: a consumer that never answers is
-/// not sent a whole table.
+/// Maximum ranges in any stage, including those awaiting acknowledgement. This keeps a consumer
+/// that never acknowledges from being sent a whole table.
 pub const RANGES_HELD_MAX: usize = 16;
 
-/// Longest time that changes wait for a range to be opened. A standby follows within
-/// milliseconds; one that is seconds behind is no reason to stop a stream.
+/// Maximum time that changes are held while a range opens. A standby normally lags by milliseconds.
+/// One that lags by seconds must not stall the stream.
 pub const HOLD_MAX: Duration = Duration::from_secs(5);
 
-/// Longest time that an opened range waits for the changes before it. Its reader holds a snapshot
-/// on the replica meanwhile; a consumer that needs longer is too far behind to get rows now.
+/// Maximum time that an opened range waits for the changes before it. Its reader holds a snapshot
+/// on the dump source during this time. A consumer that needs longer lags too much to receive rows
+/// now.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// A session that neither takes nor acknowledges rows for this long loses the range while others
-/// wait for it.
+/// A session loses its range if it neither receives nor acknowledges rows for this long while other
+/// sessions are waiting.
 pub const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// The same for a session that holds up only itself and a snapshot on the replica: a consumer that
-/// works through what it got in one go, and says so at the end, must be able to finish.
+/// The stall timeout for a session that blocks only itself and a snapshot on the dump source. It is
+/// longer so that a consumer can process all received rows and acknowledge them at the end.
 pub const STALL_ALONE_MAX: Duration = Duration::from_secs(300);
 
-/// The ranges of one subscription.
+/// The dump ranges of one subscription.
 #[derive(Debug, Default)]
 pub struct Splice {
     is_ordered: bool,
     ranges: BTreeMap<RangeNumber, Range>,
     last_number: u32,
-    /// Counts the ranges that were given to sessions.
+    /// The number of ranges assigned to sessions so far.
     turns: u64,
-    /// Connected sessions, each with the highest number that it was sent.
+    /// The connected sessions, each with the highest range number that it was sent.
     sessions: BTreeMap<SessionId, RangeNumber>,
-    /// Every change before this was handed out.
+    /// All changes before this LSN were delivered.
     reached: Lsn,
     held_since: Option<Duration>,
-    /// When a range last made way for the next.
+    /// The last time that a range stopped blocking the next one.
     released_at: Duration,
     ended: Vec<(RangeNumber, RangeEnd)>,
 }
 
-/// Number of a range in the life of its subscription, from 1: `seq` of its rows on the wire.
+/// A range's sequence number within one run of its subscription, starting at 1. It is the `seq` of
+/// the range's rows on the wire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RangeNumber(pub u32);
 
 /// Which rows of a range are acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowAck {
-    /// One, whichever: they share a checkpoint.
+    /// Any single row. The rows of a range share one checkpoint.
     One,
-    /// The first so many, and everything that the session got before.
+    /// The first N rows, and everything that the session received before them.
     UpTo(u64),
-    /// All of a range whose last row was sent, and everything that the session got before.
+    /// All rows of a fully sent range, and everything that the session received before them.
     All,
 }
 
 impl Splice {
-    /// Takes a session in. All agree on the order: the first one decides.
+    /// Registers a session. The first session sets the ordering mode, which all sessions share.
     pub fn join(&mut self, session: SessionId, is_ordered: bool) {
         if self.sessions.is_empty() {
             self.is_ordered = is_ordered;
@@ -128,12 +133,13 @@ impl Splice {
         self.sessions.insert(session, RangeNumber(0));
     }
 
-    /// Gives everything up: nobody is left who would bring it to an end.
+    /// Abandons all ranges, for when no task is left to complete them.
     pub fn give_up_all(&mut self, now: Duration) {
         self.end_all(&RangeEnd::Disconnected, now, |_| true);
     }
 
-    /// Lets a session go. What it had is given up; with the last one, everything is.
+    /// Unregisters a session and abandons its ranges. If it was the last session, abandons all
+    /// ranges.
     pub fn leave(&mut self, session: SessionId, now: Duration) {
         self.sessions.remove(&session);
         let is_last = self.sessions.is_empty();
@@ -141,25 +147,27 @@ impl Splice {
             is_last || range.session() == Some(session)
         });
         if is_last {
-            // The next life may read again what this one had handed out.
+            // The next run of the subscription may reread changes that this run delivered.
             self.reached = Lsn::ZERO;
         }
     }
 
-    /// Gives up what is not wholly sent: no more is delivered.
+    /// Abandons the ranges that are not fully sent, because delivery is stopping.
     pub fn withdraw(&mut self, now: Duration) {
         self.end_all(&RangeEnd::Disconnected, now, |range| {
             !matches!(range.stage, Stage::Sent { .. })
         });
     }
 
-    /// Begins a range: returns its number and the position before which its snapshot must contain
-    /// everything. The feed must not be in the middle of handing out: this lowers its limit to
-    /// just behind the transaction of `passed`.
+    /// Starts a range. Returns its number and the minimum position of its snapshot.
     ///
-    /// `passed` is the last entry that the consumer may have: what was handed out in this life, or
-    /// what earlier ones may have handed out, the end of the log at that time. A consumer that
-    /// leaves out what it has done already would keep a row that is older than that.
+    /// This lowers the feed's limit to just after the transaction of `passed`, so no session may be
+    /// reading from the feed.
+    ///
+    /// `passed` is the last entry that the consumer may have received. That is the last entry
+    /// delivered in this run, or the end of the change log when this run began, which covers
+    /// earlier runs. A consumer that skips changes it has already processed would never correct a
+    /// row from an older snapshot.
     pub fn request(&mut self, passed: Checkpoint, now: Duration) -> (RangeNumber, Lsn) {
         let next = Lsn(passed.lsn.0.saturating_add(1));
         let bounds = self.ranges.values().filter_map(Range::unsent_bound);
@@ -171,7 +179,7 @@ impl Splice {
         (number, at_least)
     }
 
-    /// Records at which position a range was opened; tells whether it is still wanted.
+    /// Records the snapshot position of a range. Returns whether the range is still needed.
     pub fn opened(&mut self, number: RangeNumber, at: Lsn, now: Duration) -> bool {
         let Some(range) = self.ranges.get_mut(&number) else {
             return false;
@@ -189,12 +197,12 @@ impl Splice {
         true
     }
 
-    /// Records that a range cannot be read; nothing when it has ended already.
+    /// Records that a range cannot be read. Does nothing if the range has already ended.
     pub fn failed(&mut self, number: RangeNumber, now: Duration) {
         self.stop(number, RangeEnd::Failed, now);
     }
 
-    /// Returns the position from which on no change may be handed out.
+    /// Returns the position at and after which no change may be delivered.
     #[must_use]
     pub fn limit(&self) -> Option<Lsn> {
         if self.ranges.is_empty() {
@@ -205,13 +213,13 @@ impl Splice {
         bounds.filter_map(|range| range.bound(is_alone)).min()
     }
 
-    /// Tells whether everything before the limit was handed out, so that changes wait.
+    /// Returns whether the feed has reached its limit, so that changes are held.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.limit().is_some_and(|limit| limit <= self.reached)
     }
 
-    /// Records that every change before `bound` was handed out.
+    /// Records that every change before `bound` was delivered.
     pub fn reached(&mut self, bound: Lsn, now: Duration) {
         self.reached = self.reached.max(bound);
         if self.is_held() {
@@ -219,7 +227,7 @@ impl Splice {
         }
     }
 
-    /// Returns how long changes have waited, once they go on.
+    /// If a hold has just ended, returns how long the changes were held.
     pub fn hold_ended(&mut self, now: Duration) -> Option<Duration> {
         let since = self.held_since?;
         if self.is_held() {
@@ -229,7 +237,7 @@ impl Splice {
         Some(now.saturating_sub(since))
     }
 
-    /// Returns the range that the session is being sent.
+    /// Returns the range that is being delivered to the session.
     #[must_use]
     pub fn delivering(&self, session: SessionId) -> Option<RangeNumber> {
         let mut ranges = self.ranges.iter();
@@ -238,7 +246,7 @@ impl Splice {
             .map(|(number, _)| *number)
     }
 
-    /// Gives the next range whose turn has come, if any, to a session that has room.
+    /// Assigns the next deliverable range, if any, to a session that has capacity.
     pub fn take(&mut self, session: SessionId, now: Duration) -> Option<RangeNumber> {
         let is_alone = self.is_alone();
         let reached = self.reached;
@@ -267,8 +275,9 @@ impl Splice {
         Some(number)
     }
 
-    /// Records a chunk that goes out to the session now, `is_last` with the last row. Tells whether
-    /// the range is still its to deliver; else the chunk must not go out.
+    /// Records a chunk that is about to be sent to the session. `is_last` is set if it contains the
+    /// last row. Returns `false` if the session no longer owns the range, in which case the chunk
+    /// must not be sent.
     pub fn sent(
         &mut self,
         number: RangeNumber,
@@ -291,13 +300,15 @@ impl Splice {
         true
     }
 
-    /// Applies an acknowledgement of rows. Returns how many that are, and before which position the
-    /// session's changes are acknowledged with them.
+    /// Applies an acknowledgement of rows. Returns the number of newly acknowledged rows. For a
+    /// cumulative acknowledgement, also returns the position before which the session's changes are
+    /// implicitly acknowledged.
+    ///
+    /// An acknowledgement for a range that has already ended is ignored.
     ///
     /// # Errors
     ///
-    /// [`UnknownRows`] for what the session was not sent. What came of a range that has ended
-    /// meanwhile changes nothing.
+    /// Returns [`UnknownRows`] if the rows were not sent to this session.
     pub fn ack(
         &mut self,
         session: SessionId,
@@ -325,8 +336,8 @@ impl Splice {
         Ok((acked, at))
     }
 
-    /// Applies a cumulative acknowledgement of a change: rows that the session got before it count
-    /// as well. Returns how many.
+    /// Acknowledges the rows that the session received before a cumulatively acknowledged change.
+    /// Returns their number.
     pub fn ack_before(&mut self, session: SessionId, change: Lsn, now: Duration) -> u64 {
         let own = self.ranges.values_mut().filter(|range| {
             range.session() == Some(session) && range.at().is_some_and(|at| at <= change)
@@ -334,11 +345,11 @@ impl Splice {
         own.map(|range| range.ack_rest(now)).sum()
     }
 
-    /// Stops a range because its consumer sent a row back.
+    /// Stops a range because its consumer requeued a row.
     ///
     /// # Errors
     ///
-    /// As for [`Self::ack`].
+    /// Returns [`UnknownRows`] if the row was not sent to this session.
     pub fn requeue(
         &mut self,
         session: SessionId,
@@ -353,15 +364,18 @@ impl Splice {
         Ok(())
     }
 
-    /// Gives up what was delivered after a change that comes again, in order.
+    /// In ordered mode, abandons the ranges that were delivered after a change that will be
+    /// redelivered.
     pub fn rewound(&mut self, to: Lsn, now: Duration) {
         self.end_all(&RangeEnd::Rewound, now, |range| {
             range.session().is_some() && range.at().is_some_and(|at| at > to)
         });
     }
 
-    /// Ends what is sent and answered; in order, a range finishes only when no change can come
-    /// before it again. `oldest_open` is the first change that is not acknowledged.
+    /// Ends the ranges that are fully sent and acknowledged.
+    ///
+    /// In ordered mode, a range finishes only when no earlier change can be redelivered.
+    /// `oldest_open` returns the first unacknowledged change.
     pub fn settle(&mut self, oldest_open: impl Fn() -> Option<Checkpoint>, now: Duration) {
         let is_ordered = self.is_ordered;
         let end_of = |range: &Range| {
@@ -386,8 +400,8 @@ impl Splice {
         }
     }
 
-    /// Gives up what the session has left unanswered for longer than `timeout`. Returns how many
-    /// rows that are.
+    /// Abandons the session's ranges with rows unacknowledged for longer than `timeout`. Returns
+    /// the number of unacknowledged rows in those ranges.
     pub fn expire(&mut self, session: SessionId, timeout: Duration, now: Duration) -> u64 {
         let is_overdue = |range: &Range| {
             range.session() == Some(session)
@@ -399,14 +413,14 @@ impl Splice {
         rows
     }
 
-    /// Returns when [`Self::give_up_overdue`] has something to do.
+    /// Returns the next time at which [`Self::give_up_overdue`] must be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         let deadlines = self.ranges.values();
         deadlines.filter_map(|range| self.deadline(range)).min()
     }
 
-    /// Gives up what has held up others, or a replica, for too long.
+    /// Abandons the ranges that have blocked other sessions or a dump source for too long.
     pub fn give_up_overdue(&mut self, now: Duration) {
         let ranges = self.ranges.iter();
         let overdue: Vec<_> = ranges
@@ -418,8 +432,8 @@ impl Splice {
         }
     }
 
-    /// Records that a session has room and waits for its reader: it is not the one who stalls. A sweep
-    /// reads a whole table before it finds a row, or none.
+    /// Resets the stall timer of a session that has capacity and is waiting for the range's reader.
+    /// The sweep, a table's last range, may scan the whole table before it returns a row or ends.
     pub fn awaits_rows(&mut self, session: SessionId, now: Duration) {
         let mut ranges = self.ranges.values_mut();
         if let Some(range) = ranges.find(|range| range.delivering_to(session).is_some()) {
@@ -427,18 +441,18 @@ impl Splice {
         }
     }
 
-    /// Takes what has ended since the last call.
+    /// Takes the ranges that have ended since the last call.
     pub fn take_ended(&mut self) -> Vec<(RangeNumber, RangeEnd)> {
         std::mem::take(&mut self.ended)
     }
 
-    /// Tells whether [`Self::take_ended`] has something.
+    /// Returns whether [`Self::take_ended`] would return any range.
     #[must_use]
     pub const fn has_ended(&self) -> bool {
         !self.ended.is_empty()
     }
 
-    /// Rows and bytes that the session has not acknowledged.
+    /// Returns the rows and bytes that the session has not acknowledged.
     #[must_use]
     pub fn unacked(&self, session: SessionId) -> (usize, usize) {
         let own = self.ranges.values();
@@ -447,13 +461,12 @@ impl Splice {
             .fold((0, 0), |sum, (rows, bytes)| (sum.0 + rows, sum.1 + bytes))
     }
 
-    /// Tells whether there is no range.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// Ranges that have a reader, and all.
+    /// Returns the number of ranges with an open reader and the total number of ranges.
     #[must_use]
     pub fn counts(&self) -> (usize, usize) {
         let sent = self.ranges.values();
@@ -461,8 +474,8 @@ impl Splice {
         (self.ranges.len() - sent.count(), self.ranges.len())
     }
 
-    /// Tells whether nobody waits for the session that has a range: sessions that stand by in
-    /// order wait for its end anyway.
+    /// Returns whether no other session waits for the session that holds a range. In ordered mode,
+    /// the standby sessions wait for the active session to end anyway.
     fn is_alone(&self) -> bool {
         self.is_ordered || self.sessions.len() <= 1
     }
@@ -470,7 +483,8 @@ impl Splice {
     fn deadline(&self, range: &Range) -> Option<Duration> {
         let is_alone = self.is_alone();
         let stall = if is_alone { STALL_ALONE_MAX } else { STALL_MAX };
-        // Counted from when nothing else was to be waited for, so that a range loses no time behind another.
+        // Start the timeout when the range became next in line, so that time spent behind another
+        // range does not count.
         let held = self.held_since.unwrap_or(range.since);
         let turn = range.since.max(self.released_at).max(held);
         match range.stage {
@@ -482,7 +496,7 @@ impl Splice {
             }
             Stage::Waiting { .. } => (!self.is_delivering()).then(|| turn + stall),
             Stage::Delivering { .. } => Some(range.since + stall),
-            // Others wait, or the source does, to hand it out again.
+            // Other sessions are waiting, or the dump is waiting to reassign the stopped range.
             Stage::Sent { .. } => (!range.is_acked() && (!is_alone || range.stopped.is_some()))
                 .then(|| range.since + STALL_MAX),
         }
@@ -493,7 +507,7 @@ impl Splice {
         ranges.any(|range| matches!(range.stage, Stage::Delivering { .. }))
     }
 
-    /// Finds the session's range; `None` when it has ended.
+    /// Returns the session's range, or `None` if the range has ended.
     fn owned(
         &mut self,
         session: SessionId,
@@ -507,7 +521,7 @@ impl Splice {
         }
     }
 
-    /// Stops a range: it ends once what is out of it was answered.
+    /// Stops a range. It ends once all its sent rows are acknowledged or requeued.
     fn stop(&mut self, number: RangeNumber, end: RangeEnd, now: Duration) {
         let Some(range) = self.ranges.get_mut(&number) else {
             return;
@@ -538,7 +552,7 @@ impl Splice {
 
     fn end(&mut self, number: RangeNumber, end: RangeEnd, now: Duration) {
         if let Some(range) = self.ranges.remove(&number) {
-            // Those that open side by side wait for nothing of one another.
+            // Ranges open concurrently, so an opening range did not block the others.
             if !matches!(range.stage, Stage::Opening { .. }) {
                 self.released_at = now;
             }
@@ -547,9 +561,10 @@ impl Splice {
     }
 }
 
-/// Returns how many ranges may have a reader; `wanted` is what each dump with a range here wants at once.
+/// Returns how many ranges may have an open reader. `wanted` is the requested concurrency of each
+/// dump that has a range in this subscription.
 ///
-/// More than are wanted only hold snapshots, memory, and the changes of the consumer.
+/// Additional open ranges would only hold snapshots and memory and delay the consumer's changes.
 #[must_use]
 pub fn open_max(wanted: impl IntoIterator<Item = u32>) -> usize {
     let sum = wanted.into_iter().fold(0, u32::saturating_add);

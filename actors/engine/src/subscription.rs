@@ -1,18 +1,23 @@
-//! What happens next on a session, and what its answers do: every decision of one subscription.
+//! The state machine of one subscription: decides what each session sends next and applies its
+//! acknowledgements.
 //!
-//! Owns the [`Ledger`] of changes, the [`Splice`] that puts rows of dumps between them, who reads, and
-//! what of all that is saved. The gateway does what [`Subscription::next`] says, tells what went out,
-//! what was answered and how late it is, and wakes those whom [`Subscription::take_news`] names. Never
-//! reads the log or a row, never sends and has no clock.
+//! A subscription holds the [`Ledger`] of changes, the [`Splice`] that inserts dump rows between
+//! them, the connected readers, and the save state of its cursor. It does no I/O and has no clock.
+//! The gateway executes the result of [`Subscription::next`] and reports sends, acknowledgements
+//! and the current time. It then wakes the tasks that [`Subscription::take_news`] indicates.
 //!
-//! # The limit of the feed
+//! # The feed limit
 //!
-//! Changes come from one reader of the log, the feed, which one session has at a time. It looks at
-//! [`Splice::limit`] once it has the feed, and keeps to that until it lets go. So a range is
-//! requested, which lowers the limit, only while nobody has the feed ([`Subscription::halt`]): nobody is
-//! then in the middle of taking a change that lies behind it. It rises at any time, and the news tell. A
-//! session that joins beside a lone one lowers it too, for rows that the lone one has not answered; the
-//! lone one may take one more part then, which comes after those rows on its own stream.
+//! Changes come from the *feed*, a single change log reader that one session holds at a time. A
+//! session reads [`Splice::limit`] when it acquires the feed and uses that value until it releases
+//! the feed.
+//!
+//! Requesting a range lowers the limit. That is allowed only while no session holds the feed
+//! ([`Subscription::halt`]), so that no session is taking a change beyond the new limit. The limit
+//! may rise at any time, and waiting sessions are then woken.
+//!
+//! The limit also drops when a second session joins while the first has unacknowledged rows. The
+//! first session may then take one more part, which follows those rows on its own stream.
 
 mod status;
 
@@ -32,24 +37,25 @@ use crate::{
     splice::{RangeEnd, RangeNumber, RowAck, RowsSent, Splice, UnknownRows},
 };
 
-/// While several sessions share a subscription each takes at most this much at once, so that a small
-/// backlog is spread too.
+/// Maximum messages that a session takes at once while it shares the subscription, so that even a
+/// small backlog is distributed.
 const SHARED_TAKE_MAX: usize = 128;
 
-/// A lone session takes at most this much at once: a batch of the log.
+/// Maximum messages that a sole session takes at once: one change log batch.
 const TAKE_MAX: usize = 1_024;
 
-/// How far saving has come.
+/// The save state of the cursor.
 #[derive(Debug, Default)]
 struct Saving {
-    /// Grows with everything that moves the cursor.
+    /// Incremented whenever the cursor may have moved.
     version: u64,
     saved_version: u64,
-    /// What the store has.
+    /// The cursor in the store.
     saved: Option<Cursor>,
-    /// Another node keeps it: its cursor is not ours to save, and no session may join.
+    /// Another node owns the subscription. This node must not save the cursor, and no session may
+    /// join.
     is_disowned: bool,
-    /// Its cursor was refused when it was saved last.
+    /// The last save of the cursor was rejected.
     is_refused: bool,
 }
 
@@ -60,64 +66,66 @@ impl Saving {
     }
 }
 
-/// One subscription.
 #[derive(Debug, Default)]
 pub struct Subscription {
-    /// There while sessions are connected.
+    /// `Some` while sessions are connected.
     ledger: Option<Ledger>,
-    /// Where it stands while none is; `None` until that is known.
+    /// The committed position while no session is connected. `None` until it is loaded.
     cursor: Option<Cursor>,
     mode: Mode,
     splice: Splice,
-    /// Connected sessions, each with what it reads.
+    /// The connected sessions, each with its reader kind.
     sessions: BTreeMap<SessionId, Reader>,
     readers: Readers,
     last_session: u32,
-    /// The end of the log when the ledger was opened: no consumer has more.
+    /// The end of the change log when the ledger was opened. No consumer had received a later
+    /// entry.
     opened_at: Checkpoint,
-    /// A session leaves updates out, or did since then.
+    /// Whether any session since the ledger was opened has filtered out UPDATEs.
     misses_updates: bool,
-    /// A range is about to begin: nobody takes the feed.
+    /// Set while a range is about to be requested. No session may acquire the feed.
     is_halted: bool,
     redelivered_count: u64,
     saving: Saving,
     news: News,
 }
 
-/// What a session does next.
+/// A session's next action.
 #[derive(Debug)]
 pub enum Next {
-    /// Send these again.
+    /// Redeliver these messages.
     Again(Vec<(Arc<ParcelBody>, Slot)>),
-    /// Send rows of the range that [`Splice::delivering`] names.
+    /// Send rows of the range returned by [`Splice::delivering`].
     Rows(Room),
-    /// Take the next part of the log before [`Splice::limit`].
+    /// Take the next part of the change log before [`Splice::limit`].
     Changes(Room),
-    /// Wait for news.
+    /// Wait for a notification.
     Wait,
 }
 
-/// Whom the last decisions concern.
+/// The wake-ups and reports that recent state changes require.
 #[derive(Debug, Default)]
 pub struct News {
-    /// Sessions that wait: something other than the log may have more for them, or their turn has come.
+    /// Wake the waiting sessions. A session may have become active, or may have messages from a
+    /// source other than the change log.
     pub for_sessions: bool,
-    /// Whoever brings ranges: one has ended, there is room for another, or a deadline has moved.
+    /// Wake the task that supplies ranges. A range has ended, there is capacity for another, or a
+    /// deadline has changed.
     pub for_ranges: bool,
-    /// So long changes have waited for a range; now they go on.
+    /// Set when a hold ends: how long changes were held for a range.
     pub held: Option<Duration>,
-    /// What two programs call themselves that take each other's changes.
+    /// The client names of two incompatible readers that take each other's changes.
     pub strangers: Option<[String; 2]>,
 }
 
-/// The sessions of a subscription must agree on the mode.
+/// A session requested a different mode than the subscription's other sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the subscription is in use with Mode {}; all its sessions must agree", .0.as_str())]
 pub struct ModeDiffers(pub Mode);
 
 impl Subscription {
-    /// Opens the ledger for a session of this mode that joins next: it goes on after `cursor`, in a log
-    /// that ends at `end`.
+    /// Opens the ledger for the next session to join, with that session's mode. Delivery resumes
+    /// after `cursor`. `end` is the current end of the change log.
     pub fn open(&mut self, cursor: Cursor, mode: Mode, end: Checkpoint) {
         self.ledger = Some(Ledger::restore(cursor, mode == Mode::Ordered));
         self.cursor = None;
@@ -126,12 +134,12 @@ impl Subscription {
         self.misses_updates = false;
     }
 
-    /// Takes a session in; `None` when the ledger must be opened first. Looking and joining is one step:
-    /// the last session may leave at any moment.
+    /// Registers a session. Returns `None` if the ledger must be opened first. The check and the
+    /// join are one step, because the last session may leave at any moment.
     ///
     /// # Errors
     ///
-    /// [`ModeDiffers`] when others use another mode.
+    /// Returns [`ModeDiffers`] if the connected sessions use another mode.
     pub fn join(
         &mut self,
         options: &CaptureOptions,
@@ -148,7 +156,7 @@ impl Subscription {
         ledger.join(session, terms);
         self.splice.join(session, self.mode == Mode::Ordered);
         self.misses_updates |= !options.operations.has_updates();
-        // Beside another, rows without an answer have a deadline.
+        // With a second session, unacknowledged rows get a deadline.
         self.news.for_ranges = true;
         let reader = Reader::of(options);
         if let Some(other) = self.readers.join(&reader) {
@@ -158,8 +166,8 @@ impl Subscription {
         Ok(Some(session))
     }
 
-    /// Lets a session go, and returns how many messages it gives back. With the last one the ledger goes,
-    /// in the same step: who comes next opens it anew.
+    /// Unregisters a session and returns the number of its messages queued for redelivery. Removing
+    /// the last session closes the ledger in the same step, and the next session must reopen it.
     pub fn leave(&mut self, session: SessionId, now: Duration) -> u64 {
         if let Some(reader) = self.sessions.remove(&session) {
             self.readers.leave(&reader);
@@ -178,27 +186,30 @@ impl Subscription {
         released
     }
 
-    /// Returns the first message that is not acknowledged, with its length.
+    /// Returns the checkpoint and the payload length of the first unacknowledged message.
     #[must_use]
     pub fn first_open(&self) -> Option<(Checkpoint, usize)> {
         self.ledger.as_ref()?.first_open_length()
     }
 
-    /// Tells whether a session is connected, and the ledger open.
+    /// Returns whether the ledger is open, which it is while sessions are connected.
     #[must_use]
     pub const fn is_open(&self) -> bool {
         self.ledger.is_some()
     }
 
-    /// Returns where it stands while the ledger is closed; `None` until that is known.
+    /// Returns the committed position while the ledger is closed, or `None` if it is not loaded.
     #[must_use]
     pub const fn left_at(&self) -> Option<&Cursor> {
         self.cursor.as_ref()
     }
 
-    /// Decides what a session does next, and when it looks again though there was no news: what comes
-    /// again first, then rows whose turn has come, then the next part of the log. `share` is what it may
-    /// hold of the node's memory, `most` what it takes at once.
+    /// Returns a session's next action, and the time at which to poll again even without a
+    /// notification.
+    ///
+    /// Redeliveries come first, then deliverable dump rows, then the next part of the change log.
+    /// `share` is the session's share of the node's memory in bytes. `most` limits how much the
+    /// session takes at once.
     pub fn next(
         &mut self,
         session: SessionId,
@@ -243,19 +254,19 @@ impl Subscription {
         (next, due)
     }
 
-    /// The ranges of dumps, to look at.
     #[must_use]
     pub const fn ranges(&self) -> &Splice {
         &self.splice
     }
 
-    /// Last entry that was taken from the log; `None` while the ledger is closed.
+    /// Returns the last entry read from the change log, or `None` while the ledger is closed.
     #[must_use]
     pub fn admitted(&self) -> Option<Checkpoint> {
         self.ledger.as_ref().map(Ledger::admitted)
     }
 
-    /// Records that the next part of the log went to a session. Parts come in the order of the log.
+    /// Records that the next part of the change log was handed to a session. Parts must arrive in
+    /// log order.
     pub fn admit(&mut self, session: SessionId, part: Part, now: Duration) {
         self.saving.moved();
         if let Some(ledger) = &mut self.ledger {
@@ -263,20 +274,21 @@ impl Subscription {
         }
     }
 
-    /// Records that every change before `limit` was handed out.
+    /// Records that every change before `limit` was delivered.
     pub fn reached(&mut self, limit: Lsn, now: Duration) {
         self.splice.reached(limit, now);
         self.settle(now);
         self.news.for_sessions = true;
-        // Its deadlines count from here.
+        // The ranges' deadlines start now.
         self.news.for_ranges = true;
     }
 
-    /// Applies acknowledgements of changes and of rows, in order.
+    /// Applies acknowledgements of changes and of dump rows, in order.
     ///
     /// # Errors
     ///
-    /// [`UnknownCheckpoint`] at the first one that names what was never delivered; those before it count.
+    /// Returns [`UnknownCheckpoint`] at the first acknowledgement of a message that was never
+    /// delivered. The acknowledgements before it remain applied.
     pub fn apply(
         &mut self,
         session: SessionId,
@@ -312,11 +324,11 @@ impl Subscription {
         Ok(all)
     }
 
-    /// Stops a range because its consumer sent a row back: it is read again, later.
+    /// Stops a range because its consumer requeued a row. The range is reread later.
     ///
     /// # Errors
     ///
-    /// [`UnknownCheckpoint`] when the session was not sent the range.
+    /// Returns [`UnknownCheckpoint`] if the range was not sent to this session.
     pub fn refuse_row(
         &mut self,
         session: SessionId,
@@ -330,8 +342,8 @@ impl Subscription {
         refused.map_err(|UnknownRows| UnknownCheckpoint(Checkpoint::new(Lsn::ZERO, number.0)))
     }
 
-    /// Queues what the session has left unanswered for too long: changes by its terms, rows for
-    /// `timeout`. Returns how many changes that are.
+    /// Expires the session's overdue messages and returns the number of changes queued for
+    /// redelivery. Changes use the session's acknowledgement timeout, and dump rows use `timeout`.
     pub fn expire(&mut self, session: SessionId, timeout: Duration, now: Duration) -> u64 {
         self.splice.expire(session, timeout, now);
         let ledger = self.ledger.as_mut();
@@ -341,33 +353,34 @@ impl Subscription {
         expired
     }
 
-    /// Messages that the session has not answered.
+    /// Returns the number of changes and dump rows that the session has not acknowledged.
     #[must_use]
     pub fn unacked(&self, session: SessionId) -> usize {
         let ledger = self.ledger.as_ref();
         ledger.map_or(0, |ledger| ledger.unacked(session)) + self.splice.unacked(session).0
     }
 
-    /// Tells whether a session misses updates: rows that move while a range is read would be missing.
+    /// Returns whether a session has filtered out UPDATEs. A dump would then miss rows that move
+    /// while a range is read.
     #[must_use]
     pub const fn misses_updates(&self) -> bool {
         self.misses_updates
     }
 
-    /// Keeps sessions from the feed, as a range is about to be requested, or lets them go on.
+    /// Blocks sessions from acquiring the feed before a range is requested, or unblocks them.
     pub fn halt(&mut self, is_halted: bool) {
         self.is_halted = is_halted;
         self.news.for_sessions = true;
     }
 
-    /// Begins a range: returns its number and the position before which its snapshot must contain
-    /// everything. Nobody may have the feed. `None` when no session is connected.
+    /// Starts a range. Returns its number and the minimum position of its snapshot, or `None` if no
+    /// session is connected. No session may hold the feed.
     pub fn request(&mut self, now: Duration) -> Option<(RangeNumber, Lsn)> {
         let passed = self.admitted()?.max(self.opened_at);
         Some(self.splice.request(passed, now))
     }
 
-    /// Records at which position a range was opened; tells whether it is still wanted.
+    /// Records the snapshot position of a range. Returns whether the range is still needed.
     pub fn opened(&mut self, number: RangeNumber, at: Lsn, now: Duration) -> bool {
         let is_wanted = self.splice.opened(number, at, now);
         self.settle(now);
@@ -375,13 +388,14 @@ impl Subscription {
         is_wanted
     }
 
-    /// Records that a session waits for the reader of its range, and has room.
+    /// Records that a session has capacity and is waiting for its range's reader.
     pub fn awaits_rows(&mut self, session: SessionId, now: Duration) {
         self.splice.awaits_rows(session, now);
     }
 
-    /// Records rows that go out to the session now, `is_last` with the last one. Tells whether the range
-    /// is still its to deliver; else they must not go out.
+    /// Records rows that are about to be sent to the session. `is_last` is set if they include the
+    /// last row. Returns `false` if the session no longer owns the range, in which case the rows
+    /// must not be sent.
     pub fn sent(
         &mut self,
         number: RangeNumber,
@@ -392,13 +406,13 @@ impl Subscription {
     ) -> bool {
         let is_wanted = self.splice.sent(number, session, rows, is_last, now);
         self.settle(now);
-        // The next range may be asked for, its turn may have come.
+        // The next range may now be requested or delivered.
         self.news.for_sessions |= is_last || !is_wanted;
         self.news.for_ranges |= is_last || !is_wanted;
         is_wanted
     }
 
-    /// Records that a range cannot be read; nothing when it has ended already.
+    /// Records that a range cannot be read. Does nothing if the range has already ended.
     pub fn failed(&mut self, number: RangeNumber, now: Duration) {
         self.splice.failed(number, now);
         self.settle(now);
@@ -406,19 +420,19 @@ impl Subscription {
         self.news.for_ranges = true;
     }
 
-    /// Gives up every range that is not wholly delivered: the node stops.
+    /// Abandons every range that is not fully sent, because the node is shutting down.
     pub fn withdraw(&mut self, now: Duration) {
         self.splice.withdraw(now);
         self.settle(now);
     }
 
-    /// Gives up ranges that have held up others, or a replica, for too long.
+    /// Abandons the ranges that have blocked other sessions or a dump source for too long.
     pub fn give_up_overdue(&mut self, now: Duration) {
         self.splice.give_up_overdue(now);
         self.settle(now);
     }
 
-    /// Gives up all ranges: nobody is left who would bring them to an end.
+    /// Abandons all ranges, for when no task is left to complete them.
     pub fn give_up_all(&mut self, now: Duration) {
         self.splice.give_up_all(now);
         self.settle(now);
@@ -430,13 +444,13 @@ impl Subscription {
         self.splice.take_ended()
     }
 
-    /// Takes the news since the last call.
+    /// Takes the notifications that have accumulated since the last call.
     pub fn take_news(&mut self) -> News {
         std::mem::take(&mut self.news)
     }
 
-    /// Draws the consequences after anything that may end a range or a hold. Changes nothing when there
-    /// is no range.
+    /// Updates the ranges and notifications after any event that may end a range or a hold. Has no
+    /// effect if there are no ranges.
     fn settle(&mut self, now: Duration) {
         let splice = &mut self.splice;
         if let Some(ledger) = &self.ledger
@@ -453,7 +467,8 @@ impl Subscription {
         self.news.held = held.or(self.news.held);
     }
 
-    /// Moves it, back as well, while the ledger is closed; `is_saved` when the store has that already.
+    /// Sets the cursor, forwards or backwards, while the ledger is closed. `is_saved` means that
+    /// the store already has this cursor.
     pub fn move_to(&mut self, cursor: Cursor, is_saved: bool) {
         self.saving.moved();
         if is_saved {
@@ -463,7 +478,7 @@ impl Subscription {
         self.cursor = Some(cursor);
     }
 
-    /// Returns the cursor if it moved since it was saved, with the version it has.
+    /// Returns the version and the cursor if the cursor has changed since the last save.
     pub fn unsaved(&mut self) -> Option<(u64, Cursor)> {
         let saving = &mut self.saving;
         if saving.is_disowned {
@@ -491,38 +506,42 @@ impl Subscription {
         saving.is_refused = false;
     }
 
-    /// Records that the cursor was refused.
+    /// Records that saving the cursor was rejected.
     pub fn refused(&mut self) {
         self.saving.is_refused = true;
     }
 
-    /// Saves its cursor no more.
+    /// Stops saving the cursor, because another node owns the subscription.
     pub fn disown(&mut self) {
         self.saving.is_disowned = true;
     }
 
-    /// Tells whether what is acknowledged here counts once it is saved: the books of another node do not
-    /// count, nor are there any that this node has not loaded yet.
+    /// Returns whether acknowledgements on this node take effect once saved. That is not the case
+    /// if another node owns the subscription, or if the last save was rejected because the store
+    /// has state that this node has not loaded.
     #[must_use]
     pub const fn is_kept(&self) -> bool {
         !self.saving.is_disowned && !self.saving.is_refused
     }
 
-    /// Tells whether it goes on from what the store has: it has saved that, or has loaded nothing yet.
+    /// Returns whether the in-memory state continues from the stored cursor `kept`. That is the
+    /// case if this node saved that cursor or has not loaded any yet.
     #[must_use]
     pub fn goes_on_from(&self, kept: Option<&Cursor>) -> bool {
         let is_loaded = self.ledger.is_some() || self.cursor.is_some();
         !is_loaded || self.saving.saved.as_ref() == kept
     }
 
-    /// Tells whether nobody needs it in memory.
+    /// Returns whether the subscription can be evicted from memory: it has no sessions and no
+    /// unsaved cursor.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         !self.is_open() && self.saving.version == self.saving.saved_version
     }
 }
 
-/// Applies an acknowledgement of rows; returns the one of changes that it stands for as well.
+/// Applies an acknowledgement of dump rows. Returns the acknowledgement of changes that it implies,
+/// if any.
 fn apply_row(
     splice: &mut Splice,
     session: SessionId,
@@ -542,7 +561,7 @@ fn apply_row(
         AckKind::UpToRow(place) => RowAck::UpTo(u64::from(place)),
     };
     let (_, before_lsn) = splice.ack(session, number, row_ack, now).map_err(unknown)?;
-    // Everything that the session got before the rows.
+    // Acknowledge all changes that the session received before the rows.
     Ok(before_lsn.map(|lsn| Ack {
         checkpoint: before(Checkpoint::new(lsn, 0)).min(admitted),
         kind: AckKind::UpTo,

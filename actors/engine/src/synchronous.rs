@@ -1,47 +1,51 @@
-//! Whether PostgreSQL takes a reader of WAL for a synchronous standby, and how such a reader answers.
+//! Parses `synchronous_standby_names` and decides how to report flush positions if PostgreSQL
+//! counts pgcapture as a synchronous standby.
 //!
-//! `synchronous_standby_names` names the standbys that a commit waits for, and `*` means every client
-//! that reads WAL, a logical one included. We are none: the log is no copy of the database. So while
-//! enough true standbys are there, we report no flushed position, and PostgreSQL leaves out of its count
-//! whoever reports none (`SyncRepGetCandidateStandbys`). Where there are not enough of them, commits
-//! would wait for ever without us: then we answer as soon as something is durable. Never talks to a
-//! server.
+//! The setting lists the standbys that a commit waits for. `*` matches every replication client,
+//! including a logical one. pgcapture must not replace a real standby, because the change log is
+//! not a copy of the database.
+//!
+//! While enough real standbys are connected, pgcapture reports no flush position. PostgreSQL then
+//! excludes it from the candidates (`SyncRepGetCandidateStandbys`). Without enough real standbys,
+//! commits would block forever, so pgcapture reports each position as soon as it is durable. This
+//! module does no I/O.
 
-/// What the names make of our reader.
+/// The role of pgcapture's replication connection in synchronous replication.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SyncPart {
-    /// No commit waits for us: positions are reported now and then.
+    /// No commit waits for pgcapture. Positions are reported periodically.
     #[default]
     None,
-    /// We are counted and others are there: no flushed position is reported, so that nobody waits for
-    /// us. The slot is moved by SQL.
+    /// pgcapture matches the setting, and enough other standbys are connected. It reports no flush
+    /// position, so that no commit waits for it, and advances the slot with SQL.
     Abstain,
-    /// We are counted and commits have nobody else to wait for: what is durable is reported at once.
+    /// pgcapture matches the setting, and commits have too few other standbys to wait for. It
+    /// reports durable positions immediately.
     Answer,
 }
 
 impl SyncPart {
-    /// Tells whether PostgreSQL counts us among the standbys that a commit may wait for.
+    /// Returns whether PostgreSQL counts pgcapture among the standbys that a commit may wait for.
     #[must_use]
     pub const fn is_counted(self) -> bool {
         !matches!(self, Self::None)
     }
 }
 
-/// The setting `synchronous_standby_names`.
+/// The parsed `synchronous_standby_names` setting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StandbyNames {
-    /// `first` or `any`, where that was said.
+    /// `first` or `any`, if specified.
     method: Option<String>,
     /// How many standbys a commit waits for.
     needed: usize,
-    /// The names, in lower case as PostgreSQL compares them.
+    /// The standby names, lowercased because PostgreSQL compares them case-insensitively.
     members: Vec<String>,
 }
 
 impl StandbyNames {
-    /// Reads the setting. PostgreSQL has checked it; a form that is not known here names everybody,
-    /// which is the careful reading.
+    /// Parses the setting, which PostgreSQL has already validated. An unknown form is treated as
+    /// matching every client, which is the conservative interpretation.
     #[must_use]
     pub fn parse(setting: &str) -> Self {
         let words = words(setting);
@@ -57,7 +61,7 @@ impl StandbyNames {
             members => (None, 1, members),
         };
         let members = members.iter().filter(|word| **word != ",");
-        // A quoted name keeps a mark in front, so that it is no keyword.
+        // A quoted name has a leading quote that distinguishes it from a keyword.
         let members = members.map(|word| word.strip_prefix('"').unwrap_or(word).to_owned());
         Self {
             method: method.map(str::to_owned),
@@ -66,13 +70,13 @@ impl StandbyNames {
         }
     }
 
-    /// Tells whether commits wait for any standby at all.
+    /// Returns whether commits wait for any standby.
     #[must_use]
     pub const fn is_set(&self) -> bool {
         !self.members.is_empty()
     }
 
-    /// Tells whether a client of that name is counted.
+    /// Returns whether the setting matches a client with this application name.
     #[must_use]
     pub fn counts(&self, application_name: &str) -> bool {
         let name = application_name.to_ascii_lowercase();
@@ -80,8 +84,8 @@ impl StandbyNames {
         members.any(|member| member == "*" || *member == name)
     }
 
-    /// Returns the setting that means the same standbys and not the client `ours`; `others` are the clients
-    /// that read WAL now, for whom `*` may have stood.
+    /// Returns a setting that selects the same standbys but excludes the client `ours`. `*` is
+    /// expanded to `others`, the currently connected replication clients.
     #[must_use]
     pub fn without<'a>(&self, ours: &str, others: impl IntoIterator<Item = &'a str>) -> String {
         let ours = ours.to_ascii_lowercase();
@@ -104,8 +108,8 @@ impl StandbyNames {
         }
     }
 
-    /// Says how a client called `ours` answers while clients of the names `others` read WAL too, our own
-    /// left out.
+    /// Returns the role of the client named `ours`. `others` are the connected replication clients,
+    /// excluding pgcapture's own.
     #[must_use]
     pub fn part<'a>(&self, ours: &str, others: impl IntoIterator<Item = &'a str>) -> SyncPart {
         if !self.counts(ours) {
@@ -120,8 +124,8 @@ impl StandbyNames {
     }
 }
 
-/// Cuts the setting into names, numbers and signs; keywords and names in lower case, quoted ones with one
-/// quote in front.
+/// Splits the setting into names, numbers and punctuation. Keywords and names are lowercased. A
+/// quoted name keeps one leading quote.
 fn words(setting: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut rest = setting.trim_start();
@@ -141,7 +145,7 @@ fn words(setting: &str) -> Vec<String> {
     words
 }
 
-/// Reads a quoted name; two quotes in it are one.
+/// Parses a quoted name, in which a doubled quote stands for one quote.
 fn quoted(text: &str) -> (String, &str) {
     let mut name = String::from('"');
     let mut chars = text.char_indices().skip(1).peekable();
@@ -175,7 +179,7 @@ mod tests {
             ("FIRST 2(s1,*)", 2, &["s1", "*"]),
             ("any 1 (\"a b\", \"any\")", 1, &["a b", "any"]),
             ("\"say \"\"x\"\"\"", 1, &["say \"x\""]),
-            // A standby may be called so.
+            // `first` and `any` are also valid standby names.
             ("first", 1, &["first"]),
             ("any, first", 1, &["any", "first"]),
         ] {

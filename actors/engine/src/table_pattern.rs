@@ -1,24 +1,27 @@
-//! Patterns of table names, as people type them and as SQL writes them.
+//! Table name patterns: parsing, matching and conversion to SQL `LIKE` patterns.
 //!
-//! A pattern is `schema.table`, where `*` stands for any characters; without a dot it is a table of any
-//! schema. A part in double quotes is a name to the letter, as in SQL: `"my.app".*`. A name with a dot may
-//! be typed plainly too: `my.app.orders` is the table `orders` of `my.app` as well as the table `app.orders`
-//! of `my`. Captured tables, the tables of a session and those of a dump are all named this way.
+//! A pattern is `schema.table`, where `*` matches any characters. A pattern without a dot matches a
+//! table in any schema. As in SQL, a part in double quotes is a literal name: `"my.app".*`.
+//!
+//! A name that contains a dot may also be written unquoted. `my.app.orders` matches both table
+//! `orders` in schema `my.app` and table `app.orders` in schema `my`.
+//!
+//! Sources, sessions and dumps all select tables with these patterns.
 
 use std::fmt;
 
-/// Two names of 63 bytes have no more pieces, however many dots they hold.
+/// Two names of 63 bytes cannot have more dot-separated pieces than this.
 const PIECES_MAX: usize = 128;
 
-/// A pattern of table names.
+/// A table name pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TablePattern {
     text: String,
-    /// Schema and table, one pair for every dot that may stand between them.
+    /// The possible `(schema, table)` splits, one for each dot that could be the separator.
     ways: Vec<(Part, Part)>,
 }
 
-/// The text is no pattern.
+/// The text is not a valid table pattern.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "\"{0}\" is not a table pattern; expected schema.table, where * stands for anything and a part in \
@@ -28,9 +31,9 @@ pub struct ParsePatternError(pub String);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
-    /// Holds a `*`.
+    /// Contains a `*`.
     Glob(String),
-    /// A name to the letter.
+    /// A literal name.
     Name(String),
 }
 
@@ -75,7 +78,7 @@ impl TablePattern {
     ///
     /// # Errors
     ///
-    /// [`ParsePatternError`] when a part is empty or a quote has no end.
+    /// Returns [`ParsePatternError`] if a part is empty or a quote is unterminated.
     pub fn parse(text: &str) -> Result<Self, ParsePatternError> {
         let refused = || ParsePatternError(text.to_owned());
         let pieces = pieces(text)
@@ -99,7 +102,7 @@ impl TablePattern {
         })
     }
 
-    /// Takes any text; one that is no pattern matches nothing.
+    /// Parses a pattern without failing. An invalid pattern matches nothing.
     #[must_use]
     pub fn lenient(text: &str) -> Self {
         Self::parse(text).unwrap_or_else(|ParsePatternError(text)| Self {
@@ -108,19 +111,19 @@ impl TablePattern {
         })
     }
 
-    /// Tells whether the pattern names this table.
     #[must_use]
     pub fn matches(&self, schema: &str, table: &str) -> bool {
         let mut ways = self.ways.iter();
         ways.any(|way| way.0.matches(schema) && way.1.matches(table))
     }
 
-    /// Returns pairs of patterns of SQL's `LIKE`, for schema and table, that match the same tables together.
+    /// Returns `(schema, table)` pairs of SQL `LIKE` patterns that together match the same tables.
     pub fn likes(&self) -> impl Iterator<Item = (String, String)> {
         self.ways.iter().map(|way| (way.0.like(), way.1.like()))
     }
 
-    /// Returns the tables that the pattern names to the letter; without schema: in any.
+    /// Returns the literal `(schema, table)` names in the pattern. The schema is `None` if it has a
+    /// wildcard or was omitted.
     pub fn names(&self) -> impl Iterator<Item = (Option<&str>, &str)> {
         let ways = self.ways.iter();
         ways.filter_map(|(schema, table)| Some((schema.name(), table.name()?)))
@@ -133,7 +136,7 @@ impl fmt::Display for TablePattern {
     }
 }
 
-/// Writes the pattern that names one table and no other.
+/// Returns the pattern that matches exactly this table.
 #[must_use]
 pub fn literal(schema: &str, table: &str) -> String {
     let part = |name: &str| {
@@ -146,7 +149,7 @@ pub fn literal(schema: &str, table: &str) -> String {
     format!("{}.{}", part(schema), part(table))
 }
 
-/// What stands between two dots.
+/// The text between two dots.
 #[derive(Debug)]
 enum Piece<'a> {
     Plain(&'a str),
@@ -162,7 +165,8 @@ impl Piece<'_> {
     }
 }
 
-/// Cuts a text at its dots outside quotes; `None` when a piece is empty or a quote has no end.
+/// Splits `text` at the dots outside quotes. Returns `None` if a piece is empty or a quote is
+/// unterminated.
 fn pieces(text: &str) -> Option<Vec<Piece<'_>>> {
     let mut pieces = Vec::new();
     let mut rest = text;
@@ -186,7 +190,8 @@ fn pieces(text: &str) -> Option<Vec<Piece<'_>>> {
     }
 }
 
-/// Reads a name up to its closing quote and returns what follows; two quotes are one of the name.
+/// Parses a name up to its closing quote and returns it with the remaining text. A doubled quote
+/// stands for one quote.
 fn quoted_name(text: &str) -> Option<(String, &str)> {
     let (mut name, mut rest) = (String::new(), text);
     loop {
@@ -203,7 +208,7 @@ fn quoted_name(text: &str) -> Option<(String, &str)> {
     }
 }
 
-/// Makes one part of several pieces: a name with dots, typed plainly. A quoted piece stands for itself.
+/// Joins unquoted pieces into one name with dots. A quoted piece cannot be joined with others.
 fn joined(pieces: &[Piece<'_>]) -> Option<Part> {
     if let [piece] = pieces {
         return Some(piece.part());
@@ -216,8 +221,8 @@ fn joined(pieces: &[Piece<'_>]) -> Option<Part> {
     Some(Part::plain(&plain.join(".")))
 }
 
-/// Matches `*` against any characters; linear in practice, never exponential: only the last star
-/// is ever tried again.
+/// Matches `text` against a pattern in which `*` matches any characters. Only the last `*` is ever
+/// retried, so the time is linear in practice and never exponential.
 fn glob(pattern: &str, text: &str) -> bool {
     let Some((prefix, rest)) = pattern.split_once('*') else {
         return pattern == text;

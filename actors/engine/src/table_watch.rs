@@ -1,15 +1,16 @@
-//! What became of the tables of a source while it is read, and which are to be added by themselves.
+//! Tracks a source's published tables over time and decides which tables to add automatically.
 //!
-//! PostgreSQL says nothing when a table leaves a publication: a migration that makes a table anew or swaps
-//! two by renames ends capture, and so does whoever alters the publication. [`TableWatch::look`] compares
-//! what [`crate::coverage::judge`] finds with what was there before.
+//! PostgreSQL sends no notification when a table leaves a publication. Capture silently stops when
+//! a migration recreates a table or swaps two tables by renaming, or when a user alters the
+//! publication. [`TableWatch::look`] compares the result of [`crate::coverage::judge`] with the
+//! previous poll.
 //!
 //! # Invariants
 //!
-//! - A table that somebody took out of the publication, or that was there before the source and is not in
-//!   it, is not added automatically. The status shows the statement that adds it. The exception is a table that the
-//!   event triggers tried to publish.
-//! - Nothing is added to a publication that is not ours.
+//! - A table is not added automatically if a user removed it from the publication, or if it
+//!   predates the source and is not in the publication. The status shows the statement that adds
+//!   it. The exception is a table that the event triggers tried to publish.
+//! - Tables are added only to a publication that pgcapture created.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,14 +21,14 @@ use crate::{
     dump::TableName,
 };
 
-/// What was there at the last look. It is kept for as long as the node reads the source.
+/// The state from the previous poll. It is kept for as long as the node reads the source.
 #[derive(Clone, Debug, Default)]
 pub struct TableWatch {
-    /// Whether nothing was captured before: whatever can be captured and is not has become so since tables
-    /// were chosen.
+    /// Whether the source was just added. If so, any capturable table that is not captured became
+    /// capturable after the tables were selected.
     is_new: bool,
     known: Option<Known>,
-    /// Tables that the server did not let us publish.
+    /// Tables that the server refused to publish.
     refused: BTreeSet<u32>,
 }
 
@@ -35,64 +36,65 @@ pub struct TableWatch {
 struct Known {
     /// Tables that were captured.
     captured: BTreeMap<u32, TableName>,
-    /// Tables that could be captured and are not, because somebody wants it so.
+    /// Capturable tables that are deliberately not captured.
     left: BTreeSet<u32>,
-    /// Tables of an administrator's publication that are not in it any more.
+    /// Tables that are no longer in an administrator's publication.
     gone: BTreeSet<TableName>,
-    /// What an administrator's publication left out at the first look.
+    /// The changes that an administrator's publication omitted at the first poll, which count as
+    /// intentional.
     meant: Partial,
-    /// Whether rows of partitions came under the name of their root at the first look.
+    /// The value of `publish_via_partition_root` at the first poll.
     via_root: bool,
 }
 
-/// A publication and the tables of its database, as one look found them.
+/// The state of a publication and of its database's tables at one poll.
 #[derive(Clone, Copy, Debug)]
 pub struct Found<'a> {
-    /// The publication.
     pub publication: &'a Publication,
-    /// Its tables with a row filter or a list of columns.
+    /// Published tables with a row filter or a column list.
     pub filtered: &'a BTreeSet<u32>,
-    /// Tables that the event triggers wanted to publish and could not.
+    /// Tables that the event triggers failed to publish.
     pub waiting: &'a BTreeSet<u32>,
-    /// All tables.
+    /// All tables of the database.
     pub tables: &'a [Table],
-    /// What people asked for.
+    /// The configured table selection.
     pub wish: &'a Wish,
-    /// What was judged of them.
+    /// The coverage computed from the publication, the selection and the tables.
     pub coverage: &'a Coverage,
-    /// Whether we made the publication, and so may add tables to it.
+    /// Whether pgcapture created the publication and so may add tables to it.
     pub is_ours: bool,
 }
 
-/// What is to be done and shown.
+/// The actions and warnings that result from a poll.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Tables to add to the publication by ourselves.
+    /// Tables to add to the publication automatically.
     pub add: Vec<TableName>,
-    /// Tables that were asked for and whose changes do not come.
+    /// Selected tables whose changes are not captured.
     pub missing: Vec<Missing>,
-    /// What the publication leaves out and nobody said so before.
+    /// Changes that the publication omits unexpectedly.
     pub partial: Partial,
-    /// The statement after which rows of partitions come under the names that they had at the first look.
+    /// The statement that restores `publish_via_partition_root` to its value at the first poll, if
+    /// it changed.
     pub names_back: Option<String>,
 }
 
-/// Changes that a publication leaves out of tables that it holds.
+/// Changes that a publication omits for the tables that it contains.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Partial {
-    /// Kinds of changes.
+    /// The operations that are not published.
     pub operations: Vec<&'static str>,
-    /// Tables with a row filter or a list of columns.
+    /// Tables with a row filter or a column list.
     pub filtered: Vec<TableName>,
 }
 
 impl TableWatch {
-    /// Hears that the source was added a moment ago.
+    /// Records that the source was just added.
     pub const fn begin_new(&mut self) {
         self.is_new = true;
     }
 
-    /// Compares what is there with what was.
+    /// Compares the current state with the previous poll.
     pub fn look(&mut self, found: &Found<'_>) -> Outcome {
         let tables = found.tables.iter();
         let oids: BTreeMap<_, _> = tables.map(|table| (&table.name, table.oid)).collect();
@@ -150,14 +152,16 @@ impl TableWatch {
         }
     }
 
-    /// Tables that the server does not let us publish are shown from now on, not tried again.
+    /// Records tables that the server refused to publish. They are reported from now on and are not
+    /// retried.
     pub fn refused(&mut self, refused: &[TableName], tables: &[Table]) {
         let refused = tables.iter().filter(|table| refused.contains(&table.name));
         self.refused.extend(refused.map(|table| table.oid));
     }
 
-    /// Tells whether a table that could be captured is not because somebody wants it so. Before the first
-    /// look only its age tells: what is older than the publication was there when tables were chosen.
+    /// Returns whether a capturable table is deliberately not captured. Before the first poll, the
+    /// only evidence is the OID: a table older than the publication existed when the tables were
+    /// selected.
     fn is_left(&self, oid: u32, found: &Found<'_>) -> bool {
         match &self.known {
             _ if self.refused.contains(&oid) => true,
@@ -167,7 +171,8 @@ impl TableWatch {
         }
     }
 
-    /// Tables that came at the last look, where no pattern says which should.
+    /// Returns the tables that were captured at earlier polls. Empty if table patterns define the
+    /// selection.
     fn came_before(&self, found: &Found<'_>) -> BTreeSet<TableName> {
         let known = self.known.as_ref();
         let Some(known) = known.filter(|_| found.wish.tables.is_empty()) else {
@@ -231,13 +236,14 @@ impl Partial {
         }
     }
 
-    /// Tells whether every change of every table comes.
+    /// Returns whether all changes of all tables are published.
     #[must_use]
     pub const fn is_whole(&self) -> bool {
         self.operations.is_empty() && self.filtered.is_empty()
     }
 
-    /// Returns the statements after which every change comes; empty when it does.
+    /// Returns the statements that publish the omitted changes, or an empty string if none are
+    /// omitted.
     #[must_use]
     pub fn remedy(&self, publication: &str) -> String {
         let name = quote_ident(publication);
@@ -252,7 +258,7 @@ impl Partial {
                 tables.join(", "),
                 add_statement(publication, &self.filtered),
             );
-            // In one transaction: no change is decoded in between.
+            // Use one transaction, so that no change is decoded while the tables are unpublished.
             statements.push(format!(
                 "BEGIN; ALTER PUBLICATION {name} DROP TABLE {tables}; {add} COMMIT;"
             ));

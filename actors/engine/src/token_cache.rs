@@ -31,7 +31,7 @@ pub fn lifetime(
     })
 }
 
-/// An access token and its schedule. `Debug` does not show the token.
+/// An access token with its refresh and expiry times. `Debug` does not show the token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CachedToken {
     token: String,

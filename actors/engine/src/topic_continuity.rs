@@ -1,8 +1,10 @@
-//! Decides whether a Pulsar broker has removed messages that a reader still needs, and where a topic's log ends.
+//! Detects whether a Pulsar broker has deleted messages that a reader still needs, and determines
+//! the end of a topic's change log.
 //!
-//! Our entries name their predecessor, so a removal is obvious. Entries of the Go program do not. For those the
-//! evidence is the transaction structure, the producer's sequence ids, and the entries that this node has read.
-//! Brokers remove whole ledgers, so the last entry read from each ledger is all that has to be remembered.
+//! Entries written by pgcapture name their predecessor, so a deletion is easy to detect. Entries
+//! written by the Go implementation do not. For those, the evidence is the transaction structure,
+//! the producer's sequence IDs and the entries that this node has read. Brokers delete whole
+//! ledgers, so it is enough to remember the last entry read from each ledger.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{checkpoint::Checkpoint, ledger::before};
 
-/// The oldest ledgers beyond this number are forgotten. A broker starts a ledger every 10 to 240 minutes.
+/// Maximum number of ledgers to remember. The oldest are dropped first. A broker starts a ledger
+/// every 10 to 240 minutes.
 const LEDGERS_MAX: usize = 256;
 
-/// The `seq` of a position between two transactions. No change has it.
+/// The `seq` of a position between two transactions. No change has this value.
 const BETWEEN_TRANSACTIONS: u32 = u32::MAX;
 
 /// One Pulsar entry that holds at least one change log entry.
@@ -31,7 +34,7 @@ pub struct EntrySummary {
     pub messages: u64,
 }
 
-/// Whether an entry is the next one after a reader's position.
+/// Whether an entry directly follows a reader's position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Continuity {
     /// Nothing is missing.
@@ -65,9 +68,11 @@ impl LedgerEnds {
         (newest.last < entry.last).then_some(newest)
     }
 
-    /// Returns the newest checkpoint that is known to be gone from a topic that begins with `entry`, in `ledger`.
+    /// Returns the newest checkpoint known to be deleted from a topic whose first entry is `entry`,
+    /// in `ledger`.
     ///
-    /// `saved_last` is the end that our writer has recorded before the Go program took the topic over.
+    /// `saved_last` is the end that pgcapture's writer recorded before the Go implementation took
+    /// over the topic.
     #[must_use]
     pub fn last_removed(
         &self,
@@ -79,7 +84,8 @@ impl LedgerEnds {
         seen.max(saved_last.filter(|last| *last < entry.first))
     }
 
-    /// Judges `entry`, the first entry of `ledger`, for a reader that has everything through `position`.
+    /// Checks whether messages are missing between `position`, the reader's last checkpoint, and
+    /// `entry`, the first entry of `ledger`.
     #[must_use]
     pub fn judge(&self, position: Checkpoint, ledger: u64, entry: &EntrySummary) -> Continuity {
         if before(entry.first) <= position {
@@ -102,7 +108,8 @@ impl LedgerEnds {
                 return Continuity::Lost;
             }
         }
-        // Such a position was chosen by an operator or lay directly before an entry that is gone now.
+        // A position between transactions was either chosen by an operator or directly preceded an
+        // entry that is now deleted.
         if position.seq == BETWEEN_TRANSACTIONS && !is_new_producer {
             return Continuity::Lost;
         }
@@ -110,20 +117,21 @@ impl LedgerEnds {
     }
 }
 
-/// Which source tells the end of a topic's change log.
+/// The authoritative record of the end of a topic's change log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndSource {
     /// The topic's last message. The saved end is outdated.
     Topic,
-    /// Both name the same last entry, and the saved end may add idle progress.
+    /// Both have the same last entry. The saved end may add progress made while the source was
+    /// idle.
     Both,
-    /// The saved end. No message before it is left or valid.
+    /// The saved end. All messages before it were deleted or are invalid.
     Saved,
 }
 
-/// Compares the last checkpoint in a topic with the end that was saved outside it.
+/// Compares the last checkpoint in a topic with the end that was saved outside the topic.
 ///
-/// `saved_floor` is the last entry that a reset or a removal has made invalid.
+/// `saved_floor` is the last entry that a reset or a deletion has invalidated.
 #[must_use]
 pub fn end_source(
     topic_last: Option<Checkpoint>,
@@ -135,7 +143,8 @@ pub fn end_source(
     } else if topic_last < saved_last && (topic_last.is_none() || saved_floor >= saved_last) {
         EndSource::Saved
     } else {
-        // A topic that has lost its newest entries also counts: the slot is then ahead of it, which is reported.
+        // This includes a topic that has lost its newest entries. The slot is then ahead of the
+        // topic, which is reported.
         EndSource::Topic
     }
 }
@@ -149,7 +158,7 @@ mod tests {
         Checkpoint::new(Lsn(lsn), seq)
     }
 
-    /// A whole transaction of three messages.
+    /// A complete transaction of three messages.
     const fn transaction(lsn: u64, sequence_id: u64) -> EntrySummary {
         EntrySummary {
             first: at(lsn, 0),

@@ -1,34 +1,35 @@
-//! Judges what brokers may remove from the topic of a log.
+//! Checks a Pulsar topic's expiry, backlog and retention policies for risks to the change log.
 //!
-//! A log keeps what a consumer has yet to get. Brokers can be told to remove entries whatever consumers lack, for the
-//! whole installation, a namespace or a topic: then a consumer that is behind gets a gap.
+//! A change log must keep the entries that a consumer has not received. Brokers can be configured
+//! to delete entries regardless of consumers, for the whole installation, a namespace or a topic. A
+//! lagging consumer then gets a gap.
 
 use std::time::Duration;
 
-/// What applies to a topic, wherever it was said.
+/// The effective policies of a topic, at whichever level they were set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicPolicy {
-    /// Messages that nobody has acknowledged are removed after this time.
+    /// The time after which unacknowledged messages are deleted.
     pub expires_after: Option<Duration>,
-    /// Entries are removed when consumers lack too much.
+    /// Whether entries are deleted when the consumer backlog is too large.
     pub evicts: bool,
-    /// Entries that all consumers have are kept for a while.
+    /// Whether entries that all consumers have acknowledged are retained for some time.
     pub retains: bool,
 }
 
-/// What it means for a log.
+/// A risk that a topic policy poses to the change log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicRisk {
-    /// A consumer that is away for longer than this loses changes.
+    /// A consumer that is offline for longer than this loses changes.
     Expiry(Duration),
-    /// A consumer that is far behind loses changes.
+    /// A consumer with a large lag loses changes.
     Eviction,
-    /// A consumer that comes later does not find what all others have.
+    /// A new consumer cannot read changes that all existing consumers have acknowledged.
     NoRetention,
 }
 
 impl TopicRisk {
-    /// Tells whether changes can be lost that a consumer waits for.
+    /// Returns whether an existing consumer can lose changes.
     #[must_use]
     pub const fn loses(self) -> bool {
         match self {
@@ -39,7 +40,7 @@ impl TopicRisk {
 }
 
 impl TopicPolicy {
-    /// Returns what should be known before a log is kept there, the worst first.
+    /// Returns the risks of storing a change log in this topic, most severe first.
     pub fn risks(&self) -> impl Iterator<Item = TopicRisk> {
         let expiry = self.expires_after.map(TopicRisk::Expiry);
         let eviction = self.evicts.then_some(TopicRisk::Eviction);

@@ -1,9 +1,9 @@
-//! Messages of pgoutput, and rows of a COPY, that did not come in the usual form: the same in that form.
+//! Converts pgoutput messages and COPY rows to the standard form: binary values with text in UTF-8.
 //!
-//! Only for a source that could not be asked for it ([`crate::asked_form`]): texts in the database's own
-//! encoding become UTF-8 ([`crate::charset`]), values in text form get their binary form back where their
-//! type is a common one. The message is written anew and then decoded as any other, so that nothing on the
-//! way of all other sources knows of this. Keeps the types of each relation's columns as last described.
+//! This is used only for a source that cannot send that form itself ([`crate::asked_form`]). Text
+//! in the database's encoding is converted to UTF-8 ([`crate::charset`]). Values of common types
+//! are converted from text format to binary format. The rewritten message then goes through the
+//! normal decoder, so the path for other sources is unaffected.
 
 mod from_text;
 mod names;
@@ -20,23 +20,23 @@ pub use self::{
 };
 use crate::charset::Charset;
 
-/// Brings values into the usual form: binary, with texts in UTF-8.
+/// Converts values to binary format with text in UTF-8.
 #[derive(Debug)]
 pub struct Transcoder {
     charset: Charset,
     shapes: Shapes,
-    /// Types of the columns of each relation, in order.
+    /// The column type OIDs of each relation, from its latest description.
     relations: HashMap<u32, Vec<u32>>,
     message: Vec<u8>,
 }
 
-/// A relation has a type that is not among the known ones: it was made since.
+/// A relation uses a type that was created after the types were loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("type {0} is not known yet")]
 pub struct UnknownType(pub u32);
 
 impl Transcoder {
-    /// Prepares for the values of a database.
+    /// Creates a transcoder for a database with this encoding and these types.
     #[must_use]
     pub fn new(charset: Charset, shapes: Shapes) -> Self {
         Self {
@@ -47,24 +47,27 @@ impl Transcoder {
         }
     }
 
-    /// Says what a type is that the server does not know any more.
+    /// Sets a fallback layout for a type that no longer exists on the server. A known type is left
+    /// unchanged.
     pub fn settle(&mut self, oid: u32, shape: Shape) {
         if !self.shapes.has(oid) {
             self.shapes.insert(oid, shape);
         }
     }
 
-    /// Has arrays and composites name a type by another OID: that of the source, in rows of a logical replica.
+    /// Replaces the type OID `oid` with `to` inside arrays and composites. Rows read from a logical
+    /// replica must carry the source's OIDs.
     pub fn renumber(&mut self, oid: u32, to: u32) {
         self.shapes.renumbered.insert(oid, to);
     }
 
-    /// Returns a message of pgoutput in the usual form. One that is damaged is returned as it is:
-    /// the decoder says what is wrong with it.
+    /// Converts a pgoutput message to the standard form. A malformed message is returned unchanged,
+    /// so that the decoder reports the error.
     ///
     /// # Errors
     ///
-    /// [`UnknownType`] for the description of a relation: ask the server for its types again.
+    /// Returns [`UnknownType`] for a Relation message with an unknown type. The caller must reload
+    /// the types from the server.
     pub fn message<'a>(&'a mut self, message: &'a [u8]) -> Result<&'a [u8], UnknownType> {
         self.message.clear();
         let is_written = match message.first() {
@@ -79,8 +82,8 @@ impl Transcoder {
         Ok(if is_written { &self.message } else { message })
     }
 
-    /// Returns a row of a binary COPY with its texts in UTF-8; `columns` are their types, `None` for
-    /// one that was cast to text.
+    /// Converts the text in a binary COPY row to UTF-8. `columns` holds the column type OIDs, with
+    /// `None` for a column that was cast to text.
     pub fn copy_row(&mut self, row: &[u8], columns: &[Option<u32>]) -> Option<&[u8]> {
         self.message.clear();
         let mut pieces = Pieces(row);
@@ -106,7 +109,7 @@ impl Transcoder {
         }
     }
 
-    /// Keeps the types of a relation's columns.
+    /// Records the column types of a relation.
     fn describe(&mut self, message: &[u8]) -> Result<(), UnknownType> {
         let Some((id, columns)) = names::column_types(message) else {
             return Ok(());
@@ -118,12 +121,12 @@ impl Transcoder {
         Ok(())
     }
 
-    /// Writes a change of a row anew; `None` when it is damaged or its relation is not known.
+    /// Rewrites a row change. Returns `None` if it is malformed or its relation is unknown.
     fn row(&mut self, message: &[u8]) -> Option<()> {
         let mut pieces = Pieces(message);
         let head = pieces.take(5)?;
         let id = u32::from_be_bytes(*head.last_chunk::<4>()?);
-        // Taken out for the time: the values borrow everything else.
+        // Remove the entry temporarily, because writing the values borrows `self` mutably.
         let columns = self.relations.remove(&id)?;
         self.message.extend_from_slice(head);
         let mut written = Some(());
@@ -134,7 +137,7 @@ impl Transcoder {
         written
     }
 
-    /// Writes the kind of a tuple and its columns.
+    /// Writes a tuple's kind byte and its columns.
     fn tuple(&mut self, pieces: &mut Pieces<'_>, columns: &[u32]) -> Option<()> {
         let head = pieces.take(3)?;
         self.message.extend_from_slice(head);
@@ -157,7 +160,7 @@ impl Transcoder {
         Some(())
     }
 
-    /// Writes a value that came as text, with its kind.
+    /// Writes the format byte and the value of a column that arrived in text format.
     fn text(&mut self, type_oid: u32, text: &[u8]) {
         match values::from_text(&self.shapes, type_oid, text) {
             Some(binary) => {
@@ -171,7 +174,7 @@ impl Transcoder {
         }
     }
 
-    /// Writes the length of a value and the value; without a type it is text.
+    /// Writes a length-prefixed value. A value without a type is treated as text.
     fn value(&mut self, type_oid: Option<u32>, value: &[u8]) {
         let out = &mut self.message;
         values::put(self.charset, &self.shapes, type_oid, value, out);

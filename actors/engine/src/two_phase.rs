@@ -1,31 +1,33 @@
-//! What a slot made with `two_phase` sends beside the usual messages.
+//! The additional messages of a slot created with `two_phase`.
 //!
-//! Such a slot sends a prepared transaction at its PREPARE, between messages of its own, and at the end
-//! only says how it ended, perhaps days and restarts later. Consumers see transactions when they commit;
-//! so what was prepared is passed over, and read from a copy of the slot once it is committed: a copy is
-//! never two-phase. The server keeps the WAL of a prepared transaction until then. The plugin sends these
-//! messages whatever the reader asks for.
+//! Such a slot sends a prepared transaction at its PREPARE, enclosed in dedicated messages. It
+//! later sends only the outcome, possibly after days and restarts. The plugin sends these messages
+//! regardless of the reader's options.
+//!
+//! Consumers must see transactions at commit. The reader therefore skips a prepared transaction,
+//! and reads it from a copy of the slot once it has committed. A copy is never two-phase, and the
+//! server retains the transaction's WAL until the commit.
 
 use crate::lsn::Lsn;
 
 /// A message of a two-phase slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TwoPhase {
-    /// Changes of a transaction follow that is prepared, not committed.
+    /// Begin Prepare: the changes of a prepared, uncommitted transaction follow.
     Begins,
-    /// They end.
+    /// Prepare: the end of those changes.
     Ends,
-    /// A prepared transaction was committed; its commit record ends here.
+    /// A prepared transaction was committed. Holds the end LSN of the commit record.
     Committed(Lsn),
     /// A prepared transaction was rolled back.
     RolledBack,
 }
 
-/// Bytes of kind, flags and commit LSN in front of the end LSN.
+/// Length of the kind, flags and commit LSN that precede the end LSN.
 const BEFORE_END: usize = 1 + 1 + 8;
 
 impl TwoPhase {
-    /// Reads a message; `None` for any other, and for one that is damaged.
+    /// Parses a two-phase message. Returns `None` for any other message or a malformed one.
     #[must_use]
     pub fn read(message: &[u8]) -> Option<Self> {
         match message.first()? {
@@ -41,8 +43,8 @@ impl TwoPhase {
     }
 }
 
-/// Tells whether a message of a prepared transaction is needed all the same: the server describes a
-/// relation once.
+/// Returns whether `message` is a Relation message. It is needed even inside a skipped prepared
+/// transaction, because the server describes a relation only once.
 #[must_use]
 pub fn describes(message: &[u8]) -> bool {
     message.first() == Some(&b'R')

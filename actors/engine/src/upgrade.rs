@@ -1,61 +1,61 @@
-//! What would not work, or work differently, if one database took the place of another.
+//! Upgrade preflight checks: finds what would break or behave differently if another database
+//! replaced the source.
 //!
-//! Judges two inventories. What a first copy and a capture need they check themselves; the steps of a switchover are
-//! agreed state, see [`crate::cluster::Upgrade`].
+//! The checks compare two inventories. The initial copy and capture check their own requirements.
+//! The steps of a switchover are part of the cluster state; see [`crate::cluster::Upgrade`].
 
 use std::collections::BTreeMap;
 
 use crate::codes::{Explanation, upgrade as codes};
 
-/// Names in one sentence; the others are counted.
+/// Maximum names listed in one message. The rest are only counted.
 const NAMES_MAX: usize = 10;
 
-/// A kind of thing in a database.
+/// A category of inventory items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
-    /// Tables that the publication does not hold.
+    /// Tables that are not in the publication.
     Uncaptured,
-    /// Tables of which it holds only some rows, columns or operations.
+    /// Tables of which only some rows, columns or operations are published.
     Filtered,
     /// Owners of large objects.
     LargeObjects,
-    /// Unlogged tables.
     Unlogged,
-    /// Inheriting tables whose columns `pg_dump` puts in another order.
+    /// Inheriting tables whose columns `pg_dump` reorders.
     Reordered,
-    /// Columns that hold the numbers of objects, such as `regclass`.
+    /// Columns that store OIDs, such as `regclass`.
     ObjectNumbers,
-    /// Logical slots but the source's.
+    /// Logical slots other than the source's.
     OtherSlots,
-    /// What a fence needs and the role has not, and what writes through one.
+    /// Privileges that the role lacks for fencing writes, and writers that would bypass the fence.
     Unfenceable,
-    /// Built-in types and collations of columns.
+    /// Built-in types and collations that columns use.
     Used,
-    /// Built-in types and collations of the server.
+    /// Built-in types and collations that the server provides.
     Offered,
-    /// Extensions, with their versions.
+    /// Installed extensions, with their versions.
     Extensions,
-    /// Extensions of the server, with the version that the database has or would get.
+    /// Extensions available on the server, with the version that the database has or would install.
     OfferedExtensions,
-    /// How texts are sorted and classified.
+    /// Collation and character classification settings.
     Locale,
-    /// Settings and rights of the database itself, which no schema holds; with a hash of their values.
+    /// Database-level settings and privileges, which are not part of any schema. The value is a
+    /// hash.
     Settings,
-    /// Sequences.
     Sequences,
-    /// Roles of the server with their memberships and settings; with a hash of their values.
+    /// The server's roles with their memberships and settings. The value is a hash.
     Roles,
-    /// Roles with a hash of their stored password, where that can be read.
+    /// Roles with a hash of their stored password, if the password is readable.
     Passwords,
-    /// Settings of the server that change the results of queries.
+    /// Server settings that affect query results.
     ServerSettings,
     /// User mappings whose options the role may not read.
     HiddenMappings,
-    /// Publications but the source's, and subscriptions.
+    /// Subscriptions, and publications other than the source's.
     OtherReplication,
-    /// The setting that makes the database read only, if it has it.
+    /// The setting that makes the database read-only, if it is set.
     ReadOnly,
-    /// Rights that a switchover needs and the role lacks.
+    /// Privileges that a switchover needs and the role lacks.
     MissingRights,
     /// Published tables whose replica identity has a generated column.
     GeneratedIdentities,
@@ -63,22 +63,21 @@ pub enum Topic {
     Version,
 }
 
-/// What a database has: names by topic, each with a value.
+/// The inventory of a database: named items with a value each, grouped by topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inventory(BTreeMap<(Topic, String), String>);
 
 impl Inventory {
-    /// Adds a thing.
     pub fn add(&mut self, topic: Topic, name: &str, value: &str) {
         self.0.insert((topic, name.to_owned()), value.to_owned());
     }
 
-    /// Removes a thing.
     pub fn remove(&mut self, topic: Topic, name: &str) {
         self.0.remove(&(topic, name.to_owned()));
     }
 
-    /// Tells whether UPDATE needs the generated columns of a replica identity to be published.
+    /// Returns whether UPDATE requires the generated columns of a replica identity to be published,
+    /// as it does from PostgreSQL 18 on.
     fn checks_generated(&self) -> bool {
         let major = self.get(Topic::Version, "major");
         major.and_then(|it| it.parse::<u32>().ok()) >= Some(18)
@@ -97,25 +96,25 @@ impl Inventory {
         self.0.get(&(topic, name.to_owned())).map(String::as_str)
     }
 
-    /// Counts the things of a topic.
+    /// Counts the items of a topic.
     #[must_use]
     pub fn count(&self, topic: Topic) -> usize {
         self.of(topic).count()
     }
 }
 
-/// Something that stands against a switchover, or should be known before one.
+/// An error that blocks a switchover, or a warning about one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Obstacle {
-    /// What it means.
     pub explanation: &'static Explanation,
-    /// What was found, with names.
+    /// Describes the finding and names the affected objects.
     pub text: String,
-    /// Whether it must be mended.
+    /// Whether the finding must be fixed before a switchover.
     pub is_error: bool,
 }
 
-/// Compares the source with the database that would take its place. With `is_partial` data may stay behind.
+/// Compares the source with the database that would replace it. With `is_partial`, data that would
+/// not be migrated is a warning instead of an error.
 #[must_use]
 pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec<Obstacle> {
     let lacking = |ours, theirs| {
@@ -176,7 +175,7 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
     obstacles.collect()
 }
 
-/// Names the first few things, and counts the others.
+/// Lists the first few names and counts the rest.
 #[must_use]
 pub fn listed(names: &[String]) -> String {
     match names.split_at_checked(NAMES_MAX) {

@@ -1,9 +1,11 @@
-//! Names that a configuration gives to subscriptions, beside their own.
+//! Configured aliases for subscription URIs.
 //!
-//! A consumer asks by a uri. Here that is `stream` or `stream/consumer`; consumers of the Go program have any text,
-//! such as `database|subscription`, which cannot be changed from one day to the next. A name is taken once, at the
-//! door: behind it everybody speaks of the subscription. What a gateway of the Go program was told of its uris is
-//! read by [`Followed`].
+//! A consumer identifies its subscription by a URI, `stream` or `stream/consumer`. Consumers of the
+//! Go implementation use arbitrary text such as `database|subscription`, and cannot all be changed
+//! at once. An alias is resolved once, when the request arrives. All later code uses the
+//! subscription's own URI.
+//!
+//! [`Followed`] converts the URI configuration of a gateway of the Go implementation.
 
 use std::collections::BTreeMap;
 
@@ -12,35 +14,36 @@ use crate::{
     log_place::{InvalidLogPlace, PulsarTopic, object_name},
 };
 
-/// Longer names are refused.
+/// Maximum length of an alias.
 const NAME_BYTES_MAX: usize = 512;
 
-/// Names of streams end here.
+/// Maximum length of a stream name.
 const STREAM_BYTES_MAX: usize = 63;
 
-/// What each name stands for.
+/// Maps each alias to its URI.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Uris(BTreeMap<String, String>);
 
 impl Uris {
-    /// Takes names that [`check_uri`] has passed.
+    /// The entries must have passed [`check_uri`].
     #[must_use]
     pub const fn new(names: BTreeMap<String, String>) -> Self {
         Self(names)
     }
 
-    /// Returns the uri of the subscription that somebody asks for.
+    /// Resolves an alias. Any other URI is returned unchanged.
     #[must_use]
     pub fn meant<'a>(&'a self, uri: &'a str) -> &'a str {
         self.0.get(uri).map_or(uri, String::as_str)
     }
 }
 
-/// Tells why a name cannot stand for a uri, `stream` or `stream/consumer`; several may stand for one.
+/// Checks that `name` is a valid alias and that `uri` is `stream` or `stream/consumer`. Several
+/// aliases may map to one URI.
 ///
 /// # Errors
 ///
-/// What to correct.
+/// Returns a message that describes what to correct.
 pub fn check_uri(name: &str, uri: &str) -> Result<(), String> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
         return Err(format!("a name has 1 to {NAME_BYTES_MAX} bytes"));
@@ -49,7 +52,7 @@ pub fn check_uri(name: &str, uri: &str) -> Result<(), String> {
     check_name("stream", stream).map_err(|error| error.to_string())
 }
 
-/// What a gateway of the Go program is told of one uri.
+/// The configuration of one URI in a gateway of the Go implementation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolverEntry {
     /// `PulsarURL`.
@@ -60,21 +63,23 @@ pub struct ResolverEntry {
     pub subscription: String,
 }
 
-/// The topics that such a gateway reads, and what its uris stand for.
+/// The topics that a gateway of the Go implementation reads, and its URIs as aliases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Followed {
-    /// Each topic by the stream that it is here.
+    /// The topics by stream name.
     pub streams: BTreeMap<String, PulsarTopic>,
-    /// What each uri stands for: a stream, and a consumer of the subscription's name.
+    /// Maps each URI to `stream/consumer`, where the consumer is named after the Pulsar
+    /// subscription.
     pub uris: BTreeMap<String, String>,
 }
 
 impl Followed {
-    /// Reads the entries by their uris. A stream is named after its topic, once however many uris read it.
+    /// Converts the entries, which are keyed by URI. Each topic becomes one stream named after it,
+    /// even if several URIs read it.
     ///
     /// # Errors
     ///
-    /// [`InvalidLogPlace`] for a topic that is none.
+    /// Returns [`InvalidLogPlace`] for an invalid service URL or topic name.
     pub fn new(entries: BTreeMap<String, ResolverEntry>) -> Result<Self, InvalidLogPlace> {
         let mut followed = Self::default();
         for (uri, entry) in entries {
@@ -98,7 +103,7 @@ impl Followed {
         let first = stream_name(typed);
         let mut stream = first.clone();
         let mut number = 1;
-        // Two clusters may have topics of one name.
+        // Two Pulsar clusters may have topics with the same name.
         while self.streams.contains_key(&stream) {
             number += 1;
             stream = format!("{first}_{number}");
@@ -108,7 +113,7 @@ impl Followed {
     }
 }
 
-/// Returns the name of a topic's slot as far as it can name a stream.
+/// Derives a valid stream name from the topic's slot name.
 fn stream_name(topic: &str) -> String {
     let name = object_name(topic);
     let name = name.strip_prefix("persistent:__").unwrap_or(&name);
@@ -116,7 +121,7 @@ fn stream_name(topic: &str) -> String {
     let name = name.chars().map(|c| if is_plain(c) { c } else { '_' });
     let name: String = name
         .skip_while(|c| !c.is_ascii_alphanumeric())
-        // With room for a number.
+        // Leave room for a numeric suffix.
         .take(STREAM_BYTES_MAX - 4)
         .collect();
     if name.is_empty() {

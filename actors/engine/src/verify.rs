@@ -1,9 +1,9 @@
-//! What follows from the checksums of a source and its replica.
+//! Checksum comparison of a source and its logical replica.
 //!
-//! Rows are grouped into ranges of the *hash* of their key: those mean the same under every collation, need no
-//! index and no key, and one sequential scan fills them all. A range's checksum is its row count and the sum of its
-//! row hashes; unlike XOR, a sum notices a row that is there three times. The rows of ranges that differ are then
-//! merged in the order of their hashes.
+//! Rows are grouped into ranges by the *hash* of their key. Hash ranges are independent of
+//! collation, need no index or key, and are all filled by one sequential scan. A range's checksum
+//! is its row count and the sum of its row hashes. Unlike XOR, a sum detects a row that is present
+//! three times. The rows of ranges that differ are then merged in hash order.
 
 mod report;
 mod structure;
@@ -22,25 +22,25 @@ pub use self::{
 };
 use crate::table_pattern::TablePattern;
 
-/// The upper bits of a key's hash that name its range: 4,096 checksums fit any `work_mem`, and one wrong row among
-/// a billion leaves 250,000 hashes to merge.
+/// The number of high bits of a key hash that select its range. 4,096 checksums fit in any
+/// `work_mem`, and one wrong row in a billion leaves 250,000 hashes to merge.
 pub const RANGE_BITS: u32 = 12;
 
-/// Processes of a server that scan one table, at most.
+/// Maximum server processes that scan one table.
 pub const PARALLEL_MAX: u32 = 64;
 
 /// What to compare, and how. By default only the rows of captured tables are compared.
 #[derive(Clone, Debug)]
 pub struct VerifyOptions {
-    /// Only these tables; all of the replica when there is none.
+    /// The tables to compare. Empty means all tables of the replica.
     pub tables: Vec<TablePattern>,
-    /// Give the replica the source's rows where they differ.
+    /// Overwrite differing rows in the replica with the source's rows.
     pub repair: bool,
-    /// Processes of each server that may scan a table.
+    /// The number of processes that may scan a table on each server.
     pub parallel: u32,
-    /// Time for the replica to reach the source's position.
+    /// Maximum time to wait for the replica to reach the source's position.
     pub wait_max: Duration,
-    /// Also report the tables that the source should capture and does not.
+    /// Also report the tables that the source should capture but does not.
     pub names_uncaptured: bool,
     /// Also compare the schemas.
     pub compares_schema: bool,
@@ -59,18 +59,18 @@ impl Default for VerifyOptions {
     }
 }
 
-/// How far a comparison is.
+/// The progress of a comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifyProgress {
-    /// What it does now.
+    /// A description of the current step.
     pub doing: String,
-    /// Estimated size of all tables of this pass.
+    /// Estimated size of all tables in this pass.
     pub bytes: u64,
-    /// The same of those that are compared.
+    /// Estimated size of the tables compared so far.
     pub bytes_done: u64,
 }
 
-/// Row count and sum of row hashes, by range. A range without rows is left out.
+/// Row count and sum of row hashes, by range. Empty ranges are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Checksums(pub BTreeMap<i64, (u64, i128)>);
 
@@ -81,7 +81,7 @@ impl Checksums {
         self.0.values().map(|(count, _)| count).sum()
     }
 
-    /// Returns the ranges in which the two differ.
+    /// Returns the ranges whose checksums differ.
     #[must_use]
     pub fn differing(&self, other: &Self) -> BTreeSet<i64> {
         let ranges = self.0.keys().chain(other.0.keys());
@@ -90,17 +90,18 @@ impl Checksums {
     }
 }
 
-/// A row by its hashes. Without a key both are that of the row.
+/// The hashes of one row. For a table without a key, both are the hash of the whole row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RowHash {
-    /// Of its key.
     pub key: i64,
-    /// Of all its values.
     pub row: i64,
 }
 
-/// One step of the merge of two sorted lists, given the first row of each; `None` when those are equal. Both are used
-/// up, except that a missing row uses only the source's and an extra row only the replica's.
+/// Performs one step of merging two sorted lists, given the first row of each. Returns `None` if
+/// the rows are equal.
+///
+/// The caller advances only the source after `Missing`, only the replica after `Extra`, and both
+/// otherwise.
 #[must_use]
 pub fn merge(source: Option<RowHash>, replica: Option<RowHash>) -> Option<Difference> {
     match (source, replica) {

@@ -1,8 +1,11 @@
-//! Reads PostgreSQL's write-ahead log itself, and makes of it the messages that pgoutput would send.
+//! The WAL reader: decodes PostgreSQL's physical WAL into the messages that pgoutput would send.
 //!
-//! The modules stand in the order of the data; [`WalReader`] puts them together. Whatever is not known for certain ends
-//! in a [`Doubt`], never in a guess: the caller then has the slot decode from the same place. All positions here are the
-//! server's own. The layouts are those of a little-endian server with 8-byte alignment; any other fails at its first page.
+//! The modules are listed in data flow order, and [`WalReader`] combines them. The reader never
+//! guesses. On any uncertainty it returns a [`Doubt`], and the caller falls back to the slot from
+//! the same position.
+//!
+//! All positions here are the server's own LSNs. The record layouts are those of a little-endian
+//! server with 8-byte alignment. WAL from any other server fails at its first page.
 
 mod doubt;
 

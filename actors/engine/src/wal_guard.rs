@@ -1,11 +1,11 @@
-//! Says how much WAL a source may keep for us, how long that will last, and when it is too much.
+//! Limits on a slot's retained WAL, and a forecast of when the limit will be reached.
 //!
-//! Fed with what the server keeps for the slot, every few seconds. Kept WAL has the form of a saw:
-//! the server lets go of it in jumps, at most every fifteen seconds. So the forecast looks at the
-//! lower edge: how much the least of the newer half of a window lies above the least of the older
-//! half. A slot that is followed gives no growth, a slot that stands gives the rate of the WAL.
+//! The agent reports the retained WAL every few seconds. It follows a sawtooth, because the server
+//! releases WAL in steps, at most every 15 seconds. The forecast therefore uses the troughs: it
+//! compares the minimum in the newer half of a window with the minimum in the older half. A slot
+//! that keeps up shows no growth. A stalled slot grows at the WAL write rate.
 //!
-//! Decides nothing about the slot by itself: the agent acts on [`WalLevel`].
+//! This module does not act on the slot. The agent acts on the [`WalLevel`].
 
 use std::{collections::VecDeque, str::FromStr, time::Duration};
 
@@ -13,38 +13,40 @@ use serde::{Deserialize, Serialize};
 
 use crate::lsn::Lsn;
 
-/// How far back the forecast looks: some twenty jumps of a slot that is followed.
+/// The history that the forecast uses: about 20 release steps of a slot that keeps up.
 const WINDOW: Duration = Duration::from_secs(300);
 
-/// Samples of a window at one look every three seconds, with room for looks that come early.
+/// Enough samples for one window at one probe every three seconds, with headroom for early probes.
 const SAMPLES_MAX: usize = 128;
 
-/// A forecast beyond this is no news: ten years.
+/// Forecasts are capped at ten years.
 const SECONDS_MAX: u64 = 10 * 365 * 24 * 3_600;
 
-/// Less than this is not worth an entry of the agreed state: PostgreSQL removes WAL in files of
-/// 16 MiB.
+/// Minimum forced advance. A smaller one is not worth a write to the cluster state, because
+/// PostgreSQL removes WAL in 16 MiB segments.
 const LET_GO_BYTES: u64 = 1 << 20;
 
 /// What happens when the limit is reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WalPolicy {
-    /// Tell, and keep the slot: no change is lost, the source's disk may fill.
+    /// Alert and keep the slot. No change is lost, but the source's disk may fill up.
     #[default]
     Alert,
-    /// Let the slot go with a declared gap: the source is protected, changes are lost.
+    /// Drop the slot and declare a gap. The source is protected, but changes are lost.
     DropWithGap,
-    /// Where the slot is kept for consumers: let it go up to the alert, as far as the log of the node
-    /// that reads it goes. Consumers read on from there; they get a declared gap if that node is
-    /// lost before they have read it.
+    /// Applies when lagging consumers hold back the slot. Advances the slot until retained WAL
+    /// falls to the alert threshold, but never past what the owning node has stored.
+    ///
+    /// Consumers continue from that node's change log. They get a declared gap if the node is lost
+    /// before they have read it.
     Spill,
 }
 
 impl WalPolicy {
-    /// All of them, the mildest first.
+    /// All policies, from least to most drastic.
     pub const ALL: [Self; 3] = [Self::Alert, Self::Spill, Self::DropWithGap];
 
-    /// Returns the stable lower-case word.
+    /// Returns the stable lowercase name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -55,11 +57,10 @@ impl WalPolicy {
     }
 }
 
-/// The text names no policy.
+/// The text is not a valid policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{text}\" is no policy; use alert, spill or drop_with_gap")]
 pub struct UnknownPolicy {
-    /// What was written.
     pub text: String,
 }
 
@@ -75,27 +76,28 @@ impl FromStr for WalPolicy {
     }
 }
 
-/// How much WAL a source may keep for its slot.
+/// The limit on the WAL that a source retains for its slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalGuard {
-    /// Bytes that may be kept.
     pub limit_bytes: u64,
-    /// Percent of the limit from which on it is told.
+    /// The alert threshold as a percentage of the limit.
     pub alert_percent: u8,
-    /// What happens at the limit.
     pub policy: WalPolicy,
 }
 
 impl WalGuard {
-    /// Returns the bytes from which on it is told, of a limit.
+    /// Returns the alert threshold in bytes for `limit_bytes`.
     fn alert_of(self, limit_bytes: u64) -> u64 {
         let alert = u128::from(limit_bytes) * u128::from(self.alert_percent.min(100)) / 100;
         u64::try_from(alert).unwrap_or(limit_bytes)
     }
 
-    /// Returns up to where a slot is let go with [`WalPolicy::Spill`], so that it keeps what the alert
-    /// allows: never beyond `durable`, the end of the node's log; `None` while that is not worth it.
-    /// `before` is as far as it was let go already.
+    /// Returns the LSN to which [`WalPolicy::Spill`] advances the slot, so that retained WAL falls
+    /// to the alert threshold.
+    ///
+    /// The result never exceeds `durable`, the end of the node's change log. `before` is the slot's
+    /// position after any earlier advance. Returns `None` if the advance would be too small to be
+    /// worthwhile.
     #[must_use]
     pub fn let_go_to(self, server_end: Lsn, durable: Lsn, before: Lsn) -> Option<Lsn> {
         let kept = self.alert_of(self.limit_bytes);
@@ -104,19 +106,18 @@ impl WalGuard {
     }
 }
 
-/// What was said about one source; what was not is as the node says.
+/// Per-source overrides of the WAL limit. Unset fields use the node's defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalWish {
-    /// Bytes that may be kept; 0 means no limit.
+    /// Maximum retained WAL. 0 means no limit.
     pub limit_bytes: Option<u64>,
-    /// Percent of the limit from which on it is told.
+    /// The alert threshold as a percentage of the limit.
     pub alert_percent: Option<u8>,
-    /// What happens at the limit.
     pub policy: Option<WalPolicy>,
 }
 
 impl WalWish {
-    /// Fills in what was not said with what was said before.
+    /// Fills unset fields from the previous settings.
     #[must_use]
     pub fn over(self, before: Self) -> Self {
         Self {
@@ -126,7 +127,7 @@ impl WalWish {
         }
     }
 
-    /// Fills in what was not said; `None` when there is no limit.
+    /// Fills unset fields from `default`. Returns `None` if there is no limit.
     #[must_use]
     pub fn or(self, default: WalGuard) -> Option<WalGuard> {
         let guard = WalGuard {
@@ -138,20 +139,20 @@ impl WalWish {
     }
 }
 
-/// How kept WAL stands to its limit.
+/// Retained WAL relative to its limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WalLevel {
-    /// Below the alert.
+    /// Below the alert threshold.
     #[default]
     Within,
-    /// Between the alert and the limit.
+    /// Between the alert threshold and the limit.
     Warning,
-    /// At the limit or beyond.
+    /// At or above the limit.
     Reached,
 }
 
 impl WalLevel {
-    /// Returns the stable lower-case word.
+    /// Returns the stable lowercase name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -162,28 +163,26 @@ impl WalLevel {
     }
 }
 
-/// What is known after a look.
+/// The level and forecast after a probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WalOutlook {
-    /// How kept WAL stands to the limit.
     pub level: WalLevel,
-    /// The limit that comes first, ours or the server's own.
+    /// The lower of pgcapture's limit and the server's own limit.
     pub limit_bytes: u64,
-    /// Seconds until it is reached if it goes on as in the last minutes; `None` while nothing
-    /// grows.
+    /// Seconds until the limit is reached at the growth rate of the last few minutes. `None` if
+    /// retained WAL is not growing.
     pub seconds_to_limit: Option<u64>,
 }
 
-/// The kept WAL of one slot over time.
+/// Tracks the retained WAL of one slot over time.
 #[derive(Clone, Debug)]
 pub struct WalBudget {
     guard: WalGuard,
-    /// Since any fixed moment, and bytes; oldest first.
+    /// Pairs of time since any fixed instant and retained bytes, oldest first.
     samples: VecDeque<(Duration, u64)>,
 }
 
 impl WalBudget {
-    /// Starts to watch.
     #[must_use]
     pub fn new(guard: WalGuard) -> Self {
         Self {
@@ -192,8 +191,8 @@ impl WalBudget {
         }
     }
 
-    /// Takes note of a look: `retained` bytes are kept, and the server gives the slot up after
-    /// `safe_bytes` more (`None`: never).
+    /// Records a probe. `retained` is the retained WAL in bytes. The server invalidates the slot
+    /// after `safe_bytes` more, or never if that is `None`.
     pub fn observe(&mut self, now: Duration, retained: u64, safe_bytes: Option<u64>) -> WalOutlook {
         self.samples.push_back((now, retained));
         let is_old = |sample: &(Duration, u64)| now.saturating_sub(sample.0) > WINDOW;
@@ -203,7 +202,7 @@ impl WalBudget {
         let servers = safe_bytes.map_or(u64::MAX, |safe| retained.saturating_add(safe));
         let limit_bytes = self.guard.limit_bytes.min(servers);
         let alert = self.guard.alert_of(limit_bytes);
-        // The server acts at its own limit by itself: the policy is about ours.
+        // The server enforces its own limit. The policy applies only to pgcapture's limit.
         let level = if retained >= self.guard.limit_bytes {
             WalLevel::Reached
         } else if retained >= alert {
@@ -224,8 +223,8 @@ impl WalBudget {
             return Some(0);
         }
         let half = self.samples.len() / 2;
-        // The later of equal ones in the older half, the earlier in the newer: the steepest that
-        // the samples allow, so that the forecast errs to the near side.
+        // Among equal minima, take the latest in the older half and the earliest in the newer half.
+        // That gives the steepest slope, so the forecast errs on the early side.
         let older = self.samples.iter().take(half).rev();
         let (before, low) = older.min_by_key(|(_, bytes)| *bytes)?;
         let newer = self.samples.iter().skip(half);
@@ -265,7 +264,7 @@ mod tests {
             (first.level, first.seconds_to_limit),
             (WalLevel::Within, None)
         );
-        // 30 MiB every look: 10 MiB a second.
+        // 30 MiB per probe is 10 MiB/s.
         for number in 1..=10 {
             let outlook = budget.observe(look(number), number * 30 * MIB, None);
             assert_eq!(outlook.seconds_to_limit, Some(100 - number * 3));
@@ -290,7 +289,7 @@ mod tests {
                 assert_eq!(outlook.seconds_to_limit, None, "look {number}");
             }
         }
-        // Then the slot stands.
+        // Then the slot stalls.
         let ends = (0..60).map(|number| {
             let retained = number * 10 * MIB;
             let outlook = budget.observe(look(200 + number), retained, None);
@@ -365,8 +364,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is observed: bounded memory, the level by the last look alone, and a forecast
-        /// only for what grows.
+        /// For any samples, memory stays bounded, the level depends only on the last sample, and a
+        /// forecast requires growth.
         #[test]
         fn the_level_is_that_of_the_last_look(
             samples in prop::collection::vec((0_u64..20_000, 0_u64..2_000), 1..400),

@@ -1,15 +1,16 @@
-//! The one function of `prost-build` 0.13 that the crate `pulsar` calls, without `protoc`.
+//! Replacement for `prost-build` 0.13 that does not need `protoc`.
 //!
-//! That crate compiles Pulsar's protocol when it is built, and the original asks for a `protoc` that few
-//! machines have. This one reads the files with protox, as our own contract is read.
+//! The `pulsar` crate compiles Pulsar's protocol at build time, and the original `prost-build`
+//! requires `protoc`, which few machines have. This crate provides the one function that `pulsar`
+//! calls. It parses the files with protox, which pgcapture also uses for its own protocol.
 
 use std::{io, path::Path};
 
-/// Generates the Rust types of some `.proto` files into `OUT_DIR`.
+/// Generates Rust types for `.proto` files into `OUT_DIR`.
 ///
 /// # Errors
 ///
-/// What is wrong with a file, or with writing the result.
+/// Fails if a file is invalid or the output cannot be written.
 pub fn compile_protos(files: &[impl AsRef<Path>], includes: &[impl AsRef<Path>]) -> io::Result<()> {
     let descriptors = protox::compile(files, includes).map_err(io::Error::other)?;
     prost_build_newer::Config::new().compile_fds(descriptors)

@@ -1,8 +1,12 @@
-//! Tells the decoder, and whoever watches, what may be confirmed to PostgreSQL.
+//! Computes the LSN that may be confirmed to PostgreSQL, and reports it to the decoder and the
+//! agent's status.
 //!
-//! Follows the durable end of the log and, where the slot is the truth, the least cursor of the
-//! consumers; the engine decides. What the cursors alone do not prove is attested by the node first.
-//! Never talks to PostgreSQL: the decoder's streams do.
+//! The confirmer watches the durable end of the change log. With `Durability::Slot` it also watches
+//! the consumers' low watermark. The engine makes the decision.
+//!
+//! A position beyond what the committed positions prove is first *attested*, which means that it is
+//! recorded in the cluster state as fully consumed. This module never contacts PostgreSQL. The
+//! decoder's streams send the confirmation.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -23,27 +27,26 @@ use super::{
 };
 use crate::{clock, decoder::DecoderHandle, log::Tail};
 
-/// What became durable is told at most this often: status updates need no more, and each costs a
-/// message between threads.
+/// Minimum interval between reports of the durable position. Status updates need no more, and each
+/// report costs a cross-thread message.
 const TELL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How often an idle source looks whether there is something to attest that was not due before.
+/// How often an idle source checks whether an attestation has become due.
 const ATTEST_LOOK: Duration = Duration::from_secs(1);
 
-/// An attestation under way.
+/// An attestation in progress.
 type Attesting = Pin<Box<dyn Future<Output = (Origin, Result<(), HostError>)> + Send>>;
 
-/// See the module.
 pub(super) struct Confirmer {
     pub(super) parts: Arc<PipelineParts>,
     pub(super) tail: watch::Receiver<Tail>,
     pub(super) decoder: DecoderHandle,
     pub(super) confirmation: Confirmation,
-    /// What a decision has let go, as agreed on.
+    /// The committed target of the latest forced advance.
     pub(super) let_go: watch::Receiver<Lsn>,
 }
 
-/// Where confirming begins with a slot that was just taken.
+/// Returns the initial confirmation state for a slot that was just taken over.
 pub(super) const fn confirmation(spec: &AgentSpec, taken: &TakenSlot) -> Confirmation {
     match spec.durability {
         Durability::Log => Confirmation::by_log(taken.resume_lsn),
@@ -52,7 +55,7 @@ pub(super) const fn confirmation(spec: &AgentSpec, taken: &TakenSlot) -> Confirm
 }
 
 impl Confirmer {
-    /// Tells until the log or the decoder is gone.
+    /// Runs until the change log or the decoder has stopped.
     pub(super) async fn run(mut self) -> AgentError {
         let latency = histogram!("pgcapture_event_latency_seconds", "stage" => "log");
         let started = Instant::now();
@@ -119,7 +122,7 @@ impl Confirmer {
         }))
     }
 
-    /// What could not be attested is only confirmed later.
+    /// A failed attestation only delays the confirmation.
     fn take_answer(&mut self, origin: Origin, result: Result<(), HostError>) {
         match result {
             Ok(()) => self.confirmation.attested(origin),
@@ -144,7 +147,7 @@ async fn cursor_moved(floor: &mut Option<watch::Receiver<Option<Checkpoint>>>) {
 
 async fn moved<T>(watched: &mut watch::Receiver<T>) {
     if watched.changed().await.is_err() {
-        // Nobody tells any more: the last word stays.
+        // The sender was dropped, so the last value stays in effect.
         std::future::pending::<()>().await;
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps the event triggers of a source up to date, and tells them which new tables to publish.
+//! Keeps a source's event triggers up to date and configures which new tables they publish.
 
 use pgcapture_engine::codes::source::{DDL_OUTDATED, NAME};
 use tracing::{debug, info};
@@ -10,10 +10,11 @@ use crate::postgres::{
     ddl::{ddl_capture, maintain_ddl_capture, set_patterns_sql, update_ddl_capture},
 };
 
-/// SQLSTATEs after which another attempt may succeed: a lock, a deadlock, and another agent's update at the same time.
+/// SQLSTATEs that are worth a retry: lock timeout, deadlock, and a concurrent update by another
+/// agent.
 const TRANSIENT: [&str; 3] = ["55P03", "40P01", "XX000"];
 
-/// Returns false when something is left for the next call.
+/// Returns `false` if work remains for the next call.
 pub(super) async fn run(
     parts: &PipelineParts,
     connection: &mut Connection,
@@ -26,7 +27,7 @@ pub(super) async fn run(
     };
     match done {
         Ok(()) => Ok(true),
-        // The comparison of the tables goes on without it.
+        // A failure here must not stop the table comparison.
         Err(PgError::Server(error)) => {
             debug!(source = parts.spec.source, %error, "the event triggers are looked after later");
             Ok(false)
@@ -35,7 +36,8 @@ pub(super) async fn run(
     }
 }
 
-/// Returns whether the source has current event triggers afterwards.
+/// Updates outdated event triggers. Returns whether the source has current event triggers
+/// afterwards.
 async fn update(parts: &PipelineParts, connection: &mut Connection) -> Result<bool, PgError> {
     let source = parts.spec.source.as_str();
     let found = ddl_capture(connection, &parts.spec.publication).await?;
@@ -64,7 +66,7 @@ async fn instruct(
     wanted: &Wanted,
 ) -> Result<(), PgError> {
     let publication = &parts.spec.publication;
-    // pglogical sends a table only once the node has put it into the replication set.
+    // pglogical sends a table only after the node has added it to the replication set.
     let is_pglogical = selection_of_slot(connection, &parts.spec.slot)
         .await?
         .is_some();

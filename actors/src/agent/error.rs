@@ -1,4 +1,5 @@
-//! Everything that can end a pipeline, and the one answer to it: retry, rebuild, ask, halt.
+//! The errors that end an agent's pipeline, and the retry policy for each: retry, rebuild, wait for
+//! an operator or halt.
 
 use pgcapture_engine::{
     checkpoint::Epoch,
@@ -19,80 +20,73 @@ use crate::{
 /// Why a pipeline ended.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// PostgreSQL, or the way to it.
+    /// An error from PostgreSQL or the connection to it.
     #[error(transparent)]
     Postgres(#[from] PgError),
-    /// The log.
+    /// An error from the change log.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// The log is of no more use until it is opened again.
+    /// The change log has failed and is unusable until it is reopened.
     #[error("{reason}")]
     LogFailed {
-        /// What the log says.
         reason: String,
     },
-    /// The node around the agent.
+    /// An error from the node that hosts the agent.
     #[error(transparent)]
     Host(#[from] HostError),
     /// The stream could not be decoded.
     #[error("cannot decode the stream of slot \"{slot}\"")]
     Decode {
-        /// The slot.
         slot: String,
-        /// What was wrong.
         #[source]
         source: DecodeError,
     },
-    /// A table has a type that was made since the types were asked for.
+    /// A table uses a type that was created after the types were loaded.
     #[error(transparent)]
     NewType(#[from] UnknownType),
-    /// A transaction was committed that was prepared before: a copy of the slot sends it whole.
+    /// A prepared transaction was committed. It must be read from a copy of the slot, which sends
+    /// it in full.
     #[error("the prepared transaction that ends at {0} is to be read from a copy of the slot")]
     Prepared(Lsn),
-    /// The session with pgoutput must be replaced by one that starts at this position of the server.
+    /// The pgoutput session must be replaced by one that starts at this server LSN.
     #[error("pgoutput's cache is stale from {0} on")]
     StaleCache(Lsn),
-    /// Changes cannot be had any more; the hole is declared in the log.
+    /// Changes are permanently lost. The gap is declared in the change log.
     #[error("{detail}; the log ends at {from}")]
     Gap {
-        /// Its meaning.
         explanation: &'static Explanation,
-        /// End of what the log holds.
+        /// The end of the change log.
         from: Lsn,
-        /// What happened.
         detail: String,
     },
-    /// The server is not the one that was captured, and nobody has said that it shall be.
+    /// The server is not the one that was captured, and no operator has accepted the change.
     #[error("{detail}")]
     WrongServer {
-        /// Its meaning.
         explanation: &'static Explanation,
-        /// What was found.
         detail: String,
     },
-    /// A newer agent of this cluster has the slot.
+    /// An agent of this cluster with a newer epoch holds the slot.
     #[error("slot \"{slot}\" is read under epoch {held}; this agent has epoch {own}")]
     Fenced {
-        /// The slot.
         slot: String,
-        /// The epoch of its holder.
+        /// The epoch of the slot's holder.
         held: Epoch,
         /// The epoch of this agent.
         own: Epoch,
     },
-    /// The node cannot prove its right any more.
+    /// The node has lost its lease for this epoch.
     #[error("the node cannot prove its right to epoch {0}")]
     LeaseLost(Epoch),
-    /// The server shuts down while the log takes nothing.
+    /// The server is shutting down while the change log is blocked.
     #[error("the server shuts down")]
     ServerShutsDown,
-    /// Asked to stop while the log takes nothing.
+    /// The agent was asked to stop while the change log was blocked.
     #[error("stopped while the log took nothing")]
     DrainedWhileBlocked,
-    /// An actor of the pipeline has ended by a panic.
+    /// An actor of the pipeline panicked.
     #[error("the {0} is gone")]
     ActorGone(&'static str),
-    /// A task of the pipeline has ended by a panic.
+    /// A task of the pipeline panicked.
     #[error("the {0} task {1}")]
     TaskEnded(&'static str, TaskEnd),
 }
@@ -107,7 +101,7 @@ impl From<PublishError> for AgentError {
 }
 
 impl AgentError {
-    /// Returns what the error means.
+    /// Returns the error's entry in the catalog of error codes.
     #[must_use]
     pub fn explanation(&self) -> &'static Explanation {
         match self {
@@ -129,7 +123,7 @@ impl AgentError {
         }
     }
 
-    /// Returns the SQLSTATE when the server has answered with an error.
+    /// Returns the SQLSTATE if this is an error response from the server.
     pub(crate) fn sqlstate(&self) -> Option<&str> {
         let Self::Postgres(error) = self else {
             return None;
@@ -137,17 +131,18 @@ impl AgentError {
         error.server_error().map(|server| server.sqlstate.as_str())
     }
 
-    /// Returns the stable code.
+    /// Returns the stable error code.
     #[must_use]
     pub fn code(&self) -> &'static str {
         self.explanation().code
     }
 
-    /// Returns what lies behind the error: a log that has failed ends whatever uses it.
+    /// Returns the change log's failure instead of this error if the log has failed. A failed log
+    /// is the root cause of errors in everything that uses it.
     pub(super) fn or_failed_log(self, health: &LogHealth) -> Self {
         match health {
             LogHealth::Failed { reason } => {
-                // Whoever shows the error puts the code before it.
+                // Strip the code, because it is prepended again when the error is displayed.
                 let code = log::WRITE_FAILED.code;
                 let told = reason
                     .strip_prefix(code)
@@ -159,7 +154,7 @@ impl AgentError {
         }
     }
 
-    /// Returns what the owner of the pipeline should do.
+    /// Returns the retry policy for the pipeline's supervisor.
     #[must_use]
     pub fn remedy(&self) -> Remedy {
         match self {
@@ -192,7 +187,7 @@ impl AgentError {
         }
     }
 
-    /// Returns the error as an operator reads it: the whole chain of causes, and what to do.
+    /// Returns the diagnostic for operators: the full chain of causes and the suggested action.
     #[must_use]
     pub fn trouble(&self) -> Trouble {
         Trouble::of(self, self.explanation())

@@ -1,11 +1,15 @@
-//! Takes a slot from whoever has it, if it is ours to take.
+//! Frees a replication slot from older agents of this cluster, and checks the slot's ownership
+//! mark.
 //!
-//! Two installations that read one slot lose changes, each what the other one has confirmed. A mark in the
-//! database tells whose the slot is, also while the other one is down for a moment.
+//! Two installations that read one slot each lose the changes that the other confirms. A mark in
+//! the database identifies the slot's owner, even while that owner is temporarily down.
 //!
-//! Judges every holder by its name (the engine's decision): an older agent of this cluster is ended,
-//! its walsender as well as the sessions of a catch-up, their lock and their temporary copies. A
-//! newer one ends us. Anybody else is reported and left alone.
+//! The engine classifies each holder of the slot by its application name:
+//!
+//! - An older agent of this cluster is terminated. That includes its walsender and its catch-up
+//!   sessions with their lock and temporary slot copies.
+//! - A newer agent fences this agent.
+//! - Any other client is reported and left running.
 
 use std::time::Duration;
 
@@ -23,22 +27,22 @@ use crate::postgres::{
     catalog::{self, SlotHolder, SourceLook, mark_slot_sql},
 };
 
-/// Time for an ended session to let go: some ten milliseconds, 62 were measured when its socket was
-/// full; a server that is short of everything takes longer.
+/// Timeout for a terminated session to release the slot. That normally takes about 10 ms, and 62 ms
+/// was measured with a full socket. An overloaded server takes longer.
 const RELEASE_MAX: Duration = Duration::from_secs(5);
 
-/// The slot is looked at meanwhile, since PostgreSQL tells nobody: at first this often, as each millisecond
-/// is one without changes.
+/// The initial poll interval while waiting, since PostgreSQL sends no notification. It is short
+/// because no changes are read during the wait.
 const LOOK_FIRST: Duration = Duration::from_millis(2);
 
-/// Then with pauses of this part of the time that has passed: a look costs the server a millisecond, and a
-/// server that lets go of hundreds of slots at once would have no time left for that.
+/// Later poll intervals are 1/N of the elapsed time. Each poll costs the server a millisecond,
+/// which would starve a server that is releasing hundreds of slots at once.
 const LOOK_PART: u32 = 4;
 
-/// No pause is longer.
+/// The maximum poll interval.
 const LOOK_LAST: Duration = Duration::from_millis(200);
 
-/// Frees the slot. Returns whether somebody had it.
+/// Frees the slot. Returns whether any session held it.
 pub(crate) async fn free_slot(
     connection: &mut Connection,
     name: &AgentName,
@@ -48,7 +52,7 @@ pub(crate) async fn free_slot(
     free_from(connection, name, slot, holders).await
 }
 
-/// Frees the slot from `holders`, who were found a moment ago.
+/// Frees the slot from `holders`, which the caller has just queried.
 pub(super) async fn free_from(
     connection: &mut Connection,
     name: &AgentName,
@@ -81,13 +85,13 @@ pub(super) async fn free_from(
     Ok(had_holder)
 }
 
-/// How long to wait for the next look, so long after the first.
+/// Returns the delay before the next poll, given the time since the first.
 fn pause_after(passed: Duration) -> Duration {
     (passed / LOOK_PART).clamp(LOOK_FIRST, LOOK_LAST)
 }
 
-/// Nobody is ended while a single one of them must not be. One that is ending has no name to be judged by:
-/// it is only waited for.
+/// Checks all holders first, so that none is terminated if any of them must not be. A holder that
+/// is already exiting has no application name and is only waited for.
 fn check_holders(name: &AgentName, slot: &str, holders: &[SlotHolder]) -> Result<(), AgentError> {
     for holder in holders.iter().filter(|holder| !holder.is_ending) {
         match name.judge(&holder.application_name) {
@@ -105,7 +109,7 @@ fn check_holders(name: &AgentName, slot: &str, holders: &[SlotHolder]) -> Result
     Ok(())
 }
 
-/// Refuses a slot that another installation has taken meanwhile.
+/// Fails if another installation has taken over the slot.
 pub(super) fn check_mark(spec: &AgentSpec, look: &SourceLook) -> Result<(), AgentError> {
     let comment = look.publication_comment.as_deref();
     let Some(other) = SlotMark::other(comment, spec.cluster, &spec.slot) else {
@@ -116,7 +120,8 @@ pub(super) fn check_mark(spec: &AgentSpec, look: &SourceLook) -> Result<(), Agen
     Err(PgError::check(&codes::SLOT_OF_ANOTHER, what).into())
 }
 
-/// Leaves our mark where none is yet: sources of earlier versions have none. It holds nothing up.
+/// Writes this installation's ownership mark if there is none, as with sources added by earlier
+/// versions. A failure is only logged.
 pub(super) async fn mark(parts: &PipelineParts, look: &SourceLook, connection: &mut Connection) {
     let spec = &parts.spec;
     if look.publication_comment.is_some() || !parts.host.owns_publication() {
@@ -127,7 +132,8 @@ pub(super) async fn mark(parts: &PipelineParts, look: &SourceLook, connection: &
         slot: spec.slot.clone(),
         is_left: false,
     };
-    // A transaction that has created a table holds the publication.
+    // Use a lock timeout, because an open transaction that created a table holds a lock on the
+    // publication.
     let comment = mark_slot_sql(&spec.publication, &mark);
     let sql = format!("SET LOCAL lock_timeout = '1s'; {comment}");
     if let Err(error) = connection.query(&sql).await {
@@ -167,7 +173,7 @@ mod tests {
             }
             looks
         };
-        // As often as before where slots are let go in the usual time.
+        // Polling stays frequent within the usual release time.
         assert!((5..=8).contains(&until(Duration::from_millis(12))));
         assert!(until(RELEASE_MAX) < 60);
     }

@@ -1,7 +1,9 @@
-//! Declares a hole in a log: an entry that every consumer can see, written before anyone goes on.
+//! Gap entries: declare lost changes in the change log, visibly to every consumer, before capture
+//! continues.
 //!
-//! A gap is written once: its checkpoint lies right after everything that the log holds and before
-//! everything that can come, and a log that ends with it is not told again.
+//! A gap is written only once. Its checkpoint is after everything that the change log holds and
+//! before everything that can follow. A change log that already ends with the gap does not get it
+//! again.
 
 use std::borrow::Cow;
 
@@ -21,32 +23,35 @@ use crate::{
     log::{ChangeLog, LogError, Start, Tail},
 };
 
-/// Where a gap lies behind everything of its LSN; no transaction has so many changes.
+/// The `seq` of a gap, which sorts after every other entry with its LSN. No transaction has this
+/// many changes.
 const GAP_SEQ: u32 = u32::MAX;
 
-/// The sentence of a gap whose changes an earlier owner had.
+/// The detail text of a gap whose changes were stored only by an earlier owner.
 pub(super) const ON_ANOTHER_NODE: &str = "the changes were on another node only";
 
-/// A hole: changes after `from` and before `to` may be missing.
+/// A range of possibly missing changes, after `from` and before `to`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Gap {
-    /// End of what the log holds.
+    /// The end of the change log before the gap.
     pub(super) from: Lsn,
-    /// Where reading goes on; `None` while that is not known.
+    /// The position at which reading resumes. `None` until it is known.
     pub(super) to: Option<Lsn>,
-    /// Stable word: `slot_dropped`, `slot_invalidated`, `slot_ahead`, `publication_dropped`.
+    /// A stable identifier, such as `slot_dropped`, `slot_invalidated`, `slot_ahead` or
+    /// `publication_dropped`.
     pub(super) reason: Cow<'static, str>,
-    /// A sentence for operators.
+    /// A description for operators.
     pub(super) detail: String,
 }
 
-/// Tells whether a log ends with a gap whose end is not known: someone must decide how to go on.
+/// Returns whether the change log ends with an open gap, one whose end is unknown. Capture cannot
+/// continue until the gap is accepted.
 pub(super) fn is_open_at(tail: &Tail) -> bool {
     tail.last == Some(Checkpoint::new(tail.resume_lsn, GAP_SEQ))
 }
 
-/// Returns the gap that a log ends with, open or not; `None` when it ends with something else, or
-/// when retention has removed it.
+/// Returns the gap, open or closed, that the change log ends with. Returns `None` if the last entry
+/// is not a gap or retention has removed it.
 pub(super) async fn find_last(log: &dyn ChangeLog, tail: &Tail) -> Result<Option<Gap>, AgentError> {
     let Some(last) = tail.last.filter(|last| last.seq == GAP_SEQ) else {
         return Ok(None);
@@ -70,9 +75,10 @@ pub(super) async fn find_last(log: &dyn ChangeLog, tail: &Tail) -> Result<Option
 }
 
 impl Gap {
-    /// Returns the batch that declares the gap, or `None` when the log ends with it already.
-    /// `resume_lsn` stays where the log ends until the end of the gap is known, so that the gap is
-    /// found again after a restart.
+    /// Returns the batch that declares the gap, or `None` if the change log already ends with it.
+    ///
+    /// For an open gap, `resume_lsn` stays at the end of the change log, so that the gap is
+    /// detected again after a restart.
     pub(super) fn batch(&self, tail: &Tail) -> Option<Batch> {
         let checkpoint = self.checkpoint();
         if tail.last.is_some_and(|last| last >= checkpoint) {
@@ -90,8 +96,10 @@ impl Gap {
         Some(builder.finish(self.to.unwrap_or(tail.resume_lsn), tail.commit_time))
     }
 
-    /// Returns where the gap lies in the log. No transaction commits between the end of the last one
-    /// and the gap's end: the byte before that end is free for us, whatever comes at (end, 0).
+    /// Returns the gap's checkpoint in the change log.
+    ///
+    /// No transaction commits between the last stored transaction and `to`. The LSN `to - 1` is
+    /// therefore unused, and sorts before any entry at `(to, 0)`.
     pub(super) fn checkpoint(&self) -> Checkpoint {
         let lsn = self
             .to
@@ -108,7 +116,7 @@ impl Gap {
         }
     }
 
-    /// Returns what the agreed state keeps of it.
+    /// Returns the gap's record for the cluster state.
     pub(super) fn to_state(&self) -> cluster::Gap {
         cluster::Gap {
             from: self.from,

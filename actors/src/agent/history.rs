@@ -1,9 +1,10 @@
-//! Compares the server with the history that the log has followed, before anything is read from it.
+//! Compares the server's history with the history that the change log has followed, before reading
+//! starts.
 //!
-//! A server that was promoted says so by its timeline, and where the one before has ended. One that was
-//! restored says nothing: its data directory is an older one of the same name. Then it lacks the last
-//! transaction of the log: its own log has something else at that place, or nothing yet. See
-//! [`pgcapture_engine::history`].
+//! A promoted server reports a new timeline and the end of the previous one. A restored server
+//! reports nothing, because its data directory is an older copy with the same identity. It is
+//! detected by lacking the last transaction of the change log: its WAL has a different record at
+//! that LSN, or has not reached it. See [`pgcapture_engine::history`].
 
 use pgcapture_engine::{
     batch::EntryKind,
@@ -25,14 +26,15 @@ use crate::{
     },
 };
 
-/// A transaction of the log, as the server's own log should have it.
+/// A transaction in the change log, as it should appear in the server's WAL.
 #[derive(Clone, Copy, Debug)]
 struct Logged {
     position: Lsn,
     commit_time: PgTime,
 }
 
-/// Finds out who the server is; asks for the timelines only when they are not known.
+/// Returns the server's identity and timeline history. The history is queried only if it is not
+/// already known.
 pub(super) async fn identify(
     config: &Config,
     known: Option<&Server>,
@@ -41,8 +43,8 @@ pub(super) async fn identify(
     let is_same = |known: &&Server| {
         known.system_identifier == look.system_identifier && known.timeline == look.timeline
     };
-    // Two standbys may have been promoted to the same timeline at different places: then the last
-    // transaction of the log tells them apart.
+    // Two standbys may have been promoted to the same timeline at different LSNs. The later check
+    // of the change log's last transaction distinguishes them.
     if let Some(known) = known.filter(is_same) {
         return Ok(known.clone());
     }
@@ -59,7 +61,7 @@ pub(super) async fn identify(
     })
 }
 
-/// The log beside the server that may lack something of it.
+/// Compares the change log with a server that may have lost some of its transactions.
 pub(super) struct Comparison<'a> {
     pub(super) log: &'a dyn ChangeLog,
     pub(super) config: &'a Config,
@@ -67,8 +69,8 @@ pub(super) struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    /// Returns from which LSN on a server of the same timelines lacks what the log holds; `None` when it
-    /// has all of it.
+    /// For a server with unchanged timelines, returns the LSN from which it lacks transactions that
+    /// the change log holds. Returns `None` if it has all of them.
     pub(super) async fn find_restored(
         &self,
         tail: &Tail,
@@ -98,12 +100,13 @@ impl Comparison<'_> {
                 let missing = logged.position.on_server();
                 self.find_missing(shared, missing).await.map(Some)
             }
-            // What cannot be compared comes again from where the slot stands.
+            // The transaction cannot be checked, so changes are read again from the slot's
+            // position.
             None => Ok(is_short.then_some(confirmed.unwrap_or(look.flush_lsn))),
         }
     }
 
-    /// Finds the end of what the server has of the log.
+    /// Searches for the end of the prefix of the change log that the server has.
     async fn find_missing(&self, shared: Lsn, missing: Lsn) -> Result<Lsn, AgentError> {
         let mut search = FirstMissing::new(shared, missing);
         while let Some(from) = search.next() {
@@ -119,7 +122,8 @@ impl Comparison<'_> {
         Ok(search.found())
     }
 
-    /// Tells whether the server has a transaction of the log; `None` when it does not say.
+    /// Returns whether the server has a transaction of the change log, or `None` if that cannot be
+    /// determined.
     async fn has(&self, logged: Logged) -> Result<Option<bool>, AgentError> {
         let at = logged.position.on_server();
         Ok(
@@ -131,7 +135,7 @@ impl Comparison<'_> {
         )
     }
 
-    /// Returns the first transaction of the log that committed at or after a position.
+    /// Returns the first transaction in the change log that committed at or after `at`.
     async fn transaction_from(&self, at: Lsn) -> Result<Option<Logged>, AgentError> {
         let start = Start::AtLsn(at);
         let mut reader: Box<dyn LogReader> = match self.log.open_reader(start).await {

@@ -1,8 +1,8 @@
-//! What an agent asks of the node around it.
+//! The interface between an agent and the node that hosts it.
 //!
-//! Two facts lie outside of the log and of PostgreSQL: how to connect, secrets included, and the
-//! agreed state that operators look at. An agent never keeps either from one life of its pipeline
-//! to the next.
+//! The host provides the two things that neither the change log nor PostgreSQL stores: the
+//! connection settings, including secrets, and the cluster state that operators see. An agent never
+//! caches either across pipeline runs.
 
 use std::fmt::Debug;
 
@@ -20,64 +20,72 @@ use pgcapture_engine::{
 use super::Looks;
 use crate::postgres::Config;
 
-/// The node around an agent.
+/// The node that hosts an agent.
 #[async_trait]
 pub trait AgentHost: Debug + Send + Sync {
-    /// Returns where the source is, with its password as it is now. Asked for every life of a
-    /// pipeline: a password that was changed is found without an order.
+    /// Returns the source's connection settings with the current password. The agent calls this for
+    /// every pipeline run, so a changed password takes effect automatically.
     ///
     /// # Errors
     ///
-    /// [`HostError`]; the agent asks again after a while.
+    /// After an error, the agent retries later.
     async fn connection(&self) -> Result<Config, HostError>;
 
-    /// Returns the standbys of the source by name, each with its password as it is now.
+    /// Returns the source's standbys by name, each with its current password.
     fn standbys(&self) -> Vec<(String, Result<Config, HostError>)> {
         Vec::new()
     }
 
-    /// Returns the looks at servers that the agents of this node share; by itself an agent shares
-    /// them with nobody.
+    /// Returns the server probes that the agents of this node share. The default is not shared with
+    /// any other agent.
     fn looks(&self) -> Looks {
         Looks::default()
     }
 
-    /// Returns which tables are to be captured, as it is agreed on now; `None`: nobody has said so, and the
-    /// tables are not watched.
+    /// Returns the table selection from the current cluster state. `None` means that there is no
+    /// selection, and tables are not watched.
     fn wanted(&self) -> Option<Wanted> {
         None
     }
 
-    /// Hears of tables that are captured from now on, for people.
+    /// Reports a message for operators about newly captured tables.
     fn tell_tables(&self, _: String) {}
 
-    /// Records a gap that is an entry of the log; durable on return. The same gap again changes
-    /// nothing, or adds its end. Told before anything is read after the gap, and again after a
-    /// crash in between.
+    /// Durably records a gap that is an entry of the change log. Recording the same gap again has
+    /// no effect, except that it may add the gap's end.
+    ///
+    /// The agent calls this before it reads anything after the gap, and again after a crash in
+    /// between.
     ///
     /// # Errors
     ///
-    /// [`HostError`]; the agent reads nothing more before it was recorded.
+    /// After an error, the agent reads nothing more until the gap is recorded.
     async fn record_gap(&self, gap: Gap) -> Result<(), HostError>;
 
-    /// Returns what was attested last; `None` when the slot never was the durable truth. It must be as
-    /// new as the epoch of the agent: what an older agent attested before is in it.
+    /// Returns the last attested position, or `None` if the source has never used
+    /// `Durability::Slot`.
+    ///
+    /// The result must be at least as recent as the agent's epoch, so that it includes every
+    /// attestation by an older agent.
     ///
     /// # Errors
     ///
-    /// [`HostError`]; the agent asks again after a while.
+    /// After an error, the agent retries later.
     async fn attested(&self) -> Result<Option<Origin>, HostError> {
         Ok(None)
     }
 
-    /// Attests that all subscriptions have consumed everything before `origin`, durably and agreed
-    /// on when it returns; only then is it confirmed to PostgreSQL. An older epoch than the source's
-    /// must be refused, and so should an origin whose last entry a cursor has not reached: a
-    /// subscription may have come that the agent has not heard of. A host that keeps nothing refuses always: then the slot cannot be the truth.
+    /// Commits to the cluster state that all subscriptions have consumed everything before
+    /// `origin`. The agent confirms that position to PostgreSQL only after this returns.
+    ///
+    /// The host must reject an epoch older than the source's. It should also reject an origin whose
+    /// last entry some committed position has not reached, because a subscription may have been
+    /// created that the agent has not seen yet. A host without durable state always rejects the
+    /// call, and so cannot support `Durability::Slot`.
     ///
     /// # Errors
     ///
-    /// [`HostError`]; the slot stays where it is.
+    /// After an error, the slot is not advanced.
     async fn attest(&self, epoch: Epoch, origin: Origin) -> Result<(), HostError> {
         Err(HostError {
             explanation: &codes::source::NOT_ATTESTED,
@@ -88,69 +96,79 @@ pub trait AgentHost: Debug + Send + Sync {
         })
     }
 
-    /// Returns what lies behind the slot by intent, and what waits for a decision;
-    /// as new as [`Self::attested`].
+    /// Returns the committed reasons for which consumers may be behind the slot, and any gap that
+    /// awaits a decision. The result must be as recent as that of [`Self::attested`].
     ///
     /// # Errors
     ///
-    /// [`HostError`]; the agent asks again after a while.
+    /// After an error, the agent retries later.
     async fn behind(&self) -> Result<Behind, HostError> {
         Ok(Behind::default())
     }
 
-    /// Returns the OID of the publication that the source was captured with last, as new as the epoch of
-    /// the agent; `None` when that is not known, and then the one that is found is taken.
+    /// Returns the OID of the publication that the source was last captured with. The result must
+    /// be at least as recent as the agent's epoch. If it is `None`, the agent adopts the
+    /// publication that it finds.
     ///
     /// # Errors
     ///
-    /// [`HostError`]; the agent asks again after a while.
+    /// After an error, the agent retries later.
     async fn publication(&self) -> Result<Option<u32>, HostError> {
         Ok(None)
     }
 
-    /// Tells whether the publication was made for this source, so that the agent may leave its mark there.
+    /// Returns whether pgcapture created the publication for this source, so that the agent may
+    /// write its ownership mark there.
     fn owns_publication(&self) -> bool {
         false
     }
 
-    /// Agrees on the publication that the source is captured with, durably when it returns true. An older
-    /// epoch than the source's must be refused. False: it cannot be kept, or not yet, and the agent
-    /// asks again now and then.
+    /// Commits the OID of the source's publication to the cluster state. The host must reject an
+    /// epoch older than the source's.
+    ///
+    /// Returns `true` once the OID is durable. Returns `false` if the host cannot store it, or
+    /// cannot yet. The agent then retries periodically.
     ///
     /// # Errors
     ///
-    /// [`HostError`]; nothing new is read before it was kept.
+    /// After an error, the agent reads nothing new until the OID is stored.
     async fn keep_publication(&self, _: Epoch, _: u32) -> Result<bool, HostError> {
         Ok(false)
     }
 
-    /// Returns the history of its server that the source was read from, as new as the epoch of the agent;
-    /// `None` while nobody has looked.
+    /// Returns the server history that the source was read from, or `None` if none is recorded yet.
+    /// The result must be at least as recent as the agent's epoch.
     ///
     /// # Errors
     ///
-    /// [`HostError`]; the agent asks again after a while.
+    /// After an error, the agent retries later.
     async fn history(&self) -> Result<Option<History>, HostError> {
         Ok(None)
     }
 
-    /// Agrees on the history that the source is read from, durably when it returns true. An older epoch than
-    /// the source's must be refused. False: it cannot be kept, or not yet.
+    /// Commits the server history that the source is read from. The host must reject an epoch older
+    /// than the source's.
+    ///
+    /// Returns `true` once the history is durable. Returns `false` if the host cannot store it, or
+    /// cannot yet.
     ///
     /// # Errors
     ///
-    /// [`HostError`]; nothing new is read before it was kept.
+    /// After an error, the agent reads nothing new until the history is stored.
     async fn keep_history(&self, _: Epoch, _: &History) -> Result<bool, HostError> {
         Ok(false)
     }
 
-    /// Agrees that other nodes may hold what the gap at `until` stands for in this node's log, durably when it
-    /// returns true; `reason` is the gap's, or `None` for what a consumer went back to. An older epoch than
-    /// the source's must be refused. False: it cannot be kept, and the gap is one for every consumer.
+    /// Commits a missing range: other nodes may hold the changes that the gap entry at `until`
+    /// replaces in this node's change log. The host must reject an epoch older than the source's.
+    ///
+    /// `reason` is the gap's reason, or `None` for a range that a consumer rewound to. Returns
+    /// `true` once the range is durable. Returns `false` if the host cannot store it, in which case
+    /// every consumer gets the gap.
     ///
     /// # Errors
     ///
-    /// [`HostError`]; the gap is not written before it was kept.
+    /// After an error, the gap entry is not written until the range is stored.
     async fn note_hole(
         &self,
         _: Epoch,
@@ -160,13 +178,15 @@ pub trait AgentHost: Debug + Send + Sync {
         Ok(false)
     }
 
-    /// Agrees that the slot is let go up to a place whatever consumers lack, durably when it returns;
-    /// only then is it confirmed to PostgreSQL. An older epoch than the source's must be refused. A
-    /// host that keeps nothing refuses always.
+    /// Commits a forced advance of the slot, regardless of what consumers still need. The agent
+    /// confirms the position to PostgreSQL only after this returns.
+    ///
+    /// The host must reject an epoch older than the source's. A host without durable state always
+    /// rejects the call.
     ///
     /// # Errors
     ///
-    /// [`HostError`]; the slot stays where it is.
+    /// After an error, the slot is not advanced.
     async fn let_go(&self, epoch: Epoch, let_go: LetGo) -> Result<(), HostError> {
         let to = let_go.to;
         Err(HostError {
@@ -176,47 +196,49 @@ pub trait AgentHost: Debug + Send + Sync {
     }
 }
 
-/// Which tables of a source are to be captured.
+/// The capture settings of a source that control table watching.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// What people asked for.
+    /// The configured table selection.
     pub wish: Wish,
-    /// Whether we made the publication, and so may add tables to it.
+    /// Whether pgcapture created the publication and so may add tables to it.
     pub owns_publication: bool,
-    /// Whether replicas follow it.
+    /// Whether the source has logical replicas.
     pub has_followers: bool,
-    /// The stream on which existing rows can be asked for.
+    /// The stream on which a dump can be requested.
     pub stream: String,
 }
 
-/// What lies behind a slot by intent, and what waits for a decision, as nodes agree on it; see [`pgcapture_engine::confirm::Known`].
+/// The cluster state that explains why consumers or the change log may be behind the slot, and any
+/// gap that awaits a decision. See [`pgcapture_engine::confirm::Known`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Behind {
-    /// How far all consumers had come before one of them went back or began.
+    /// The checkpoint that all consumers had reached before one of them rewound or a new one
+    /// started earlier.
     pub reached: Option<Checkpoint>,
-    /// What a decision has let go.
+    /// The latest forced advance of the slot.
     pub let_go: Option<LetGo>,
-    /// A gap that an owner has declared and that nobody has decided on.
+    /// A gap that an owner has declared and that has not been accepted.
     pub open_gap: Option<Gap>,
-    /// How far the source is known to have been captured, by whichever node.
+    /// The position up to which any node is known to have captured the source.
     pub captured_to: Lsn,
-    /// Whether [`AgentHost::note_hole`] keeps something.
+    /// Whether [`AgentHost::note_hole`] can store missing ranges.
     pub keeps_holes: bool,
-    /// Where the source went over to another database last.
+    /// The point at which the source last switched over to another database.
     pub seam: Option<Seam>,
 }
 
-/// The host could not do what an agent asked.
+/// A request from an agent to its host failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct HostError {
-    /// What it means.
     pub explanation: &'static Explanation,
-    /// What happened. Never a secret.
+    /// The error message. It never contains a secret.
     pub text: String,
 }
 
-/// An agent without a node around it: the way does not change, and gaps are in the log alone.
+/// Host for a standalone agent. The connection settings are fixed, and gaps are recorded only in
+/// the change log.
 #[async_trait]
 impl AgentHost for Config {
     async fn connection(&self) -> Result<Config, HostError> {

@@ -1,9 +1,11 @@
-//! Looks at a server, shared by all agents of a node that watch slots there.
+//! Shared server probes for all agents of a node that watch slots on the same database.
 //!
-//! A look costs the server a process, and a login; five hundred slots on one server would cost it more
-//! than their changes. So one look brings all slots and publications of a database, and serves whoever
-//! asks within a second. It never serves somebody who began to watch after it: what he has seen himself
-//! is newer.
+//! Each probe costs the server a backend process and a login. Separate probes for 500 slots would
+//! cost more than their changes. One probe therefore fetches all slots and publications of a
+//! database, and its result is reused for one second.
+//!
+//! A result is never given to an agent that started watching after the probe began, because that
+//! agent has already seen newer state.
 
 use std::{
     collections::BTreeMap,
@@ -20,34 +22,35 @@ use crate::postgres::{
     catalog::{self, Watched},
 };
 
-/// A look serves others for this long. Together with the pause between two looks of one agent it stays
-/// below the five seconds within which a dropped publication is to be noticed.
+/// How long a probe result is reused. Together with an agent's probe interval, this stays below the
+/// five seconds within which a dropped publication must be detected.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
-/// A server that has not answered by then is not looked at now: all who watch it wait for one look.
+/// Timeout of a probe. All agents that watch the server wait for the same probe.
 const LOOK_MAX: Duration = Duration::from_secs(10);
 
-/// The tables are looked at so seldom that it takes at most this part of the time, whatever their number:
-/// ten thousand take 14 ms.
+/// Fingerprinting the tables takes at most 1/N of the time, regardless of their number. 10,000
+/// tables take 14 ms.
 const TABLES_PART: u32 = 100;
 
-/// But they are looked at after this time.
+/// Maximum interval between table fingerprints.
 const TABLES_PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// All agents of a node together compare their tables again for at most this part of the time: one table that
-/// is made is news for each of five hundred sources.
+/// All agents of a node together spend at most 1/N of the time on repeated table comparisons. One
+/// new table triggers a comparison for each of possibly 500 sources.
 const COMPARED_PART: u32 = 10;
 
-/// But none waits longer than this after the one before.
+/// Maximum pause between two agents' table comparisons.
 const COMPARED_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The servers that agents of a node look at. Cheap to clone.
+/// The shared probes of a node, by database. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Looks {
     servers: Arc<Mutex<BTreeMap<Place, Weak<ServerLooks>>>>,
 }
 
-/// A database as one user sees it: of several hosts, on the one that is chosen.
+/// Identifies a database and the user that connects to it. With several hosts, `read_write`
+/// determines which one is chosen.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
     hosts: Vec<Host>,
@@ -56,21 +59,22 @@ struct Place {
     user: String,
 }
 
-/// Looks at one database. Forgotten with the last agent that watches it.
+/// The shared probe of one database. It is dropped with the last agent that watches the database.
 #[derive(Debug, Default)]
 pub struct ServerLooks {
-    /// Held during a look: who asks meanwhile waits for it.
+    /// The last result. The lock is held during a probe, so concurrent callers wait for it.
     last: tokio::sync::Mutex<Option<Look>>,
-    /// When running transactions were noted last.
+    /// When the server was last asked to log its running transactions.
     noted: Mutex<Option<Instant>>,
-    /// One agent after the other compares its tables; from when on it may be one that did so before.
+    /// Serializes the agents' table comparisons. Holds the earliest start time of the next repeated
+    /// comparison.
     turn: tokio::sync::Mutex<Option<Instant>>,
 }
 
 #[derive(Clone, Debug)]
 struct Look {
     began: Instant,
-    /// `None`: it failed.
+    /// `None` if the probe failed.
     found: Option<Arc<Watched>>,
     tables: Option<TablesMark>,
 }
@@ -80,13 +84,13 @@ struct Look {
 struct TablesMark {
     value: Arc<str>,
     read_at: Instant,
-    /// From `read_at` until it may be read again.
+    /// The time from `read_at` until the fingerprint may be read again.
     pause: Duration,
     duty_cycle: DutyCycle,
 }
 
 impl Looks {
-    /// Returns the looks at the database that a configuration leads to.
+    /// Returns the shared probe for the database that `config` connects to.
     #[must_use]
     pub fn of(&self, config: &Config) -> Arc<ServerLooks> {
         let place = Place {
@@ -95,7 +99,7 @@ impl Looks {
             database: config.database().to_owned(),
             user: config.user().to_owned(),
         };
-        // A panic under the lock leaves the map as it was: go on.
+        // A panic under the lock leaves the map consistent, so ignore poisoning.
         let mut servers = self.servers.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(looks) = servers.get(&place).and_then(Weak::upgrade) {
             return looks;
@@ -108,10 +112,11 @@ impl Looks {
 }
 
 impl ServerLooks {
-    /// Returns what was found a moment ago, though not before `since`, or looks; `None` when the server
-    /// cannot be looked at now.
+    /// Returns a recent result from a probe that began at or after `since`, or runs a new probe.
+    /// Returns `None` if the server cannot be probed now.
     pub async fn look(&self, config: &Config, since: Instant) -> Option<Arc<Watched>> {
-        // Whoever waits for a look has what it brings, however long it takes.
+        // Measure freshness from before the lock, so that a caller that waits for a probe uses its
+        // result however long it takes.
         let asked = Instant::now();
         let since = asked
             .checked_sub(FRESH_FOR)
@@ -141,8 +146,11 @@ impl ServerLooks {
         found
     }
 
-    /// Waits until no other agent of the node compares its tables on this database: a changed table is
-    /// news for all of them at once. Who compares `again` leaves the server a rest before.
+    /// Waits until no other agent of the node is comparing its tables in this database. A table
+    /// change would otherwise trigger all of them at once.
+    ///
+    /// A repeated comparison (`again`) also waits for a pause after the previous one, to limit the
+    /// server's load.
     pub(super) async fn turn(&self, again: bool) -> Turn<'_> {
         let rested = self.turn.lock().await;
         if let Some(rested) = rested.filter(|_| again) {
@@ -154,11 +162,11 @@ impl ServerLooks {
         }
     }
 
-    /// Has the server note which transactions run, unless that was done a moment ago.
+    /// Makes the server log its running transactions, unless that was just requested.
     ///
     /// # Errors
     ///
-    /// A lost connection.
+    /// Fails if the connection is lost.
     pub(super) async fn note_running(
         &self,
         config: &Config,
@@ -171,7 +179,8 @@ impl ServerLooks {
         catalog::log_running_transactions(&mut connection).await
     }
 
-    /// Tells whether nobody has tried a moment ago: a server that takes no sessions is not asked by all.
+    /// Returns whether no agent has tried recently. Failed attempts count, so that not every agent
+    /// retries a server that refuses connections.
     fn is_note_due(&self) -> bool {
         let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
         let is_due = noted.is_none_or(|at| at.elapsed() >= FRESH_FOR);
@@ -182,7 +191,7 @@ impl ServerLooks {
     }
 }
 
-/// The right to compare tables, until it is dropped.
+/// Permission to compare tables, held until it is dropped.
 #[derive(Debug)]
 pub(super) struct Turn<'a> {
     rested: tokio::sync::MutexGuard<'a, Option<Instant>>,
@@ -251,7 +260,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_server_that_cannot_be_looked_at_is_tried_once_for_all() {
-        // A socket that is not there fails without a wait, in which the clock would jump.
+        // A missing Unix socket fails without waiting. Any wait would make the paused clock jump.
         let empty = tempfile::tempdir().unwrap();
         let config = config(&format!("postgres://me@/a?host={}", empty.path().display()));
         let looks = Looks::default().of(&config);
@@ -282,7 +291,7 @@ mod tests {
         assert!(compare(true).await >= took * (1 + COMPARED_PART));
     }
 
-    /// One look of it takes longer than a look is fresh.
+    /// A probe of this server takes longer than a result stays fresh.
     #[tokio::test(start_paused = true)]
     async fn all_who_wait_for_a_silent_server_wait_for_one_look() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,7 +1,7 @@
-//! Changes that cannot be had any more: what that means, and how it is declared.
+//! Classifies permanently lost changes and declares them as gaps.
 //!
-//! A gap is an entry of the log before anything else happens; then the agent halts or goes on, as it
-//! was told. Letting a slot go to protect the source is a gap that we make ourselves.
+//! The gap is written to the change log first. The agent then halts or continues, depending on
+//! whether the gap is accepted. Dropping the slot to protect the source also creates a gap.
 
 use std::{borrow::Cow, sync::atomic::Ordering, time::Duration};
 
@@ -29,10 +29,10 @@ use crate::{
     publisher::PublisherHandle,
 };
 
-/// The word of a gap that protects the source.
+/// The reason of a gap that protects the source from retaining too much WAL.
 pub(super) const GUARD_REASON: &str = "wal_guard";
 
-/// The words of gaps that an agent finds by itself.
+/// The reasons of the gaps that an agent detects itself.
 const REASONS: [&str; 7] = [
     "failover",
     "other_server",
@@ -43,11 +43,12 @@ const REASONS: [&str; 7] = [
     GUARD_REASON,
 ];
 
-/// Time for the log to take a gap before the source is protected without it: a log that takes
-/// nothing may be why the WAL is kept. The agreed state has the gap then.
+/// Timeout for writing a gap to the change log before the slot is dropped without it. A blocked
+/// change log may be the cause of the retained WAL. The gap is then recorded only in the cluster
+/// state.
 const DECLARE_MAX: Duration = Duration::from_secs(5);
 
-/// Changes that cannot be had any more.
+/// The cause of a permanent loss of changes.
 #[derive(Clone, Debug)]
 pub(super) struct Lost {
     explanation: &'static Explanation,
@@ -68,7 +69,8 @@ impl Lost {
         }
     }
 
-    /// The publication went away while the slot was in use; another one may have its name.
+    /// The publication was dropped while the slot was in use. A new publication may have the same
+    /// name.
     pub(super) fn publication(spec: &AgentSpec) -> Self {
         let (publication, slot) = (&spec.publication, &spec.slot);
         let detail =
@@ -76,7 +78,7 @@ impl Lost {
         Self::new(&codes::PUBLICATION_DROPPED, "publication_dropped", detail)
     }
 
-    /// The slot has let go of what the log does not hold.
+    /// The slot was advanced past changes that the change log does not hold.
     pub(super) fn moved(spec: &AgentSpec, confirmed: Lsn) -> Self {
         let slot = &spec.slot;
         let detail = format!(
@@ -85,7 +87,7 @@ impl Lost {
         Self::new(&codes::POSITION_AHEAD, "slot_ahead", detail)
     }
 
-    /// A promoted server had no slot, and something was committed before it got one.
+    /// A promoted server had no slot, and transactions committed before the new slot was created.
     pub(super) fn failed_over(slot: &str, missing: Option<u64>) -> Self {
         let count = missing.map_or_else(|| "some".to_owned(), |count| count.to_string());
         let detail = format!(
@@ -95,26 +97,28 @@ impl Lost {
         Self::new(&codes::SLOT_MISSING, "failover", detail)
     }
 
-    /// The source is another server now.
+    /// An operator accepted a different server as the source.
     pub(super) fn other_server() -> Self {
         let detail = "the source is another server now, as was accepted".to_owned();
         Self::new(&codes::OTHER_SERVER, "other_server", detail)
     }
 
-    /// The source keeps too much WAL, and is to be protected.
+    /// The source retains too much WAL, and the slot must be dropped.
     pub(super) fn guard(spec: &AgentSpec, outlook: WalOutlook) -> Self {
         let (slot, limit) = (&spec.slot, outlook.limit_bytes);
         let detail = format!("slot \"{slot}\" keeps {limit} bytes of WAL or more and was let go");
         Self::new(&codes::WAL_GUARD, GUARD_REASON, detail)
     }
 
-    /// What an error of reading says of objects that were there when it began; `None` when it says
-    /// nothing of them. A slot may go between the look at it and the start; a publication that
-    /// was missing is complained of for ever (14 to 17), since the slot stands where it was not.
+    /// Returns the loss that a read error implies, or `None` if the error is not about the slot or
+    /// the publication.
+    ///
+    /// The slot may be dropped between the check and the start of replication. If the publication
+    /// was missing at the slot's position, PostgreSQL 14 to 17 fail there permanently.
     pub(super) fn of(spec: &AgentSpec, error: &PgError) -> Option<Self> {
         let slot = &spec.slot;
         let (code, text) = (error.code(), error.to_string());
-        // The copy of the slot that a catch-up reads may go without any loss.
+        // Losing the temporary slot copy that a catch-up reads does not lose changes.
         let is_ours = text.contains(&format!("\"{slot}\"")) || text.contains("WAL segment");
         if code == codes::PUBLICATION_MISSING.code {
             Some(Self::publication(spec))
@@ -129,7 +133,7 @@ impl Lost {
         }
     }
 
-    /// Returns the hole that it leaves in a log.
+    /// Returns the gap that this loss leaves in the change log.
     fn gap(&self, from: Lsn, to: Option<Lsn>) -> Gap {
         Gap {
             from,
@@ -139,7 +143,7 @@ impl Lost {
         }
     }
 
-    /// Returns the error that halts the agent behind a log that ends at `from`.
+    /// Returns the error that halts the agent. `from` is the end of the change log.
     fn halt(self, from: Lsn) -> AgentError {
         AgentError::Gap {
             explanation: self.explanation,
@@ -148,8 +152,9 @@ impl Lost {
         }
     }
 
-    /// Tells whether the slot can be read on from where it stands: it lacks nothing that comes after. Where
-    /// a publication was missing, servers up to 17 fail for ever.
+    /// Returns whether reading can continue from the slot's position, because the slot has all
+    /// later changes. That is not so after a missing publication, where servers up to version 17
+    /// fail permanently.
     fn leaves_the_slot(&self) -> bool {
         matches!(
             self.reason.as_ref(),
@@ -162,7 +167,7 @@ impl Lost {
         Self::new(&codes::SLOT_MISSING, "slot_dropped", detail)
     }
 
-    /// A gap that the log ends with already; its end gets the same reason.
+    /// The change log already ends with an open gap. The entry that closes it gets the same reason.
     pub(super) fn before(declared: Option<Gap>) -> Self {
         let detail = "the log ends with a gap that nobody has accepted yet".to_owned();
         let unknown = Self::new(&codes::POSITION_AHEAD, "declared_before", detail);
@@ -172,7 +177,7 @@ impl Lost {
         }
     }
 
-    /// A gap that another owner has declared; this node's log gets it for the same reason.
+    /// Another owner has declared a gap. This node's change log gets a gap with the same reason.
     pub(super) fn declared_by_another(gap: &cluster::Gap) -> Self {
         let from = gap.from;
         Self {
@@ -183,20 +188,20 @@ impl Lost {
     }
 }
 
-/// Counts gaps by their reason.
+/// Returns the gap counter for a reason.
 fn gaps_total(source: &str, reason: &str) -> Counter {
     let labels = [("source", source.to_owned()), ("reason", reason.to_owned())];
     counter!("pgcapture_gaps_total", &labels)
 }
 
-/// Shows the counters of gaps before there is one: the first is an increase only then.
+/// Initializes the gap counters to zero, so that the first gap is visible as an increase.
 pub(super) fn show_counters(source: &str) {
     for reason in REASONS {
         gaps_total(source, reason).increment(0);
     }
 }
 
-/// Drops the slot if it is still there; whoever reads it is judged first.
+/// Drops the slot if it exists, after the ownership checks on any session that holds it.
 async fn drop_slot(parts: &PipelineParts, config: &Config) -> Result<Connection, AgentError> {
     let slot = parts.spec.slot.as_str();
     let mut connection = Connection::connect(config, Replication::Off).await?;
@@ -205,7 +210,7 @@ async fn drop_slot(parts: &PipelineParts, config: &Config) -> Result<Connection,
     Ok(connection)
 }
 
-/// Lets the slot go so that the source can remove WAL, the gap declared before. Returns the error
+/// Declares a gap and then drops the slot, so that the source can remove WAL. Returns the error
 /// that ends the pipeline.
 pub(super) async fn protect_source(
     parts: &PipelineParts,
@@ -232,7 +237,8 @@ pub(super) async fn protect_source(
     }
 }
 
-/// Records a gap that the log does not take; the missing slot makes the log declare it later.
+/// Records a gap only in the cluster state, because the change log is blocked. A later run finds
+/// the slot missing and writes the gap entry.
 async fn record_only(parts: &PipelineParts, lost: Lost) -> Result<AgentError, AgentError> {
     let from = parts.log.tail().borrow().resume_lsn;
     let gap = lost.gap(from, None);
@@ -240,27 +246,31 @@ async fn record_only(parts: &PipelineParts, lost: Lost) -> Result<AgentError, Ag
     Ok(lost.halt(from))
 }
 
-/// What is needed to go on after a gap.
+/// The context for resuming after a gap.
 pub(super) struct Passing<'a> {
     pub(super) config: &'a Config,
     pub(super) publisher: &'a PublisherHandle,
     pub(super) tail: Tail,
     pub(super) history: &'a History,
-    /// Where the slot stands, if it holds everything from there on.
+    /// The slot's position, if the slot has all changes from there on.
     pub(super) slot: Option<Lsn>,
-    /// Whether another node has captured more than the log holds.
+    /// Whether another node has captured more than this change log holds.
     pub(super) is_behind: bool,
 }
 
 impl Passing<'_> {
-    /// Goes on after a gap when that was allowed, and writes where the gap ends: where a slot that is whole
-    /// stands, or where one begins that is made anew. Halts otherwise, with the gap written.
+    /// Resumes after the gap if it is accepted, and returns the resume position. Otherwise writes
+    /// an open gap and halts.
+    ///
+    /// An accepted gap is written with its end. That is the position of the existing slot if it is
+    /// usable, or else of a recreated slot.
     pub(super) async fn pass(&self, parts: &PipelineParts, lost: Lost) -> Result<Lsn, AgentError> {
-        // It counts until the source was taken: what fails on the way is tried again.
+        // The acceptance stays valid until the takeover succeeds, so that failures on the way are
+        // retried.
         let is_accepted = parts.decision.is_accepted.load(Ordering::SeqCst);
         if !parts.spec.accepts_gap && !is_accepted {
             if lost.reason == GUARD_REASON {
-                // A crash may have come between the entry and the slot.
+                // A crash may have occurred between writing the gap entry and dropping the slot.
                 drop_slot(parts, self.config).await?;
             }
             self.note_hole(parts, None, &lost).await?;
@@ -275,7 +285,7 @@ impl Passing<'_> {
             }
         };
         if parts.spec.durability == Durability::Slot {
-            // The next owner must not halt again at what was accepted here.
+            // Record the acceptance, so that the next owner does not halt at the same gap.
             let reason = lost.reason.clone().into_owned();
             let let_go = LetGo {
                 to: goes_on,
@@ -289,7 +299,8 @@ impl Passing<'_> {
         Ok(goes_on)
     }
 
-    /// Has it agreed on that an earlier owner may have some of what is missing here.
+    /// Commits a missing range if an earlier owner may have some of the changes that this change
+    /// log lacks.
     async fn note_hole(
         &self,
         parts: &PipelineParts,
@@ -306,8 +317,8 @@ impl Passing<'_> {
     }
 }
 
-/// Declares to consumers what a decision has let go before this node took the slot over: from the end
-/// of its log to where the slot stands. The slot is whole.
+/// Declares a gap for a forced advance that happened before this node took over the slot. The gap
+/// extends from the end of the change log to the slot's position. The slot itself is usable.
 pub(super) async fn declare_let_go(
     parts: &PipelineParts,
     publisher: &PublisherHandle,
@@ -325,7 +336,7 @@ pub(super) async fn declare_let_go(
     write(parts, publisher, &gap).await
 }
 
-/// Writes a gap whose end is not known and returns the error that halts the agent.
+/// Writes an open gap and returns the error that halts the agent.
 pub(super) async fn declare_open(
     parts: &PipelineParts,
     publisher: &PublisherHandle,

@@ -1,7 +1,9 @@
-//! Polls for DDL that leaves pgoutput's cache stale, has the slot reader reconnect, and warns about the rows in between.
+//! Polls for DDL that leaves pgoutput's cache stale, makes the slot reader reconnect, and warns
+//! about the rows in between.
 //!
-//! With DDL capture the slot reader has reconnected at the exact position already ([`pgcapture_engine::cache_guard`]).
-//! Then only rows that the attaching transaction itself wrote can be missing.
+//! With DDL capture, the slot reader has already reconnected at the exact position
+//! ([`pgcapture_engine::cache_guard`]). Only rows written by the attaching transaction itself can
+//! then be missing.
 
 use std::time::Duration;
 
@@ -26,14 +28,14 @@ use crate::postgres::{Connection, PgError, catalog};
 /// Partitions that could not be examined within this time count as affected.
 const PROBES_MAX: Duration = Duration::from_secs(3);
 
-/// Objects that one warning names.
+/// Maximum objects listed in one warning.
 const NAMED_MAX: usize = 20;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct PartitionWatch {
     last: Mutex<Option<Poll>>,
-    /// A pgoutput session that started before this position of the server must be replaced once it has passed it.
+    /// A pgoutput session that started before this server LSN must be replaced once it has passed
+    /// that LSN.
     pub(super) stale_before: watch::Sender<Lsn>,
 }
 
@@ -45,7 +47,8 @@ struct Poll {
 }
 
 impl PartitionWatch {
-    /// Compares the catalog with the last call's. Cancellation-safe: the next call then finds the same changes.
+    /// Compares the catalog with the state at the previous call. This is cancellation-safe: after a
+    /// cancellation, the next call finds the same changes.
     pub(super) async fn poll(
         &self,
         connection: &mut Connection,

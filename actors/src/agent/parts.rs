@@ -1,4 +1,4 @@
-//! What outlives the pipelines of an agent, and every life of one needs.
+//! The state that an agent shares across all runs of its pipeline.
 
 use std::sync::{
     Arc, Mutex,
@@ -13,26 +13,26 @@ use tokio_util::sync::CancellationToken;
 use super::{AgentHost, AgentSpec, partition_watch::PartitionWatch, status::AgentStatus};
 use crate::log::ChangeLog;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct PipelineParts {
     pub(super) spec: Arc<AgentSpec>,
     pub(super) host: Arc<dyn AgentHost>,
-    /// Who we are to PostgreSQL.
+    /// The agent's `application_name` in PostgreSQL.
     pub(super) name: Arc<AgentName>,
     pub(super) log: Arc<dyn ChangeLog>,
     pub(super) arbiter: ArbiterHandle,
     pub(super) status: Arc<watch::Sender<AgentStatus>>,
     pub(super) drain: CancellationToken,
     pub(super) decision: Arc<GapDecision>,
-    /// Where the server has a transaction that the log knows nothing of; 0 for nowhere.
+    /// The position of a transaction that the server has and the change log lacks, which suggests a
+    /// different history. 0 means none.
     pub(super) suspected: AtomicU64,
-    /// What is known of the source's tables.
+    /// The watch state of the source's tables.
     pub(super) tables: Mutex<TableWatch>,
     pub(super) partitions: PartitionWatch,
 }
 
-/// An operator's word that one gap may be passed.
+/// An operator's acceptance of one gap.
 #[derive(Debug, Default)]
 pub(super) struct GapDecision {
     pub(super) is_accepted: AtomicBool,

@@ -1,9 +1,16 @@
-//! One life of an agent's pipeline: fence the log, take the slot, read until something ends.
+//! One run of an agent's pipeline: fence the change log, take over the slot, and read until a
+//! component ends.
 //!
-//! The order is the safety argument: open the log's writer under the epoch (older ones are refused
-//! from then on), read the log's tail, take the slot from whoever holds it, start reading at the
-//! tail. Everything that is built here is torn down when this returns, whatever the reason; nothing
-//! survives into the next life but the log.
+//! Safety depends on this order:
+//!
+//! 1. Open the change log's writer under the epoch. Writers with older epochs are rejected from
+//!    then on.
+//! 2. Read the tail of the change log.
+//! 3. Take over the slot from its current holder.
+//! 4. Start reading at the tail.
+//!
+//! Everything built here is torn down when the run ends, for any reason. Only the change log
+//! carries over to the next run.
 
 use std::{
     sync::{Arc, PoisonError},
@@ -54,7 +61,8 @@ use crate::{
     supervise::{Alive, TaskKind, spawn},
 };
 
-/// Runs one life. `Ok` means drained: everything decoded is durable and confirmed.
+/// Runs the pipeline once. `Ok` means that it was drained: all decoded changes are durable and
+/// confirmed.
 pub(super) async fn run(parts: &Arc<PipelineParts>) -> Result<(), AgentError> {
     let spec = &parts.spec;
     let (publisher, publisher_failure, mut began) = tokio::select! {
@@ -79,20 +87,24 @@ pub(super) async fn run(parts: &Arc<PipelineParts>) -> Result<(), AgentError> {
             Some(lost) => lost::declare_open(parts, &publisher, lost).await,
             None => error.into(),
         }),
-        // What the publisher refused without the lease is no trouble of its own.
+        // Without the lease the publisher rejects writes, so report the lost lease instead of the
+        // resulting error.
         Err(error) if spec.lease.is_held() => Err(error),
         Err(_) => Err(AgentError::LeaseLost(spec.epoch)),
     }
 }
 
-/// Fences the log, reads its end and takes the slot. PostgreSQL lets us in meanwhile: that proves and
-/// changes nothing, and a take-over is short.
+/// Fences the change log, reads its tail and takes over the slot.
+///
+/// The connection to PostgreSQL is opened concurrently with fencing. Connecting neither proves nor
+/// changes anything, and the overlap keeps the takeover short.
 async fn begin(
     parts: &PipelineParts,
 ) -> Result<(PublisherHandle, PublisherFailure, Began), AgentError> {
     let since = Instant::now();
     let config = parts.host.connection().await?;
-    // An address that leads to a standby for a moment must not look like a server without the slot.
+    // Require a primary. An address that temporarily leads to a standby must not look like a server
+    // without the slot.
     let config = config
         .with_application_name(parts.name.to_string())
         .on_primary();
@@ -149,7 +161,8 @@ async fn begin(
     Ok((publisher, publisher_failure, began))
 }
 
-/// Returns the end of the log: at the slot of the new database, once it has everything of the one that was left.
+/// Returns the tail of the change log. If the log has all changes from before a switchover, first
+/// advances it to the start of the new database's slot.
 async fn cross(publisher: &PublisherHandle, seam: Option<Seam>) -> Result<Tail, AgentError> {
     let tail = publisher.flush().await?;
     let Some(seam) = seam.filter(|seam| seam.is_next_for(tail.resume_lsn)) else {
@@ -163,10 +176,10 @@ async fn cross(publisher: &PublisherHandle, seam: Option<Seam>) -> Result<Tail, 
 /// Completes when the publisher or its writer has ended.
 type PublisherFailure = BoxFuture<'static, AgentError>;
 
-/// How a life has begun.
+/// The result of starting a pipeline run.
 struct Began {
     config: Config,
-    /// The durable end of the log.
+    /// The durable end of the change log.
     at: Tail,
     taken: TakenSlot,
     pglogical: Option<Box<Pglogical>>,
@@ -177,11 +190,12 @@ struct Began {
 enum Ended {
     Drained,
     Lost(Lost),
-    /// The source keeps too much WAL.
+    /// The source retains too much WAL.
     GuardReached(WalOutlook),
 }
 
-/// Reads until drained or until a part ends; no part is left when this returns.
+/// Reads until the agent is drained or a component ends. All components have stopped when this
+/// returns.
 async fn read(
     parts: &Arc<PipelineParts>,
     publisher: &PublisherHandle,
@@ -196,7 +210,7 @@ async fn read(
     let ours = parts.name.to_string();
     let (sync_tx, sync) = watch::channel(began.taken.standbys.part(&ours));
     let reader = build_reader(parts, began, publisher, (confirmable, sync));
-    // The actor would keep the reader alive after an agent that was dropped.
+    // Without this guard, the actor would keep the reader running after the agent is dropped.
     let cut = CancellationToken::new();
     let _cut = cut.clone().drop_guard();
     let reader = spawn(TaskKind::SlotReader, source, async move {
@@ -216,7 +230,7 @@ async fn read(
     };
     let mut confirmer = spawn(TaskKind::DurableTail, source, confirmer.run());
     let (marks_tx, marks) = watch::channel(None);
-    // Held until we leave: dropping it ends it.
+    // Dropping the handle ends the task, so keep it until this function returns.
     let tables = table_look(parts, began).run(marks);
     let _tables = spawn(TaskKind::SlotWatch, source, tables);
     let watch = SlotWatch {
@@ -234,7 +248,8 @@ async fn read(
         is_history_kept: began.taken.is_history_kept,
     };
     let mut watcher = spawn(TaskKind::SlotWatch, source, watch.run());
-    // The reader's own word comes first: it ends its actor, which the others then miss.
+    // Check the reader's result first. When the reader ends, its actor stops, and the other
+    // components then fail with secondary errors.
     let ended = tokio::select! {
         biased;
         ended = ended => match ended {
@@ -335,8 +350,11 @@ fn build_reader(
     }
 }
 
-/// Returns from where the server sends first: from right after the last entry, as far as the slot lets it.
-/// What the log takes for quiet is read again, which costs nothing if it is.
+/// Returns the LSN at which the server starts sending: right after the last entry, or at the slot's
+/// position if that is later.
+///
+/// WAL that the change log has recorded as containing no changes is thus read again. That costs
+/// nothing if it really has none.
 fn first_start(at: &Tail, taken: &TakenSlot) -> Lsn {
     let after = at.last.filter(|last| last.seq != u32::MAX);
     let after = after.map_or(taken.resume_lsn, |last| Lsn(last.lsn.0 + 1));

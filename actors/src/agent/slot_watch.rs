@@ -1,9 +1,13 @@
-//! Watches by SQL what the stream does not tell: the slot's health and the publication's identity.
+//! Polls the slot's health and the publication's identity with SQL, because the replication stream
+//! does not report them.
 //!
-//! Looks every few seconds over a connection that is opened for the look, together with the other
-//! agents of the node: a session that stayed would hold up a smart shutdown. A publication that was dropped, or dropped and made anew, is a
-//! gap: 14 to 17 fail at that place for ever, 18 skips the changes with a warning that only the
-//! server's log shows. WAL beyond its limit is told, and dealt with as the policy says.
+//! The probe runs every few seconds and is shared with the node's other agents. It opens a new
+//! connection each time, because a persistent session would block a smart shutdown of the server.
+//!
+//! A dropped or recreated publication is a gap. PostgreSQL 14 to 17 fail permanently at that
+//! position. PostgreSQL 18 skips the changes, with a warning only in the server log.
+//!
+//! Retained WAL above its limit is reported and handled according to the policy.
 
 use std::{sync::Arc, time::Duration};
 
@@ -37,66 +41,65 @@ use crate::{
     },
 };
 
-/// How often to look: a dropped publication is to be noticed within five seconds.
+/// A dropped publication must be detected within five seconds.
 const LOOK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A take-over decodes again from the slot's restart position before it brings anything new: some
-/// 200 MB a second. From this on it is worth a record of some bytes to keep that position recent.
+/// Retained WAL above which the server is asked to log its running transactions, which keeps the
+/// slot's `restart_lsn` recent for the cost of a small record.
+///
+/// A takeover must decode again from `restart_lsn`, at about 200 MB/s, before it delivers new
+/// changes.
 const FRESHEN_ABOVE: u64 = 32 << 20;
 
-/// What the watch looks at.
 #[derive(Debug)]
 pub(super) struct SlotWatch {
     pub(super) parts: Arc<PipelineParts>,
-    /// The durable end of the log.
+    /// The durable end of the change log.
     pub(super) tail: watch::Receiver<Tail>,
-    /// Up to where the slot is let go whatever consumers lack.
+    /// The target of the latest forced advance of the slot.
     pub(super) let_go: watch::Sender<Lsn>,
-    /// What our connections call themselves.
+    /// The `application_name` of this agent's connections.
     pub(super) ours: String,
-    /// How the reader answers a server that counts it among its standbys.
+    /// The reader's role in synchronous replication.
     pub(super) sync: watch::Sender<SyncPart>,
     pub(super) config: Config,
-    /// Wakes who compares the tables, at every look.
+    /// Sends the table fingerprint to the table comparison task after every probe.
     pub(super) tables: watch::Sender<Option<Arc<str>>>,
-    /// Looks at the server, shared with others.
+    /// The server probe, shared with other agents.
     pub(super) looks: Arc<ServerLooks>,
-    /// The publication as it was when reading began.
+    /// The publication's OID when reading began.
     pub(super) publication_oid: u32,
-    /// Whether it is agreed on that it is this one.
+    /// Whether `publication_oid` is committed to the cluster state.
     pub(super) is_publication_kept: bool,
-    /// The history of the server that is read.
+    /// The history of the server that is being read.
     pub(super) history: History,
-    /// Whether it is agreed on.
+    /// Whether `history` is committed to the cluster state.
     pub(super) is_history_kept: bool,
 }
 
 /// Why reading must end.
 pub(super) enum Seen {
-    /// Changes are lost.
     Lost(Lost),
-    /// The source keeps as much WAL as it may, and is to be protected.
+    /// Retained WAL has reached its limit, and the slot must be dropped.
     GuardReached(WalOutlook),
 }
 
-/// What a look found.
+/// The result of one probe.
 enum Looked {
-    /// Nothing to do.
     Well,
-    /// Changes are lost.
     Lost(Lost),
-    /// The source keeps as much WAL as it may.
+    /// Retained WAL has reached its limit.
     Over(WalGuard, WalOutlook),
 }
 
 impl SlotWatch {
-    /// Watches until something is wrong for good. A look that fails says nothing: the stream has
-    /// its own deadlines.
+    /// Polls until reading must end. A failed probe is ignored, because the replication stream has
+    /// its own timeouts.
     pub(super) async fn run(mut self) -> Seen {
         let started = Instant::now();
         let mut budget = self.parts.spec.wal_guard.map(WalBudget::new);
         loop {
-            // First as well: whoever took the slot has just looked.
+            // Sleep before the first probe too, because the takeover has just probed the server.
             sleep(LOOK_INTERVAL).await;
             match self.look(budget.as_mut(), started).await {
                 Looked::Well => {}
@@ -110,11 +113,11 @@ impl SlotWatch {
         }
     }
 
-    /// Looks once and returns what is wrong, if anything; `started` is when this watch began.
+    /// Probes the server once. `started` is the time at which this watch began.
     async fn look(&mut self, budget: Option<&mut WalBudget>, started: Instant) -> Looked {
         let spec = Arc::clone(&self.parts.spec);
         let Some(found) = self.looks.look(&self.config, started).await else {
-            // The password may be another one by now.
+            // The password may have changed.
             if let Ok(config) = self.parts.host.connection().await {
                 self.config = config.with_application_name(self.config.application_name());
             }
@@ -136,7 +139,7 @@ impl SlotWatch {
         let is_over = spec
             .wal_guard
             .is_some_and(|guard| retained >= guard.limit_bytes);
-        // A negative one is a slot that may go at the next checkpoint.
+        // A negative value means that the server may invalidate the slot at its next checkpoint.
         let safe = slot
             .safe_wal_size
             .map(|safe| u64::try_from(safe).unwrap_or(0));
@@ -157,7 +160,8 @@ impl SlotWatch {
         looked.unwrap_or(Looked::Well)
     }
 
-    /// Shows what should be mended, and has the reader keep out of commits.
+    /// Updates the reader's role in synchronous replication and the related warning, and passes on
+    /// the table fingerprint.
     async fn warn(&self, found: &Watched) {
         let part = found.standbys.part(&self.ours);
         let is_new = self.sync.send_if_modified(|known| {
@@ -175,7 +179,8 @@ impl SlotWatch {
         self.tables.send_replace(found.tables_mark.clone());
     }
 
-    /// Lets the commits go that have waited for us until now: the others have what they need.
+    /// Makes the other standbys report their positions, which releases the commits that were
+    /// waiting for pgcapture.
     async fn wake_standbys(&self) {
         let woken = async {
             let mut connection = Connection::connect(&self.config, Replication::Off).await?;
@@ -186,8 +191,8 @@ impl SlotWatch {
         }
     }
 
-    /// Has it agreed on which publication this is, if that could not be kept before: a cluster that is
-    /// upgraded keeps it only when all of its nodes can.
+    /// Retries committing the publication's OID. During a rolling upgrade, the cluster can store it
+    /// only once all nodes support it.
     async fn keep_publication(&mut self) {
         if self.is_publication_kept {
             return;
@@ -201,7 +206,7 @@ impl SlotWatch {
         }
     }
 
-    /// The same for the history that is read.
+    /// Retries committing the server history, like `keep_publication`.
     async fn keep_history(&mut self) {
         if self.is_history_kept {
             return;
@@ -219,8 +224,10 @@ impl SlotWatch {
         }
     }
 
-    /// Lets the slot go up to the alert where consumers hold it; nothing where the log is the truth,
-    /// since it holds nothing back there. What cannot be agreed on is tried again at the next look.
+    /// Advances the slot until retained WAL falls to the alert threshold, if consumers are holding
+    /// it back. A failed commit is retried at the next probe.
+    ///
+    /// Does nothing with `Durability::Log`, where consumers do not hold back the slot.
     async fn spill(&self, guard: WalGuard) {
         if self.parts.spec.durability == Durability::Log {
             return;
@@ -254,7 +261,7 @@ impl SlotWatch {
         }
     }
 
-    /// Shows how kept WAL stands to its limit, and tells when that has changed.
+    /// Stores the retained WAL forecast in the status, and logs a change of level.
     fn tell(&self, outlook: WalOutlook) {
         let source = self.parts.spec.source.as_str();
         let mut before = WalLevel::Within;

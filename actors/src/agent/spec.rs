@@ -1,7 +1,7 @@
-//! What an agent is told when it starts: its source, its rights, its limits.
+//! The configuration of an agent: its source, epoch, lease and limits.
 //!
-//! Two of these change while it runs: the lease, and the least cursor of the consumers. Both come
-//! from the agreed state; the agent only watches them.
+//! The lease and the consumers' low watermark change while the agent runs. Both come from the
+//! cluster state, and the agent only watches them.
 
 use std::time::Duration;
 
@@ -13,43 +13,44 @@ use pgcapture_engine::{
 };
 use tokio::sync::watch;
 
-/// What an agent needs to know of its source.
+/// The configuration of one source's agent.
 #[derive(Clone, Debug)]
 pub struct AgentSpec {
-    /// Name of the source; label of metrics and logs.
+    /// The source name, used as a label in metrics and logs.
     pub source: String,
     /// Name of this node, for `application_name`.
     pub node: String,
-    /// The right under which the log is written.
+    /// The epoch under which the change log is written.
     pub epoch: Epoch,
-    /// Replication slot.
     pub slot: String,
-    /// Publication.
     pub publication: String,
-    /// Whether values come in binary; text only where a type has no binary form.
+    /// Whether to request values in binary format. Types without a binary format are still sent as
+    /// text.
     pub is_binary: bool,
-    /// Whether to go on after a declared gap instead of halting; creates a lost slot anew.
+    /// Whether to continue after a declared gap instead of halting. A lost slot is then recreated.
     pub accepts_gap: bool,
-    /// Tells agents of this cluster from others on the same PostgreSQL.
+    /// Distinguishes this cluster's agents from other clusters' agents on the same PostgreSQL
+    /// server.
     pub cluster: ClusterId,
     /// What survives the loss of this node.
     pub durability: Durability,
-    /// The least of the subscriptions' cursors, as agreed on; `None` while there is no subscription:
-    /// never while that is not known yet, since then the log alone counts. A subscription that has no
-    /// cursor yet does not count. An entry, not an LSN: only so can it be told from the last one of
-    /// the log.
+    /// The consumers' low watermark: the lowest committed position of all subscriptions, from the
+    /// cluster state. A subscription without a committed position is ignored.
+    ///
+    /// `None` must mean that there is no subscription, never that the value is not known yet,
+    /// because the slot then advances with the change log alone. The value is a checkpoint rather
+    /// than an LSN, so that it can be compared with the change log's last entry.
     pub floor: watch::Receiver<Option<Checkpoint>>,
-    /// Whether this node can prove its right to the epoch.
+    /// The node's lease on the epoch.
     pub lease: Lease,
-    /// How much WAL the source may keep for the slot; `None` does not look.
+    /// The limit on the slot's retained WAL. `None` disables the check.
     pub wal_guard: Option<WalGuard>,
-    /// Limits.
     pub limits: AgentLimits,
 }
 
 #[cfg(test)]
 impl AgentSpec {
-    /// A source with the slot `s` and the publication `p`, on a node that is alone.
+    /// Returns a single-node spec with slot `s` and publication `p`.
     pub(crate) fn example() -> Self {
         Self {
             source: "test".to_owned(),
@@ -74,33 +75,34 @@ impl AgentSpec {
 pub struct AgentLimits {
     /// A row larger than this halts the source with a clear error.
     pub row_bytes_max: usize,
-    /// Backlog (bytes of WAL) from which the slot is read by COPY.
+    /// Backlog in bytes of WAL above which the slot is read with COPY.
     pub catch_up_above: u64,
-    /// Backlog below which the slot is followed by walsender again.
+    /// Backlog below which streaming from the walsender resumes.
     pub follow_below: u64,
-    /// WAL distance of one COPY call; bounds the temporary space on the source.
+    /// Bytes of WAL per COPY call. This bounds the temporary space on the source.
     pub catch_up_chunk: u64,
-    /// Who decodes.
+    /// Chooses between the slot and the WAL reader.
     pub reader: ReaderWish,
-    /// Backlog from which [`ReaderWish::Auto`] reads the write-ahead log itself.
+    /// Backlog above which [`ReaderWish::Auto`] switches to the WAL reader.
     pub read_log_above: u64,
-    /// Whether a standby of the source is to send it.
+    /// Whether the WAL reader streams from a standby of the source.
     pub reads_log_from_standby: bool,
-    /// Changes of open transactions that the log reader holds; it reads larger ones twice.
+    /// Maximum bytes of open transactions that the WAL reader buffers. Larger transactions are read
+    /// twice.
     pub reorder_bytes_max: usize,
-    /// So often a sample of the log reader is compared with pgoutput.
+    /// The interval at which a sample of the WAL reader's output is compared with pgoutput.
     pub verify_reader: Option<Duration>,
 }
 
-/// A message of pgoutput holds a row twice at most (the old one and the new one), and lengths.
+/// A pgoutput message holds at most two rows: the old one and the new one.
 const MESSAGE_ROWS_MAX: usize = 2;
 
-/// Room for names and lengths in a message, whatever the row.
+/// Allowance for the names and length fields in a message, independent of the row size.
 const MESSAGE_OVERHEAD_BYTES: usize = 1 << 20;
 
 impl AgentLimits {
-    /// Returns the largest message that is read from PostgreSQL. The decoder's own limit comes
-    /// first and names the table.
+    /// Returns the maximum size of a message from PostgreSQL. It exceeds the decoder's row limit,
+    /// so that the decoder's error, which names the table, occurs first.
     #[must_use]
     pub const fn message_bytes_max(&self) -> usize {
         self.row_bytes_max
@@ -125,48 +127,48 @@ impl Default for AgentLimits {
     }
 }
 
-/// What survives the loss of a node.
+/// Which copy of the changes survives the loss of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
-    /// The log: PostgreSQL may forget what it holds durably. A log on this node's disk alone, or one
-    /// that is replicated by itself.
+    /// The change log. PostgreSQL may discard WAL once the change log holds it durably. This
+    /// applies to a log that exists only on this node's disk, or one that has its own replication.
     #[default]
     Log,
-    /// The slot: the log of this node is a cache, and PostgreSQL may forget only what every
-    /// subscription has consumed. See [`pgcapture_engine::confirm`].
+    /// The slot. This node's change log is only a cache, and PostgreSQL may discard only the WAL
+    /// that every subscription has consumed. See [`pgcapture_engine::confirm`].
     Slot,
 }
 
-/// Whether a node can prove its right to an epoch.
+/// A node's lease on an epoch.
 #[derive(Clone, Debug, Default)]
 pub struct Lease(Option<watch::Receiver<bool>>);
 
 impl Lease {
-    /// The right of a single node, which nobody else can have.
+    /// Returns a lease that is always held, for a single node that no other node can replace.
     #[must_use]
     pub const fn permanent() -> Self {
         Self(None)
     }
 
-    /// A right that comes and goes. It is lost for good when the sender is dropped.
+    /// Returns a lease that can be lost and regained. It is lost permanently when the sender is
+    /// dropped.
     #[must_use]
     pub const fn watched(lease: watch::Receiver<bool>) -> Self {
         Self(Some(lease))
     }
 
-    /// Tells whether it is held now.
     #[must_use]
     pub fn is_held(&self) -> bool {
         let held = |lease: &watch::Receiver<bool>| *lease.borrow() && lease.has_changed().is_ok();
         self.0.as_ref().is_none_or(held)
     }
 
-    /// Waits until it is held; for ever when it cannot come back.
+    /// Waits until the lease is held. Never returns if the lease is permanently lost.
     pub(super) async fn held(&self) {
         let Some(mut lease) = self.0.clone() else {
             return;
         };
-        // It may be lost again before anybody looks.
+        // Loop, because the lease may be lost again before this task runs.
         while !self.is_held() {
             if lease.has_changed().is_err() || lease.wait_for(|held| *held).await.is_err() {
                 std::future::pending::<()>().await;
@@ -174,12 +176,12 @@ impl Lease {
         }
     }
 
-    /// Waits until it is lost.
+    /// Waits until the lease is lost.
     pub(super) async fn lost(&self) {
         let Some(lease) = &self.0 else {
             return std::future::pending().await;
         };
-        // A sender that is gone cannot prove anything either.
+        // A dropped sender also means that the lease is lost.
         drop(lease.clone().wait_for(|held| !*held).await);
     }
 }

@@ -1,4 +1,4 @@
-//! What an agent is doing, as operators see it.
+//! The status of an agent, as reported to operators.
 
 use std::{error::Error, sync::Arc};
 
@@ -12,78 +12,77 @@ use tracing::warn;
 
 use crate::{causes::with_causes, postgres::ddl::DdlRecorder};
 
-/// What an agent is doing, for `source show`, `slot ls`, metrics and readiness.
+/// The agent's status, for `source show`, `slot ls`, metrics and readiness checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentStatus {
-    /// Where it stands in its life.
     pub state: AgentState,
     /// Last position received from PostgreSQL.
     pub received_lsn: Lsn,
-    /// Position that is durable in the log.
+    /// The position that is durable in the change log.
     pub durable_lsn: Lsn,
     /// Position last reported to PostgreSQL.
     pub confirmed_lsn: Lsn,
-    /// End of the server's WAL as last heard.
+    /// The last known end of the server's WAL.
     pub server_end_lsn: Lsn,
-    /// Commit time of the newest durable transaction; zero when unknown.
+    /// Commit time of the newest durable transaction, or zero if unknown.
     pub commit_time: PgTime,
-    /// WAL that PostgreSQL keeps for the slot, as last asked; 0 when unknown.
+    /// The slot's retained WAL at the last probe, or 0 if unknown.
     pub wal_retained_bytes: u64,
-    /// How that stands to what it may keep; zeros without a limit.
+    /// Retained WAL relative to its limit. All zeros if there is no limit.
     pub wal_outlook: WalOutlook,
-    /// Temporary space that a catch-up may take on the source now, at most; 0 when following.
+    /// Upper bound on the temporary space that the current catch-up uses on the source. 0 while
+    /// streaming.
     pub source_temp_bytes_max: u64,
     /// Rows decoded since the agent started.
     pub row_count: u64,
     /// Transactions decoded since the agent started.
     pub transaction_count: u64,
-    /// Times the pipeline was built again.
+    /// The number of times that the pipeline was rebuilt.
     pub rebuild_count: u64,
-    /// The last trouble, kept until the next success.
+    /// The last error. It is cleared when the pipeline next starts successfully.
     pub trouble: Option<Trouble>,
-    /// What should be mended though the source is read.
+    /// Problems that need a fix but do not stop capture.
     pub warnings: Vec<Trouble>,
-    /// Which tables come; `None` until they were looked at.
+    /// The captured and omitted tables. `None` until the first table comparison.
     pub tables: Option<Arc<TableList>>,
-    /// Who decodes.
     pub reader: ReaderStatus,
 }
 
-/// Who decodes a source: PostgreSQL through the slot, or this node from the write-ahead log.
+/// Which reader decodes a source: PostgreSQL through the slot, or this node's WAL reader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReaderStatus {
-    /// `log` or `slot`; empty before either has begun.
+    /// `log` for the WAL reader, or `slot`. Empty before either has started.
     pub name: &'static str,
-    /// Why this one.
+    /// Why this reader is in use.
     pub reason: String,
-    /// Times the log reader has handed over to the slot.
+    /// The number of handovers from the WAL reader to the slot.
     pub handover_count: u64,
-    /// Bytes of its messages that were found equal to pgoutput's.
+    /// Bytes of the WAL reader's messages that were verified to equal pgoutput's.
     pub verified_bytes: u64,
 }
 
-/// Where an agent stands.
+/// The lifecycle state of an agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum AgentState {
-    /// Connecting, checking, taking the slot.
+    /// Connecting, running checks and taking over the slot.
     #[default]
     Starting,
     /// Reading changes as they are committed.
     Following,
-    /// Reading a backlog, by COPY or from the write-ahead log itself.
+    /// Reading a backlog with COPY or the WAL reader.
     CatchingUp,
-    /// The log takes nothing; the source waits with it.
+    /// The change log accepts no writes, so reading from the source is paused.
     Blocked,
-    /// Waiting before the next attempt after a passing trouble.
+    /// Waiting to retry after a transient error.
     Retrying,
-    /// Stopped for good: a human must act; see `trouble`.
+    /// Stopped until an operator intervenes. See `trouble`.
     Halted,
-    /// Drained.
+    /// Shut down gracefully.
     Stopped,
 }
 
 impl AgentState {
-    /// Returns the stable lower-case word for output and labels.
+    /// Returns the stable lowercase name for output and labels.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -98,19 +97,19 @@ impl AgentState {
     }
 }
 
-/// An error as an operator reads it.
+/// An error or warning as it is shown to operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trouble {
     /// Stable code, such as `PGC-S04`.
     pub code: &'static str,
-    /// What happened, the chain of causes joined. Never a secret.
+    /// The message with its chain of causes. It never contains a secret.
     pub text: String,
-    /// What to do.
+    /// The suggested action.
     pub next: String,
 }
 
 impl Trouble {
-    /// Says an error with its causes.
+    /// Builds a diagnostic from an error and its causes.
     pub(crate) fn of(error: &dyn Error, explanation: &Explanation) -> Self {
         Self {
             code: explanation.code,
@@ -120,10 +119,11 @@ impl Trouble {
     }
 }
 
-/// Warnings of one code that [`raise_warning`] keeps; the node's log has all.
+/// Maximum warnings per code that [`raise_warning`] keeps in the status. The node's log has all of
+/// them.
 const RAISED_MAX: usize = 5;
 
-/// Logs a warning about something that has happened, and shows it until the agent ends.
+/// Logs a warning about a past event, and keeps it in the status until the agent stops.
 pub(crate) fn raise_warning(
     source: &str,
     status: &watch::Sender<AgentStatus>,
@@ -147,24 +147,21 @@ pub(crate) fn raise_warning(
     });
 }
 
-/// Which tables of a source come, and which do not though they match, both by name.
+/// The names of a source's captured tables, and of selected tables that are not captured.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableList {
-    /// Tables whose changes come.
     pub captured: Vec<String>,
-    /// Tables that were asked for and whose changes do not come.
+    /// Selected tables whose changes are not captured.
     pub left_out: Vec<TableLeftOut>,
-    /// Who records the statements that change them, when those come.
+    /// The mechanism that records DDL, if DDL is captured.
     pub ddl: DdlRecorder,
 }
 
-/// A table that was asked for and is not captured.
+/// A selected table that is not captured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableLeftOut {
-    /// Its name.
     pub table: String,
-    /// Why.
     pub reason: String,
-    /// The statement that helps; empty when none does.
+    /// The SQL statement that fixes the problem. Empty if there is none.
     pub next: String,
 }

@@ -1,8 +1,9 @@
-//! Compares the tables of a source with what was asked for, whenever tables or publications have changed.
+//! Compares a source's tables with its table selection whenever tables or publications change.
 //!
-//! Adds to a publication of ours what has come to match, shows everything else with the statement that
-//! helps. Decides nothing: [`pgcapture_engine::coverage`] and [`pgcapture_engine::table_watch`] do. Never
-//! leaves a table published whose UPDATE and DELETE would fail in the application.
+//! Newly matching tables are added to a publication that pgcapture owns. Every other mismatch is
+//! reported with the statement that fixes it. [`pgcapture_engine::coverage`] and
+//! [`pgcapture_engine::table_watch`] make the decisions. This module never publishes a table if
+//! that would make the application's UPDATE and DELETE fail.
 
 use std::{
     collections::BTreeSet,
@@ -36,29 +37,33 @@ use crate::postgres::{
     ddl::{DdlRecorder, ddl_capture, report_stale_sql, waiting_tables},
 };
 
-/// A comparison, with the tables that it adds, takes no longer: other agents wait for their turn.
+/// Timeout of one comparison, including the tables that it adds. Other agents are waiting for their
+/// turn.
 const COMPARE_MAX: Duration = Duration::from_secs(10);
 
-/// Comparisons take at most this part of the time, however often tables change.
+/// Comparisons take at most 1/N of the time, however often tables change.
 const COMPARE_PART: u32 = 50;
 
-/// But the next one comes after this time.
+/// Maximum pause between two comparisons.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// What no mark shows, an index that was an identity and is gone, is found after this time.
+/// Compare again after this time even if the fingerprint is unchanged. The fingerprint does not
+/// reflect a dropped replica identity index.
 const ANEW_AFTER: Duration = Duration::from_secs(600);
 
-/// Tables that are added at once: the server keeps a lock of each.
+/// Maximum tables added per transaction, because the server locks each of them.
 const ADDED_MAX: usize = 100;
 
-/// A table whose lock another session holds is added later. The application's DDL queues behind us, and a wait
-/// as long as `deadlock_timeout` could make it the victim of a deadlock.
+/// Lock timeout for adding tables. A table that another session has locked is added later.
+///
+/// The application's DDL queues behind this lock request. A wait as long as `deadlock_timeout`
+/// could make that DDL the victim of a deadlock.
 const LOCK_MAX: &str = "100ms";
 
-/// Tables and statements that a warning names; `source show` has all.
+/// Maximum tables and statements listed in a warning. `source show` lists all of them.
 const NAMED_MAX: usize = 5;
 
-/// What its warnings are about.
+/// The warning codes that this module manages.
 const CODES: [&str; 4] = [
     codes::IDENTITY_MISSING.code,
     codes::TABLES_MISSING.code,
@@ -66,17 +71,16 @@ const CODES: [&str; 4] = [
     codes::PARTITIONS_RENAMED.code,
 ];
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct TableLook {
     parts: Arc<PipelineParts>,
     config: Config,
     looks: Arc<ServerLooks>,
-    /// What was compared last.
+    /// The fingerprint and the table selection of the last completed comparison.
     compared: Option<(Arc<str>, Wanted)>,
     /// When the last comparison began.
     began: Instant,
-    /// From `began` until the next comparison may begin.
+    /// The time from `began` until the next comparison may begin.
     pause: Duration,
     duty_cycle: DutyCycle,
 }
@@ -94,7 +98,7 @@ impl TableLook {
         }
     }
 
-    /// Compares whenever the mark of the tables is another one, or something else is wanted; for ever.
+    /// Compares whenever the table fingerprint or the table selection changes. Never returns.
     pub(super) async fn run(mut self, mut marks: watch::Receiver<Option<Arc<str>>>) {
         while marks.changed().await.is_ok() {
             let mark = marks.borrow_and_update().clone();
@@ -102,7 +106,7 @@ impl TableLook {
                 self.look((mark, wanted)).await;
             }
         }
-        // Whoever watches the slot has ended, and says why.
+        // The slot watch has ended and reports the reason itself.
         std::future::pending::<()>().await;
     }
 
@@ -125,7 +129,7 @@ impl TableLook {
         self.began = began;
     }
 
-    /// Tells whether everything is settled.
+    /// Runs one comparison. Returns `false` if work remains for a later one.
     async fn compare(&self, wanted: &Wanted) -> Result<bool, PgError> {
         let mut connection = Connection::connect(&self.config, Replication::Off).await?;
         let is_kept = ddl_upkeep::run(&self.parts, &mut connection, wanted).await?;
@@ -142,7 +146,7 @@ impl TableLook {
             self.add(&mut connection, wanted, tables).await?;
         }
         let is_mirrored = self.mirror(&mut connection).await?;
-        // What is there now, and what could not be added.
+        // Read the state again to report the added tables and those that could not be added.
         let Some((coverage, outcome)) = self.find(&mut connection, wanted).await? else {
             return Ok(true);
         };
@@ -150,7 +154,8 @@ impl TableLook {
         Ok(outcome.add.is_empty() && is_mirrored && is_kept)
     }
 
-    /// Has a slot of pglogical send what is published, and shows what it does not; tells whether that is settled.
+    /// For a pglogical slot, makes the replication set match the publication and warns about tables
+    /// that it does not accept. Returns `false` if this must be retried.
     async fn mirror(&self, connection: &mut Connection) -> Result<bool, PgError> {
         let (spec, problem) = (&self.parts.spec, &codes::PGLOGICAL_TABLES);
         let mirrored = catalog::pglogical::mirror(connection, &spec.slot, &spec.publication).await;
@@ -175,7 +180,7 @@ impl TableLook {
         wanted: &Wanted,
     ) -> Result<Option<(Coverage, Outcome)>, PgError> {
         let name = &self.parts.spec.publication;
-        // One that is missing is found by the watch of the slot.
+        // The slot watch handles a missing publication.
         let (Some(publication), tables) = catalog::published_tables(connection, name).await? else {
             return Ok(None);
         };
@@ -198,7 +203,7 @@ impl TableLook {
         Ok(Some((coverage, outcome)))
     }
 
-    /// Adds tables, or each by itself when they cannot be added together.
+    /// Adds the tables together. If that fails, adds them one by one.
     async fn add(
         &self,
         connection: &mut Connection,
@@ -215,7 +220,7 @@ impl TableLook {
         Ok(())
     }
 
-    /// Tells whether they are captured from now on.
+    /// Adds the tables in one transaction. Returns whether they are now captured.
     async fn try_add(
         &self,
         connection: &mut Connection,
@@ -229,7 +234,7 @@ impl TableLook {
         connection.query(&begin).await?;
         let added = connection.query(&statement).await.map(|_| ());
         let judged = match added {
-            // Now that they are locked nobody can take their keys away before this is committed.
+            // The tables are now locked, so their keys cannot be dropped before the commit.
             Ok(()) => catalog::published_tables(connection, name).await,
             Err(error) => Err(error),
         };
@@ -252,7 +257,8 @@ impl TableLook {
             self.parts.host.tell_tables(text);
         } else if let Err(error) = judged {
             debug!(source, sql = statement, %error, "tables were not added to the publication");
-            // What the server will refuse again is shown with the statement, for whoever may run it.
+            // A permanent error is not retried. The table is reported with the statement, for a
+            // user who has the privileges to run it.
             let passes = PASSING.iter().any(|state| error.has_sqlstate(state));
             if !passes && tables.len() == 1 {
                 let (_, all) = catalog::published_tables(connection, name).await?;
@@ -262,7 +268,7 @@ impl TableLook {
         Ok(is_harmless)
     }
 
-    /// A panic under the lock leaves what was known: go on.
+    /// A panic under the lock leaves the state usable, so ignore poisoning.
     fn known(&self) -> std::sync::MutexGuard<'_, TableWatch> {
         self.parts
             .tables
@@ -308,11 +314,11 @@ impl TableLook {
     }
 }
 
-/// SQLSTATEs of what passes: a lock that was not to be had, a deadlock, a table that is gone again, one that
-/// somebody else has added.
+/// SQLSTATEs of transient errors: lock timeout, deadlock, table dropped in the meantime, and table
+/// already added by another session.
 const PASSING: [&str; 4] = ["55P03", "40P01", "42P01", "42710"];
 
-/// Tells whether the application may still UPDATE and DELETE in all of these tables.
+/// Returns whether the application can still UPDATE and DELETE in all `added` tables.
 fn is_harmless(
     publication: Option<&Publication>,
     all: &[Table],
@@ -325,8 +331,9 @@ fn is_harmless(
     added.all(|it| it.harmed.is_empty())
 }
 
-/// Judges a publication of ours as if it published every kind of change, as it did when we made it: what is
-/// right for less would harm the application once it does again.
+/// Evaluates a pgcapture-owned publication as if it published all operations, as it did at
+/// creation. A table that is safe only with fewer operations would break the application once they
+/// are restored.
 fn judge_whole(publication: &Publication, wanted: &Wanted, tables: &[Table]) -> Coverage {
     let whole = Publication {
         updates: true,
@@ -352,8 +359,10 @@ fn captured_text(wanted: &Wanted, tables: &[TableName]) -> String {
     )
 }
 
-/// What is wrong when a published table has lost what tells its rows apart. A publication that leaves out
-/// UPDATE and DELETE harms nobody yet: this is to be mended before that.
+/// Returns the warning for published tables without a usable replica identity.
+///
+/// If the publication currently omits UPDATE and DELETE, nothing fails yet. The tables must be
+/// fixed before those operations are restored.
 fn harmed(coverage: &Coverage) -> Option<Trouble> {
     let harmed = coverage.captured.iter().flat_map(|it| &it.harmed);
     let harmed: Vec<_> = harmed.collect();
@@ -369,7 +378,7 @@ fn harmed(coverage: &Coverage) -> Option<Trouble> {
     })
 }
 
-/// What is wrong when tables that match are not captured, though they could be.
+/// Returns the warning for selected tables that could be captured but are not.
 fn missing(missing: &[Missing]) -> Option<Trouble> {
     let is_possible = |why: &Why| !matches!(why, Why::Unlogged | Why::Foreign | Why::NoPartition);
     let missing = missing.iter().filter(|it| is_possible(&it.why));
@@ -385,7 +394,7 @@ fn missing(missing: &[Missing]) -> Option<Trouble> {
     })
 }
 
-/// What is wrong when the publication leaves out changes.
+/// Returns the warning for a publication that omits changes.
 fn partial(publication: &str, partial: &Partial) -> Option<Trouble> {
     if partial.is_whole() {
         return None;
@@ -414,7 +423,7 @@ fn renamed(publication: &str, names_back: Option<&str>) -> Option<Trouble> {
     })
 }
 
-/// Joins the first of some texts; `None` when there are none.
+/// Joins the first few texts and counts the rest. Returns `None` if there are none.
 fn some_of(texts: impl Iterator<Item = String>) -> Option<String> {
     let mut texts: Vec<String> = texts.collect();
     let more = texts.len().saturating_sub(NAMED_MAX);

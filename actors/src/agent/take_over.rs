@@ -1,11 +1,16 @@
-//! Takes a slot: checks that it is ours to read and that it fits the log.
+//! Slot takeover: checks that this agent may read the slot and that the slot is consistent with the
+//! change log.
 //!
-//! Compares the slot's confirmed position with the log's durable end. Where no other node ever had the
-//! source they may differ in one direction only: a slot behind the log is normal after a crash, a slot
-//! ahead of it has let go of changes that the log does not hold. That is a gap: declared in the log
-//! first, then the agent halts or goes on, as it was told. In a cluster, and on what is left of one, a
-//! log that ends before the slot is that of a node that was not the last leader: it is started anew at
-//! the slot, unless a consumer has not got what the slot has let go.
+//! The takeover compares the slot's confirmed position with the durable end of the change log.
+//!
+//! If no other node has ever run the source, a slot behind the change log is normal after a crash.
+//! A slot ahead of the change log has discarded changes that the log does not hold, which is a gap.
+//! The gap is declared in the change log first. The agent then halts or continues, depending on
+//! whether the gap is accepted.
+//!
+//! In a cluster, or on a node that remains of one, a change log that ends before the slot belongs
+//! to a node that was not the last owner. That log is reset to the slot's position, unless a
+//! consumer still needs changes that the slot has discarded.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -44,92 +49,94 @@ use crate::{
     publisher::PublisherHandle,
 };
 
-/// A cursor that lies before the slot may only be an old one: time for this node to hear of newer
-/// ones before changes are called lost.
+/// A low watermark before the slot may just be stale. Wait this long for newer committed positions
+/// before declaring changes lost.
 const CURSOR_PATIENCE: Duration = Duration::from_secs(2);
 
-/// How often the node is asked meanwhile what was attested.
+/// The poll interval for the attested position during that wait.
 const ATTESTED_AGAIN: Duration = Duration::from_millis(50);
 
-/// The word of a gap that stands for what a consumer went back to.
+/// The reason of a gap entry for a range that a consumer rewound to.
 const WENT_BACK: &str = "went_back";
 
-/// A slot that may be read from now on.
+/// A slot that was taken over and may now be read.
 #[derive(Debug)]
 pub(super) struct TakenSlot {
-    /// Where to start reading.
+    /// The position at which reading starts.
     pub(super) resume_lsn: Lsn,
-    /// Where the slot stands.
+    /// The slot's confirmed position.
     pub(super) confirmed_lsn: Lsn,
-    /// What was attested; zero when nothing was.
+    /// The last attested position, or zero if there is none.
     pub(super) attested_lsn: Lsn,
     /// End of the server's WAL.
     pub(super) server_end_lsn: Lsn,
-    /// Identity of the publication: one that was dropped and made anew has another.
+    /// The publication's OID. A dropped and recreated publication has a new one.
     pub(super) publication_oid: u32,
-    /// Whether it is agreed on that it is this one.
+    /// Whether `publication_oid` is committed to the cluster state.
     pub(super) is_publication_kept: bool,
-    /// The history that is read.
+    /// The history of the server that is being read.
     pub(super) history: History,
-    /// Whether it is agreed on.
+    /// Whether `history` is committed to the cluster state.
     pub(super) is_history_kept: bool,
-    /// The plugin of the slot that was found.
+    /// The output plugin of the existing slot.
     pub(super) plugin: Option<Plugin>,
-    /// Whom commits wait for.
+    /// The server's synchronous standby settings and replication clients.
     pub(super) standbys: Standbys,
-    /// Whether nothing was captured before.
+    /// Whether the source has never been captured before.
     pub(super) is_new: bool,
-    /// Open already, for the first stream. One that could not be had is asked for again when it is
-    /// needed, and then it matters.
+    /// A replication connection, opened in advance for the first stream. If it is `None`, the
+    /// reader connects when it needs one and reports any error then.
     pub(super) walsender: Option<Connection>,
 }
 
-/// What a take-over works with.
+/// The state of a takeover in progress.
 pub(super) struct TakeOver<'a> {
     pub(super) parts: &'a PipelineParts,
     pub(super) config: &'a Config,
     pub(super) publisher: &'a PublisherHandle,
-    /// For SQL; open since the log was fenced.
+    /// The SQL connection, opened while the change log was being fenced.
     pub(super) connection: Connection,
-    /// The log's durable end.
+    /// The durable end of the change log.
     pub(super) tail: Tail,
-    /// What was attested last; `None` when the slot never was the truth.
+    /// The last attested position. `None` if the source has never used `Durability::Slot`.
     pub(super) attested: Option<Origin>,
-    /// What lies behind the slot by intent, and what waits for a decision.
+    /// The committed reasons for which consumers may be behind the slot, and any gap that awaits a
+    /// decision.
     pub(super) behind: Behind,
-    /// The publication that the source was captured with last, where that is known.
+    /// The OID of the publication that the source was last captured with, if known.
     pub(super) publication: Option<u32>,
-    /// The history of the server that was read last, where that is known.
+    /// The history of the server that was last read, if known.
     pub(super) history: Option<History>,
-    /// Whether it is agreed on.
+    /// Whether `history` is committed to the cluster state.
     pub(super) is_history_kept: bool,
-    /// Whether the server was promoted since it was read last.
+    /// Whether the server was promoted since it was last read.
     pub(super) is_promoted: bool,
-    /// Whether another node has captured more than the log holds.
+    /// Whether another node has captured more than this change log holds.
     pub(super) is_behind: bool,
     pub(super) began: Instant,
 }
 
-/// What a look at the source and at this node's log has found.
+/// The findings from inspecting the source and this node's change log.
 struct Found {
-    /// Where the slot stands, unless its changes are lost.
+    /// The slot's position, or the reason that its changes are lost.
     position: Result<Lsn, Lost>,
-    /// The gap that the log ends with.
+    /// The gap that the change log ends with.
     declared: Option<Gap>,
-    /// A hole that nobody has decided on, wherever the slot stands.
+    /// An unaccepted loss that is independent of the slot's position.
     hole: Option<Lost>,
-    /// Whether nothing was ever captured.
+    /// Whether the source has never been captured.
     is_new: bool,
 }
 
 impl TakeOver<'_> {
-    /// Checks the source and takes the slot.
+    /// Checks the source and takes over the slot.
     pub(super) async fn take_slot(mut self) -> Result<TakenSlot, AgentError> {
         let (parts, tail) = (self.parts, self.tail);
         let spec = &parts.spec;
         let declared = gap::find_last(parts.log.as_ref(), &tail).await?;
         if let Some(declared) = &declared {
-            // A crash may have come between the entry and its record.
+            // A crash may have occurred between writing the gap entry and recording it in the
+            // cluster state.
             parts.host.record_gap(declared.to_state()).await?;
         }
         failpoint::reach("log-opened");
@@ -143,7 +150,8 @@ impl TakeOver<'_> {
         if look.slot.is_none() && self.is_promoted {
             look.slot = self.replace_slot().await?;
         }
-        // An empty log alone says little: its directory may be lost.
+        // An empty change log alone does not prove that the source is new, because its directory
+        // may have been lost.
         let is_known = self.attested.is_some() || self.publication.is_some();
         let is_new = tail.origin() == Origin::default() && !is_known;
         let publication_oid = match look.publication_oid {
@@ -166,14 +174,16 @@ impl TakeOver<'_> {
             },
             is_new,
         };
-        // Not before: of two agents only one has a walsender, and a stranger keeps his in peace.
+        // Connect only after the ownership checks, so that only one of two competing agents opens a
+        // walsender and another client's walsender is never disturbed.
         let walsender = Connection::connect(self.config, Replication::Database);
         let (begun, walsender) = tokio::join!(self.begin(found), walsender);
         let (resume_lsn, confirmed_lsn) = begun?;
-        // Not before the gap of another one was passed: after a crash it would be passed in silence.
+        // Commit the publication only after any gap for a replaced publication is handled.
+        // Otherwise a crash in between would skip that gap silently.
         let is_publication_kept = self.keep_publication(publication_oid).await?;
         free_slot::mark(parts, &look, &mut self.connection).await;
-        // The next gap is another one.
+        // An acceptance covers only one gap.
         let is_accepted = &self.parts.decision.is_accepted;
         is_accepted.store(false, Ordering::SeqCst);
         failpoint::reach("slot-taken");
@@ -193,8 +203,8 @@ impl TakeOver<'_> {
         })
     }
 
-    /// Looks at everything at once, and again when somebody had to let go of the slot: until then
-    /// it may have moved.
+    /// Probes the source in one request and frees the slot. If another session held the slot, reads
+    /// the slot's state again, because it may have advanced until it was released.
     async fn look(&mut self) -> Result<SourceLook, AgentError> {
         let spec = &self.parts.spec;
         let connection = &mut self.connection;
@@ -211,8 +221,11 @@ impl TakeOver<'_> {
         Ok(look)
     }
 
-    /// Makes the slot that a promoted server has not: before 17 a standby has none. What is committed from
-    /// now on is kept; whether something was committed before is looked at next.
+    /// Creates the slot on a promoted server that lacks it. Before PostgreSQL 17, a standby has no
+    /// copy of the slot.
+    ///
+    /// The new slot retains all later commits. The caller then checks whether anything committed
+    /// before it.
     async fn replace_slot(&mut self) -> Result<Option<SlotState>, AgentError> {
         let name = self.parts.spec.slot.as_str();
         catalog::create_slot(&mut self.connection, name).await?;
@@ -225,8 +238,8 @@ impl TakeOver<'_> {
         Ok(slot)
     }
 
-    /// Returns the hole that is there wherever the slot stands: the publication is another one than the
-    /// source was captured with, or an owner has declared a gap that nobody has accepted.
+    /// Returns a loss that is independent of the slot's position. Either the publication was
+    /// recreated, or an owner has declared a gap that has not been accepted.
     fn find_hole(&self, publication_oid: u32) -> Option<Lost> {
         let is_remade = self
             .publication
@@ -237,7 +250,8 @@ impl TakeOver<'_> {
             .or_else(|| open.map(Lost::declared_by_another))
     }
 
-    /// Has it agreed on with which publication the source is captured from now on; tells whether it is.
+    /// Commits the OID of the source's publication to the cluster state. Returns whether it is
+    /// stored.
     async fn keep_publication(&self, oid: u32) -> Result<bool, AgentError> {
         if self.publication == Some(oid) {
             return Ok(true);
@@ -246,7 +260,8 @@ impl TakeOver<'_> {
         Ok(host.keep_publication(spec.epoch, oid).await?)
     }
 
-    /// `slot` is where a slot stands that is whole from there on.
+    /// Resumes after a gap if it is accepted. `slot` is the slot's position if the slot has all
+    /// changes from there on.
     async fn pass_gap(&mut self, lost: Lost, slot: Option<Lsn>) -> Result<(Lsn, Lsn), AgentError> {
         self.declare_undone().await?;
         let history = self.history.clone().unwrap_or_default();
@@ -262,7 +277,8 @@ impl TakeOver<'_> {
         Ok((goes_on, goes_on))
     }
 
-    /// Goes on behind a slot that is further than the log, if nothing is missing or that was accepted.
+    /// Handles a slot that is ahead of the change log or lost. Resumes if no commit is missing or
+    /// the gap is accepted.
     async fn meet_gap(
         &mut self,
         anew: Option<Origin>,
@@ -287,7 +303,8 @@ impl TakeOver<'_> {
         self.pass_gap(lost, slot).await
     }
 
-    /// Returns where reading begins and where the slot stands.
+    /// Prepares the change log for reading. Returns the start position and the slot's confirmed
+    /// position.
     async fn begin(&mut self, found: Found) -> Result<(Lsn, Lsn), AgentError> {
         self.is_behind = self.is_behind();
         let (parts, tail) = (self.parts, self.tail);
@@ -357,8 +374,8 @@ impl TakeOver<'_> {
         }
     }
 
-    /// From the first look on the source counts as captured: no later leader takes the place where it
-    /// finds the slot for the beginning.
+    /// Makes the first attestation, which marks the source as captured. A later owner then does not
+    /// mistake the slot's current position for the start of capture.
     async fn attest_first(&mut self, origin: Origin) -> Result<(), AgentError> {
         if self.attested.is_none() && self.parts.spec.durability == Durability::Slot {
             self.parts
@@ -370,7 +387,8 @@ impl TakeOver<'_> {
         Ok(())
     }
 
-    /// Decides how this node's log goes on; gives news some time before changes are called lost.
+    /// Decides how this node's change log continues. Waits briefly for newer cluster state before
+    /// it declares changes lost.
     async fn decide_start(&mut self, slot: Lsn, is_new: bool) -> Result<LogStart, AgentError> {
         let mut floor = self.parts.spec.floor.clone();
         let tail = self.tail.origin();
@@ -396,11 +414,16 @@ impl TakeOver<'_> {
         }
     }
 
-    /// Finds out which history the server has, and has it agreed on. What was undone is counted before the first
-    /// change of the new history is read; the decoder declares it to consumers where that begins. Tells whether it is that of another
-    /// server, which an operator has accepted. Afterwards the look has positions of the log.
+    /// Determines the server's history and commits it to the cluster state. Converts the LSNs in
+    /// `look` to change log positions.
+    ///
+    /// Transactions that the server has lost are counted before the first change of the new history
+    /// is read. The decoder declares them to consumers where that history begins.
+    ///
+    /// Returns whether the server is a different system that an operator has accepted.
     async fn follow_history(&mut self, look: &mut SourceLook) -> Result<bool, AgentError> {
-        // Of this look alone: a suspicion that is kept would undo a later history.
+        // Use the suspicion only once. If it were kept, it would wrongly invalidate a later
+        // history.
         let suspected = self.parts.suspected.swap(0, Ordering::SeqCst);
         let server = self.history.as_ref().map(|history| &history.server);
         let found = identify(self.config, server, look).await?;
@@ -471,7 +494,7 @@ impl TakeOver<'_> {
         Ok(is_other)
     }
 
-    /// Returns the greatest position that is known to have been read.
+    /// Returns the highest position known to have been read.
     fn reached(&self) -> Lsn {
         let attested = self.attested.map(|origin| origin.resume_lsn);
         let floor = self.parts.spec.floor.borrow().map(|floor| floor.lsn);
@@ -480,7 +503,8 @@ impl TakeOver<'_> {
         others.fold(self.tail.resume_lsn, Lsn::max)
     }
 
-    /// Another server is followed only when somebody has said so; it may be a wrong address.
+    /// Fails unless an operator has accepted the different server, because the address may simply
+    /// be wrong.
     fn ask_first(
         &self,
         explanation: &'static Explanation,
@@ -495,8 +519,11 @@ impl TakeOver<'_> {
         })
     }
 
-    /// Counts what was committed between the end of the log and the slot: if nothing was, nothing is missing,
-    /// whoever has moved the slot, or made it anew. `None` when the server does not say.
+    /// Counts the commits between the end of the change log and the slot. Returns `None` if the
+    /// server cannot provide the count.
+    ///
+    /// A count of zero proves that nothing is missing, even if the slot was advanced or recreated
+    /// externally.
     async fn count_missing(
         &self,
         anew: Option<Origin>,
@@ -511,7 +538,8 @@ impl TakeOver<'_> {
         Ok(count)
     }
 
-    /// Declares what was undone, where the log goes over to the new history without reading up to it.
+    /// Declares the transactions that the server has lost, for when the change log switches to the
+    /// new history without decoding up to the branch point.
     async fn declare_undone(&mut self) -> Result<(), AgentError> {
         let history = self.history.clone().unwrap_or_default();
         let now = Lsn::ZERO.in_incarnation(history.incarnation());
@@ -531,7 +559,8 @@ impl TakeOver<'_> {
         Ok(())
     }
 
-    /// Goes on at the slot, with nothing between the end of the log and it.
+    /// Resumes at the slot's position, given that nothing committed between the end of the change
+    /// log and that position.
     async fn go_on_at(&mut self, anew: Option<Origin>, slot: Lsn) -> Result<(), AgentError> {
         let PipelineParts { host, spec, .. } = self.parts;
         let previous = anew.map_or(self.tail.last, |origin| origin.previous);
@@ -544,7 +573,8 @@ impl TakeOver<'_> {
             if floor.is_none() || floor >= previous {
                 host.attest(spec.epoch, origin).await?;
             } else {
-                // Only this node's log has what a consumer lacks before the slot.
+                // A consumer still needs changes before the slot, and only this node's change log
+                // has them.
                 let reason = "slot_dropped".to_owned();
                 let let_go = LetGo { to: slot, reason };
                 host.let_go(spec.epoch, let_go).await?;
@@ -561,8 +591,8 @@ impl TakeOver<'_> {
         Ok(())
     }
 
-    /// Counts the transactions of the log from a position on; `None` when others may have got more than
-    /// this log holds, or when it is not there any more.
+    /// Counts the transactions in the change log from `from` on. Returns `None` if other nodes may
+    /// have delivered more than this log holds, or if retention has removed the entries.
     async fn count_undone(&self, from: Lsn) -> Result<Option<u64>, AgentError> {
         let held = self.tail.last.map_or(Lsn::ZERO, |last| last.lsn);
         let may_be_more = self.reached() > from && self.reached() > self.tail.resume_lsn;
@@ -583,8 +613,10 @@ impl TakeOver<'_> {
         Ok((!may_be_more).then_some(count))
     }
 
-    /// Has the history agreed on. What was undone must be known to whoever reads the source next; that it
-    /// has gone on need not.
+    /// Commits the history to the cluster state.
+    ///
+    /// A divergence (`is_left`) must be stored, because the next owner has to know about it. A
+    /// history that merely continued need not be.
     async fn keep_history(&mut self, history: &History, is_left: bool) -> Result<(), AgentError> {
         let parts = self.parts;
         let kept = parts.host.keep_history(parts.spec.epoch, history).await?;
@@ -624,24 +656,30 @@ impl TakeOver<'_> {
         Ok(())
     }
 
-    /// Tells whether another node has captured more of the source than this node's log holds.
+    /// Returns whether another node has captured more of the source than this node's change log
+    /// holds.
     fn is_behind(&self) -> bool {
         let floor = *self.parts.spec.floor.borrow();
         let known = self.behind.captured_to;
         self.behind.keeps_holes && (self.tail.resume_lsn < known || self.tail.last < floor)
     }
 
-    /// Tells whether a log that began at `origin` would lack what a consumer has yet to get.
+    /// Returns whether a change log that starts at `origin` would lack changes that a consumer
+    /// still needs.
     fn would_lack(&self, origin: Origin) -> bool {
         let floor = *self.parts.spec.floor.borrow();
         self.behind.keeps_holes && floor.is_some() && floor < origin.previous
     }
 
-    /// Leaves a hole between what this node's log has for consumers and the slot: what an earlier owner may hold.
-    /// The log gets a gap in its place as ever, but it is agreed on as a hole: consumers read there first, and
-    /// are told of a gap when nobody has it any more. See [`pgcapture_engine::cluster::Hole`].
+    /// Records a missing range between this node's change log and the slot. An earlier owner may
+    /// hold those changes.
     ///
-    /// The log is started anew only where it has nothing for consumers. `let_go` is the decision that made the hole, if there was one.
+    /// The change log gets a normal gap entry, but the cluster state records it as a missing range.
+    /// Consumers first read the range from the earlier owner, and get the gap only if no node has
+    /// it any more. See [`pgcapture_engine::cluster::Hole`].
+    ///
+    /// The change log is reset (`anew`) only if it holds nothing that consumers need. `let_go` is
+    /// the forced advance that caused the missing range, if any.
     async fn leave_hole(
         &mut self,
         anew: Option<Origin>,
@@ -673,13 +711,13 @@ impl TakeOver<'_> {
         Ok(())
     }
 
-    /// Shows where the time of a slow take-over goes.
+    /// Logs the elapsed time after each step, for diagnosing a slow takeover.
     fn tell(&self, step: &str) {
         debug!(source = %self.parts.spec.source, took = ?self.began.elapsed(), "{step}");
     }
 }
 
-/// Returns the slot's confirmed position, or that its changes are lost.
+/// Returns the slot's confirmed position, or the reason that its changes are lost.
 fn find_position(
     spec: &AgentSpec,
     look: &SourceLook,
@@ -696,7 +734,7 @@ fn find_position(
     }
 }
 
-/// Returns the slot's position, or that its changes are lost.
+/// Validates an existing slot. Returns its position, or the reason that its changes are lost.
 fn check_slot(
     name: &str,
     slot: &SlotState,
@@ -714,7 +752,7 @@ fn check_slot(
     Ok(Ok(slot.confirmed_flush_lsn.unwrap_or_default()))
 }
 
-/// What the agreed state keeps of a branch for operators.
+/// Returns the gap record that the cluster state keeps for a branch, for operators.
 fn undone_gap(branch: &Branch) -> cluster::Gap {
     cluster::Gap {
         from: branch.shared_until(),

@@ -1,6 +1,7 @@
-//! What an operator should mend though the source is read: found at every look, shown until it is gone.
+//! Agent warnings: problems that an operator should fix but that do not stop capture.
 //!
-//! A warning is logged when it comes and when it goes, not at every look.
+//! Each probe re-evaluates the warnings, and they stay in the status until they are resolved. A
+//! warning is logged when it appears and when it clears, not at every probe.
 
 use pgcapture_engine::{codes::source as codes, synchronous::SyncPart};
 use tracing::{info, warn};
@@ -8,7 +9,7 @@ use tracing::{info, warn};
 use super::{parts::PipelineParts, status::Trouble};
 use crate::postgres::catalog::Standbys;
 
-/// Shows what is wrong now of what these codes are about, and logs what is new.
+/// Replaces the status warnings that have one of `codes` with `now`, and logs the changes.
 pub(super) fn show(parts: &PipelineParts, codes: &[&str], now: Vec<Trouble>) {
     let (source, status) = (parts.spec.source.as_str(), &parts.status);
     let is_ours = |warning: &Trouble| codes.contains(&warning.code);
@@ -34,7 +35,7 @@ pub(super) fn show(parts: &PipelineParts, codes: &[&str], now: Vec<Trouble>) {
     });
 }
 
-/// What is wrong when commits may wait for us.
+/// Returns the warning for when PostgreSQL counts pgcapture as a synchronous standby.
 pub(super) fn synchronous(standbys: &Standbys, ours: &str, part: SyncPart) -> Option<Trouble> {
     let what = match part {
         SyncPart::None => return None,

@@ -1,14 +1,17 @@
-//! One life of a session: from the position in the database to the first error.
+//! One attempt of the applier: a database session that applies changes from the stored position
+//! until the first error.
 //!
-//! # What is committed together
+//! # Transaction batching
 //!
-//! Whole transactions of the source, as many as the log has at once, up to a bound: a commit costs more than a row.
-//! When something in them does not fit, everything is rolled back and read again from the log, one transaction after
-//! the other and change by change, up to where it was. So the position is right before the transaction that does not
-//! fit, and the conflict names its row.
+//! A commit costs more than a row. One target transaction therefore contains all whole source
+//! transactions that are available in the change log, up to a limit.
 //!
-//! A transaction that changes the schema ends what is committed together: its locks are given back at once, and new
-//! values of an enum may be used.
+//! On a conflict, the batch is rolled back and reread from the change log. It is then applied one
+//! transaction at a time in row-by-row mode, up to the point of the failure. The stored position
+//! thus ends right before the conflicting transaction, and the conflict identifies its row.
+//!
+//! A transaction that changes the schema ends the batch. That releases its locks immediately and
+//! makes new enum values usable.
 
 use std::{convert::Infallible, mem, time::Duration};
 
@@ -43,17 +46,18 @@ use crate::{
     postgres::apply::{Refill, Session, hooks_of_source, position::Position},
 };
 
-/// Bytes of the log after which a transaction is committed as soon as one of the source ends: what is to be read again
-/// when something does not fit.
+/// A batch is committed at the next source transaction boundary once it has this many bytes. This
+/// limits how much is reread after a conflict.
 const BYTES_MAX: usize = 16 << 20;
-/// How often a server at rest is asked what it has on disk.
+/// How often an idle replica is polled for the position that it has flushed to disk.
 const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(500);
-/// How often the replica is asked whether an operator wants a table copied again.
+/// How often the replica is polled for tables that an operator has marked for recopying.
 const POLL_STALE_INTERVAL: Duration = Duration::from_secs(2);
-/// Commits of one server stand in the order of their times but for this much, in microseconds: its clock may be set.
+/// The tolerance in microseconds for out-of-order commit times on one server, whose clock may be
+/// adjusted.
 const CLOCK_STEP_MAX: i64 = 60_000_000;
 
-/// Applies until something fails. `former` is the server's process of the life before.
+/// Applies changes until an error occurs. `former` is the backend PID of the previous attempt.
 pub(super) async fn run(
     options: &ApplyOptions,
     status: &watch::Sender<ApplyStatus>,
@@ -114,29 +118,30 @@ pub(super) async fn run(
     }
 }
 
-/// What is known between two entries of the log.
+/// The state of an attempt between two change log entries.
 struct Life<'a> {
     writer: Writer<'a>,
     schema: Schema,
-    /// The transaction of the source that is being read.
+    /// The commit LSN of the source transaction that is being read.
     inside: Option<Lsn>,
-    /// Whole transactions that are written and not committed.
+    /// Whole source transactions that are written but not committed.
     transaction_count: u64,
-    /// Bytes of the log in what is not committed.
+    /// Bytes of change log entries in the uncommitted batch.
     bytes: usize,
-    /// The end of the last one.
+    /// The position after the last whole transaction in the uncommitted batch.
     noted: Option<Position>,
     /// The last entry that was read.
     seen: Checkpoint,
-    /// Up to here changes go one by one.
+    /// Changes up to this checkpoint are applied in row-by-row mode.
     careful_until: Option<Checkpoint>,
-    /// Stale tables are copied from this snapshot before the first transaction from its position on.
+    /// A snapshot from which stale tables are recopied, right before the first transaction at or
+    /// after its position.
     refill: Option<(Lsn, Refill)>,
     poll_stale_at: Instant,
 }
 
 impl Life<'_> {
-    /// Creates the applier's tables, and reads what they hold.
+    /// Creates the applier's own tables in the replica and loads their contents.
     async fn prepare(&mut self) -> Result<(), ApplyError> {
         let Writer {
             options, session, ..
@@ -157,7 +162,8 @@ impl Life<'_> {
         Ok(self.writer.session.load_hooks().await?)
     }
 
-    /// Returns the error that ends this life. A conflict is noted in the database, so that an operator can skip it.
+    /// Returns the error that ends this attempt. A conflict is recorded in the replica, so that an
+    /// operator can skip it.
     async fn give_up(&mut self, ended: Ended) -> Result<ApplyError, ApplyError> {
         if let Ended::Error(ApplyError::Conflict(conflict)) = &ended
             && self.writer.options.upstream.is_some()
@@ -169,7 +175,7 @@ impl Life<'_> {
         Ok(self.error(ended))
     }
 
-    /// Reads the log from the position on.
+    /// Reads and applies the change log from the stored position.
     async fn follow(&mut self, backoff: &mut Backoff) -> Result<Infallible, Ended> {
         let start = Start::After(self.writer.position.checkpoint);
         let log = &self.writer.options.log;
@@ -178,7 +184,8 @@ impl Life<'_> {
             let batch = match reader.try_next().await? {
                 Some(batch) => batch,
                 None => {
-                    // Of a transaction that has begun the rest is on its way, and those before it wait for it.
+                    // Commit only between source transactions. The rest of an open one is about to
+                    // arrive, and the earlier ones in the batch wait for it.
                     if self.inside.is_none() {
                         self.commit().await?;
                         if self.poll_stale_at <= Instant::now() {
@@ -205,7 +212,8 @@ impl Life<'_> {
         }
     }
 
-    /// Waits for the log, and meanwhile looks after the server. Returns `None` when it is time to poll for stale tables.
+    /// Waits for the next batch while it monitors the replica's connection and flush position.
+    /// Returns `None` when it is time to poll for stale tables.
     async fn wait(&mut self, reader: &mut dyn LogReader) -> Result<Option<Batch>, Ended> {
         let polls = self.inside.is_none() && self.writer.options.upstream.is_some();
         loop {
@@ -224,7 +232,8 @@ impl Life<'_> {
         let at = entry.checkpoint;
         self.seen = at;
         self.bytes += entry.payload.len();
-        // A position of the Go program, or of a copy, is that of a whole transaction.
+        // Compare only LSNs. A position stored by the Go implementation or by an initial copy
+        // stands for a whole transaction.
         if at.lsn <= self.writer.position.checkpoint.lsn {
             return Ok(());
         }
@@ -267,7 +276,7 @@ impl Life<'_> {
             }
             EntryKind::Logical => {
                 let message = LogicalMessage::decode(entry.inner()?).map_err(|_| MalformedBatch)?;
-                // Ours are part of a transaction.
+                // pgcapture's own messages are always transactional.
                 if self.inside.is_some() {
                     Box::pin(self.hear(at, &message)).await?;
                 }
@@ -279,7 +288,8 @@ impl Life<'_> {
 
     async fn hear(&mut self, at: Checkpoint, message: &LogicalMessage) -> Result<(), Ended> {
         if message.prefix == "pgcapture.ddl_lost" {
-            // The event triggers also write a row, at which the applier halts, unless their table is broken.
+            // The event triggers also write a row that halts the applier, unless their table is
+            // broken.
             warn!(log = self.writer.options.id, %at, "a logical message says that DDL was not recorded: verify the replica");
         }
         match stale_message(&message.prefix, &message.content) {
@@ -290,7 +300,8 @@ impl Life<'_> {
 
     async fn change(&mut self, at: Checkpoint, change: &Change<'_>) -> Result<(), Ended> {
         if change.schema == "pgcapture" {
-            // All else there belongs to the source itself.
+            // Apart from DDL records, the `pgcapture` schema holds the source's own state, which is
+            // not replicated.
             let is_ddl = change.table == "ddl_logs" && change.operation == Operation::Insert;
             return match is_ddl {
                 true => Box::pin(self.schema.run(&mut self.writer, at, change)).await,
@@ -308,7 +319,7 @@ impl Life<'_> {
         }
     }
 
-    /// Notes the end of a transaction of the source, and commits when it is time.
+    /// Records the end of a source transaction, and commits if the batch is complete.
     async fn end(&mut self, at: Checkpoint, commit_time: PgTime) -> Result<(), Ended> {
         self.schema.end(&mut self.writer, at).await?;
         if self.schema.has_changed_defaults {
@@ -328,7 +339,7 @@ impl Life<'_> {
         Ok(())
     }
 
-    /// Commits the whole transactions that are written.
+    /// Commits the whole transactions that have been written.
     async fn commit(&mut self) -> Result<(), Ended> {
         let Some(position) = self.noted.take() else {
             return Ok(());
@@ -338,7 +349,7 @@ impl Life<'_> {
         self.writer.commit(position, count).await
     }
 
-    /// Rolls back what is open, to read it from the log again.
+    /// Rolls back the open batch, so that it can be reread from the change log.
     async fn begin_again(&mut self) -> Result<(), ApplyError> {
         self.writer.roll_back().await?;
         self.inside = None;
@@ -352,7 +363,8 @@ impl Life<'_> {
         ApplyError::BrokenLog { after }.into()
     }
 
-    /// Change by change everything has shown what does not fit; what is left shows only at the end.
+    /// Converts the outcome to an error. Row-by-row mode reports a row's conflict as an error, so
+    /// any remaining mismatch was raised at commit.
     fn error(&self, ended: Ended) -> ApplyError {
         match ended {
             Ended::Error(error) => error,

@@ -1,4 +1,4 @@
-//! Filters against entries that prost has encoded.
+//! Tests of `Filter` on entries encoded by prost.
 
 use pgcapture_proto::pgcapture::{Change, Field, Message, Relation, message};
 
@@ -76,7 +76,8 @@ fn the_regex_looks_at_the_table_name_only() {
     }
 }
 
-/// With the columns that our event triggers fill, or the extension.
+/// Builds a `ddl_logs` change with the given columns: those of our event triggers or those of the
+/// extension.
 fn ddl(columns: &[&str]) -> Vec<u8> {
     let column = |name: &&str| Field {
         name: (*name).to_owned(),
@@ -209,7 +210,8 @@ fn cut_changes_are_refused_and_never_panic() {
     let whole = change(1, "public", "orders");
     let inner = entry(&whole).inner().unwrap();
     for length in 0..inner.len() {
-        // A cut behind the name is not seen here; the log's checksums see it.
+        // Truncation after the table name is not detected here. The change log's checksums detect
+        // it.
         let peeked = peek_change(&inner[..length]);
         assert!(peeked.is_err() || peeked.is_ok_and(|peek| peek.operation <= 1));
     }

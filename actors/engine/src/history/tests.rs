@@ -1,4 +1,4 @@
-//! Positions only grow, and what two histories share has one position.
+//! Tests that positions only increase and that shared history maps to the same positions.
 
 use proptest::prelude::*;
 
@@ -34,7 +34,7 @@ fn servers_share_what_lies_before_the_first_difference() {
         (&first, &first, Shared::All),
         (&promoted, &promoted, Shared::All),
         (&first, &promoted, Shared::UpTo(Lsn(100))),
-        // Two standbys of one server, promoted at different places, write the same timeline.
+        // Two standbys of one server, promoted at different LSNs, get the same timeline number.
         (&promoted, &server(2, &[(1, 90)]), Shared::UpTo(Lsn(90))),
         (
             &promoted,
@@ -46,7 +46,7 @@ fn servers_share_what_lies_before_the_first_difference() {
             &server(4, &[(1, 100), (2, 150), (3, 170)]),
             Shared::UpTo(Lsn(170)),
         ),
-        // One was promoted again from the first timeline, past a number that was taken.
+        // A second promotion from the first timeline skipped a timeline number that was in use.
         (&promoted, &server(3, &[(1, 100)]), Shared::UpTo(Lsn(100))),
     ];
     for (one, other, shared) in cases {
@@ -96,10 +96,11 @@ fn a_branch_keeps_what_is_shared_and_moves_the_rest_behind_all() {
     assert_eq!(history.position(Lsn(100)), new(100));
     assert_eq!(history.position_of_end(Lsn(100)), Lsn(100));
     assert_eq!(history.position_of_end(Lsn(101)), new(101));
-    // Who has got what was undone has got all that is shared, and nothing else.
+    // A consumer that received lost transactions has all of the shared history and nothing after
+    // it.
     let lsns = [Lsn(99), Lsn(100), Lsn(180), new(100), new(130)].map(|it| history.lsn(it).0);
     assert_eq!(lsns, [99, 100, 100, 100, 130]);
-    // A second one that lies before the first undoes all of it.
+    // A second branch that begins before the first replaces it entirely.
     history.branch_off(Lsn(60), new(130), None).unwrap();
     assert_eq!(history.branches.len(), 1);
     assert_eq!(history.position(Lsn(100)), Lsn(100).in_incarnation(2));
@@ -115,7 +116,7 @@ fn the_last_incarnation_has_no_next() {
 }
 
 proptest! {
-    /// Whatever is restored or promoted: what is written next stands behind everything that was.
+    /// After any restore or promotion, new positions are greater than all earlier ones.
     #[test]
     fn positions_only_grow(steps in proptest::collection::vec((0..1_000_u64, 1..1_000_u64), 1..20)) {
         let mut history = History::default();

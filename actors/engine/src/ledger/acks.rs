@@ -1,54 +1,51 @@
-//! Acknowledgements and requeues: what consumers say about messages, and what that does.
+//! Applies consumers' acknowledgements and requeue requests to the ledger.
 
 use std::time::Duration;
 
 use super::{Ledger, SessionId, UnknownCheckpoint, find_open};
 use crate::checkpoint::Checkpoint;
 
-/// What a consumer said about one message.
+/// A consumer's acknowledgement or requeue request for one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
-    /// Which message.
     pub checkpoint: Checkpoint,
-    /// What about it.
     pub kind: AckKind,
 }
 
-/// What a consumer may say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckKind {
-    /// Done with it.
+    /// Acknowledges this message only.
     Done,
-    /// Done with it and everything this session got before it.
+    /// Acknowledges this message and all earlier messages that the session received.
     UpTo,
-    /// Rows of a dump: done with this many from the first one on, and with everything this session
-    /// got before; [`ALL_ROWS`] when the last row says so.
+    /// Acknowledges this many leading rows of a dump range, and all earlier messages that the
+    /// session received. The count is [`ALL_ROWS`] when the last row is acknowledged.
     UpToRow(u32),
-    /// To be delivered again.
+    /// Requests redelivery of this message.
     Requeue,
 }
 
-/// Every row of a range, the last one included.
+/// The row count that stands for all rows of a dump range, including the last.
 pub const ALL_ROWS: u32 = u32::MAX;
 
-/// What a run of acknowledgements did.
+/// Counts from applying a batch of acknowledgements.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// Messages that are done now.
+    /// Newly acknowledged messages.
     pub acked_count: u64,
-    /// Acknowledgements of what was done already.
+    /// Acknowledgements of messages that were already acknowledged.
     pub repeated_count: u64,
-    /// Messages that will be delivered again.
+    /// Messages queued for redelivery.
     pub requeued_count: u64,
 }
 
 impl Ledger {
-    /// Applies acknowledgements of one session, in order.
+    /// Applies one session's acknowledgements in order.
     ///
     /// # Errors
     ///
-    /// [`UnknownCheckpoint`] at the first one that names what was never delivered; those before
-    /// it count.
+    /// Returns [`UnknownCheckpoint`] at the first acknowledgement of a message that was never
+    /// delivered. The acknowledgements before it remain applied.
     pub fn apply(
         &mut self,
         session: SessionId,

@@ -1,48 +1,49 @@
-//! The books of a session: what it may hold, and what it holds.
+//! Per-session limits and in-flight state.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::checkpoint::Checkpoint;
 
-/// Number of a session, unique within its subscription's life; grows with every join.
+/// Identifies a session within one run of a subscription. Each join gets a higher number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u32);
 
-/// What a session may hold.
+/// A session's limits on unacknowledged messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Terms {
-    /// Most messages it holds unacknowledged.
+    /// Maximum number of unacknowledged messages.
     pub unacked_max: usize,
-    /// Messages unanswered for this long are delivered again.
+    /// A message that is not acknowledged within this time is redelivered.
     pub ack_timeout: Option<Duration>,
 }
 
-/// How much more a session may get now.
+/// A session's remaining capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// Messages.
     pub messages: usize,
-    /// Payload bytes; the last message may exceed it, so that any row passes.
+    /// Payload bytes. The last message may exceed this limit, so that a row of any size can be
+    /// delivered.
     pub bytes: usize,
 }
 
 impl Room {
-    /// Tells whether nothing more fits.
+    /// Returns whether no capacity is left.
     #[must_use]
     pub const fn is_empty(self) -> bool {
         self.messages == 0 || self.bytes == 0
     }
 }
 
-/// What one session holds.
+/// The in-flight state of one session.
 #[derive(Debug)]
 pub(super) struct Books {
     pub(super) terms: Terms,
     pub(super) unacked: usize,
     pub(super) bytes: usize,
-    /// Entries held in each parcel, and since when.
+    /// For each in-flight batch, the number of entries that the session holds and their delivery
+    /// time.
     pub(super) held: BTreeMap<Checkpoint, Held>,
-    /// Slot that is expected to be answered next.
+    /// Index of the slot that is expected to be acknowledged next.
     pub(super) hint: usize,
 }
 

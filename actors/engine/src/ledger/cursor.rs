@@ -1,24 +1,26 @@
-//! The durable form of a ledger: what a new life needs to go on without delivering twice.
+//! The durable form of a ledger, from which a restarted subscription resumes without redelivering
+//! acknowledged messages.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{checkpoint::Checkpoint, lsn::Lsn};
 
-/// Runs of a cursor beyond this many are forgotten on save and are delivered again after a
-/// restart; a cursor then stays below 32 KiB.
+/// Maximum acknowledged ranges in a saved cursor, which keeps it below 32 KiB. Further ranges are
+/// dropped on save and are redelivered after a restart.
 pub const ACKED_RUNS_MAX: usize = 1_000;
 
-/// How far a subscription has acknowledged.
+/// The committed position of a subscription.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
-    /// Everything up to here is acknowledged or filtered out.
+    /// The low watermark: all entries up to here are acknowledged or filtered out.
     pub floor: Checkpoint,
-    /// Runs acknowledged above the floor: first and last, both included, in order; at most
-    /// [`ACKED_RUNS_MAX`].
+    /// Acknowledged ranges above the low watermark as inclusive `(first, last)` pairs, in order.
+    /// Holds at most [`ACKED_RUNS_MAX`].
     pub acked_above: Vec<(Checkpoint, Checkpoint)>,
 }
 
-/// Walks the open slots; what lies between two of them is done if anything there was delivered.
+/// Builds the acknowledged ranges from the unacknowledged slots, which are visited in order. The
+/// range between two such slots is recorded if it contains a delivered entry.
 #[derive(Default)]
 pub(super) struct Collector {
     pub(super) first_open: Option<Checkpoint>,
@@ -42,7 +44,7 @@ impl Collector {
     }
 }
 
-/// Returns the greatest position before `checkpoint`; nothing lies between the two.
+/// Returns the checkpoint immediately before `checkpoint`.
 #[must_use]
 pub const fn before(checkpoint: Checkpoint) -> Checkpoint {
     match (checkpoint.lsn.0, checkpoint.seq) {
@@ -52,7 +54,7 @@ pub const fn before(checkpoint: Checkpoint) -> Checkpoint {
     }
 }
 
-/// Returns the least position after `checkpoint`.
+/// Returns the checkpoint immediately after `checkpoint`.
 #[must_use]
 pub const fn after(checkpoint: Checkpoint) -> Checkpoint {
     match (checkpoint.lsn.0, checkpoint.seq) {

@@ -1,8 +1,9 @@
-//! A part of the log that was handed to sessions and is not acknowledged as a whole yet.
+//! In-flight batches: parts of the change log that were handed to sessions and are not fully
+//! acknowledged.
 //!
-//! The immutable part, the rows, is shared with the session that encodes it; the marks belong to
-//! the ledger. Keeps no more memory than its open entries deserve: it is copied small once most of it
-//! is done.
+//! The immutable payloads are shared with the session that encodes them. The per-entry delivery
+//! state belongs to the ledger. A batch is compacted once most of it is acknowledged, so that its
+//! memory stays proportional to its unacknowledged entries.
 
 use std::sync::Arc;
 
@@ -11,37 +12,37 @@ use bytes::{Bytes, BytesMut};
 use super::books::SessionId;
 use crate::{checkpoint::Checkpoint, lsn::PgTime};
 
-/// A parcel is copied small when less than one of this many bytes is still needed. Each copy at
-/// least quarters what is kept, so that all copies together cost less than one pass.
+/// A batch is compacted when less than 1/N of its bytes are unacknowledged. Each compaction shrinks
+/// the batch to a quarter or less, so all compactions together copy less than the original size.
 const COMPACT_BELOW_ONE_IN: usize = 4;
 
-/// Smaller parcels are not worth a copy.
+/// Smaller batches are not worth compacting.
 const COMPACT_BYTES_MIN: usize = 16 * 1024;
 
-/// One deliverable entry and where its payload lies.
+/// One deliverable entry and the location of its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slot {
-    /// Position of the entry.
     pub checkpoint: Checkpoint,
-    /// Commit time of its transaction; zero when unknown.
+    /// Commit time of the entry's transaction, or zero if unknown.
     pub commit_time: PgTime,
-    /// Where its payload begins.
+    /// Byte offset of the payload in the batch's buffer.
     pub offset: u32,
-    /// Length of its payload.
+    /// Payload length in bytes.
     pub length: u32,
 }
 
-/// The rows of a parcel.
+/// The payloads of an in-flight batch.
 #[derive(Clone, Debug)]
 pub struct ParcelBody {
-    /// The memory that all payloads lie in.
+    /// The buffer that holds all payloads.
     pub bytes: Bytes,
     /// Deliverable entries in checkpoint order.
     pub slots: Vec<Slot>,
 }
 
 impl ParcelBody {
-    /// Returns the encoded `pgcapture.Message` of a slot; empty when the slot is not of this body.
+    /// Returns the encoded `pgcapture.Message` of a slot, or an empty slice if the slot is outside
+    /// this buffer.
     #[must_use]
     #[inline]
     pub fn payload(&self, slot: &Slot) -> &[u8] {
@@ -51,14 +52,14 @@ impl ParcelBody {
             .unwrap_or_default()
     }
 
-    /// Leaves out the slots behind `end`.
+    /// Removes the slots after `end`.
     #[must_use]
     pub fn truncated(mut self, end: Checkpoint) -> Self {
         self.slots.retain(|slot| slot.checkpoint <= end);
         self
     }
 
-    /// Copies the selected slots, by index, into memory of their own.
+    /// Copies the slots whose index satisfies `is_kept` into a new buffer.
     #[must_use]
     pub fn compact(&self, is_kept: impl Fn(usize) -> bool) -> Self {
         let kept = || {
@@ -82,39 +83,39 @@ impl ParcelBody {
     }
 }
 
-/// Who has an entry.
+/// The current holder of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
-    /// Nobody; it waits to be delivered again.
+    /// No session holds the entry. It is queued for redelivery.
     Queued,
-    /// This session got it and has not answered.
+    /// This session received the entry and has not acknowledged it.
     Session(SessionId),
     /// Acknowledged.
     Done,
 }
 
-/// Where one entry stands.
+/// The delivery state of one entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Mark {
     pub(super) owner: Owner,
-    /// Times it was sent back with a reason.
+    /// The number of times that a consumer requeued the entry.
     pub(super) requeue_count: u8,
 }
 
-/// A parcel with open entries.
+/// A batch with unacknowledged entries.
 #[derive(Debug)]
 pub(super) struct Parcel {
     pub(super) body: Arc<ParcelBody>,
     pub(super) marks: Vec<Mark>,
-    /// Last position it stands for, filtered entries included.
+    /// Last checkpoint that the batch covers, including filtered entries.
     pub(super) last: Checkpoint,
-    /// Commit time of the newest transaction in it.
+    /// Commit time of the newest transaction in the batch.
     pub(super) commit_time: PgTime,
-    /// Entries that are not done.
+    /// Number of unacknowledged entries.
     pub(super) open_count: usize,
-    /// Payload bytes of those.
+    /// Payload bytes of the unacknowledged entries.
     pub(super) open_bytes: usize,
-    /// Whether done entries were left out of the body.
+    /// Whether acknowledged entries were removed from `body`.
     pub(super) is_compacted: bool,
 }
 
@@ -141,7 +142,8 @@ impl Parcel {
         }
     }
 
-    /// Finds the slot of `checkpoint`, trying `hint` first: consumers mostly answer in order.
+    /// Finds the slot of `checkpoint`. Tries `hint` first, because consumers mostly acknowledge in
+    /// order.
     #[inline]
     pub(super) fn find(&self, checkpoint: Checkpoint, hint: usize) -> Option<usize> {
         let slots = &self.body.slots;
@@ -156,7 +158,8 @@ impl Parcel {
             .ok()
     }
 
-    /// Marks an entry as done. Returns who had it and its bytes, `None` if it was done before.
+    /// Marks an entry as acknowledged. Returns its previous holder and payload length, or `None` if
+    /// it was already acknowledged.
     #[inline]
     pub(super) fn finish(&mut self, index: usize) -> Option<(Owner, usize)> {
         let mark = self.marks.get_mut(index)?;
@@ -170,7 +173,7 @@ impl Parcel {
         Some((before, length))
     }
 
-    /// Lets go of memory that only done entries need.
+    /// Frees the memory of acknowledged entries, if enough of the batch is acknowledged.
     pub(super) fn shrink(&mut self) {
         let held = self.body.bytes.len();
         let is_worth_it =

@@ -1,4 +1,4 @@
-//! What must be delivered again: sent back, timed out, or left by a session that ended.
+//! Redelivery of messages that were requeued, timed out, or held by a session that ended.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,15 +8,15 @@ use super::{
 };
 use crate::checkpoint::Checkpoint;
 
-/// First pause before a message that was sent back is delivered again; it doubles each time.
+/// Delay before the first redelivery of a requeued message. The delay doubles with each requeue.
 pub const REQUEUE_DELAY_MIN: Duration = Duration::from_millis(100);
 
-/// The pause grows no further: a consumer that recovers is served within half a minute.
+/// Maximum redelivery delay, so that a consumer that recovers is served within 30 seconds.
 pub const REQUEUE_DELAY_MAX: Duration = Duration::from_secs(30);
 
 impl Ledger {
-    /// Closes the books of a session; what it held is delivered again at once. Returns how much
-    /// that is. The second call does nothing.
+    /// Removes a session and queues its unacknowledged messages for immediate redelivery. Returns
+    /// their number. A second call has no effect.
     pub fn release(&mut self, session: SessionId, now: Duration) -> u64 {
         let Some(books) = self.sessions.remove(&session) else {
             return 0;
@@ -28,7 +28,7 @@ impl Ledger {
         released
     }
 
-    /// Takes what is due to be delivered again, at most what fits; it is the session's from now on.
+    /// Assigns the messages that are due for redelivery to the session, as many as fit in `room`.
     pub fn take_requeued(
         &mut self,
         session: SessionId,
@@ -52,7 +52,7 @@ impl Ledger {
             else {
                 continue;
             };
-            // Acknowledged late, while it waited.
+            // A late acknowledgement arrived while the message was queued.
             if mark.owner != Owner::Queued {
                 continue;
             }
@@ -67,7 +67,7 @@ impl Ledger {
         taken
     }
 
-    /// Returns when the next message is due to be delivered again.
+    /// Returns the time at which the next redelivery is due.
     #[must_use]
     pub fn next_due(&self) -> Option<Duration> {
         let (due, _) = self.requeued.first()?;
@@ -78,22 +78,21 @@ impl Ledger {
         })
     }
 
-    /// Returns the first message that waits to be delivered again, in order.
+    /// In ordered mode, returns the first message queued for redelivery.
     #[must_use]
     pub fn rewound_to(&self) -> Option<Checkpoint> {
         let first = self.is_ordered.then(|| self.requeued.first())?;
         first.map(|(_, checkpoint)| *checkpoint)
     }
 
-    /// Tells whether new entries must wait, so that order is kept, for older ones to be delivered
-    /// again.
+    /// Returns whether new entries must wait for pending redeliveries to preserve order.
     #[must_use]
     pub fn is_rewinding(&self) -> bool {
         self.is_ordered && !self.requeued.is_empty()
     }
 
-    /// Queues what the session has left unanswered for longer than its terms allow. Returns how
-    /// much that is.
+    /// Queues the session's messages that have exceeded its acknowledgement timeout. Returns their
+    /// number.
     pub fn expire(&mut self, session: SessionId, now: Duration) -> u64 {
         let Some(books) = self.sessions.get(&session) else {
             return 0;
@@ -107,7 +106,7 @@ impl Ledger {
             .filter(|(_, held)| held.since + timeout <= now)
             .map(|(key, _)| *key);
         let keys: Vec<Checkpoint> = if self.is_ordered {
-            // In order, everything behind the first overdue one comes again after it.
+            // In ordered mode, all messages after the first overdue one are redelivered too.
             let first = overdue.min();
             let all = books.held.keys().copied();
             all.filter(|key| first.is_some_and(|first| *key >= first))
@@ -120,7 +119,8 @@ impl Ledger {
             .sum()
     }
 
-    /// Queues one message; in order, also what the session got after it.
+    /// Queues one message for redelivery. In ordered mode, also queues the messages that the
+    /// session received after it.
     pub(super) fn requeue(
         &mut self,
         session: SessionId,
@@ -145,7 +145,7 @@ impl Ledger {
         if !self.is_ordered {
             return Ok(self.queue_slot(key, index, now + delay));
         }
-        // In order, everything behind it comes again after it.
+        // In ordered mode, all later messages are redelivered after this one.
         self.ordered_pause_until = self.ordered_pause_until.max(now + delay);
         let keys: Vec<Checkpoint> = self
             .sessions
@@ -158,7 +158,7 @@ impl Ledger {
             .sum())
     }
 
-    /// Queues what the session holds of a parcel, from `from` on.
+    /// Queues the entries that the session holds in the batch at `key`, starting at `from`.
     fn queue_held(
         &mut self,
         key: Checkpoint,
@@ -172,7 +172,7 @@ impl Ledger {
             .sum()
     }
 
-    /// Takes a slot from its session and queues it.
+    /// Moves a slot from its session to the redelivery queue.
     fn queue_slot(&mut self, key: Checkpoint, index: usize, due: Duration) -> u64 {
         let Some(Span::Open(parcel)) = self.spans.get_mut(&key) else {
             return 0;

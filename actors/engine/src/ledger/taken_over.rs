@@ -1,4 +1,5 @@
-//! The cursor of a subscription that another program has kept, put together from what it has left open.
+//! Builds the cursor of a subscription taken over from another program, from the ranges that it
+//! left unacknowledged.
 
 use super::{
     ACKED_RUNS_MAX, Cursor, before,
@@ -6,27 +7,29 @@ use super::{
 };
 use crate::checkpoint::Checkpoint;
 
-/// Takes the pieces of the log that are open, in order.
+/// Collects the unacknowledged ranges of the change log, in order.
 #[derive(Default)]
 pub struct TakenOver(Collector);
 
 impl TakenOver {
-    /// Takes the next open piece, by its first and its last entry. What lies between it and the one before is done,
-    /// if there is anything.
+    /// Adds the next unacknowledged range, `first..=last`. `has_done_before` says whether
+    /// acknowledged entries lie between the previous range and this one.
     pub fn open(&mut self, first: Checkpoint, last: Checkpoint, has_done_before: bool) {
         self.0.has_done = has_done_before;
         self.0.open(first, ACKED_RUNS_MAX);
         self.0.last_open = Some(last);
     }
 
-    /// Tells whether more runs would be forgotten.
+    /// Returns whether further acknowledged ranges would be dropped.
     #[must_use]
     pub const fn is_full(&self) -> bool {
         self.0.runs.len() >= ACKED_RUNS_MAX
     }
 
-    /// Returns the cursor. `done` is an entry up to which everything is done that was not named as open; without it
-    /// everything behind the last open piece is open.
+    /// Returns the cursor.
+    ///
+    /// Every entry up to `done` that was not passed to `open` counts as acknowledged. If `done` is
+    /// `None`, all entries after the last unacknowledged range count as unacknowledged.
     #[must_use]
     pub fn cursor(self, done: Option<Checkpoint>) -> Cursor {
         let Collector {

@@ -1,4 +1,4 @@
-//! The ledger against a model that keeps one plain state for each message.
+//! Tests of the ledger, including a comparison with a model that stores one state per message.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ fn at(number: u32) -> Checkpoint {
     Checkpoint::new(Lsn(u64::from(number / 4) + 1), number % 4)
 }
 
-/// A part of the numbers `first..=last`, of which those in `delivered` have a payload.
+/// Builds a part for the entries `first..=last`. Only those in `delivered` have a payload.
 fn part(first: u32, last: u32, delivered: &[u32]) -> Part {
     let slots = delivered.iter().enumerate().map(|(index, number)| Slot {
         checkpoint: at(*number),
@@ -151,7 +151,7 @@ fn what_a_session_leaves_or_lets_time_out_is_due_at_once() {
     assert_eq!(ledger.expire(SessionId(1), 99 * MS), 0);
     assert_eq!(ledger.expire(SessionId(1), 100 * MS), 2);
     assert_eq!(again(&mut ledger, 2, 100 * MS), [at(1), at(3)]);
-    // A late answer of the first session counts.
+    // A late acknowledgement from the first session is still applied.
     assert_eq!(apply(&mut ledger, 1, &[1], AckKind::Done).acked_count, 1);
     assert_eq!(ledger.release(SessionId(2), 200 * MS), 1);
     assert_eq!(ledger.release(SessionId(2), 200 * MS), 0);
@@ -206,7 +206,7 @@ fn a_stuck_message_does_not_keep_the_memory_of_its_neighbours() {
         "{}",
         ledger.retained_bytes()
     );
-    // What was left out counts as done, and is so after a restart.
+    // Entries removed by compaction count as acknowledged, also after a restart.
     assert_eq!(
         apply(&mut ledger, 1, &[0, 4], AckKind::Done).repeated_count,
         2
@@ -228,7 +228,7 @@ fn a_stuck_message_does_not_keep_the_memory_of_its_neighbours() {
     );
 }
 
-/// What may happen.
+/// A step of the property test.
 #[derive(Clone, Debug)]
 enum Event {
     Admit {
@@ -266,7 +266,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// Where the model sees a message.
+/// The state of a message in the model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Where {
     Held(u32),
@@ -390,7 +390,7 @@ impl Model {
         }
     }
 
-    /// A new life reads again what is not done, and only that.
+    /// Simulates a restart, after which exactly the unacknowledged messages are read again.
     fn restart(&mut self, ledger: &mut Ledger) {
         let cursor = ledger.cursor(1_000);
         let is_done = |checkpoint: Checkpoint| {
@@ -454,12 +454,12 @@ proptest! {
         let mut model = Model { next: 1, ..Model::default() };
         let mut now = Duration::ZERO;
         for event in &events {
-            // Far apart, so that every pause is over at the next event.
+            // Advance far enough that every redelivery delay has elapsed by the next event.
             now += REQUEUE_DELAY_MAX;
             model.step(&mut ledger, event, now);
             model.check(&ledger);
         }
-        // Then everything is delivered, answered, and nothing is left.
+        // Deliver and acknowledge all remaining messages. The ledger must then be empty.
         let last = model.enter(&mut ledger, 9);
         for id in model.joined.values().copied().filter(|id| *id != last) {
             ledger.release(id, now);

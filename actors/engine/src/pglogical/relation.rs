@@ -1,70 +1,71 @@
-//! A relation as pglogical describes it, completed from the catalog to what pgoutput would say.
+//! A pglogical relation description, completed from the catalog to match pgoutput's Relation
+//! message.
 //!
-//! The catalog is today's, the change may be older. A column that it no longer has keeps the type that it had when
-//! it was last described; where that is not known, or a value cannot be of today's type, it goes without one.
+//! The catalog shows the current schema, but the change may be older. A column that is no longer in
+//! the catalog keeps the type from its last description. A column is sent without a type if no
+//! earlier type is known, or if a value cannot be of the current type.
 
 use crate::{coverage::OWN_SCHEMA, transcode::pieces::Pieces};
 
-/// The type of a column of which none is known.
+/// The type OID of a column whose type is unknown.
 const UNTYPED: u32 = 0;
 
-/// What the catalog has of a table.
+/// The catalog's definition of a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CatalogTable {
-    /// Schema and name of the partitioned table under whose name its rows are published.
+    /// Schema and name of the partitioned table under which this table's rows are published.
     pub root: Option<(String, String)>,
-    /// Whether its replica identity is the whole row.
+    /// Whether the table has `REPLICA IDENTITY FULL`.
     pub is_whole_row: bool,
     /// The columns, in the order of `root` if there is one.
     pub columns: Vec<CatalogColumn>,
 }
 
-/// What the catalog has of a column.
+/// The catalog's definition of a column.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CatalogColumn {
-    /// Name.
     pub name: String,
-    /// Type OID.
     pub type_oid: u32,
-    /// Bytes of every value in binary form, where that is known.
+    /// The fixed size in bytes of a value in binary format, if known.
     pub width: Option<usize>,
-    /// Whether it is computed from others: pgoutput leaves it out.
+    /// pgoutput omits generated columns.
     pub is_generated: bool,
 }
 
-/// What becomes of the rows of a relation.
+/// How the rows of a relation are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Captured,
-    /// They tell of TRUNCATE.
+    /// Rows of `pglogical.queue`, which report TRUNCATE.
     Queue,
-    /// Bookkeeping of pglogical or of an applier, which a build without a filter sends too.
+    /// Internal tables of pglogical or of an applier. A plugin build without a table filter sends
+    /// these too.
     Ignored,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Relation {
     schema: String,
     table: String,
     pub(super) role: Role,
     pub(super) is_whole_row: bool,
-    /// Values in each tuple that is sent.
+    /// The number of values in each tuple that pglogical sends.
     pub(super) sent_count: usize,
-    /// Those that are written, in their order.
+    /// The columns to emit, in output order.
     pub(super) columns: Vec<Column>,
 }
 
 #[derive(Debug)]
 pub(super) struct Column {
-    /// Where its value is in a tuple that is sent.
+    /// The index of the column's value in a tuple that pglogical sends.
     pub(super) place: usize,
     is_key: bool,
     facts: CatalogColumn,
 }
 
 impl Column {
-    /// Forgets the type when a binary value of this length cannot have it; tells whether it did.
+    /// Clears the type if a binary value of `length` bytes cannot be of that type. Returns whether
+    /// the type was cleared.
     pub(super) fn loses_type(&mut self, length: usize) -> bool {
         let is_other = self.facts.width.take_if(|width| *width != length).is_some();
         if is_other {
@@ -75,13 +76,13 @@ impl Column {
 }
 
 impl Relation {
-    /// Reads a description; `None` when it is damaged.
+    /// Parses a pglogical Relation message. Returns `None` if it is malformed.
     pub(super) fn read(
         message: &[u8],
         catalog: Option<&CatalogTable>,
         before: Option<&Self>,
     ) -> Option<Self> {
-        // After kind, flags and id.
+        // Skip the message kind, the flags and the relation ID.
         let mut pieces = Pieces(message.get(6..)?);
         let own_name = (name(&mut pieces, 1)?, name(&mut pieces, 1)?);
         pieces.take(1).filter(|tag| tag == b"A")?;
@@ -107,7 +108,7 @@ impl Relation {
                 facts,
             });
         }
-        // pglogical flags no column where the whole row is the identity.
+        // With `REPLICA IDENTITY FULL`, pglogical flags no column as a key.
         let is_whole_row = columns.iter().all(|column| !column.is_key)
             && catalog.is_none_or(|table| table.is_whole_row);
         columns.retain(|column| !column.facts.is_generated);
@@ -132,7 +133,7 @@ impl Relation {
         })
     }
 
-    /// Writes the description as pgoutput does.
+    /// Writes the pgoutput Relation message.
     pub(super) fn put(&self, id: u32, out: &mut Vec<u8>) -> Option<()> {
         let identity = if self.is_whole_row { b'f' } else { b'd' };
         let count = u16::try_from(self.columns.len()).ok()?;
@@ -141,7 +142,7 @@ impl Relation {
             out.push(u8::from(column.is_key || self.is_whole_row));
             put_name(out, &column.facts.name);
             out.extend_from_slice(&column.facts.type_oid.to_be_bytes());
-            // The log has no place for a type modifier.
+            // The change log does not store type modifiers.
             out.extend_from_slice(&(-1_i32).to_be_bytes());
         }
         Some(())
@@ -152,7 +153,7 @@ impl Relation {
         column.map(|column| column.place)
     }
 
-    /// Names the columns without a type.
+    /// Returns the qualified names of the columns whose type is unknown.
     pub(super) fn untyped(&self) -> Vec<String> {
         let untyped = self
             .columns
@@ -163,7 +164,7 @@ impl Relation {
     }
 }
 
-/// Writes what a description of pgoutput has before its columns.
+/// Writes the part of a pgoutput Relation message that precedes the columns.
 pub(super) fn put_head(
     out: &mut Vec<u8>,
     id: u32,
@@ -184,7 +185,8 @@ fn put_name(out: &mut Vec<u8>, name: &str) {
     out.push(0);
 }
 
-/// Takes a length of so many bytes, and a name of that length with its zero byte.
+/// Reads a length prefix of `length_bytes` bytes and then a name. The length includes the name's
+/// NUL terminator.
 fn name(pieces: &mut Pieces<'_>, length_bytes: usize) -> Option<String> {
     let digits = pieces.take(length_bytes)?.iter();
     let length = digits.fold(0, |length, digit| length << 8 | usize::from(*digit));

@@ -1,53 +1,46 @@
-//! Takes checked pieces off the front of a message, or says why it cannot. Owns only how far it came.
+//! Bounds-checked reader for the fields of a pgoutput message. Its only state is the read position.
 
 use crate::lsn::{Lsn, PgTime};
 
-/// The bytes are no message of protocol version 1.
+/// The input is not a valid message of protocol version 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
-    /// There are no bytes at all.
     #[error("a pgoutput message is empty")]
     Empty,
-    /// The first byte names no message of protocol version 1.
+    /// The first byte is not a message kind of protocol version 1.
     #[error("pgoutput sent a message of the unknown kind {0:#04x}")]
     UnknownKind(u8),
-    /// The message ends too early.
+    /// The message is truncated.
     #[error("a pgoutput message of kind '{}' ends inside {what}", char::from(*kind))]
     CutShort {
-        /// Kind of the message.
         kind: u8,
-        /// What could not be read.
+        /// The field that could not be read.
         what: &'static str,
     },
-    /// Bytes are left over.
+    /// The message has trailing bytes.
     #[error("a pgoutput message of kind '{}' has {count} bytes too many", char::from(*kind))]
     Trailing {
-        /// Kind of the message.
         kind: u8,
-        /// How many.
         count: usize,
     },
-    /// A byte that must be one of a few is another one.
+    /// A tag byte has an invalid value.
     #[error("a pgoutput message of kind '{}' has {found:#04x} as {what}", char::from(*kind))]
     UnexpectedByte {
-        /// Kind of the message.
         kind: u8,
-        /// What the byte stands for.
+        /// The field that holds the byte.
         what: &'static str,
-        /// The byte.
         found: u8,
     },
-    /// A name is not UTF-8 although the connection asks for it.
+    /// A name is not valid UTF-8, although the connection requests that encoding.
     #[error("a pgoutput message of kind '{}' has a {what} that is not UTF-8", char::from(*kind))]
     NotUtf8 {
-        /// Kind of the message.
         kind: u8,
-        /// What is not UTF-8.
+        /// The field that holds the name.
         what: &'static str,
     },
 }
 
-/// The rest of one message; every method takes something off its front or fails.
+/// The unread remainder of one message. Each read consumes a field from the front or fails.
 pub(super) struct Reader<'a> {
     kind: u8,
     rest: &'a [u8],
@@ -133,7 +126,7 @@ impl<'a> Reader<'a> {
         Ok(bytes)
     }
 
-    /// Takes a string that ends with a zero byte.
+    /// Reads a NUL-terminated string.
     pub(super) fn name(&mut self, what: &'static str) -> Result<&'a str, ParseError> {
         let length = self.rest.iter().position(|byte| *byte == 0);
         let (name, rest) = length

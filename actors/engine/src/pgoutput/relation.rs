@@ -1,17 +1,16 @@
-//! The message that describes a relation, borrowed.
+//! Zero-copy parser for the pgoutput Relation message.
 
 use super::reader::{ParseError, Reader};
 
 /// Describes a relation: the only source of column names and types for the rows that follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RelationMessage<'a> {
-    /// By this id rows refer to the relation.
+    /// The ID by which row messages refer to the relation.
     pub id: u32,
     /// Namespace; empty means `pg_catalog`.
     pub schema: &'a str,
-    /// Name.
     pub table: &'a str,
-    /// What old rows contain.
+    /// Determines which columns an old row contains.
     pub identity: ReplicaIdentity,
     column_count: u16,
     columns: &'a [u8],
@@ -22,7 +21,8 @@ pub struct RelationMessage<'a> {
 pub enum ReplicaIdentity {
     /// The primary key, if there is one.
     Default,
-    /// Nothing; such a table takes no UPDATE or DELETE in a publication that has these.
+    /// No identity. The table rejects UPDATE and DELETE while a publication publishes those
+    /// operations for it.
     Nothing,
     /// The whole row.
     Full,
@@ -35,22 +35,18 @@ pub enum ReplicaIdentity {
 pub struct RelationColumn<'a> {
     /// Part of the replica identity.
     pub is_key: bool,
-    /// Name.
     pub name: &'a str,
-    /// Type OID.
     pub type_oid: u32,
     /// Type modifier, -1 for none.
     pub type_modifier: i32,
 }
 
 impl<'a> RelationMessage<'a> {
-    /// Returns the number of columns.
     #[must_use]
     pub const fn column_count(&self) -> u16 {
         self.column_count
     }
 
-    /// Walks the columns.
     #[must_use]
     pub const fn columns(&self) -> RelationColumns<'a> {
         RelationColumns {

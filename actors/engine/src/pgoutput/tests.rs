@@ -1,4 +1,4 @@
-//! Every message kind, every way to be cut short, and arbitrary bytes.
+//! Tests of the pgoutput parser with every message kind, every truncation and arbitrary bytes.
 
 use proptest::prelude::*;
 
@@ -132,7 +132,7 @@ proptest! {
     }
 }
 
-/// Parses and walks everything that a message offers.
+/// Parses a message and iterates over its contents.
 fn walk(bytes: &[u8]) {
     match Message::parse(bytes) {
         Ok(Message::Insert(insert)) => {

@@ -1,4 +1,5 @@
-//! The columns of one row, borrowed from the message. Checked once, then walked without errors.
+//! Zero-copy view of the columns of one row. A tuple is validated once, so iterating over it cannot
+//! fail.
 
 use super::reader::{ParseError, Reader};
 
@@ -12,17 +13,17 @@ pub struct Tuple<'a> {
 /// The value of one column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ColumnValue<'a> {
-    /// SQL NULL; in a key tuple also every column outside the key.
+    /// SQL NULL. A key tuple also uses it for every non-key column.
     Null,
     /// A TOASTed value that the statement did not touch and the server did not send.
     Unchanged,
-    /// The text form, in the client encoding.
+    /// Text format, in the client encoding.
     Text(&'a [u8]),
-    /// The binary form.
+    /// Binary format.
     Binary(&'a [u8]),
 }
 
-/// What the server tells of the old row.
+/// The old row of an UPDATE or DELETE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OldTuple<'a> {
     /// Only the columns of the replica identity have values.
@@ -32,7 +33,7 @@ pub enum OldTuple<'a> {
 }
 
 impl<'a> OldTuple<'a> {
-    /// Returns the columns, whichever they are.
+    /// Returns the tuple of either variant.
     #[must_use]
     pub const fn tuple(self) -> Tuple<'a> {
         match self {
@@ -42,13 +43,11 @@ impl<'a> OldTuple<'a> {
 }
 
 impl<'a> Tuple<'a> {
-    /// Returns the number of columns.
     #[must_use]
     pub const fn column_count(self) -> u16 {
         self.column_count
     }
 
-    /// Walks the columns.
     #[must_use]
     #[inline]
     pub const fn columns(self) -> ColumnValues<'a> {
@@ -90,7 +89,7 @@ impl<'a> Iterator for ColumnValues<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Takes the tag `N` and the tuple after it.
+    /// Reads the tag `N` and the tuple after it.
     #[inline]
     pub(super) fn new_tuple(&mut self) -> Result<Tuple<'a>, ParseError> {
         match self.u8("the tuple kind")? {
@@ -99,7 +98,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Takes the tag `K` or `O` and the tuple after it.
+    /// Reads the tag `K` or `O` and the tuple after it.
     pub(super) fn old_tuple(&mut self) -> Result<OldTuple<'a>, ParseError> {
         match self.u8("the tuple kind")? {
             b'K' => self.tuple().map(OldTuple::Key),

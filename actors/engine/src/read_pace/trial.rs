@@ -1,12 +1,15 @@
-//! Finds the nap that brings most while there is a backlog, when latency counts for nothing.
+//! Searches for the read delay with the highest throughput during a backlog, when latency does not
+//! matter.
 //!
-//! Which one that is depends on the kernels at both ends and on the line, and changes with the load: so each is tried, the
-//! best one is kept, and now and then another one is tried again. The receive buffer is not among what is tried: a smaller
-//! one on an open connection makes the kernel drop what is on its way, and the stream waits for TCP's time-outs.
+//! The best delay depends on both kernels, the network and the load. Each candidate is therefore
+//! measured, the best is used, and the others are retried periodically.
+//!
+//! The receive buffer size is not varied. Shrinking it on an open connection makes the kernel drop
+//! data in flight, and the stream then waits for TCP timeouts.
 
 use std::time::Duration;
 
-/// What is tried; `None` is the usual pace.
+/// The candidate delays. `None` means normal pacing.
 const NAPS: [Option<Duration>; 4] = [
     None,
     Some(Duration::from_millis(10)),
@@ -14,20 +17,19 @@ const NAPS: [Option<Duration>; 4] = [
     Some(Duration::from_millis(40)),
 ];
 
-/// A nap is measured for this long.
+/// The duration of one measurement round.
 const TURN: Duration = Duration::from_millis(300);
 
-/// One turn in so many tries a nap whatever it has brought before.
+/// One round in this many tries a candidate regardless of its earlier throughput.
 const TRY_EVERY: usize = 8;
 
-/// See the module.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NapTrial {
-    /// Bytes a second of each of [`NAPS`]; the last turn counts half.
+    /// Throughput in bytes/s for each of [`NAPS`]. The latest round has half of the weight.
     rates: [Option<u64>; NAPS.len()],
     current: usize,
     turns: usize,
-    /// When the turn began, and what it has brought.
+    /// The start time of the current round and the bytes read in it.
     turn: Option<(Duration, u64)>,
 }
 
@@ -36,12 +38,13 @@ impl NapTrial {
         NAPS.get(self.current).copied().flatten()
     }
 
-    /// Forgets a turn that the end of the backlog has cut short.
+    /// Discards a round that the end of the backlog cut short.
     pub(super) const fn interrupt(&mut self) {
         self.turn = None;
     }
 
-    /// Counts a read. A turn ends only at one that has emptied the socket, or the next would get its bytes.
+    /// Records a read. A round ends only at a read that drained the socket. Otherwise its remaining
+    /// bytes would be credited to the next round.
     pub(super) fn count(&mut self, bytes: usize, is_last: bool, now: Duration) {
         let (began, brought) = self.turn.get_or_insert((now, 0));
         *brought += bytes as u64;

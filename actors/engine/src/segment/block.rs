@@ -1,7 +1,7 @@
-//! The header of a block: one accepted batch in a segment file.
+//! The block header format. A block stores one batch in a segment file.
 //!
-//! The header has a checksum of its own, so that its length can be trusted and blocks can be
-//! walked without reading their payloads; the payload's checksum stands inside the header.
+//! The header has its own checksum, so that its length field can be trusted and blocks can be
+//! scanned without reading their payloads. The header also holds the payload's checksum.
 
 use bytes::Bytes;
 
@@ -15,23 +15,22 @@ use crate::{
 /// Length of an encoded [`BlockHeader`].
 pub const BLOCK_HEADER_BYTES: usize = 96;
 
-/// The first bytes of every block: what recovery looks for beyond a damaged place.
+/// The first bytes of every block. Recovery searches for them after a damaged region.
 pub const BLOCK_MAGIC: [u8; 4] = *b"PGB\xA7";
 
-/// What stands before the bytes of a batch.
+/// The header that precedes the bytes of a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlockHeader {
     /// CRC-32C of the payload.
     pub payload_crc: u32,
     /// Length of the payload in bytes.
     pub payload_length: u32,
-    /// Number of entries.
     pub entry_count: u32,
     /// Number of entries that are changes.
     pub change_count: u32,
     /// The epoch of the writer.
     pub epoch: Epoch,
-    /// The block's own offset in the log.
+    /// The block's own offset in the change log.
     pub offset: u64,
     /// Everything before this offset was durable when the block was written.
     pub durable: u64,
@@ -43,27 +42,27 @@ pub struct BlockHeader {
     pub span: Option<(Checkpoint, Checkpoint)>,
 }
 
-/// The bytes are not a block.
+/// The bytes are not a valid block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadBlock {
     /// Nothing was ever written here.
     #[error("there is no block")]
     Blank,
-    /// The header does not match its checksum, or is cut.
+    /// The header is truncated or fails its checksum.
     #[error("the block header does not match its checksum")]
     Header,
-    /// The header belongs to another place in the log.
+    /// The header's offset does not match its position in the change log.
     #[error("the block belongs to another place")]
     Misplaced,
-    /// The payload does not match its checksum, or is cut.
+    /// The payload is truncated or fails its checksum.
     #[error("the payload does not match its checksum")]
     Payload,
 }
 
 impl BlockHeader {
-    /// Makes the header of `batch`, checksum of its bytes included.
+    /// Creates the header for `batch`, including the payload checksum.
     ///
-    /// Returns `None` when the batch has 4 GiB or more; PostgreSQL's rows end at 1 GiB.
+    /// Returns `None` if the batch has 4 GiB or more. PostgreSQL limits a row to 1 GiB.
     #[must_use]
     pub fn of(batch: &Batch, epoch: Epoch, offset: u64, durable: u64) -> Option<Self> {
         Some(Self {
@@ -80,7 +79,7 @@ impl BlockHeader {
         })
     }
 
-    /// Returns the bytes of the header, checksum included.
+    /// Encodes the header, including its checksum.
     #[must_use]
     pub fn encode(&self) -> [u8; BLOCK_HEADER_BYTES] {
         let (first, last) = self.span.unwrap_or_default();
@@ -109,11 +108,9 @@ impl BlockHeader {
         bytes
     }
 
-    /// Reads the header of the block that has to begin at `offset`, from the first of `bytes`.
+    /// Decodes the header at the start of `bytes` and checks that it belongs at `offset`.
     ///
-    /// # Errors
-    ///
-    /// [`BadBlock`]; never [`BadBlock::Payload`], as the payload is not looked at.
+    /// Does not check the payload, so it never returns [`BadBlock::Payload`].
     pub fn decode(bytes: &[u8], offset: u64) -> Result<Self, BadBlock> {
         let Some(header) = bytes.first_chunk::<BLOCK_HEADER_BYTES>() else {
             let blank = bytes.iter().all(|byte| *byte == 0);
@@ -159,7 +156,7 @@ impl BlockHeader {
         Some(header)
     }
 
-    /// Returns the length of the whole block.
+    /// Returns the length of the header plus the payload.
     #[must_use]
     pub const fn block_length(&self) -> u64 {
         BLOCK_HEADER_BYTES as u64 + self.payload_length as u64
@@ -171,18 +168,14 @@ impl BlockHeader {
         self.offset.saturating_add(self.block_length())
     }
 
-    /// Checks the payload.
-    ///
-    /// # Errors
-    ///
-    /// [`BadBlock::Payload`].
+    /// Verifies the payload's length and checksum.
     pub fn check(&self, payload: &[u8]) -> Result<(), BadBlock> {
         let matches = payload.len() as u64 == u64::from(self.payload_length)
             && crc32c::crc32c(payload) == self.payload_crc;
         matches.then_some(()).ok_or(BadBlock::Payload)
     }
 
-    /// Makes the batch again; `entries` are the checked payload.
+    /// Reconstructs the batch. `entries` must be the verified payload.
     #[must_use]
     pub const fn batch(&self, entries: Bytes) -> Batch {
         Batch {

@@ -1,13 +1,12 @@
-//! The books of one range: where it stands, what went out, what came back.
+//! The state of one dump range: its stage and its sent and acknowledged rows.
 
 use std::{collections::VecDeque, time::Duration};
 
 use crate::{ledger::SessionId, lsn::Lsn};
 
-/// What was delivered of a range.
+/// The amount delivered of a range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RowsSent {
-    /// Rows.
     pub row_count: u64,
     /// Encoded bytes.
     pub bytes: u64,
@@ -18,54 +17,53 @@ pub struct RowsSent {
 pub enum RangeEnd {
     /// Every row was acknowledged.
     Finished(RowsSent),
-    /// The session that had it left, or the last one.
+    /// The range's session disconnected, or the subscription's last session did.
     Disconnected,
-    /// The consumer sent a row back, with its reason.
+    /// The consumer requeued a row, with this reason.
     Requeued(String),
-    /// An older change comes again, and the rows must come after it.
+    /// An older change will be redelivered, and the rows must follow it.
     Rewound,
-    /// Nothing was taken or acknowledged for too long, or the changes before it did not come.
+    /// No rows were received or acknowledged for too long, or the preceding changes did not arrive.
     Stalled,
-    /// Its snapshot came too late, or older than it had to be.
+    /// The snapshot arrived too late or was older than required.
     TooOld,
-    /// It could not be read.
+    /// The range could not be read.
     Failed,
 }
 
-/// A consumer acknowledged rows that it was never sent.
+/// A consumer acknowledged rows that were never sent to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnknownRows;
 
-/// Where a range stands.
+/// The lifecycle stage of a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Its snapshot is being made; it will be at this position or a later one.
+    /// The snapshot is being taken. Its position must be at least `at_least`.
     Opening { at_least: Lsn },
-    /// The changes before it are being handed out.
+    /// The changes before `at` are being delivered.
     Waiting { at: Lsn },
-    /// Its rows go out.
+    /// The rows are being sent.
     Delivering { at: Lsn, session: SessionId },
-    /// All rows are out, or no more will be.
+    /// All rows were sent, or the range was stopped.
     Sent { at: Lsn, session: SessionId },
 }
 
-/// One range.
 #[derive(Debug)]
 pub(super) struct Range {
     pub(super) stage: Stage,
-    /// Last time that it moved.
+    /// The time of the last progress.
     pub(super) since: Duration,
-    /// Its place among all ranges that were given to sessions.
+    /// The order in which the range was assigned to a session, among all ranges.
     pub(super) turn: u64,
-    /// Why no more goes out, before the last row did.
+    /// The reason that the range was stopped early, if it was.
     pub(super) stopped: Option<RangeEnd>,
     sent: RowsSent,
     acked: u64,
-    /// What went out and is not acknowledged, oldest first.
+    /// The unacknowledged chunks, oldest first.
     unacked: VecDeque<Chunk>,
 }
 
-/// Rows that went out together.
+/// Rows that were sent together.
 #[derive(Clone, Copy, Debug)]
 struct Chunk {
     rows: u64,
@@ -86,7 +84,7 @@ impl Range {
         }
     }
 
-    /// How it ends when its time is up.
+    /// Returns the outcome of the range if its deadline passes.
     pub(super) fn end_when_overdue(&self) -> RangeEnd {
         match (&self.stopped, self.stage) {
             (Some(end), _) => end.clone(),
@@ -95,7 +93,7 @@ impl Range {
         }
     }
 
-    /// The session that has rows of it.
+    /// Returns the session that the range is assigned to.
     pub(super) const fn session(&self) -> Option<SessionId> {
         match self.stage {
             Stage::Delivering { session, .. } | Stage::Sent { session, .. } => Some(session),
@@ -119,7 +117,7 @@ impl Range {
         }
     }
 
-    /// Its position while it goes out to this session.
+    /// Returns the range's position if it is being delivered to this session.
     pub(super) fn delivering_to(&self, session: SessionId) -> Option<Lsn> {
         match self.stage {
             Stage::Delivering { at, session: owner } => (owner == session).then_some(at),
@@ -127,7 +125,7 @@ impl Range {
         }
     }
 
-    /// Where the feed stops for it until its rows are out.
+    /// Returns the position at which the range holds the feed until its rows are sent.
     pub(super) const fn unsent_bound(&self) -> Option<Lsn> {
         match self.stage {
             Stage::Opening { at_least } => Some(at_least),
@@ -136,7 +134,7 @@ impl Range {
         }
     }
 
-    /// Where the feed stops for it.
+    /// Returns the position at which the range currently holds the feed.
     pub(super) fn bound(&self, is_alone: bool) -> Option<Lsn> {
         match self.stage {
             Stage::Sent { at, .. } => (!is_alone && !self.is_acked()).then_some(at),
@@ -146,7 +144,7 @@ impl Range {
         }
     }
 
-    /// Notes rows that go out.
+    /// Records sent rows.
     pub(super) fn note(&mut self, rows: RowsSent, now: Duration) {
         self.since = now;
         if rows.row_count == 0 {
@@ -169,8 +167,8 @@ impl Range {
         self.acked == self.sent.row_count
     }
 
-    /// Rows and bytes that are out and not acknowledged. Which rows came back is not known, so
-    /// their bytes are taken from the oldest chunk, by its mean.
+    /// Returns the unacknowledged rows and bytes. An acknowledgement does not identify its row, so
+    /// its bytes are deducted from the oldest chunk at that chunk's average row size.
     pub(super) fn unacked(&self) -> (usize, usize) {
         let sum = self.unacked.iter().fold((0, 0), |sum, chunk| {
             (sum.0 + chunk.rows, sum.1 + chunk.bytes)
@@ -179,13 +177,13 @@ impl Range {
         (usize_of(sum.0), usize_of(sum.1))
     }
 
-    /// When the oldest chunk went out that is not wholly acknowledged.
+    /// Returns the send time of the oldest chunk that is not fully acknowledged.
     pub(super) fn oldest_unacked(&self) -> Option<Duration> {
         self.unacked.front().map(|chunk| chunk.sent_at)
     }
 
-    /// Counts `rows` more as acknowledged and returns them. Repeating answers is harmless once all
-    /// were given.
+    /// Acknowledges `rows` more rows and returns that number. A duplicate acknowledgement is
+    /// ignored once all rows are acknowledged.
     pub(super) fn ack(&mut self, rows: u64, now: Duration) -> Result<u64, UnknownRows> {
         if rows == 1 && self.is_acked() && matches!(self.stage, Stage::Sent { .. }) {
             return Ok(0);
@@ -208,12 +206,12 @@ impl Range {
         Ok(rows)
     }
 
-    /// Counts the first `row` rows as acknowledged.
+    /// Acknowledges the first `row` rows.
     pub(super) fn ack_up_to(&mut self, row: u64, now: Duration) -> Result<u64, UnknownRows> {
         self.ack(row.saturating_sub(self.acked), now)
     }
 
-    /// Counts all rows as acknowledged, once the last one was sent.
+    /// Acknowledges all rows. Fails unless the last row was sent.
     pub(super) fn ack_all(&mut self, now: Duration) -> Result<u64, UnknownRows> {
         match self.stage {
             Stage::Sent { .. } => Ok(self.ack_rest(now)),
@@ -223,7 +221,7 @@ impl Range {
         }
     }
 
-    /// Counts what was sent as acknowledged.
+    /// Acknowledges all rows sent so far.
     pub(super) fn ack_rest(&mut self, now: Duration) -> u64 {
         let rows = self.sent.row_count - self.acked;
         if rows > 0 {

@@ -1,4 +1,4 @@
-//! The rules of the splice, one by one.
+//! Unit tests for each rule of the splice.
 
 use super::*;
 
@@ -26,7 +26,7 @@ fn rows(row_count: u64) -> RowsSent {
     }
 }
 
-/// A range at `at` that the session is being sent.
+/// Creates a range at `at` that is being delivered to the session.
 fn delivering(splice: &mut Splice, session: SessionId, at: u64) -> RangeNumber {
     let (number, _) = splice.request(entry(at - 1), START);
     assert!(splice.opened(number, Lsn(at), START));
@@ -388,7 +388,7 @@ fn a_range_waits_for_as_long_as_others_before_it_are_delivered() {
     let first = delivering(&mut splice, S1, 100);
     let (second, _) = splice.request(entry(99), START);
     assert!(splice.opened(second, Lsn(150), START));
-    // A slow consumer takes the first for longer than changes may take.
+    // A slow consumer spends longer than `WAIT_MAX` on the first range.
     let mut now = START;
     for _ in 0..4 {
         now += STALL_ALONE_MAX - MS;

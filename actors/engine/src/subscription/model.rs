@@ -1,14 +1,19 @@
-//! A subscription, driven as the gateway drives it, against a table, its log and consumers.
+//! Model test: drives a subscription as the gateway does, with a simulated table, change log and
+//! consumers.
 //!
-//! Each session has a line of what was sent to it and is not looked at yet, as a socket has. Whoever
-//! consumes applies what comes to one copy of the table, by key. In order it does so blindly. Shared
-//! sessions race, so their consumer keeps, as one that cares must, the position of each key and
-//! leaves out older changes; rows have none and are applied whatever is there.
+//! Each session has a queue of sent but unprocessed messages, like a socket buffer. All consumers
+//! apply messages by key to one copy of the table. In ordered mode they apply every message. In
+//! shared mode the sessions race, so the consumer tracks each key's position and skips older
+//! changes, as a correct consumer must. Dump rows have no position and are always applied.
 //!
-//! Planted mistakes that it has found, in 2,048 cases each: no hold beside other sessions, a range
-//! that ends before what is out of it was answered, a restart that asks for less than the log's
-//! end, a range in order that does not wait for the changes before it, rows that stay after a change
-//! came again, a snapshot that is too old.
+//! The model detects each of these injected bugs within 2,048 cases:
+//!
+//! - The feed is not held while other sessions are connected.
+//! - A range ends before its sent rows are acknowledged.
+//! - After a restart, a range is requested below the end of the change log.
+//! - In ordered mode, a range does not wait for the changes before it.
+//! - A range is kept after an earlier change is redelivered.
+//! - A snapshot is too old.
 
 mod mistakes;
 
@@ -20,11 +25,11 @@ use proptest::prelude::*;
 use super::*;
 use crate::lsn::PgTime;
 
-/// Keys of the table. A row moves to another page with its value.
+/// The number of keys in the table. A row's page depends on its value, so updates move rows.
 const KEYS: u8 = 4;
 const PAGES: u32 = 3;
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// WAL between two commits.
+/// Bytes of WAL between two commits.
 const STEP: u64 = 10;
 
 const fn page_of(row: (u8, u32)) -> u32 {
@@ -55,7 +60,7 @@ enum Sent {
 #[derive(Debug, Default)]
 struct Line {
     sent: VecDeque<Sent>,
-    /// Applied and not answered.
+    /// Applied but not yet acknowledged.
     applied: VecDeque<Sent>,
 }
 
@@ -114,27 +119,27 @@ fn act() -> impl Strategy<Value = Act> {
 
 struct World {
     is_ordered: bool,
-    /// The feed takes the limit for the last position that it may hand out.
+    /// Injected bug: the feed treats the limit as inclusive.
     passes_limit: bool,
-    /// Nobody who waits is told anything.
+    /// Injected bug: waiting sessions are never woken.
     loses_news: bool,
     now: Duration,
     end: u64,
     initial: Table,
     log: Vec<Event>,
     subscription: Subscription,
-    /// What the feed leaves out: an earlier life had it acknowledged.
+    /// The ranges that the feed skips because they were acknowledged in an earlier run.
     done: Vec<(Checkpoint, Checkpoint)>,
     sessions: BTreeMap<u32, (SessionId, Line)>,
-    /// Sessions that wait for news, each with its room and the end of its wait.
+    /// The waiting sessions, each with its capacity and its wake-up time.
     waiting: BTreeMap<u32, (usize, Option<Duration>)>,
-    /// Pages that are not finished and not being read.
+    /// Pages that are neither finished nor being read.
     pages: VecDeque<u32>,
     tickets: BTreeMap<RangeNumber, (u32, Lsn)>,
     sources: BTreeMap<RangeNumber, Source>,
     finished: BTreeSet<u32>,
     finished_at: Lsn,
-    /// The consumer's copy, and up to where each key is known.
+    /// The consumer's copy of the table, and the latest applied position of each key.
     copy: Table,
     known: BTreeMap<u8, Checkpoint>,
 }
@@ -278,7 +283,7 @@ impl World {
         } else {
             Lsn(at_least.0.max(self.end.saturating_sub(late)))
         };
-        // A snapshot cannot contain what is not committed yet.
+        // A snapshot cannot be ahead of the last commit.
         let at = Lsn(at.0.min(self.end));
         if at < *at_least && !is_too_old {
             return;
@@ -367,7 +372,8 @@ impl World {
             .collect();
         let (Some(first), Some(last)) = (events.first(), events.last()) else {
             let is_all = !self.log.iter().any(|event| event.at > admitted);
-            // The end of the log is durable and nothing is before it.
+            // The limit is reached if the next change is beyond it, or if the durable end of the
+            // change log has reached it.
             if !is_all || limit.0 <= self.end {
                 self.subscription.reached(limit, self.now);
             }
@@ -406,7 +412,7 @@ impl World {
 
     fn pass(&mut self, time: Duration) {
         self.now += time;
-        // Each looks again as it lets go of what is overdue.
+        // Every session polls again when it expires its overdue messages.
         self.waiting.clear();
         let sessions = self.sessions.iter();
         let ids: Vec<_> = sessions.map(|(number, (id, _))| (*number, *id)).collect();
@@ -418,7 +424,7 @@ impl World {
         self.subscription.give_up_overdue(self.now);
     }
 
-    /// What has ended goes back to the dump.
+    /// Reports the ended ranges to the simulated dump.
     fn conclude(&mut self) {
         for (number, end) in self.subscription.take_ended() {
             let (page, _) = self.tickets.remove(&number).expect("it ends once");
@@ -432,7 +438,8 @@ impl World {
             }
             self.pages.push_back(page);
             if end == RangeEnd::Stalled && !self.is_ordered {
-                // See the module of the splice: whoever is too late must not go on.
+                // A consumer must not process rows after their timeout. See the documentation of
+                // the `splice` module.
                 for (_, line) in self.sessions.values_mut() {
                     let is_kept =
                         |sent: &Sent| !matches!(sent, Sent::Row { number: n, .. } if *n == number);
@@ -442,7 +449,8 @@ impl World {
         }
     }
 
-    /// Whoever is left reads and answers everything; then nothing may be missing.
+    /// Lets the remaining sessions read and acknowledge everything, then checks that the copy is
+    /// complete.
     fn come_to_rest(&mut self) {
         self.session(1);
         self.act(&Act::Pass(TIMEOUT));
@@ -478,9 +486,10 @@ impl World {
     }
 }
 
-/// What the consumer does with what it gets, and how it answers.
+/// The simulated consumer.
 impl World {
-    /// In order no change comes after rows that show it, unless these come again.
+    /// Checks that, in ordered mode, no change follows dump rows that already reflect it, unless
+    /// those rows will be sent again.
     fn check_order(&self, event: &Event) {
         let at = event.at.lsn;
         let is_after = |source: &&Source| source.is_begun && source.at > at;
@@ -492,7 +501,7 @@ impl World {
         );
     }
 
-    /// The consumer looks at the next message of a line.
+    /// Applies the next message in a session's queue.
     fn apply(&mut self, session: u32) {
         let Some((_, line)) = self.sessions.get_mut(&session) else {
             return;
@@ -504,7 +513,7 @@ impl World {
         let (key, at, value) = match sent {
             Sent::Change(event) => (event.key, event.at, event.value),
             Sent::Row { at, row, .. } => {
-                // It shows what the last change before its position left.
+                // A dump row has the state left by the last change before its position.
                 let shown = self.log.iter().rev().find(|event| event.at.lsn < at);
                 let shown = shown.map(|event| event.at).unwrap_or_default();
                 (row.0, shown, Some(row.1))
@@ -534,8 +543,9 @@ impl World {
             return;
         }
         let (id, index) = (*id, pick(line.applied.len()));
-        // Cumulative answers are for those who answer in order. Who wants order answers changes in
-        // order: what is done does not come again after what is not.
+        // Only ordered consumers acknowledge cumulatively. They must also acknowledge changes in
+        // order, because an acknowledged change is not redelivered after an earlier unacknowledged
+        // one.
         let is_cumulative = self.is_ordered && kind >= 6;
         let is_change = matches!(line.applied.get(index), Some(Sent::Change(_)));
         let is_early = self.is_ordered && is_change && kind > 0 && !is_cumulative;
@@ -563,7 +573,7 @@ impl World {
             (false, true) => up_to,
             (false, false) => AckKind::Done,
         };
-        // Whoever answers may have room again.
+        // An acknowledgement may free capacity.
         self.waiting.remove(&session);
         let acks = [Ack { checkpoint, kind }];
         self.subscription.apply(id, &acks, self.now).unwrap();
@@ -572,8 +582,8 @@ impl World {
         }
     }
 
-    /// An ordered consumer answers nothing of what comes again: from the `kept`th message on, which
-    /// it has seen all the same.
+    /// Drops the pending acknowledgements from index `kept` on, after applying all queued messages.
+    /// An ordered consumer does not acknowledge messages that will be redelivered.
     fn look_away(&mut self, session: u32, kept: usize) {
         while self
             .sessions

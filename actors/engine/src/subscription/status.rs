@@ -1,4 +1,4 @@
-//! Where a subscription stands, as an operator sees it.
+//! The status of a subscription, as reported to operators.
 
 use std::time::Duration;
 
@@ -8,43 +8,44 @@ use crate::{
     lsn::PgTime,
 };
 
-/// Programs that a status names.
+/// Maximum number of client names in a status.
 const CLIENTS_SHOWN_MAX: usize = 16;
 
-/// Where a subscription stands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionStatus {
-    /// Which one.
     pub id: SubscriptionId,
-    /// How its sessions share it; the default while none is connected.
+    /// The delivery mode. It has the default value while no session is connected.
     pub mode: Mode,
     /// Connected sessions.
     pub session_count: usize,
-    /// Kinds of programs among them; when there are several, each misses what the others get.
+    /// The number of distinct reader kinds among the sessions. If there are several, each misses
+    /// the changes that the others receive.
     pub reader_kinds: usize,
-    /// What they call themselves; some at most.
+    /// The client names, limited to `CLIENTS_SHOWN_MAX`.
     pub clients: Vec<String>,
-    /// Everything up to here is acknowledged or filtered out.
+    /// The low watermark: all entries up to here are acknowledged or filtered out.
     pub floor: Checkpoint,
-    /// The part of that which a crash cannot undo; `None` before the first save.
+    /// The saved low watermark, which survives a crash. `None` before the first save.
     pub durable_floor: Option<Checkpoint>,
     /// Messages that were delivered and not acknowledged.
     pub unacked: usize,
-    /// Bytes of rows in memory until they are acknowledged.
+    /// Payload bytes held in memory until they are acknowledged.
     pub retained_bytes: usize,
-    /// Messages delivered again since the subscription came to memory.
+    /// Messages redelivered since the subscription was loaded into memory.
     pub redelivered_count: u64,
-    /// Ranges of dumps that are being read, delivered or acknowledged.
+    /// Dump ranges that are being read or delivered, or are awaiting acknowledgement.
     pub range_count: usize,
-    /// WAL between the floor and the durable end of the log; `None` when the log cannot be read.
+    /// Bytes of WAL between the low watermark and the durable end of the change log. `None` if the
+    /// change log cannot be read.
     pub lag_bytes: Option<u64>,
-    /// Time between the commits at both; `None` when either is unknown.
+    /// The difference between the commit times at the low watermark and at the end of the change
+    /// log. `None` if either is unknown.
     pub lag: Option<Duration>,
 }
 
 impl SubscriptionStatus {
-    /// Returns the status of a subscription of which only the durable floor is known. `end` is the last
-    /// entry of its log and the commit time there.
+    /// Returns the status of a subscription for which only the durable low watermark is known.
+    /// `end` is the last entry of the change log and its commit time.
     #[must_use]
     pub fn left(id: SubscriptionId, floor: Checkpoint, end: Option<(Checkpoint, PgTime)>) -> Self {
         Self {
@@ -59,8 +60,8 @@ impl SubscriptionStatus {
 }
 
 impl Subscription {
-    /// Returns where it stands; `None` until that is known. `end` is the last entry of its log and the
-    /// commit time there.
+    /// Returns the status, or `None` if the cursor is not loaded. `end` is the last entry of the
+    /// change log and its commit time.
     #[must_use]
     pub fn status(
         &self,
@@ -89,7 +90,8 @@ impl Subscription {
     }
 }
 
-/// Time between the commit at the floor and the one at the end; `None` when the first is unknown.
+/// Returns the time between the commits at the low watermark and at `end`, or `None` if the first
+/// is unknown.
 fn lag(floor: Checkpoint, floor_time: PgTime, end: (Checkpoint, PgTime)) -> Option<Duration> {
     if floor >= end.0 {
         return Some(Duration::ZERO);

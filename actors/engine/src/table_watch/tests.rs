@@ -1,4 +1,4 @@
-//! What migrations and administrators do to a source that is read.
+//! Tests of how `TableWatch` responds to migrations and to changes by administrators.
 
 use super::*;
 use crate::coverage::{
@@ -7,7 +7,7 @@ use crate::coverage::{
     judge,
 };
 
-/// Age of the publication: tables with a smaller OID were there before it.
+/// The publication's OID. Tables with a smaller OID are older than the publication.
 const PUBLICATION: u32 = 50;
 
 /// A database with one publication.
@@ -26,7 +26,7 @@ fn names(tables: &[&str]) -> Vec<TableName> {
 }
 
 impl World {
-    /// Of ours, with everything of `public`.
+    /// Creates a pgcapture-owned publication that selects all tables in `public`.
     fn new(tables: &[(u32, &str)]) -> Self {
         let members: Vec<_> = tables.iter().map(|(oid, _)| *oid).collect();
         let mut world = Self {
@@ -47,7 +47,7 @@ impl World {
         world
     }
 
-    /// Of an administrator, of which everything is captured.
+    /// Creates an administrator's publication, all of whose tables are captured.
     fn curated(tables: &[(u32, &str)]) -> Self {
         Self {
             wish: Wish::default(),
@@ -70,7 +70,7 @@ impl World {
         self.publication.members.remove(&oid);
     }
 
-    /// Looks, and adds what is to be added.
+    /// Polls once and adds the returned tables to the publication.
     fn look(&mut self) -> Outcome {
         let coverage = judge(Some(&self.publication), &self.wish, &self.tables);
         let outcome = self.watch.look(&Found {
@@ -102,7 +102,7 @@ fn what_a_migration_puts_in_the_place_of_a_table_is_captured() {
     assert_eq!(world.look(), Outcome::default());
     world.drop(10);
     world.make(60, "orders");
-    // The new one was there for hours, under a name that nobody asked for.
+    // The replacement table may exist for hours under a name that is not selected.
     world.wish = Wish::new(
         &["public.orders".to_owned(), "public.users".to_owned()],
         &[],
@@ -132,7 +132,7 @@ fn what_somebody_took_out_stays_out_and_is_shown() {
             (&name("c"), Some(help))
         );
     }
-    // Also for whoever begins to watch now.
+    // A watch that starts now reports the table too.
     world.watch = TableWatch::default();
     assert_eq!(world.missing(), names(&["c"]));
     world.publication.members.insert(11);
@@ -149,7 +149,8 @@ fn tables_that_came_after_the_source_are_captured() {
     let outcome = world.look();
     assert_eq!(outcome.add, names(&["made_now"]));
     assert_eq!(outcome.missing.len(), 1);
-    // Of a new source nothing can have been left on purpose: it had no key a moment ago.
+    // A new source has no deliberately excluded tables. This table must have lacked a key until
+    // just now.
     world.watch = TableWatch::default();
     world.watch.begin_new();
     assert_eq!(world.look().add, names(&["left_before"]));
@@ -188,7 +189,7 @@ fn an_administrators_publication_is_watched_and_never_changed() {
     world.make(60, "salaries");
     world.publication.updates = false;
     world.filtered.insert(11);
-    // That is what they want.
+    // Omissions at the first poll count as intentional.
     assert_eq!(world.look(), Outcome::default());
     world.drop(10);
     world.make(61, "orders");
@@ -204,7 +205,7 @@ fn an_administrators_publication_is_watched_and_never_changed() {
     assert_eq!(world.look().partial.operations, ["UPDATE", "DELETE"]);
     world.publication.deletes = true;
     assert_eq!(world.look(), Outcome::default());
-    // A table that is gone for good is no news.
+    // A dropped table is not reported.
     world.drop(61);
     assert_eq!(world.look(), Outcome::default());
 }

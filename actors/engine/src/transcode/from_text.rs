@@ -1,23 +1,25 @@
-//! Binary forms of values that came as text.
+//! Converts values from PostgreSQL's text format to its binary format.
 //!
-//! A stream that cannot be had in binary form ([`crate::asked_form`]) has every column as text. The types
-//! that nearly all columns have get their binary form back here, so that consumers see of such a source
-//! what they see of any other. The text is PostgreSQL's own, with the settings of our sessions (ISO dates,
-//! hexadecimal bytea); other types stay text.
+//! If a stream is not available in binary format ([`crate::asked_form`]), every column arrives as
+//! text. The most common types are converted back to binary, so that consumers see the same values
+//! as from any other source. Other types stay text.
+//!
+//! The input is PostgreSQL's own output under pgcapture's session settings: ISO dates and
+//! hexadecimal `bytea`.
 
 use std::str::FromStr;
 
-/// Days from 1970-01-01 to 2000-01-01, where PostgreSQL counts from.
+/// Days from 1970-01-01 to PostgreSQL's epoch, 2000-01-01.
 const EPOCH_DAYS: i64 = 10_957;
 const DAY_MICROS: i64 = 86_400_000_000;
-/// Sign of a numeric that is below zero, and of those that are no number.
+/// Sign field values of a negative `numeric` and of the special values.
 const NEGATIVE: u16 = 0x4000;
 const NAN: u16 = 0xC000;
 const INFINITY: u16 = 0xD000;
 const MINUS_INFINITY: u16 = 0xF000;
 
-/// Appends the binary form of a value of a built-in type; `None` for every other type, and for a text that
-/// is none of its type: `out` is of no use then.
+/// Appends the binary format of a value of a supported built-in type. Returns `None` for any other
+/// type or for invalid text, in which case `out` must be discarded.
 pub(super) fn put(type_oid: u32, text: &str, out: &mut Vec<u8>) -> Option<()> {
     match type_oid {
         16 => out.push(match text {
@@ -53,7 +55,7 @@ fn bytes(digits: &str, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// `2024-02-29`, `0044-03-15 BC`, `infinity`: days since 2000-01-01.
+/// Parses a date such as `2024-02-29`, `0044-03-15 BC` or `infinity` into days since 2000-01-01.
 fn date(text: &str) -> Option<i32> {
     match text {
         "infinity" => Some(i32::MAX),
@@ -62,7 +64,8 @@ fn date(text: &str) -> Option<i32> {
     }
 }
 
-/// `2024-02-29 12:00:00.5`, with `+05:30` where the type has a zone: microseconds since 2000-01-01.
+/// Parses a timestamp such as `2024-02-29 12:00:00.5` into microseconds since 2000-01-01. A
+/// `timestamptz` has an offset such as `+05:30`.
 fn timestamp(text: &str) -> Option<i64> {
     match text {
         "infinity" => return Some(i64::MAX),
@@ -85,8 +88,8 @@ fn timestamp(text: &str) -> Option<i64> {
     midnight.checked_add(time(clock)? - offset)
 }
 
-/// Days since 2000-01-01 in the Gregorian calendar, before its time too. (Years begin in March here, so
-/// that a leap day is the last of its year.)
+/// Returns the days since 2000-01-01 in the proleptic Gregorian calendar. The calculation starts
+/// each year in March, so that a leap day is the last day of its year.
 fn days(text: &str) -> Option<i64> {
     let (text, is_before_christ) = match text.strip_suffix(" BC") {
         Some(text) => (text, true),
@@ -102,7 +105,7 @@ fn days(text: &str) -> Option<i64> {
     Some(era * 146_097 + of_era - 719_468 - EPOCH_DAYS)
 }
 
-/// `12:34:56.789`, `05:30`, `05`: microseconds.
+/// Parses a time or offset such as `12:34:56.789`, `05:30` or `05` into microseconds.
 fn time(text: &str) -> Option<i64> {
     let mut micros = 0;
     let mut unit = 3_600_000_000;
@@ -117,7 +120,8 @@ fn time(text: &str) -> Option<i64> {
     Some(micros)
 }
 
-/// Digits to the base of 10,000, the weight of the first one, sign, and digits shown behind the point.
+/// Appends a binary `numeric`: digit count, weight of the first digit, sign, display scale and the
+/// base-10,000 digits.
 fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     let mut put = |number: u16| out.extend(number.to_be_bytes());
     let special = match text {

@@ -1,11 +1,11 @@
-//! The messages of pgoutput that hold names, written anew with other names.
+//! Rewrites the names in pgoutput messages.
 
 use std::borrow::Cow;
 
 use super::pieces::Pieces;
 
-/// Returns the message with each name as `translate` has it; `None` for a message without names, or one
-/// that is damaged.
+/// Returns the message with `translate` applied to each name. Returns `None` if the message has no
+/// names or is malformed.
 #[must_use]
 pub fn with_names<'a>(
     message: &'a [u8],
@@ -41,7 +41,7 @@ pub fn with_names<'a>(
     Some(out)
 }
 
-/// Returns the id of a relation and the types of its columns.
+/// Returns the relation ID and the column type OIDs from a Relation message.
 pub(super) fn column_types(message: &[u8]) -> Option<(u32, Vec<u32>)> {
     let mut pieces = Pieces(message);
     pieces.take(1)?;

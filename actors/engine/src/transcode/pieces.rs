@@ -1,6 +1,7 @@
-//! Takes checked pieces off the front of bytes whose layout is known.
+//! Bounds-checked reader for byte slices with a known layout.
 
-/// What is left; every method takes something off its front, or returns `None` and is of no more use.
+/// The unread bytes. Each method consumes bytes from the front. After a method returns `None`, the
+/// reader must not be used again.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pieces<'a>(pub(crate) &'a [u8]);
 
@@ -19,7 +20,7 @@ impl<'a> Pieces<'a> {
         Some(u32::from_be_bytes(*self.take(4)?.first_chunk()?))
     }
 
-    /// Takes a length and so many bytes; the inner `None` is NULL, which has a negative length.
+    /// Reads a length-prefixed value. The inner `None` is SQL NULL, which has a negative length.
     pub(crate) fn counted(&mut self) -> Option<Option<&'a [u8]>> {
         let length = self.u32()?.cast_signed();
         match usize::try_from(length) {
@@ -28,7 +29,7 @@ impl<'a> Pieces<'a> {
         }
     }
 
-    /// Takes bytes up to a zero byte, and that.
+    /// Reads a NUL-terminated string and consumes the terminator.
     pub(crate) fn ended_by_zero(&mut self) -> Option<&'a [u8]> {
         let length = self.0.iter().position(|byte| *byte == 0)?;
         let text = self.take(length)?;

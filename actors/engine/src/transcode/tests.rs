@@ -1,4 +1,4 @@
-//! Texts are translated wherever a type holds them, and nothing else changes.
+//! Tests that text is converted in every type that contains it, and that nothing else changes.
 
 use super::*;
 
@@ -61,7 +61,7 @@ fn transcoder() -> Transcoder {
     Transcoder::new(Charset::of("WIN1252"), shapes())
 }
 
-/// The binary form of each type with a given text in it.
+/// Returns the binary format of each type with the text `e` embedded in it.
 fn forms(e: &[u8]) -> Vec<(u32, Vec<u8>)> {
     let text = counted(e);
     let null = [0xff; 4];

@@ -1,37 +1,37 @@
-//! Where texts lie in the binary form of each type.
+//! Describes where the binary format of each type contains text.
 
 use std::collections::HashMap;
 
-/// Layout of a type's binary form, as far as texts in the database's encoding are in it.
+/// The layout of a type's binary format, in enough detail to find text in the database's encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// No text.
+    /// Contains no text.
     Opaque,
-    /// All of it: text, names, json, xml, labels of enums.
+    /// The whole value is text: `text`, `name`, `json`, `xml` and enum labels.
     Text,
-    /// A byte that tells the version, then text: jsonb, jsonpath, ltree.
+    /// A version byte followed by text: `jsonb`, `jsonpath` and `ltree`.
     VersionedText,
-    /// A domain: as its base type.
+    /// A domain over this base type.
     Domain(u32),
-    /// An array; it names the type of its elements.
+    /// An array. The value contains its element type's OID.
     Array,
-    /// A composite; it names the types of its members.
+    /// A composite. The value contains its members' type OIDs.
     Composite,
-    /// A range, with the type of its bounds.
+    /// A range whose bounds have this type.
     Range(u32),
-    /// Several ranges, with the type of a bound.
+    /// A multirange whose bounds have this type.
     Multirange(u32),
     /// Keys and values.
     Hstore,
-    /// Words and their places.
+    /// Lexemes and their positions.
     Tsvector,
-    /// Words and operators.
+    /// Lexemes and operators.
     Tsquery,
 }
 
 impl Shape {
-    /// Finds the layout of a type by its kind (`pg_type.typtype`), the name of its send function, and
-    /// the type that it is made of (base type of a domain, subtype of a range).
+    /// Determines a type's layout from its `pg_type.typtype` and the name of its send function.
+    /// `made_of` is the base type of a domain or the subtype of a range.
     #[must_use]
     pub fn of(kind: &str, send: &str, made_of: u32) -> Self {
         match (kind, send) {
@@ -61,12 +61,11 @@ impl Shape {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shapes {
     known: HashMap<u32, Shape>,
-    /// Types that are to be named by another OID.
+    /// Replacements for the type OIDs inside values.
     pub(super) renumbered: HashMap<u32, u32>,
 }
 
 impl Shapes {
-    /// Tells whether a type is known.
     #[must_use]
     pub fn has(&self, oid: u32) -> bool {
         self.known.contains_key(&oid)

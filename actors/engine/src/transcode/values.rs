@@ -1,20 +1,23 @@
-//! Binary forms written anew with their texts in UTF-8. The layouts are those of PostgreSQL's send
-//! functions; lengths around a text change with it.
+//! Rewrites binary values with their embedded text converted to UTF-8.
+//!
+//! The layouts are those of PostgreSQL's send functions. The length prefixes that enclose a text
+//! are recomputed.
 
 use super::{Shape, Shapes, from_text, pieces::Pieces};
 use crate::charset::Charset;
 
-/// Types inside types that are followed: PostgreSQL allows no cycles, damaged bytes may pretend one.
+/// Maximum nesting depth of types. PostgreSQL allows no cycles, but malformed data could imitate
+/// one.
 const DEPTH_MAX: u32 = 32;
-/// Type of an item of a tsquery that is a word.
+/// The `tsquery` item type of a lexeme.
 const WORD: u8 = 1;
-/// The only version so far of the binary forms that have one.
+/// The only existing version of the versioned binary formats.
 const VERSION: u8 = 1;
-/// The operator of a tsquery that has a distance.
+/// The `tsquery` phrase operator, which is followed by a distance.
 const PHRASE: u8 = 4;
 
-/// Appends the length of a value and the value; without a type it is text. One that is not laid out as its
-/// type says goes as it is.
+/// Appends a length-prefixed value. A value without a type is treated as text. A value that does
+/// not match its type's layout is copied unchanged.
 pub(super) fn put(
     charset: Charset,
     shapes: &Shapes,
@@ -31,14 +34,14 @@ pub(super) fn put(
     };
     if writer.member(oid, Some(value)).is_none() {
         out.truncate(start);
-        // It came with a length of four bytes.
+        // The cast is safe, because the value arrived with a four-byte length.
         out.extend_from_slice(&(value.len() as u32).to_be_bytes());
         out.extend_from_slice(value);
     }
 }
 
-/// Returns the binary form of a value that came as text, texts in it still as they are; `None` where the
-/// type is not a common one.
+/// Converts a value from text format to binary format, without changing its encoding. Returns
+/// `None` for an unsupported type.
 pub(super) fn from_text(shapes: &Shapes, oid: u32, text: &[u8]) -> Option<Vec<u8>> {
     let mut oid = oid;
     for _ in 0..DEPTH_MAX {
@@ -141,7 +144,7 @@ impl Writer<'_> {
         Some(())
     }
 
-    /// Writes a value with its length; without a type it is text.
+    /// Writes a length-prefixed value. A value without a type is treated as text.
     fn member(&mut self, oid: Option<u32>, value: Option<&[u8]>) -> Option<()> {
         let Some(value) = value else {
             self.out.extend_from_slice(&(-1_i32).to_be_bytes());
@@ -182,7 +185,7 @@ impl Writer<'_> {
         Some(())
     }
 
-    /// Flags, then the bounds that there are.
+    /// A range is a flags byte followed by the bounds that are present.
     fn range(&mut self, bound: u32, pieces: &mut Pieces<'_>) -> Option<()> {
         self.copy(pieces, 1)?;
         while !pieces.0.is_empty() {

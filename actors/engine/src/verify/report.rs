@@ -6,22 +6,23 @@ use crate::{
     lsn::Lsn,
 };
 
-/// Rows of a table that are named by their key; all are counted, and all are repaired.
+/// Maximum differing rows per table that are listed by key. All differing rows are counted and
+/// repaired.
 pub const KEYS_SHOWN_MAX: usize = 20;
 
 /// How a row or an object of the replica differs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Difference {
-    /// Only the source has it.
+    /// Present only in the source.
     Missing,
-    /// Only the replica has it.
+    /// Present only in the replica.
     Extra,
-    /// Both have its key, with other values.
+    /// Present in both, with different values.
     Changed,
 }
 
 impl Difference {
-    /// Returns the stable lower-case word.
+    /// Returns the stable lowercase name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -32,23 +33,23 @@ impl Difference {
     }
 }
 
-/// What holds of a table at the end.
+/// The final result for a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Both have the same rows.
+    /// The source and the replica have the same rows.
     Equal,
-    /// They have not.
+    /// The rows differ.
     Different,
-    /// They had not, and were found equal after a repair.
+    /// The rows differed, and were verified as equal after a repair.
     Repaired,
-    /// It could not be compared.
+    /// The table could not be compared.
     Unknown,
-    /// The source should capture it and does not, so the replica does not follow it.
+    /// The source should capture the table but does not, so its changes do not reach the replica.
     Uncaptured,
 }
 
 impl Verdict {
-    /// Returns the stable lower-case word.
+    /// Returns the stable lowercase name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -61,33 +62,31 @@ impl Verdict {
     }
 }
 
-/// One table. The numbers are those before a repair.
+/// The report for one table. The counts are those from before any repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableReport {
-    /// As consumers see it.
+    /// The table name as consumers see it.
     pub name: TableName,
-    /// Both sides had every transaction that commits before this position, and no other.
+    /// The position of the comparison. Both sides contained exactly the transactions that commit
+    /// before it.
     pub at: Lsn,
-    /// What holds of it.
     pub verdict: Verdict,
-    /// Rows on the source.
     pub source_rows: u64,
-    /// Rows on the replica.
     pub replica_rows: u64,
     /// Rows that only the source has.
     pub missing: u64,
     /// Rows that only the replica has.
     pub extra: u64,
-    /// Rows with other values.
+    /// Rows with the same key and different values.
     pub changed: u64,
-    /// Some of them, as `(id)=(7)`.
+    /// A sample of the differing keys, formatted like `(id)=(7)`.
     pub keys: Vec<(Difference, String)>,
-    /// Why it was not compared, or not repaired.
+    /// The reason that the table was not compared or not repaired.
     pub problem: Option<String>,
 }
 
 impl TableReport {
-    /// Makes the report of a table that is not compared yet.
+    /// Creates the report for a table that has not been compared yet.
     #[must_use]
     pub const fn new(name: TableName, at: Lsn) -> Self {
         Self {
@@ -116,7 +115,7 @@ impl TableReport {
         })
     }
 
-    /// Counts a row that is wrong.
+    /// Records a differing row.
     pub fn note(&mut self, difference: Difference, key: impl FnOnce() -> String) {
         *match difference {
             Difference::Missing => &mut self.missing,
@@ -128,7 +127,8 @@ impl TableReport {
         }
     }
 
-    /// Takes in how the table compared after its repair: only that makes it repaired.
+    /// Applies the result of comparing the table again after a repair. Only that comparison can
+    /// mark the table as repaired.
     pub fn confirm(&mut self, again: &Self) {
         if again.verdict == Verdict::Equal {
             (self.verdict, self.problem) = (Verdict::Repaired, None);

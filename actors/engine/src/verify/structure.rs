@@ -1,24 +1,25 @@
 //! Decides which schema differences make a replica unequal to its source.
 //!
-//! A replica may have objects of its own, and its columns in another order. A replica of some tables may also partition
-//! and tune them differently. Such differences are reported as allowed.
+//! A replica may have additional objects and a different column order. A replica of selected tables
+//! may also partition and tune them differently. Such differences are reported as allowed.
 
 use std::collections::BTreeSet;
 
 use super::report::Difference;
 use crate::{dump::TableName, schema};
 
-/// Differences that a report lists; it counts the others.
+/// Maximum differences that a report lists. The rest are only counted.
 const LISTED_MAX: usize = 1_000;
 
 /// One difference between the schemas.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SchemaDifference {
-    /// It does not make the replica unequal. First, so that allowed differences sort last.
+    /// An allowed difference does not make the replica unequal. This field comes first so that
+    /// allowed differences sort last.
     pub is_allowed: bool,
     /// Which side has the object or property.
     pub kind: Difference,
-    /// Names the object.
+    /// A description that names the object.
     pub text: String,
 }
 

@@ -6,25 +6,26 @@ use super::{
 };
 use crate::lsn::Lsn;
 
-/// Rows of all tables together that are named by their key: a report is one message.
+/// Maximum keys listed across all tables, because a report is sent as one message.
 const KEYS_OF_ALL_MAX: usize = 1_000;
 
-/// Tables that a summary names.
+/// Maximum table names per result in a summary.
 const NAMED_MAX: usize = 5;
 
-/// All tables.
+/// The comparison result for all tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verification {
-    /// The position of the comparison. A table that was altered meanwhile has a later one.
+    /// The position of the comparison. A table that was altered during the comparison has a later
+    /// position.
     pub at: Lsn,
-    /// By name.
+    /// Sorted by name.
     pub tables: Vec<TableReport>,
     /// `None` when no schema comparison was requested.
     pub schema: Option<SchemaReport>,
 }
 
 impl Verification {
-    /// Puts reports together.
+    /// Combines the table reports and the schema report.
     #[must_use]
     pub fn new(mut tables: Vec<TableReport>, schema: Option<SchemaReport>) -> Self {
         tables.sort_by(|one, other| one.name.cmp(&other.name));
@@ -39,7 +40,7 @@ impl Verification {
         Self { at, tables, schema }
     }
 
-    /// Tells whether every table, and the schema if it was compared, is known to be equal now.
+    /// Returns whether every table, and the schema if it was compared, is now known to be equal.
     #[must_use]
     pub fn is_equal(&self) -> bool {
         self.tables.iter().all(TableReport::is_equal)
@@ -52,7 +53,7 @@ impl Verification {
         self.tables.iter().map(|table| table.source_rows).sum()
     }
 
-    /// Says it in one line, without any value of a row.
+    /// Returns a one-line summary that contains no row values.
     #[must_use]
     pub fn summary(&self) -> String {
         let (count, rows, at) = (self.tables.len(), self.row_count(), self.at);

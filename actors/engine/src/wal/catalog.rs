@@ -1,4 +1,5 @@
-//! What to do with the rows of each file: the facts, prepared so that a row costs one look.
+//! The WAL reader's catalog: the catalog rows compiled per relation file, so that decoding a row
+//! takes one lookup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,58 +12,59 @@ use super::{
     validity::Validity,
 };
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Catalog {
     pub(super) snapshot: Snapshot,
     files: Vec<File>,
-    /// Places in `files`.
+    /// Indexes into `files`.
     by_node: BTreeMap<FileNode, usize>,
     by_oid: BTreeMap<u32, usize>,
-    /// The [`oid_hash`] of every type in use: a change to a type invalidates no relation.
+    /// The [`oid_hash`] of every type in use. Types are tracked separately because a type change
+    /// invalidates no relation.
     types: BTreeSet<u32>,
-    /// The one that was asked for last: rows of one table come in runs.
+    /// The most recent lookup, cached because rows of one table arrive in runs.
     last: Option<(FileNode, usize)>,
 }
 
-/// The file of a relation, or what stands for it where there is none.
+/// The decoding state of one relation file. A relation without storage also has an entry.
 #[derive(Debug)]
 pub(super) struct File {
-    /// For people.
+    /// The qualified relation name, for error messages.
     pub(super) name: String,
     pub(super) rows: Rows,
     pub(super) validity: Validity,
     scope: Scope,
 }
 
-/// What its rows are.
+/// How the rows of a relation file are decoded.
 #[derive(Debug)]
 pub(super) enum Rows {
     Published(Box<Table>),
     Unpublished,
-    /// Chunks of values.
+    /// Chunks of TOASTed values.
     Toast,
-    /// Only the server can tell, for this reason.
+    /// Only the server can decode the rows, for this reason.
     Unknown(&'static str),
 }
 
 /// A published table.
 #[derive(Debug)]
 pub(super) struct Table {
-    /// Of the table under whose name it is published.
+    /// The OID of the table under whose name the rows are published.
     pub(super) oid: u32,
     /// pgoutput's Relation message.
     pub(super) description: Vec<u8>,
     pub(super) is_described: bool,
-    /// The letters of the published operations.
+    /// The pgoutput message letters of the published operations.
     pub(super) operations: Vec<u8>,
-    /// The letter before an old tuple.
+    /// The tag that precedes an old tuple.
     pub(super) old_letter: u8,
-    /// Whether this is a partition that is published as its root and has rows older than a column with a default.
+    /// Whether this is a partition that is published as its root and has rows that predate a column
+    /// with a default.
     pub(super) has_partition_defaults: bool,
-    /// As they are stored.
+    /// All columns, in storage order.
     pub(super) columns: Vec<Column>,
-    /// Those of them that are sent, in that order.
+    /// Indexes into `columns` of the columns to send, in output order.
     pub(super) sent: Vec<usize>,
 }
 
@@ -92,13 +94,16 @@ impl Catalog {
         self.files.get_mut(*self.by_oid.get(&oid)?)
     }
 
-    /// Says what it means that a row of a catalog was written. A file that is not known may be any catalog, rewritten.
+    /// Returns the scope of a write to a system catalog's file. An unknown file may be any catalog
+    /// that was rewritten.
     pub(super) fn scope_of(&mut self, file: FileNode) -> Scope {
         self.by_node(file).map_or(Scope::Anything, |it| it.scope)
     }
 
-    /// Tells whether a commit may have changed a relation or type that this describes. A new table does not count: its
-    /// first row names a file that is not known. So temporary tables do not cause a reload.
+    /// Returns whether a commit may have changed a relation or type in this catalog.
+    ///
+    /// A new table does not count, because its first row refers to an unknown file and triggers a
+    /// reload then. Temporary tables therefore cause no reload.
     pub(super) fn is_outdated_by(&self, commit: &End<'_>, scope: Scope) -> bool {
         let is_known = |oid| oid == 0 || self.by_oid.contains_key(&oid);
         match scope {
@@ -113,7 +118,7 @@ impl Catalog {
         }
     }
 
-    /// Has every table described again before its next row.
+    /// Makes every table send its Relation message again before its next row.
     pub(super) fn describe_again(&mut self) {
         for file in &mut self.files {
             if let Rows::Published(table) = &mut file.rows {
@@ -137,7 +142,8 @@ fn file(facts: &Facts, class: &Class, senders: &mut Senders<'_>) -> File {
     }
 }
 
-/// Returns what the rows of a table are, and the transactions since which that holds, where those are known.
+/// Returns how to decode a table's rows, and the transactions that wrote its current definition.
+/// The transactions are `None` if they cannot all be identified.
 fn publishable(
     facts: &Facts,
     class: &Class,
@@ -170,7 +176,8 @@ fn publishable(
             None => Rows::Unknown("has other columns than its parent"),
         },
     };
-    // What else the publication has held means nothing for a table that it names itself.
+    // If the publication lists a table directly, the removal of other members cannot have affected
+    // that table.
     let is_named = class.parent.is_none() && publication.tables.contains_key(&class.oid);
     let may_have_lost_key =
         target.is_some_and(|it| matches!(it.identity, 'd' | 'i') && it.key.is_none());

@@ -1,9 +1,9 @@
-//! Recognises one commit record in the bytes of the write-ahead log.
+//! Recognises a commit record in raw WAL, to detect that a server was restored.
 //!
-//! Two servers whose logs hold the same commit time at the same position have the same history up to
-//! there: that is how a server that was restored is told from the one that was captured. Only the head of
-//! one record is read, in the form that all supported versions of PostgreSQL share; anything that is not
-//! surely a commit is none.
+//! Two servers whose WAL has the same commit time at the same LSN share their history up to that
+//! LSN. This distinguishes a restored server from the one that was captured. Only the start of one
+//! record is parsed, in the layout that all supported PostgreSQL versions share. A record that is
+//! not certainly a commit is treated as not a commit.
 
 use super::{
     event::{DATA_LONG, DATA_SHORT, ORIGIN, TOPLEVEL_XID, is_commit},
@@ -11,16 +11,16 @@ use super::{
 };
 use crate::lsn::{Lsn, PgTime};
 
-/// Bytes of the log that hold the head of a commit record, wherever pages end.
+/// Bytes of WAL that suffice to hold the start of a commit record, even across a page boundary.
 pub const COMMIT_BYTES_MAX: usize = 256;
 
-/// The flag of a page whose header is the long one.
+/// The page flag for a long header.
 const LONG_PAGE_HEADER: u16 = 0x0002;
 
 const RECORD_HEADER_BYTES: usize = 24;
 
-/// Returns the time of the commit whose record begins at `at`; `bytes` is the log from there on. `None`
-/// when something else stands there.
+/// Returns the commit time of the record at `at`, or `None` if it is not a commit. `bytes` is the
+/// WAL starting at `at`.
 #[must_use]
 pub fn commit_time(at: Lsn, page_bytes: u64, bytes: &[u8]) -> Option<PgTime> {
     let record = without_page_headers(at, page_bytes, bytes);
@@ -31,7 +31,8 @@ pub fn commit_time(at: Lsn, page_bytes: u64, bytes: &[u8]) -> Option<PgTime> {
     Some(PgTime(i64::from_le_bytes(*time)))
 }
 
-/// Returns the data of a record without blocks, of which the beginning behind its header is given.
+/// Returns the main data of a record without block references. `rest` starts right after the record
+/// header.
 pub(super) fn main_data(mut rest: &[u8]) -> Option<&[u8]> {
     loop {
         let (head, after) = rest.split_first()?;
@@ -46,7 +47,7 @@ pub(super) fn main_data(mut rest: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// A record goes on behind the header of the next page.
+/// Removes the page headers that interrupt a record at page boundaries.
 fn without_page_headers(at: Lsn, page_bytes: u64, bytes: &[u8]) -> Vec<u8> {
     let mut record = Vec::with_capacity(bytes.len());
     let mut rest = bytes;
@@ -73,22 +74,23 @@ fn without_page_headers(at: Lsn, page_bytes: u64, bytes: &[u8]) -> Vec<u8> {
     record
 }
 
-/// Finds the first transaction of a log that the server has not, by asking for one after the other.
+/// Binary search for the first transaction in the change log that the server does not have.
 ///
-/// What a server that was restored has in common with the log is a beginning of it: so half of the rest
-/// is decided by each question.
+/// A restored server has a prefix of the change log's transactions, so each probe halves the
+/// remaining range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FirstMissing {
-    /// Everything before is there.
+    /// The server has all transactions before this position.
     there_until: Lsn,
-    /// No transaction of the log lies between this and `missing`.
+    /// The change log has no transaction between this position and `missing`.
     unsure_until: Lsn,
-    /// This one is not there.
+    /// A transaction that the server does not have.
     missing: Lsn,
 }
 
 impl FirstMissing {
-    /// Begins with a transaction that is known to be missing, and a place before which all is there.
+    /// Starts from a position before which the server has all transactions, and a transaction known
+    /// to be missing.
     #[must_use]
     pub const fn new(there_until: Lsn, missing: Lsn) -> Self {
         Self {
@@ -98,8 +100,9 @@ impl FirstMissing {
         }
     }
 
-    /// Returns from where on to look for a transaction of the log, which must be asked for then; `None`
-    /// when it is found.
+    /// Returns the next position to probe, or `None` when the search is complete. The caller must
+    /// find the change log's first transaction at or after that position and check whether the
+    /// server has it.
     #[must_use]
     pub const fn next(&self) -> Option<Lsn> {
         if self.there_until.0 >= self.unsure_until.0 {
@@ -108,7 +111,8 @@ impl FirstMissing {
         Some(Lsn(self.there_until.0.midpoint(self.unsure_until.0)))
     }
 
-    /// Takes the answer: the first transaction from `asked` on, and whether the server has it.
+    /// Records the result of a probe: the first transaction at or after `asked`, and whether the
+    /// server has it.
     pub const fn answer(&mut self, asked: Lsn, transaction: Lsn, is_there: bool) {
         if transaction.0 >= self.missing.0 {
             self.unsure_until = asked;
@@ -120,7 +124,8 @@ impl FirstMissing {
         }
     }
 
-    /// Returns the place before which everything is there, and after which nothing is.
+    /// Returns the position before which the server has all transactions and after which it has
+    /// none.
     #[must_use]
     pub const fn found(&self) -> Lsn {
         self.there_until
@@ -139,7 +144,7 @@ mod tests {
 
     const PAGE_BYTES: u64 = 8_192;
 
-    /// A commit record with an origin before its data, as the log has it.
+    /// Builds a record in WAL layout, with an origin before its main data.
     fn record(info: u8, manager: u8, time: i64) -> Vec<u8> {
         let mut record = vec![0; RECORD_HEADER_BYTES];
         record[16] = info;

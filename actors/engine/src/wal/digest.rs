@@ -1,14 +1,14 @@
-//! Compares what the log reader and pgoutput make of the same stretch of the log.
+//! Compares the output of the WAL reader and of pgoutput for the same range of WAL.
 //!
-//! They may differ in what leaves no trace in our log: when a table is described, transactions without a change, the
-//! messages about origins and types. Everything else must be the same bytes.
+//! The two may differ in ways that do not affect the change log: the timing of Relation messages,
+//! empty transactions, and Origin and Type messages. All other messages must be byte-identical.
 
 use std::{
     collections::BTreeMap,
     hash::{DefaultHasher, Hash as _, Hasher as _},
 };
 
-/// Brings a stream of messages into the form in which it is compared.
+/// Normalizes a stream of messages for comparison.
 #[derive(Clone, Debug, Default)]
 pub struct Canonical {
     descriptions: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -18,8 +18,10 @@ pub struct Canonical {
 }
 
 impl Canonical {
-    /// Takes the next message. For one that counts it returns what must be the same beside it: the description of a
-    /// row's table or of the truncated ones, the Begin of a Commit.
+    /// Processes the next message. Returns `None` if the message is not compared.
+    ///
+    /// Otherwise returns the context that must match too: the Relation messages of the affected
+    /// tables for a row or a TRUNCATE, and the Begin message for a Commit.
     pub fn context(&mut self, message: &[u8]) -> Option<&[u8]> {
         let relation = message.get(1..5).unwrap_or_default();
         match message.first()? {
@@ -50,7 +52,7 @@ impl Canonical {
     }
 }
 
-/// Stands for a stream of messages, within one process.
+/// A hash of a message stream. It is comparable only within one process.
 #[derive(Clone, Debug, Default)]
 pub struct Digest {
     canonical: Canonical,
@@ -59,7 +61,6 @@ pub struct Digest {
 }
 
 impl Digest {
-    /// Takes the next message.
     pub fn add(&mut self, message: &[u8]) {
         if let Some(context) = self.canonical.context(message) {
             (context, message).hash(&mut self.hasher);
@@ -67,7 +68,7 @@ impl Digest {
         }
     }
 
-    /// Returns the size of the messages that count.
+    /// Returns the total size of the compared messages.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.bytes

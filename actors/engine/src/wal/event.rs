@@ -1,4 +1,5 @@
-//! What a record means for logical decoding (`decode.c`): most mean nothing.
+//! Classifies WAL records for logical decoding, like PostgreSQL's `decode.c`. Most records are
+//! irrelevant.
 
 use super::{
     facts::FileNode,
@@ -16,7 +17,7 @@ const RM_HEAP2: u8 = 9;
 const RM_HEAP: u8 = 10;
 const RM_MESSAGE: u8 = 21;
 
-/// The bits of a record's `info` that say which of its manager's records it is.
+/// The bits of a record's `info` that select the record type within its resource manager.
 const OPERATION: u8 = 0x70;
 const COMMIT: (u8, u8) = (RM_XACT, 0x00);
 const ABORT: (u8, u8) = (RM_XACT, 0x20);
@@ -34,7 +35,7 @@ const HOT_UPDATE: (u8, u8) = (RM_HEAP, 0x40);
 const CONFIRM: (u8, u8) = (RM_HEAP, 0x50);
 const MESSAGE: (u8, u8) = (RM_MESSAGE, 0x00);
 
-/// Flags of rows (`heapam_xlog.h`).
+/// Flags of heap records (`heapam_xlog.h`).
 const INSERT_IS_LAST: u8 = 1 << 1;
 const INSERT_IS_SPECULATIVE: u8 = 1 << 2;
 const INSERT_HAS_NEW: u8 = 1 << 3;
@@ -43,12 +44,12 @@ const UPDATE_HAS_NEW: u8 = 1 << 4;
 const DELETE_HAS_OLD: u8 = 1 << 1 | 1 << 2;
 const DELETE_IS_SUPER: u8 = 1 << 3;
 
-/// The bits of these flags that have no meaning in the supported versions.
+/// Flag bits that are unassigned in the supported versions.
 const INSERT_UNKNOWN: u8 = 0xC0;
 const UPDATE_UNKNOWN: u8 = 0x80;
 const DELETE_UNKNOWN: u8 = 0xE0;
 
-/// Which parts the end of a transaction has (`xact.h`).
+/// Flags for the optional parts of a commit or abort record (`xact.h`).
 pub(super) const HAS_INFO: u8 = 0x80;
 pub(super) const HAS_DATABASE: u32 = 1 << 0;
 const HAS_SUBTRANSACTIONS: u32 = 1 << 1;
@@ -59,11 +60,12 @@ const HAS_ORIGIN: u32 = 1 << 5;
 const HAS_GID: u32 = 1 << 7;
 const HAS_STATISTICS: u32 = 1 << 8;
 
-/// `SharedInvalidationMessage`, and the first byte of one that names a relation.
+/// The size of a `SharedInvalidationMessage`, and the first byte of one that invalidates a
+/// relation.
 const INVALIDATION_BYTES: usize = 16;
 const OF_RELATION: u8 = 0xFE;
 
-/// Heads of the parts of a record, and flags of a block (`xlogrecord.h`).
+/// IDs of a record's fragment headers, and block flags (`xlogrecord.h`).
 pub(super) const DATA_SHORT: u8 = 255;
 pub(super) const DATA_LONG: u8 = 254;
 pub(super) const ORIGIN: u8 = 253;
@@ -73,16 +75,15 @@ const HAS_IMAGE: u8 = 0x10;
 const SAME_RELATION: u8 = 0x80;
 const IMAGE_HAS_HOLE: u8 = 0x01;
 
-/// `xl_heap_header`, with which a tuple of the log begins.
+/// The size of `xl_heap_header`, which starts each tuple in the WAL.
 const TUPLE_HEADER_BYTES: usize = 5;
 
-/// Tells whether a record commits a transaction.
 pub(super) const fn is_commit(manager: u8, info: u8) -> bool {
     matches!((manager, info & OPERATION), COMMIT | COMMIT_PREPARED)
 }
 
-/// Tells whether a record is known to be irrelevant to logical decoding. Any other record may carry rows: a resource
-/// manager can bring its own decoder (`rm_decode`).
+/// Returns whether a record is known to be irrelevant to logical decoding. Any other record may
+/// carry rows, because a resource manager can have its own decoder (`rm_decode`).
 const fn is_irrelevant(manager: u8, info: u8) -> bool {
     matches!(
         (manager, info >> 4),
@@ -92,59 +93,63 @@ const fn is_irrelevant(manager: u8, info: u8) -> bool {
             | (RM_XACT, 0x1 | 0x5 | 0x9 | 0xD)
             // Locks, and invalidations without a transaction.
             | (RM_STANDBY, 0x0 | 0x2)
-            // All eight operations of both are assigned. The remaining ones prune, freeze, lock or update in place.
+            // Both managers have all eight operations assigned. Those not decoded here prune,
+            // freeze, lock or update in place.
             | (RM_HEAP2 | RM_HEAP, _)
             // The built-in managers without a decoder (`rmgrlist.h`).
             | (2..=7 | 11..=20, _)
     )
 }
 
-/// What a record says of one database.
+/// The meaning of a WAL record for one database.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event<'a> {
     Nothing,
-    /// Only the server knows what the record means, and to which database it belongs.
+    /// Only the server can interpret the record or tell which database it belongs to.
     Unknown,
     Change(Change<'a>),
     Inserts(Inserts<'a>),
     /// A logical message outside any transaction.
     Message(Change<'a>),
-    /// A transaction has written a row of a catalog.
+    /// A transaction wrote a system catalog row.
     Catalog {
         top_xid: u32,
         file: FileNode,
     },
-    /// A command that has changed a catalog is done: the rest of its transaction is decoded by the new rows.
+    /// A command that changed a system catalog has ended. The rest of its transaction is decoded
+    /// with the new catalog rows.
     CommandEnd,
     Commit(End<'a>),
     Abort(End<'a>),
-    /// Every transaction before `oldest` has ended; `xids` are those that others do not see yet.
+    /// A running-transactions record. Every transaction before `oldest` has ended. `xids` are the
+    /// transactions that other sessions cannot see yet.
     Running {
         oldest: u32,
         xids: &'a [u8],
     },
 }
 
-/// One step of a transaction.
+/// One change within a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Change<'a> {
-    /// Where its record ends.
+    /// The end LSN of the change's record.
     pub(super) lsn: Lsn,
     pub(super) kind: Kind,
     pub(super) file: FileNode,
-    /// The old key or row, the prefix of a message, or the flags of a truncation; empty when there is none.
+    /// The old key or row, the prefix of a logical message, or the TRUNCATE flags. Empty if there
+    /// is none.
     pub(super) old: &'a [u8],
-    /// The new row, the content of a message, or the OIDs of what is truncated.
+    /// The new row, the content of a logical message, or the OIDs of the truncated tables.
     pub(super) new: &'a [u8],
 }
 
-/// What a [`Change`] does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Insert,
-    /// More rows follow whose TOAST values came before this one.
+    /// An insert from a multi-insert batch. More rows follow whose TOAST chunks were written before
+    /// this row.
     InsertOfMany,
-    /// The try of an `ON CONFLICT`: counts when it is confirmed.
+    /// The speculative insert of an `ON CONFLICT`. It takes effect only when confirmed.
     Speculative,
     Confirm,
     Withdraw,
@@ -155,7 +160,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// In the order of their numbers.
+    /// All variants in discriminant order.
     pub(super) const ALL: [Self; 9] = [
         Self::Insert,
         Self::InsertOfMany,
@@ -169,10 +174,10 @@ impl Kind {
     ];
 }
 
-/// The rows that `COPY` has put on one page.
+/// The rows of a multi-insert record, which `COPY` writes for one page.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Inserts<'a> {
-    /// `new` has the rows that are left, `kind` is that of the last one.
+    /// `new` holds the remaining rows. `kind` is the kind of the last row.
     rest: Change<'a>,
 }
 
@@ -196,35 +201,36 @@ impl<'a> Iterator for Inserts<'a> {
     }
 }
 
-/// The end of a transaction.
+/// A commit or abort record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct End<'a> {
     pub(super) xid: u32,
-    /// That of its origin, where it has one.
+    /// The timestamp from the replication origin if there is one, otherwise the local timestamp.
     pub(super) time: PgTime,
     subtransactions: &'a [u8],
     invalidations: &'a [u8],
 }
 
 impl End<'_> {
-    /// Returns its id and those of the subtransactions that end with it.
+    /// Returns the transaction's ID and the IDs of the subtransactions that end with it.
     pub(super) fn xids(&self) -> impl Iterator<Item = u32> {
         std::iter::once(self.xid).chain(words(self.subtransactions))
     }
 
-    /// Tells whether it has changed a catalog of the database that is read.
+    /// Returns whether the transaction changed a system catalog of the decoded database.
     pub(super) const fn has_invalidations(&self) -> bool {
         !self.invalidations.is_empty()
     }
 
-    /// Returns the relations whose description it may have changed; 0 stands for all.
+    /// Returns the OIDs of the relations whose definition the transaction may have changed. 0 means
+    /// all relations.
     pub(super) fn invalidated(&self) -> impl Iterator<Item = u32> {
         let all = self.invalidations.chunks_exact(INVALIDATION_BYTES);
         all.filter(|message| message.first() == Some(&OF_RELATION))
             .filter_map(|message| words(message).nth(2))
     }
 
-    /// Returns the hashed keys of the catalog rows that it has written; see [`oid_hash`].
+    /// Returns the hashed keys of the catalog rows that the transaction wrote. See [`oid_hash`].
     pub(super) fn invalidated_keys(&self) -> impl Iterator<Item = u32> {
         let all = self.invalidations.chunks_exact(INVALIDATION_BYTES);
         // The first byte is the ID of a catalog cache unless it is negative.
@@ -233,17 +239,17 @@ impl End<'_> {
     }
 }
 
-/// Returns the hash by which a catalog cache names the row with this OID (`murmurhash32`).
+/// Returns the catalog cache hash of an OID key (`murmurhash32`).
 pub(super) const fn oid_hash(oid: u32) -> u32 {
     let hash = (oid ^ (oid >> 16)).wrapping_mul(0x85EB_CA6B);
     let hash = (hash ^ (hash >> 13)).wrapping_mul(0xC2B2_AE35);
     hash ^ (hash >> 16)
 }
 
-/// The parts of a record that are read.
+/// The parts of a record that decoding uses.
 #[derive(Clone, Copy, Debug, Default)]
 struct Parts<'a> {
-    /// Of block 0.
+    /// `database`, `file` and `block` refer to block reference 0.
     database: u32,
     file: FileNode,
     block: &'a [u8],
@@ -251,12 +257,12 @@ struct Parts<'a> {
 }
 
 impl<'a> Event<'a> {
-    /// Reads a record; `None` when it does not have the form of its kind.
+    /// Parses a record. Returns `None` if it does not match the layout of its type.
     #[inline]
     pub(super) fn of(record: &Record<'a>, format: Format, database: u32) -> Option<Self> {
         let main = || Some(Fields(Parts::of(record.body, format)?.main));
         let ended = || end(record, main()?, format, database);
-        // The other managers use the highest bit as a flag.
+        // The other resource managers use the highest bit as a flag.
         let operation = match record.manager {
             RM_STANDBY | RM_MESSAGE => record.info & 0xF0,
             _ => record.info & OPERATION,
@@ -266,7 +272,8 @@ impl<'a> Event<'a> {
                 let parts = Parts::of(record.body, format)?;
                 (parts.database, row(kind, record.end, parts)?)
             }
-            // Of another database nothing was kept: their ends find nothing to do.
+            // No changes of other databases are buffered, so their commits and aborts have no
+            // effect.
             COMMIT | COMMIT_PREPARED => (database, Self::Commit(ended()?)),
             ABORT | ABORT_PREPARED => (database, Self::Abort(ended()?)),
             RUNNING => (database, running(main()?)?),
@@ -324,7 +331,7 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// Reads a `RelFileLocator`: a database and a file in it.
+/// Reads a `RelFileLocator` and returns its database OID and file.
 #[inline]
 fn locator(fields: &mut Fields<'_>) -> Option<(u32, FileNode)> {
     let (tablespace, database, number) = (fields.u32()?, fields.u32()?, fields.u32()?);
@@ -341,7 +348,8 @@ fn bare(kind: Kind, lsn: Lsn) -> Change<'static> {
     }
 }
 
-/// Rows without a tuple are those of catalogs, of rewrites, and deletions without a replica identity.
+/// Decodes a heap record. A record without tuple data is ignored: it comes from a system catalog, a
+/// table rewrite, or a DELETE without a replica identity.
 #[inline]
 fn row(operation: (u8, u8), lsn: Lsn, parts: Parts<'_>) -> Option<Event<'_>> {
     let (mut main, file, new) = (Fields(parts.main), parts.file, parts.block);

@@ -1,54 +1,55 @@
-//! What the log reader is told of a database: rows of its catalog, all read in one snapshot.
+//! The system catalog rows that the WAL reader needs, all read in one snapshot.
 //!
-//! Each comes with its `writers`: the transactions that wrote it, as far as they are recent enough to matter.
+//! Each row comes with its `writers`: the IDs of the transactions that wrote it, limited to those
+//! recent enough to matter.
 
 use std::collections::BTreeMap;
 
 use crate::lsn::Lsn;
 
-/// Tells whether a transaction id is older than another; they count in a circle.
+/// Returns whether `xid` is older than `other`, allowing for transaction ID wraparound.
 pub(super) const fn precedes(xid: u32, other: u32) -> bool {
     xid.wrapping_sub(other).cast_signed() < 0
 }
 
-/// Objects from this OID on were made after `initdb`.
+/// Objects with this OID or higher were created after `initdb`.
 const FIRST_NORMAL_OID: u32 = 16_384;
 
-/// See the module.
+/// The catalog rows of one database.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// When they were read.
+    /// The snapshot in which the rows were read.
     pub snapshot: Snapshot,
-    /// What is published.
     pub publication: Publication,
-    /// Everything that has rows or a row type and is not temporary, by OID.
+    /// All non-temporary relations that have rows or a row type, by OID.
     pub classes: BTreeMap<u32, Class>,
-    /// The attributes of published tables and of composite types in order, dropped ones too.
+    /// The attributes of published tables and composite types in column order, including dropped
+    /// ones.
     pub attributes: BTreeMap<u32, Vec<Attribute>>,
-    /// Their types, and what those are made of.
+    /// The attributes' types and their component types.
     pub types: BTreeMap<u32, Type>,
 }
 
-/// Which transactions had ended when the facts were read.
+/// An MVCC snapshot: the transactions that had ended when the catalog was read.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
-    /// The first one that had not, and none after it.
+    /// No transaction with this ID or a later one had ended.
     pub xmax: u32,
-    /// Earlier ones that had not.
+    /// Earlier transactions that were still running.
     pub running: Vec<u32>,
-    /// Every commit that it sees lies before.
+    /// Every commit that the snapshot sees is before this LSN.
     pub horizon: Lsn,
 }
 
 impl Snapshot {
-    /// Tells whether a transaction that has committed is visible.
+    /// Returns whether a committed transaction is visible in the snapshot.
     #[must_use]
     pub fn sees(&self, top_xid: u32) -> bool {
         precedes(top_xid, self.xmax) && !self.running.contains(&top_xid)
     }
 }
 
-/// A row of `pg_publication`, with what belongs to it.
+/// A row of `pg_publication` with its members.
 #[derive(Clone, Debug, Default)]
 pub struct Publication {
     /// `FOR ALL TABLES`.
@@ -57,71 +58,67 @@ pub struct Publication {
     pub is_via_root: bool,
     /// Whether stored generated columns are published without being listed.
     pub has_generated: bool,
-    /// The letters of pgoutput for the published operations, of `IUDT`.
+    /// The published operations as pgoutput message letters, a subset of `IUDT`.
     pub operations: String,
-    /// Its tables by OID.
+    /// Member tables by OID.
     pub tables: BTreeMap<u32, Member>,
-    /// Its schemas by OID.
+    /// Member schemas by OID.
     pub schemas: BTreeMap<u32, Member>,
-    /// Whether it is certain that nothing was taken out of it since the slot's position.
+    /// Whether it is certain that no member was removed since the slot's position.
     pub has_lost_none: bool,
-    /// See the module.
+    /// The recent transactions that wrote this row.
     pub writers: Vec<u32>,
 }
 
-/// A table or schema of a publication.
+/// A table or schema that is a member of a publication.
 #[derive(Clone, Debug, Default)]
 pub struct Member {
-    /// The numbers of its column list.
+    /// The attribute numbers in the column list, if there is one.
     pub columns: Option<Vec<u32>>,
-    /// Whether it has a row filter.
+    /// Whether the member has a row filter.
     pub is_filtered: bool,
-    /// See the module.
+    /// The recent transactions that wrote this row.
     pub writers: Vec<u32>,
 }
 
-/// A file of a database, by which the log names a relation.
+/// A relation file within a database. WAL records identify relations this way.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FileNode {
     /// `relfilenode`.
     pub number: u32,
-    /// Never 0: the database's default is named.
+    /// The tablespace OID. Never 0: the database's default tablespace is given explicitly.
     pub tablespace: u32,
 }
 
 /// A row of `pg_class`.
 #[derive(Clone, Debug, Default)]
 pub struct Class {
-    /// Its OID.
     pub oid: u32,
     /// `relkind`.
     pub kind: char,
-    /// OID of its schema.
     pub schema_oid: u32,
-    /// Name of its schema.
     pub schema: String,
-    /// Its name.
     pub name: String,
-    /// Where its rows are.
     pub file: FileNode,
-    /// Whether its rows are stored by a table access method other than `heap`.
+    /// Whether the table uses a table access method other than `heap`.
     pub has_other_method: bool,
-    /// The table that it is a partition of.
+    /// The parent table, if this is a partition.
     pub parent: Option<u32>,
     /// `relreplident`.
     pub identity: char,
-    /// The column numbers of the index that is its replica identity.
+    /// The attribute numbers of the replica identity index.
     pub key: Option<Vec<u32>>,
-    /// Whether it is half detached, or that index is not valid.
+    /// Whether the partition has a pending detach, or the replica identity index is invalid.
     pub is_unsettled: bool,
-    /// See the module; those of its schema, that index and its place in the parent too.
+    /// The recent transactions that wrote this row, or the rows for its schema, replica identity
+    /// index or link to its parent.
     pub writers: Vec<u32>,
 }
 
-/// How a value lies in a tuple.
+/// How a value is stored in a tuple.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Storage {
-    /// Its bytes; -1 when it says that itself.
+    /// The length in bytes, or -1 for a variable-length value.
     pub length: i16,
     /// 1, 2, 4 or 8.
     pub alignment: u8,
@@ -130,50 +127,49 @@ pub struct Storage {
 /// A row of `pg_attribute`.
 #[derive(Clone, Debug, Default)]
 pub struct Attribute {
-    /// Its name.
     pub name: String,
-    /// 0 for one that was dropped.
+    /// 0 for a dropped column.
     pub type_oid: u32,
     /// `atttypmod`.
     pub modifier: i32,
-    /// How it is stored.
     pub storage: Storage,
-    /// `attgenerated`, where it is generated.
+    /// `attgenerated`, for a generated column.
     pub generated: Option<char>,
-    /// The binary form of its value in rows that are older than it.
+    /// The column's value in rows that predate the column, in binary format.
     pub missing: Option<Vec<u8>>,
-    /// See the module.
+    /// The recent transactions that wrote this row.
     pub writers: Vec<u32>,
 }
 
 /// A row of `pg_type`.
 #[derive(Clone, Debug, Default)]
 pub struct Type {
-    /// Its send function where that is PostgreSQL's own for it; `domain` for a domain.
+    /// The name of the send function if it is PostgreSQL's own for this type, or `domain` for a
+    /// domain.
     pub send: String,
-    /// How it is stored.
     pub storage: Storage,
-    /// The base of a domain, the element of an array, the bound of a range or multirange.
+    /// The base type of a domain, the element type of an array, or the bound type of a range or
+    /// multirange.
     pub inner: Option<u32>,
-    /// The class of a composite.
+    /// The `pg_class` OID of a composite type.
     pub class: Option<u32>,
     /// The labels of an enum by OID.
     pub labels: BTreeMap<u32, String>,
-    /// See the module; those of its labels too.
+    /// The recent transactions that wrote this row or its enum labels.
     pub writers: Vec<u32>,
 }
 
-/// What a change of a catalog may mean for the facts.
+/// How much of the loaded catalog a system catalog write may invalidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
     Nothing,
-    /// Something for the relations and types that its commit invalidates.
+    /// Only the relations and types in the commit's invalidation messages.
     Relations,
     Anything,
 }
 
 impl Class {
-    /// Says what it means when a row of this is written.
+    /// Returns the scope of a write to this relation.
     pub(super) fn scope(&self) -> Scope {
         match self.name.as_str() {
             _ if self.oid >= FIRST_NORMAL_OID => Scope::Nothing,
@@ -186,19 +182,19 @@ impl Class {
         }
     }
 
-    /// Tells whether a publication can have its rows.
+    /// Returns whether a publication can include this relation.
     pub(super) const fn is_publishable(&self) -> bool {
         matches!(self.kind, 'r' | 'p') && self.oid >= FIRST_NORMAL_OID
     }
 }
 
 impl Facts {
-    /// Returns a table and those that it is a partition of, upwards.
+    /// Iterates over a table and its partition ancestors, from the table upwards.
     pub(super) fn lineage<'a>(&'a self, class: &'a Class) -> impl Iterator<Item = &'a Class> {
         std::iter::successors(Some(class), |class| self.classes.get(&class.parent?))
     }
 
-    /// Returns what the publication says of this very table and of its schema.
+    /// Returns the publication's entries for this table itself and for its schema.
     pub(super) fn members(&self, class: &Class) -> impl Iterator<Item = &Member> + use<'_> {
         let Publication {
             tables, schemas, ..
@@ -209,7 +205,7 @@ impl Facts {
             .chain(schemas.get(&class.schema_oid))
     }
 
-    /// Returns the table under whose name the rows of one are published (`get_rel_sync_entry`).
+    /// Returns the table under whose name the rows of `class` are published (`get_rel_sync_entry`).
     pub(super) fn published_as<'a>(&'a self, class: &'a Class) -> Option<&'a Class> {
         let publication = &self.publication;
         let is_member = |it: &&Class| publication.is_for_all || self.members(it).next().is_some();
@@ -218,7 +214,7 @@ impl Facts {
             .then_some(if publication.is_via_root { top } else { class })
     }
 
-    /// Returns the classes whose attributes are needed and not there yet.
+    /// Returns the OIDs of the relations whose attributes still have to be loaded.
     #[must_use]
     pub fn lacking_attributes(&self) -> Vec<u32> {
         let tables = self.classes.values();
@@ -227,7 +223,7 @@ impl Facts {
         lacking(tables.flatten().chain(composites), &self.attributes)
     }
 
-    /// Returns the types that are needed and not there yet.
+    /// Returns the OIDs of the types that still have to be loaded.
     #[must_use]
     pub fn lacking_types(&self) -> Vec<u32> {
         let columns = self.attributes.values().flatten().map(|it| it.type_oid);

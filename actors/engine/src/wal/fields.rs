@@ -1,6 +1,6 @@
-//! Reads the fields of PostgreSQL's structures one after the other, as they lie in memory.
+//! Sequential reader for the fields of PostgreSQL structs in their in-memory layout.
 
-/// The bytes that are not read yet. Every method returns `None` where they end too early.
+/// The unread bytes. Every method returns `None` if too few bytes remain.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);
 
@@ -43,13 +43,13 @@ impl<'a> Fields<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// Takes a count of 32 bits, and so many items.
+    /// Reads a 32-bit count followed by that many items.
     pub(super) fn list(&mut self, item_bytes: usize) -> Option<&'a [u8]> {
         let count = self.u32()? as usize;
         self.take(count.checked_mul(item_bytes)?)
     }
 
-    /// Takes a text and the zero that ends it.
+    /// Reads a NUL-terminated string and consumes the terminator.
     pub(super) fn c_string(&mut self) -> Option<&'a [u8]> {
         let text = self.take(self.0.iter().position(|byte| *byte == 0)?);
         self.skip(1).and(text)

@@ -1,28 +1,28 @@
-//! What differs between the logs of servers.
+//! The WAL format parameters that vary by server and major version.
 
-/// How a server lays out its log.
+/// The page and segment sizes of a server's WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalLayout {
-    /// Bytes of a page.
     pub page_bytes: u64,
-    /// Bytes of a file.
     pub segment_bytes: u64,
 }
 
-/// The log of one major version, as far as it differs in what is read.
+/// The version-specific WAL details that the reader depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Format {
-    /// `XLOG_PAGE_MAGIC`: changes with every change of the format, between betas too.
+    /// `XLOG_PAGE_MAGIC`. It changes with every format change, even between betas.
     pub(super) magic: u16,
-    /// The flags of a page image that say it is compressed.
+    /// The page image flags that indicate compression.
     pub(super) compressed_image: u8,
     /// Size of `xl_xact_stats_item`.
     pub(super) statistic_bytes: usize,
 }
 
 impl Format {
-    /// Returns the format of a `server_version_num`. A major is added here when the differential test passes on it.
-    /// Older minor versions let go of catalog rows too early when a slot is moved by SQL.
+    /// Returns the format for a `server_version_num`, or `None` if the version is unsupported.
+    ///
+    /// Add a major version only after the differential test passes on it. Older minor versions are
+    /// excluded because they release catalog rows too early when a slot is advanced with SQL.
     #[must_use]
     pub const fn of(version: u32) -> Option<Self> {
         let (magic, compressed_image, statistic_bytes) = match (version / 10_000, version % 10_000)

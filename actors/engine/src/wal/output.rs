@@ -1,7 +1,8 @@
-//! Writes the changes of a committed transaction as messages of pgoutput (`pgoutput.c`, `proto.c`).
+//! Encodes the changes of a committed transaction as pgoutput messages, like `pgoutput.c` and
+//! `proto.c`.
 //!
-//! Origin and Type messages are not written, nor the description of a partition that is published as its root: the
-//! decoder has no use for them.
+//! The decoder does not need Origin and Type messages, or the Relation message of a partition that
+//! is published as its root. They are not written.
 
 use std::mem;
 
@@ -20,33 +21,33 @@ use super::{
 };
 use crate::pgoutput::{Begin, Commit};
 
-/// Memory that stays after a larger message.
+/// The buffer capacity that is retained after a larger message.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 
-/// What has become of a change.
+/// The result of encoding one change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Written {
-    /// It makes no message.
+    /// The change produces no message.
     Nothing,
-    /// Its message.
+    /// The change's message was written.
     Message,
-    /// A message that must come before it: give it again.
+    /// A message that must precede the change was written. Pass the same change again.
     Preface,
-    /// Nothing: the catalog does not have its file.
+    /// Nothing was written, because the catalog does not contain the change's file.
     UnknownFile,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Output {
-    /// What was written last.
+    /// The most recently written message.
     pub(super) message: Vec<u8>,
-    /// Old rows written for partitions with defaults, where pgoutput of PostgreSQL 14 may send NULL instead.
+    /// The number of old rows written for partitions with defaults, for which pgoutput in
+    /// PostgreSQL 14 may send NULL instead.
     pub(super) partition_default_count: u64,
-    /// Waits for the first change that makes a message.
+    /// The pending Begin, which is written before the first change that produces a message.
     begin: Option<Begin>,
     toast: Toast,
-    /// The row that waits to be confirmed.
+    /// The speculative insert that awaits confirmation.
     speculative: Changes,
 }
 
@@ -55,7 +56,8 @@ impl Output {
         self.begin = Some(begin);
     }
 
-    /// Ends the transaction; tells whether that makes a message.
+    /// Ends the transaction. Returns whether the Commit message must be sent, which it must only if
+    /// the Begin was.
     pub(super) fn commit(&mut self, commit: Commit) -> bool {
         self.toast.clear();
         self.speculative.clear();
@@ -178,7 +180,7 @@ impl Output {
                 return Err(Doubt::TableChanged(file.name.clone()));
             }
             match &mut file.rows {
-                // A partition that is published as its root is not named.
+                // A partition that is published as its root is not listed.
                 Rows::Published(table) if table.oid == oid && table.operations.contains(&b'T') => {
                     if self.write_preface(table) {
                         return Ok(Written::Preface);
@@ -201,7 +203,8 @@ impl Output {
         Ok(Written::Message)
     }
 
-    /// Writes the next message that must come before a change of a table; tells whether there was one.
+    /// Writes the pending Begin or Relation message that must precede a change to `table`. Returns
+    /// whether one was written.
     #[inline(always)]
     fn write_preface(&mut self, table: &mut Table) -> bool {
         if self.begin.is_some() {
@@ -214,7 +217,7 @@ impl Output {
         is_due
     }
 
-    /// Tells whether the Begin was still to be written.
+    /// Writes the pending Begin. Returns `false` if none is pending.
     #[inline]
     fn write_begin(&mut self) -> bool {
         let Some(begin) = self.begin.take() else {
@@ -226,7 +229,8 @@ impl Output {
         true
     }
 
-    /// Fails with the column whose value cannot be sent, or with none when a tuple does not fit the table.
+    /// Fails with `Some(column)` if that column's value cannot be encoded, or with `None` if a
+    /// tuple does not match the table.
     fn write_row<'t>(
         &mut self,
         letter: u8,
@@ -253,7 +257,7 @@ impl Output {
         out.put_u16(table.sent.len() as u16);
         for &place in &table.sent {
             if place != tuple.place {
-                // A partition may have its columns in another order than its root.
+                // A partition's column order may differ from its root's.
                 let from = if place < tuple.place { whole } else { tuple };
                 tuple = seek(from, place, table).ok_or(None)?;
             }
@@ -281,7 +285,8 @@ fn seek<'a>(mut tuple: Tuple<'a>, place: usize, table: &Table) -> Option<Tuple<'
     Some(tuple)
 }
 
-/// Writes any value behind its letter. Out of line, so that the loop over the usual ones keeps its registers.
+/// Slow path: writes any value with its kind byte. It is not inlined, so that the fast-path loop
+/// keeps its registers.
 #[inline(never)]
 fn put_value<'t, 'v>(
     column: &'t Column,

@@ -1,11 +1,14 @@
-//! The log reader: bytes of the log in, messages of pgoutput out, one [`Step`] at a time.
+//! The WAL reader's state machine. It consumes WAL bytes and produces pgoutput messages, one
+//! [`Step`] at a time.
 //!
 //! # Invariants
 //!
-//! - Its messages are pgoutput's for the same log, in their order, up to a [`Doubt`].
-//! - After loading a catalog, it sends nothing until that catalog includes every schema change whose commit it has read.
-//!   A commit is in the WAL before other sessions see it.
-//! - Memory is bounded however long a transaction is.
+//! - Until it returns a [`Doubt`], the reader produces the same messages as pgoutput for the same
+//!   WAL, in the same order.
+//! - After loading a catalog, the reader sends nothing until that catalog includes every schema
+//!   change whose commit it has read. This matters because a commit is in the WAL before other
+//!   sessions can see it.
+//! - Memory use is bounded regardless of transaction size.
 
 use std::{collections::BTreeSet, mem};
 
@@ -26,85 +29,86 @@ use crate::{
     pgoutput::{Begin, Commit},
 };
 
-/// Commits of changes to unknown relations that are remembered. One more causes a reload of the catalog.
+/// Maximum number of remembered commits that changed only unknown relations. One more triggers a
+/// catalog reload.
 const DEFERRED_MAX: usize = 4_096;
 
-/// Transactions after which the catalog is reloaded even if nothing in it has changed.
+/// The number of transactions after which the catalog is reloaded even if it has not changed.
 const SNAPSHOT_AGE_MAX: u32 = 1 << 29;
 
-/// What a log reader is to read.
 #[derive(Clone, Copy, Debug)]
 pub struct WalReaderOptions {
-    /// Of the server's version.
     pub format: Format,
-    /// Of the server.
     pub layout: WalLayout,
-    /// OID of the database; nothing of another one is kept.
+    /// The OID of the database to decode. Changes of other databases are discarded.
     pub database: u32,
-    /// The slot's `restart_lsn`: no transaction that is wanted has a change before.
+    /// The slot's `restart_lsn`. No required transaction has a change before it.
     pub restart: Lsn,
-    /// Transactions that commit before are left out.
+    /// Transactions that commit before this LSN are skipped.
     pub start: Lsn,
-    /// Bytes of changes of open transactions that are held.
+    /// Maximum bytes of buffered changes of open transactions.
     pub buffer_bytes_max: usize,
 }
 
-/// What the caller does next.
+/// The caller's next action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Takes [`WalReader::message`].
+    /// Consume [`WalReader::message`].
     Message,
-    /// Brings the next bytes.
+    /// Supply more WAL.
     Read,
-    /// Forgets the bytes that are left, and brings the log from [`WalReader::wanted`] on.
+    /// Discard the remaining input and supply WAL starting at [`WalReader::wanted`].
     Rewind,
-    /// Gives [`WalReader::learn`] facts whose snapshot sees this transaction.
+    /// Call [`WalReader::learn`] with a catalog whose snapshot sees this transaction.
     Learn(u32),
-    /// As for `Learn`; or calls [`WalReader::dismiss`] if this transaction belongs to another database or has not written
-    /// its commit record yet.
+    /// Like `Learn`, but call [`WalReader::dismiss`] instead if this transaction belongs to another
+    /// database or has not written its commit record yet.
     LearnIfCommitted(u32),
 }
 
-/// See the module.
+/// Decodes physical WAL into pgoutput messages.
 #[derive(Debug)]
 pub struct WalReader {
     records: Records,
     decoding: Decoding,
 }
 
-/// What is made of records; apart from them, since they are borrowed.
+/// The decoding state. It is separate from `Records` because each record borrows from that.
 #[derive(Debug)]
 struct Decoding {
     options: WalReaderOptions,
     catalog: Catalog,
-    /// Transactions that it must see before anything more is sent.
+    /// Transactions that the catalog must see before anything more is sent.
     outdated_by: Vec<u32>,
-    /// Committed transactions that changed only relations it does not have. The next catalog must see them.
+    /// Committed transactions that changed only relations unknown to the catalog. The next catalog
+    /// must see them.
     deferred: Vec<u32>,
-    /// Transactions that it does not see, and that may have committed before the first record.
+    /// Transactions that the catalog does not see and that may have committed before the first
+    /// record.
     undecided: Vec<u32>,
     reload_count: u64,
     ended: Ended,
     open: ReorderBuffer,
     sending: Option<Sending>,
     output: Output,
-    /// End of the furthest record that was read.
+    /// The end of the furthest record read.
     furthest: Lsn,
 }
 
-/// The transaction whose messages are due.
+/// The committed transaction that is being sent.
 #[derive(Debug)]
 struct Sending {
     xid: u32,
     commit: Commit,
     first: Lsn,
     changes: Changes,
-    /// Its ids, while the log is read again for its changes.
+    /// The transaction's IDs, while the WAL is being reread for its evicted changes.
     replayed: Option<BTreeSet<u32>>,
 }
 
 impl WalReaderOptions {
-    /// From the beginning of a page on, which names the format.
+    /// Starts reading at the beginning of the page that contains `first`, because the page header
+    /// identifies the format.
     const fn records_from(&self, first: Lsn) -> Records {
         let page = Lsn(first.0 - first.0 % self.layout.page_bytes);
         Records::new(self.layout, Some(self.format.magic), page, first)
@@ -112,7 +116,7 @@ impl WalReaderOptions {
 }
 
 impl WalReader {
-    /// Makes one; it needs the log from [`Self::wanted`] on.
+    /// Creates a reader that needs WAL starting at [`Self::wanted`].
     #[must_use]
     pub fn new(options: WalReaderOptions, facts: &Facts) -> Self {
         Self {
@@ -133,26 +137,27 @@ impl WalReader {
         }
     }
 
-    /// Returns the position of the next byte that it needs.
+    /// Returns the LSN of the next byte that the reader needs.
     #[must_use]
     pub const fn wanted(&self) -> Lsn {
         self.records.at()
     }
 
-    /// Returns the position before which every transaction was sent or is not wanted.
+    /// Returns the LSN before which every transaction was sent or skipped.
     #[must_use]
     pub fn passed(&self) -> Lsn {
         let sending = self.decoding.sending.as_ref();
         sending.map_or(self.decoding.furthest, |it| it.commit.commit_lsn)
     }
 
-    /// Tells whether messages of a transaction are still to come.
+    /// Returns whether a transaction still has messages to send.
     #[must_use]
     pub const fn is_in_transaction(&self) -> bool {
         self.decoding.sending.is_some()
     }
 
-    /// Returns the end of the furthest record that was read: the slot decodes at least so far after a doubt.
+    /// Returns the end of the furthest record read. After a fallback, the slot decodes at least up
+    /// to this LSN.
     #[must_use]
     pub const fn furthest(&self) -> Lsn {
         self.decoding.furthest
@@ -164,7 +169,7 @@ impl WalReader {
         &self.decoding.output.message
     }
 
-    /// Takes newer facts.
+    /// Replaces the catalog with a newer one.
     pub fn learn(&mut self, facts: &Facts) {
         let decoding = &mut self.decoding;
         decoding.catalog = Catalog::new(facts);
@@ -180,31 +185,34 @@ impl WalReader {
         self.decoding.undecided.retain(|it| *it != xid);
     }
 
-    /// Returns a counter that grows where pgoutput itself may be wrong, so that a comparison with it proves nothing:
-    /// across a schema change, and at the old row of a partition with a default.
+    /// Returns a counter that increases wherever pgoutput itself may be wrong, so that a comparison
+    /// with it proves nothing. That applies across a schema change and to the old row of a
+    /// partition with a default.
     #[must_use]
     pub const fn incomparable_count(&self) -> u64 {
         self.decoding.reload_count + self.decoding.output.partition_default_count
     }
 
-    /// Has every table described again before its next row, as on a new connection.
+    /// Makes every table send its Relation message again before its next row, as on a new
+    /// connection.
     pub fn describe_again(&mut self) {
         self.decoding.catalog.describe_again();
     }
 
-    /// Leaves out the rest of the transaction in which there was a doubt, and returns where it commits; `None` when the
-    /// doubt was about the log itself.
+    /// Skips the rest of the transaction that caused a fallback, and returns its commit LSN.
+    /// Returns `None` if the fallback was caused by the WAL itself.
     pub fn skip_transaction(&mut self) -> Option<Lsn> {
         let sending = self.decoding.sending.take_if(|it| it.replayed.is_none())?;
         self.decoding.output.commit(sending.commit);
         Some(sending.commit.commit_lsn)
     }
 
-    /// Goes on until the caller is needed; takes off `input` what it has read.
+    /// Runs until the caller must act. Removes the consumed bytes from `input`.
     ///
     /// # Errors
     ///
-    /// [`Doubt`], in the middle of a transaction too. It is of no further use then, unless that one is skipped.
+    /// May return a [`Doubt`] even in the middle of a transaction. The reader is then unusable
+    /// unless that transaction is skipped.
     pub fn step(&mut self, input: &mut &[u8]) -> Result<Step, Doubt> {
         let decoding = &mut self.decoding;
         loop {
@@ -225,7 +233,7 @@ impl WalReader {
 }
 
 impl Decoding {
-    /// Writes the next message that is due.
+    /// Writes the next pending message.
     #[inline]
     fn send(&mut self) -> Result<Option<Step>, Doubt> {
         if let Some(&xid) = self.outdated_by.first() {
@@ -288,8 +296,9 @@ impl Decoding {
             }
             Event::CommandEnd => self.open.end_command(xid, at),
             Event::Running { oldest, xids } => {
-                // A slot restarts at such a note. One that is still not visible may have committed a change of the
-                // schema before it, and wait for a synchronous standby.
+                // A slot restarts at a running-transactions record. A listed transaction that is
+                // still invisible may have committed a schema change before that record and be
+                // waiting for a synchronous standby.
                 let unseen = |xid: &u32| is_first && !self.catalog.snapshot.sees(*xid);
                 self.undecided.extend(words(xids).filter(unseen));
                 // Transaction IDs wrap around: an old snapshot would seem to see new transactions.
@@ -306,7 +315,8 @@ impl Decoding {
                 self.output.logical(&message, false);
                 return Ok(Some(Step::Message));
             }
-            // Also before the start: the record may belong to a transaction that commits later.
+            // This applies even before `start`, because the record may belong to a transaction that
+            // commits later.
             Event::Unknown => {
                 let (manager, info) = (record.manager, record.info);
                 return Err(Doubt::UnknownRecord { manager, info, at });
@@ -320,7 +330,7 @@ impl Decoding {
         let transaction = self.open.commit(end);
         let is_wanted = record.lsn >= self.options.start;
         let scope = match &transaction {
-            // It may have begun before the first record that was read.
+            // The transaction may have begun before the first record that was read.
             _ if !is_wanted && end.has_invalidations() => Scope::Anything,
             Some(transaction) => transaction.scope,
             None => Scope::Nothing,
@@ -371,7 +381,8 @@ impl Decoding {
 }
 
 impl Sending {
-    /// Takes a record for the second time: everything but this transaction's changes was dealt with.
+    /// Processes a record during a reread. Only this transaction's changes are collected, because
+    /// all other records were handled in the first pass.
     fn replay(&mut self, record: &Record<'_>, event: Event<'_>) {
         self.replayed
             .take_if(|_| record.lsn >= self.commit.commit_lsn);

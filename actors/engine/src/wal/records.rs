@@ -1,38 +1,39 @@
-//! Cuts the log, which comes in pieces of any size, into its records (`xlogreader.c`).
+//! Splits a WAL byte stream, which arrives in chunks of any size, into records (`xlogreader.c`).
 //!
-//! Every page is checked for its address, every record for its checksum and its link to the one before: none is
-//! passed over by mistake. A record that lies on one page of one piece is borrowed from there.
+//! The reader checks each page's address, and each record's checksum and link to the previous
+//! record, so no record is skipped by mistake. A record that is within one page and one input chunk
+//! is borrowed, not copied.
 
 use super::{doubt::Doubt, fields::Fields, format::WalLayout};
 use crate::lsn::Lsn;
 
-/// The flag of a page that begins with the rest of a record.
+/// The flag of a page that begins with the continuation of a record.
 const CONTINUES: u16 = 0x0001;
 
-/// Header of a page, and of the first one of a segment.
+/// The sizes of a normal page header and of the header of a segment's first page.
 pub(super) const PAGE_HEADER_BYTES: usize = 24;
 pub(super) const LONG_PAGE_HEADER_BYTES: usize = 40;
 
-/// The part of a record's header that stands before its checksum.
+/// The length of the part of a record header that precedes the checksum.
 const CHECKED_BYTES: usize = 20;
 
-/// Up to this size a copy costs less than a second call for the checksum.
+/// Up to this size, copying the record is cheaper than a second checksum call.
 const JOINED_BYTES_MAX: usize = 1_024;
 
-/// Records begin at multiples of this.
+/// Records start at multiples of this value.
 const ALIGNMENT: u64 = 8;
 
-/// The manager of the log itself, and its record after which a segment is left empty.
+/// The XLOG resource manager and its switch record, after which the rest of the segment is unused.
 const RM_XLOG: u8 = 0;
 const SWITCH: u8 = 0x40;
 
-/// Only logical messages and whole old rows come near it.
+/// Only logical messages and full old rows can approach this size.
 const RECORD_BYTES_MAX: usize = 128 << 20;
 
-/// Memory that stays after a larger record.
+/// The buffer capacity that is retained after a larger record.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 
-/// A whole record.
+/// A complete WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record<'a> {
     pub(super) lsn: Lsn,
@@ -40,33 +41,33 @@ pub(super) struct Record<'a> {
     pub(super) xid: u32,
     pub(super) info: u8,
     pub(super) manager: u8,
-    /// Everything behind its header.
+    /// The bytes after the record header.
     pub(super) body: &'a [u8],
 }
 
-/// See the module.
 #[derive(Clone, Debug)]
 pub(super) struct Records {
     layout: WalLayout,
-    /// `None` takes the pages of any version.
+    /// The expected page magic. `None` accepts pages of any version.
     magic: Option<u16>,
-    /// Position of the next byte.
+    /// The LSN of the next input byte.
     at: u64,
-    /// Where the next header of a page begins, or the one that is not whole yet.
+    /// The LSN of the next page header, or of the one that is partly read.
     next_page: u64,
     page_header: Vec<u8>,
-    /// No record begins before.
+    /// The earliest LSN at which the next record can start.
     next_record: u64,
-    /// Where the record begins of which `partial` has the first bytes.
+    /// The start LSN of the incomplete record in `partial`.
     open: Option<u64>,
     partial: Vec<u8>,
     previous: Option<u64>,
-    /// For [`checksum`].
+    /// Scratch buffer for [`checksum`].
     joined: Vec<u8>,
 }
 
 impl Records {
-    /// Reads bytes that begin `at`. `first` is on the same page: where a record begins or ends.
+    /// Creates a reader for input that starts at `at`. `first` must be a record boundary on the
+    /// same page.
     pub(super) const fn new(layout: WalLayout, magic: Option<u16>, at: Lsn, first: Lsn) -> Self {
         Self {
             layout,
@@ -82,12 +83,12 @@ impl Records {
         }
     }
 
-    /// Returns the position of the next byte.
+    /// Returns the LSN of the next input byte.
     pub(super) const fn at(&self) -> Lsn {
         Lsn(self.at)
     }
 
-    /// Takes the next record off `input`; `None` when all of that is used up.
+    /// Consumes the next record from `input`. Returns `None` when the input is exhausted.
     #[inline]
     pub(super) fn next<'r, 'i: 'r>(
         &'r mut self,
@@ -120,7 +121,7 @@ impl Records {
         self.previous = Some(lsn);
         self.next_record = self.at.next_multiple_of(ALIGNMENT);
         if record.manager == RM_XLOG && record.info & 0xF0 == SWITCH {
-            // The pages in between have no headers.
+            // The rest of the segment has no page headers.
             self.next_record = self.at.next_multiple_of(self.layout.segment_bytes);
             self.next_page = self.next_record;
         }
@@ -141,7 +142,8 @@ impl Records {
         self.partial.shrink_to(KEPT_BYTES_MAX);
     }
 
-    /// Adds to the open record what this page has of it; tells whether it is whole.
+    /// Appends this page's part of the incomplete record. Returns whether the record is now
+    /// complete.
     fn take_part(&mut self, input: &mut &[u8]) -> Result<bool, Doubt> {
         let length = Fields(&self.partial).u32().map(|length| length as usize);
         if length > Some(RECORD_BYTES_MAX) {
@@ -169,12 +171,13 @@ impl Records {
         Ok(())
     }
 
-    /// Checks the header of a page against what came before.
+    /// Validates a page header against the reader's state.
     fn enter(&mut self, page: u64) -> Option<()> {
         let mut header = Fields(&self.page_header);
         let (magic, flags, address) = (header.u16()?, header.u16()?, header.skip(4)?.u64()?);
         if flags & CONTINUES == 0 && self.open.take().is_some() {
-            // A crash has cut it off. The flag that says so differs between versions; the next record's link proves it.
+            // A crash cut off the open record. The flag for this differs between versions, so rely
+            // on the next record's link to confirm it.
             self.previous = self
                 .previous
                 .or_else(|| Fields(&self.partial).skip(8)?.u64());

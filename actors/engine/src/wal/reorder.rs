@@ -1,7 +1,7 @@
-//! Holds the changes of open transactions until they end (`reorderbuffer.c`).
+//! Buffers the changes of open transactions until they end, like `reorderbuffer.c`.
 //!
-//! Nothing is written to a disk: of a transaction that does not fit, only the place of its first change is kept, and
-//! the log is read again from there when it commits.
+//! Nothing is spilled to disk. For a transaction that does not fit in memory, only the LSN of its
+//! first change is kept. The WAL is reread from that LSN when the transaction commits.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,21 +16,23 @@ use super::{
 };
 use crate::lsn::Lsn;
 
-/// Transactions and subtransactions with changes that are open at once; each takes some hundred bytes.
+/// Maximum number of concurrently open transactions and subtransactions with changes. Each takes a
+/// few hundred bytes.
 const OPEN_MAX: usize = 250_000;
 
-/// Ties that are remembered of a transaction; with so many, one is taken to be with a subtransaction of its own.
+/// Maximum ties recorded per transaction. At this limit, assume that one of the ties is with its
+/// own subtransaction.
 const TIES_MAX: usize = 256;
 
-/// Buffers that are kept for the next transactions, and the size of each.
+/// The maximum number and size of the buffers kept for reuse.
 const SPARE_MAX: usize = 8;
 const SPARE_BYTES_MAX: usize = 1 << 20;
 
-/// Changes in the order of the log, in one piece of memory.
+/// Changes in WAL order, serialized into one buffer.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     bytes: Vec<u8>,
-    /// Those before are taken.
+    /// The offset of the first unconsumed change.
     at: usize,
 }
 
@@ -50,7 +52,7 @@ impl Changes {
         self.bytes.extend_from_slice(change.new);
     }
 
-    /// Returns the first one that is not taken, and what to tell [`Self::take`].
+    /// Returns the first unconsumed change, and the offset to pass to [`Self::take`] to consume it.
     #[inline]
     pub(super) fn peek(&self) -> Option<(Change<'_>, usize)> {
         let mut fields = Fields(self.bytes.get(self.at..)?);
@@ -86,19 +88,24 @@ fn read<'a>(fields: &mut Fields<'a>) -> Option<Change<'a>> {
     })
 }
 
-/// What a transaction has done.
+/// The buffered state of one transaction.
 #[derive(Debug)]
 pub(super) struct Transaction {
-    /// Where its first record begins that matters.
+    /// The start LSN of the transaction's first relevant record.
     pub(super) first: Lsn,
-    /// `None` when they did not fit.
+    /// `None` if the changes were evicted.
     pub(super) changes: Option<Changes>,
-    /// What it may have changed in the catalog.
+    /// The scope of the transaction's system catalog changes.
     pub(super) scope: Scope,
-    /// Where the last command ends that did so. One in a subtransaction is not seen to end, which costs speed only.
+    /// The LSN at which the last catalog-changing command ended. The end of a command in a
+    /// subtransaction is not detected, which only costs performance.
     pub(super) settled: Option<Lsn>,
-    /// The ids of others that have a change where a message of this one ends. PostgreSQL sorts messages by their end and
-    /// changes by their beginning: within a transaction such a tie comes out either way. After its commit, only those.
+    /// The IDs of other transactions with a change that starts where a logical message of this
+    /// transaction ends.
+    ///
+    /// PostgreSQL sorts messages by end LSN and changes by start LSN, so the order of such a tie
+    /// within one transaction is undefined. After the commit, only ties with the transaction's own
+    /// subtransactions remain.
     pub(super) ties: Vec<u32>,
 }
 
@@ -108,14 +115,13 @@ impl Transaction {
     }
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct ReorderBuffer {
     open: BTreeMap<u32, Transaction>,
     bytes: usize,
     bytes_max: usize,
     spare: Vec<Changes>,
-    /// Where the last message ends, and whose it is.
+    /// The end LSN and the transaction ID of the last logical message.
     message: (Lsn, u32),
 }
 
@@ -130,13 +136,13 @@ impl ReorderBuffer {
         }
     }
 
-    /// Returns a transaction that has a record `at`.
+    /// Returns the transaction that has a record at `at`, creating its entry if needed.
     #[inline]
     fn open(&mut self, xid: u32, at: Lsn) -> Result<&mut Transaction, Doubt> {
         if self.open.len() > OPEN_MAX {
             return Err(Doubt::Limit("the open subtransactions are"));
         }
-        // Or thousands of small subtransactions would each keep a large one.
+        // Limit reuse, or thousands of small subtransactions could each hold a large buffer.
         let takes_spare = self.open.len() < SPARE_MAX;
         Ok(self.open.entry(xid).or_insert_with(|| Transaction {
             first: at,
@@ -170,7 +176,7 @@ impl ReorderBuffer {
         Ok(())
     }
 
-    /// Notes that a transaction, or one below it, has written a row of a catalog.
+    /// Records that a transaction or one of its subtransactions wrote a system catalog row.
     pub(super) fn alter(&mut self, top_xid: u32, at: Lsn, scope: Scope) -> Result<(), Doubt> {
         if scope > Scope::Nothing {
             let transaction = self.open(top_xid, at)?;
@@ -189,7 +195,7 @@ impl ReorderBuffer {
         }
     }
 
-    /// Forgets the changes of the largest transactions, until half of the room is free.
+    /// Discards the changes of the largest transactions until half of the buffer is free.
     #[cold]
     fn evict(&mut self) {
         let mut all: Vec<_> = self.open.values_mut().collect();
@@ -202,7 +208,8 @@ impl ReorderBuffer {
         }
     }
 
-    /// Takes out a transaction together with its subtransactions; `None` when it has done nothing here.
+    /// Removes a transaction and merges its subtransactions into it. Returns `None` if none of them
+    /// has an entry.
     pub(super) fn commit(&mut self, end: &End<'_>) -> Option<Transaction> {
         let mut parts = end.xids().filter_map(|xid| self.remove(xid));
         let first = parts.next()?;
@@ -233,13 +240,13 @@ impl ReorderBuffer {
         }
     }
 
-    /// Forgets transactions that a crash has ended without a record.
+    /// Discards transactions older than `oldest`, which a crash ended without an abort record.
     pub(super) fn abort_before(&mut self, oldest: u32) {
         self.open.retain(|xid, _| !precedes(*xid, oldest));
         self.bytes = self.open.values().map(Transaction::bytes).sum();
     }
 
-    /// Takes memory back for the next transaction.
+    /// Keeps a buffer for reuse by a later transaction.
     pub(super) fn recycle(&mut self, changes: &mut Changes) {
         if self.spare.len() < SPARE_MAX && changes.bytes.capacity() <= SPARE_BYTES_MAX {
             changes.clear();
@@ -259,7 +266,7 @@ fn merge(parts: &[Transaction]) -> Option<Changes> {
     for part in parts {
         all.extend(part.changes.as_ref()?.iter());
     }
-    // Stable: the rows of one record have one position.
+    // The sort must be stable, because the rows of one record share an LSN.
     all.sort_by_key(|change| change.lsn);
     let mut merged = Changes::default();
     all.iter().for_each(|change| merged.push(change));

@@ -1,10 +1,12 @@
-//! Counts the commits of one database in a stretch of the write-ahead log.
+//! Counts the commits of one database in a range of WAL.
 //!
-//! A server that was promoted without our slot gets a new one, which begins where the server stands then.
-//! Whether something was committed between the end of our log and that place decides if a change is
-//! missing; only the server's own log can tell. Read is what all supported versions of PostgreSQL share:
-//! pages, the heads of records, and the first fields of a commit. What does not fit is never taken for
-//! nothing: [`CommitScan::count`] is `None` then.
+//! A server that was promoted without pgcapture's slot gets a new slot, which starts at the
+//! server's current position. Changes are missing if a transaction committed between the end of the
+//! change log and that position. Only the server's WAL can show that.
+//!
+//! The scan parses only the structures that all supported PostgreSQL versions share: pages, record
+//! headers and the first fields of a commit. Unparsable WAL is never treated as having no commits.
+//! [`CommitScan::count`] returns `None` in that case.
 
 use super::{
     commit::main_data,
@@ -15,7 +17,7 @@ use super::{
 };
 use crate::lsn::Lsn;
 
-/// Reads the log as it comes, in pieces of any size.
+/// Scans WAL incrementally, in chunks of any size.
 #[derive(Clone, Debug)]
 pub struct CommitScan {
     records: Records,
@@ -24,7 +26,7 @@ pub struct CommitScan {
 }
 
 impl CommitScan {
-    /// Begins at the end of a record.
+    /// `at` must be the end of a record.
     #[must_use]
     pub const fn new(layout: WalLayout, database: u32, at: Lsn) -> Self {
         Self {
@@ -34,20 +36,19 @@ impl CommitScan {
         }
     }
 
-    /// Returns up to where the log was read.
+    /// Returns the LSN up to which the WAL was scanned.
     #[must_use]
     pub const fn reached(&self) -> Lsn {
         self.records.at()
     }
 
-    /// Returns how many transactions of the database have committed; `None` when the log could not be
-    /// read.
+    /// Returns the number of commits in the database, or `None` if the WAL could not be parsed.
     #[must_use]
     pub const fn count(&self) -> Option<u64> {
         self.count
     }
 
-    /// Reads the next bytes.
+    /// Scans the next bytes.
     pub fn feed(&mut self, mut bytes: &[u8]) {
         while let Some(count) = self.count
             && let Some(record) = self.records.next(&mut bytes).transpose()
@@ -61,7 +62,7 @@ impl CommitScan {
     }
 }
 
-/// Returns the database of a commit, if it names one.
+/// Returns the database OID of a commit record, if it has one.
 fn database(record: &Record<'_>) -> Option<u32> {
     let mut data = Fields(main_data(record.body)?);
     let is_named = record.info & HAS_INFO != 0 && data.skip(8)?.u32()? & HAS_DATABASE != 0;
@@ -79,7 +80,7 @@ mod tests {
         segment_bytes: 1_024,
     };
 
-    /// Writes records as the server lays them out.
+    /// Builds WAL in the server's layout.
     struct Log {
         bytes: Vec<u8>,
         start: u64,

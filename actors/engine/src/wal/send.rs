@@ -1,6 +1,7 @@
-//! Turns stored values into their binary form, as the send functions of their types do.
+//! Converts stored values to binary format, as the send functions of their types do.
 //!
-//! Here are the types that are made of others. `None` always means that only the server can send this value.
+//! This module handles the container types and delegates the scalar types. `None` always means that
+//! only the server can convert the value.
 
 mod jsonb;
 mod numeric;
@@ -18,19 +19,19 @@ use super::{
     tuple::{Data, Datum, Tuple, has_value},
 };
 
-/// Types in types; deeper ones are left to the slot.
+/// Maximum nesting depth of types. Deeper types fall back to the slot.
 const DEPTH_MAX: usize = 32;
 
-/// Offsets inside a value count this header, which [`Datum`] has taken off.
+/// Offsets inside a value include the varlena header, which [`Datum`] has already stripped.
 const VARLENA_HEADER_BYTES: usize = 4;
 
-/// What a composite has before its `t_infomask2`.
+/// The bytes of a stored composite before its `t_infomask2`.
 const COMPOSITE_HEADER_BYTES: usize = 14;
 
-/// Flags of a range by which it has no lower, no upper bound.
+/// The range flags that mean no lower bound and no upper bound, respectively.
 const WITHOUT_BOUND: [u8; 2] = [0x01 | 0x08 | 0x20, 0x01 | 0x10 | 0x40];
 
-/// The send function of a type.
+/// The equivalent of a type's send function.
 #[derive(Clone, Debug)]
 enum Sender {
     Scalar(Scalar),
@@ -48,7 +49,7 @@ struct Element {
     sender: Sender,
 }
 
-/// A column of a table or composite.
+/// A column of a table or composite type.
 #[derive(Debug)]
 pub(super) struct Column {
     pub(super) name: String,
@@ -58,10 +59,10 @@ pub(super) struct Column {
     sender: Sender,
 }
 
-/// Finds the senders of types, each once.
+/// Builds and caches the `Sender` of each type.
 pub(super) struct Senders<'a> {
     facts: &'a Facts,
-    /// With the writers of everything that they are made of.
+    /// Each type's sender, with the transactions that wrote the type or any of its component types.
     known: BTreeMap<u32, (Sender, Vec<u32>)>,
     depth: usize,
 }
@@ -75,7 +76,8 @@ impl<'a> Senders<'a> {
         }
     }
 
-    /// Returns the columns of a class, and adds to `writers` those of all that they depend on.
+    /// Returns the columns of a relation. Adds the writers of all catalog rows that they depend on
+    /// to `writers`.
     pub(super) fn columns(&mut self, class: u32, writers: &mut Vec<u32>) -> Vec<Column> {
         let attributes = self.facts.attributes.get(&class).into_iter().flatten();
         let column = |attribute: &Attribute| {
@@ -130,7 +132,8 @@ impl<'a> Senders<'a> {
         })
     }
 
-    /// The server refuses even an empty array of a type that it cannot send.
+    /// Returns `None` for an unsupported element type, because the server rejects even an empty
+    /// array of a type that it cannot send.
     fn element(&mut self, oid: u32, writers: &mut Vec<u32>) -> Option<Arc<Element>> {
         let (storage, sender) = (self.facts.types.get(&oid)?.storage, self.of(oid, writers));
         (!matches!(sender, Sender::Unknown)).then(|| Arc::new(Element { storage, sender }))
@@ -150,7 +153,8 @@ impl Column {
         )
     }
 
-    /// Writes a number or a text behind pgoutput's letter and its length; tells whether it was one.
+    /// Fast path: writes a plain number or byte string with pgoutput's kind byte and length.
+    /// Returns `false` without writing for any other value.
     #[inline(always)]
     pub(super) fn put_usual(&self, datum: Datum<'_>, out: &mut Vec<u8>) -> bool {
         let (Datum::Plain(bytes), Sender::Scalar(scalar)) = (datum, &self.sender) else {
@@ -172,11 +176,12 @@ impl Column {
         true
     }
 
-    /// Writes a value behind its length.
+    /// Writes a length-prefixed value.
     #[inline]
     pub(super) fn put(&self, datum: Datum<'_>, out: &mut Vec<u8>) -> Option<()> {
         match (datum, &self.missing) {
-            // The server made these bytes from its latest catalog, which may be newer than the facts.
+            // The server encoded the default with its latest catalog, which may be newer than the
+            // loaded snapshot.
             (Datum::Missing, Some(_)) if self.sender.reads_catalog() => None,
             (Datum::Missing, Some(value)) => Scalar::Bytes.put(value, out),
             _ => self.sender.put(datum, out),
@@ -185,7 +190,7 @@ impl Column {
 }
 
 impl Sender {
-    /// Tells whether DDL can change the binary form of a stored value.
+    /// Returns whether DDL can change the binary format of a stored value.
     fn reads_catalog(&self) -> bool {
         match self {
             Self::Scalar(_) => false,
@@ -273,7 +278,8 @@ impl Element {
         })
     }
 
-    /// Offsets of all ranges but the first, flags of all, then their bounds, each pair aligned.
+    /// A stored multirange holds the offsets of all ranges but the first, the flags of all ranges,
+    /// and then their bounds. Each pair of bounds is aligned.
     fn multirange(&self, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let mut fields = Fields(bytes);
         let count = fields.skip(4)?.u32()? as usize;

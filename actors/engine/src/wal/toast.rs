@@ -1,4 +1,4 @@
-//! Values that are compressed, or stored in chunks beside their row (`detoast.c`, `pg_lzcompress.c`).
+//! Reassembles and decompresses TOASTed values (`detoast.c`, `pg_lzcompress.c`).
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,11 @@ use super::{
     tuple::{Datum, Tuple},
 };
 
-/// A larger value, and larger values of one row together, are left to the slot.
+/// Maximum size of one value, and of all TOASTed values of one row. Larger ones fall back to the
+/// slot.
 pub(super) const VALUE_BYTES_MAX: usize = 64 << 20;
 
-/// A size shares its word with the method of compression.
+/// The size shares a 32-bit word with the compression method.
 const SIZE_BITS: u32 = 30;
 const SIZE: u32 = (1 << SIZE_BITS) - 1;
 const PGLZ: u32 = 0;
@@ -26,7 +27,7 @@ pub(super) const VARLENA: Storage = Storage {
     alignment: 4,
 };
 
-/// The values that were written for the next row of a transaction.
+/// The TOASTed values written for the next row of a transaction.
 #[derive(Debug, Default)]
 pub(super) struct Toast {
     values: BTreeMap<u32, Vec<u8>>,
@@ -34,7 +35,7 @@ pub(super) struct Toast {
 }
 
 impl Toast {
-    /// Takes a row of a TOAST table; they come in the order of their value.
+    /// Adds a row of a TOAST table. The chunks of a value arrive in order.
     pub(super) fn add(&mut self, row: &[u8]) -> Option<()> {
         let mut tuple = Tuple::new(row)?;
         let columns = (
@@ -60,7 +61,8 @@ impl Toast {
         }
     }
 
-    /// Returns the value that a pointer stands for; the pointer itself when the value was left as it was.
+    /// Returns the value that a TOAST pointer refers to, or the pointer itself if the value was not
+    /// changed.
     pub(super) fn resolve<'a>(&'a self, pointer: &'a [u8]) -> Option<Datum<'a>> {
         let mut fields = Fields(pointer);
         let (with_header, stored, id) = (fields.u32()?, fields.u32()? & SIZE, fields.u32()?);
@@ -73,7 +75,7 @@ impl Toast {
     }
 }
 
-/// Returns what a [`Datum::Compressed`] holds.
+/// Decompresses the contents of a [`Datum::Compressed`].
 pub(super) fn decompress(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut fields = Fields(bytes);
     let header = fields.u32()?;
@@ -86,10 +88,11 @@ pub(super) fn decompress(bytes: &[u8]) -> Option<Vec<u8>> {
     (plain.len() == size).then_some(plain)
 }
 
-/// Each bit of a control byte says what follows: one byte, or length and distance of a repetition.
+/// Each bit of a control byte says whether a literal byte or a back-reference (length and distance)
+/// follows.
 fn pglz(mut input: Fields<'_>, size: usize) -> Option<Vec<u8>> {
     let mut plain = Vec::with_capacity(size);
-    // Above the bits that are left stands a one.
+    // A sentinel 1 bit sits above the unread control bits.
     let mut control = 1_u16;
     while plain.len() < size {
         if control == 1 {

@@ -1,31 +1,31 @@
-//! Takes a heap tuple apart (`heaptuple.c`, `varatt.h`).
+//! Deforms a heap tuple into its column values (`heaptuple.c`, `varatt.h`).
 
 use super::{facts::Storage, fields::Fields};
 
-/// Of `t_infomask2` and `t_infomask`.
+/// The attribute count mask of `t_infomask2`, and the null flag of `t_infomask`.
 const COUNT: u16 = 0x07FF;
 const HAS_NULLS: u16 = 0x0001;
 
-/// `t_hoff` counts from so many bytes before the bitmap of nulls.
+/// The size of the tuple header before the null bitmap, which `t_hoff` includes.
 const BEFORE_BITMAP: usize = 23;
 
-/// The tag and size of a pointer to a TOAST table.
+/// The tag and size of an on-disk TOAST pointer.
 const ON_DISK: u8 = 18;
 const POINTER_BYTES: usize = 16;
 
-/// A stored value, without the header that says its length.
+/// A stored value without its varlena header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Datum<'a> {
     Null,
-    /// The tuple is older than the column.
+    /// The tuple predates the column.
     Missing,
     Plain(&'a [u8]),
     Compressed(&'a [u8]),
-    /// A pointer to a TOAST table.
+    /// A TOAST pointer.
     External(&'a [u8]),
 }
 
-/// Values that lie one behind the other, from a place that is aligned for all of them.
+/// Reads consecutive stored values. The start of `bytes` must be aligned for all of them.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Data<'a> {
     bytes: &'a [u8],
@@ -49,7 +49,8 @@ impl<'a> Data<'a> {
             self.align(storage);
             return self.take(0, length).map(Datum::Plain);
         }
-        // A short header is not aligned, and never zero as padding is.
+        // A short varlena header is not aligned. It is never zero, which distinguishes it from
+        // padding.
         if *self.bytes.get(self.at)? == 0 {
             self.align(storage);
         }
@@ -78,7 +79,7 @@ impl<'a> Data<'a> {
     }
 }
 
-/// Tells whether a bitmap of nulls, where there is one, has a value at this place.
+/// Returns whether the value at index `place` is not NULL. Without a null bitmap, no value is NULL.
 #[inline]
 pub(super) fn has_value(bitmap: Option<&[u8]>, place: usize) -> Option<bool> {
     bitmap.map_or(Some(true), |bits| {
@@ -89,16 +90,16 @@ pub(super) fn has_value(bitmap: Option<&[u8]>, place: usize) -> Option<bool> {
 /// A tuple whose values are read in order.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tuple<'a> {
-    /// How many it holds.
+    /// The number of attributes in the tuple.
     pub(super) count: usize,
-    /// How many were read.
+    /// The index of the next attribute to read.
     pub(super) place: usize,
     nulls: Option<&'a [u8]>,
     data: Data<'a>,
 }
 
 impl<'a> Tuple<'a> {
-    /// Reads one from its `t_infomask2` on, as the log has it.
+    /// Parses a tuple in WAL layout, which starts at `t_infomask2`.
     #[inline]
     pub(super) fn new(bytes: &'a [u8]) -> Option<Self> {
         let mut fields = Fields(bytes);

@@ -1,25 +1,33 @@
-//! Proves that what the catalog says today held already when a row was written.
+//! Proves that a table's current catalog definition already applied when a row was written.
 //!
-//! SQL shows only today's catalog, and the log may be days old. A description holds from the last commit of the
-//! transactions that wrote its catalog rows, and the log tells where those ended. A deleted catalog row names nobody:
-//! where one could matter, the description holds only from the moment at which it was read. For the last writer's own
-//! changes it holds from the end of its last command that altered anything: so for a `TRUNCATE`, and the rows behind it.
+//! SQL shows only the current catalog, but the WAL may be days old. A definition is valid from the
+//! last commit among the transactions that wrote its catalog rows. The WAL shows where those
+//! transactions ended.
+//!
+//! A deleted catalog row has no visible writer. If a deletion could matter, the definition is valid
+//! only from the moment at which it was read.
+//!
+//! For the last writer's own changes, the definition is valid from the end of that transaction's
+//! last catalog-changing command. This covers a `TRUNCATE` and the rows that follow it.
 
 use std::collections::BTreeMap;
 
 use super::facts::precedes;
 use crate::lsn::Lsn;
 
-/// Commits that are remembered. One that is forgotten counts as later than it was, which costs speed only.
+/// Maximum number of remembered commits. A dropped commit is assumed to be later than it was, which
+/// only costs performance.
 const COMMITS_MAX: usize = 65_536;
 
-/// Where transactions have ended that changed the catalog, as far as the log was read.
+/// The end positions of catalog-changing transactions in the WAL read so far.
 #[derive(Debug, Default)]
 pub(super) struct Ended {
     commits: BTreeMap<u32, Lsn>,
-    /// The first and the newest note of the oldest running transaction.
+    /// The oldest running transaction ID and the LSN from the first and the latest
+    /// running-transactions record.
     notes: Option<[(u32, Lsn); 2]>,
-    /// The commit of the transaction that is sent, and from where on it has altered nothing.
+    /// The commit LSN of the transaction being sent, and the LSN after which it made no more
+    /// catalog changes.
     sent: Option<(Lsn, Lsn)>,
 }
 
@@ -36,7 +44,8 @@ impl Ended {
     }
 
     pub(super) fn all_before(&mut self, oldest: u32, at: Lsn) {
-        // Ids come round again: what is a quarter of the circle old must not be taken for a new transaction.
+        // Transaction IDs wrap around. Drop IDs more than 2^30 old, so that they are not mistaken
+        // for new transactions.
         let is_near = |xid: u32| !precedes(xid, oldest.wrapping_sub(1 << 30));
         self.commits.retain(|xid, _| is_near(*xid));
         let first = self
@@ -46,7 +55,7 @@ impl Ended {
         self.notes = Some([first.unwrap_or((oldest, at)), (oldest, at)]);
     }
 
-    /// Returns a position at which a transaction had ended.
+    /// Returns an LSN by which the transaction had ended.
     fn by(&self, xid: u32) -> Option<Lsn> {
         let mut notes = self.notes.iter().flatten();
         let noted = notes.find(|(oldest, _)| precedes(xid, *oldest));
@@ -54,12 +63,13 @@ impl Ended {
     }
 }
 
-/// From where on one description holds.
+/// The range of WAL in which a table definition is valid.
 #[derive(Debug)]
 pub(super) struct Validity {
-    /// It holds behind this position, whatever else is known.
+    /// The definition is always valid after this LSN.
     from: Lsn,
-    /// It holds behind the end of these too; `None` when that proves nothing.
+    /// The definition is also valid after all these transactions have ended. `None` if the writers
+    /// prove nothing.
     writers: Option<Vec<u32>>,
 }
 
@@ -71,7 +81,7 @@ impl Validity {
         }
     }
 
-    /// Tells whether it holds for the record that ends at `lsn`.
+    /// Returns whether the definition is valid for the record that ends at `lsn`.
     #[inline]
     pub(super) fn holds(&mut self, lsn: Lsn, ended: &Ended) -> bool {
         lsn > self.from || self.prove(lsn, ended).unwrap_or(false)

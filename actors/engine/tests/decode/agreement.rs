@@ -1,4 +1,5 @@
-//! The one-pass encoder and prost agree, and no cut of the stream changes what the log holds.
+//! Property tests: the one-pass encoder agrees with prost, and interrupting the stream at any point
+//! does not change the resulting change log.
 
 use pgcapture_engine::{
     batch::Batch,
@@ -29,7 +30,7 @@ fn decode(decoder: &mut Decoder, messages: &[Vec<u8>], batch_every: usize) -> Ve
     batches
 }
 
-/// Checkpoints and payloads in order.
+/// Returns the checkpoints and payloads in order.
 fn entries(batches: &[Batch]) -> Vec<(Checkpoint, Vec<u8>)> {
     let entry =
         |entry: pgcapture_engine::batch::Entry<'_>| (entry.checkpoint, entry.payload.to_vec());

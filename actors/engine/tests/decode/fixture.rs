@@ -1,5 +1,7 @@
-//! Streams captured from real servers (`fixtures/capture.sql`), compared with what a consumer
-//! should see, as text that a human can check against the SQL.
+//! Golden tests with streams captured from real servers (`fixtures/capture.sql`).
+//!
+//! The expected consumer output is stored as text, so that it can be checked against the SQL by
+//! hand.
 
 use std::fmt::Write as _;
 
@@ -15,10 +17,10 @@ const OPTIONS: DecoderOptions = DecoderOptions {
     row_bytes_max: 1 << 20,
 };
 
-/// Values longer than this are shown by their length.
+/// Longer values are printed as their length only.
 const SHOWN_BYTES_MAX: usize = 64;
 
-/// The values of a `COPY … (FORMAT binary)` with one column that is never NULL.
+/// Returns the values of a `COPY … (FORMAT binary)` file with a single non-null column.
 fn copied_values(file: &[u8]) -> Vec<&[u8]> {
     let mut rest = file
         .strip_prefix(b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0")
@@ -94,7 +96,8 @@ fn show_field(field: &Field) -> String {
     format!("{} ({}) = {value}", field.name, field.oid)
 }
 
-/// Prints what was decoded when it differs, to be looked at and then stored.
+/// On a mismatch, prints the decoded text so that it can be reviewed and saved as the new
+/// expectation.
 fn assert_shown(file: &[u8], expected: &str) {
     let shown = shown(file);
     assert!(

@@ -1,6 +1,7 @@
-//! The decoder against its rules, an independent reading of the same changes, and real servers.
+//! Decoder tests: individual rules, comparison with an independent model, and streams from real
+//! servers.
 
-// The attribute tells clippy that these modules are tests, helpers included.
+// The attribute makes clippy treat these modules, including their helpers, as test code.
 #[cfg(test)]
 mod agreement;
 #[cfg(test)]

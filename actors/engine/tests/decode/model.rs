@@ -1,5 +1,7 @@
-//! Random histories of a database, as the server would send them and as a consumer should see
-//! them. The two views are made from the same values by code that shares nothing with the decoder.
+//! Generates random database histories, both as pgoutput messages and as the expected change log
+//! entries.
+//!
+//! Both views are built from the same values by code that shares nothing with the decoder.
 
 use pgcapture_engine::checkpoint::Checkpoint;
 use pgcapture_engine::lsn::Lsn;
@@ -11,7 +13,7 @@ use proptest::{collection::vec, prelude::*, sample::Index};
 
 use crate::server::{self, Column, Value};
 
-/// A table as it is at one moment.
+/// A table definition at one point in time.
 #[derive(Clone, Debug)]
 pub(crate) struct Table {
     schema: String,
@@ -23,17 +25,15 @@ pub(crate) struct Table {
 /// One step inside a transaction.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
-    /// INSERT, with values for the widest table.
+    /// INSERT, with enough values for the widest table.
     Insert(Index, Vec<Value>),
-    /// UPDATE; the flag tells whether the old key or row is sent.
+    /// UPDATE. The flag says whether the old key or row is sent.
     Update(Index, bool, Vec<Value>, Vec<Value>),
-    /// DELETE.
     Delete(Index, Vec<Value>),
-    /// TRUNCATE.
     Truncate(Index, u8),
     /// `pg_logical_emit_message`.
     Message(String, Vec<u8>),
-    /// ALTER TABLE: the table looks otherwise from here on.
+    /// ALTER TABLE: the table has this definition from now on.
     Alter(Index, Table),
 }
 
@@ -44,7 +44,6 @@ pub(crate) struct History {
     transactions: Vec<Vec<Step>>,
 }
 
-/// The most columns a table has here.
 const COLUMNS_MAX: usize = 6;
 
 fn value(allow_unchanged: bool) -> impl Strategy<Value = Value> {
@@ -99,7 +98,6 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Any history.
 pub(crate) fn history() -> impl Strategy<Value = History> {
     let transactions = vec(vec(step(), 0..12), 1..6);
     (vec(table(), 1..4), transactions).prop_map(|(tables, transactions)| History {
@@ -111,14 +109,14 @@ pub(crate) fn history() -> impl Strategy<Value = History> {
 /// Both views of a history.
 #[derive(Debug, Default)]
 pub(crate) struct Views {
-    /// What the server sends.
+    /// The messages that the server sends.
     pub(crate) messages: Vec<Vec<u8>>,
-    /// What the log should hold.
+    /// The entries that the change log should hold.
     pub(crate) entries: Vec<(Checkpoint, Message)>,
 }
 
 impl History {
-    /// Plays the history.
+    /// Generates both views.
     pub(crate) fn play(&self) -> Views {
         let mut views = Views::default();
         let mut tables = self.tables.clone();
@@ -151,7 +149,7 @@ impl History {
     }
 }
 
-/// The entries of one transaction; none when it changed nothing.
+/// Returns the entries of one transaction. An empty transaction has none.
 fn transaction(lsn: u64, end: u64, time: i64, changes: Vec<Type>) -> Vec<(Checkpoint, Message)> {
     if changes.is_empty() {
         return Vec::new();

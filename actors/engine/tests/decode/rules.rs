@@ -1,4 +1,4 @@
-//! The rules of the stream, one by one.
+//! Unit tests for each rule of the decoder.
 
 use pgcapture_engine::{
     batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch, EntryKind},
@@ -42,7 +42,7 @@ fn insert(id: u8) -> Vec<u8> {
     server::insert(7, &[number(id), text("new")])
 }
 
-/// One transaction of INSERTs, the relation described first.
+/// Builds one transaction of INSERTs, preceded by the Relation message.
 fn transaction(lsn: u64, rows: u8) -> Vec<Vec<u8>> {
     let mut messages = vec![server::begin(lsn, 5, 6), orders()];
     messages.extend((1..=rows).map(insert));
@@ -56,7 +56,7 @@ fn feed(decoder: &mut Decoder, messages: &[Vec<u8>]) {
     }
 }
 
-/// Kinds and checkpoints of a batch.
+/// Returns the kind and checkpoint of each entry in a batch.
 fn entries(batch: &Batch) -> Vec<(EntryKind, u64, u32)> {
     let entry = |entry: pgcapture_engine::batch::Entry<'_>| {
         (entry.kind, entry.checkpoint.lsn.0, entry.checkpoint.seq)
@@ -144,7 +144,7 @@ fn a_log_of_the_go_program_is_gone_on_with_by_its_count_of_rows() {
         insert(3),
         server::commit(100, 108, 5),
     ];
-    // It counts the second row as 2, and has neither TRUNCATE.
+    // The Go implementation numbers the second row 2 and omits both TRUNCATEs.
     let mut decoder = Decoder::new(OPTIONS, Some(Checkpoint::new(Lsn(100), 2)), Lsn(100));
     decoder = decoder.after_rows();
     feed(&mut decoder, &messages);
@@ -154,11 +154,11 @@ fn a_log_of_the_go_program_is_gone_on_with_by_its_count_of_rows() {
         (EntryKind::Commit, 100, 6),
     ];
     assert_eq!(entries(&decoder.take().unwrap()), wanted);
-    // What was written has the usual numbers, so that it can be gone on with as ever.
+    // The new entries have the normal numbering, so resuming after them needs no special handling.
     let mut again = Decoder::new(OPTIONS, Some(Checkpoint::new(Lsn(100), 5)), Lsn(100));
     feed(&mut again, &messages);
     assert_eq!(entries(&again.take().unwrap()), wanted[2..]);
-    // The next transaction counts everything.
+    // The next transaction numbers all changes, including TRUNCATE.
     let next = [
         server::begin(200, 5, 6),
         server::truncate(&[7], 0),
@@ -372,7 +372,8 @@ fn a_batch_never_holds_more_than_its_limit() {
 #[test]
 fn a_begin_that_waited_does_not_overfill_a_batch() {
     let mut decoder = decoder();
-    // Three entries each: the change of the 342nd would bring its Begin along as number 1,024.
+    // Each transaction has three entries. The 342nd transaction's change would add its pending
+    // Begin as entry 1,024.
     for message in (1..500).flat_map(|number| transaction(number * 100, 1)) {
         decoder.decode(&message).unwrap();
         if decoder.is_full() {
@@ -438,7 +439,7 @@ fn a_row_larger_than_the_limit_names_its_table() {
 fn text_that_is_not_utf8_goes_as_its_bytes() {
     let mut decoder = decoder();
     feed(&mut decoder, &[server::begin(100, 5, 6), orders()]);
-    // In the small way and in the large one.
+    // Cover the encoder's paths for small and for large values.
     for bytes in [vec![b'c', 0xe9], vec![0xe9; 20_000]] {
         let row = server::insert(7, &[number(1), Value::Text(bytes.clone())]);
         decoder.decode(&row).unwrap();

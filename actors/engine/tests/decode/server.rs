@@ -1,30 +1,23 @@
-//! What a server sends: pgoutput messages of protocol version 1, put together byte by byte.
+//! Builds pgoutput messages of protocol version 1 byte by byte, as a server would send them.
 
 /// One column of a row as the server sends it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Value {
-    /// SQL NULL.
     Null,
-    /// Unchanged TOAST.
+    /// An unchanged TOASTed value.
     Unchanged,
-    /// Text form.
     Text(Vec<u8>),
-    /// Binary form.
     Binary(Vec<u8>),
 }
 
-/// One column of a relation.
 #[derive(Clone, Debug)]
 pub(crate) struct Column {
     /// Part of the replica identity.
     pub(crate) is_key: bool,
-    /// Name.
     pub(crate) name: String,
-    /// Type OID.
     pub(crate) type_oid: u32,
 }
 
-/// Begin.
 pub(crate) fn begin(final_lsn: u64, commit_time: i64, xid: u32) -> Vec<u8> {
     let mut bytes = vec![b'B'];
     bytes.extend(final_lsn.to_be_bytes());
@@ -33,7 +26,6 @@ pub(crate) fn begin(final_lsn: u64, commit_time: i64, xid: u32) -> Vec<u8> {
     bytes
 }
 
-/// Commit.
 pub(crate) fn commit(commit_lsn: u64, end_lsn: u64, commit_time: i64) -> Vec<u8> {
     let mut bytes = vec![b'C', 0];
     bytes.extend(commit_lsn.to_be_bytes());
@@ -42,7 +34,6 @@ pub(crate) fn commit(commit_lsn: u64, end_lsn: u64, commit_time: i64) -> Vec<u8>
     bytes
 }
 
-/// Relation.
 pub(crate) fn relation(
     id: u32,
     schema: &str,
@@ -65,7 +56,6 @@ pub(crate) fn relation(
     bytes
 }
 
-/// Insert.
 pub(crate) fn insert(relation_id: u32, new: &[Value]) -> Vec<u8> {
     let mut bytes = vec![b'I'];
     bytes.extend(relation_id.to_be_bytes());
@@ -73,7 +63,7 @@ pub(crate) fn insert(relation_id: u32, new: &[Value]) -> Vec<u8> {
     bytes
 }
 
-/// Update; `old` has its kind, `K` or `O`.
+/// `old` includes its tuple kind, `K` or `O`.
 pub(crate) fn update(relation_id: u32, old: Option<(u8, &[Value])>, new: &[Value]) -> Vec<u8> {
     let mut bytes = vec![b'U'];
     bytes.extend(relation_id.to_be_bytes());
@@ -84,7 +74,7 @@ pub(crate) fn update(relation_id: u32, old: Option<(u8, &[Value])>, new: &[Value
     bytes
 }
 
-/// Delete; `kind` is `K` or `O`.
+/// `kind` is `K` or `O`.
 pub(crate) fn delete(relation_id: u32, kind: u8, old: &[Value]) -> Vec<u8> {
     let mut bytes = vec![b'D'];
     bytes.extend(relation_id.to_be_bytes());
@@ -92,7 +82,7 @@ pub(crate) fn delete(relation_id: u32, kind: u8, old: &[Value]) -> Vec<u8> {
     bytes
 }
 
-/// Truncate; flag 1 is CASCADE, 2 RESTART IDENTITY.
+/// Flag 1 is CASCADE and flag 2 is RESTART IDENTITY.
 pub(crate) fn truncate(relation_ids: &[u32], flags: u8) -> Vec<u8> {
     let mut bytes = vec![b'T'];
     bytes.extend(u32::try_from(relation_ids.len()).unwrap().to_be_bytes());
@@ -103,7 +93,6 @@ pub(crate) fn truncate(relation_ids: &[u32], flags: u8) -> Vec<u8> {
     bytes
 }
 
-/// Message.
 pub(crate) fn logical(is_transactional: bool, lsn: u64, prefix: &str, content: &[u8]) -> Vec<u8> {
     let mut bytes = vec![b'M', u8::from(is_transactional)];
     bytes.extend(lsn.to_be_bytes());

@@ -1,13 +1,14 @@
-//! Before trusting the model: it finds mistakes that are planted in how the subscription is driven.
+//! Validates the model test by checking that it detects bugs injected into the subscription's
+//! driver.
 
 use proptest::test_runner::{Config, RngSeed, TestRunner};
 
 use super::*;
 
-/// Far more than it takes: the run ends with the first case that fails.
+/// Far more cases than needed. The run stops at the first failing case.
 const CASES: u32 = 8_192;
 
-/// Snapshots stand exactly at commits, where `<` and `<=` differ.
+/// Aligns snapshots exactly with commits, where `<` and `<=` differ.
 fn at_commits(mut act: Act) -> Act {
     if let Act::Open { late, .. } = &mut act {
         *late -= *late % STEP;
@@ -15,7 +16,7 @@ fn at_commits(mut act: Act) -> Act {
     act
 }
 
-/// Runs the model with a mistake until it fails; returns how it failed.
+/// Runs the model with an injected bug until it fails, and returns the failure message.
 fn found(is_ordered: bool, plant: impl Fn(&mut World)) -> Option<String> {
     let mut runner = TestRunner::new(Config {
         cases: CASES,
@@ -35,7 +36,8 @@ fn found(is_ordered: bool, plant: impl Fn(&mut World)) -> Option<String> {
     outcome.err().map(|error| error.to_string())
 }
 
-/// `<=` for `<`: the change at which a snapshot stands comes before the rows that do not have it.
+/// With `<=` instead of `<`, the change at the snapshot's position is delivered before rows that do
+/// not reflect it.
 #[test]
 fn a_feed_that_goes_one_change_too_far_is_found() {
     let plant = |world: &mut World| world.passes_limit = true;

@@ -1,4 +1,5 @@
-//! A stored `jsonb` (`jsonb.h`). Its binary form is a version and its text.
+//! Converts a stored `jsonb` (`jsonb.h`) to its binary format: a version byte followed by the JSON
+//! text.
 
 use super::numeric::Numeric;
 use crate::wal::{
@@ -9,17 +10,17 @@ use crate::wal::{
 
 const VERSION: u8 = 1;
 
-/// Containers in containers; deeper ones are left to the slot.
+/// Maximum nesting depth of containers. Deeper values fall back to the slot.
 const DEPTH_MAX: usize = 128;
 
-/// Of the header of a container and of an entry: a count, a length or an end.
+/// Mask for the count in a container header, and for the length or end offset in an entry.
 const NUMBER: u32 = 0x0FFF_FFFF;
 
-/// Flags of a container.
+/// Container header flags.
 const IS_SCALAR: u32 = 1 << 28;
 const IS_OBJECT: u32 = 1 << 29;
 
-/// Of an entry: its number is its end; its kinds.
+/// The entry flag for an end offset instead of a length, followed by the entry types.
 const HAS_END: u32 = 1 << 31;
 const STRING: u32 = 0;
 const NUMERIC: u32 = 1;
@@ -33,7 +34,7 @@ pub(super) fn put(value: Fields<'_>, out: &mut Vec<u8>) -> Option<()> {
     container(value, 0, out)
 }
 
-/// An object has the entries of all keys, then those of all values.
+/// An object stores the entries of all keys, followed by those of all values.
 fn container(mut value: Fields<'_>, depth: usize, out: &mut Vec<u8>) -> Option<()> {
     let header = value.u32().filter(|_| depth < DEPTH_MAX)?;
     let count = (header & NUMBER) as usize;
@@ -76,7 +77,7 @@ fn item(
 ) -> Option<()> {
     let aligned = || data.get(begin.next_multiple_of(4)..end);
     match kind {
-        // It escapes the same characters in the same way as `escape_json`.
+        // `serde_json` escapes the same characters in the same way as PostgreSQL's `escape_json`.
         STRING => {
             serde_json::to_writer(&mut *out, str::from_utf8(data.get(begin..end)?).ok()?).ok()?;
         }
@@ -92,6 +93,6 @@ fn item(
         CONTAINER => container(Fields(aligned()?), depth + 1, out)?,
         _ => return None,
     }
-    // A number of a few bytes may have 131,072 digits.
+    // A number stored in a few bytes can expand to 131,072 digits.
     (out.len() <= VALUE_BYTES_MAX).then_some(())
 }

@@ -1,4 +1,4 @@
-//! A stored `numeric` (`numeric.c`): digits of base 10,000 behind a short or a long header.
+//! Parses a stored `numeric` (`numeric.c`): a short or long header followed by base-10,000 digits.
 
 use bytes::BufMut as _;
 
@@ -6,14 +6,13 @@ use crate::wal::fields::Fields;
 
 const NEGATIVE: u16 = 0x4000;
 const SHORT: u16 = 0x8000;
-/// Not a number, or an infinity.
+/// NaN or an infinity.
 const SPECIAL: u16 = 0xC000;
 
-/// See the module.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Numeric<'a> {
     sign: u16,
-    /// The power of the base that the first digit has.
+    /// The exponent of the first base-10,000 digit.
     weight: i16,
     /// Decimal places.
     scale: u16,
@@ -23,8 +22,8 @@ pub(super) struct Numeric<'a> {
 impl<'a> Numeric<'a> {
     pub(super) fn new(mut value: Fields<'a>) -> Option<Self> {
         let header = value.u16()?;
-        // A short header: two bits of kind, one of sign, six of scale, seven of signed weight. The server reads the
-        // latter two of a special value as well, and sends them.
+        // A short header has two bits of kind, one of sign, six of scale and seven of signed
+        // weight. The server also reads and sends the scale and weight bits of a special value.
         let (short_scale, short_weight) = (header >> 7 & 0x3F, (header << 9).cast_signed() >> 9);
         let (sign, scale, weight) = match header & SPECIAL {
             SPECIAL => (header & 0xF000, short_scale, short_weight),
@@ -47,7 +46,7 @@ impl<'a> Numeric<'a> {
         out.extend(self.digits.iter().flat_map(|[low, high]| [*high, *low]));
     }
 
-    /// Writes a finite one as `numeric_out` does.
+    /// Formats a finite value as `numeric_out` does.
     pub(super) fn put_text(self, out: &mut Vec<u8>) {
         let decimals = |place: i32| {
             let digit = usize::try_from(place)

@@ -1,28 +1,28 @@
-//! The binary form of PostgreSQL's own types that hold no others.
+//! Converts PostgreSQL's built-in scalar types to binary format.
 
 use bytes::BufMut as _;
 
 use super::{jsonb, numeric::Numeric};
 use crate::wal::fields::{Fields, words};
 
-/// Of a `tsquery`: the size and the kinds of its items, and the operator that has a distance.
+/// The size and kinds of `tsquery` items, and the phrase operator, which has a distance.
 const QUERY_ITEM_BYTES: usize = 12;
 const OPERAND: u8 = 1;
 const OPERATOR: u8 = 2;
 const PHRASE: u8 = 4;
 
-/// How such a type is sent.
+/// How a scalar type is converted.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Scalar {
-    /// As it is stored.
+    /// The stored bytes are sent unchanged.
     Bytes,
-    /// One number, in the other order of bytes.
+    /// A single number, byte-swapped to network order.
     Number,
     Other(fn(Fields<'_>, &mut Vec<u8>) -> Option<()>),
 }
 
 impl Scalar {
-    /// Finds it by the name of the type's send function.
+    /// Looks up the conversion by the name of the type's send function.
     pub(super) fn of(function: &str) -> Option<Self> {
         Some(Self::Other(
             match function.strip_suffix("send")?.trim_end_matches('_') {
@@ -32,7 +32,7 @@ impl Scalar {
                 | "timestamp" | "timestamptz" | "oid" | "xid" | "xid8" | "cid" | "pg_lsn" => {
                     return Some(Self::Number);
                 }
-                // The names of objects: all are OIDs.
+                // All `reg*` types are OIDs.
                 name if name.starts_with("reg") => return Some(Self::Number),
                 "numeric" => |value, out| Numeric::new(value).map(|number| number.put_binary(out)),
                 "jsonb" => jsonb::put,
@@ -56,7 +56,7 @@ impl Scalar {
         ))
     }
 
-    /// Writes a value behind its length.
+    /// Writes a length-prefixed value.
     #[inline]
     pub(super) fn put(self, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
         match self {
@@ -74,7 +74,7 @@ impl Scalar {
     }
 }
 
-/// Writes something behind its length.
+/// Writes the output of `put` with a length prefix.
 pub(super) fn with_length(
     out: &mut Vec<u8>,
     put: impl FnOnce(&mut Vec<u8>) -> Option<()>,
@@ -87,7 +87,8 @@ pub(super) fn with_length(
     Some(())
 }
 
-/// Writes numbers of the `first` sizes, then of one size to the end.
+/// Byte-swaps a sequence of numbers. The leading ones have the sizes in `first`, and all others
+/// have size `then`.
 fn numbers(mut value: Fields<'_>, first: &[usize], then: usize, out: &mut Vec<u8>) -> Option<()> {
     let mut sizes = first.iter().copied();
     while !value.0.is_empty() {
@@ -108,7 +109,7 @@ fn path(mut value: Fields<'_>, out: &mut Vec<u8>) -> Option<()> {
     )
 }
 
-/// Its bounding box is not sent.
+/// The stored bounding box is not sent.
 fn polygon(mut value: Fields<'_>, out: &mut Vec<u8>) -> Option<()> {
     let count = value.u32()?;
     out.put_u32(count);
@@ -127,7 +128,8 @@ fn network(mut value: Fields<'_>, is_cidr: bool, out: &mut Vec<u8>) -> Option<()
     Some(())
 }
 
-/// An entry is one bit for whether it has positions, 11 for the length of its word, 20 for where that is.
+/// An entry has 1 bit for whether it has positions, 11 bits for the lexeme's length and 20 bits for
+/// its offset.
 fn tsvector(mut value: Fields<'_>, out: &mut Vec<u8>) -> Option<()> {
     let entries = value.list(4)?;
     out.put_u32(entries.len() as u32 / 4);
@@ -165,7 +167,8 @@ fn tsquery(mut value: Fields<'_>, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// The server writes a declaration anew, and drops a line end where one could have stood.
+/// The server rewrites an XML declaration and drops a leading newline, so such values fall back to
+/// the slot.
 fn xml(value: Fields<'_>, out: &mut Vec<u8>) -> Option<()> {
     let is_rewritten = value.0.starts_with(b"<?xml") || value.0.starts_with(b"\n");
     (!is_rewritten).then(|| out.put_slice(value.0))
