@@ -44,8 +44,8 @@ pub struct StandbyNames {
 }
 
 impl StandbyNames {
-    /// Parses the setting, which PostgreSQL has already validated. An unknown form is treated as
-    /// matching every client, which is the conservative interpretation.
+    /// Parses the setting, which PostgreSQL has already validated. In an unknown form, every word
+    /// is treated as a standby name, which is the conservative interpretation.
     #[must_use]
     pub fn parse(setting: &str) -> Self {
         let words = words(setting);
