@@ -1,8 +1,8 @@
-//! What the embedded log costs: durable appends, sequential reads, recovery.
+//! Benchmarks of the embedded change log: durable appends, sequential reads and recovery.
 //!
-//! `cargo bench -p pgcapture-actors --bench log`. Files lie in the target directory, so that the
-//! figures are those of that disk. Rows have 200 bytes. CPU time is that of the whole process,
-//! from `/proc/self/stat`, and is printed beside criterion's figures.
+//! Run with `cargo bench -p pgcapture-actors --bench log`. Files are written to the target
+//! directory, so the results depend on that disk. Each row is 200 bytes. CPU time is measured for
+//! the whole process, from `/proc/self/stat`, and is printed next to criterion's results.
 
 use std::{
     fs,
@@ -26,10 +26,11 @@ use tokio::runtime::Runtime;
 
 const ROW_BYTES: usize = 200;
 
-/// What the read benchmark reads: more than any cache of the log, less than the page cache.
+/// Size of the read benchmark's data: larger than any cache in the change log, smaller than the
+/// page cache.
 const READ_BYTES: u64 = 512 << 20;
 
-/// Ticks of `/proc/self/stat` per second on every Linux that matters.
+/// Clock ticks per second in `/proc/self/stat` on all common Linux systems.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 fn batch(entries: u32) -> Batch {
@@ -44,7 +45,8 @@ fn batch(entries: u32) -> Batch {
     builder.finish(Lsn(1), PgTime(1))
 }
 
-/// The same bytes under the next position; the log does not look into them.
+/// Returns a copy of `batch` with LSN `number` in its span. The entries stay unchanged, because the
+/// change log does not parse them.
 fn numbered(batch: &Batch, number: u64) -> Batch {
     let span = batch.span.map(|(first, last)| {
         let at = |place: Checkpoint| Checkpoint::new(Lsn(number), place.seq);
@@ -86,7 +88,7 @@ async fn append(log: &EmbeddedLog, batch: &Batch, batches: u64) {
 
 fn cpu_seconds() -> f64 {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The name of the process may hold blanks; the fields after it do not.
+    // The process name may contain spaces. The fields after it do not.
     let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
     let ticks = fields.split_whitespace().skip(11).take(2);
     ticks
@@ -113,7 +115,7 @@ fn appends(criterion: &mut Criterion) {
                 began.elapsed()
             });
         });
-        // Nothing was measured when a filter left this one out.
+        // `rows` is 0 if a benchmark filter skipped this case.
         if rows > 0 {
             eprintln!("CPU: {:.3} s per million rows", cpu / (rows as f64 / 1e6));
         }

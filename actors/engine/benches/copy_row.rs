@@ -1,9 +1,10 @@
-//! How fast one core turns the bytes of a binary COPY into batches of rows:
-//! `cargo bench -p pgcapture-engine --bench copy_row`.
+//! Benchmarks the conversion of binary COPY output into row batches on one core.
 //!
-//! A narrow table (three numbers), that of the decoder's benchmark (six columns, some 150 bytes a
-//! row), and a wide one with 60 columns. Rows come in frames of the protocol, one each, as
-//! PostgreSQL sends them.
+//! Run with `cargo bench -p pgcapture-engine --bench copy_row`.
+//!
+//! Uses three tables: a narrow table (three numbers), the decoder benchmark's table (six columns,
+//! about 150 bytes per row) and a wide table (60 columns). Each row arrives in its own protocol
+//! frame, as PostgreSQL sends it.
 
 use std::hint::black_box;
 

@@ -1,7 +1,10 @@
-//! How fast one core turns pgoutput messages into batches: `cargo bench -p pgcapture-engine`.
+//! Benchmarks the decoding of pgoutput messages into batches on one core.
 //!
-//! Three workloads: 1,000-row transactions of a table with six columns and some 150 bytes a row,
-//! one-row transactions over four tables as pgbench has them, and a wide table with 60 columns.
+//! Run with `cargo bench -p pgcapture-engine`.
+//!
+//! The workloads are 1,000-row transactions on a six-column table (about 150 bytes per row),
+//! one-row transactions, pgbench-like transactions over four tables, and a wide table with 60
+//! columns.
 
 #[allow(
     dead_code,
@@ -24,13 +27,13 @@ const OPTIONS: DecoderOptions = DecoderOptions {
     row_bytes_max: 64 << 20,
 };
 
-/// Messages and how many of them are changes.
+/// pgoutput messages, and the number of row changes among them.
 struct Workload {
     messages: Vec<Vec<u8>>,
     change_count: u64,
 }
 
-/// Widths of the values of a row: id, two numbers, a time, two texts.
+/// Column widths in bytes: an id, two numbers, a timestamp and two texts.
 const SIX_COLUMNS: [usize; 6] = [8, 4, 8, 8, 34, 84];
 
 fn columns(widths: &[usize]) -> Vec<Column> {
@@ -47,7 +50,8 @@ fn row(widths: &[usize]) -> Vec<Value> {
     widths.iter().map(value).collect()
 }
 
-/// `transactions` transactions of `rows` INSERTs each, round robin over `tables` tables.
+/// Builds `transactions` transactions of `rows` INSERTs each, spread round-robin over `tables`
+/// tables.
 fn inserts(transactions: u64, rows: u32, tables: u32, widths: &[usize]) -> Workload {
     let columns = columns(widths);
     let row = row(widths);
@@ -98,7 +102,7 @@ fn bench(criterion: &mut Criterion) {
         group.throughput(Throughput::Elements(workload.change_count));
         group.bench_function(*name, |bencher| bencher.iter(|| decode(workload)));
     }
-    // The same first workload in bytes of pgoutput.
+    // Repeat the first workload, with throughput measured in bytes of pgoutput.
     if let Some((name, workload)) = workloads.first() {
         let bytes = workload.messages.iter().map(|message| message.len() as u64);
         group.throughput(Throughput::Bytes(bytes.sum()));

@@ -1,4 +1,6 @@
-//! What one message costs the ledger and the filter: `cargo bench -p pgcapture-engine --bench ledger`.
+//! Benchmarks the per-message cost of the acknowledgement ledger and the table filter.
+//!
+//! Run with `cargo bench -p pgcapture-engine --bench ledger`.
 
 use std::{hint::black_box, sync::Arc, time::Duration};
 
@@ -56,7 +58,7 @@ fn delivered() -> Ledger {
 fn acknowledge(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("ledger");
     group.throughput(Throughput::Elements(u64::from(COUNT)));
-    // 7,919 is prime: every number comes once, far from the one before.
+    // 7,919 is prime, so this stride visits every number once, each far from the previous one.
     for (name, stride) in [("acks in order", 1), ("acks out of order", 7_919)] {
         let acks: Vec<Ack> = (0..u64::from(COUNT))
             .map(|index| (index * stride % u64::from(COUNT)) as u32 + 1)

@@ -1,10 +1,18 @@
-//! Applying a log to another database: what is decided, as pure values.
+//! Pure decision logic for applying a change log to a logical replica. Nothing here uses a
+//! connection.
 //!
-//! The modules stand in the order of the data: a [`change`] is read from the log, a `plan` says by which statements
-//! its table takes it, the [`planner`] which changes go together, [`ddl`] what changes the schema, [`effects`]
-//! what that did on the source, [`fallback`] what is tried when it fails, [`muting`] which triggers must not fire,
-//! [`conflict`] what happens to what does not fit, [`recovery`] how far a promoted standby is. [`guard`] decides which
-//! tables are written as their owners. Nothing here knows of a connection.
+//! The modules are listed in data flow order:
+//!
+//! - [`change`] parses a change from the change log.
+//! - [`guard`] decides which tables are written as their owners.
+//! - `plan` builds the SQL statements that apply a change to its table.
+//! - [`planner`] groups the changes that can be applied together.
+//! - [`ddl`] decides which DDL to replay.
+//! - [`effects`] describes the effects of that DDL on the source.
+//! - [`fallback`] chooses what to try when replayed DDL fails.
+//! - [`muting`] disables the triggers that must not fire.
+//! - [`conflict`] resolves changes that conflict with the replica.
+//! - [`recovery`] determines how far a promoted standby had applied the change log.
 
 pub mod change;
 

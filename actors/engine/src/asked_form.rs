@@ -1,31 +1,34 @@
-//! In which form PostgreSQL is asked for values, and what to ask for when it cannot send one so.
+//! Chooses the format in which values are requested from PostgreSQL, and the fallback when it
+//! cannot send them.
 //!
-//! Values come in binary form, with texts that the server converts to UTF-8: both as long as every value
-//! can be sent so. One that cannot ends the stream, at the same place each time. So whoever reads asks in
-//! another form from there on, and only then: nearly every source never needs to. Which values will fail
-//! cannot be known before: the WAL may hold rows of tables and types that are gone.
+//! By default, values are requested in binary format, with text converted to UTF-8 by the server. A
+//! value that cannot be sent that way ends the stream, at the same position on every attempt. The
+//! reader then requests another format from that position on. Almost no source needs this, so the
+//! fallback is used only after an error. The failure cannot be predicted, because the WAL may hold
+//! rows of tables and types that have since been dropped.
 
-/// What is asked for.
+/// The value format requested from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AskedForm {
-    /// Values in binary form; a type without one comes as text, alone.
+    /// Request binary format. Only a value whose type has no binary format then arrives as text.
     pub is_binary: bool,
-    /// Texts in UTF-8, converted by the server; else as they are stored ([`crate::charset`]).
+    /// Have the server convert text to UTF-8. Otherwise text arrives in the database's encoding
+    /// ([`crate::charset`]).
     pub is_converted: bool,
 }
 
-/// What the server could not send.
+/// The kind of value that the server could not send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// A text that has no translation to UTF-8.
+    /// Text that cannot be converted to UTF-8.
     Text,
-    /// An array, composite or range of a type without binary form.
+    /// An array, composite or range over a type that has no binary format.
     Binary,
 }
 
 impl AskedForm {
-    /// Returns what an error of the server says about the form, by its SQLSTATE, and asks for another
-    /// one from now on; `None` when another form would not help.
+    /// Switches to another format if the server error `sqlstate` shows that the current one failed,
+    /// and returns the cause. Returns `None` if another format would not help.
     pub fn refused(&mut self, sqlstate: &str) -> Option<Refused> {
         match sqlstate {
             // untranslatable_character, character_not_in_repertoire
@@ -33,7 +36,7 @@ impl AskedForm {
                 self.is_converted = false;
                 Some(Refused::Text)
             }
-            // undefined_function: there is no send function.
+            // undefined_function: the type has no send function.
             "42883" if self.is_binary => {
                 self.is_binary = false;
                 Some(Refused::Binary)

@@ -1,5 +1,5 @@
-//! How long to wait before the next attempt. Owns the number of failures, no clock and no dice:
-//! the caller passes the random factor in and does the waiting.
+//! Exponential back-off for retries. Tracks only the failure count: the caller supplies the jitter
+//! and does the waiting.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Makes a back-off whose delays double from `first` to `cap`.
+    /// Creates a back-off whose delay doubles from `first` up to `cap`.
     #[must_use]
     pub const fn new(first: Duration, cap: Duration) -> Self {
         Self {
@@ -22,8 +22,9 @@ impl Backoff {
         }
     }
 
-    /// Counts a failure and returns the delay before the next attempt: between half and all of the
-    /// doubled step, chosen by `jitter` (0.0 to 1.0), so that many clients do not come back at once.
+    /// Records a failure and returns the delay before the next attempt. `jitter` (0.0 to 1.0)
+    /// scales the delay to between 50% and 100% of the current step, so that clients do not all
+    /// retry at once.
     pub fn next_delay(&mut self, jitter: f64) -> Duration {
         let factor = 1_u32.checked_shl(self.failure_count).unwrap_or(u32::MAX);
         let step = self.first.saturating_mul(factor).min(self.cap);
@@ -32,12 +33,12 @@ impl Backoff {
         step.mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0)
     }
 
-    /// Starts from the first delay again, after a success.
+    /// Resets the delay to `first`. Call this after a success.
     pub const fn reset(&mut self) {
         self.failure_count = 0;
     }
 
-    /// Returns how many failures came since the last success.
+    /// Returns the number of failures since the last success.
     #[must_use]
     pub const fn failure_count(&self) -> u32 {
         self.failure_count

@@ -1,9 +1,9 @@
-//! The unit of the data path: up to 1,024 log entries in one piece of memory.
+//! Batches, the unit of the data path: up to 1,024 change log entries in one contiguous buffer.
 //!
-//! The bytes that the decoder writes are the bytes that lie in the log and that sessions forward:
-//! a change is encoded once. An entry is a header of 16 bytes and its encoded
-//! `pgcapture.Message`; the first byte of that message, a protobuf tag, tells the kind, so that
-//! nobody parses a row to filter or to count.
+//! A change is encoded only once. The bytes that the decoder writes are stored in the change log
+//! and forwarded by sessions. An entry is a 16-byte header followed by an encoded
+//! `pgcapture.Message`. The message's first byte, a protobuf tag, identifies its kind, so entries
+//! can be filtered and counted without parsing the row.
 //!
 //! ```text
 //! payload length: u32 LE | seq: u32 LE | commit LSN: u64 LE | payload
@@ -11,8 +11,8 @@
 //!
 //! # Invariants
 //!
-//! - Checkpoints inside a batch grow strictly.
-//! - A batch with no entries carries progress only: nothing happened up to `resume_lsn`.
+//! - Checkpoints within a batch are strictly increasing.
+//! - An empty batch only reports progress: there are no new changes up to `resume_lsn`.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -21,20 +21,20 @@ use crate::{
     lsn::{Lsn, PgTime},
 };
 
-/// Bytes of the header before each payload.
+/// Size of the header that precedes each payload.
 pub const ENTRY_HEADER_BYTES: usize = 16;
 
-/// A batch is closed at this many entries: a message costs some 40 µs between threads, 1,024
-/// entries make that cost disappear while a mailbox stays small.
+/// Maximum entries per batch. Passing a message between threads costs about 40 µs. 1,024 entries
+/// amortize that cost and still keep a mailbox small.
 pub const BATCH_ENTRIES_MAX: u32 = 1_024;
 
 /// A batch is closed once it holds this many bytes. A single larger row makes a larger batch.
 pub const BATCH_BYTES_TARGET: usize = 256 * 1024;
 
-/// Bytes allocated at once: a batch and the row that closes it. Small batches share one piece.
+/// Allocation size: a full batch plus the row that closes it. Small batches share one allocation.
 const BUFFER_BYTES: usize = BATCH_BYTES_TARGET + 16 * 1024;
 
-/// What an entry is, told by the protobuf tag of the `Message` oneof.
+/// The kind of an entry, identified by the protobuf tag of the `Message` oneof.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EntryKind {
     /// `Message.begin`.
@@ -68,7 +68,7 @@ impl EntryKind {
         }
     }
 
-    /// Returns the kind that `tag` starts, if any.
+    /// Returns the kind of a message that starts with `tag`.
     #[must_use]
     pub const fn from_tag(tag: u8) -> Option<Self> {
         Some(match tag {
@@ -87,21 +87,19 @@ impl EntryKind {
 /// One entry, borrowed from its batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// Position of the entry.
     pub checkpoint: Checkpoint,
-    /// What it is.
     pub kind: EntryKind,
     /// The whole encoded `pgcapture.Message`.
     pub payload: &'a [u8],
 }
 
 impl<'a> Entry<'a> {
-    /// Returns the encoded inner message (`Change`, `Begin` …): the payload without the tag and
-    /// the length of the oneof field.
+    /// Returns the encoded inner message (`Change`, `Begin` and so on): the payload without the
+    /// oneof field's tag and length.
     ///
     /// # Errors
     ///
-    /// [`MalformedBatch`] when the length does not fit the payload.
+    /// Returns [`MalformedBatch`] if the encoded length does not match the payload.
     pub fn inner(&self) -> Result<&'a [u8], MalformedBatch> {
         let mut rest = self.payload.get(1..).unwrap_or_default();
         let length = prost::encoding::decode_varint(&mut rest).map_err(|_| MalformedBatch)?;
@@ -111,31 +109,31 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// The bytes of a batch do not follow the format above.
+/// A batch's bytes do not follow the entry format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the entries of a batch are malformed")]
 pub struct MalformedBatch;
 
-/// A batch of log entries in checkpoint order.
+/// A batch of change log entries in checkpoint order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// All entries, each header then payload.
+    /// All entries, each a header followed by its payload.
     pub entries: Bytes,
     /// First and last checkpoint; `None` when there are no entries.
     pub span: Option<(Checkpoint, Checkpoint)>,
-    /// Number of entries.
     pub entry_count: u32,
-    /// Number of entries that are changes.
+    /// Number of entries that are row changes.
     pub change_count: u32,
-    /// `START_REPLICATION` from here sends again everything after the last entry: the end LSN of
-    /// the last commit, or, inside a transaction, that transaction's commit LSN.
+    /// The LSN from which `START_REPLICATION` resends everything after the last entry. This is the
+    /// end LSN of the last commit or, in the middle of a transaction, that transaction's commit
+    /// LSN.
     pub resume_lsn: Lsn,
-    /// Commit time of the newest transaction in the batch (or before it); zero when unknown.
+    /// Commit time of the newest transaction in or before the batch. Zero if unknown.
     pub commit_time: PgTime,
 }
 
 impl Batch {
-    /// Makes a batch that says only: nothing was left out up to `resume_lsn`.
+    /// Creates an empty batch, which reports that the change log is complete up to `resume_lsn`.
     #[must_use]
     pub fn progress(resume_lsn: Lsn, commit_time: PgTime) -> Self {
         Self {
@@ -145,7 +143,7 @@ impl Batch {
         }
     }
 
-    /// Walks the entries. The walk ends with an error at the first malformed one.
+    /// Iterates over the entries. Yields an error and stops at the first malformed entry.
     #[must_use]
     pub fn iter(&self) -> Entries<'_> {
         Entries {
@@ -153,13 +151,9 @@ impl Batch {
         }
     }
 
-    /// Leaves out every entry at or before `checkpoint`, without copying.
+    /// Drops every entry at or before `checkpoint`, without copying.
     ///
-    /// Returns an entry-less batch when nothing is left; `resume_lsn` and `commit_time` stay.
-    ///
-    /// # Errors
-    ///
-    /// [`MalformedBatch`] when the entries cannot be walked.
+    /// Returns an empty batch if no entry remains. `resume_lsn` and `commit_time` are preserved.
     pub fn after(mut self, checkpoint: Checkpoint) -> Result<Self, MalformedBatch> {
         let Some((first, last)) = self.span else {
             return Ok(self);
@@ -187,11 +181,7 @@ impl Batch {
         Ok(self)
     }
 
-    /// Parts the batch before an entry, without copying: what comes before it, and the rest.
-    ///
-    /// # Errors
-    ///
-    /// [`MalformedBatch`] when the entries cannot be walked.
+    /// Splits the batch, without copying, into the entries before `at` and the rest.
     pub fn split(self, at: Checkpoint) -> Result<(Self, Self), MalformedBatch> {
         let mut before = Self::progress(self.resume_lsn, self.commit_time);
         let mut bytes = 0;
@@ -231,7 +221,7 @@ pub struct Entries<'a> {
 }
 
 impl<'a> Entries<'a> {
-    /// Walks entries that lie in `bytes`, as they lie in a batch and in the log.
+    /// Iterates over `bytes`, which hold entries in the format of batches and the change log.
     #[must_use]
     pub const fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
@@ -279,14 +269,14 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// Starts an entry and returns the buffer, to which the caller must append exactly
-    /// `payload_length` bytes: the encoded `pgcapture.Message` of that kind.
+    /// Starts an entry and returns the buffer. The caller must append exactly `payload_length`
+    /// bytes: an encoded `pgcapture.Message` of the given kind.
     ///
-    /// `checkpoint` must be greater than the one before.
+    /// `checkpoint` must be greater than the previous entry's.
     ///
     /// # Panics
     ///
-    /// When `payload_length` exceeds `u32::MAX`; PostgreSQL's rows end at 1 GiB.
+    /// Panics if `payload_length` exceeds `u32::MAX`. PostgreSQL rows are at most 1 GiB.
     pub fn start_entry(
         &mut self,
         checkpoint: Checkpoint,
@@ -304,13 +294,14 @@ impl BatchBuilder {
         self.change_count += u32::from(kind == EntryKind::Change);
         let needed = ENTRY_HEADER_BYTES + payload_length;
         if self.buffer.capacity() - self.buffer.len() < needed {
-            // Room for a whole batch at once: growing step by step would copy it several times.
+            // Reserve a whole batch at once. Growing incrementally would copy the buffer several
+            // times.
             self.buffer.reserve(needed.max(BUFFER_BYTES));
         }
         let [l0, l1, l2, l3] = length.to_le_bytes();
         let [s0, s1, s2, s3] = checkpoint.seq.to_le_bytes();
         let [p0, p1, p2, p3, p4, p5, p6, p7] = checkpoint.lsn.0.to_le_bytes();
-        // One piece: a header is written for every entry.
+        // Write the header in one call, because this runs for every entry.
         self.buffer.extend_from_slice(&[
             l0, l1, l2, l3, s0, s1, s2, s3, p0, p1, p2, p3, p4, p5, p6, p7,
         ]);
@@ -323,13 +314,13 @@ impl BatchBuilder {
             .extend_from_slice(payload);
     }
 
-    /// Tells whether the batch should be handed on before more is appended.
+    /// Returns whether the batch should be finished before more entries are appended.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.entry_count >= BATCH_ENTRIES_MAX || self.buffer.len() >= BATCH_BYTES_TARGET
     }
 
-    /// Tells whether nothing was appended since the last [`Self::finish`].
+    /// Returns whether no entry was appended since the last [`Self::finish`].
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.entry_count == 0
@@ -341,7 +332,7 @@ impl BatchBuilder {
         self.entry_count
     }
 
-    /// Returns what was collected and starts anew.
+    /// Returns the collected entries as a batch and resets the builder.
     pub fn finish(&mut self, resume_lsn: Lsn, commit_time: PgTime) -> Batch {
         Batch {
             entries: self.buffer.split().freeze(),

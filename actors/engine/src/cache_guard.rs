@@ -1,6 +1,7 @@
-//! Decides when a pgoutput session must be replaced because its relation cache is stale.
+//! Decides when a pgoutput session must be restarted because its relation cache is stale.
 //!
-//! pgoutput caches how each table is published at the table's first change. Some DDL does not invalidate that entry:
+//! pgoutput caches how each table is published at the table's first change. Some DDL does not
+//! invalidate that entry:
 //!
 //! | DDL | versions | effect on later rows |
 //! | --- | --- | --- |
@@ -8,11 +9,14 @@
 //! | `ATTACH PARTITION`, `DETACH PARTITION` | 14 | not sent, or sent under the former parent |
 //! | rename of a schema | before 18 | old schema name |
 //!
-//! A new session has an empty cache. So the transaction with such a statement is decoded by a session that starts at it,
-//! and later transactions by a session that starts after it. The output then does not depend on where reading began, and
-//! equals the WAL reader's. The statements come from DDL capture; without it, see [`crate::partition_watch`].
+//! A new session has an empty cache. A transaction with such a statement is therefore decoded by a
+//! session that starts at that transaction. Later transactions are decoded by a session that starts
+//! after it. The output then does not depend on where reading began, and matches the WAL reader's.
 //!
-//! All positions here are the server's own.
+//! The statements are detected through DDL capture. For sources without DDL capture, see
+//! [`crate::partition_watch`].
+//!
+//! All positions in this module are server LSNs, not change log positions.
 
 mod statement;
 
@@ -27,31 +31,33 @@ use crate::{
     pgoutput::{ColumnValue, Message},
 };
 
-/// First version whose pgoutput follows attached and detached partitions, and completes their old rows.
+/// First PostgreSQL version whose pgoutput tracks attached and detached partitions, and sends
+/// complete old rows for partitions.
 pub const PARTITIONS_FIXED_SINCE: u32 = 150_000;
 
-/// First version whose pgoutput follows the names of schemas.
+/// First PostgreSQL version whose pgoutput tracks schema renames.
 pub const SCHEMAS_FIXED_SINCE: u32 = 180_000;
 
-/// What the caller does with a message.
+/// The action that the caller must take for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Decodes it.
+    /// Decode the message.
     Decode,
-    /// Decodes it, and then starts a new session at this position.
+    /// Decode the message, then start a new session at this LSN.
     Restart(Lsn),
-    /// Decodes it after restoring the defaults of its old row; see [`crate::old_row`]. Holds the relation's OID.
+    /// Restore the defaults in the message's old row (see [`crate::old_row`]), then decode it.
+    /// Holds the relation's OID.
     CompleteOldRow(u32),
 }
 
-/// See the module.
+/// Watches pgoutput messages for DDL that leaves the relation cache stale.
 #[derive(Debug, Default)]
 pub struct CacheGuard {
     session: Session,
-    /// Where the last restart was asked for.
+    /// LSN of the last requested restart.
     restart_point: Lsn,
-    /// The last commits that renamed or moved a table, and that renamed a schema. A transaction that was open across
-    /// one of them puts the old name into the cache of a new session.
+    /// Commit LSNs of the last table rename or move, and of the last schema rename. A transaction
+    /// that was open across such a commit puts the old name into a new session's cache.
     table_renamed_at: Lsn,
     schema_renamed_at: Lsn,
     root_description_count: u64,
@@ -63,12 +69,13 @@ struct Session {
     is_version_14: bool,
     caches_schema_names: bool,
     start: Lsn,
-    /// The commit position and the ID of the open transaction.
+    /// The commit LSN and XID of the open transaction.
     transaction: Option<(Lsn, u32)>,
     is_restart_due: bool,
-    /// As many as the decoder holds, which enforces the limit.
+    /// Bounded by the decoder, which holds the same relations and enforces the limit.
     tables: BTreeMap<u32, Table>,
-    /// The last two relations that were described since the last row. A root comes before its partition.
+    /// The last two relations described since the last row. pgoutput describes a partition root
+    /// before the partition.
     described: [Option<u32>; 2],
     /// The OID of `pgcapture.ddl_logs`, and the position of its column `query`.
     ddl_log: Option<(u32, usize)>,
@@ -81,12 +88,12 @@ struct Table {
     schema: String,
     name: String,
     description: Vec<u8>,
-    /// Whether rows of partitions come under its name.
+    /// Whether rows of partitions are published under this table's name.
     is_root: bool,
 }
 
 impl CacheGuard {
-    /// Starts to observe a session that decodes the transactions committed from `start` on.
+    /// Starts observing a session that decodes the transactions committed at or after `start`.
     pub fn begin_session(&mut self, server_version: u32, start: Lsn) {
         self.session = Session {
             is_version_14: server_version < PARTITIONS_FIXED_SINCE,
@@ -96,13 +103,14 @@ impl CacheGuard {
         };
     }
 
-    /// Returns the position of the last restart. A session that starts earlier would have to be restarted again.
+    /// Returns the LSN of the last restart. A session that starts earlier would have to be
+    /// restarted again.
     #[must_use]
     pub const fn restart_point(&self) -> Lsn {
         self.restart_point
     }
 
-    /// Returns the commit position and the ID of the open transaction.
+    /// Returns the commit LSN and XID of the open transaction.
     #[must_use]
     pub const fn transaction(&self) -> Option<(Lsn, u32)> {
         self.session.transaction
@@ -114,18 +122,20 @@ impl CacheGuard {
         Some(&self.session.tables.get(&relation)?.description)
     }
 
-    /// Returns a counter that grows whenever a partition is described, as it is after each change to its columns.
+    /// Returns a counter that increases whenever pgoutput describes a partition, which it does
+    /// after every change to the partition's columns.
     #[must_use]
     pub const fn root_description_count(&self) -> u64 {
         self.root_description_count
     }
 
-    /// Returns the tables that one transaction wrote, renamed and wrote again. No restart corrects those later rows.
+    /// Returns the tables that a single transaction wrote, renamed and wrote again. The later rows
+    /// carry the old name, and a restart cannot correct that.
     pub fn take_misnamed(&mut self) -> Vec<String> {
         mem::take(&mut self.misnamed).into_iter().collect()
     }
 
-    /// Observes the next message of the session; `lsn` is the position that came with it.
+    /// Observes the session's next message. `lsn` is the LSN that the server sent with it.
     #[inline]
     pub fn observe(&mut self, lsn: Lsn, message: &[u8]) -> Action {
         let session = &self.session;
@@ -168,7 +178,7 @@ impl CacheGuard {
                         return self.restart(commit.end_lsn);
                     }
                 }
-                // The decoder reports it.
+                // The decoder reports malformed messages.
                 Ok(_) | Err(_) => {}
             },
             Some(_) | None => {}
@@ -198,7 +208,8 @@ impl CacheGuard {
             spans(self.schema_renamed_at) || (table.is_root && spans(self.table_renamed_at));
     }
 
-    /// Returns `None` where the row needs no restart at once.
+    /// Handles an insert into `pgcapture.ddl_logs`. Returns `None` if no immediate restart is
+    /// needed.
     #[cold]
     fn ddl(&mut self, message: &[u8]) -> Option<Action> {
         let session = &mut self.session;
@@ -247,7 +258,8 @@ impl CacheGuard {
 }
 
 impl Session {
-    /// Reads the names itself: in a database without a declared encoding they may not be UTF-8.
+    /// Records a Relation message. Parses the names by hand, because they may not be UTF-8 in a
+    /// database without a declared encoding.
     fn describe(&mut self, message: &[u8]) {
         let Some((&[_, a, b, c, d], names)) = message.split_first_chunk::<5>() else {
             return;

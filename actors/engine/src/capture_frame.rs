@@ -1,7 +1,8 @@
-//! Writes what a consumer receives: `CaptureMessage`s framed for gRPC.
+//! Encodes `CaptureMessage`s as gRPC frames for consumers.
 //!
-//! The encoded row of a log entry is copied once, untouched, behind its checkpoint; no protobuf value
-//! is built. A frame is a zero byte (not compressed), the length as u32 big-endian, the message.
+//! A change log entry's encoded row is copied once, unchanged, after its checkpoint. No protobuf
+//! struct is built. A frame is a zero byte (uncompressed), the length as a big-endian u32, and the
+//! message.
 
 use bytes::{BufMut, BytesMut};
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -12,7 +13,7 @@ use crate::{
     lsn::{Lsn, PgTime},
 };
 
-/// Bytes of a gRPC frame before its message.
+/// Size of the gRPC frame header.
 pub const FRAME_HEADER_BYTES: usize = 5;
 
 /// Tag of `CaptureMessage.batch`.
@@ -27,24 +28,23 @@ const FIRST_FIELD_TAG: u8 = 0x0A;
 /// Tag of `Checkpoint.data`.
 const DATA_TAG: u8 = 0x1A;
 
-/// `Checkpoint.data` of the last row of a range.
+/// The `Checkpoint.data` value that marks the last row of a dump range.
 pub const LAST_ROW: u8 = 1;
 
-/// What a checkpoint says beside the position: `Checkpoint.data`.
+/// The contents of `Checkpoint.data`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Data {
-    /// Nothing.
     #[default]
     None,
-    /// A row of a dump: its place in the range, from 1, so that a cumulative acknowledgement says
-    /// how far. Four bytes, big-endian; only for sessions that asked for batches.
+    /// A dump row's 1-based index in its range, so that a cumulative acknowledgement can identify
+    /// the row. Four bytes, big-endian. Sent only to sessions that requested batches.
     Row(u32),
-    /// The last row of a range: one byte.
+    /// Marks the last row of a range. One byte.
     LastRow,
 }
 
 impl Data {
-    /// Bytes on the wire, tag and length included.
+    /// Returns the encoded size, including tag and length.
     const fn length(self) -> usize {
         match self {
             Self::None => 0,
@@ -54,16 +54,14 @@ impl Data {
     }
 }
 
-/// One message to write.
+/// A message to send to a consumer.
 #[derive(Clone, Copy, Debug)]
 pub struct Outgoing<'a> {
-    /// Its position.
     pub checkpoint: Checkpoint,
-    /// The encoded `pgcapture.Message` of the log.
+    /// The encoded `pgcapture.Message` from the change log.
     pub payload: &'a [u8],
-    /// Commit time to put on it; `None` for consumers that did not ask.
+    /// The commit time to attach. `None` if the consumer did not request it.
     pub commit_time: Option<PgTime>,
-    /// What its checkpoint says beside the position.
     pub data: Data,
 }
 
@@ -117,7 +115,7 @@ impl Outgoing<'_> {
     }
 }
 
-/// Appends one message as a frame of its own. Returns its length with the frame header.
+/// Appends one message as its own frame. Returns the frame's length, including the header.
 pub fn push_message(out: &mut BytesMut, message: &Outgoing<'_>) -> usize {
     let length = message.message_length();
     push_header(out, length);
@@ -146,22 +144,21 @@ pub fn push_batch(out: &mut BytesMut, messages: &[Outgoing<'_>]) -> usize {
     FRAME_HEADER_BYTES + length
 }
 
-/// Which rows of a dump these are.
+/// The position of consecutive dump rows within their range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RowRun {
-    /// Number of the range.
     pub range: u32,
-    /// Rows of the range that went out before.
+    /// Number of rows of this range that were already sent.
     pub place_before: u32,
-    /// Whether the last one here is the last of the range.
+    /// Whether these rows include the range's last row.
     pub is_last: bool,
 }
 
-/// Appends rows of a dump, encoded `pgcapture.Message`s, as one `CaptureMessage.batch`: what
-/// [`push_batch`] writes of the same rows, faster.
+/// Appends dump rows, given as encoded `pgcapture.Message`s, as one `CaptureMessage.batch`.
+/// Produces the same bytes as [`push_batch`], but faster.
 pub fn push_rows(out: &mut BytesMut, run: RowRun, payloads: &[&[u8]]) {
     let before_data = checkpoint_length(Checkpoint::new(Lsn::ZERO, run.range));
-    // The log's tag makes way for that of the change, which is as long.
+    // The payload's tag is replaced by the `CaptureMessage` tag, which has the same length.
     let length = |payload: &[u8], data: Data| 2 + before_data + data.length() + payload.len();
     let (last, others) = match payloads.split_last() {
         Some((last, others)) if run.is_last => (Some(*last), others),
@@ -203,11 +200,11 @@ pub fn push_rows(out: &mut BytesMut, run: RowRun, payloads: &[&[u8]]) {
     }
 }
 
-/// Most bytes of a row's message before its fields: tag and length of the message, of the checkpoint, its
-/// range and its data, and the tag of the change.
+/// Maximum size of a row's prefix: the message's tag and length, the checkpoint's tag and length,
+/// the range number, the checkpoint data and the change's tag.
 const LEAD_BYTES_MAX: usize = (1 + 10) + (1 + 1) + (1 + 5) + 6 + 1;
 
-/// What stands before the fields of a row, put together where it costs little.
+/// A stack buffer for the bytes that precede a row's fields.
 #[derive(Default)]
 struct Lead {
     bytes: [u8; LEAD_BYTES_MAX],
@@ -254,7 +251,7 @@ fn checkpoint_length(checkpoint: Checkpoint) -> usize {
     field(checkpoint.lsn.0) + field(u64::from(checkpoint.seq))
 }
 
-/// Returns the tag under which `CaptureMessage` carries what the log has under `log_tag`.
+/// Maps a `pgcapture.Message` tag from the change log to the corresponding `CaptureMessage` tag.
 const fn capture_tag(log_tag: u8) -> u8 {
     match EntryKind::from_tag(log_tag) {
         Some(EntryKind::Begin) => 0x1A,
@@ -266,7 +263,7 @@ const fn capture_tag(log_tag: u8) -> u8 {
     }
 }
 
-/// Tells whether the entry is one that carries a commit time, and which.
+/// Returns the commit time if `entry` is a Begin.
 #[must_use]
 pub fn begin_commit_time(entry: &Entry<'_>) -> Option<PgTime> {
     use pgcapture_proto::pgcapture::Begin;

@@ -1,9 +1,10 @@
-//! What a consumer asks for when it opens a Capture stream.
+//! Parses and validates the options with which a consumer opens a Capture stream.
 //!
-//! Turns the `parameters` of `CaptureInit` into a checked value. An empty struct is what old clients
-//! send and means exactly what they expect; everything else is opt-in. A parameter that nobody knows is an
-//! error for a client that says its name, and ignored for one that does not: those were written when unknown
-//! ones were ignored, and go on as they are.
+//! The options are the `parameters` of `CaptureInit`. Old clients send an empty struct, which
+//! selects exactly the behaviour they expect. Every other feature is opt-in.
+//!
+//! An unknown parameter is an error if the client sets `Client`, and is ignored otherwise. Unnamed
+//! clients were written for servers that ignore unknown parameters, and must keep working.
 
 use std::time::Duration;
 
@@ -16,16 +17,16 @@ use crate::{
     table_pattern::TablePattern,
 };
 
-/// Most patterns in one list, so that a decision for a new table stays in microseconds.
+/// Maximum patterns per list, so that matching a new table takes only microseconds.
 pub const PATTERNS_MAX: usize = 1_000;
 
-/// Most changes in one `CaptureBatch`; the log's own batches end at the same number.
+/// Maximum changes per `CaptureBatch`. Change log batches have the same limit.
 pub const BATCH_SIZE_MAX: u32 = 1_024;
 
-/// Longest name of a client that is kept; what is behind it is cut off.
+/// Maximum length of a client name, in characters. Longer names are truncated.
 pub const CLIENT_NAME_MAX: usize = 64;
 
-/// Every parameter, as it is written; `pgcapture.proto` explains each.
+/// The names of all parameters. `pgcapture.proto` documents each one.
 pub const PARAMETERS: [&str; 19] = [
     "AckTimeout",
     "BatchSize",
@@ -48,16 +49,16 @@ pub const PARAMETERS: [&str; 19] = [
     "Truncate",
 ];
 
-/// What a session wants.
+/// The options of one session.
 #[derive(Clone, Debug)]
 pub struct CaptureOptions {
-    /// What the program calls itself; empty for clients from before there were names.
+    /// The client program's name. Empty for old clients, which send none.
     pub client: String,
-    /// Deliver only tables whose name this matches anywhere.
+    /// Deliver only tables whose name contains a match.
     pub table_regex: Option<Regex>,
-    /// Deliver only tables that one of these matches; empty means all.
+    /// Deliver only tables that match one of these patterns. Empty means all tables.
     pub tables: Vec<TablePattern>,
-    /// Deliver no table that one of these matches.
+    /// Skip tables that match any of these patterns.
     pub exclude_tables: Vec<TablePattern>,
     /// Deliver only these operations.
     pub operations: Operations,
@@ -65,7 +66,7 @@ pub struct CaptureOptions {
     pub start: StartAt,
     /// Deliver Begin and Commit.
     pub with_boundaries: bool,
-    /// Deliver statements that change the schema, whichever tables are wanted.
+    /// Deliver DDL, regardless of the table filters.
     pub with_ddl: bool,
     /// Deliver TRUNCATE.
     pub with_truncate: bool,
@@ -73,19 +74,18 @@ pub struct CaptureOptions {
     pub with_logical: bool,
     /// Deliver declared gaps.
     pub with_gaps: bool,
-    /// Put the commit time on every message.
+    /// Attach the commit time to every message.
     pub with_commit_time: bool,
-    /// Put up to this many messages into one; 0 sends them one by one.
+    /// Maximum messages per batch. 0 disables batching.
     pub batch_size: u32,
     /// Deliver no more than this many messages until the consumer grants more.
     pub credits: Option<u64>,
-    /// How the sessions of one subscription share it.
     pub mode: Mode,
-    /// A message that is not acknowledged for this long is delivered again.
+    /// Redeliver a message that is not acknowledged within this time.
     pub ack_timeout: Option<Duration>,
-    /// Most unacknowledged messages; the node's limit caps it.
+    /// Maximum unacknowledged messages, capped by the node's limit.
     pub max_unacked: Option<u32>,
-    /// Read only: no subscription, nothing to acknowledge.
+    /// Read without a subscription and without acknowledgements.
     pub peek: bool,
     /// Where a peek ends.
     pub end: Option<EndAt>,
@@ -120,15 +120,15 @@ impl Default for CaptureOptions {
 /// How the sessions of one subscription share its messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// Every session gets a part.
+    /// Messages are distributed across all sessions.
     #[default]
     Shared,
-    /// The oldest session gets everything in order; the others take over when it ends.
+    /// The oldest session receives all messages in order. Another session takes over when it ends.
     Ordered,
 }
 
 impl Mode {
-    /// Returns the word that the parameter `Mode` uses.
+    /// Returns the value as written in the `Mode` parameter.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -146,60 +146,58 @@ impl Operations {
     /// INSERT, UPDATE and DELETE.
     pub const ALL: Self = Self(0b111);
 
-    /// Tells whether updates are in the set.
     #[must_use]
     pub const fn has_updates(self) -> bool {
         self.contains(1)
     }
 
-    /// Tells whether the operation of this wire number is in the set.
+    /// Returns whether the set contains the operation with this protobuf enum number.
     #[must_use]
     pub const fn contains(self, operation: u32) -> bool {
         operation < 8 && self.0 & (1 << operation) != 0
     }
 }
 
-/// Where to begin, as the consumer said it. The shell turns it into a position of the log.
+/// The start position that the consumer requested. The caller resolves it to a change log position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartAt {
     /// The oldest entry.
     Earliest,
-    /// Only what comes.
+    /// Only new changes.
     Latest,
     /// The first transaction that commits at or after this LSN.
     Lsn(Lsn),
-    /// The first transaction that committed at or after this moment.
+    /// The first transaction that committed at or after this time.
     Time(PgTime),
-    /// The same, counted back from now.
+    /// Like `Time`, but this long before now.
     Ago(Duration),
 }
 
 /// Where a peek ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndAt {
-    /// At the durable end of the log as it is when the stream opens.
+    /// At the durable end of the change log at the time the stream opens.
     Tail,
     /// After the last transaction that commits at or before this LSN.
     Lsn(Lsn),
 }
 
-/// A parameter cannot be used.
+/// An invalid parameter.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("parameter {name}: {reason}")]
 pub struct OptionError {
-    /// The parameter.
     pub name: String,
-    /// What is wrong with it, and what is expected.
+    /// The problem, and the expected value.
     pub reason: String,
 }
 
 impl CaptureOptions {
-    /// Parses `parameters`; the second part names those that mean nothing to this version, and were ignored.
+    /// Parses `parameters`. Also returns the names of the unknown parameters that were ignored.
     ///
     /// # Errors
     ///
-    /// [`OptionError`] for the first parameter with a bad value, for a pair that cannot work, and for an
-    /// unknown one of a client that says its name.
+    /// Returns [`OptionError`] for the first invalid value, for incompatible parameters, and for an
+    /// unknown parameter from a client that sets `Client`.
     pub fn parse(parameters: &Struct) -> Result<(Self, Vec<String>), OptionError> {
         let mut options = Self::default();
         let mut unknown = Vec::new();
@@ -208,7 +206,7 @@ impl CaptureOptions {
                 name: name.clone(),
                 reason,
             };
-            // An explicit null asks for the default.
+            // An explicit null selects the default.
             if matches!(value.kind, None | Some(Kind::NullValue(_))) {
                 continue;
             }
@@ -229,7 +227,7 @@ impl CaptureOptions {
     fn set(&mut self, name: &str, value: &Value) -> Result<bool, String> {
         match name {
             "Client" => self.client = text(value)?.chars().take(CLIENT_NAME_MAX).collect(),
-            // Old clients that filter nothing send the empty text.
+            // Old clients send an empty string when they have no filter.
             "TableRegex" => match text(value)? {
                 "" => self.table_regex = None,
                 pattern => self.table_regex = Some(go_regex::compile(pattern)?),
@@ -289,7 +287,7 @@ impl CaptureOptions {
     }
 }
 
-/// Returns the known parameter that is written most like this one.
+/// Returns the known parameter whose name is most similar to `name`.
 #[must_use]
 pub fn nearest(name: &str) -> &'static str {
     let name = name.to_ascii_lowercase();
@@ -375,11 +373,8 @@ fn operations(value: &Value) -> Result<Operations, String> {
     Ok(Operations(set))
 }
 
-/// Parses a start position: `earliest`, `latest`, an LSN, an RFC 3339 time or `-10m`.
-///
-/// # Errors
-///
-/// With what is expected, when the text is none of these.
+/// Parses a start position: `earliest`, `latest`, an LSN, an RFC 3339 time or a relative time such
+/// as `-10m`. The error message lists the accepted formats.
 pub fn start(text: &str) -> Result<StartAt, String> {
     match text {
         "earliest" => return Ok(StartAt::Earliest),
@@ -403,12 +398,8 @@ pub fn start(text: &str) -> Result<StartAt, String> {
     )))
 }
 
-/// Parses a duration: a number and one of `us`, `ms`, `s`, `m`, `h`, `d`; parts may follow each
-/// other as in `1h30m`. A plain `0` is allowed.
-///
-/// # Errors
-///
-/// With what is expected, when the text is none of these.
+/// Parses a duration: a number followed by `us`, `ms`, `s`, `m`, `h` or `d`. Parts can be combined,
+/// as in `1h30m`. A plain `0` is also accepted.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let bad = || format!("\"{text}\" is not a duration; expected one such as 500ms, 30s or 10m");
     if text == "0" {

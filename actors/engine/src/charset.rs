@@ -1,28 +1,31 @@
-//! From a database's own encoding to UTF-8, for the texts that PostgreSQL cannot convert itself.
+//! Converts text from a database's encoding to UTF-8 when PostgreSQL cannot.
 //!
-//! PostgreSQL converts to UTF-8 as it sends, and refuses a whole stream at the first byte that has no
-//! translation. Then texts are read as they are stored and translated here. The policy, in one sentence:
-//! **a text that has a translation arrives as UTF-8, one that has none arrives as its bytes, unchanged.**
-//! Nothing is replaced or left out, so that whoever knows better what the bytes mean can still read them.
-//! Names must be UTF-8 on the wire; there a byte without translation becomes `\xE9`.
+//! PostgreSQL normally converts to UTF-8 as it sends, but fails the whole stream at the first byte
+//! that it cannot convert. Text is then read in the database's encoding and converted here. The
+//! policy: **text that can be converted is delivered as UTF-8, and any other text is delivered as
+//! its original bytes.** Nothing is replaced or dropped, so a consumer that knows the real encoding
+//! can still read it. Identifiers must be UTF-8 on the wire, so an unconvertible byte in an
+//! identifier is escaped, as in `\xE9`.
 //!
-//! The tables are those of the WHATWG (crate `encoding_rs`), in which bytes of the Windows code pages have
-//! a meaning that PostgreSQL has no translation for. Where it has one, ours is the same (compared sign by
-//! sign with PostgreSQL 15) but for two signs of KOI8U, two of EUC_CN, one of EUC_KR and a hundred rare ones
-//! of EUC_JP; so the server converts for as long as it can. The tables lack EUC_TW, EUC_JIS_2004 and
-//! MULE_INTERNAL, and there is nothing to translate in SQL_ASCII: texts of these are UTF-8 already, or
-//! arrive as their bytes.
+//! The conversion tables are the WHATWG's (crate `encoding_rs`). They map some bytes of the Windows
+//! code pages that PostgreSQL cannot convert. Where PostgreSQL has a mapping, the tables agree with
+//! it (compared character by character with PostgreSQL 15). The exceptions are two characters of
+//! KOI8U, two of EUC_CN, one of EUC_KR and about a hundred rare ones of EUC_JP. Because of these
+//! differences, the server does the conversion for as long as it can.
+//!
+//! There are no tables for EUC_TW, EUC_JIS_2004 and MULE_INTERNAL, and SQL_ASCII defines no
+//! conversion. Text in these encodings is delivered as stored, whether or not it is valid UTF-8.
 
 use std::borrow::Cow;
 
 use encoding_rs::Encoding;
 
-/// How texts of one database are translated.
+/// The conversion table for one database's encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Charset(Option<&'static Encoding>);
 
-/// PostgreSQL's names of the encodings that a database may have, and those of the tables. Latin 1 and 5
-/// stand for their Windows supersets: PostgreSQL converts every byte of both itself.
+/// Maps PostgreSQL's server encoding names to conversion tables. LATIN1 and LATIN5 use their
+/// Windows supersets, which is safe because PostgreSQL converts every byte of both itself.
 const TABLES: &[(&str, &Encoding)] = &[
     ("EUC_CN", encoding_rs::GBK),
     ("EUC_JP", encoding_rs::EUC_JP),
@@ -57,23 +60,23 @@ const TABLES: &[(&str, &Encoding)] = &[
 ];
 
 impl Charset {
-    /// Texts are UTF-8, or nobody knows what they are.
+    /// No conversion: the text is already UTF-8, or its encoding is unknown.
     pub const NONE: Self = Self(None);
 
-    /// Finds the charset of a database by what `server_encoding` says.
+    /// Returns the charset for a value of `server_encoding`.
     #[must_use]
     pub fn of(server_encoding: &str) -> Self {
         let found = TABLES.iter().find(|(name, _)| *name == server_encoding);
         Self(found.map(|(_, table)| *table))
     }
 
-    /// Tells whether there is anything to translate.
+    /// Returns whether there is a conversion table.
     #[must_use]
     pub const fn has_table(self) -> bool {
         self.0.is_some()
     }
 
-    /// Translates a text to UTF-8; one without translation is returned as it is.
+    /// Converts text to UTF-8. Unconvertible text is returned unchanged.
     #[must_use]
     pub fn text(self, bytes: &[u8]) -> Cow<'_, [u8]> {
         let translated = self
@@ -85,7 +88,7 @@ impl Charset {
         }
     }
 
-    /// Translates a name: always UTF-8, with `\xE9` for each byte that has no translation.
+    /// Converts an identifier to UTF-8, escaping each unconvertible byte as in `\xE9`.
     #[must_use]
     pub fn name(self, bytes: &[u8]) -> Cow<'_, str> {
         match self.text(bytes) {
@@ -95,7 +98,7 @@ impl Charset {
     }
 }
 
-/// Writes bytes that are no UTF-8 as `\xE9`, and leaves everything else as it is.
+/// Escapes each byte that is not valid UTF-8, as in `\xE9`.
 #[must_use]
 pub fn readable(bytes: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = std::str::from_utf8(bytes) {
@@ -119,7 +122,7 @@ mod tests {
     fn texts_become_utf8_or_stay_their_bytes() {
         for (encoding, bytes, text) in [
             ("WIN1252", &b"caf\xe9 \x80"[..], "café €".as_bytes()),
-            // PostgreSQL has no translation for it; Windows takes it for the control sign.
+            // PostgreSQL cannot convert this byte. Windows maps it to a control character.
             ("WIN1252", b"\x81", "\u{81}".as_bytes()),
             ("WIN1251", b"\xcf\xf0", "Пр".as_bytes()),
             ("EUC_JP", b"\xc6\xfc\xcb\xdc", "日本".as_bytes()),

@@ -1,7 +1,8 @@
-//! The position of one change: the total order of a source.
+//! Checkpoints, which totally order the changes of a source, and epochs.
 //!
-//! Ordered by commit LSN, then by the place inside the transaction. Row LSNs and transaction ids
-//! are never used for order: both interleave between concurrent transactions.
+//! Checkpoints are ordered by commit LSN, then by sequence number within the transaction. Row LSNs
+//! and transaction IDs are never used for ordering, because both interleave between concurrent
+//! transactions.
 
 use std::{fmt, str::FromStr};
 
@@ -9,41 +10,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::lsn::Lsn;
 
-/// The position of one log entry of a source.
+/// The position of one entry in a source's change log.
 ///
-/// `seq` is 0 for Begin and counts every wire change of the transaction from 1, whatever is
-/// filtered, so that decoding the same WAL again yields the same checkpoints. Commit is the last.
+/// `seq` is 0 for Begin. It then counts every change that the server sent for the transaction from
+/// 1, regardless of filters, so that decoding the same WAL again yields the same checkpoints.
+/// Commit has the highest `seq`.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Checkpoint {
     /// Commit LSN of the transaction.
     pub lsn: Lsn,
-    /// Place inside the transaction.
+    /// Sequence number within the transaction.
     pub seq: u32,
 }
 
 impl Checkpoint {
-    /// Makes a checkpoint.
     #[must_use]
     pub const fn new(lsn: Lsn, seq: u32) -> Self {
         Self { lsn, seq }
     }
 }
 
-/// Prints as the key of a Pulsar message does: `16/B374D848|1f`, `seq` in lower-case hexadecimal.
+/// Uses the format of a Pulsar message key: `16/B374D848|1f`, with `seq` in lower-case hexadecimal.
 impl fmt::Display for Checkpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}|{:x}", self.lsn, self.seq)
     }
 }
 
-/// The text is no key of a Pulsar message.
+/// The text is not a checkpoint in the Pulsar message key format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{0}\" is no position; expected an LSN and a place, such as 16/B374D848|1f")]
 pub struct ParseCheckpointError(pub String);
 
-/// Reads what [`Display`](fmt::Display) prints.
+/// Parses the format that [`Display`](fmt::Display) writes.
 impl FromStr for Checkpoint {
     type Err = ParseCheckpointError;
 
@@ -57,7 +58,8 @@ impl FromStr for Checkpoint {
     }
 }
 
-/// The right to act for a source; only grows. The fencing token of the log and of node messages.
+/// A monotonically increasing fencing token for a source's owner. It fences change log writes and
+/// messages between nodes.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

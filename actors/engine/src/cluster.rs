@@ -1,13 +1,14 @@
-//! What a cluster has agreed on: its sources, their epochs, the declared gaps, its replicas and dumps.
+//! The cluster state machine: sources, their epochs, declared gaps, replicas and dumps.
 //!
-//! [`State::apply`] is the only way to change it and is deterministic: the same commands in the
-//! same order make the same state on every node, and Raft gives them that order.
-//! Times and names come in with the command. It never reaches PostgreSQL, a file or a clock.
+//! [`State::apply`] is the only way to change the state, and it is deterministic. The same commands
+//! in the same order produce the same state on every node, and Raft provides that order. Timestamps
+//! and names are part of the command. The state machine never accesses PostgreSQL, a file or a
+//! clock.
 //!
 //! # Invariants
 //!
-//! - The epoch of a source name only grows, even when the source is removed and added again.
-//! - No two sources share a stream, a topic, nor a slot on the same server.
+//! - The epoch of a source name never decreases, even if the source is removed and added again.
+//! - No two sources share a stream, a topic, or a slot on the same server.
 
 mod source;
 
@@ -99,217 +100,181 @@ use crate::{
     wal_guard::WalWish,
 };
 
-/// A wish to change the state. Applied whole or refused whole.
+/// A change to the cluster state. It is either applied atomically or rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Adds a source. The same source again is accepted and changes nothing.
+    /// Adds a source. Adding an identical source again is a no-op.
     AddSource(Box<Source>),
-    /// Removes a source, its gaps, replicas, dumps and consumers included. Its epoch is remembered.
+    /// Removes a source with its gaps, replicas, dumps and subscriptions. Its epoch is retained.
     RemoveSource {
-        /// Which.
         name: String,
     },
-    /// Pauses a source or lets it go on. Idempotent.
+    /// Pauses or resumes a source. Idempotent.
     SetPaused {
-        /// Which.
         name: String,
-        /// Whether it shall rest.
         paused: bool,
     },
-    /// Begins a new epoch of a source: the right of one node to run its agent. Refused when the
-    /// epoch has moved meanwhile, so that two who act on the same knowledge do not both succeed.
+    /// Starts a new epoch in which `node` runs the source's agent. This is a compare-and-swap on
+    /// the epoch, so only one of two proposals based on the same state succeeds.
     Assign {
-        /// Which.
         name: String,
-        /// To which node.
         node: String,
-        /// The epoch that the proposer knows.
+        /// The current epoch, as the proposer last saw it.
         after: Epoch,
     },
-    /// Replaces where a source connects to; the answer to a moved server or a new password.
+    /// Replaces a source's connection settings, for example after the server moved or its password
+    /// changed.
     SetConnection {
-        /// Which.
         name: String,
-        /// New address, without a password.
+        /// The new URL, without a password.
         url: String,
-        /// Where the password is.
         password: Option<SecretRef>,
     },
-    /// Declares a hole. The same hole again changes nothing.
+    /// Declares a gap in a source. Idempotent.
     DeclareGap {
-        /// In which source.
         name: String,
-        /// The hole.
         gap: Gap,
     },
-    /// Adds a replica. The same replica again is accepted and changes nothing.
+    /// Adds a dump source. Adding an identical one again is a no-op.
     AddReplica(Box<Replica>),
-    /// Removes a replica; ranges are read from it no more.
+    /// Removes a dump source. Dumps stop reading ranges from it.
     RemoveReplica {
-        /// Which.
         name: String,
     },
-    /// Records that all subscriptions of a source have consumed everything before a place. Refused
-    /// for another epoch than the newest: an agent that was replaced attests nothing.
+    /// Records that all subscriptions of a source have consumed everything before `origin`.
+    /// Rejected for a stale epoch, so that a replaced agent cannot attest a position.
     Attest {
-        /// Of which source.
         name: String,
-        /// The agent's epoch.
         epoch: Epoch,
-        /// The place.
         origin: confirm::Origin,
     },
-    /// Does something about dumps.
     Dump(DumpCommand),
-    /// Adds a node, or changes where it is reached. The same node again changes nothing. A new one is
-    /// refused unless it has the number after the newest.
+    /// Adds a node or changes its address. Idempotent. A new node is rejected unless it has the
+    /// next node ID in sequence.
     AddNode(Node),
-    /// Forgets a node. The second time changes nothing.
+    /// Removes a node. Idempotent.
     RemoveNode {
-        /// Which.
         name: String,
     },
-    /// Gives subscriptions a home, or takes it.
+    /// Claims or releases ownership of subscriptions.
     Home(HomeCommand),
-    /// Adds a source together with what is said about its WAL. The same again changes nothing.
+    /// Adds a source together with its WAL retention settings. Idempotent.
     AddGuardedSource {
-        /// The source.
         source: Box<Source>,
-        /// What is said.
         wish: WalWish,
     },
-    /// Says how much WAL may be kept for a source. Idempotent.
+    /// Sets how much WAL may be retained for a source. Idempotent.
     SetWalGuard {
-        /// Which.
         name: String,
-        /// What is said; nothing leaves it to the node.
+        /// Unset values fall back to the node's configuration.
         wish: WalWish,
     },
-    /// Records that the slot of a source is let go up to a place by a decision, whatever consumers
-    /// lack: the next owner declares to them what it cannot give and goes on. Refused for another epoch
-    /// than the newest.
+    /// Records a deliberate advance of a source's slot, even past changes that consumers have not
+    /// received. The next owner declares a gap for the changes that it cannot deliver, and
+    /// continues. Rejected for a stale epoch.
     LetGo {
-        /// Of which source.
         name: String,
-        /// The agent's epoch.
         epoch: Epoch,
-        /// How far and why.
         let_go: LetGo,
     },
-    /// Raises the version of the protocol between nodes by one. Refused when there is a node that was
-    /// not asked. Idempotent.
+    /// Raises the cluster protocol version by one. Rejected if the cluster has a node that is not
+    /// in `nodes`. Idempotent.
     RaiseProtocol {
-        /// The next version.
         to: u32,
-        /// The numbers of all nodes, every one of which speaks it.
+        /// The IDs of all nodes. Each must support version `to`.
         nodes: BTreeSet<u64>,
     },
-    /// Records which publication a source is captured with. Refused for another epoch than the newest,
-    /// and before version 2 of the protocol. Idempotent.
+    /// Records the publication that a source is captured with. Rejected for a stale epoch, and
+    /// before protocol version 2. Idempotent.
     KeepPublication {
-        /// Of which source.
         name: String,
-        /// The agent's epoch.
         epoch: Epoch,
-        /// Its OID: one that was dropped and made anew has another.
+        /// The publication's OID, which changes if it is dropped and recreated.
         oid: u32,
     },
-    /// Limits what all dumps together may read from a replica a second. Refused for a replica that is not
-    /// there, and before version 2 of the protocol. Idempotent.
+    /// Limits the combined read rate of all dumps from a dump source. Rejected for an unknown dump
+    /// source, and before protocol version 2. Idempotent.
     SetReplicaRate {
-        /// The replica's name.
         name: String,
-        /// Bytes of rows; `None` takes the limit away.
+        /// Row bytes per second. `None` removes the limit.
         rate: Option<u64>,
     },
-    /// Records which history of its server a source is read from. Refused for another epoch than the
-    /// newest, and before version 3 of the protocol. Idempotent.
+    /// Records the server history that a source is read from. Rejected for a stale epoch, and
+    /// before protocol version 3. Idempotent.
     KeepHistory {
-        /// Of which source.
         name: String,
-        /// The agent's epoch.
         epoch: Epoch,
-        /// The whole history.
+        /// The complete history, which replaces the stored one.
         history: Box<History>,
     },
-    /// Changes what a source captures, or what happens at a gap. Refused before version 3 of the protocol.
-    /// Idempotent.
+    /// Changes a source's captured tables, publication or gap policy. Rejected before protocol
+    /// version 3. Idempotent.
     ChangeSource {
-        /// Which.
         name: String,
-        /// What changes.
         change: SourceChange,
     },
-    /// Records that the log of a source's owner lacks what other nodes may hold: see [`Hole`]. Refused for
-    /// another epoch than the newest, and before version 4 of the protocol. Idempotent.
+    /// Records that the change log of a source's owner lacks changes that other nodes may hold (see
+    /// [`Hole`]). Rejected for a stale epoch, and before protocol version 4. Idempotent.
     NoteHole {
-        /// Of which source.
         name: String,
-        /// The agent's epoch.
         epoch: Epoch,
-        /// The gap that stands for it.
+        /// Checkpoint of the gap entry that marks the missing range.
         until: Checkpoint,
-        /// The word of that gap; `None`: who lacks it went back to it.
+        /// The reason code of that gap. `None` if only consumers that seek backwards can reach the
+        /// range.
         reason: Option<String>,
     },
-    /// Adds a source with everything that is said of it, where its log is included. Refused before version 5 of
-    /// the protocol. The same again changes nothing.
+    /// Adds a source with all its settings, including its change log backend. Rejected before
+    /// protocol version 5. Idempotent.
     AddRecord(Box<SourceRecord>),
-    /// Adds a replica that follows. Refused before version 6 of the protocol. The same definition again changes
-    /// nothing.
+    /// Adds a logical replica. Rejected before protocol version 6. Adding an identical definition
+    /// again is a no-op.
     AddFollower(Box<Follower>),
-    /// Removes one, and the subscription that has kept the log for it.
+    /// Removes a logical replica, and the subscription that retained the change log for it.
     RemoveFollower {
-        /// Which.
         name: String,
     },
-    /// Does something to one.
+    /// Applies an action to a logical replica.
     ActOnFollower {
-        /// Which.
         name: String,
-        /// What.
         action: FollowerAction,
     },
-    /// Gives the log of a source another place, to which its owner has copied it, and begins a new epoch. Refused for
-    /// another epoch than the newest, and before version 6 of the protocol.
+    /// Switches a source's change log to another backend and starts a new epoch. The owner must
+    /// have copied the change log there first. Rejected for a stale epoch, and before protocol
+    /// version 6.
     MoveLog {
-        /// Of which source.
         name: String,
-        /// The epoch under which the copy was ended.
+        /// The epoch in which the copy finished.
         epoch: Epoch,
-        /// The place.
         to: LogPlace,
-        /// Where the copy ends.
+        /// The end position of the copy.
         end: confirm::Origin,
     },
-    /// Does something about the upgrade of a source. Refused before version 6 of the protocol.
+    /// Updates the upgrade of a source. Rejected before protocol version 6.
     Upgrade {
-        /// Which source.
         name: String,
-        /// What.
         command: UpgradeCommand,
     },
-    /// Says who decodes a source. Refused before version 7 of the protocol. Idempotent.
+    /// Sets whether a source is decoded by its slot or by the WAL reader. Rejected before protocol
+    /// version 7. Idempotent.
     SetReader {
-        /// Which source.
         name: String,
-        /// Who.
         reader: ReaderWish,
     },
 }
 
-/// What nodes agree on, one after the other: an entry of their common log.
+/// The payload of a Raft log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proposal {
-    /// Changes the state.
+    /// Changes the cluster state.
     State(Command),
-    /// Moves cursors.
+    /// Changes the committed positions of subscriptions.
     Cursors(CursorCommand),
 }
 
 impl Command {
-    /// Returns the command that adds a source: the oldest one that says all of it, so that it can be agreed on
-    /// beside nodes of older versions.
+    /// Returns the command that adds a source. Uses the oldest variant that can express the whole
+    /// record, so that clusters with older nodes can commit it.
     #[must_use]
     pub fn add(record: SourceRecord) -> Self {
         match record.log {
@@ -321,8 +286,8 @@ impl Command {
         }
     }
 
-    /// Returns the version of the protocol that must be agreed on before this may be proposed: nodes of an
-    /// older one could not read it.
+    /// Returns the minimum cluster protocol version for proposing this command. Nodes of an older
+    /// version cannot decode it.
     #[must_use]
     pub fn since(&self) -> u32 {
         match self {
@@ -364,11 +329,7 @@ impl Command {
 }
 
 impl State {
-    /// Applies a command.
-    ///
-    /// # Errors
-    ///
-    /// [`Refusal`]; the state is then as it was.
+    /// Applies a command. On a [`Refusal`], the state is unchanged.
     pub fn apply(&mut self, command: Command) -> Result<Answer, Refusal> {
         match command {
             Command::AddSource(source) => self.add_record(SourceRecord {
@@ -439,11 +400,11 @@ impl State {
         }
     }
 
-    /// Tells whether every node can read a proposal.
+    /// Checks that every node can decode `proposal`.
     ///
     /// # Errors
     ///
-    /// [`Refusal::Protocol`].
+    /// Returns [`Refusal::Protocol`] if the proposal needs a newer cluster protocol version.
     pub fn check_readable(&self, proposal: &Proposal) -> Result<(), Refusal> {
         self.check_agreed(match proposal {
             Proposal::State(command) => command.since(),

@@ -1,7 +1,7 @@
-//! Every error code of the product, with what it means and what to do.
+//! The catalogue of all error codes, each with its meaning and next step.
 //!
-//! `pgcapture explain CODE` prints from here; an error of any crate names its code from here. A
-//! code is stable: it is never reused for another meaning. One file a family.
+//! `pgcapture explain CODE` prints these entries, and errors in every crate refer to them. Codes
+//! are stable and are never reused with another meaning. Each family of codes has its own module.
 
 pub mod apply;
 pub mod cluster;
@@ -21,7 +21,7 @@ pub mod verify;
 
 pub use self::explanation::Explanation;
 
-/// Returns every explanation, family by family.
+/// Returns all error codes, grouped by family.
 pub fn all() -> impl Iterator<Item = &'static Explanation> {
     [
         config::ALL,
@@ -43,7 +43,7 @@ pub fn all() -> impl Iterator<Item = &'static Explanation> {
     .copied()
 }
 
-/// Finds a code, with or without the prefix `PGC-`, in any case.
+/// Looks up a code, case-insensitively and with or without the `PGC-` prefix.
 #[must_use]
 pub fn find(code: &str) -> Option<&'static Explanation> {
     let upper = code.trim().to_ascii_uppercase();

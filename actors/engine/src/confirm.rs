@@ -1,32 +1,38 @@
-//! Decides how far a slot may be let go, and how a log begins when another node takes the slot over.
+//! Decides which LSN to confirm to a slot, and where the change log starts when another node takes
+//! over the slot.
 //!
-//! On a single node the log is the truth: what it holds durably may be confirmed. In a cluster the
-//! log of a node is a cache and the slot is the truth: PostgreSQL may forget only what every
-//! subscription has consumed, so that the next leader, with an empty log, decodes the rest again.
+//! On a single node the change log is the source of truth, so everything durable in it may be
+//! confirmed. In a cluster a node's change log is a cache, and the slot is the source of truth.
+//! PostgreSQL may then discard only WAL that every subscription has consumed, so that the next
+//! owner can decode the rest again into an empty change log.
 //!
-//! A subscription's cursor names an entry, not a place in the WAL. While it stands at `(lsn, seq)`,
-//! every transaction that committed before `lsn` is done, and the one at `lsn` may be half done: the
-//! slot may go to `lsn` and no further. Only when every cursor is at or beyond the last durable
-//! entry is there nothing left to consume; then the whole durable end may go, whatever lies between
-//! that entry and it. Else an idle source would keep its WAL for ever.
+//! A subscription's cursor refers to an entry, not to a WAL position. A cursor at `(lsn, seq)`
+//! means that every transaction committed before `lsn` is consumed, and that the transaction at
+//! `lsn` may be partly consumed. The slot may therefore advance only to `lsn`. Once every cursor is
+//! at or past the last durable entry, the slot may advance to the durable end of the change log,
+//! however far that is past the entry. Otherwise an idle source would retain its WAL forever.
 //!
-//! That last step loses knowledge: later nobody can tell a slot that we let go beyond the cursors,
-//! because nothing was there, from one that somebody else has moved. So it is *attested* first, in
-//! the agreed state: an [`Origin`], durable, before it is confirmed. A new leader that finds the slot
-//! at or before what was attested, or at or before the cursors, knows that nothing is missing.
+//! A slot that we advanced past the cursors over WAL without changes looks the same as a slot that
+//! another client advanced. Such an advance is therefore *attested* first: an [`Origin`] is
+//! committed to the cluster state before the LSN is confirmed. A new owner that finds the slot at
+//! or before the attested position or the cursors knows that nothing is missing.
 //!
-//! Two things may lie behind the slot by intent. A consumer that goes back, or begins, where the
-//! others are done reads what the owner's log still holds. And a decision, of an operator or of the limit of kept
-//! WAL, has *let go* what some consumer lacks. Both are in the agreed state: see [`Known`]. A new owner has neither,
-//! and does not halt for it: its log gets a hole there, which is read from the earlier owner
-//! (`cluster::Hole`).
+//! The slot can legitimately be ahead of a consumer in two cases:
+//!
+//! - The consumer sought back, or started, at a position that all others have passed. It reads from
+//!   the owner's change log.
+//! - The slot was force-advanced, by an operator or by the limit on retained WAL.
+//!
+//! The cluster state records both cases (see [`Known`]). A new owner lacks those changes but does
+//! not halt. Its change log gets a missing range (`cluster::Hole`), which is read from the earlier
+//! owner.
 //!
 //! # Invariants
 //!
-//! - The confirmed position never goes back, never passes what is durable, and no entry before it is
-//!   unconsumed but for what a decision has let go.
-//! - A log that starts anew says which entry is the last before it: a reader that needs an earlier
-//!   one is refused, never started later in silence.
+//! - The confirmed LSN never decreases and never passes the durable end of the change log. Every
+//!   entry before it is consumed, except after a forced advance.
+//! - A change log that is reset records the last entry before its new start. A reader that needs an
+//!   earlier entry is rejected. It is never silently started at a later position.
 
 use std::time::Duration;
 
@@ -34,28 +40,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::{checkpoint::Checkpoint, lsn::Lsn};
 
-/// Less than this beyond the cursors is not worth an entry of the agreed state: PostgreSQL keeps
-/// and removes WAL in files of 16 MiB.
+/// Minimum distance past the cursors that justifies a Raft entry. PostgreSQL retains and removes
+/// WAL in 16 MiB segments, so a smaller advance gains little.
 const ATTEST_BYTES: u64 = 1 << 20;
 
-/// An idle source with traffic beside the published tables attests so often at most: one entry a
-/// second of some tens of bytes.
+/// Minimum interval between attestations. An idle source with traffic on unpublished tables then
+/// costs one Raft entry of a few tens of bytes per second.
 const ATTEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Behind every entry of its LSN, declared gaps included.
+/// Sorts after every entry with the same LSN, including declared gaps.
 const SEQ_LAST: u32 = u32::MAX;
 
-/// A place where a log may end or begin: between `previous` and `resume_lsn` there is nothing.
+/// A position at which a change log can end or start. There are no entries between `previous` and
+/// `resume_lsn`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// The last entry before it; `None` when there never was one.
+    /// The last entry before this position. `None` if there has never been one.
     pub previous: Option<Checkpoint>,
-    /// Where replication goes on.
+    /// The LSN at which replication resumes.
     pub resume_lsn: Lsn,
 }
 
-/// Returns how far everything durable is consumed. `floor` is the least cursor; `None` means that
-/// there is no subscription, so that nobody has to be waited for.
+/// Returns the LSN up to which all durable entries are consumed. `floor` is the low watermark.
+/// `None` means that there are no subscriptions to wait for.
 #[must_use]
 pub fn consumed(durable: Origin, floor: Option<Checkpoint>) -> Lsn {
     match floor {
@@ -64,25 +71,26 @@ pub fn consumed(durable: Origin, floor: Option<Checkpoint>) -> Lsn {
     }
 }
 
-/// Returns what the cursors alone prove to be consumed: it may be confirmed without more.
+/// Returns the LSN that the cursors alone prove to be consumed. It can be confirmed without an
+/// attestation.
 #[must_use]
 pub fn proved_by_cursors(durable: Origin, floor: Option<Checkpoint>) -> Lsn {
     floor.map_or(Lsn::ZERO, |floor| floor.lsn.min(durable.resume_lsn))
 }
 
-/// The position that is confirmed to PostgreSQL.
+/// Tracks the LSN that is confirmed to PostgreSQL.
 #[derive(Clone, Debug)]
 pub struct Confirmation {
     confirmed: Lsn,
-    /// `None` when the log is the truth.
+    /// The last attested LSN. `None` if the change log is the source of truth.
     attested: Option<Lsn>,
     last_attested: Option<Duration>,
-    /// Let go by a decision, whatever the cursors say.
+    /// Target of a forced advance, which overrides the cursors.
     let_go: Lsn,
 }
 
 impl Origin {
-    /// Attested where nothing is known but that the source has been captured.
+    /// An attestation that records only that the source has been captured before.
     pub const CAPTURED: Self = Self {
         previous: Some(Checkpoint::new(Lsn::ZERO, 0)),
         resume_lsn: Lsn::ZERO,
@@ -90,7 +98,7 @@ impl Origin {
 }
 
 impl Confirmation {
-    /// Where the log of this node is the truth; it is durable up to `at`.
+    /// For a node whose change log is the source of truth and is durable up to `at`.
     #[must_use]
     pub const fn by_log(at: Lsn) -> Self {
         Self {
@@ -101,7 +109,8 @@ impl Confirmation {
         }
     }
 
-    /// Where the slot is the truth: it stands at `at`, and `attested` was agreed on.
+    /// For a cluster in which the slot is the source of truth. `at` is the slot's position, and
+    /// `attested` is the attested LSN in the cluster state.
     #[must_use]
     pub const fn by_slot(at: Lsn, attested: Lsn) -> Self {
         Self {
@@ -112,7 +121,8 @@ impl Confirmation {
         }
     }
 
-    /// Takes note of the log's durable end and of the least cursor; returns what may be confirmed.
+    /// Returns the LSN that may be confirmed, given the change log's durable end and the low
+    /// watermark.
     pub fn advance(&mut self, durable: Origin, floor: Option<Checkpoint>) -> Lsn {
         let allowed = match self.attested {
             None => durable.resume_lsn,
@@ -126,8 +136,9 @@ impl Confirmation {
         self.confirmed
     }
 
-    /// Returns what must be agreed on before more can be confirmed, when it is worth that and the
-    /// interval is over. `now` is the time since any fixed moment.
+    /// Returns the position to attest so that more can be confirmed. Returns `None` if the gain is
+    /// too small or the last attestation is too recent. `now` is an offset from an arbitrary fixed
+    /// instant.
     pub fn attest(
         &mut self,
         durable: Origin,
@@ -140,8 +151,8 @@ impl Confirmation {
             .last_attested
             .is_none_or(|last| now.saturating_sub(last) >= ATTEST_INTERVAL);
         let is_whole = consumed == durable.resume_lsn;
-        // The slot stands beyond what is proved when the log was the truth before: another node would take
-        // that for a gap.
+        // The slot can be past the proved position if the change log used to be the source of
+        // truth. Always attest in that case, or another node would see a gap.
         let is_worth_it = proved < self.confirmed || consumed.bytes_since(proved) >= ATTEST_BYTES;
         if !is_due || !is_whole || !is_worth_it {
             return None;
@@ -150,56 +161,58 @@ impl Confirmation {
         Some(durable)
     }
 
-    /// Records that `origin` was agreed on.
+    /// Records that the attestation of `origin` was committed.
     pub fn attested(&mut self, origin: Origin) {
         if let Some(attested) = &mut self.attested {
             *attested = origin.resume_lsn.max(*attested);
         }
     }
 
-    /// Lets the slot go up to `to`, as was agreed on; as far as the log holds it. Nothing where the log
-    /// is the truth.
+    /// Applies a committed forced advance to `to`, capped at the change log's durable end. Has no
+    /// effect if the change log is the source of truth.
     pub fn let_go(&mut self, to: Lsn) {
         self.let_go = self.let_go.max(to);
     }
 
-    /// Returns the confirmed position.
     #[must_use]
     pub const fn position(&self) -> Lsn {
         self.confirmed
     }
 }
 
-/// How the log of a node goes on when the slot is the truth.
+/// How a node's change log continues when the slot is the source of truth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogStart {
-    /// The log is as far as the slot or further: go on at its end.
+    /// The change log is at or past the slot. Resume at its end.
     GoOn,
-    /// Another node was the leader meanwhile: start the log anew here; nothing is missing.
+    /// Another node owned the source in the meantime. Reset the change log to this origin. Nothing
+    /// is missing.
     Anew(Origin),
-    /// A consumer has not got what the slot has let go. A log that ends before the consumer is
-    /// started anew at its cursor first, so that the gap stands where every consumer meets it.
+    /// The slot has passed changes that a consumer has not received. If the change log ends before
+    /// that consumer's cursor, it is first reset to the given origin, so that every consumer reads
+    /// the gap.
     Gap(Option<Origin>),
-    /// The same, but a decision has let it go: the gap is declared and nobody need accept it again.
+    /// Like `Gap`, but caused by a forced advance. The gap is declared and does not need to be
+    /// accepted again.
     LetGo(Option<Origin>),
 }
 
-/// What is agreed on about a slot.
+/// The positions in the cluster state that can explain a slot's position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Known {
-    /// The least cursor.
+    /// The low watermark: the lowest committed position.
     pub floor: Option<Checkpoint>,
-    /// What was attested last.
+    /// The latest attestation.
     pub attested: Option<Origin>,
-    /// How far all consumers had come before one of them went back or began.
+    /// The low watermark before a consumer moved back or started below it.
     pub reached: Option<Checkpoint>,
-    /// What a decision has let go.
+    /// Target of the latest forced advance.
     pub let_go: Option<Lsn>,
 }
 
 impl Known {
-    /// Tells whether all consumers had done with everything before `slot`: who is behind it now went
-    /// there by itself.
+    /// Returns whether all consumers had consumed everything before `slot` at some point. Any
+    /// consumer that is behind it now has moved there deliberately.
     fn was_done(&self, slot: Lsn) -> bool {
         let Some(reached) = self.reached else {
             return false;
@@ -211,9 +224,9 @@ impl Known {
     }
 }
 
-/// Decides how the log goes on: `tail` is the end of this node's log, `slot` the slot's confirmed
-/// position. A source of which nothing was ever attested, with nothing captured and nothing consumed,
-/// begins at the slot.
+/// Decides how the change log continues. `tail` is the end of this node's change log, and `slot` is
+/// the slot's confirmed LSN. A source with nothing attested, captured or consumed starts at the
+/// slot.
 #[must_use]
 pub fn log_start(tail: Origin, slot: Lsn, known: &Known) -> LogStart {
     let Known {
@@ -258,9 +271,11 @@ pub fn log_start(tail: Origin, slot: Lsn, known: &Known) -> LogStart {
     })
 }
 
-/// Decides the same where no other node ever had the source: this node's log is the only one, and what
-/// the slot has let go beyond its end is nowhere. An empty log is the beginning only if the source `is_new`
-/// and nobody has consumed anything; else it was lost.
+/// Like `log_start`, for a source that no other node has ever owned. This node's change log is the
+/// only copy, so changes between its end and the slot are lost.
+///
+/// An empty change log counts as a fresh start only if the source `is_new` and nothing has been
+/// consumed. Otherwise the change log was lost.
 #[must_use]
 pub fn only_log_start(
     tail: Origin,
@@ -280,9 +295,9 @@ pub fn only_log_start(
     }
 }
 
-/// Decides how the log goes on when `start` would be right but for a hole that nobody has decided on: one
-/// that an earlier owner has declared, or a publication that is another one. It is declared in this node's
-/// log too, after what every consumer has got, and nothing is read before somebody accepts it.
+/// Overrides `start` when there is an unresolved gap: an earlier owner declared one, or the
+/// publication was recreated. The gap is also declared in this node's change log, after the entries
+/// that every consumer has received. Nothing is read until an operator accepts it.
 #[must_use]
 pub fn at_hole(start: LogStart, tail: Origin, floor: Option<Checkpoint>) -> LogStart {
     let before = before_gap(tail, floor);
@@ -293,12 +308,12 @@ pub fn at_hole(start: LogStart, tail: Origin, floor: Option<Checkpoint>) -> LogS
     })
 }
 
-/// Returns where a log that ends before the least cursor must be started anew before a gap is
-/// declared in it, so that the gap comes after what every consumer has got.
+/// If the change log ends before the low watermark, returns the origin to reset it to before
+/// declaring a gap. The gap then follows the entries that every consumer has received.
 #[must_use]
 pub fn before_gap(tail: Origin, floor: Option<Checkpoint>) -> Option<Origin> {
     let cursor = floor.filter(|_| tail.previous < floor)?;
-    // A cursor at a declared gap: the next one must not have its place.
+    // The cursor is at a declared gap. The next gap needs a different checkpoint.
     let after = if cursor.seq == SEQ_LAST {
         Lsn(cursor.lsn.0.saturating_add(1))
     } else {

@@ -1,8 +1,9 @@
-//! The decisions of an initial copy: how a replica that follows its source gets the rows that were there before.
+//! Pure decision logic for the initial copy, which loads a source's existing rows into a logical
+//! replica.
 //!
-//! A copy is made at one snapshot of the source, whose position is known. The schema comes first, then the rows
-//! in pieces, then indexes and constraints, and last the position from which on the changes are applied.
-//! Nothing here talks to a server.
+//! The copy uses one snapshot of the source, with a known position. It copies the schema first,
+//! then the rows in pieces, then indexes and constraints. Last, it stores the position from which
+//! changes are applied.
 
 mod archive;
 

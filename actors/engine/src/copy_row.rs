@@ -1,19 +1,20 @@
-//! From the bytes of a binary COPY to the log's bytes: existing rows as encoded
-//! `pgcapture.Message`s, written once.
+//! Encodes the output of a binary COPY directly into `pgcapture.Message`s for dumps.
 //!
-//! A row becomes a change with `op` UPDATE, the label's schema and table, and `new` alone: a field
-//! for every column, NULL as a field without a value. The bytes are those that [`crate::encode`]
-//! writes for the same values. Columns whose type has no binary form come as text in the
-//! same COPY, which the column's [`ValueForm`] tells. Chunks may be cut anywhere: a row that lies in
-//! one chunk is encoded from where it lies, one that does not is put together first.
+//! Each row becomes a change with `op` UPDATE, the label's schema and table, and only `new`. Every
+//! column has a field, and NULL is a field without a value. The bytes are identical to those that
+//! [`crate::encode`] writes for the same values. Columns whose type has no binary format arrive as
+//! text in the same COPY, as indicated by their [`ValueForm`].
+//!
+//! Input chunks may be split anywhere. A row within one chunk is encoded in place. A row that spans
+//! chunks is reassembled first.
 //!
 //! # Invariants
 //!
-//! - A batch has at most [`BATCH_ENTRIES_MAX`] rows and [`BATCH_BYTES_TARGET`] bytes; a single row
-//!   that is larger is a batch of its own.
-//! - Memory is one batch and one row.
+//! - A batch has at most [`BATCH_ENTRIES_MAX`] rows and [`BATCH_BYTES_TARGET`] bytes. A larger row
+//!   gets a batch of its own.
+//! - Memory use is bounded by one batch plus one row.
 //! - [`RowEncoder::is_done`] is true only after the trailer, which the server sends after the last
-//!   row of a COPY that succeeded.
+//!   row of a successful COPY.
 
 mod scratch;
 
@@ -29,86 +30,72 @@ use crate::{
     transcode::Transcoder,
 };
 
-/// Start of a binary COPY.
+/// The first bytes of a binary COPY.
 const SIGNATURE: &[u8; 11] = b"PGCOPY\n\xff\r\n\0";
-/// Bytes of signature, flags and length of the header's extension.
+/// Size of the signature, the flags and the header extension length.
 const FILE_HEADER_BYTES: usize = 11 + 4 + 4;
-/// Flags that a reader must understand or refuse.
+/// Flag bits that a reader must reject if it does not understand them.
 const CRITICAL_FLAGS: u32 = 0xFFFF_0000;
-/// Number of columns that ends a COPY.
+/// The column count that marks the end of a COPY.
 const TRAILER: i16 = -1;
-/// Length of a value that is NULL.
+/// The value length that marks NULL.
 const NULL: i32 = -1;
-/// Bytes allocated at once: one batch.
+/// Allocation size: one batch.
 const BUFFER_BYTES: usize = BATCH_BYTES_TARGET;
-/// Lengths below this take one byte.
+/// Lengths below this encode as a one-byte varint.
 const ONE_BYTE_LENGTH: usize = 0x80;
 
-/// How the values of a column come, and go out.
+/// The format in which a column's values are read and delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ValueForm {
-    /// The type's binary form.
+    /// The type's binary format.
     Binary,
-    /// The type's text form, sent as a value of type text; as its bytes where it is not UTF-8.
+    /// The type's text format, delivered as a text value, or as raw bytes if it is not UTF-8.
     Text,
 }
 
-/// One column of the rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowColumn {
-    /// Name.
     pub name: String,
-    /// Type OID.
     pub type_oid: u32,
-    /// Form of its values.
     pub form: ValueForm,
-    /// Part of the key that the replica identity is.
+    /// Whether the column is part of the replica identity key.
     pub is_key: bool,
 }
 
-/// Rows in one piece of memory.
+/// A batch of encoded rows in one contiguous buffer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EncodedRows {
-    /// Encoded `pgcapture.Message`s, one after another.
+    /// Concatenated encoded `pgcapture.Message`s.
     pub bytes: Bytes,
-    /// Offset and length of each in `bytes`.
+    /// Offset and length of each message in `bytes`.
     pub rows: Vec<(u32, u32)>,
 }
 
-/// Why the bytes of a COPY cannot be read. Never carries a value.
+/// An error in parsing COPY output. Never contains row data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CopyRowError {
-    /// They do not begin as a binary COPY does.
     #[error("the bytes do not begin as a binary COPY does")]
     Header,
-    /// A row has another number of columns than asked for.
     #[error("a row has {found} columns instead of {expected}")]
     ColumnCount {
-        /// Columns asked for.
         expected: usize,
-        /// Columns of the row.
         found: i16,
     },
-    /// A value has a length that cannot be.
+    /// A value has an invalid length.
     #[error("a value of column \"{column}\" has the length {length}")]
     Length {
-        /// Name of the column.
         column: String,
-        /// What was found.
         length: i32,
     },
-    /// A row is larger than the limit.
     #[error("a row of {bytes} bytes is larger than the limit of {limit}")]
     TooLarge {
-        /// Bytes of the row, or what is known of them.
+        /// The row's size, or a lower bound if the row is incomplete.
         bytes: usize,
-        /// The limit.
         limit: usize,
     },
-    /// Bytes after the trailer.
     #[error("{bytes} bytes follow the end of a COPY")]
     AfterTrailer {
-        /// How many.
         bytes: usize,
     },
     /// The COPY ended without its trailer.
@@ -116,32 +103,32 @@ pub enum CopyRowError {
     Cut,
 }
 
-/// Turns the bytes of one COPY into batches of rows.
+/// Converts the output of one COPY into batches of encoded rows.
 #[derive(Debug)]
 pub struct RowEncoder {
-    /// Operation, schema and table; whole blocks.
+    /// The encoded operation, schema and table, padded to whole blocks.
     head: Box<[u8]>,
     head_bytes: usize,
     columns: Box<[Prepared]>,
     row_bytes_max: usize,
     stage: Stage,
-    /// The beginning of a header or row whose end has not come yet.
+    /// The start of a header or row that is not complete yet.
     carry: Vec<u8>,
     scratch: Scratch,
     buffer: BytesMut,
-    /// Bytes of the last batch: what the next one will need, most likely.
+    /// Size of the previous batch, used as the size estimate for the next.
     last_bytes: usize,
     rows: Vec<(u32, u32)>,
-    /// The next row does not fit into the batch.
+    /// Set when the next row does not fit into the current batch.
     is_closed: bool,
     texts: Option<Texts>,
 }
 
-/// Translates the texts of rows.
+/// State for converting the rows' text values to UTF-8.
 #[derive(Debug)]
 struct Texts {
     transcoder: Transcoder,
-    /// Type of each column; `None` where text was asked for.
+    /// The type OID of each column. `None` for columns requested in text format.
     types: Box<[Option<u32>]>,
 }
 
@@ -152,19 +139,19 @@ enum Stage {
     Done,
 }
 
-/// What the bytes at hand make.
+/// The result of scanning the front of the input.
 enum Piece {
-    /// A row: its bytes in the COPY, and those of its change without tag and length.
+    /// A complete row. `size` is its size in the COPY, and `change` is its encoded size without tag
+    /// and length.
     Row { size: usize, change: usize },
-    /// The trailer.
     Trailer,
     /// At least this many more bytes are needed.
     More(usize),
 }
 
 impl RowEncoder {
-    /// Prepares for the rows of one COPY, delivered under `label`. A row whose message is larger
-    /// than `row_bytes_max` is an error.
+    /// Creates an encoder for one COPY, whose rows are delivered under the table name `label`. A
+    /// row whose message exceeds `row_bytes_max` is an error.
     #[must_use]
     pub fn new(label: &TableName, columns: &[RowColumn], row_bytes_max: usize) -> Self {
         let head = change_head(Operation::Update, &label.schema, &label.table);
@@ -184,8 +171,8 @@ impl RowEncoder {
         }
     }
 
-    /// As [`Self::new`], for rows that come without a COPY's header and trailer: those of a cursor in
-    /// binary form, which are the same. Whoever feeds them says when they end ([`Self::end_rows`]).
+    /// Like [`Self::new`], for rows from a binary cursor. These have COPY's row format, but no
+    /// header or trailer. The caller must signal the end with [`Self::end_rows`].
     #[must_use]
     pub fn of_rows(label: &TableName, columns: &[RowColumn], row_bytes_max: usize) -> Self {
         let stage = Stage::Rows;
@@ -195,7 +182,7 @@ impl RowEncoder {
         }
     }
 
-    /// For rows whose texts are in the database's own encoding.
+    /// Enables conversion of text values from the database's encoding to UTF-8.
     #[must_use]
     pub fn with_transcoder(mut self, transcoder: Transcoder, columns: &[RowColumn]) -> Self {
         let type_of = |column: &RowColumn| match column.form {
@@ -207,11 +194,11 @@ impl RowEncoder {
         self
     }
 
-    /// Stands for the trailer, for rows that come without one.
+    /// Marks the end of rows that have no trailer.
     ///
     /// # Errors
     ///
-    /// [`CopyRowError::Cut`] when the end of a row is missing.
+    /// Returns [`CopyRowError::Cut`] if the last row is incomplete.
     pub fn end_rows(&mut self) -> Result<(), CopyRowError> {
         if self.stage == Stage::Header || !self.carry.is_empty() {
             return Err(CopyRowError::Cut);
@@ -220,12 +207,12 @@ impl RowEncoder {
         Ok(())
     }
 
-    /// Takes bytes from the front of `chunk` until it is used up or the batch is full, and returns
-    /// how many. When [`Self::is_full`], take the batch and feed the rest.
+    /// Consumes bytes from `chunk` until it is exhausted or the batch is full, and returns the
+    /// number consumed. If [`Self::is_full`], take the batch and then feed the rest.
     ///
     /// # Errors
     ///
-    /// [`CopyRowError`]; the rows before are right, and nothing more may be fed.
+    /// After an error, the rows encoded so far are valid, but no more input may be fed.
     pub fn feed(&mut self, chunk: &[u8]) -> Result<usize, CopyRowError> {
         let mut rest = chunk;
         while !rest.is_empty() && !self.is_full() {
@@ -238,7 +225,7 @@ impl RowEncoder {
         Ok(chunk.len() - rest.len())
     }
 
-    /// Tells whether the batch must be taken before more is fed.
+    /// Returns whether the batch must be taken before more input is fed.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.is_closed
@@ -259,17 +246,13 @@ impl RowEncoder {
         })
     }
 
-    /// Tells whether the trailer has come: the COPY is whole.
+    /// Returns whether the trailer has arrived, which means that the COPY is complete.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.stage == Stage::Done
     }
 
-    /// Checks that the COPY was whole.
-    ///
-    /// # Errors
-    ///
-    /// [`CopyRowError::Cut`] when the trailer has not come.
+    /// Returns [`CopyRowError::Cut`] if the trailer has not arrived.
     pub fn finish(&self) -> Result<(), CopyRowError> {
         if self.is_done() {
             Ok(())
@@ -278,8 +261,8 @@ impl RowEncoder {
         }
     }
 
-    /// Encodes the whole rows at the front of `rest`, keeps the beginning of one that is cut, and
-    /// returns what follows.
+    /// Encodes the complete rows at the front of `rest`, and returns the unconsumed input. An
+    /// incomplete last row is moved to `carry`.
     fn rows_in_place<'a>(&mut self, mut rest: &'a [u8]) -> Result<&'a [u8], CopyRowError> {
         while !rest.is_empty() && !self.is_full() {
             match self.piece(rest)? {
@@ -305,7 +288,8 @@ impl RowEncoder {
         Ok(rest)
     }
 
-    /// Adds to the carry what its header or row still needs, and encodes it when it is whole.
+    /// Appends to `carry` the bytes that its header or row still needs, and encodes it once it is
+    /// complete.
     fn piece_by_piece<'a>(&mut self, rest: &'a [u8]) -> Result<&'a [u8], CopyRowError> {
         if self.is_done() {
             let bytes = rest.len();
@@ -316,14 +300,14 @@ impl RowEncoder {
         let (front, after) = rest.split_at_checked(needed).unwrap_or((rest, &[]));
         self.carry.extend_from_slice(front);
         if after.is_empty() {
-            // A whole row must not wait for bytes that may never come.
+            // Encode a completed row now, because more input may never arrive.
             self.settle()?;
         }
         Ok(after)
     }
 
-    /// Encodes the carry if it is whole, and returns how many more bytes it needs at least; 0 when
-    /// it was used up, or waits for the next batch.
+    /// Encodes `carry` if it is complete. Returns the minimum number of bytes still needed, or 0 if
+    /// it was consumed or must wait for the next batch.
     fn settle(&mut self) -> Result<usize, CopyRowError> {
         let carry = std::mem::take(&mut self.carry);
         let needed = match self.stage {
@@ -345,7 +329,7 @@ impl RowEncoder {
         Ok(needed)
     }
 
-    /// Returns how many bytes the header still needs; 0 when it is whole, and the rows begin.
+    /// Returns how many more bytes the header needs. 0 means that it is complete and rows follow.
     fn header(&mut self, bytes: &[u8]) -> Result<usize, CopyRowError> {
         if !SIGNATURE.starts_with(bytes) && !bytes.starts_with(SIGNATURE) {
             return Err(CopyRowError::Header);
@@ -367,7 +351,7 @@ impl RowEncoder {
         Ok(whole - bytes.len())
     }
 
-    /// Looks at the row at the front of `bytes`: the first of two walks, which checks everything.
+    /// First pass over the row at the front of `bytes`: validates it and computes its encoded size.
     #[inline]
     fn piece(&self, bytes: &[u8]) -> Result<Piece, CopyRowError> {
         let Some((count, mut rest)) = bytes.split_first_chunk::<2>() else {
@@ -420,8 +404,8 @@ impl RowEncoder {
         Ok(())
     }
 
-    /// Writes a row that [`Self::piece`] has checked, its texts translated before where that is to be.
-    /// False when it does not fit into the batch, which is closed then.
+    /// Writes a row that [`Self::piece`] has validated, converting its text first if needed.
+    /// Returns false and closes the batch if the row does not fit.
     #[inline]
     fn put_row(&mut self, row: &[u8], change: usize) -> Result<bool, CopyRowError> {
         match self.texts.take() {
@@ -448,8 +432,8 @@ impl RowEncoder {
         put
     }
 
-    /// Writes a row that [`Self::piece`] has checked: the second walk. False when it does not fit
-    /// into the batch, which is closed then.
+    /// Second pass: writes a row that [`Self::piece`] has validated. Returns false and closes the
+    /// batch if the row does not fit.
     #[inline]
     fn put(&mut self, row: &[u8], change: usize) -> Result<bool, CopyRowError> {
         let message = 1 + encoded_len_varint(change as u64) + change;
@@ -462,7 +446,7 @@ impl RowEncoder {
         let mut room = message;
         if self.rows.is_empty() {
             self.rows.reserve_exact(BATCH_ENTRIES_MAX as usize);
-            // Making room later would copy what the batch has by then.
+            // Reserve the expected size now. Growing later would copy the batch.
             room = room.max(self.last_bytes.min(BUFFER_BYTES));
         }
         if self.buffer.capacity() - start < room {
@@ -474,7 +458,7 @@ impl RowEncoder {
             self.put_large(row, change);
         }
         debug_assert_eq!(self.buffer.len(), start + message, "the walks must agree");
-        // Batches end far below 4 GiB; a single row at the limit of PostgreSQL, 1 GiB.
+        // Both fit in u32: batches are far below 4 GiB, and PostgreSQL limits a row to 1 GiB.
         let place = (u32::try_from(start), u32::try_from(message));
         if let (Ok(start), Ok(message)) = place {
             self.rows.push((start, message));
@@ -517,23 +501,23 @@ impl RowEncoder {
     }
 }
 
-/// A column and its constant bytes.
+/// A column with the constant parts of its encoding precomputed.
 #[derive(Debug)]
 struct Prepared {
     name: String,
     form: ValueForm,
-    /// Tag, length, name and type: a whole field that is NULL.
+    /// The complete encoded field for NULL: tag, length, name and type.
     null: Box<[u8]>,
     null_bytes: usize,
-    /// Tag, length, name, type, tag and length of a value: both lengths are set for each short
-    /// value, so that one copy writes all of it. Whole blocks.
+    /// Template for short values: field tag and length, name, type, value tag and length. It is
+    /// copied in one step, and both lengths are then patched. Padded to whole blocks.
     short: Box<[u8]>,
     short_bytes: usize,
-    /// Where name and type lie in `short`.
+    /// Size of the name and type in `short`.
     prefix_bytes: usize,
 }
 
-/// Bytes of a field with a value, its own tag and length included.
+/// Returns the encoded size of a non-NULL field, including its tag and length.
 #[inline]
 const fn field_bytes(column: &Prepared, value_bytes: usize) -> usize {
     if column.prefix_bytes + 2 + value_bytes < ONE_BYTE_LENGTH {
@@ -569,13 +553,13 @@ impl Prepared {
         self.null_bytes
     }
 
-    /// Bytes of a field without its own tag and length.
+    /// Returns the encoded size of a field, excluding its tag and length.
     const fn inner_bytes(&self, value_bytes: usize) -> usize {
         self.prefix_bytes + 1 + encoded_len_varint(value_bytes as u64) + value_bytes
     }
 
-    /// Appends a field to a row of usual size; `None` is NULL. The value is the first `size` bytes of
-    /// `rest`.
+    /// Appends a field to the scratch buffer. The value is the first `size` bytes of `rest`, or
+    /// NULL if `size` is `None`.
     #[inline]
     fn put(&self, size: Option<usize>, rest: &[u8], row: &mut Scratch) {
         let Some(size) = size else {
@@ -600,7 +584,7 @@ impl Prepared {
         row.put(rest, size);
     }
 
-    /// Appends a field to a large row.
+    /// Appends a field of a row that is too large for the scratch buffer.
     fn put_large(&self, value: Option<&[u8]>, buffer: &mut BytesMut) {
         let Some(value) = value else {
             let null = self.null.get(..self.null_bytes);
@@ -613,7 +597,7 @@ impl Prepared {
         buffer.extend_from_slice(value);
     }
 
-    /// Returns the tag of a value, the first `size` bytes of `rest`.
+    /// Returns the protobuf tag for the value in the first `size` bytes of `rest`.
     #[inline]
     fn value_tag(&self, size: usize, rest: &[u8]) -> u8 {
         match self.form {

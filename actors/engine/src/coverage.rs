@@ -1,19 +1,23 @@
-//! Which tables a publication captures, which it should, and why some are left out.
+//! Table coverage: which tables a publication captures, which it should capture, and why some are
+//! missing.
 //!
-//! [`judge`] looks at three things that may each have changed: what people asked for, the tables as the
-//! catalog has them, and the publication as it is now. `source add` plans with its answer, `source show`
-//! shows it, and whoever watches a running source compares it with the last one.
+//! [`judge`] compares three inputs, each of which can change: the requested table patterns, the
+//! tables in the catalog and the current publication. `source add` plans from the result,
+//! `source show` displays it, and the watcher of a running source compares it with the previous
+//! result.
 //!
 //! # Invariants
 //!
-//! - Nothing is ever proposed that makes an INSERT, UPDATE or DELETE of the application fail, also not on
-//!   partitions that are made later.
-//! - A partitioned table is captured as a whole, under its own name, where that is so and no partition is
-//!   excluded; else partition by partition, each under its own.
-//! - PostgreSQL refuses UPDATE and DELETE on a table that is published with them and whose rows cannot be told
-//!   apart; from 18 on also when what tells them apart is a generated column that is not published. The check is
-//!   made on the table that holds the row: a leaf partition, never the partitioned table above it.
-//! - Who asked for no table gets what the publication holds, and nothing is added to it.
+//! - No proposed change makes the application's INSERT, UPDATE or DELETE fail, including on
+//!   partitions created later.
+//! - A partitioned table is captured as a whole, under its own name, if that is safe and no
+//!   partition is excluded. Otherwise each partition is captured under its own name.
+//! - PostgreSQL rejects UPDATE and DELETE on a table that publishes them and has no replica
+//!   identity. From version 18 on, it also rejects them if the identity includes an unpublished
+//!   generated column. The check applies to the leaf partition that holds the row, never to its
+//!   parent.
+//! - If no table patterns are given, the publication's tables are captured and nothing is added to
+//!   it.
 
 mod change;
 #[cfg(test)]
@@ -28,41 +32,37 @@ pub use self::{
 };
 use crate::{dump::TableName, table_pattern::TablePattern};
 
-/// A table as the catalog has it.
+/// A table as described by the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
-    /// Identity.
     pub oid: u32,
-    /// Name.
     pub name: TableName,
-    /// What it is.
     pub kind: TableKind,
-    /// Its rows are written to WAL.
+    /// Whether the table is WAL-logged.
     pub is_logged: bool,
-    /// The partitioned table above it.
+    /// OID of the parent table, if this is a partition.
     pub parent: Option<u32>,
-    /// What tells its rows apart.
     pub identity: Identity,
-    /// Its owner, when the connected role is not a member of that: only an owner may publish a table.
+    /// The table's owner, if the connected role is not a member of that role. Only an owner may
+    /// publish a table.
     pub foreign_owner: Option<String>,
 }
 
-/// What tells the rows of a table apart.
+/// A table's replica identity, and the indexes that could serve as one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// REPLICA IDENTITY.
     pub setting: IdentitySetting,
-    /// Its primary key.
+    /// The primary key.
     pub primary: Key,
-    /// The index that the setting names.
+    /// The index named by `REPLICA IDENTITY USING INDEX`.
     pub chosen: Key,
-    /// An index without generated and nullable columns that the setting could name.
+    /// An index without generated or nullable columns that could be used as the replica identity.
     pub spare: Option<String>,
-    /// Its generated columns, where the server minds them (18 and later).
+    /// The table's generated columns, which matter from PostgreSQL 18 on.
     pub generated: Generated,
 }
 
-/// REPLICA IDENTITY of a table.
+/// A table's `REPLICA IDENTITY` setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IdentitySetting {
     /// DEFAULT: the primary key.
@@ -70,53 +70,48 @@ pub enum IdentitySetting {
     Primary,
     /// USING INDEX.
     Chosen,
-    /// FULL.
     Full,
-    /// NOTHING.
     Nothing,
 }
 
-/// A unique index that is checked at once.
+/// Whether a unique index can serve as a replica identity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Key {
-    /// There is none, or it is checked at the commit only.
+    /// There is no such index, or it is deferrable.
     #[default]
     Missing,
-    /// It will do.
     Usable,
-    /// It holds a generated column, and the server minds (18 and later).
+    /// The index includes a generated column, which matters from PostgreSQL 18 on.
     Generated,
 }
 
-/// Generated columns of a table.
+/// The kind of generated columns in a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Generated {
-    /// None, or the server does not mind.
+    /// There are none, or the server is older than version 18.
     #[default]
     None,
-    /// Stored ones, which a publication may hold.
+    /// Stored generated columns, which a publication can include.
     Stored,
-    /// Virtual ones, which none can hold.
+    /// Virtual generated columns, which no publication can include.
     Virtual,
 }
 
-/// What a table is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableKind {
-    /// Rows of its own.
+    /// Stores its own rows.
     Ordinary,
-    /// Rows in its partitions only.
+    /// Stores rows only in its partitions.
     Partitioned,
-    /// Rows on another server.
+    /// The rows are on another server.
     Foreign,
 }
 
-/// A publication as it is now.
+/// The current definition of a publication.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publication {
-    /// Name.
     pub name: String,
-    /// Identity: another one under the same name means that it was dropped and made again.
+    /// A new OID under the same name means that the publication was dropped and recreated.
     pub oid: u32,
     /// FOR ALL TABLES.
     pub all_tables: bool,
@@ -128,29 +123,30 @@ pub struct Publication {
     pub deletes: bool,
     /// TRUNCATE is published.
     pub truncates: bool,
-    /// Partitions are published as their root.
+    /// Whether partitions are published under their root's name (`publish_via_partition_root`).
     pub via_root: bool,
     /// Stored generated columns are published (18 and later).
     pub generated: bool,
-    /// Tables that it names one by one.
+    /// OIDs of the explicitly listed tables.
     pub members: BTreeSet<u32>,
     /// Tables that FOR ALL TABLES leaves out (19 and later).
     pub excepted: BTreeSet<u32>,
-    /// Schemas whose tables it holds (15 and later).
+    /// Schemas whose tables are all published (15 and later).
     pub schemas: BTreeSet<String>,
 }
 
-/// What people asked for.
+/// The tables that the user asked to capture.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wish {
-    /// Tables to capture; none: what the publication holds.
+    /// Tables to capture. Empty means the publication's tables.
     pub tables: Vec<TablePattern>,
-    /// Tables to leave out.
+    /// Tables to exclude.
     pub excludes: Vec<TablePattern>,
 }
 
 impl Wish {
-    /// Reads what a source was added with. A text that is no pattern, which older versions took, names nothing.
+    /// Parses a source's stored patterns. An invalid pattern, which older versions accepted,
+    /// matches nothing.
     #[must_use]
     pub fn new(tables: &[String], excludes: &[String]) -> Self {
         let patterns = |texts: &[String]| {
@@ -164,14 +160,14 @@ impl Wish {
     }
 }
 
-/// What [`judge`] found.
+/// The result of [`judge`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
-    /// Tables whose changes come, by name.
+    /// Tables that are captured, sorted by name.
     pub captured: Vec<Captured>,
-    /// Tables that were asked for and whose changes do not come, by name.
+    /// Requested tables that are not captured, sorted by name.
     pub missing: Vec<Missing>,
-    /// Tables whose changes come though nobody asked for them.
+    /// Tables that are published but were not requested.
     pub unasked: Vec<TableName>,
     /// Partitioned tables that are captured partition by partition, and why.
     pub split: Vec<Split>,
@@ -179,51 +175,46 @@ pub struct Coverage {
     pub unmatched: Vec<String>,
 }
 
-/// A table whose changes come.
+/// A captured table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Captured {
-    /// The table.
     pub table: TableName,
-    /// The name that its rows have; `None`: each that of its partition.
+    /// The table name under which rows are delivered. `None` means each partition's own name.
     pub label: Option<TableName>,
-    /// Partitions, or the table itself, whose UPDATE and DELETE fail in the application because they are
-    /// published; each with the statement that helps, where one can be known.
+    /// The partitions, or the table itself, on which publishing makes the application's UPDATE and
+    /// DELETE fail. Each comes with the SQL that fixes it, if known.
     pub harmed: Vec<(TableName, Option<String>)>,
 }
 
-/// A table that was asked for and whose changes do not come.
+/// A requested table that is not captured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Missing {
-    /// The table.
     pub table: TableName,
-    /// Why.
     pub why: Why,
-    /// A statement that leads to a captured table, ready to be pasted.
+    /// Ready-to-run SQL that makes the table capturable or captured.
     pub help: Option<String>,
 }
 
 /// Why a table is not captured.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Why {
-    /// Nothing stands against it: the publication does not hold it yet.
+    /// The table could be captured, but is not in the publication yet.
     #[error("the publication does not hold it")]
     NotPublished,
-    /// UPDATE and DELETE would fail in the application.
+    /// Publishing it would make the application's UPDATE and DELETE fail.
     #[error("it has no replica identity")]
     NoIdentity,
-    /// The same, from 18 on.
+    /// From PostgreSQL 18 on, this also makes UPDATE and DELETE fail.
     #[error("its replica identity holds generated columns, which are not published")]
     HidesGenerated,
-    /// Only its owner may publish it.
     #[error("it belongs to role \"{0}\", who alone may publish it")]
     OtherOwner(String),
-    /// Its rows are not written to WAL.
+    /// The table is not WAL-logged.
     #[error("it is unlogged")]
     Unlogged,
-    /// Its rows are on another server.
     #[error("it is a foreign table, whose changes are on the server that it leads to")]
     Foreign,
-    /// Its partitions would be captured one by one, and it has none.
+    /// The table would be captured partition by partition, but has no partitions.
     #[error("it has no partition yet, and no primary key that partitions would inherit")]
     NoPartition,
 }
@@ -231,38 +222,37 @@ pub enum Why {
 /// A partitioned table that is captured partition by partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Split {
-    /// The partitioned table.
     pub table: TableName,
-    /// Why not as a whole.
     pub why: WhySplit,
 }
 
 /// Why a partitioned table is not captured as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WhySplit {
-    /// Partitions that are made later would refuse UPDATE and DELETE.
+    /// Partitions created later would reject UPDATE and DELETE.
     #[error("it has no primary key that later partitions would inherit")]
     NoKey,
-    /// Up to 17 it can be unlogged, which means nothing for its partitions.
+    /// Up to PostgreSQL 17 a partitioned table can be unlogged, which does not affect its
+    /// partitions.
     #[error("it is unlogged itself")]
     Unlogged,
-    /// A partition refuses UPDATE and DELETE once it is published.
+    /// A partition would reject UPDATE and DELETE once published.
     #[error("its partition {0} has no usable replica identity")]
     Identity(TableName),
-    /// A partition is left out.
     #[error("its partition {0} is excluded")]
     Excluded(TableName),
 }
 
 impl Coverage {
-    /// Returns what the connected role can add to the publication now.
+    /// Returns the tables that the connected role can add to the publication now.
     pub fn addable(&self) -> impl Iterator<Item = &TableName> {
         let missing = self.missing.iter();
         let addable = missing.filter(|missing| missing.why == Why::NotPublished);
         addable.map(|missing| &missing.table)
     }
 
-    /// Returns what somebody can add to the publication now: the connected role, or the tables' owners.
+    /// Returns the tables that either the connected role or their owners can add to the publication
+    /// now.
     pub fn publishable(&self) -> impl Iterator<Item = &TableName> {
         let missing = self.missing.iter();
         let publishable =
@@ -282,7 +272,7 @@ impl Key {
 }
 
 impl Identity {
-    /// Tells whether UPDATE and DELETE work once the table is published with them.
+    /// Returns whether UPDATE and DELETE still work once the table publishes them.
     #[must_use]
     pub const fn is_usable(&self, publishes_generated: bool) -> bool {
         match self.setting {
@@ -293,8 +283,8 @@ impl Identity {
         }
     }
 
-    /// Tells whether partitions that are made later get a key that will do: they inherit the key, and never
-    /// the setting.
+    /// Returns whether future partitions will have a usable key. They inherit the primary key, but
+    /// never the `REPLICA IDENTITY` setting.
     #[must_use]
     pub const fn is_inherited(&self, publishes_generated: bool) -> bool {
         self.primary.is_usable(publishes_generated)
@@ -308,13 +298,13 @@ impl Identity {
         }
     }
 
-    /// Tells whether the only thing that is missing is that generated columns are published.
+    /// Returns whether the identity would be usable if generated columns were published.
     const fn hides_generated(&self) -> bool {
         self.is_usable(true)
     }
 
-    /// Returns what makes the identity of a table usable, `None` when no statement can know it: a key without
-    /// generated columns must be invented.
+    /// Returns SQL that gives the table a usable replica identity. Returns `None` if the user must
+    /// first design a key without generated columns.
     #[must_use]
     pub fn remedy(&self, table: &TableName, publication: Option<&Publication>) -> Option<String> {
         let publishes_generated = publication.is_some_and(|it| it.generated);
@@ -336,13 +326,13 @@ impl Identity {
     }
 }
 
-/// Quotes a name for SQL.
+/// Quotes an SQL identifier.
 #[must_use]
 pub fn quote_ident(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Writes a table's name for SQL.
+/// Returns a table's quoted, schema-qualified name.
 #[must_use]
 pub fn sql_name(table: &TableName) -> String {
     format!(

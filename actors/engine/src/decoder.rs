@@ -1,21 +1,22 @@
-//! The decoder of one source: pgoutput messages in, batches of the log's entries out.
+//! Decodes one source's pgoutput messages into batches of change log entries.
 //!
-//! Owns the open transaction, the relations of the connection, the batch that is being filled and
-//! the position of the last entry. Never reads a socket and never waits: the caller feeds one
-//! message after the other and takes a batch when [`Decoder::is_full`] says so, or when nothing
-//! more is there to read. Memory is one batch and one row, however long a transaction is.
+//! The decoder holds the open transaction, the connection's relations, the batch being filled and
+//! the last entry's checkpoint. It does no I/O and never blocks. The caller feeds it messages, and
+//! takes a batch when [`Decoder::is_full`] returns true or no more input is available. Memory use
+//! is one batch plus one row, regardless of transaction size.
 //!
 //! # Invariants
 //!
-//! - Checkpoints of entries grow strictly, also across connections; what is at or before the tail
-//!   of the log is dropped and counted, so that reading the same WAL again adds no duplicate.
-//! - `seq` counts every wire change of a transaction, written or dropped.
-//! - `resume_lsn` never goes back.
-//! - Positions are those of the log, whatever the server calls them: see [`crate::history`].
+//! - Checkpoints are strictly increasing, including across connections. Entries at or before the
+//!   change log's tail are dropped and counted, so rereading the same WAL adds no duplicates.
+//! - `seq` counts every change that the server sends for a transaction, whether written or dropped.
+//! - `resume_lsn` never decreases.
+//! - All positions are change log positions, not server LSNs. See [`crate::history`].
 //!
-//! A transaction without any change (PostgreSQL 14 sends those) leaves no entry: its Begin waits
-//! for the first change. Nobody could use the entries, an idle database would fill the log with
-//! them, and later servers leave such transactions out as well; `resume_lsn` moves on all the same.
+//! An empty transaction, which PostgreSQL 14 sends, produces no entries, because Begin is written
+//! only with the first change. Such entries would be useless and would fill an idle database's
+//! change log. Later PostgreSQL versions omit empty transactions too. `resume_lsn` still advances
+//! past them.
 
 mod error;
 
@@ -37,19 +38,18 @@ use crate::{
     transcode::with_names,
 };
 
-/// Entries that one message can add: a Begin that waited, and the change.
+/// One message can add two entries: the deferred Begin and the change.
 const ENTRIES_PER_MESSAGE_MAX: u32 = 2;
 
-/// The word of the entry that says what was undone.
+/// The gap reason for transactions that were undone when the server's history diverged.
 pub const DIVERGED: &str = "history_diverged";
 
-/// Behind everything of its LSN; no transaction has so many changes.
+/// Sorts after every entry with the same LSN. No transaction has this many changes.
 const SEQ_LAST: u32 = u32::MAX;
 
-/// Limits of a decoder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DecoderOptions {
-    /// A row or logical message whose entry is larger (bytes) is an error.
+    /// Maximum entry size of a row or logical message. A larger one is an error.
     pub row_bytes_max: usize,
 }
 
@@ -64,15 +64,15 @@ pub struct Decoder {
     transaction: Option<OpenTransaction>,
     /// Commit LSN of the last transaction of this connection.
     previous_commit: Option<Lsn>,
-    /// Last entry that is in the log or was written.
+    /// The last entry that was already in the change log or has been written since.
     last: Option<Checkpoint>,
     resume_lsn: Lsn,
     commit_time: PgTime,
     counters: DecoderCounters,
     history: History,
-    /// Up to here the log says that nothing comes after its last entry.
+    /// According to the change log, no transaction commits between its last entry and this LSN.
     quiet_until: Lsn,
-    /// The end of what the Go program wrote, which counts rows only.
+    /// The last checkpoint written by the Go program, whose `seq` counts only rows.
     rows_until: Option<Checkpoint>,
 }
 
@@ -80,13 +80,13 @@ pub struct Decoder {
 #[derive(Clone, Copy, Debug)]
 struct OpenTransaction {
     begin: Begin,
-    /// `seq` of the last wire change; 0 before the first.
+    /// `seq` of the last change received. 0 before the first.
     seq: u32,
-    /// Rows so far, where that matters.
+    /// Rows received so far. Counted only in the transaction that contains `rows_until`.
     rows: u32,
 }
 
-/// What a decoder has done since it was made.
+/// Counters since the decoder was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DecoderCounters {
     /// INSERTs written.
@@ -101,16 +101,16 @@ pub struct DecoderCounters {
     pub logical_count: u64,
     /// Transactions whose commit was written.
     pub transaction_count: u64,
-    /// Transactions that changed nothing and left no entry.
+    /// Empty transactions, which produce no entries.
     pub empty_transaction_count: u64,
-    /// Entries dropped because the log has them already.
+    /// Entries dropped because they are already in the change log.
     pub dropped_count: u64,
     /// Bytes of pgoutput messages read.
     pub byte_count: u64,
 }
 
 impl DecoderCounters {
-    /// Returns the rows written, whatever happened to them.
+    /// Returns the total of INSERTs, UPDATEs and DELETEs written.
     #[must_use]
     pub const fn row_count(&self) -> u64 {
         self.insert_count + self.update_count + self.delete_count
@@ -118,10 +118,10 @@ impl DecoderCounters {
 }
 
 impl Decoder {
-    /// Makes a decoder that continues a log.
+    /// Creates a decoder that continues a change log.
     ///
-    /// `tail` is the last entry of the log: everything at or before it is dropped. `resume_lsn` is
-    /// where replication starts; zero for a new log.
+    /// `tail` is the change log's last entry. Everything at or before it is dropped. `resume_lsn`
+    /// is where replication starts, or zero for a new change log.
     #[must_use]
     pub fn new(options: DecoderOptions, tail: Option<Checkpoint>, resume_lsn: Lsn) -> Self {
         Self {
@@ -142,25 +142,27 @@ impl Decoder {
         }
     }
 
-    /// Continues a log of the Go program. Where that ends inside a transaction, its last number counts rows alone: a
-    /// row would be written twice for each TRUNCATE before it.
+    /// Continues a change log written by the Go program, whose `seq` counts only rows. If that
+    /// change log ends inside a transaction, the normal numbering would duplicate one row for each
+    /// earlier TRUNCATE in it.
     #[must_use]
     pub const fn after_rows(mut self) -> Self {
         self.rows_until = self.last;
         self
     }
 
-    /// Reads a server whose history has branches.
+    /// Sets the server history, which maps server LSNs to change log positions.
     #[must_use]
     pub fn with_history(mut self, history: History) -> Self {
         self.history = history;
         self
     }
 
-    /// Prepares for a stream of messages that starts anew at [`Self::resume_lsn`]: another
-    /// connection, another call of a slot function. The server describes relations again and sends
-    /// an interrupted transaction from its Begin; what was written before is dropped then. Entries
-    /// not yet taken stay.
+    /// Prepares for a new message stream that starts at [`Self::resume_lsn`], such as a new
+    /// connection or another call of a slot function.
+    ///
+    /// The server describes its relations again and resends an interrupted transaction from its
+    /// Begin. Entries that were already written are then dropped. Entries not yet taken are kept.
     pub fn restart_stream(&mut self) {
         self.relations.clear();
         self.transaction = None;
@@ -171,8 +173,8 @@ impl Decoder {
     ///
     /// # Errors
     ///
-    /// [`DecodeError`]. What was written before the message can still be taken; the decoder itself
-    /// must then be thrown away, or restarted with [`Self::restart_stream`].
+    /// After an error, the entries written before this message can still be taken. The decoder must
+    /// then be discarded, or reset with [`Self::restart_stream`].
     #[inline]
     pub fn decode(&mut self, message: &[u8]) -> Result<(), DecodeError> {
         self.counters.byte_count += message.len() as u64;
@@ -183,12 +185,12 @@ impl Decoder {
         }
     }
 
-    /// Returns the changes of tables that their descriptions have shown since the last call.
+    /// Returns the schema changes detected in Relation messages since the last call.
     pub fn take_schema_changes(&mut self) -> Vec<String> {
         self.schema.take()
     }
 
-    /// Says what the key of a relation is that the server described without it; see
+    /// Sets the key columns of a relation that the server described without a key. See
     /// [`crate::relations::without_key`].
     pub fn name_key(&mut self, relation: u32, key: &[String]) {
         self.relations.name_key(relation, key);
@@ -232,12 +234,13 @@ impl Decoder {
                 self.transactional_message(logical)
             }
             Message::Logical(logical) => self.standalone_message(logical),
-            // The wire contract has no place for either.
+            // The consumer protocol has no equivalent of these messages.
             Message::Origin(_) | Message::Type(_) => Ok(()),
         }
     }
 
-    /// A database that nobody keeps to UTF-8 may have names that are none: their bytes are written out.
+    /// Decodes a message whose identifiers are not valid UTF-8, after escaping the invalid bytes.
+    /// This occurs in databases that do not enforce an encoding.
     #[cold]
     fn with_readable_names(&mut self, message: &[u8]) -> Result<(), DecodeError> {
         let readable = with_names(message, readable).unwrap_or_default();
@@ -253,8 +256,9 @@ impl Decoder {
         DecodeError::Malformed { lsn, source }
     }
 
-    /// Takes note that the server has sent everything before a position. Between transactions this may
-    /// lead onto another branch of its history; consumers are told then, unless nothing was undone.
+    /// Records that the server has sent everything before `to`. Between transactions, this may
+    /// cross into another branch of the server's history. A gap entry then notifies consumers,
+    /// unless no transaction was undone.
     pub fn reach(&mut self, to: Lsn) {
         let reached = self
             .last
@@ -273,7 +277,7 @@ impl Decoder {
         }
     }
 
-    /// Tells whether the batch should be taken before the next message.
+    /// Returns whether the batch should be taken before the next message.
     #[must_use]
     #[inline]
     pub fn is_full(&self) -> bool {
@@ -281,7 +285,7 @@ impl Decoder {
             || self.builder.entry_count() + ENTRIES_PER_MESSAGE_MAX > BATCH_ENTRIES_MAX
     }
 
-    /// Takes what was written since the last call; `None` when that is nothing.
+    /// Takes the entries written since the last call, if any.
     pub fn take(&mut self) -> Option<Batch> {
         if self.builder.is_empty() {
             return None;
@@ -289,44 +293,43 @@ impl Decoder {
         Some(self.builder.finish(self.resume_lsn, self.commit_time))
     }
 
-    /// Tells whether a Begin came and its Commit did not yet.
     #[must_use]
     pub const fn is_in_transaction(&self) -> bool {
         self.transaction.is_some()
     }
 
-    /// Tells whether everything received was taken and no transaction is open: only then does a
-    /// keepalive speak for what the log should hold.
+    /// Returns whether all entries have been taken and no transaction is open. Only then can a
+    /// keepalive's LSN be used as the change log's progress.
     #[must_use]
     pub const fn is_quiet(&self) -> bool {
         self.transaction.is_none() && self.builder.is_empty()
     }
 
-    /// Returns the last entry that is in the log or was written.
+    /// Returns the last entry that was already in the change log or has been written since.
     #[must_use]
     pub const fn last_checkpoint(&self) -> Option<Checkpoint> {
         self.last
     }
 
-    /// Returns from where the server would have to send again everything not yet written.
+    /// Returns the LSN from which the server must resend to cover everything not yet written.
     #[must_use]
     pub const fn resume_lsn(&self) -> Lsn {
         self.resume_lsn
     }
 
-    /// Returns the commit time of the newest transaction seen; zero before the first.
+    /// Returns the commit time of the newest transaction seen, or zero before the first.
     #[must_use]
     pub const fn commit_time(&self) -> PgTime {
         self.commit_time
     }
 
-    /// Returns what was done so far.
     #[must_use]
     pub const fn counters(&self) -> &DecoderCounters {
         &self.counters
     }
 
-    /// The position that errors name: the open transaction, else where the stream stands.
+    /// Returns the LSN for error messages: the open transaction's commit LSN, or else the stream
+    /// position.
     fn lsn(&self) -> Lsn {
         self.transaction
             .map_or(self.resume_lsn, |open| open.begin.final_lsn)
@@ -453,8 +456,8 @@ impl Decoder {
         Ok(())
     }
 
-    /// Comes seldom, as logical messages do: both are encoded by prost. Only rows and transactions are worth
-    /// code of their own.
+    /// Truncates and logical messages are rare, so prost encodes them. Only rows and transactions
+    /// justify specialised code.
     fn truncate(&mut self, truncate: Truncate<'_>) -> Result<(), DecodeError> {
         let checkpoint = self.next_change("a Truncate")?;
         if self.drops(checkpoint, false) {
@@ -486,8 +489,8 @@ impl Decoder {
         self.logical(checkpoint, logical)
     }
 
-    /// Tells whether the Go program has written what comes now, or passed over it. It goes by its count of rows; all
-    /// that is written here has the usual number, which is never a smaller one.
+    /// Returns whether the Go program has already written or skipped the current change, based on
+    /// its row count. New entries use the normal `seq`, which is never lower than that count.
     #[cold]
     fn is_in_rows(&mut self, end: Checkpoint, is_row: bool) -> bool {
         let open = self.transaction.as_mut();
@@ -500,12 +503,13 @@ impl Decoder {
         is_old
     }
 
-    /// A message outside transactions has its own place in the order: the server sends it when it
-    /// reads it, between the commits around it.
+    /// Handles a non-transactional logical message. It gets its own position, because the server
+    /// sends it as soon as it reads it, between the surrounding commits.
     ///
-    /// PostgreSQL gives the *end* of the message's WAL record as its LSN, and the commit record of
-    /// a transaction often starts right there: `(lsn, 1)` would hide that transaction's first
-    /// entries. The byte before lies inside the message's own record, where nothing can start.
+    /// PostgreSQL reports the *end* of the message's WAL record as its LSN, and a commit record
+    /// often starts exactly there. The checkpoint `(lsn, 1)` would then cause that transaction's
+    /// first entries to be dropped. So the checkpoint uses `lsn - 1`, which is inside the message's
+    /// own record, where no other record can start.
     fn standalone_message(&mut self, logical: Logical<'_>) -> Result<(), DecodeError> {
         if let Some(open) = self.transaction {
             return Err(DecodeError::InsideTransaction {
@@ -547,7 +551,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// Counts one wire change of the open transaction and returns its checkpoint. The first one
+    /// Counts one change of the open transaction and returns its checkpoint. The first change also
     /// writes the Begin.
     #[inline]
     fn next_change(&mut self, what: &'static str) -> Result<Checkpoint, DecodeError> {
@@ -569,8 +573,8 @@ impl Decoder {
         Ok(checkpoint)
     }
 
-    /// Refuses a transaction where the log says that there is none: what the server has there was written
-    /// after the log was, and so the server has another history than the one that was captured.
+    /// Rejects a transaction at an LSN where the change log recorded none. The server must have
+    /// written it after that range was captured, so its history has diverged.
     fn check_quiet(&self, lsn: Lsn) -> Result<(), DecodeError> {
         let is_new = self.last.is_none_or(|last| last.lsn < lsn);
         if is_new && lsn < self.quiet_until {
@@ -592,7 +596,7 @@ impl Decoder {
         );
     }
 
-    /// Tells whether the log has a change already, and counts it then.
+    /// Returns whether a change is already in the change log, and if so counts it as dropped.
     #[inline]
     fn drops(&mut self, checkpoint: Checkpoint, is_row: bool) -> bool {
         if let Some(end) = self.rows_until
@@ -610,7 +614,7 @@ impl Decoder {
         is_old
     }
 
-    /// Writes an entry unless the log has it already; tells whether it did.
+    /// Writes an entry unless it is already in the change log. Returns whether it was written.
     fn push(
         &mut self,
         checkpoint: Checkpoint,
@@ -638,13 +642,15 @@ impl Decoder {
     }
 }
 
-/// Returns the entry with which a log goes over to a branch, and its place; `None` when nothing was undone.
+/// Returns the gap entry, and its checkpoint, that marks the change log's switch to `branch`.
+/// Returns `None` if no transaction was undone.
 #[must_use]
 pub fn declaration(branch: &Branch) -> Option<(Checkpoint, wire::Gap)> {
     if branch.undone == Some(0) {
         return None;
     }
-    // The byte before is shared history, where nothing can begin in this incarnation.
+    // Use the byte before the branch point. It is part of the shared history, so no entry of the
+    // new incarnation can have that LSN.
     let before = Lsn(branch.begins.0.saturating_sub(1)).in_incarnation(branch.incarnation);
     let gap = wire::Gap {
         from_lsn: branch.shared_until().0,
@@ -661,7 +667,7 @@ fn next_seq(lsn: Lsn, seq: u32) -> Result<u32, DecodeError> {
         .ok_or(DecodeError::TooManyChanges { lsn })
 }
 
-/// The wire has the bits of PostgreSQL's signed number in an unsigned field.
+/// The protocol stores PostgreSQL's signed timestamp bit for bit in an unsigned field.
 const fn wire_time(time: PgTime) -> u64 {
     time.0.cast_unsigned()
 }

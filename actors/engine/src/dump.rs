@@ -1,9 +1,12 @@
-//! The words of dumps: existing rows of tables, read from a replica by ranges of heap pages.
+//! Core types for dumps, which read a table's existing rows from a dump source in ranges of heap
+//! pages.
 //!
-//! A *dump* is a job for one uri. Its work is cut into *ranges*: pages of one table, or the final
-//! *sweep* over the rows that moved meanwhile. A range is read in one snapshot whose position in the
-//! log is known, delivered between two changes, and finished once its last row was acknowledged.
-//! Nothing here reads rows or hands out work.
+//! A *dump* is a job for one URI. Its work is split into *ranges*: either pages of one table, or
+//! the final *sweep* for rows that moved during the dump. A range is read in one snapshot with a
+//! known change log position, and is delivered between two changes. It is finished once its last
+//! row is acknowledged.
+//!
+//! This module does not read rows or assign work.
 
 mod pages;
 
@@ -35,20 +38,20 @@ pub use self::{
     },
 };
 
-/// Number of a dump; unique in the cluster for ever, and grows.
+/// A dump's ID. IDs increase and are never reused within a cluster.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct DumpId(pub u64);
 
-/// Prints as users type it: `d-41`.
+/// Uses the CLI format: `d-41`.
 impl fmt::Display for DumpId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "d-{}", self.0)
     }
 }
 
-/// The text names no dump.
+/// The text is not a dump ID.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{0}\" is not a dump; expected a name such as d-41")]
 pub struct ParseDumpIdError(pub String);
@@ -64,17 +67,16 @@ impl std::str::FromStr for DumpId {
     }
 }
 
-/// Heap pages of one table, both ends included.
+/// An inclusive range of heap pages of one table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PageRange {
-    /// First page.
     pub first: u32,
-    /// Last page; [`Self::OPEN`] reads to the end of the table, wherever that is by then.
+    /// [`Self::OPEN`] reads to the end of the table, whatever its size at read time.
     pub last: u32,
 }
 
 impl PageRange {
-    /// The last page of a range without an end. PostgreSQL numbers no page so.
+    /// The value of `last` for an open-ended range. It is not a valid PostgreSQL page number.
     pub const OPEN: u32 = u32::MAX;
 
     /// The whole table.
@@ -84,7 +86,7 @@ impl PageRange {
     };
 }
 
-/// Prints as users type it: `0-999`, or `0-` without an end.
+/// Uses the CLI format: `0-999`, or `0-` if open-ended.
 impl fmt::Display for PageRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.last {
@@ -94,18 +96,15 @@ impl fmt::Display for PageRange {
     }
 }
 
-/// A table by its names.
+/// A schema-qualified table name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TableName {
-    /// Namespace.
     pub schema: String,
-    /// Name.
     pub table: String,
 }
 
 #[cfg(test)]
 impl TableName {
-    /// A table of the schema `public`.
     pub(crate) fn public(table: &str) -> Self {
         Self {
             schema: "public".to_owned(),
@@ -123,13 +122,12 @@ impl fmt::Display for TableName {
 /// The heap that is read, and the name under which its rows are delivered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heap {
-    /// The relation that has the pages: a table, a leaf partition, an inheritance child.
+    /// The relation that stores the pages: a table, a leaf partition or an inheritance child.
     pub name: TableName,
-    /// The name that the publication gives its rows: its own, or that of the partition root.
+    /// The name under which the publication sends its rows: its own, or the partition root's.
     pub label: TableName,
-    /// Its OID.
     pub oid: u32,
-    /// Its file when the dump was planned; another one means that its rows lie elsewhere now.
+    /// The filenode at planning time. A different filenode means that the table was rewritten.
     pub filenode: u32,
 }
 
@@ -138,7 +136,7 @@ pub struct Heap {
 pub enum Extent {
     /// All rows on these pages.
     Pages(PageRange),
-    /// The rows written by transaction `since_xid` or a newer one, wherever they lie.
+    /// All rows written by transaction `since_xid` or a newer one, on any page.
     Sweep {
         /// The oldest transaction that may have moved a row since the dump began.
         since_xid: u32,

@@ -14,7 +14,8 @@ impl DutyCycle {
     /// The level up to which the task runs without a pause.
     const BURST: Duration = Duration::from_secs(120);
 
-    /// In the long run the task takes `1 / factor` of the time, unless that needs pauses above `pause_max`.
+    /// Limits the task to `1 / factor` of the time in the long run, unless that would need pauses
+    /// longer than `pause_max`.
     #[must_use]
     pub const fn new(factor: u32, pause_max: Duration) -> Self {
         Self {

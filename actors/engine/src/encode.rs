@@ -1,14 +1,18 @@
-//! From a borrowed pgoutput row to the log's bytes: an encoded `pgcapture.Message`, written once.
+//! Encodes a borrowed pgoutput row directly into a `pgcapture.Message` for the change log.
 //!
-//! Rows of usual size are written in one walk ([`RowChange::write_small`]). For larger ones a first
-//! walk over the columns sums up the exact length, a second one writes. What does not depend on the
-//! row was prepared with the relation. The bytes are as many as prost writes for the same values, and it reads
-//! them as these. Keeps no state; the caller decides where the bytes go.
+//! Typical rows are written in one pass ([`RowChange::write_small`]). Larger rows take two passes
+//! over the columns: the first computes the exact length, and the second writes. The parts that do
+//! not depend on the row are precomputed per relation. The output has the same length as prost's
+//! encoding of the same values, and prost decodes it to those values.
 //!
-//! What a change carries (the wire contract): `new` leaves unchanged TOAST columns out, which are named
-//! beside it, except that they are filled from the old row under REPLICA IDENTITY FULL, and keeps NULL as a
-//! field without a value; `old` is the key or the old row and leaves NULL out. A value in text form that is not UTF-8
-//! goes as its bytes, into the field for binary values: protobuf takes no other text.
+//! # Contents of a change
+//!
+//! - `new` omits unchanged TOAST columns and lists their names separately. Under REPLICA IDENTITY
+//!   FULL they are filled in from the old row instead.
+//! - In `new`, NULL is a field without a value.
+//! - `old` is the key or the whole old row, and omits NULL columns.
+//! - A text value that is not UTF-8 goes into the binary field as raw bytes, because protobuf
+//!   strings must be UTF-8.
 
 mod small;
 
@@ -23,23 +27,22 @@ use crate::{
     relations::{Column, Operation, Relation},
 };
 
-/// Tags of the length-delimited fields that rows are made of.
+/// Protobuf tags of the length-delimited fields in a row.
 pub(crate) const CHANGE_NEW: u8 = 4 << 3 | 2;
 const CHANGE_OLD: u8 = 5 << 3 | 2;
 const CHANGE_UNCHANGED: u8 = 6 << 3 | 2;
 pub(crate) const FIELD_BINARY: u8 = 3 << 3 | 2;
 pub(crate) const FIELD_TEXT: u8 = 4 << 3 | 2;
 
-/// A change of one row, borrowed.
+/// A borrowed change to one row.
 #[derive(Clone, Copy, Debug)]
 pub struct RowChange<'a> {
-    /// The relation as last described.
+    /// The relation, as of its latest Relation message.
     pub relation: &'a Relation,
-    /// What happened.
     pub operation: Operation,
     /// The new row of an INSERT or UPDATE.
     pub new: Option<Tuple<'a>>,
-    /// What is known of the old row.
+    /// The old row or its key, if the server sent one.
     pub old: Option<OldTuple<'a>>,
 }
 
@@ -50,7 +53,7 @@ pub struct ChangeLength {
 }
 
 impl ChangeLength {
-    /// The length of an encoded `pgcapture.Change` in a message.
+    /// Returns the length of an already encoded `pgcapture.Change`.
     #[must_use]
     #[inline]
     pub const fn of(change: &[u8]) -> Self {
@@ -59,7 +62,7 @@ impl ChangeLength {
         }
     }
 
-    /// Returns the bytes of the whole `pgcapture.Message`.
+    /// Returns the size of the enclosing `pgcapture.Message`.
     #[must_use]
     #[inline]
     pub const fn message(self) -> usize {
@@ -67,25 +70,19 @@ impl ChangeLength {
     }
 }
 
-/// A row that does not fit its relation or the wire contract.
+/// A row that does not match its relation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RowError {
-    /// The row has another number of columns than the relation.
     #[error("the row has {found} columns, the relation {expected}")]
     ColumnCount {
-        /// Columns of the relation.
         expected: usize,
-        /// Columns of the row.
         found: usize,
     },
 }
 
 impl<'a> RowChange<'a> {
-    /// Checks the row and returns the length that [`Self::write`] will write.
-    ///
-    /// # Errors
-    ///
-    /// [`RowError`] when the row does not fit its relation.
+    /// Validates the row against its relation, and returns the length that [`Self::write`] will
+    /// write.
     #[inline]
     pub fn length(&self) -> Result<ChangeLength, RowError> {
         let mut change = self.relation.change_head(self.operation).len();
@@ -104,7 +101,7 @@ impl<'a> RowChange<'a> {
         Ok(ChangeLength { change })
     }
 
-    /// Appends the encoded `pgcapture.Message`; `length` is what [`Self::length`] returned.
+    /// Appends the encoded `pgcapture.Message`. `length` must come from [`Self::length`].
     #[inline]
     pub fn write(&self, length: ChangeLength, buffer: &mut BytesMut) {
         put_length(EntryKind::Change.tag(), length.change, buffer);
@@ -130,7 +127,8 @@ impl<'a> RowChange<'a> {
         Err(RowError::ColumnCount { expected, found })
     }
 
-    /// The columns of the new row: unchanged ones are filled from the old row, if that is whole.
+    /// Iterates over the new row's columns. Unchanged TOAST values are taken from the old row if
+    /// the full old row was sent.
     #[inline]
     fn new_fields(&self, new: Tuple<'a>) -> impl Iterator<Item = (&'a Column, ColumnValue<'a>)> {
         let mut full = match self.old {
@@ -154,14 +152,14 @@ impl<'a> RowChange<'a> {
     }
 }
 
-/// Appends the encoded `pgcapture.Message` of an encoded `pgcapture.Change`.
+/// Wraps an encoded `pgcapture.Change` in a `pgcapture.Message` and appends it.
 #[inline]
 pub fn put_change(change: &[u8], buffer: &mut BytesMut) {
     put_length(EntryKind::Change.tag(), change.len(), buffer);
     buffer.extend_from_slice(change);
 }
 
-/// Bytes of a column with its own tag and length.
+/// Returns the encoded size of a column, including its tag and length.
 #[inline]
 fn field_length(column: &Column, value: ColumnValue<'_>) -> usize {
     let length = match value {
@@ -173,7 +171,7 @@ fn field_length(column: &Column, value: ColumnValue<'_>) -> usize {
     1 + encoded_len_varint(length as u64) + length
 }
 
-/// Returns the tag of a value in text form: that of a binary value where it is not UTF-8.
+/// Returns the tag for a value in text format. Text that is not UTF-8 gets the binary tag.
 #[inline]
 pub(crate) fn text_tag(text: &[u8]) -> u8 {
     match std::str::from_utf8(text) {
@@ -182,7 +180,7 @@ pub(crate) fn text_tag(text: &[u8]) -> u8 {
     }
 }
 
-/// Bytes of a field without its own tag and length.
+/// Returns the encoded size of a field, excluding its tag and length.
 #[inline]
 fn inner_length(column: &Column, value: ColumnValue<'_>) -> usize {
     match value {
@@ -211,7 +209,7 @@ fn put_field(tag: u8, column: &Column, value: ColumnValue<'_>, buffer: &mut Byte
     buffer.extend_from_slice(bytes);
 }
 
-/// Appends a tag and a length; most lengths fit one byte.
+/// Appends a tag and a varint length, with a fast path for one-byte lengths.
 #[inline]
 pub(crate) fn put_length(tag: u8, length: usize, buffer: &mut BytesMut) {
     match u8::try_from(length) {

@@ -1,14 +1,16 @@
-//! The size limit for the entries of a Pulsar topic.
+//! The adaptive size limit for the entries of a Pulsar topic.
 //!
-//! A broker announces its own limit. A topic policy may be lower, which only a refused entry reveals.
+//! A broker announces its own limit. A topic policy may set a lower one, which is discovered only
+//! when an entry is rejected.
 
-/// The share of the broker's message size limit that is reserved for the frame around an entry.
+/// The part of the broker's message size limit that is reserved for the frame around an entry.
 const FRAME_BYTES: usize = 16 << 10;
 
-/// A refused entry is sent again in smaller pieces, down to this size.
+/// A rejected entry is retried in smaller pieces, down to this size.
 const BYTES_MIN: usize = 512;
 
-/// Shrinks at a refusal and grows again, because a policy may be lifted.
+/// A limit that shrinks after a rejection and later grows again, because the topic policy may be
+/// lifted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryLimit {
     announced: usize,
@@ -33,13 +35,14 @@ impl EntryLimit {
         self.current
     }
 
-    /// Tells whether a refusal has lowered the limit.
+    /// Returns whether a rejection has lowered the limit.
     #[must_use]
     pub const fn is_reduced(&self) -> bool {
         self.current < self.announced
     }
 
-    /// Records that a payload of `bytes` was refused. Returns `false` if smaller pieces are not worth trying.
+    /// Records that a payload of `bytes` was rejected. Returns `false` if smaller pieces are not
+    /// worth trying.
     pub const fn shrink(&mut self, bytes: usize) -> bool {
         let can_shrink = bytes / 2 >= BYTES_MIN;
         if can_shrink {

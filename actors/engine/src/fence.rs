@@ -1,9 +1,12 @@
-//! Says who an agent is to PostgreSQL, and whom it may end there.
+//! Fencing of agents on PostgreSQL: builds an agent's `application_name`, and decides which slot
+//! holders it may terminate.
 //!
-//! Every connection of an agent calls itself `pgcapture/<node>/<epoch>/<cluster>`. Whoever wants the
-//! slot reads the name of its holder: an older epoch of the same cluster is ended, everything else
-//! is left alone. A name proves nothing against malice; it keeps honest clients from ending one
-//! another. Never talks to a server.
+//! Every connection of an agent is named `pgcapture/<node>/<epoch>/<cluster>`. An agent that needs
+//! the slot reads the name of its current holder. It terminates an older epoch of the same cluster,
+//! and leaves every other client running.
+//!
+//! The name is not a security mechanism. It only keeps cooperating clients from terminating each
+//! other.
 
 use std::fmt;
 
@@ -11,13 +14,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::Epoch;
 
-/// How the name of every connection of ours begins.
+/// The `application_name` prefix of all pgcapture connections.
 pub const APPLICATION_PREFIX: &str = "pgcapture/";
 
-/// PostgreSQL cuts `application_name` after this many bytes, which would take the epoch away.
+/// PostgreSQL truncates `application_name` to this many bytes, which would cut off the epoch.
 const NAME_BYTES_MAX: usize = 63;
 
-/// Tells clusters on one PostgreSQL apart. Zero is a single node without a cluster.
+/// Distinguishes clusters that use the same PostgreSQL server. Zero means a single node without a
+/// cluster.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -29,7 +33,7 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// Who an agent is.
+/// An agent's identity, as used in `application_name`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentName {
     node: String,
@@ -37,21 +41,21 @@ pub struct AgentName {
     cluster: ClusterId,
 }
 
-/// What the holder of a slot is to the agent that wants it.
+/// How a slot's current holder relates to the agent that needs the slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Holder {
-    /// An older epoch of ours, or an earlier life of this agent: it is ended.
+    /// An older epoch of this cluster, or an earlier run of this agent. It is terminated.
     Older,
-    /// A newer epoch of ours: this agent has been replaced.
+    /// A newer epoch of this cluster, so this agent has been replaced.
     Newer(Epoch),
-    /// Somebody else: another client, another cluster. Never ended.
+    /// Another client or another cluster. It is never terminated.
     Foreign,
 }
 
 impl AgentName {
-    /// Makes the name. What a server would change in the node's name (anything but printable ASCII)
-    /// or what would be mistaken for a part is replaced, and the node is cut so that epoch and
-    /// cluster always fit.
+    /// Builds the name. Replaces `/`, which is the separator, and everything but printable ASCII,
+    /// which the server would alter. Truncates the node name so that the epoch and cluster always
+    /// fit.
     #[must_use]
     pub fn new(node: &str, epoch: Epoch, cluster: ClusterId) -> Self {
         let taken = APPLICATION_PREFIX.len() + format!("/{epoch}/{cluster}").len();
@@ -68,14 +72,13 @@ impl AgentName {
         }
     }
 
-    /// Returns the epoch.
     #[must_use]
     pub const fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// Reads a name; `None` for one that no agent has. Names without a cluster are those of single
-    /// nodes before there were clusters.
+    /// Parses an `application_name`. Returns `None` if it is not an agent's name. Older single-node
+    /// versions omit the cluster, which is parsed as zero.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         let rest = name.strip_prefix(APPLICATION_PREFIX)?;
@@ -94,14 +97,15 @@ impl AgentName {
         })
     }
 
-    /// Says what the client that calls itself `name` is to this agent.
+    /// Classifies the client whose `application_name` is `name`.
     #[must_use]
     pub fn judge(&self, name: &str) -> Holder {
         match Self::parse(name) {
             Some(other) if other.cluster != self.cluster => Holder::Foreign,
             Some(other) if other.epoch < self.epoch => Holder::Older,
             Some(other) if other.epoch > self.epoch => Holder::Newer(other.epoch),
-            // One epoch belongs to one node: another one that claims it is none of ours.
+            // Each epoch belongs to one node. A different node with the same epoch is therefore
+            // foreign.
             Some(other) if other.node == self.node => Holder::Older,
             Some(_) | None => Holder::Foreign,
         }

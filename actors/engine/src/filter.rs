@@ -1,16 +1,18 @@
-//! Decides which log entries a session gets.
+//! Selects the change log entries that a session receives.
 //!
-//! Looks at the first fields of an encoded `Change` only (operation, schema, table) and remembers
-//! the verdict for each table, so that patterns run once a table and never once a row. Owns no
-//! entry and never builds a protobuf value for a row.
+//! The filter reads only the leading fields of an encoded `Change` (operation, schema and table).
+//! It caches the result per table, so patterns are evaluated once per table instead of once per
+//! row. It borrows entries and never decodes a row into a protobuf struct.
 //!
 //! # Invariants
 //!
-//! - Our own bookkeeping is never delivered: `pgcapture.sources`, `pgcapture.ddl_patterns`, and the notices for replicas
-//!   in `pgcapture.ddl_logs`.
-//! - DDL that the extension `pgcapture` has recorded comes like any change: consumers rely on it. What our own event
-//!   triggers record comes to whoever asks: they are made with a source, whose consumers know of no such table.
-//! - What is not delivered is the gateway's to acknowledge.
+//! - Internal bookkeeping is never delivered: `pgcapture.sources`, `pgcapture.ddl_patterns`, and
+//!   the notices for replicas in `pgcapture.ddl_logs`.
+//! - DDL recorded by the `pgcapture` extension is delivered like any other change, because
+//!   consumers rely on it.
+//! - DDL recorded by our own event triggers is delivered only on request. Those triggers are
+//!   installed with a source, whose consumers do not expect that table.
+//! - The gateway must itself acknowledge the entries that are filtered out.
 
 pub mod go_regex;
 
@@ -27,43 +29,41 @@ use crate::{
     table_pattern::TablePattern,
 };
 
-/// Verdicts kept at once; beyond this the memory is cleared and learned again. A database with
-/// more tables than this loses only the speed.
+/// Maximum cached tables. The cache is cleared when full, so a database with more tables is only
+/// slower.
 const REMEMBERED_TABLES_MAX: usize = 4_096;
 
-/// Where DDL is recorded.
+/// The schema and table in which DDL is recorded.
 const DDL_LOGS: (&[u8], &[u8]) = (b"pgcapture", b"ddl_logs");
 
-/// A column of that table that the extension does not have.
+/// A column of `ddl_logs` that our event triggers write and the extension does not have.
 const OUR_COLUMN: &str = "search_path";
 
 /// Selects entries for one session.
 #[derive(Debug)]
 pub struct Filter {
     options: CaptureOptions,
-    /// Whether the table of recorded DDL was asked for by its name.
+    /// Whether the session's filters name `ddl_logs` explicitly.
     names_ddl_logs: bool,
-    /// Verdict by the encoded schema and table fields.
+    /// Cached results, keyed by the encoded schema and table fields.
     remembered: HashMap<Box<[u8]>, bool>,
-    /// The fields of the last change and their verdict: rows of one table come in runs.
+    /// The previous change's encoded name and result. Rows of one table usually arrive
+    /// consecutively.
     last: (Vec<u8>, bool),
 }
 
-/// The first fields of an encoded `Change`.
+/// The leading fields of an encoded `Change`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangePeek<'a> {
-    /// Wire number of the operation.
+    /// The operation's protobuf enum number.
     pub operation: u32,
-    /// Schema of the table.
     pub schema: &'a [u8],
-    /// Name of the table.
     pub table: &'a [u8],
-    /// Both fields as they are encoded, tags included.
+    /// The encoded schema and table fields, including their tags.
     pub encoded_name: &'a [u8],
 }
 
 impl Filter {
-    /// Makes the filter of a session.
     #[must_use]
     pub fn new(options: CaptureOptions) -> Self {
         Self {
@@ -74,11 +74,7 @@ impl Filter {
         }
     }
 
-    /// Tells whether the session gets the entry.
-    ///
-    /// # Errors
-    ///
-    /// [`MalformedBatch`] when the entry is not what the log writes.
+    /// Returns whether the session receives `entry`.
     #[inline]
     pub fn wants(&mut self, entry: &Entry<'_>) -> Result<bool, MalformedBatch> {
         match entry.kind {
@@ -97,12 +93,8 @@ impl Filter {
         }
     }
 
-    /// Tells whether the session gets a row of a dump, an encoded `pgcapture.Message`. It is no
-    /// operation on the table, so only the table is looked at.
-    ///
-    /// # Errors
-    ///
-    /// [`MalformedBatch`] when it is not what a dump writes.
+    /// Returns whether the session receives a dump row, given as an encoded `pgcapture.Message`. A
+    /// dump row is not an operation on the table, so only the table filters apply.
     pub fn wants_row(&mut self, payload: &[u8]) -> Result<bool, MalformedBatch> {
         let entry = Entry {
             checkpoint: Checkpoint::default(),
@@ -116,7 +108,8 @@ impl Filter {
         Ok(self.wants_table(&peek_change(entry.inner()?)?))
     }
 
-    /// A statement that changed the schema concerns whoever wants them, whichever tables he reads.
+    /// Filters a row of `ddl_logs`. A session that requested DDL receives it regardless of its
+    /// table filters.
     fn wants_ddl(
         &mut self,
         entry: &Entry<'_>,
@@ -157,7 +150,7 @@ impl Filter {
         verdict
     }
 
-    /// A truncation is wanted when one of its tables is.
+    /// A TRUNCATE is delivered if any of its tables passes the filter.
     fn wants_truncate(&self, entry: &Entry<'_>) -> Result<bool, MalformedBatch> {
         let truncate = Truncate::decode(entry.inner()?).map_err(|_| MalformedBatch)?;
         Ok(truncate
@@ -194,13 +187,9 @@ fn names_ddl_logs(options: &CaptureOptions) -> bool {
         || tables.any(|pattern| pattern.to_string().contains("ddl_logs"))
 }
 
-/// Reads operation, schema and table of an encoded `Change` without looking at its columns.
+/// Reads the operation, schema and table of an encoded `Change` without parsing its columns.
 ///
-/// Relies on fields in the order of their numbers, as our encoder and prost write them.
-///
-/// # Errors
-///
-/// [`MalformedBatch`] when the bytes are no `Change`.
+/// Requires the fields to be in field number order, which both our encoder and prost produce.
 #[inline]
 pub fn peek_change(change: &[u8]) -> Result<ChangePeek<'_>, MalformedBatch> {
     let mut rest = change;
@@ -225,7 +214,8 @@ pub fn peek_change(change: &[u8]) -> Result<ChangePeek<'_>, MalformedBatch> {
     })
 }
 
-/// Reads the length-delimited field `tag` if it comes next; proto3 leaves empty ones out.
+/// Reads the length-delimited field `tag` if it is next. Otherwise returns an empty slice, because
+/// proto3 omits empty fields.
 #[inline]
 fn field<'a>(rest: &mut &'a [u8], tag: u8) -> Result<&'a [u8], MalformedBatch> {
     let Some((found, mut after)) = rest.split_first() else {

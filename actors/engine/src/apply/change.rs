@@ -1,56 +1,48 @@
-//! A change as an applier reads it: borrowed from the log, no value copied.
+//! Zero-copy parsing of row changes for the applier. All values borrow from the change log's bytes.
 
 use prost::encoding::decode_varint;
 
 use crate::{batch::MalformedBatch, relations::Operation};
 
-/// One change of a row.
+/// An INSERT, UPDATE or DELETE of one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change<'a> {
-    /// What happened.
     pub operation: Operation,
-    /// Schema of the table.
     pub schema: &'a str,
-    /// Name of the table.
     pub table: &'a str,
-    /// The row after it, without columns that an UPDATE left as they were.
+    /// The row after the change, without the columns listed in `unchanged`.
     pub new: Vec<Field<'a>>,
-    /// Its key before it, or the whole row, without NULLs.
+    /// The row's key before the change, or the whole old row. NULL columns are omitted.
     pub old: Vec<Field<'a>>,
-    /// Columns that `new` leaves out.
+    /// Columns that an UPDATE left unchanged and that are omitted from `new`.
     pub unchanged: Vec<&'a str>,
 }
 
-/// One column of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Field<'a> {
-    /// Its name.
     pub name: &'a str,
-    /// Its type on the source.
+    /// OID of the column's type on the source.
     pub type_oid: u32,
-    /// Part of the key.
     pub is_key: bool,
-    /// What stands there.
     pub value: Value<'a>,
 }
 
-/// A value as PostgreSQL has sent it.
+/// A column value in the format that PostgreSQL sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
-    /// NULL.
     Null,
-    /// In the type's binary form.
+    /// The type's binary format.
     Binary(&'a [u8]),
-    /// As text, where the type has no binary form.
+    /// Text format, used for types that have no binary format.
     Text(&'a [u8]),
 }
 
 impl<'a> Change<'a> {
-    /// Reads an encoded `Change`.
+    /// Parses a protobuf-encoded `Change`.
     ///
     /// # Errors
     ///
-    /// [`MalformedBatch`] when the bytes are none.
+    /// Returns [`MalformedBatch`] if `bytes` is not a valid `Change`.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, MalformedBatch> {
         let mut change = Self {
             operation: Operation::Insert,
@@ -114,13 +106,13 @@ impl<'a> Field<'a> {
     }
 }
 
-/// What follows a tag.
+/// The value of a protobuf field.
 enum Part<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-/// Takes the next field of a message. There are numbers and bytes only.
+/// Consumes the next protobuf field. Only the varint and length-delimited wire types occur.
 #[inline]
 fn next<'a>(rest: &mut &'a [u8]) -> Result<(u64, Part<'a>), MalformedBatch> {
     let tag = number(rest)?;
@@ -138,7 +130,7 @@ fn next<'a>(rest: &mut &'a [u8]) -> Result<(u64, Part<'a>), MalformedBatch> {
     Ok((tag >> 3, part))
 }
 
-/// Most numbers fit one byte.
+/// Decodes a varint, with a fast path for the common one-byte case.
 #[inline]
 fn number(rest: &mut &[u8]) -> Result<u64, MalformedBatch> {
     match rest.split_first() {

@@ -1,4 +1,5 @@
-//! A change that does not fit the database, and what is done about it.
+//! Conflict detection results and resolution policy for changes that cannot be applied to a logical
+//! replica.
 
 use std::fmt;
 
@@ -12,40 +13,41 @@ use crate::{
     relations::Operation,
 };
 
-/// What happens to a change that does not fit the database.
+/// Policy for a change that conflicts with the replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum OnConflict {
-    /// Nothing more is applied until somebody has looked.
+    /// Stop applying until an operator intervenes.
     #[default]
     Halt,
-    /// The change is left out, and a record of it stays.
+    /// Skip the change and record the conflict.
     Skip,
-    /// The database gets what the source has, and a record stays.
+    /// Overwrite the replica's row with the source's row and record the conflict.
     Overwrite,
 }
 
-/// What was found instead of what the log expects.
+/// The way in which the replica differs from the state that a change expects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// No row with that key.
+    /// No row has the change's key.
     NoRow,
-    /// So many rows with that key.
+    /// The number of rows that have the change's key, when exactly one was expected.
     Rows(u64),
-    /// Another row has the place of the new one.
+    /// The new row collides with an existing row.
     Taken {
-        /// What the server says; it names the constraint.
+        /// The server's error message, which names the constraint.
         what: String,
     },
-    /// The server does not take the values.
+    /// The server rejected the row's values.
     Refused {
-        /// The server's code for it, and the constraint if it is one.
+        /// The SQLSTATE, and the server's message if it cannot contain row data, as for a
+        /// constraint violation.
         what: String,
     },
-    /// The table has no place for the change.
+    /// The replica lacks the table or one of its columns.
     Misfit(Misfit),
-    /// A statement that changes the schema failed, or is not known.
+    /// A DDL statement failed, or its text is unknown.
     Ddl {
-        /// Which kind of statement, and what was wrong.
+        /// The kind of statement and the cause of the failure.
         what: String,
     },
     /// A replayed statement left its objects different from the source's.
@@ -53,42 +55,42 @@ pub enum Found {
         /// The kind of statement, and the facts that the replica lacks.
         what: String,
     },
-    /// A replayed statement would drop objects that the source has kept.
+    /// A replayed statement would drop objects that still exist on the source.
     WouldDrop {
-        /// The kind of statement, and the objects.
+        /// The kind of statement, and the objects that it would drop.
         what: String,
     },
 }
 
-/// A change that does not fit. Names table and key and no other value.
+/// A change that conflicts with the replica. Contains the table and the key, but no other row data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// Where it stands in the log.
+    /// The change's checkpoint in the change log.
     pub at: Checkpoint,
-    /// What was to be done: `INSERT`, `UPDATE`, `DELETE`, `TRUNCATE`, `COPY` or `DDL`.
+    /// The attempted operation: `INSERT`, `UPDATE`, `DELETE`, `TRUNCATE`, `COPY`, `DDL` or
+    /// `COMMIT`.
     pub action: &'static str,
-    /// The table, `schema.table`; empty for a statement that changes the schema.
+    /// The table as `schema.table`. Empty for DDL.
     pub table: String,
-    /// The row: `id=7`; empty when the table has no key.
+    /// The row's key, such as `id=7`. Empty if the table has no key.
     pub key: String,
-    /// What was found instead.
     pub found: Found,
 }
 
-/// What to do next.
+/// The applier's action for a conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// End the applier.
+    /// Stop the applier.
     Halt,
-    /// Go on without the change.
+    /// Skip the change and continue.
     Leave,
     /// Insert the row that an UPDATE did not find.
     Insert,
-    /// Delete the row that is there, then insert the new one.
+    /// Delete the existing row, then insert the new one.
     Replace,
 }
 
-/// Returns the word for what a change does.
+/// Returns the SQL keyword of an operation.
 #[must_use]
 pub const fn action(operation: Operation) -> &'static str {
     match operation {
@@ -98,7 +100,8 @@ pub const fn action(operation: Operation) -> &'static str {
     }
 }
 
-/// Returns the columns that name the row of a change: those that the log marks, else those of the table's key.
+/// Returns the fields that identify the changed row: those marked as key in the change log or, if
+/// none is marked, those in `table_key`.
 #[must_use]
 pub fn key_of<'a>(change: &Change<'a>, table_key: &[String]) -> Vec<Field<'a>> {
     let row = if change.old.is_empty() {
@@ -114,7 +117,7 @@ pub fn key_of<'a>(change: &Change<'a>, table_key: &[String]) -> Vec<Field<'a>> {
     row.iter().filter(is_key).copied().collect()
 }
 
-/// Decides about a change that did not fit.
+/// Decides how to resolve a conflict under `policy`.
 #[must_use]
 pub fn answer(policy: OnConflict, change: &Change<'_>, found: &Found) -> Answer {
     match (policy, found) {
@@ -122,7 +125,7 @@ pub fn answer(policy: OnConflict, change: &Change<'_>, found: &Found) -> Answer 
         (OnConflict::Skip, _) => Answer::Leave,
         (OnConflict::Overwrite, Found::NoRow) => match change.operation {
             Operation::Delete => Answer::Leave,
-            // What the log does not have cannot be written.
+            // The row can be inserted only if the change carries the values of all columns.
             Operation::Update if change.unchanged.is_empty() => Answer::Insert,
             Operation::Insert | Operation::Update => Answer::Halt,
         },
@@ -143,7 +146,7 @@ pub fn answer(policy: OnConflict, change: &Change<'_>, found: &Found) -> Answer 
 }
 
 impl Conflict {
-    /// Returns what it means.
+    /// Returns the error code for this conflict.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         match &self.found {

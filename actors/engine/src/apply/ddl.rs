@@ -1,43 +1,42 @@
-//! What a row of `pgcapture.ddl_logs` says to run.
+//! Turns rows of `pgcapture.ddl_logs` into the SQL to replay on a logical replica.
 //!
-//! Rows of our own event triggers have one exact statement, and the `search_path` and the role that were in force.
-//! The extension of the Go program writes the client's whole message instead, once for every DDL statement in it, and
-//! nothing else: the message is run once, without what must not be run twice or not in a transaction.
+//! A row written by our event triggers holds exactly one statement, with the `search_path` and role
+//! that were in effect.
+//!
+//! The Go program's extension instead records the client's whole query string, once per DDL
+//! statement in it, with no context. That string is replayed once, without the statements that must
+//! not run twice or inside a transaction.
 
 use super::change::{Change, Field, Value};
 use crate::coverage::quote_ident;
 
-/// What to run for such a row.
+/// The SQL to replay for a row of `pgcapture.ddl_logs`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Replay {
-    /// Nothing: it was run already, or is none of the replica's business.
+    /// The SQL has already been replayed, or does not apply to a replica.
     Nothing,
-    /// One statement.
     Statement {
-        /// Its text.
         sql: String,
-        /// What was in force when it ran.
         context: Context,
     },
-    /// All that a client sent at once, which may also change rows.
+    /// A client's whole query string, which may also contain DML.
     Message(String),
-    /// Nobody knows its text.
+    /// The statement's text was not recorded.
     Unknown,
 }
 
-/// What was in force when a statement ran.
+/// The session state in which a statement ran on the source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Context {
-    /// `search_path`.
     pub search_path: String,
-    /// The role.
     pub role: Option<String>,
-    /// Settings that change what a statement means, as a JSON object.
+    /// Settings that affect the statement's meaning, as a JSON object.
     pub settings: Option<String>,
 }
 
 impl Context {
-    /// Returns the context for a database that does not have the source's owners: names are found as before.
+    /// Removes the role, for a replica that does not have the source's owners. Expands `"$user"` in
+    /// `search_path`, so that names resolve as they did on the source.
     #[must_use]
     pub fn without_role(mut self) -> Self {
         if let Some(role) = self.role.take() {
@@ -47,19 +46,19 @@ impl Context {
     }
 }
 
-/// Reads the rows of one source transaction.
+/// Reads the `pgcapture.ddl_logs` rows of one source transaction.
 #[derive(Clone, Debug, Default)]
 pub struct DdlReader {
     before: Option<String>,
 }
 
 impl DdlReader {
-    /// Begins another transaction.
+    /// Resets the reader for the next transaction.
     pub fn reset(&mut self) {
         self.before = None;
     }
 
-    /// Says what a new row means.
+    /// Returns the SQL to replay for a newly inserted row.
     pub fn read(&mut self, change: &Change<'_>) -> Replay {
         let Some(query) = change.text("query") else {
             return Replay::Unknown;
@@ -93,16 +92,17 @@ impl DdlReader {
     }
 }
 
-/// Returns the role that was logged in when the Go program's extension wrote a row.
+/// Returns the session's login role from a row written by the Go program's extension.
 #[must_use]
 pub fn login_of(change: &Change<'_>) -> Option<String> {
-    // The binary form of `jsonb` is its text after a version byte.
+    // The binary format of `jsonb` is a version byte followed by the JSON text.
     let activity = change.text("activity")?.trim_start_matches('\u{1}');
     let activity: serde_json::Value = serde_json::from_str(activity).ok()?;
     Some(activity.get("usename")?.as_str()?.to_owned())
 }
 
-/// Returns the kind of statement that a row is about, such as `CREATE TABLE`: all that may be shown of it.
+/// Returns the row's command tags, such as `CREATE TABLE`. No other part of the statement may be
+/// shown to users.
 #[must_use]
 pub fn tag_of(change: &Change<'_>) -> String {
     let tags = change.new.iter().find(|field| field.name == "tags");
@@ -113,7 +113,7 @@ pub fn tag_of(change: &Change<'_>) -> String {
     else {
         return "statement".to_owned();
     };
-    // After the head of an array of one dimension come its elements, each with its length.
+    // A one-dimensional array has a 20-byte header, followed by length-prefixed elements.
     let mut rest = array.get(20..).unwrap_or_default();
     let mut words = Vec::new();
     while let Some((length, after)) = rest.split_first_chunk() {
@@ -127,13 +127,14 @@ pub fn tag_of(change: &Change<'_>) -> String {
     words.join(", ")
 }
 
-/// Rewrites a statement for a replica without the source's owners: the role that runs it keeps what it would give away.
+/// Rewrites `OWNER TO` and `AUTHORIZATION` clauses for a replica that does not have the source's
+/// owners. The role that runs the statement keeps ownership.
 #[must_use]
 pub fn without_owners(statement: &str) -> String {
     let words = words(statement, usize::MAX);
     let is_schema =
         matches!(words.as_slice(), [verb, kind, ..] if verb == "CREATE" && kind == "SCHEMA");
-    // In `RENAME owner TO x` it is the name of a column.
+    // In `RENAME owner TO x`, `owner` is a column name.
     let may_give =
         words.first().is_some_and(|it| it == "ALTER") && !words.iter().any(|it| it == "RENAME");
     replace_tokens(statement, |[earlier, before], token| {
@@ -141,7 +142,7 @@ pub fn without_owners(statement: &str) -> String {
         let is_owner = may_give && is(earlier, "owner") && is(before, "to");
         if is_schema && is(token, "authorization") && (is(before, "schema") || is(before, "exists"))
         {
-            // The role's name follows, which is the schema's.
+            // Drop the keyword. The role name that follows is also the schema's name.
             return Some(String::new());
         }
         let is_named = !is(earlier, "schema") && !is(earlier, "exists");
@@ -150,7 +151,8 @@ pub fn without_owners(statement: &str) -> String {
     })
 }
 
-/// Puts the role that was logged in on the source where a statement gives something to `SESSION_USER`.
+/// Replaces `SESSION_USER` after `TO` or `AUTHORIZATION` with `login`, the login role on the
+/// source.
 #[must_use]
 pub fn with_login(statement: &str, login: &str) -> String {
     replace_tokens(statement, |[_, before], token| {
@@ -161,7 +163,7 @@ pub fn with_login(statement: &str, login: &str) -> String {
     })
 }
 
-/// Makes a `CREATE MATERIALIZED VIEW` that runs its query end with `WITH NO DATA`.
+/// Rewrites a `CREATE MATERIALIZED VIEW` that would run its query to end with `WITH NO DATA`.
 #[must_use]
 pub fn without_data(statement: &str) -> String {
     let tokens = Vec::from_iter(Tokens(statement).filter(|token| token.kind != Kind::Space));
@@ -176,7 +178,8 @@ pub fn without_data(statement: &str) -> String {
     }
 }
 
-/// Replaces words and quoted names. `replacement` also gets the two tokens before, without spaces and comments.
+/// Replaces words and quoted tokens. `replacement` also receives the two preceding tokens, ignoring
+/// whitespace and comments.
 fn replace_tokens(
     statement: &str,
     replacement: impl Fn([&str; 2], &str) -> Option<String>,
@@ -195,11 +198,11 @@ fn replace_tokens(
     result
 }
 
-/// Takes a message apart and leaves out the ends of transactions, and refreshes of materialized views, which would hold
-/// up everything behind them.
+/// Splits a query string into the statements to replay. Omits transaction control, and omits
+/// `REFRESH MATERIALIZED VIEW` because it would block all later changes.
 fn statements_to_run(message: &str) -> Vec<String> {
     let mut kept: Vec<String> = Vec::new();
-    // What a ROLLBACK takes back.
+    // A ROLLBACK discards the statements from this index on.
     let mut since_begin = 0;
     for statement in split(message) {
         let words = words(statement, 3);
@@ -216,8 +219,8 @@ fn statements_to_run(message: &str) -> Vec<String> {
     kept
 }
 
-/// Has a statement do its work inside a transaction, where the replica's position is kept with it. Only readers of the
-/// replica wait for what `CONCURRENTLY` would spare them.
+/// Rewrites a statement so that it can run in the transaction that also stores the replica's
+/// position. Removing `CONCURRENTLY` blocks only the replica's readers.
 fn in_transaction(statement: &str) -> String {
     let first = words(statement, 1);
     let is_detach = || {
@@ -231,7 +234,8 @@ fn in_transaction(statement: &str) -> String {
         let is_word = token.kind == Kind::Word;
         let is_asked = is_word && token.text.eq_ignore_ascii_case("concurrently");
         let after_index = before.eq_ignore_ascii_case("index");
-        // The interrupted detach that this one completes was not recorded.
+        // `FINALIZE` completes an interrupted detach that was never recorded, so replay it as a
+        // plain `DETACH`.
         let is_finalize = is_word
             && token.text.eq_ignore_ascii_case("finalize")
             && !before.eq_ignore_ascii_case("partition")
@@ -251,7 +255,7 @@ fn in_transaction(statement: &str) -> String {
     result
 }
 
-/// Returns the first words, in upper case.
+/// Returns the first `count` words in upper case.
 fn words(statement: &str, count: usize) -> Vec<String> {
     let words = Tokens(statement).filter(|token| token.kind == Kind::Word);
     words
@@ -260,7 +264,8 @@ fn words(statement: &str, count: usize) -> Vec<String> {
         .collect()
 }
 
-/// Parts a message at its semicolons. Those inside of parentheses and of functions in standard SQL part nothing.
+/// Splits a query string at semicolons, except those inside parentheses or `BEGIN ATOMIC` function
+/// bodies.
 fn split(message: &str) -> Vec<&str> {
     let mut statements = Vec::new();
     let (mut start, mut end) = (0, 0);
@@ -296,13 +301,13 @@ fn split(message: &str) -> Vec<&str> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// Also comments.
+    /// Whitespace or a comment.
     Space,
-    /// A keyword or a name without quotes.
+    /// A keyword or an unquoted identifier.
     Word,
-    /// A string or a name in quotes.
+    /// A string literal or a quoted identifier.
     Quoted,
-    /// A character of its own.
+    /// Any other single character.
     Other,
 }
 
@@ -311,7 +316,8 @@ struct Token<'a> {
     text: &'a str,
 }
 
-/// Takes SQL apart as PostgreSQL's lexer does, as far as it matters where a word stands. All of the text is in the tokens.
+/// A minimal SQL tokenizer that follows PostgreSQL's lexer closely enough to locate words. The
+/// tokens cover the entire input.
 struct Tokens<'a>(&'a str);
 
 impl<'a> Iterator for Tokens<'a> {
@@ -349,7 +355,7 @@ fn is_name(c: char) -> bool {
     c.is_ascii_alphabetic() || c == '_' || !c.is_ascii()
 }
 
-/// Comments lie inside each other.
+/// Returns the length of the block comment at the start of `rest`. Block comments can be nested.
 fn comment(rest: &str) -> usize {
     let (mut depth, mut at) = (0_u32, 0);
     while let Some(two) = rest.as_bytes().get(at..at + 2) {
@@ -365,7 +371,8 @@ fn comment(rest: &str) -> usize {
     rest.len()
 }
 
-/// A doubled quote goes on, which looks like two strings in a row and needs no care.
+/// Returns the length of the quoted token at the start of `rest`. A doubled quote needs no special
+/// handling, because it is read as two adjacent tokens.
 fn quoted(rest: &str, quote: u8, has_escapes: bool) -> usize {
     let mut bytes = rest.bytes().enumerate().skip(1);
     while let Some((at, byte)) = bytes.next() {
@@ -379,7 +386,8 @@ fn quoted(rest: &str, quote: u8, has_escapes: bool) -> usize {
     rest.len()
 }
 
-/// A string between two equal tags; a parameter or a lone sign otherwise.
+/// Lexes a token that starts with `$`: a dollar-quoted string, or otherwise the single `$`
+/// character, as in a parameter.
 fn dollar(rest: &str) -> (Kind, usize) {
     let inner = rest.get(1..).unwrap_or_default();
     let tag = inner

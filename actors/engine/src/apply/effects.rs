@@ -1,7 +1,8 @@
-//! The column `effects` of `pgcapture.ddl_logs`: what a statement did on the source, and notices for replicas.
+//! Parses the `effects` column of `pgcapture.ddl_logs`: a statement's effects on the source, and
+//! notices for logical replicas.
 //!
-//! The same text can do something else on a replica. The applier compares the outcome of each replayed statement with
-//! these effects.
+//! The same SQL can have a different result on a replica. The applier therefore compares the
+//! outcome of each replayed statement with the recorded effects.
 
 use std::fmt;
 
@@ -10,50 +11,52 @@ use serde::Deserialize;
 use super::change::Change;
 use crate::dump::TableName;
 
-/// The command tag of a row that is a notice and no statement.
+/// The command tag of a row that holds a notice instead of a statement.
 pub const NOTICE_TAG: &str = "NOTICE";
 
-/// The version of the event triggers whose facts read the same as this binary's.
+/// The event trigger version whose facts have the same format as this binary's.
 const VERSION: u32 = 2;
 
-/// What the source recorded beside the text of a statement.
+/// The metadata that the source recorded with a statement.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Effects {
     /// Version of the event triggers.
     pub version: u32,
-    /// The role that was logged in.
+    /// The session's login role.
     pub login: String,
-    /// Whether the author was a superuser.
+    /// Whether the role that ran the statement was a superuser.
     pub superuser: bool,
     /// The objects that the statement touched.
     pub objects: Vec<Object>,
-    /// Statements to run after it, such as those that put the source's value in place of `'now'`.
+    /// Statements to run afterwards, for example to replace `'now'` with the value that it had on
+    /// the source.
     pub corrections: Option<String>,
-    /// A `GRANT` or `REVOKE` on all objects in a schema, with their names.
+    /// For a `GRANT` or `REVOKE` on all objects in a schema: an equivalent statement that names
+    /// each object.
     pub exact: Option<String>,
-    /// The default privileges of the author.
+    /// The default privileges of the role that ran the statement.
     pub defaults: Option<Defaults>,
     /// The objects that were dropped, each as the parts of its name.
     pub dropped: Vec<Vec<String>>,
-    /// Statements that drop these objects by name, where they exist.
+    /// Statements that drop the objects in `dropped` by name, if they exist.
     pub drops: Option<String>,
-    /// Notice: a table has rows that the stream lacks.
+    /// Notice: a table has rows that are missing from the change log.
     pub stale: Option<StaleTable>,
     /// Notice: `CREATE TABLE AS` has created a table.
     pub made: Option<MadeTable>,
-    /// Notice: objects of these roles may have other owners, as after `REASSIGN OWNED`.
+    /// Notice: objects of these roles may have changed owner, as after `REASSIGN OWNED`.
     pub former_owners: Vec<String>,
-    /// The owners of the objects that may have belonged to them.
+    /// The current owners of the objects that may have belonged to `former_owners`.
     pub owners: Vec<Owned>,
 }
 
 /// The default privileges that a statement gave to new objects.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Defaults {
-    /// When its transaction began, in microseconds since 2000.
+    /// Start time of the statement's transaction, in microseconds since 2000-01-01.
     pub began: i64,
-    /// The rows of `defaults.sql`.
+    /// The rows returned by `defaults.sql`.
     pub privileges: serde_json::Value,
 }
 
@@ -63,34 +66,32 @@ pub struct Defaults {
 pub struct Object {
     /// `relation`, `type` or `routine`.
     pub kind: String,
-    /// Its schema.
     pub schema: String,
-    /// Its name.
     pub name: String,
-    /// The facts that the source's transaction wrote.
+    /// The fingerprint, as recorded by the source transaction.
     pub facts: Vec<Fact>,
 }
 
-/// One line of a fingerprint.
+/// One item of an object's fingerprint, which is the list of facts compared between source and
+/// replica.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Fact {
-    /// Which replicas must have it.
     pub class: FactClass,
-    /// Such as `column id integer not null`.
+    /// For example, `column id integer not null`.
     pub text: String,
 }
 
-/// Which replicas must have a fact.
+/// Determines which replicas must match a fact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FactClass {
     /// Every replica that has the object.
     Shape,
-    /// A replica with the whole schema.
+    /// Only replicas that have the source's whole schema.
     Detail,
-    /// The value of a new column in existing rows. It is row data and never shown.
+    /// The value of a new column in existing rows. This is row data, so it is never shown to users.
     Value,
-    /// A class of a later version.
+    /// A class introduced by a newer version.
     #[serde(other)]
     Unknown,
 }
@@ -98,20 +99,19 @@ pub enum FactClass {
 /// A table whose rows must be copied again.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct StaleTable {
-    /// The table.
     #[serde(flatten)]
     pub name: TableName,
-    /// The publication that it has joined; empty when its values have changed, which concerns every publication.
+    /// The publication that the table was added to. Empty if the table's values changed, which
+    /// affects every publication.
     pub publication: String,
 }
 
-/// The result of `CREATE TABLE AS` or `SELECT INTO`.
+/// A table created by `CREATE TABLE AS` or `SELECT INTO`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct MadeTable {
-    /// The table.
     #[serde(flatten)]
     pub name: TableName,
-    /// A statement that creates it without the query.
+    /// A statement that creates the table without running the query.
     pub sql: String,
     /// Whether the query returned rows.
     pub has_rows: bool,
@@ -120,13 +120,12 @@ pub struct MadeTable {
 /// An object and its owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Deserialize)]
 pub struct Owned {
-    /// Its kind as `ALTER` names it, such as `MATERIALIZED VIEW`.
+    /// The object type as written in `ALTER`, such as `MATERIALIZED VIEW`.
     pub keyword: String,
-    /// Its name in SQL.
+    /// The object's name as written in SQL.
     pub identity: String,
-    /// The role.
     pub owner: String,
-    /// The source's transaction that last changed the object.
+    /// Identifies the source transaction that last changed the object.
     #[serde(default)]
     pub version: String,
 }
@@ -134,11 +133,11 @@ pub struct Owned {
 /// An object that a replayed statement has dropped on the replica.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Dropped {
-    /// Such as `relation` or `column`.
+    /// For example, `relation` or `column`.
     pub kind: String,
-    /// The parts of its name.
+    /// The parts of the object's qualified name.
     pub names: Vec<String>,
-    /// It belonged to an extension.
+    /// Whether the object belonged to an extension.
     #[serde(default)]
     pub is_member: bool,
 }
@@ -154,12 +153,12 @@ impl fmt::Display for Dropped {
 pub struct Differences {
     /// Facts that the replica lacks, each with the name of its object.
     pub lacking: Vec<String>,
-    /// Tables whose existing rows got other values.
+    /// Tables whose existing rows received different values than on the source.
     pub stale: Vec<TableName>,
 }
 
 impl Object {
-    /// Returns its name if it is a relation.
+    /// Returns the object's name if it is a relation.
     #[must_use]
     pub fn relation(&self) -> Option<TableName> {
         (self.kind == "relation").then(|| TableName {
@@ -170,23 +169,27 @@ impl Object {
 }
 
 impl Effects {
-    /// Reads the column of a row; `None` for the rows of earlier releases and of the Go program's extension.
+    /// Parses the `effects` column of a row. Returns `None` for rows written by earlier releases or
+    /// by the Go program's extension.
     ///
     /// # Errors
     ///
-    /// When the column holds other JSON than the event triggers write.
+    /// Fails if the JSON does not have the format that the event triggers write.
     pub fn of(change: &Change<'_>) -> Result<Option<Self>, serde_json::Error> {
         change.text("effects").map(serde_json::from_str).transpose()
     }
 
-    /// Tells whether there is a fingerprint that this binary can compare.
+    /// Returns whether there is a fingerprint that this binary can compare.
     #[must_use]
     pub fn has_facts(&self) -> bool {
         self.version == VERSION && self.objects.iter().any(|it| !it.facts.is_empty())
     }
 
-    /// Compares the fingerprint with the facts that the replica has for each object, in the same order. A replica may
-    /// have more, such as columns of its own. Without the whole schema it may lack an object altogether.
+    /// Compares the source's fingerprints with `found`, the replica's facts for each object in the
+    /// order of `objects`.
+    ///
+    /// The replica may have extra facts, such as its own columns. Unless it has the whole schema
+    /// (`is_whole`), it may also lack an object entirely.
     #[must_use]
     pub fn compare(&self, found: &[Vec<String>], is_whole: bool) -> Differences {
         let mut differences = Differences::default();
@@ -212,7 +215,8 @@ impl Effects {
         differences
     }
 
-    /// Returns the objects of former owners with the owners that they have on the source.
+    /// Returns the objects in `on_replica` that belong to a former owner and have a different owner
+    /// on the source. Each result carries the source's owner.
     #[must_use]
     pub fn reassigned(&self, on_replica: Vec<Owned>) -> Vec<Owned> {
         let owners = self.owners.iter();
@@ -231,9 +235,11 @@ impl Effects {
     }
 }
 
-/// Reads the logical message `pgcapture.table_stale`: schema, table and publication, separated by zero bytes.
+/// Parses the logical message `pgcapture.table_stale`: schema, table and publication, separated by
+/// NUL bytes.
 ///
-/// Every role of the source can send this message, so it may cause a copy and nothing else.
+/// Any role on the source can emit this message, so it must never trigger anything but a table
+/// copy.
 #[must_use]
 pub fn stale_message(prefix: &str, content: &[u8]) -> Option<StaleTable> {
     if prefix != STALE_PREFIX {
@@ -250,7 +256,7 @@ pub fn stale_message(prefix: &str, content: &[u8]) -> Option<StaleTable> {
     })
 }
 
-/// The prefix of the logical message which says that the stream lacks rows of a table.
+/// Prefix of the logical message that reports a table with rows missing from the change log.
 pub const STALE_PREFIX: &str = "pgcapture.table_stale";
 
 #[cfg(test)]

@@ -1,8 +1,10 @@
-//! What the applier tries next when a replica refuses a replayed statement.
+//! Fallbacks that the applier tries when a logical replica rejects a replayed DDL statement.
 
-/// SQLSTATEs that say nothing against a statement: connection, deadlock, resources, an operator, the disk, a lock.
+/// SQLSTATE prefixes of errors that the statement did not cause: connection failure, deadlock,
+/// insufficient resources, operator intervention, disk error and unavailable lock.
 const TRANSIENT: [&str; 6] = ["08", "40", "53", "57", "580", "55P03"];
-/// SQLSTATEs of errors that rows cause: bad values, violated constraints, exceptions of functions.
+/// SQLSTATE classes of errors caused by row data: invalid values, constraint violations and
+/// exceptions raised by functions.
 const CAUSED_BY_ROWS: [&str; 3] = ["22", "23", "P0"];
 /// SQLSTATEs of a relation, function, schema or other object that does not exist.
 const UNDEFINED: [&str; 4] = ["42P01", "42883", "3F000", "42704"];
@@ -10,53 +12,60 @@ const FOREIGN_KEY_VIOLATION: &str = "23503";
 const NOT_POPULATED: &str = "55000";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
-/// Another way to get the outcome that a statement had on the source. Each is tried once.
+/// An alternative way to reach the outcome that a statement had on the source. Each is tried once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fallback {
-    /// Empty the tables that are stale anyway: the statement has checked rows that the source does not have.
+    /// Empty the tables that are already stale, because the statement validated rows that the
+    /// source does not have.
     EmptyStaleTables,
-    /// Empty the statement's tables and copy them again: a foreign key refers to rows that the replica lacks.
+    /// Empty the statement's tables and copy them again, because a foreign key refers to rows that
+    /// the replica lacks.
     EmptyTouchedTables,
-    /// Empty the partitions whose rows are refused, and copy them again: the source may have truncated them, which it
-    /// reports only seconds later. Repeated while an error names another partition.
+    /// Empty the partitions whose rows are rejected, and copy them again. The source may have
+    /// truncated them, and reports that only seconds later. Repeated as long as the error names a
+    /// new partition.
     EmptyPartitions,
-    /// Give the followed tables to the unprivileged role that replays statements.
+    /// Transfer ownership of the replicated tables to the unprivileged role that replays
+    /// statements.
     HandOver,
-    /// Run it as the replica's superuser, because its author was a superuser too.
+    /// Run the statement as the replica's superuser, because a superuser ran it on the source.
     AsSuperuser,
-    /// Drop the objects that the source dropped, as far as the replica has them.
+    /// Drop the objects that the source dropped, if they exist on the replica.
     DropByName,
-    /// Create a materialized view without rows: it reads one that only the source has refreshed.
+    /// Create the materialized view without rows, because it reads another materialized view that
+    /// only the source has refreshed.
     WithoutData,
-    /// Leave it out: the replica does not follow privileges and comments.
+    /// Skip the statement, because this replica does not replicate privileges and comments.
     LeaveOut,
 }
 
-/// What decides about the fallbacks of a statement.
+/// The inputs that determine which fallbacks apply to a statement.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Circumstances<'a> {
-    /// Its command tag.
+    /// The statement's command tag.
     pub tag: &'a str,
     /// Whether tables can be copied from the source.
     pub can_copy: bool,
     /// Whether the replica has the source's owners.
     pub has_owners: bool,
-    /// Whether an unprivileged role replays it in its author's place.
+    /// Whether an unprivileged role replays the statement instead of the role that ran it on the
+    /// source.
     pub has_stand_in: bool,
-    /// Whether its author was a superuser.
+    /// Whether a superuser ran the statement on the source.
     pub is_of_superuser: bool,
-    /// Whether the source has named what it dropped.
+    /// Whether the source recorded the names of the dropped objects.
     pub names_drops: bool,
 }
 
-/// Tells whether an error passes, so that the same statement is worth another attempt later.
+/// Returns whether an error is transient, so that the same statement can be retried later.
 #[must_use]
 pub fn is_transient(sqlstate: &str) -> bool {
     TRANSIENT.iter().any(|it| sqlstate.starts_with(it))
 }
 
 impl Circumstances<'_> {
-    /// Returns the next fallback after an error; `None` when the statement is a conflict.
+    /// Returns the next fallback to try after an error. `None` means that the statement is a
+    /// conflict.
     #[must_use]
     pub fn fallback(&self, sqlstate: &str, tried: &[Fallback]) -> Option<Fallback> {
         let is_of_rows = self.can_copy && CAUSED_BY_ROWS.iter().any(|it| sqlstate.starts_with(it));
@@ -89,7 +98,7 @@ impl Circumstances<'_> {
             .map(|(fallback, _)| fallback)
     }
 
-    /// Tells whether the replica is equal to its source without the statement.
+    /// Returns whether the statement can be skipped without the replica diverging from the source.
     #[must_use]
     pub fn is_optional(&self) -> bool {
         !self.has_owners

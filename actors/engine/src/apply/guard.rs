@@ -6,15 +6,15 @@
 
 use crate::coverage::quote_ident;
 
-/// Encloses the number of a parameter in a statement's template. No identifier can contain it.
+/// Delimits a parameter number in a statement template. No identifier can contain this character.
 pub(super) const MARK: char = '\0';
 
-/// The owner of a table, as the session sees it.
+/// How a table's owner relates to the session's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// The session's role, which is a superuser.
+    /// The session's own role, which is a superuser.
     SessionSuperuser,
-    /// A role that has the session's rights already.
+    /// A role that already has the session's privileges.
     Trusted,
     /// Another role, which the session can act as.
     Other,
@@ -22,38 +22,39 @@ pub enum Owner {
     Unreachable,
 }
 
-/// The code that writing a table can run.
+/// Describes the owner-controlled code that a write to a table can run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exposure {
-    /// Every write can run code that the owner has chosen.
+    /// Whether every write can run owner-controlled code.
     pub runs_code: bool,
-    /// Columns whose default runs such code.
+    /// Columns whose default expression runs owner-controlled code.
     pub unsafe_defaults: Vec<String>,
-    /// The table's owner.
     pub owner: Owner,
 }
 
-/// How to write a table.
+/// The role under which a table is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Writing {
     /// As the session's role, because that is safe.
     Directly,
     /// As the table's owner.
     AsOwner,
-    /// As the role that stands in for the source's owners, which must get the table first.
+    /// As the unprivileged role that substitutes for the source's owners. The table must be
+    /// transferred to that role first.
     AsStandIn,
     /// As the session's role, because the session cannot act as the owner.
     Unguarded,
 }
 
 impl Exposure {
-    /// Tells whether inserting rows that lack the columns which `is_omitted` selects can run the owner's code.
+    /// Returns whether an insert can run owner-controlled code. `is_omitted` returns true for the
+    /// columns that the insert omits.
     pub fn has_code(&self, is_omitted: impl Fn(&str) -> bool) -> bool {
         self.runs_code || self.unsafe_defaults.iter().any(|name| is_omitted(name))
     }
 
-    /// Decides how to write the table. Without `has_owners`, the session's role owns tables that another role controls on
-    /// the source.
+    /// Decides under which role to write the table. If `has_owners` is false, the session's role
+    /// owns tables that a different role controls on the source.
     pub fn writing(&self, is_omitted: impl Fn(&str) -> bool, has_owners: bool) -> Writing {
         match self.owner {
             _ if !self.has_code(is_omitted) => Writing::Directly,
@@ -65,16 +66,17 @@ impl Exposure {
     }
 }
 
-/// The way to run statements on a guarded table.
+/// The role and relation name used to run statements on a guarded table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guard {
-    /// The OID of the role that runs them.
+    /// OID of the role that runs the statements.
     pub owner: u32,
-    /// The quoted name that they use: the table, or a view of it if the owner lacks a privilege on the table.
+    /// The quoted relation name in the statements: the table, or a view of it if the owner lacks a
+    /// privilege on the table.
     pub relation: String,
 }
 
-/// How a parameter becomes a literal.
+/// Determines the type of the SQL literal that replaces a parameter.
 pub(super) enum Literal<'a> {
     /// A value for this column.
     Value(&'a str),
@@ -85,7 +87,7 @@ pub(super) enum Literal<'a> {
 }
 
 impl Guard {
-    /// Returns a query without rows that runs a statement as the owner.
+    /// Returns a query that runs `statement` as the owner and returns no rows.
     #[must_use]
     pub fn run_sql(&self, statement: &str) -> String {
         format!("SELECT WHERE {} < 0", self.call(&quote(statement)))

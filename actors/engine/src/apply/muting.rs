@@ -1,8 +1,9 @@
-//! Keeps the source's triggers and rules from firing on a replica.
+//! Prevents the source's triggers and rules from firing on a logical replica.
 //!
-//! A trigger that is `ENABLE ALWAYS` has written its rows on the source, and the stream brings them. The applier
-//! disables such a trigger before it writes to the table and enables it again before it commits. Other sessions never
-//! see the trigger disabled, so the schema stays equal and a cutover has nothing to restore.
+//! An `ENABLE ALWAYS` trigger has already written its rows on the source, and those rows arrive
+//! through the change log. The applier disables such a trigger before it writes to the table and
+//! re-enables it before it commits. Other sessions never see the trigger disabled, so the schemas
+//! stay identical and a cutover has nothing to restore.
 
 use std::{collections::HashMap, mem};
 
@@ -11,19 +12,19 @@ use crate::dump::TableName;
 /// A trigger, rule or event trigger of the source that would fire in the applier's session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hook {
-    /// Its table and the partitioned tables above; empty for an event trigger.
+    /// The hook's table and that table's partitioned ancestors. Empty for an event trigger.
     pub tables: Vec<TableName>,
-    /// The statement that disables it.
+    /// SQL that disables the hook.
     pub disable: String,
-    /// The statement that restores it.
+    /// SQL that re-enables the hook.
     pub enable: String,
 }
 
-/// The hooks of a replica, and which are disabled in the open transaction.
+/// Tracks a replica's hooks and which of them are disabled in the open transaction.
 #[derive(Clone, Debug, Default)]
 pub struct Muting {
     hooks: Vec<Hook>,
-    /// Indexes into `hooks` by table name without schema, which needs no allocation to look up.
+    /// Indexes into `hooks`, keyed by unqualified table name so that a lookup does not allocate.
     by_table: HashMap<String, Vec<usize>>,
     /// Indexes into `hooks`, in the order in which they were disabled.
     disabled: Vec<usize>,
@@ -60,7 +61,7 @@ impl Muting {
         if due.is_empty() {
             return Vec::new();
         }
-        // Disabling a trigger is DDL.
+        // Disabling a trigger is DDL, so the event triggers must be disabled first.
         let mut statements = self.before_ddl();
         statements.extend(self.disable(due));
         statements
@@ -74,7 +75,8 @@ impl Muting {
         self.disable(due)
     }
 
-    /// Returns DDL statements between others that disable the event triggers and leave all hooks as they are now.
+    /// Wraps DDL `statements` in statements that disable and re-enable the event triggers. All
+    /// hooks end in their current state.
     #[must_use]
     pub fn around_ddl(&self, statements: Vec<String>) -> Vec<String> {
         let hooks = self.hooks.iter().enumerate();
@@ -85,7 +87,7 @@ impl Muting {
         [disable, statements, enable].concat()
     }
 
-    /// Returns the statements that enable everything again.
+    /// Returns the statements that re-enable all disabled hooks.
     pub fn restore(&mut self) -> Vec<String> {
         let disabled = mem::take(&mut self.disabled).into_iter().rev();
         let hooks = disabled.filter_map(|at| self.hooks.get(at));

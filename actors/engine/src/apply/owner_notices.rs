@@ -1,24 +1,26 @@
-//! Recognises repeated notices about owners.
+//! Deduplicates notices about ownership changes.
 //!
-//! Every transaction of the source that sees an unreported `REASSIGN OWNED` reports it. The one that commits last would
-//! undo an `ALTER … OWNER TO` that has committed in between.
+//! Every source transaction that sees an unreported `REASSIGN OWNED` reports it. Without
+//! deduplication, the last of these transactions to commit would undo an `ALTER … OWNER TO` that
+//! committed in between.
 
 use std::collections::{HashSet, VecDeque};
 
 use super::effects::Owned;
 use crate::checkpoint::Checkpoint;
 
-/// Notices that are remembered.
+/// Number of recent notices to remember.
 const NOTICES_MAX: usize = 32;
 
-/// The last notices, each with its position in the change log.
+/// The most recent notices, each with its checkpoint in the change log.
 #[derive(Debug, Default)]
 pub struct OwnerNotices(VecDeque<(Checkpoint, HashSet<Owned>)>);
 
 impl OwnerNotices {
     /// Removes from the notice at `at` the owners that an earlier notice has reported for the same version of an object.
     pub fn drop_repeated(&mut self, at: Checkpoint, owners: &mut Vec<Owned>) {
-        // The applier reads the change log again after a rollback.
+        // Drop notices at or after `at`, because the applier rereads the change log after a
+        // rollback.
         self.0.retain(|(position, _)| *position < at);
         owners.retain(|it| !self.0.iter().any(|(_, earlier)| earlier.contains(it)));
         if self.0.len() >= NOTICES_MAX {

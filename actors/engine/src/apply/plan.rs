@@ -1,12 +1,16 @@
-//! The statements for one kind of change of one table: which columns are written, how the row is found.
+//! Builds the SQL statements for one kind of change to one table: which columns are written, and
+//! how the row is located.
 //!
-//! A plan is made once for each set of columns that the log has of a table, and kept while the table stays as it is.
+//! A plan is built once for each set of columns that the change log has for a table. It is cached
+//! until the table's definition changes.
 //!
-//! # How a row is found
+//! # How a row is located
 //!
-//! By the columns that the log marks as the key; by the table's own key where the log marks none, as in what the
-//! Go program wrote; by the whole row, in PostgreSQL's own bytes, where there is no key at all. Only then NULLs
-//! count, and of equal rows one is taken.
+//! 1. By the columns that the change log marks as the key.
+//! 2. By the replica table's key if no column is marked, as in change logs written by the Go
+//!    program.
+//! 3. By the whole row, compared in PostgreSQL's binary representation, if there is no key. Only in
+//!    this case are NULLs compared. If several rows are equal, one of them is used.
 
 use std::sync::Arc;
 
@@ -18,64 +22,62 @@ use super::{
 };
 use crate::relations::Operation;
 
-/// A statement that is prepared once in a session.
+/// A statement that is prepared once per session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Statement {
-    /// Never used twice in the life of a planner.
+    /// Unique for the lifetime of a planner.
     pub id: u32,
-    /// Its text.
     pub sql: String,
-    /// Types of its parameters.
+    /// Type OIDs of the parameters.
     pub types: Vec<u32>,
 }
 
-/// Why a change has no place in the database.
+/// The part of the schema that a change needs and the replica lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Misfit {
-    /// There is no such table.
     TableMissing,
-    /// The table lacks this column.
     ColumnMissing(String),
 }
 
-/// How a row is found.
+/// How the target row of a change is located.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum FoundBy {
-    /// It is new, or its key is in the new row.
+    /// The row is being inserted, or its key is taken from the new row.
     New,
-    /// These columns of the old row, which the log marks.
+    /// By these columns of the old row, which the change log marks as the key.
     Marked(Vec<String>),
-    /// The table's own key, in the old row.
+    /// By the replica table's key, with values from the old row.
     TableKey,
-    /// The whole old row.
+    /// By the whole old row.
     Row,
 }
 
 /// Where the value of a parameter comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Source {
-    /// This column of the new row.
+    /// The field at this index in the new row.
     New(usize),
-    /// The column of this name in the old row; NULL when it has none.
+    /// The field with this name in the old row, or NULL if it is absent.
     Old(String),
 }
 
-/// A parameter of a statement for one row.
+/// A parameter of a single-row statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Parameter {
     pub(super) source: Source,
     pub(super) form: Form,
     type_oid: u32,
-    /// Of the column; the type before may be another one that PostgreSQL casts.
+    /// The target column. Its type may differ from `type_oid`, in which case PostgreSQL casts the
+    /// value.
     column: Column,
 }
 
-/// How many rows go at once.
+/// The statement that applies many rows at once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Many {
-    /// As rows of a COPY.
+    /// A COPY of the rows.
     Copy(Arc<Statement>),
-    /// As one array a column, with elements of these types.
+    /// A statement with one array parameter per column, and the element type OID of each array.
     Arrays(Arc<Statement>, Vec<u32>),
 }
 
@@ -87,14 +89,14 @@ pub(super) struct Plan {
     found_by: FoundBy,
     replaces: bool,
     pub(super) parameters: Vec<Parameter>,
-    /// Which parameters are the key; none when rows cannot be told apart.
+    /// Indexes of the key columns in `parameters`. Empty if rows cannot be distinguished.
     pub(super) key: Vec<usize>,
     pub(super) one: Arc<Statement>,
     pub(super) many: Option<Many>,
 }
 
 impl Plan {
-    /// Tells whether the plan is for changes such as this one.
+    /// Returns whether this plan can be used for `change`.
     pub(super) fn fits(&self, table: &Table, change: &Change<'_>) -> bool {
         let is_same = |(field, (name, type_oid, is_key)): (&Field<'_>, &(String, u32, bool))| {
             field.name == name && field.type_oid == *type_oid && field.is_key == *is_key
@@ -113,7 +115,7 @@ impl Plan {
             && self.replaces == replaces(table, change)
     }
 
-    /// Tells whether an UPDATE gives its row another key.
+    /// Returns whether `change` is an UPDATE that changes the row's key.
     pub(super) fn changes_key(&self, change: &Change<'_>) -> bool {
         let key = self.key.iter().filter_map(|at| self.parameters.get(*at));
         change.operation == Operation::Update
@@ -127,7 +129,6 @@ impl Plan {
             })
     }
 
-    /// Makes the statements.
     pub(super) fn new(
         table: &Table,
         change: &Change<'_>,
@@ -189,7 +190,7 @@ impl Plan {
     }
 }
 
-/// Returns the statement for one row, and the one for many if there is one.
+/// Returns the single-row SQL for an INSERT, and the multi-row SQL if one is possible.
 fn texts_of_insert(table: &Table, written: &[Parameter]) -> (String, Option<String>) {
     let columns: Vec<_> = written.iter().map(|it| it.column.name.as_str()).collect();
     let fits_copy = |it: &Parameter| it.is_exact() && !it.is_text_only();
@@ -202,7 +203,7 @@ fn texts_of_insert(table: &Table, written: &[Parameter]) -> (String, Option<Stri
     (sql::insert(table, &columns), many)
 }
 
-/// The same for a row that is there.
+/// Returns the single-row SQL for an UPDATE or DELETE, and the multi-row SQL if one is possible.
 fn texts(
     table: &Table,
     change: &Change<'_>,
@@ -230,8 +231,9 @@ fn texts(
 }
 
 impl Parameter {
-    /// Types that are built in have the same number everywhere, and PostgreSQL casts them to the column's where
-    /// it would in an assignment. Others are known by their place only.
+    /// A built-in type keeps the source's OID: it is the same in every database, and PostgreSQL
+    /// applies an assignment cast to the column's type. Any other type is assumed to be the target
+    /// column's type.
     fn new(source: Source, type_oid: u32, column: &Column) -> Self {
         let is_known = type_oid != 0 && type_oid < FIRST_USER_OID;
         Self {
@@ -246,7 +248,7 @@ impl Parameter {
         self.column.is_text_only
     }
 
-    /// Tells whether a value has the form that the column's own type reads.
+    /// Returns whether the value is bound as the column's own type, so that no cast is needed.
     fn is_exact(&self) -> bool {
         self.type_oid == self.column.type_oid
     }
@@ -267,7 +269,8 @@ impl Parameter {
         }
     }
 
-    /// `unnest` would take a composite apart, and an array of arrays is one array.
+    /// Returns whether values can be passed in an array. Composites cannot, because `unnest`
+    /// expands them. Arrays cannot, because PostgreSQL treats an array of arrays as one array.
     fn fits_array(&self) -> bool {
         self.is_exact()
             && !self.is_text_only()
@@ -275,7 +278,7 @@ impl Parameter {
             && !matches!(self.form, Form::Composite(_))
     }
 
-    /// Returns the value of the change.
+    /// Returns this parameter's value in `change`.
     pub(super) fn value<'a>(&self, change: &Change<'a>) -> Value<'a> {
         let field = match &self.source {
             Source::New(at) => change.new.get(*at),
@@ -285,8 +288,11 @@ impl Parameter {
     }
 }
 
-/// Under `REPLICA IDENTITY FULL` the marks are the primary key at the time of decoding, which may not have existed yet at
-/// the time of the change. The table's own key is the one that the source had then.
+/// Returns the names of the fields that the change log marks as the key.
+///
+/// Ignores the marks under `REPLICA IDENTITY FULL`. There they reflect the primary key at decoding
+/// time, which may not have existed when the change was made. The replica table's key is the key
+/// that the source had at that time.
 fn marked<'a>(table: &Table, fields: &[Field<'a>]) -> impl Iterator<Item = &'a str> {
     let is_trusted = !table.has_full_identity;
     let marked = fields.iter().filter(move |it| it.is_key && is_trusted);
@@ -302,7 +308,7 @@ fn found_by(table: &Table, change: &Change<'_>) -> FoundBy {
     let Change { new, old, .. } = change;
     match change.operation {
         Operation::Insert => return FoundBy::New,
-        // A row of NULLs leaves no old one either, but it has no key.
+        // `old` is also empty for a row that is all NULLs, but such a row has no key.
         Operation::Update if old.is_empty() => {
             if marked(table, new).next().is_some() || has_all(new, &table.key) {
                 return FoundBy::New;
@@ -318,13 +324,14 @@ fn found_by(table: &Table, change: &Change<'_>) -> FoundBy {
     }
 }
 
-/// Tells whether a column may have changed that no UPDATE may set.
+/// Returns whether an UPDATE may have changed a `GENERATED ALWAYS` identity column. UPDATE cannot
+/// set such a column, so the row must be replaced.
 fn replaces(table: &Table, change: &Change<'_>) -> bool {
     let differs = |column: &Column| {
         let is_it = |field: &&Field<'_>| field.name == column.name;
         match (change.old.iter().find(is_it), change.new.iter().find(is_it)) {
             (Some(old), Some(new)) => old.value != new.value,
-            // Only a key is known to be as it was.
+            // Without an old value, only a key column is known to be unchanged.
             (None, Some(new)) => !new.is_key && !table.key.contains(&column.name),
             _ => false,
         }
@@ -359,8 +366,8 @@ fn written(table: &Table, change: &Change<'_>, replaces: bool) -> Result<Vec<Par
     Ok(written)
 }
 
-/// Returns the parameters for the columns by which the row is found; for an INSERT those that other changes of the
-/// row will be found by.
+/// Returns the parameters for the columns that locate the row. For an INSERT, these are the columns
+/// that will locate the row in later changes.
 fn found(table: &Table, change: &Change<'_>, found_by: &FoundBy) -> Result<Vec<Parameter>, Misfit> {
     let column = |name: &str| {
         let column = table.column(name);
@@ -379,7 +386,7 @@ fn found(table: &Table, change: &Change<'_>, found_by: &FoundBy) -> Result<Vec<P
         FoundBy::Marked(names) => names.iter().map(old).collect(),
         FoundBy::TableKey => table.key.iter().map(old).collect(),
         FoundBy::Row => {
-            // An UPDATE names every column, a DELETE only those with a value.
+            // An UPDATE lists every column. A DELETE lists only the non-NULL columns.
             let is_named = |name: &str| {
                 change.operation == Operation::Delete
                     || change.new.iter().any(|field| field.name == name)
@@ -417,7 +424,8 @@ fn found(table: &Table, change: &Change<'_>, found_by: &FoundBy) -> Result<Vec<P
     }
 }
 
-/// The key of a new row is among what is written. A generated one is not, and tells nothing.
+/// Returns the indexes of an inserted row's key columns in `written`. Returns none if a key column
+/// is generated: it is not written, so the key is unknown.
 fn key_of_insert(written: &[Parameter], found: &[Parameter]) -> Vec<usize> {
     let place = |key: &Parameter| {
         written

@@ -1,17 +1,18 @@
-//! Which changes go together.
+//! Groups the changes of one replica transaction into bulk statements.
 //!
-//! One target transaction holds many changes, and only its end is seen. So changes need not be written in the
-//! order of the log, as long as the outcome is the same: changes of one row stay in order, those of different
-//! rows may change places. Changes of the same kind gather in a group, and a group is one statement.
+//! Readers of the replica see only a transaction's final state, so changes can be reordered as long
+//! as the result is the same. Changes to the same row keep their order. Changes to different rows
+//! may be reordered. Changes of the same kind are collected in a group, and each group becomes one
+//! statement.
 //!
 //! # Invariants
 //!
-//! - The groups of a table are written in their order. A change never goes into a group before one that has a
-//!   change of the same row.
-//! - A table where rows can be in each other's way ([`Table::is_strict`]) has its changes in the order of the
-//!   log; so has everything around a table with triggers.
-//! - What a group cannot be sure of shows in the number of rows that its statement finds, or as an error. The
-//!   caller then rolls back and goes change by change.
+//! - A table's groups are written in order. A change is never added to a group that precedes
+//!   another group with a change to the same row.
+//! - Changes keep the change log's order in a table where rows with different keys can conflict
+//!   ([`Table::is_strict`]). No change is reordered across a change to a table with triggers.
+//! - If a group's assumptions are wrong, its statement fails or affects an unexpected number of
+//!   rows. The caller then rolls back and applies the changes row by row.
 
 use std::{collections::HashMap, mem, ops::Range};
 
@@ -22,46 +23,47 @@ use super::{
 };
 use crate::relations::Operation;
 
-/// From this many rows on one statement for all of them is cheaper than one for each.
+/// Minimum number of rows for which one bulk statement is cheaper than one statement per row.
 const TOGETHER_MIN: usize = 3;
-/// A larger row goes alone: gathering it would only copy it.
+/// A larger row is written on its own, because grouping would only add a copy.
 const ROW_BYTES_MAX: usize = 64 << 10;
-/// Statements that a session keeps prepared.
+/// Maximum number of prepared statements that a session keeps.
 const STATEMENTS_MAX: u32 = 2_000;
 
-/// Takes the statements in the order in which they are to be run.
+/// Receives statements in execution order.
 pub trait Statements {
-    /// Runs a statement. `values` are its parameters, each with its length before it (-1 is NULL); `texts` are the
-    /// ones that are text.
+    /// Runs a statement. `values` holds its length-prefixed parameters (length -1 is NULL). `texts`
+    /// lists the indexes of the parameters in text format.
     fn run(&mut self, statement: &Statement, texts: &[usize], values: &[u8], row_count: usize);
 
-    /// Runs a COPY with these rows in binary form.
+    /// Runs a COPY of `rows`, which are in binary format.
     fn copy(&mut self, statement: &Statement, rows: &[u8], row_count: usize);
 }
 
-/// What became of a change.
+/// The result of adding a change to the planner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Added {
-    /// It is in a group.
+    /// The change was added to a group.
     Taken,
-    /// First everything that was taken must be written; then add it again.
+    /// The caller must drain the pending changes, then add this change again.
     DrainFirst,
-    /// The table is not known; say what it is and add it again.
+    /// The table is unknown. The caller must register it, then add the change again.
     AskTable,
-    /// The change leaves a column to a default that runs the owner's code; describe the table with a guard and add it again.
+    /// The change omits a column whose default runs owner-controlled code. The caller must register
+    /// the table with a guard, then add the change again.
     AskGuard,
-    /// The database has no place for it.
+    /// The replica lacks the table or a column.
     Misfit(Misfit),
 }
 
-/// Gathers the changes of one target transaction.
+/// Collects and groups the changes of one replica transaction.
 #[derive(Debug, Default)]
 pub struct Planner {
     places: HashMap<String, usize>,
     tables: Vec<Known>,
-    /// Tables with groups, in the order in which they got the first.
+    /// Indexes of the tables that have groups, in the order of their first change.
     pending: Vec<usize>,
-    /// A table with triggers had the last change.
+    /// Whether the last change was to a table with triggers.
     is_ordered: bool,
     bytes: usize,
     statement_count: u32,
@@ -69,20 +71,20 @@ pub struct Planner {
     name: String,
 }
 
-/// A table and what waits for it.
+/// A table with its cached plans and pending changes.
 #[derive(Debug, Default)]
 struct Known {
-    /// `None`: there is no such table.
+    /// `None` if the table does not exist on the replica.
     table: Option<Table>,
     plans: Vec<Plan>,
     groups: Vec<Group>,
-    /// Groups before this one take no more changes.
+    /// Groups before this index accept no more changes.
     floor: usize,
-    /// Group and row that have the last change of each key.
+    /// For each key, the group and row index of its latest change.
     rows: HashMap<Box<[u8]>, (usize, usize)>,
 }
 
-/// Changes that go together.
+/// Changes that share a plan and can be written by one statement.
 #[derive(Debug)]
 struct Group {
     plan: usize,
@@ -91,18 +93,17 @@ struct Group {
     texts: Vec<usize>,
 }
 
-/// The parameters of one change.
+/// Reusable buffers for the encoded parameters of one change.
 #[derive(Debug, Default)]
 struct Scratch {
     values: Vec<u8>,
-    /// Where each ends.
+    /// End offset of each parameter in `values`.
     ends: Vec<usize>,
     texts: Vec<usize>,
     key: Vec<u8>,
 }
 
 impl Planner {
-    /// Takes a change.
     pub fn add(&mut self, change: &Change<'_>) -> Added {
         let Some(place) = self.place(change.schema, change.table) else {
             return Added::AskTable;
@@ -131,11 +132,11 @@ impl Planner {
         Added::Taken
     }
 
-    /// Writes one change alone, whatever is gathered.
+    /// Writes a single change immediately, ignoring the pending groups.
     ///
     /// # Errors
     ///
-    /// [`Misfit`] when the database has no place for it.
+    /// Returns [`Misfit`] if the replica lacks the table or a column.
     pub fn one(&mut self, change: &Change<'_>, out: &mut impl Statements) -> Result<(), Misfit> {
         let place = self.place(change.schema, change.table);
         let known = place.and_then(|place| self.tables.get_mut(place));
@@ -150,7 +151,7 @@ impl Planner {
         Ok(())
     }
 
-    /// Says what a table is; `None` when the database has none of that name.
+    /// Registers a table's definition. `None` records that the replica has no such table.
     pub fn know(&mut self, schema: &str, name: &str, table: Option<Table>) {
         self.places
             .insert(full_name(schema, name), self.tables.len());
@@ -160,40 +161,43 @@ impl Planner {
         });
     }
 
-    /// Returns a table that was told, if there is one.
+    /// Returns a registered table: `None` if it was never registered, `Some(None)` if the replica
+    /// lacks it.
     #[must_use]
     pub fn table(&mut self, schema: &str, name: &str) -> Option<Option<&Table>> {
         let place = self.place(schema, name)?;
         self.tables.get(place).map(|known| known.table.as_ref())
     }
 
-    /// Forgets all tables and statements: they may have changed. Nothing may be gathered.
+    /// Clears all cached tables and statements, because the schema may have changed. No changes may
+    /// be pending.
     pub fn forget(&mut self) {
         let statement_count = self.statement_count;
         *self = Self::default();
-        // A number is never used twice.
+        // Keep the counter, so that statement IDs are never reused.
         self.statement_count = statement_count;
     }
 
-    /// Tells whether a session should let go of its statements after so many since `first`.
+    /// Returns whether so many statements were built since ID `first` that the session should
+    /// deallocate them.
     #[must_use]
     pub const fn has_many_statements(&self, first: u32) -> bool {
         self.statement_count - first > STATEMENTS_MAX
     }
 
-    /// Returns how many statements were made so far.
+    /// Returns the number of statements built so far.
     #[must_use]
     pub const fn statement_count(&self) -> u32 {
         self.statement_count
     }
 
-    /// Returns the size of what is gathered.
+    /// Returns the size of the pending changes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Hands out everything that is gathered.
+    /// Writes all pending groups to `out`.
     pub fn drain(&mut self, out: &mut impl Statements) {
         for place in mem::take(&mut self.pending) {
             let Some(known) = self.tables.get_mut(place) else {
@@ -211,7 +215,7 @@ impl Planner {
         self.bytes = 0;
     }
 
-    /// Throws away what is gathered.
+    /// Discards all pending changes.
     pub fn discard(&mut self) {
         for place in mem::take(&mut self.pending) {
             if let Some(known) = self.tables.get_mut(place) {
@@ -233,7 +237,8 @@ impl Planner {
     }
 }
 
-/// Tells whether a change of a table without a guard would run the owner's code in a default.
+/// Returns whether a change to an unguarded table would run owner-controlled code in a column
+/// default.
 #[must_use]
 pub fn needs_guard(table: &Table, change: &Change<'_>) -> bool {
     let is_omitted = |name: &String| change.new.iter().all(|field| field.name != name);
@@ -242,7 +247,7 @@ pub fn needs_guard(table: &Table, change: &Change<'_>) -> bool {
         && table.unsafe_defaults.iter().any(is_omitted)
 }
 
-/// PostgreSQL allows every character in a name but this.
+/// NUL is a safe separator: it is the only character that PostgreSQL forbids in names.
 fn full_name(schema: &str, name: &str) -> String {
     format!("{schema}\0{name}")
 }
@@ -264,7 +269,8 @@ fn plan_of(
 }
 
 impl Known {
-    /// Puts a change into the group where it may go, and returns its size.
+    /// Adds a change to a group where it preserves the required order, and returns its size in
+    /// bytes.
     fn gather(&mut self, at: usize, change: &Change<'_>, scratch: &mut Scratch) -> usize {
         let Some(plan) = self.plans.get(at) else {
             return 0;
@@ -289,7 +295,8 @@ impl Known {
         let group = group.map(|(place, _)| place);
         let before = self.rows.get(scratch.key.as_slice()).copied();
         let (group, row) = match (group, before) {
-            // Of several updates to the same columns only the last is seen.
+            // Of several updates to the same columns of a row, only the last is visible, so it
+            // replaces the earlier one.
             (Some(group), Some((with, row)))
                 if group == with && change.operation == Operation::Update && !is_strict =>
             {
@@ -309,7 +316,7 @@ impl Known {
         scratch.values.len()
     }
 
-    /// Starts a group with a change and returns its place.
+    /// Starts a new group with the change in `scratch` and returns the group's index.
     fn open(&mut self, plan: usize, scratch: &Scratch) -> usize {
         let mut group = Group {
             plan,
@@ -368,7 +375,8 @@ impl Group {
         }
     }
 
-    /// A row of a binary COPY is the number of its columns and the columns as they are.
+    /// Encodes the rows for a binary COPY: each is a column count followed by the length-prefixed
+    /// values.
     fn put_rows(&self, column_count: usize, buffer: &mut Vec<u8>) {
         let count = i16::try_from(column_count)
             .unwrap_or(i16::MAX)
@@ -379,13 +387,14 @@ impl Group {
         }
     }
 
-    /// Turns rows into columns: one array a parameter, each with its length before it.
+    /// Transposes the rows into one length-prefixed array per parameter.
     fn put_arrays(&self, elements: &[u32], buffer: &mut Vec<u8>) {
         let mut places: Vec<usize> = self.rows.iter().map(|row| row.start).collect();
         let size = i32::try_from(self.rows.len()).unwrap_or(i32::MAX);
         for element in elements {
             let start = buffer.len();
-            // Its length, the dimensions, that there may be NULLs, the type, the size and the first index.
+            // Array header: byte length (set below), dimension count, has-NULLs flag, element type,
+            // element count and lower bound.
             buffer.extend_from_slice(&[0; 4]);
             for number in [1, 1, element.cast_signed(), size, 1] {
                 buffer.extend_from_slice(&number.to_be_bytes());
@@ -404,7 +413,7 @@ impl Group {
     }
 }
 
-/// Returns the size of the value that comes first, with the length before it.
+/// Returns the size of the first value in `rest`, including its length prefix.
 fn value_bytes(rest: &[u8]) -> usize {
     let length = rest
         .first_chunk()
@@ -413,7 +422,7 @@ fn value_bytes(rest: &[u8]) -> usize {
 }
 
 impl Scratch {
-    /// Writes the parameters of a change.
+    /// Encodes the parameters and the key of a change.
     fn fill(&mut self, plan: &Plan, change: &Change<'_>) {
         self.values.clear();
         self.ends.clear();
@@ -422,7 +431,8 @@ impl Scratch {
         for (at, parameter) in plan.parameters.iter().enumerate() {
             match parameter.value(change) {
                 Value::Null => {
-                    // The server looks for the function that reads a value even where there is none.
+                    // The server looks up the type's input function even for a NULL, so the format
+                    // must still be text.
                     if parameter.is_text_only() {
                         self.texts.push(at);
                     }
@@ -436,7 +446,7 @@ impl Scratch {
                     put_value(bytes, &mut self.values);
                 }
                 Value::Binary(bytes) => {
-                    // As long as before: only numbers change.
+                    // Rewriting changes only type OIDs, so the length stays the same.
                     put_length(bytes.len(), &mut self.values);
                     parameter.form.put(bytes, &mut self.values);
                 }
@@ -453,7 +463,7 @@ impl Scratch {
 }
 
 fn put_length(length: usize, out: &mut Vec<u8>) {
-    // A value of PostgreSQL ends at 1 GiB.
+    // PostgreSQL values are at most 1 GiB, so the length always fits.
     let length = i32::try_from(length).unwrap_or(i32::MAX);
     out.extend_from_slice(&length.to_be_bytes());
 }

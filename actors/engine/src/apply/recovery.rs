@@ -1,11 +1,12 @@
-//! How far a physical standby had come when it was promoted, as its own log tells.
+//! Finds the LSN that a standby had replayed when it was promoted, from its server log.
 
 use crate::lsn::Lsn;
 
-/// After these words stands a position.
+/// Server log phrases that are followed by an LSN.
 const MARKS: [&str; 2] = ["redo done at ", "consistent recovery state reached at "];
 
-/// Finds the position of the last record that a server has replayed: everything that commits up to there, it has.
+/// Returns the LSN of the last record that the server replayed. The server has every transaction
+/// that committed up to this LSN.
 #[must_use]
 pub fn recovered_until(log: &str) -> Option<Lsn> {
     let position = |line: &str| {

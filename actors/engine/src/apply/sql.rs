@@ -1,7 +1,8 @@
-//! The text of statements that apply changes.
+//! Generates the SQL that applies changes.
 //!
-//! Rows of other tables that inherit from one come under their own names, so `ONLY` is said wherever a table holds
-//! its rows itself. Statements with parameters are templates, which [`finish`] turns into SQL.
+//! Changes to an inheritance child arrive under the child's name, so statements use `ONLY` for
+//! every table that is not partitioned. Statements with parameters are built as templates, which
+//! [`finish`] turns into SQL.
 
 use super::{
     guard::{Literal, MARK},
@@ -9,9 +10,9 @@ use super::{
 };
 use crate::coverage::quote_ident;
 
-/// By which columns rows are found.
+/// The columns that locate the target rows.
 pub(super) struct Find<'a> {
-    /// They, and whether the parameter has the column's own type.
+    /// Each column, and whether its parameter has the column's own type.
     pub(super) columns: Vec<(&'a Column, bool)>,
     /// Number of the first parameter.
     pub(super) first: usize,
@@ -42,7 +43,7 @@ pub(super) fn name(table: &Table) -> String {
     )
 }
 
-/// The table alone, without what inherits from it.
+/// Returns the table's name, with `ONLY` to exclude inheritance children.
 fn rows_of(table: &Table) -> String {
     let only = if table.is_partitioned { "" } else { "ONLY " };
     format!("{only}{}", name(table))
@@ -67,7 +68,7 @@ pub(super) fn insert(table: &Table, columns: &[&str]) -> String {
     format!("INSERT INTO {name} ({names}) OVERRIDING SYSTEM VALUE VALUES ({values})")
 }
 
-/// Inserts many rows, with an array for each column.
+/// Returns a multi-row INSERT that takes one array per column.
 pub(super) fn insert_many(table: &Table, columns: &[&str]) -> String {
     let names = list(columns, ", ", |it| quote_ident(it));
     let arrays = list(1..=columns.len(), ", ", parameter);
@@ -80,7 +81,7 @@ pub(super) fn copy(table: &Table, columns: &[&str]) -> String {
     format!("COPY {} ({names}) FROM STDIN (FORMAT binary)", name(table))
 }
 
-/// Returns the statement that empties tables.
+/// Returns a `TRUNCATE` statement for `tables`.
 #[must_use]
 pub fn truncate(tables: &[&Table], restarts_identity: bool) -> String {
     let restart = if restarts_identity {
@@ -91,8 +92,9 @@ pub fn truncate(tables: &[&Table], restarts_identity: bool) -> String {
     format!("TRUNCATE {}{restart}", list(tables, ", ", |it| rows_of(it)))
 }
 
-/// Compares a column of the table `t` with a value. The casts make an operator outside `pg_catalog` an exact match, so
-/// that no operator which an ordinary role has created beside it is chosen instead.
+/// Returns a comparison of a column of table `t` with `value`. For an operator outside
+/// `pg_catalog`, the casts force an exact match. PostgreSQL could otherwise choose an overload that
+/// an unprivileged role has created.
 fn is_equal(column: &Column, value: &str) -> String {
     let name = quote_ident(&column.name);
     match &column.equality {
@@ -107,7 +109,8 @@ fn is_equal(column: &Column, value: &str) -> String {
 }
 
 impl Find<'_> {
-    /// The condition on the table `t`, and what stands before the statement and in its FROM.
+    /// Returns the parts that locate one row of table `t`: the `WITH` clause, the `FROM` item and
+    /// the condition.
     fn one(&self, table: &Table) -> (String, &'static str, String) {
         let numbered = || self.columns.iter().zip(self.first..);
         if !self.is_whole_row {
@@ -116,10 +119,12 @@ impl Find<'_> {
             return (String::new(), "", list(numbered(), " AND ", equal));
         }
         let comparable = |column: &Column, value: String| match &table.guard {
-            // A composite that was stored before its type got another attribute has other bytes than an equal new one.
-            // `format` calls the output function, whereas the type's owner can define a cast to text.
+            // Compare composites as text. A value stored before its type gained an attribute has
+            // different bytes than an equal new value. Use `format`, which calls the output
+            // function, because the type's owner can define a custom cast to text.
             _ if column.form.has_composite() => format!("format('%L', {value})"),
-            // Reduces a domain to its base type, which a guarded table's values have.
+            // `COALESCE` reduces a domain to its base type, which is how a guarded table's values
+            // are bound.
             Some(_) => format!("COALESCE(NULL, {value})"),
             None => value,
         };
@@ -133,7 +138,8 @@ impl Find<'_> {
             };
             comparable(column, value)
         });
-        // The operator compares the stored bytes: NULLs are equal, and types need no equality of their own.
+        // `*=` compares the stored bytes, so NULLs are equal and the types need no equality
+        // operator.
         let with = format!(
             "WITH one AS (SELECT t.tableoid AS o, t.ctid AS c FROM {} AS t \
              WHERE ROW({names})::record OPERATOR(pg_catalog.*=) ROW({values})::record LIMIT 1) ",
@@ -146,7 +152,8 @@ impl Find<'_> {
         )
     }
 
-    /// The same for many rows: values `v` with a column for each parameter.
+    /// Returns the condition that joins table `t` to the values `v`, which have one column per
+    /// parameter.
     fn many(&self) -> String {
         let numbered = self.columns.iter().zip(self.first..);
         list(numbered, " AND ", |((column, _), at)| {
@@ -176,7 +183,8 @@ pub(super) fn update(table: &Table, set: &[&str], find: &Find<'_>) -> String {
     )
 }
 
-/// A row that consists of its key is written as it is: that tells whether it is there.
+/// Returns the `SET` list. If the row has only key columns, assigns them to themselves, so that the
+/// row count still shows whether the row exists.
 fn assignments(set: &[&str], find: &Find<'_>, value: fn(usize) -> String) -> String {
     if set.is_empty() {
         return list(&find.columns, ", ", |(column, _)| {
@@ -218,8 +226,8 @@ pub(super) fn delete_many(table: &Table, find: &Find<'_>) -> Option<String> {
     })
 }
 
-/// An UPDATE of a column that no UPDATE may set: the row is made anew, with what the log does not have from the
-/// old one.
+/// Applies an update to a column that UPDATE cannot set, by deleting and reinserting the row.
+/// Columns that the change omits are copied from the old row.
 pub(super) fn replace(table: &Table, set: &[&str], find: &Find<'_>) -> String {
     let columns = || table.columns.iter().filter(|column| !column.is_generated);
     let names = list(columns(), ", ", |column| quote_ident(&column.name));

@@ -1,95 +1,91 @@
-//! What an applier must know of a table that it writes to.
+//! The applier's description of a replica table, and the rewriting of type OIDs inside binary
+//! values.
 
 use std::collections::HashMap;
 
 use super::guard::Guard;
 
-/// From here on OIDs are those of users' objects, which every database counts for itself.
+/// The first OID of user-defined objects. OIDs from here on differ between databases.
 pub const FIRST_USER_OID: u32 = 16_384;
 
-/// Types hold each other to this depth at most; a deeper one goes as it is, and the server refuses it.
+/// Maximum nesting depth of types. A deeper value is sent unchanged, and the server rejects it.
 const DEPTH_MAX: u32 = 16;
 
-/// A table of the database that is applied to.
+/// A table on the logical replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
-    /// Schema.
     pub schema: String,
-    /// Name.
     pub name: String,
-    /// Its columns.
     pub columns: Vec<Column>,
-    /// Columns by which a row is found where the log does not name them: the primary key, else another unique
-    /// one without NULLs. May be empty.
+    /// Columns that locate a row when the change log marks no key: the primary key, or else a
+    /// unique key without nullable columns. May be empty.
     pub key: Vec<String>,
-    /// It has partitions, which hold the rows.
+    /// Whether the rows are stored in partitions.
     pub is_partitioned: bool,
-    /// It has more than one unique index, or an exclusion constraint: rows with different keys can be in each
-    /// other's way.
+    /// Whether rows with different keys can conflict, because the table has more than one unique
+    /// index or an exclusion constraint.
     pub is_strict: bool,
-    /// Triggers fire for what an applier does.
+    /// Whether any trigger fires on the applier's writes.
     pub has_triggers: bool,
-    /// It has `REPLICA IDENTITY FULL`, as the source has then.
+    /// Whether the table has `REPLICA IDENTITY FULL`, in which case the source table has it too.
     pub has_full_identity: bool,
-    /// Set if the table is written as its owner. The types of its columns are then those as which values are bound.
+    /// Set if the table is written as its owner. The column types are then the types used to bind
+    /// values.
     pub guard: Option<Guard>,
-    /// The table needs a guard before a row is inserted that lacks one of these columns.
+    /// The table needs a guard before any INSERT that omits one of these columns.
     pub unsafe_defaults: Vec<String>,
 }
 
-/// A column of such a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Column {
-    /// Name.
     pub name: String,
-    /// Type.
     pub type_oid: u32,
-    /// Type of an array of it; 0 when there is none.
+    /// OID of the array type with this element type, or 0 if there is none.
     pub array_oid: u32,
-    /// The type's name in SQL.
+    /// The type's name as written in SQL.
     pub type_name: String,
-    /// The type is only taken as text.
+    /// Whether the type accepts only text format.
     pub is_text_only: bool,
-    /// What values need before they are sent.
+    /// The OID rewriting that values need before they are sent.
     pub form: Form,
-    /// The server computes it.
+    /// Whether this is a generated column, which the server computes.
     pub is_generated: bool,
-    /// `GENERATED ALWAYS AS IDENTITY`: an UPDATE may not set it.
+    /// Whether the column is `GENERATED ALWAYS AS IDENTITY`, which UPDATE cannot set.
     pub is_always_identity: bool,
-    /// How values are compared when the operator is not in `pg_catalog`, as for `citext`.
+    /// The equality operator, if it is not in `pg_catalog`, as for `citext`.
     pub equality: Option<Equality>,
 }
 
 /// The equality operator of a type's default B-tree operator class.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Equality {
-    /// The operator in SQL, such as `OPERATOR(public.=)`.
+    /// The operator as written in SQL, such as `OPERATOR(public.=)`.
     pub operator: String,
-    /// The type of its operands in SQL.
+    /// The operand type as written in SQL.
     pub type_name: String,
 }
 
 impl Table {
-    /// Returns a column by its name.
     #[must_use]
     pub fn column(&self, name: &str) -> Option<&Column> {
         self.columns.iter().find(|column| column.name == name)
     }
 }
 
-/// Whether numbers of types stand in a value, which every database counts for itself.
+/// Describes the type OIDs embedded in a binary value. They differ between databases and must be
+/// rewritten.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Form {
-    /// None does.
+    /// The value has no OIDs to rewrite.
     #[default]
     Plain,
-    /// An array names the type of its elements.
+    /// An array, which embeds its element type's OID.
     Array(u32, Box<Form>),
-    /// A composite names the types of its members.
+    /// A composite, which embeds the type OID of each member.
     Composite(Vec<(u32, Form)>),
 }
 
-/// What a type of the database is made of.
+/// The OIDs of the types that an array, composite or domain is built from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MadeOf {
     /// An array of this type.
@@ -101,7 +97,7 @@ pub enum MadeOf {
 }
 
 impl Form {
-    /// Returns the form of a type; `types` has all that are made of others.
+    /// Returns the form of a type. `types` must contain every type that is built from other types.
     #[must_use]
     pub fn of(type_oid: u32, types: &HashMap<u32, MadeOf>) -> Self {
         Self::within(type_oid, types, DEPTH_MAX)
@@ -128,13 +124,13 @@ impl Form {
         }
     }
 
-    /// Tells whether values go as they are.
+    /// Returns whether values are sent unchanged.
     #[must_use]
     pub const fn is_plain(&self) -> bool {
         matches!(self, Self::Plain)
     }
 
-    /// Tells whether values are composites, or arrays of them.
+    /// Returns whether values are composites or arrays of composites.
     #[must_use]
     pub fn has_composite(&self) -> bool {
         match self {
@@ -144,8 +140,8 @@ impl Form {
         }
     }
 
-    /// Appends a value with the numbers of this database's types. One that is not laid out as expected goes as it
-    /// is: the server says what is wrong with it.
+    /// Appends `value` with its embedded type OIDs replaced by the replica's. A value with an
+    /// unexpected layout is appended unchanged, so that the server reports the error.
     pub fn put(&self, value: &[u8], out: &mut Vec<u8>) {
         let start = out.len();
         if self.rewrite(value, out).is_none() {
@@ -158,7 +154,8 @@ impl Form {
         match self {
             Self::Plain => out.extend_from_slice(value),
             Self::Array(element, form) => {
-                // Dimensions, whether there are NULLs, the element's type, and each dimension's size and bound.
+                // Array header: dimension count, has-NULLs flag, element type, then each
+                // dimension's size and lower bound.
                 let (head, rest) = value.split_at_checked(8)?;
                 let (_, rest) = rest.split_at_checked(4)?;
                 let dimensions = u32::from_be_bytes(*head.first_chunk()?);
@@ -187,7 +184,7 @@ impl Form {
         Some(())
     }
 
-    /// Takes a value with its length before it; -1 is NULL.
+    /// Consumes and rewrites one length-prefixed value. Length -1 is NULL.
     fn rewrite_part(&self, rest: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
         let (length, after) = rest.split_first_chunk::<4>()?;
         let Ok(bytes) = usize::try_from(i32::from_be_bytes(*length)) else {
@@ -197,7 +194,7 @@ impl Form {
         };
         let (value, after) = after.split_at_checked(bytes)?;
         *rest = after;
-        // Numbers have the same length everywhere.
+        // Replacing OIDs does not change the length.
         out.extend_from_slice(length);
         self.rewrite(value, out)
     }

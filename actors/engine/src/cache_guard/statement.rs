@@ -1,10 +1,11 @@
-//! Classifies a captured DDL statement by its keywords. A false match costs one reconnect, so doubt counts as a match.
+//! Classifies a captured DDL statement by its keywords. A false positive costs only one reconnect,
+//! so ambiguous statements count as matches.
 
 /// The text of one statement, in lower case.
 pub(super) struct Statement {
     text: String,
     has_comment: bool,
-    /// DDL capture could not tell which `ALTER` statement ran, and recorded a comment instead.
+    /// DDL capture could not determine which `ALTER` statement ran, and recorded a comment instead.
     is_unknown: bool,
 }
 
@@ -13,7 +14,7 @@ fn is_word_character(character: char) -> bool {
 }
 
 impl Statement {
-    /// `row` is the whole row of `pgcapture.ddl_logs`, which has the command tag.
+    /// `row` is the raw `pgcapture.ddl_logs` row, which is searched for the command tag.
     pub(super) fn new(query: &[u8], row: &[u8]) -> Self {
         let text = String::from_utf8_lossy(query).to_ascii_lowercase();
         let has_tag = |tag: &[u8]| row.windows(tag.len()).any(|it| it == tag);
@@ -34,7 +35,7 @@ impl Statement {
         self.has("alter", "table") && self.has("set", "schema")
     }
 
-    /// Tells whether it changes a table's qualified name.
+    /// Returns whether the statement changes a table's qualified name.
     pub(super) fn renames_table(&self) -> bool {
         self.moves_table() || (self.has("alter", "table") && self.has("rename", "to"))
     }
@@ -44,7 +45,8 @@ impl Statement {
             && (self.has("attach", "partition") || self.has("detach", "partition"))
     }
 
-    /// Tells whether it may change the description of this partitioned table without touching its partitions.
+    /// Returns whether the statement may change the description of the partitioned table `root`
+    /// without touching its partitions.
     pub(super) fn may_redescribe(&self, root: &str) -> bool {
         // Attaching the last partition's index makes the root's key valid.
         let may_validate_key = self.has("alter", "index") && self.has("attach", "partition");
@@ -57,7 +59,7 @@ impl Statement {
         may_validate_key || (is_alter && changes_root && may_be_named)
     }
 
-    /// Tells whether the name occurs in it as a whole word.
+    /// Returns whether `name` occurs in the statement as a whole word.
     pub(super) fn names(&self, name: &str) -> bool {
         let name = name.to_ascii_lowercase().replace('"', "\"\"");
         self.text.match_indices(&name).any(|(at, _)| {
@@ -67,7 +69,7 @@ impl Statement {
         })
     }
 
-    /// Tells whether two keywords may follow each other.
+    /// Returns whether keyword `second` may directly follow keyword `first` in the statement.
     fn has(&self, first: &str, second: &str) -> bool {
         let words = || {
             self.text

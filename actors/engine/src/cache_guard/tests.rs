@@ -1,4 +1,4 @@
-//! Scripted sessions, and where the guard restarts them.
+//! Tests of where the cache guard restarts scripted pgoutput sessions.
 
 use super::*;
 
@@ -39,7 +39,8 @@ fn ddl(text: &str) -> Vec<Vec<u8>> {
     ]
 }
 
-/// Observes a transaction whose changes are at `first`; returns the position of the restart that it causes.
+/// Feeds the guard a transaction whose changes have LSN `first`. Returns the LSN of the resulting
+/// restart, if any.
 fn run(guard: &mut CacheGuard, first: u64, commit: u64, changes: &[Vec<u8>]) -> Option<u64> {
     let (at, end) = (commit.to_be_bytes(), (commit + 1).to_be_bytes());
     let begin = [b"B", &at[..], &[0; 12]].concat();

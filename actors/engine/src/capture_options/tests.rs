@@ -1,4 +1,4 @@
-//! Tables of good and bad parameters.
+//! Table-driven tests of valid and invalid capture parameters.
 
 use prost_types::ListValue;
 

@@ -1,7 +1,7 @@
-//! Everything that nodes agree on, and how an entry of their common log changes it.
+//! The complete replicated state, and how a Raft log entry is applied to it.
 //!
-//! [`Agreed::apply`] is deterministic: equal entries in equal order make equal values on every node.
-//! It tells what an entry touched, so that a store writes that and nothing else.
+//! [`Agreed::apply`] is deterministic: the same entries in the same order produce the same state on
+//! every node. It reports what an entry modified, so that the store writes only those parts.
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
@@ -13,15 +13,14 @@ use super::{
 };
 use crate::checkpoint::Checkpoint;
 
-/// How a request ended: both are equal on every node.
+/// The result of applying a request. It is the same on every node.
 pub type Outcome = Result<Answer, Refusal>;
 
-/// An entry of the common log.
+/// A Raft log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// Names it, however often it is sent.
+    /// Stays the same across retries, for deduplication.
     pub id: RequestId,
-    /// What shall change.
     pub proposal: Proposal,
 }
 
@@ -35,34 +34,34 @@ impl fmt::Display for Request {
     }
 }
 
-/// What nodes agree on. A clone shares what did not change.
+/// The complete replicated state. Clones share the unchanged parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Agreed {
-    /// Sources, replicas, dumps, nodes.
+    /// Sources, replicas, dumps and nodes.
     pub state: Arc<State>,
-    /// Cursors of subscriptions.
+    /// Committed positions of subscriptions.
     pub cursors: CursorTable,
-    /// What was answered lately.
+    /// Recent responses, for deduplication.
     pub answered: Answered,
 }
 
-/// What one entry touched.
+/// The parts of the replicated state that one entry modified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Touched {
-    /// Whether the state is another one.
+    /// Whether the cluster state changed.
     pub state: bool,
     /// Cursors that were saved.
     pub saved: Vec<(SubscriptionId, Arc<Cursor>)>,
     /// Cursors that were removed.
     pub removed: Vec<SubscriptionId>,
-    /// The answer that is remembered, with its place.
+    /// The newly cached response, with its sequence number.
     pub answered: Option<(u64, RequestId, Answer)>,
-    /// The place of the answer that was forgotten.
+    /// Sequence number of the response that was evicted from the cache.
     pub forgotten: Option<u64>,
 }
 
 impl Agreed {
-    /// Applies an entry. One that was applied before changes nothing and is answered as then.
+    /// Applies an entry. A duplicate request changes nothing and returns the original response.
     pub fn apply(&mut self, request: Request) -> (Outcome, Touched) {
         let mut touched = Touched::default();
         let Request { id, proposal } = request;
@@ -74,7 +73,8 @@ impl Agreed {
                 let done = self.done_without_consumers(&command);
                 let stream = self.stream_of(&command);
                 let follower = self.subscription_of_removed(&command);
-                // A refused command may not leave a trace: it works on a copy, which shares dumps.
+                // Apply to a copy, so that a rejected command has no effect. The copy shares the
+                // dumps.
                 let mut state = State::clone(&self.state);
                 let answer = match state.apply(command) {
                     Ok(answer) => answer,
@@ -116,8 +116,8 @@ impl Agreed {
 }
 
 impl Agreed {
-    /// Keeps how far the consumers of a stream have come before one of them goes back: the slot may
-    /// be there. Returns whether that was news.
+    /// Records a stream's low watermark before a consumer moves below it, because the slot may
+    /// already have advanced that far. Returns whether the state changed.
     fn note_reached(&mut self, command: &CursorCommand) -> bool {
         let cursors = match command {
             CursorCommand::Save { cursors, .. } | CursorCommand::Seek { cursors, .. } => cursors,
@@ -129,7 +129,7 @@ impl Agreed {
         let mut is_news = false;
         for stream in streams {
             let floor = self.cursors.floor(stream);
-            // A state that stays the same keeps its pointer.
+            // Check first, so that an unchanged state keeps its `Arc` pointer.
             if let Some(floor) = floor.filter(|floor| self.state.is_further(stream, *floor)) {
                 is_news |= Arc::make_mut(&mut self.state).reach(stream, floor);
             }
@@ -137,8 +137,8 @@ impl Agreed {
         is_news
     }
 
-    /// What is attested while a stream has no consumer was done with by all that ever come: returns
-    /// the stream and the last entry before it.
+    /// For an `Attest` on a stream without subscriptions, returns the stream and the last entry
+    /// before the attested position. That entry counts as consumed by all future consumers.
     fn done_without_consumers(&self, command: &Command) -> Option<(String, Checkpoint)> {
         let Command::Attest { name, origin, .. } = command else {
             return None;
@@ -148,7 +148,8 @@ impl Agreed {
         Some((stream.clone(), origin.previous?)).filter(|_| is_unread)
     }
 
-    /// Returns the subscription that has kept the log for a replica that a command removes.
+    /// For a `RemoveFollower`, returns the subscription that retained the change log for the
+    /// replica.
     fn subscription_of_removed(&self, command: &Command) -> Option<SubscriptionId> {
         let Command::RemoveFollower { name } = command else {
             return None;
@@ -158,11 +159,12 @@ impl Agreed {
         Some(follower.subscription(&source.stream))
     }
 
-    /// Returns the stream that a command ends or begins. A position of an earlier stream of that name
-    /// says nothing about the new one: whoever went on there could miss what the new one begins with.
+    /// Returns the stream that a command creates or removes, whose cursors must be deleted. A
+    /// position from an earlier stream with the same name is meaningless in the new stream: a
+    /// consumer that resumed there could miss the first changes.
     fn stream_of(&self, command: &Command) -> Option<String> {
         match command {
-            // One that is there already keeps its consumers, whatever else the command changes.
+            // An existing source keeps its subscriptions, even if the command changes its settings.
             Command::AddSource(source) | Command::AddGuardedSource { source, .. } => {
                 self.new_stream(source)
             }
@@ -196,13 +198,13 @@ impl Agreed {
         }
     }
 
-    /// Returns the stream of a source that is not there yet.
+    /// Returns the source's stream if the source does not exist yet.
     fn new_stream(&self, source: &Source) -> Option<String> {
         let is_new = !self.state.sources.contains_key(&source.name);
         is_new.then(|| source.stream.clone())
     }
 
-    /// Takes out the cursors that may not be saved; see [`CursorCommand`].
+    /// Removes from `command` the cursors that must not be saved. See [`CursorCommand`].
     fn keep_valid(&self, command: &mut CursorCommand) {
         let state = self.state.as_ref();
         let streams = state.sources.values().map(|source| source.stream.as_str());

@@ -1,11 +1,12 @@
-//! What was answered lately: so that a proposal that is sent twice counts once.
+//! A cache of recent responses, which deduplicates retried proposals.
 //!
-//! A node that forwards a proposal may lose the answer, not knowing whether the change happened. It
-//! sends the same request again under the same id; the one that was applied finds its answer here.
-//! The window is part of what nodes agree on: every node, and every new leader, knows the same ids.
+//! A node that forwards a proposal may lose the response and not know whether the change was
+//! applied. It then retries with the same request ID, and an already applied request gets its
+//! cached response. The cache is part of the replicated state, so every node, including a new
+//! leader, knows the same IDs.
 //!
-//! Refusals are not remembered. They changed nothing, so that applying the request for the first
-//! time later is as good.
+//! Rejections are not cached. A rejected request changed nothing, so it is safe to apply on a
+//! retry.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,25 +14,26 @@ use serde::{Deserialize, Serialize};
 
 use super::Answer;
 
-/// Answers that are remembered: a forwarder gives up within seconds, and a cluster agrees on some
-/// hundred changes a second at most.
+/// Number of cached responses. This is enough because a forwarding node gives up within seconds,
+/// and a cluster commits at most a few hundred changes per second.
 pub const ANSWERED_MAX: usize = 4_096;
 
-/// Names one proposal, however often it is sent. Made at random by whoever proposes.
+/// Identifies a proposal across retries. The proposer generates it at random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestId(pub u128);
 
-/// The last answers, oldest first.
+/// The most recent responses, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answered {
     answers: BTreeMap<RequestId, Answer>,
     order: VecDeque<RequestId>,
-    /// Place of the oldest; places only grow.
+    /// Sequence number of the oldest response. Sequence numbers only increase.
     first: u64,
 }
 
 impl Answered {
-    /// Rebuilds the window from what was stored: places in ascending order without a hole.
+    /// Rebuilds the cache from stored rows, whose sequence numbers must be consecutive and
+    /// ascending.
     #[must_use]
     pub fn restore(rows: impl IntoIterator<Item = (u64, RequestId, Answer)>) -> Self {
         let mut window = Self::default();
@@ -45,13 +47,14 @@ impl Answered {
         window
     }
 
-    /// Returns what a request was answered, if that is remembered.
+    /// Returns the cached response to a request, if any.
     #[must_use]
     pub fn find(&self, id: RequestId) -> Option<Answer> {
         self.answers.get(&id).copied()
     }
 
-    /// Remembers an answer. Returns its place, and the place of the one that was forgotten for it.
+    /// Caches a response. Returns its sequence number, and the sequence number of the evicted
+    /// response, if any.
     pub fn record(&mut self, id: RequestId, answer: Answer) -> (u64, Option<u64>) {
         let place = self.first + self.order.len() as u64;
         self.order.push_back(id);

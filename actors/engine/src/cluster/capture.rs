@@ -1,17 +1,23 @@
-//! What is agreed on about the capture of one source: itself, its publication and history, its gaps, and how
-//! far its slot was let go.
+//! Cluster state of a source's capture: its definition, publication, server history, gaps and
+//! forced slot advances.
 //!
-//! A publication that is dropped and made again has the same name and another OID. What was written in
-//! between is lost, and PostgreSQL 18 says so to nobody. So the OID is agreed on, as is a gap that an
-//! owner has declared: the next owner must find both, whatever its own log holds.
+//! A publication that is dropped and recreated has the same name but a new OID. Changes written in
+//! between are lost, and PostgreSQL 18 does not report that. The OID is therefore stored in the
+//! cluster state, as are declared gaps. The next owner must see both, regardless of what its own
+//! change log holds.
 //!
-//! A slot follows the slowest consumer of its stream. Two things are behind it on purpose: a consumer
-//! that goes back, or begins, where the others are done; and what a decision has let go, of an
-//! operator who accepted a gap or of the limit of kept WAL. Both are agreed on, so that the next owner
-//! of the source tells them from changes that somebody else has taken.
+//! A slot follows the slowest consumer of its stream. It can legitimately be ahead of a consumer in
+//! two cases:
 //!
-//! A server that was promoted or restored is compared with the agreed history, by whichever node connects to
-//! it. See [`crate::history`].
+//! - The consumer seeks back, or starts, at a position that all other consumers have passed.
+//! - The slot was force-advanced, because an operator accepted a gap or retained WAL reached its
+//!   limit.
+//!
+//! Both cases are recorded, so that the next owner can distinguish them from changes that another
+//! client consumed.
+//!
+//! Whichever node connects to a promoted or restored server compares it with the stored history.
+//! See [`crate::history`].
 
 use serde::{Deserialize, Serialize};
 
@@ -29,34 +35,33 @@ use crate::{
     wal_guard::WalWish,
 };
 
-/// A source keeps at most this many declared gaps; the oldest are forgotten. A gap is a disaster:
-/// whoever has a thousand looks at the newest.
+/// Maximum declared gaps per source. The oldest are dropped first. Every gap is a serious incident,
+/// so with a thousand of them only the newest matter.
 pub const GAPS_MAX: usize = 1_000;
 
-/// All sources together keep at most this many gaps, of some fifty bytes each: the state stays far
-/// below what a value of the store and a row of a snapshot may have. Beyond it those are forgotten
-/// that are the oldest of whoever has most.
+/// Maximum gaps across all sources. At about 50 bytes each, the state stays far below the size
+/// limits of a store value and a snapshot row. Above this limit, the source with the most gaps
+/// loses its oldest.
 pub const GAPS_TOTAL_MAX: usize = 20_000;
 
-/// A change of a source; what is `None` stays.
+/// A partial update of a source. Fields that are `None` stay unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceChange {
     /// Patterns of captured tables.
     pub tables: Option<Vec<String>>,
-    /// Patterns of tables left out.
+    /// Patterns of excluded tables.
     pub exclude: Option<Vec<String>>,
-    /// The publication.
     pub publication: Option<NewPublication>,
     /// What to do when changes are lost.
     pub on_gap: Option<OnGap>,
 }
 
-/// The publication that a source is captured with from now on.
+/// A replacement for a source's publication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewPublication {
-    /// Its name.
     pub name: String,
-    /// Whether we made it, and so drop it with the source.
+    /// Whether pgcapture created the publication, and therefore drops it when the source is
+    /// removed.
     pub is_ours: bool,
 }
 
@@ -141,8 +146,9 @@ impl State {
         Ok(changed(is_new))
     }
 
-    /// Another publication begins a new epoch: the agent of the old one may still be about to say with which
-    /// publication it captures, and would make the new one look like one that was dropped and made again.
+    /// Changing the publication starts a new epoch. Otherwise the old agent could still record the
+    /// old publication's OID, and the new publication would appear to have been dropped and
+    /// recreated.
     pub(super) fn change_source(
         &mut self,
         name: &str,
@@ -194,13 +200,13 @@ impl State {
         ))
     }
 
-    /// Returns who is to decode a source, where that was said of it.
+    /// Returns the reader mode of a source, if one was set explicitly.
     #[must_use]
     pub fn reader(&self, name: &str) -> Option<ReaderWish> {
         self.added_seventh.readers.get(name).copied()
     }
 
-    /// Keeps how far a slot was let go; what was let go stays so.
+    /// Records a forced slot advance. The recorded position never moves back.
     pub(super) fn let_slot_go(
         &mut self,
         name: &str,
@@ -216,8 +222,8 @@ impl State {
         Ok(changed(is_further))
     }
 
-    /// Keeps how far all consumers of a stream have come, when one is about to be behind that.
-    /// Returns whether that was news.
+    /// Records that all consumers of a stream have reached `at`, before a consumer moves below that
+    /// position. Returns whether the state changed.
     pub(super) fn reach(&mut self, stream: &str, at: Checkpoint) -> bool {
         let is_news = self.is_further(stream, at);
         if is_news {
@@ -226,15 +232,18 @@ impl State {
         is_news
     }
 
-    /// Tells whether [`Self::reach`] would change something; a stream without a source has no slot.
+    /// Returns whether [`Self::reach`] would change the state. A stream without a source has no
+    /// slot, so nothing is recorded for it.
     pub(super) fn is_further(&self, stream: &str, at: Checkpoint) -> bool {
         self.reached.get(stream).is_none_or(|known| *known < at)
             && self.source_of_stream(stream).is_some()
     }
 
-    /// Returns the hole of a source that nobody has decided on: the newest one when its end is not known,
-    /// unless the slot was let go beyond it since. An owner with another log declares it again, or closes
-    /// it, under another beginning; the furthest says what a decision must reach beyond.
+    /// Returns a source's unresolved gap: the newest gap, if its end is unknown and the slot has
+    /// not been force-advanced past it.
+    ///
+    /// An owner with a different change log may declare or close the same gap with a different
+    /// start. A forced advance must pass the highest of those starts.
     #[must_use]
     pub fn open_gap(&self, name: &str) -> Option<&Gap> {
         let gaps = self.gaps.get(name)?;
@@ -262,7 +271,7 @@ impl State {
         let gaps = self.gaps.entry(name.to_owned()).or_default();
         let is_known = |known: &&mut Gap| known.from == gap.from && known.reason == gap.reason;
         if let Some(known) = gaps.iter_mut().find(is_known) {
-            // An end that is known stays known: the same hole may be told late.
+            // Never clear a known end, because a declaration of the same gap may arrive late.
             let is_new = gap.to.is_some() && known.to != gap.to;
             known.to = gap.to.or(known.to);
             return Ok(changed(is_new));
@@ -275,7 +284,7 @@ impl State {
         Ok(Answer::Done)
     }
 
-    /// Forgets a gap when one too many is kept.
+    /// Drops one gap if the total exceeds `GAPS_TOTAL_MAX`.
     fn bound_gaps(&mut self) {
         let total: usize = self.gaps.values().map(Vec::len).sum();
         if total > GAPS_TOTAL_MAX
@@ -285,7 +294,8 @@ impl State {
         }
     }
 
-    /// Returns the history that a source is read from; `None` while nobody has looked.
+    /// Returns the server history that a source is read from. `None` until an agent has recorded
+    /// it.
     #[must_use]
     pub fn history(&self, name: &str) -> Option<&History> {
         self.added_third.histories.get(name)

@@ -1,8 +1,8 @@
-//! Cursors of subscriptions, as every node knows them.
+//! The replicated table of subscription cursors (committed positions).
 //!
-//! Beside the rest of the agreed state, because they move all the time: whoever watches sources need
-//! not wake for them. Their minimum over a stream is what every consumer has done with; behind it a
-//! slot may let go of WAL.
+//! Cursors are stored separately from the cluster state because they change constantly, and should
+//! not wake tasks that watch sources. The minimum over a stream's cursors is its low watermark:
+//! every consumer has consumed up to it, so the slot may release the WAL before it.
 
 use std::{
     collections::{BTreeMap, btree_map},
@@ -14,48 +14,46 @@ use serde::{Deserialize, Serialize};
 use crate::checkpoint::Checkpoint;
 pub use crate::ledger::{ACKED_RUNS_MAX, Cursor};
 
-/// Name of a subscription: the stream it reads and its own name on it.
+/// Identifies a subscription by its stream and consumer name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SubscriptionId {
-    /// The stream.
     pub stream: String,
-    /// The consumer's name; equal to the stream for uris that name only a stream.
+    /// The consumer's name. Equal to `stream` if the URI names only a stream.
     pub consumer: String,
 }
 
-/// A change of cursors; never refused.
+/// A change to cursors. Never rejected: invalid parts are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CursorCommand {
-    /// Overwrites cursors, as far as they may be: those of subscriptions that are at home on the node
-    /// that saves, or of any where there is no other node; never back, and of no stream that does not
-    /// exist. What a node has kept in memory while it was taken for dead may be old, whatever has
-    /// become of the home since.
+    /// Saves cursors. A cursor is ignored if it would move back, if its stream does not exist, or
+    /// if node `by` does not own the subscription. A single-node cluster needs no ownership.
+    ///
+    /// A node that was presumed dead may hold stale cursors in memory, even if it has since
+    /// regained ownership.
     Save {
-        /// The node that saves.
+        /// The node that saves the cursors.
         by: String,
-        /// The cursors.
         cursors: Vec<(SubscriptionId, Cursor)>,
     },
-    /// Forgets a subscription. The second time changes nothing.
+    /// Removes a subscription. Idempotent.
     Remove(SubscriptionId),
-    /// Moves cursors wherever they shall be: the order of an operator. Kept unless the subscription is
-    /// at home on another node.
+    /// Moves cursors to any position, at an operator's request. Ignored for subscriptions that
+    /// another node owns.
     Seek {
-        /// The node that moves them.
+        /// The node that moves the cursors.
         by: String,
-        /// The cursors.
         cursors: Vec<(SubscriptionId, Cursor)>,
     },
 }
 
-/// The cursors of all subscriptions. A clone shares what did not change.
+/// The cursors of all subscriptions. Clones share the unchanged cursors.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CursorTable {
     cursors: BTreeMap<SubscriptionId, Arc<Cursor>>,
 }
 
 impl CursorTable {
-    /// Applies a command. Runs beyond [`ACKED_RUNS_MAX`] are forgotten.
+    /// Applies a command. Acknowledged runs beyond [`ACKED_RUNS_MAX`] are dropped.
     pub fn apply(&mut self, command: CursorCommand) {
         match command {
             CursorCommand::Save { cursors, .. } | CursorCommand::Seek { cursors, .. } => {
@@ -70,7 +68,7 @@ impl CursorTable {
         }
     }
 
-    /// Forgets every subscription of a stream and returns which they were.
+    /// Removes all subscriptions of a stream and returns their IDs.
     pub(super) fn remove_stream(&mut self, stream: &str) -> Vec<SubscriptionId> {
         let of_stream = self.of_stream(stream).map(|(id, _)| id.clone());
         let removed: Vec<_> = of_stream.collect();
@@ -80,20 +78,20 @@ impl CursorTable {
         removed
     }
 
-    /// Returns a subscription's cursor.
     #[must_use]
     pub fn get(&self, id: &SubscriptionId) -> Option<&Arc<Cursor>> {
         self.cursors.get(id)
     }
 
-    /// Returns what every subscription of a stream has done with; `None` when it has none.
+    /// Returns the stream's low watermark: the lowest committed position of its subscriptions.
+    /// `None` if it has no subscriptions.
     #[must_use]
     pub fn floor(&self, stream: &str) -> Option<Checkpoint> {
         let of_stream = self.of_stream(stream);
         of_stream.map(|(_, cursor)| cursor.floor).min()
     }
 
-    /// Returns the cursor of each subscription of a stream, by the consumer's name.
+    /// Returns the consumer name and cursor of each subscription of a stream.
     pub fn of_consumers<'a>(
         &'a self,
         stream: &'a str,
@@ -102,13 +100,13 @@ impl CursorTable {
         of_stream.map(|(id, cursor)| (id.consumer.as_str(), cursor))
     }
 
-    /// Tells whether a cursor that is saved now would put its stream behind what all others have done
-    /// with: it goes back, or is new.
+    /// Returns whether saving `cursor` could lower the stream's low watermark: either it moves an
+    /// existing cursor back, or it is a new cursor below all others.
     #[must_use]
     pub fn falls_back(&self, id: &SubscriptionId, cursor: &Cursor) -> bool {
         match self.cursors.get(id) {
             Some(known) => cursor.floor < known.floor,
-            // Most new ones begin at the end; then the first of the others settles it.
+            // Most new subscriptions start at the tail, so this usually stops at the first cursor.
             None => !self
                 .of_stream(&id.stream)
                 .any(|(_, other)| other.floor <= cursor.floor),
@@ -127,7 +125,7 @@ impl CursorTable {
         after.take_while(move |(id, _)| id.stream == stream)
     }
 
-    /// Returns all cursors in the order of their names.
+    /// Iterates over all cursors, ordered by subscription ID.
     pub fn iter(&self) -> btree_map::Iter<'_, SubscriptionId, Arc<Cursor>> {
         self.cursors.iter()
     }

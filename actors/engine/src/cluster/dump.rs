@@ -1,14 +1,14 @@
-//! A dump as it lies in the replicated state: what is wanted, what is finished, what has failed.
+//! The cluster state of a dump: the requested, finished and failed work.
 //!
-//! Who reads which range now stands nowhere here; it is the controller's knowledge. A controller
-//! built from this alone goes on where the last one was: what is finished is never handed out again,
-//! what was running is.
+//! The ranges in progress are tracked only in the controller's memory. A new controller resumes
+//! from this state alone. It never reassigns finished ranges, and it reassigns the ranges that were
+//! in progress.
 //!
 //! # Invariants
 //!
-//! - The pages of a generation only become more; a new generation begins without any.
-//! - A dump is [`DumpState::Finished`] when every table is done, its sweep included, and
-//!   [`DumpState::Failed`] when every table is done or failed, and one failed.
+//! - The set of finished pages only grows within a generation. A new generation starts with none.
+//! - A dump is [`DumpState::Finished`] when every table is done, including its sweep. It is
+//!   [`DumpState::Failed`] when every table is done or failed, and at least one failed.
 
 mod apply;
 
@@ -25,56 +25,51 @@ use crate::{
     lsn::{Lsn, PgTime},
 };
 
-/// At most this many dumps are active or paused.
+/// Maximum number of active or paused dumps.
 pub const DUMPS_OPEN_MAX: usize = 1_000;
 
-/// Dumps that are over are kept to be looked at; beyond this many the oldest are forgotten.
+/// Number of ended dumps kept for inspection. The oldest are dropped first.
 pub const DUMPS_KEPT_MAX: usize = 1_000;
 
-/// At most this many tables in a dump; a schema with partitions by day for years stays below.
+/// Maximum tables per dump. Enough for years of daily partitions.
 pub const DUMP_TABLES_MAX: usize = 10_000;
 
-/// At most this many page ranges given by hand in a dump: 32 GiB in ranges of 64 pages stay below.
+/// Maximum explicit page ranges per dump. Enough for 32 GiB in ranges of 64 pages.
 pub const DUMP_RANGES_MAX: usize = 100_000;
 
-/// A table that is rewritten this often during a dump fails: the dump would never end.
+/// A table fails if it is rewritten more often than this during a dump, because the dump might
+/// otherwise never finish.
 pub const REPLANS_MAX: u32 = 5;
 
 /// Longest pause between ranges.
 pub const COOL_DOWN_MAX: Duration = Duration::from_hours(24);
 
-/// At most this many subscriptions have a cool-down of their own.
+/// Maximum number of subscriptions with their own cool-down.
 pub const COOL_DOWNS_MAX: usize = 10_000;
 
-/// A job: existing rows for one uri.
+/// A job that delivers existing rows to one URI.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dump {
-    /// Its number.
     pub id: DumpId,
-    /// Who asked, as they wrote it.
+    /// The consumer's URI, exactly as given in the request.
     pub uri: String,
-    /// The stream of the uri.
+    /// The URI's stream.
     pub stream: String,
-    /// The subscription of the uri on that stream; only its sessions see the rows.
+    /// The URI's subscription on that stream. Only its sessions receive the rows.
     pub consumer: String,
-    /// Whose rows.
     pub source: String,
-    /// How to go about it.
     pub options: DumpOptions,
-    /// When it was created.
     pub created_at: PgTime,
-    /// When it was over.
     pub ended_at: Option<PgTime>,
-    /// Where it stands.
     pub state: DumpState,
-    /// Its tables in the order they are read. Not serialised with the dump: stores keep one row a
-    /// table, and write only those that changed.
+    /// The tables in read order. Not serialised with the dump: the store keeps one row per table,
+    /// and writes only those that changed.
     #[serde(skip)]
     pub tables: Vec<Arc<DumpTable>>,
 }
 
 impl Dump {
-    /// Tells whether nothing more is going to happen by itself.
+    /// Returns whether the dump has finished, failed or been cancelled.
     #[must_use]
     pub const fn is_over(&self) -> bool {
         matches!(
@@ -83,7 +78,6 @@ impl Dump {
         )
     }
 
-    /// Finds a table by its index.
     #[must_use]
     pub fn table(&self, index: u32) -> Option<&DumpTable> {
         let table = self.tables.get(usize::try_from(index).ok()?)?;
@@ -91,36 +85,34 @@ impl Dump {
     }
 }
 
-/// How to go about a dump.
+/// Scheduling and throttling options of a dump.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DumpOptions {
-    /// Ranges that are read at once, at most.
+    /// Maximum number of ranges read concurrently.
     pub parallel: u32,
-    /// Bytes delivered a second, at most, on average.
+    /// Maximum average delivery rate.
     pub rate_bytes_per_second: Option<u64>,
-    /// Dumps of a higher number go first; equal ones take turns.
+    /// Dumps with a higher priority run first. Dumps with equal priority take turns.
     pub priority: i32,
     /// Pause after each range.
     pub cool_down: Duration,
-    /// Size that ranges aim at; those of the default size grow while they are done fast. Page ranges
-    /// given by hand are left as they are.
+    /// Target size of a range. With the default size, ranges grow as long as they finish quickly.
+    /// Explicit page ranges are never resized.
     pub range_bytes: u64,
 }
 
 impl DumpOptions {
-    /// Ranges of one dump read at once when nothing else is said: while one is delivered the next is
-    /// there already.
+    /// Two ranges, so that the next range is ready while the current one is being delivered.
     pub const DEFAULT_PARALLEL: u32 = 2;
 
-    /// A range of this size is read in a fraction of a second, and little is lost when it is read
-    /// again.
+    /// A range of this size is read in a fraction of a second, so a retry is cheap.
     pub const DEFAULT_RANGE_BYTES: u64 = 32 << 20;
 
-    /// At most this many ranges at once.
+    /// Upper limit for `parallel`.
     pub const PARALLEL_MAX: u32 = 64;
 
-    /// Smallest and largest size of a range: a page costs a snapshot; a range holds back the changes
-    /// that follow it.
+    /// Minimum and maximum range size. Tiny ranges are wasteful because each needs a snapshot.
+    /// Large ranges delay the changes that follow them.
     pub const RANGE_BYTES_LIMITS: (u64, u64) = (64 << 10, 4 << 30);
 }
 
@@ -136,23 +128,21 @@ impl Default for DumpOptions {
     }
 }
 
-/// Where a dump stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum DumpState {
-    /// Ranges are handed out.
+    /// Ranges are being assigned.
     Active,
-    /// Running ranges end; none is handed out.
+    /// Running ranges finish, but no new range is assigned.
     Paused,
-    /// Ended by someone; running ranges end.
+    /// Cancelled on request. Running ranges finish.
     Cancelled,
     /// Every row was acknowledged.
     Finished,
-    /// At least one table failed; the others are done or failed too.
+    /// At least one table failed, and every other table is done or failed.
     Failed,
 }
 
 impl DumpState {
-    /// Every state.
     pub const ALL: [Self; 5] = [
         Self::Active,
         Self::Paused,
@@ -161,7 +151,7 @@ impl DumpState {
         Self::Failed,
     ];
 
-    /// Returns the stable lower-case word.
+    /// Returns the state's stable lower-case name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -174,39 +164,36 @@ impl DumpState {
     }
 }
 
-/// One table of a dump: one heap.
+/// One table of a dump, corresponding to one heap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DumpTable {
-    /// What is read.
     pub heap: Heap,
-    /// Which of its pages.
     pub wanted: WantedPages,
-    /// How it lay when it was planned.
+    /// The table's physical layout at planning time.
     pub layout: TableLayout,
-    /// Whether rows that moved between ranges are looked for at the end: when the change that moves a
-    /// row may leave values out, because they lie in TOAST. A table that was read whole in one snapshot
-    /// is done without.
+    /// Whether a final sweep must look for rows that moved between ranges. This is needed if the
+    /// change that moves a row may omit TOASTed values. A table that was read entirely in one
+    /// snapshot skips the sweep.
     pub needs_sweep: bool,
-    /// Grows with each new plan; what belongs to an older one does not count.
+    /// Incremented on each replan. Results from older generations are ignored.
     pub generation: u32,
-    /// New plans since the beginning or the last retry.
+    /// Number of replans since the dump started or was last retried.
     pub replan_count: u32,
     /// Finished pages of this generation.
     pub done: PageSet,
     /// Whether the sweep of this generation is finished, or was never needed.
     pub sweep_done: bool,
-    /// Why it failed.
     pub failure: Option<TableFailure>,
     /// Rows acknowledged.
     pub row_count: u64,
-    /// Their encoded bytes.
+    /// Encoded size of the acknowledged rows.
     pub bytes: u64,
     /// Ranges finished.
     pub range_count: u64,
 }
 
 impl DumpTable {
-    /// Makes a table of which nothing is read yet.
+    /// Creates a table with no progress.
     #[must_use]
     pub fn new(plan: PlannedTable) -> Self {
         Self {
@@ -225,12 +212,13 @@ impl DumpTable {
         }
     }
 
-    /// Tells whether every wanted page is finished.
+    /// Returns whether all requested pages are finished.
     #[must_use]
     pub fn is_read(&self) -> bool {
         match self.wanted.ranges() {
             None => self.done.contains(PageRange::ALL),
-            // Ranges end in about the order they are given: the last one says it soonest.
+            // Ranges finish roughly in order, so checking from the end finds an unfinished range
+            // soonest.
             Some(ranges) => {
                 let mut ranges = ranges.iter().rev();
                 ranges.all(|pages| self.done.contains(*pages))
@@ -238,39 +226,37 @@ impl DumpTable {
         }
     }
 
-    /// Tells whether nothing is left to do.
+    /// Returns whether all pages are finished, and the sweep too if one is needed.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.is_read() && (self.sweep_done || !self.needs_sweep)
     }
 }
 
-/// A table as it is to be dumped.
+/// The plan for dumping one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedTable {
-    /// What is read.
     pub heap: Heap,
-    /// Which of its pages.
     pub wanted: WantedPages,
-    /// How it lies.
     pub layout: TableLayout,
-    /// Whether rows that move during the dump are looked for at its end.
+    /// Whether a final sweep must look for rows that moved during the dump.
     pub needs_sweep: bool,
 }
 
-/// Which pages of a table are wanted.
+/// The pages of a table to dump.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WantedPages {
-    /// All; we cut the ranges.
+    /// All pages. pgcapture splits them into ranges.
     Whole,
-    /// These ranges, each handed out exactly as it is given.
+    /// Explicit ranges, each assigned exactly as given.
     Ranges(Vec<PageRange>),
-    /// Pages of one logical replica; the other two mean those that the source shares with its standbys.
+    /// Pages of one logical replica. The other variants refer to the pages that the source shares
+    /// with its standbys.
     Pinned(Box<Pin>),
 }
 
 impl WantedPages {
-    /// Returns the ranges that were given by hand; `None` when all pages are wanted.
+    /// Returns the explicit ranges, or `None` if all pages are requested.
     #[must_use]
     pub fn ranges(&self) -> Option<&[PageRange]> {
         match self {
@@ -280,7 +266,7 @@ impl WantedPages {
         }
     }
 
-    /// Returns what ties them to a logical replica.
+    /// Returns the pin, if the pages belong to a logical replica.
     #[must_use]
     pub fn pin(&self) -> Option<&Pin> {
         match self {
@@ -289,50 +275,47 @@ impl WantedPages {
         }
     }
 
-    /// Returns the keys that are wanted of these pages; `None` for all.
+    /// Returns the key range to read from these pages, or `None` for all keys.
     #[must_use]
     pub fn keys(&self) -> Option<&KeyRange> {
         self.pin()?.keys.as_ref()
     }
 }
 
-/// What is read of a table from one logical replica.
+/// Ties the reading of a table to one logical replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
-    /// The replica.
     pub replica: String,
-    /// Ranges given by hand; `None` for all pages.
+    /// Explicit page ranges. `None` means all pages.
     pub ranges: Option<Vec<PageRange>>,
-    /// Its share of the rows; the others stand in the dump as tables of the same name. `None` for all.
+    /// The key range read from this replica. The other key ranges are separate dump tables with the
+    /// same name. `None` means all keys.
     pub keys: Option<KeyRange>,
 }
 
-/// How a table lay when it was planned.
+/// A table's physical layout at planning time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableLayout {
-    /// Its file.
     pub filenode: u32,
-    /// Number of its pages; rows may lie behind them by the time they are read.
+    /// The table's page count. The table may have grown past it by the time it is read.
     pub pages_end: u32,
     /// Bytes of heap and TOAST.
     pub bytes: u64,
-    /// Rows, as the server guesses.
+    /// The server's estimate of the row count.
     pub row_estimate: u64,
     /// The oldest transaction that may move a row after this plan.
     pub since_xid: u32,
-    /// Every transaction that the plan saw commits before this position; each range is read at it or
-    /// later, so that an older transaction than `since_xid` is in every snapshot.
+    /// Every transaction visible to the plan committed before this LSN. Each range is read at or
+    /// after it, so every snapshot includes the transactions older than `since_xid`.
     pub planned_at: Lsn,
 }
 
-/// How a table lies after a rewrite.
+/// A table's layout after a rewrite.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewLayout {
-    /// What is read.
     pub heap: Heap,
-    /// How it lies.
     pub layout: TableLayout,
-    /// Whether rows that move during the dump are looked for at its end.
+    /// Whether a final sweep must look for rows that moved during the dump.
     pub needs_sweep: bool,
 }
 
@@ -341,118 +324,98 @@ pub struct NewLayout {
 pub struct TableFailure {
     /// Stable code, such as `PGC-E07`.
     pub code: String,
-    /// What happened, with names; never a secret, never a row.
+    /// The error message. May contain object names, but never secrets or row data.
     pub text: String,
 }
 
-/// A dump that is to be created.
+/// The parameters for creating a dump.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewDump {
-    /// Who asked, as they wrote it.
+    /// The consumer's URI, exactly as given in the request.
     pub uri: String,
-    /// The stream of the uri.
+    /// The URI's stream.
     pub stream: String,
-    /// The subscription of the uri on that stream.
+    /// The URI's subscription on that stream.
     pub consumer: String,
-    /// Whose rows.
     pub source: String,
-    /// How to go about it.
     pub options: DumpOptions,
-    /// When it is created.
     pub created_at: PgTime,
-    /// Its tables in the order they are read.
+    /// The tables in read order.
     pub tables: Vec<PlannedTable>,
 }
 
-/// A wish to change something about dumps. Applied whole or refused whole.
+/// A change to the dumps in the cluster state. It is either applied atomically or rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DumpCommand {
-    /// Creates a dump under the next number. Not idempotent by itself: the rule refuses the second.
+    /// Creates a dump with the next ID. Not idempotent, but `rule` rejects a duplicate.
     Create {
-        /// What is wanted.
         dump: Box<NewDump>,
-        /// Which other dump is in its way.
         rule: DumpRule,
     },
-    /// Records finished ranges. Idempotent; those of older generations and of forgotten dumps are
+    /// Records finished ranges. Idempotent. Ranges of older generations and of removed dumps are
     /// ignored.
     FinishRanges {
-        /// The ranges.
         ranges: Vec<FinishedRange>,
-        /// When.
         at: PgTime,
     },
-    /// Begins a new generation of a table whose rows lie elsewhere now; nothing of it is finished
-    /// then. Ignored when the generation is not the present one.
+    /// Starts a new generation for a table that was rewritten, which resets its progress. Ignored
+    /// if `generation` is not current.
     ReplanTable {
-        /// Of which dump.
         dump: DumpId,
         /// Index of the table.
         table: u32,
-        /// The generation that ends.
+        /// The generation being replaced.
         generation: u32,
-        /// What it is and how it lies now; which of its pages are wanted does not change.
+        /// The table's new heap and layout. The requested pages do not change.
         plan: Box<NewLayout>,
-        /// When.
         at: PgTime,
     },
-    /// Ends the work on a table; the others go on. Ignored when the generation is not the present
-    /// one.
+    /// Marks a table as failed. The other tables continue. Ignored if `generation` is not current.
     FailTable {
-        /// Of which dump.
         dump: DumpId,
         /// Index of the table.
         table: u32,
-        /// Its generation.
         generation: u32,
-        /// Why.
         failure: TableFailure,
-        /// When.
         at: PgTime,
     },
     /// Pauses, resumes, cancels or retries a dump. Idempotent.
     Act {
-        /// Which.
         id: DumpId,
-        /// What to do.
         action: DumpAction,
-        /// When.
         at: PgTime,
     },
-    /// Forgets a dump that is over.
+    /// Removes a dump that has ended.
     Remove {
-        /// Which.
         id: DumpId,
     },
-    /// Sets the pause after each range for all dumps of a subscription; zero takes it away. Idempotent.
+    /// Sets the pause after each range for all dumps of a subscription. Zero removes the pause.
+    /// Idempotent.
     SetCoolDown {
-        /// Which stream.
         stream: String,
-        /// Which subscription on it.
         consumer: String,
-        /// How long.
         cool_down: Duration,
     },
-    /// As [`Self::ReplanTable`], for a table that is pinned. It is read whole then, and its other shares end: a row
-    /// that has left this one for a finished one would be in nobody's sweep.
+    /// Like [`Self::ReplanTable`], for a pinned table. The table is then read in full, and its
+    /// other key ranges end. Otherwise a row that moved from this key range into a finished one
+    /// would be missed by every sweep.
     RepinTable {
-        /// Of which dump.
         dump: DumpId,
         /// Index of the table.
         table: u32,
-        /// The generation that ends.
+        /// The generation being replaced.
         generation: u32,
-        /// What it is and how it lies now.
+        /// The table's new heap and layout.
         plan: Box<NewLayout>,
-        /// On which logical replica; `None` for the pages of the source.
+        /// The logical replica to read from. `None` means the source's pages.
         replica: Option<String>,
-        /// When.
         at: PgTime,
     },
 }
 
 impl DumpCommand {
-    /// Tells whether only nodes that know of logical replicas can read it.
+    /// Returns whether the command involves pinned tables, which only nodes that support logical
+    /// replicas can decode.
     pub(super) fn is_about_pins(&self) -> bool {
         let is_pinned = |table: &PlannedTable| table.wanted.pin().is_some();
         matches!(self, Self::RepinTable { .. })
@@ -460,47 +423,42 @@ impl DumpCommand {
     }
 }
 
-/// When a new dump is refused because of another one of the same subscription.
+/// Determines when an existing dump of the same subscription blocks a new dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DumpRule {
-    /// When that one is not over and has one of the tables.
+    /// Reject if a dump that has not ended includes one of the same tables.
     NoSharedTable,
-    /// When that one is not over.
+    /// Reject if any dump has not ended.
     Idle,
 }
 
-/// A range of which every row was acknowledged.
+/// A range whose rows were all acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishedRange {
-    /// Of which dump.
     pub dump: DumpId,
     /// Index of the table in the dump.
     pub table: u32,
-    /// Generation of the table when the range was handed out.
+    /// The table's generation when the range was assigned.
     pub generation: u32,
-    /// Which rows.
     pub extent: Extent,
-    /// How many rows.
     pub row_count: u64,
-    /// Their encoded bytes.
+    /// Encoded size of the rows.
     pub bytes: u64,
 }
 
-/// What may be done to a dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum DumpAction {
-    /// Hand out no ranges for now.
+    /// Stop assigning ranges.
     Pause,
-    /// Hand them out again.
+    /// Continue assigning ranges.
     Resume,
-    /// End it.
     Cancel,
-    /// Forget the failures of its tables and go on.
+    /// Clear the table failures and continue.
     Retry,
 }
 
 impl DumpAction {
-    /// Returns the stable lower-case word.
+    /// Returns the action's stable lower-case name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

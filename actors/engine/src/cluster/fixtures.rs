@@ -1,4 +1,4 @@
-//! Sources, nodes, and the commands with which the tests of the agreed state begin.
+//! Test fixtures for the cluster state: sources, nodes and common commands.
 
 use super::*;
 use crate::lsn::{Lsn, PgTime};
@@ -47,14 +47,14 @@ pub(crate) fn node(name: &str, id: u64) -> Node {
     }
 }
 
-/// Adds nodes to a state without any, numbered from 1 on.
+/// Adds nodes with IDs from 1 to a state that has none.
 pub(crate) fn add_nodes(state: &mut State, names: &[&str]) {
     for (id, name) in (1..).zip(names) {
         state.apply(Command::AddNode(node(name, id))).unwrap();
     }
 }
 
-/// Has all nodes agree on a version of the protocol.
+/// Raises the cluster protocol version to `protocol`.
 pub(crate) fn raise(state: &mut State, protocol: u32) {
     for to in 2..=protocol {
         let nodes = state.nodes.values().map(|node| node.id).collect();
@@ -62,7 +62,7 @@ pub(crate) fn raise(state: &mut State, protocol: u32) {
     }
 }
 
-/// Nodes `n1` and `n2` that have agreed on a version of the protocol.
+/// Returns a cluster of nodes `n1` and `n2` at the given protocol version.
 pub(crate) fn two_nodes(protocol: u32) -> State {
     let mut state = State::default();
     add_nodes(&mut state, &["n1", "n2"]);
@@ -70,7 +70,7 @@ pub(crate) fn two_nodes(protocol: u32) -> State {
     state
 }
 
-/// These sources, and no node.
+/// Returns a state with the named sources and no nodes.
 pub(crate) fn with_sources(names: &[&str]) -> State {
     let mut state = State::default();
     for name in names {

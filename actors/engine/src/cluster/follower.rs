@@ -1,7 +1,9 @@
-//! A replica that follows its source: a database of its own, into which every change is written.
+//! The cluster state of a logical replica: a separate database to which every change of a source is
+//! applied.
 //!
-//! What the user said of it, and how far it is in the large: whether its first copy is there. Where it is among the
-//! changes stands in the replica itself; up to there a subscription keeps the log, named after the replica.
+//! This holds the user's settings and whether the initial copy has finished. The applied position
+//! is stored in the replica itself. A subscription named after the replica retains the change log
+//! from that position on.
 
 mod apply;
 
@@ -12,53 +14,50 @@ use serde::{Deserialize, Serialize};
 use super::{cursor::SubscriptionId, source::SecretRef};
 use crate::{apply::OnConflict, checkpoint::Epoch, lsn::PgTime};
 
-/// At most this many; each has a session in its database and one in the log.
+/// Maximum number of logical replicas. Each uses one database session and one change log session.
 pub const FOLLOWERS_MAX: usize = 200;
 
-/// A replica that follows.
+/// A logical replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Follower {
-    /// Its name; no other replica has it.
+    /// Unique among all logical replicas and dump sources.
     pub name: String,
-    /// The source whose changes it gets.
     pub source: String,
-    /// Where PostgreSQL is, without a password.
+    /// The PostgreSQL URL, without a password.
     pub url: String,
-    /// Where the password is; `None` when none is needed.
+    /// `None` if no password is needed.
     pub password: Option<SecretRef>,
-    /// Patterns of the tables that it holds; all that are captured when there is none.
+    /// Patterns of the replicated tables. Empty means all captured tables.
     pub tables: Vec<String>,
-    /// What happens to a change that does not fit.
     pub on_conflict: ConflictRule,
-    /// When it was added.
     pub created_at: PgTime,
-    /// It gets nothing for now; the log keeps what it lacks.
+    /// While paused, no changes are applied, and the change log retains them.
     pub is_paused: bool,
-    /// Its first copy is there.
+    /// Whether the initial copy has finished.
     pub is_copied: bool,
-    /// How often an operator has let it go on: another number than before begins anew what has halted.
+    /// Incremented on every resume. A new value restarts a halted applier.
     pub attempt: u32,
-    /// It has the whole schema of the source, with owners and grants, and not only what captured tables need.
+    /// Whether the replica has the source's whole schema, with owners and grants, instead of only
+    /// the objects that the captured tables need.
     pub is_whole: bool,
 }
 
-/// What happens to a change that does not fit, as it is kept and typed.
+/// The conflict policy, in the form that is stored and that users enter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConflictRule {
-    /// Nothing more is applied until somebody has looked.
+    /// Stop applying until an operator intervenes.
     #[default]
     Halt,
-    /// The change is left out.
+    /// Skip the change.
     Skip,
-    /// The replica gets what the source has.
+    /// Overwrite the replica's row with the source's row.
     Overwrite,
 }
 
 impl ConflictRule {
-    /// Every rule.
     pub const ALL: [Self; 3] = [Self::Halt, Self::Skip, Self::Overwrite];
 
-    /// Returns the stable lower-case word.
+    /// Returns the rule's stable lower-case name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -69,7 +68,7 @@ impl ConflictRule {
     }
 }
 
-/// The text names no rule.
+/// The text is not the name of a conflict rule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{0}\" is no rule for conflicts; use halt, skip or overwrite")]
 pub struct UnknownConflictRule(pub String);
@@ -95,7 +94,7 @@ impl From<ConflictRule> for OnConflict {
 }
 
 impl Follower {
-    /// Tells whether both mean the same, whenever they were added and however far they are.
+    /// Returns whether both have the same settings, ignoring creation time and runtime state.
     #[must_use]
     pub fn is_same_definition(&self, other: &Self) -> bool {
         let other = Self {
@@ -108,15 +107,16 @@ impl Follower {
         *self == other
     }
 
-    /// Returns the name of the source's log in the replica. One that is removed and added again is another one: its
-    /// database may have changed meanwhile.
+    /// Returns the ID under which the replica records its position in the source's change log. A
+    /// replica that is removed and added again gets a new ID, because its database may have changed
+    /// in between.
     #[must_use]
     pub fn log_id(&self) -> String {
         let Self { name, source, .. } = self;
         format!("{source}/{name}/{}", self.created_at.0)
     }
 
-    /// Returns the subscription that keeps what the replica lacks.
+    /// Returns the subscription that retains the changes that the replica has not applied yet.
     #[must_use]
     pub fn subscription(&self, stream: &str) -> SubscriptionId {
         SubscriptionId {
@@ -126,18 +126,18 @@ impl Follower {
     }
 }
 
-/// What an operator, or the node that runs the source, does to a follower.
+/// An action on a logical replica, by an operator or by the node that owns the source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FollowerAction {
-    /// It gets nothing for now.
+    /// Stops applying changes.
     Pause,
-    /// It goes on, also when it had halted.
+    /// Resumes applying changes, including after a halt.
     Resume,
-    /// Its first copy is there. Refused for another epoch of the source than the newest.
+    /// Records that the initial copy has finished. Rejected for a stale epoch of the source.
     Copied {
-        /// The epoch of the node that has made it.
+        /// The epoch in which the copy was made.
         epoch: Epoch,
     },
-    /// Changes its conflict rule. Refused during a switchover, because it restarts the applier.
+    /// Changes the conflict rule. Rejected during a switchover, because it restarts the applier.
     SetConflictRule(ConflictRule),
 }

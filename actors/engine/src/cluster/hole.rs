@@ -1,14 +1,16 @@
-//! Which stretches the log of a node lacks that another node may hold.
+//! Missing ranges: parts of a source's changes that one node's change log lacks and another node
+//! may hold.
 //!
-//! When a source moves, the log of its new owner begins where the slot stands. What a decision has let go
-//! before, and what a consumer went back to, lies on the disk of an earlier owner. So the new log has a gap
-//! there, and the gap is agreed on as a *hole*: who comes to it reads on where the changes lie, and is told of
-//! a gap only when no node of the cluster has them.
+//! When a source moves, the new owner's change log starts at the slot's position. Consumers may
+//! still need earlier changes, after a forced slot advance or a backward seek. Those changes are on
+//! an earlier owner's disk. The new change log has a gap entry there, which the cluster state
+//! records as a missing range. A reader that reaches it continues on a node that holds the changes.
+//! It receives a gap only if no node has them.
 //!
 //! # Invariants
 //!
-//! - Which node holds what is not agreed on: the nodes are asked. One that is away may have it, one that was
-//!   removed has not.
+//! - The cluster state does not record which node holds which changes: the nodes are queried. A
+//!   node that is down may have the changes. A removed node does not.
 
 use super::{
     protocol::PROTOCOL_FOURTH,
@@ -20,12 +22,14 @@ use crate::{
     lsn::Lsn,
 };
 
-/// The holes of one source's logs, of some forty bytes each; the oldest are forgotten, and are gaps then. Each is
-/// a move of the source while a consumer was behind what was let go.
+/// Maximum missing ranges per source, at about 40 bytes each. The oldest are dropped and then
+/// become gaps. One is created each time the source moves while a consumer is behind a forced slot
+/// advance.
 pub const HOLES_MAX: usize = 100;
 
 impl State {
-    /// Returns the first hole behind `after` and up to `last`: of one node's log, or of any.
+    /// Returns the first missing range that ends after `after` and at or before `last`. Searches
+    /// the change log of `node`, or of all nodes if `None`.
     #[must_use]
     pub fn first_hole(
         &self,
@@ -42,7 +46,7 @@ impl State {
         of_node.filter(is_between).min_by_key(|hole| hole.until)
     }
 
-    /// Returns how far a source is known to have been captured, by whichever node.
+    /// Returns the highest LSN up to which any node is known to have captured the source.
     #[must_use]
     pub fn captured_to(&self, source: &str) -> Lsn {
         let attested = self.attested.get(source).map(|origin| origin.resume_lsn);
@@ -91,8 +95,9 @@ impl State {
         true
     }
 
-    /// Takes the gaps that were declared before holes were agreed on for holes: nodes that had the source before
-    /// may have what is missing. Where no node has it they are gaps again.
+    /// Records a missing range for each gap that was declared before the protocol supported missing
+    /// ranges, because earlier owners may still have the changes. If no node has them, they are
+    /// reported as gaps again.
     pub(super) fn doubt_gaps(&mut self) {
         if self.nodes.len() < 2 {
             return;
@@ -114,7 +119,7 @@ impl State {
         }
     }
 
-    /// Forgets the holes that every consumer of a source is beyond.
+    /// Removes the missing ranges that all consumers of a source have passed.
     pub(super) fn forget_holes(&mut self, source: &str, consumed: Option<Checkpoint>) {
         if let Some(holes) = self.added_fourth.holes.get_mut(source) {
             holes.retain(|hole| Some(hole.until) > consumed);
@@ -151,7 +156,7 @@ mod tests {
         }
     }
 
-    /// Two nodes, the source on the second.
+    /// Returns a cluster of two nodes, with the source assigned to the second.
     fn state(gaps: &[(u64, Option<u64>)], protocol: u32) -> State {
         let mut state = with_sources(&[SHOP]);
         add_nodes(&mut state, &["n1", "n2"]);

@@ -1,9 +1,11 @@
-//! The home of a subscription: the one node whose ledger all of its sessions share.
+//! Subscription ownership. All sessions of a subscription share the ledger on its owner node.
 //!
-//! The first node with a session claims it; it is given back after the last session, or with the node. Who
-//! has proof that a home died claims it *instead of* that node, so that of two who do only one succeeds.
-//! Claims come in groups, since thousands of consumers connect at the same moment. A node on its own
-//! needs none.
+//! The first node with a session claims the subscription. Ownership is released after the last
+//! session ends, or when the node is removed. A node with proof that the owner is dead names that
+//! owner in its claim, so only one of two concurrent takeovers succeeds.
+//!
+//! Claims are batched, because thousands of consumers can connect at the same moment. A single-node
+//! cluster needs no claims.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,54 +14,48 @@ use super::{
     state::{Answer, State, changed},
 };
 
-/// A change of homes; never refused. Who claims looks into the state afterwards.
+/// A change of subscription ownership. Never rejected: the claimant reads the state afterwards to
+/// learn the result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HomeCommand {
-    /// Makes a node the home of subscriptions that have none.
+    /// Makes `node` the owner of subscriptions that have none.
     Claim {
-        /// The node.
         node: String,
-        /// The subscriptions.
         claims: Vec<HomeClaim>,
     },
-    /// Gives back what the node is the home of.
+    /// Releases those of the subscriptions that `node` owns.
     Release {
-        /// The node.
         node: String,
-        /// The subscriptions.
         ids: Vec<SubscriptionId>,
     },
 }
 
-/// A wish to be the home of a subscription.
+/// A request to own a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HomeClaim {
-    /// Which.
     pub id: SubscriptionId,
-    /// The home that is known to be dead.
+    /// The current owner to replace, which is known to be dead.
     pub instead_of: Option<String>,
 }
 
-/// Where a subscription is at home, as one node sees it.
+/// The owner of a subscription, relative to the local node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Home {
-    /// Here, since there is no other node.
+    /// The local node, because it is the only node.
     Alone,
-    /// Here.
+    /// The local node.
     Here,
-    /// Nowhere: claim it.
+    /// No owner. The subscription must be claimed.
     Unclaimed,
-    /// On another node.
+    /// Another node.
     There {
-        /// Its name.
         node: String,
-        /// Its address.
         address: String,
     },
 }
 
 impl State {
-    /// Returns where a subscription is at home for the node `me`.
+    /// Returns the owner of a subscription, relative to node `me`.
     #[must_use]
     pub fn home(&self, id: &SubscriptionId, me: &str) -> Home {
         if self.nodes.keys().all(|node| node == me) {
@@ -76,7 +72,8 @@ impl State {
         }
     }
 
-    /// Tells whether a node may save the cursor of a subscription: it is its home, or there is no other.
+    /// Returns whether `node` may save a subscription's cursor, because it owns the subscription or
+    /// is the only node.
     pub(super) fn keeps_books(&self, node: &str, id: &SubscriptionId) -> bool {
         match self.nodes.len() {
             0 => true,

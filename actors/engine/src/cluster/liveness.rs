@@ -1,18 +1,19 @@
-//! Which nodes live: what the leader of the Raft group concludes from their reports.
+//! Failure detection: the Raft leader derives node liveness from heartbeats.
 //!
-//! Soft state of one leader, never agreed on; a new leader begins with nothing but the names. A
-//! node is gone when somebody has proof (its sockets closed and nobody listens at its address) or
-//! when it was silent for too long. A wrong guess costs a move and never a change: epochs, the log
-//! and the slot fence the node that was given up.
+//! This is soft state on the leader and is never replicated. A new leader starts with only the node
+//! names. A node counts as down if there is proof (its sockets closed and nothing listens at its
+//! address), or if its heartbeats time out. A false positive causes a reassignment but never loses
+//! a change: epochs, the change log and the slot fence the old owner.
 //!
 //! # Invariants
 //!
-//! - A node holds its lease at most [`LEASE`] after a report that the leader has answered, counted
-//!   from when it sent that report; the leader gives it up only [`SILENCE_MAX`] after it received
-//!   one. Both use clocks that only run forward, so that no two clocks are ever compared.
-//! - A leader answers only while it is known to lead: on a round in which a majority said so, begun at
-//!   most [`CONFIRMED_MAX`] before the report came. The next leader was elected after that round began,
-//!   so that it gives nobody up before the leases that its predecessor has renewed are over.
+//! - A node holds its lease for at most [`LEASE`] after sending a heartbeat that the leader
+//!   acknowledged. The leader declares the node down only [`SILENCE_MAX`] after receiving a
+//!   heartbeat. Each side uses its own monotonic clock, so clocks are never compared across nodes.
+//! - A leader acknowledges a heartbeat only if a quorum confirmed its leadership, in a round that
+//!   began at most [`CONFIRMED_MAX`] before the heartbeat arrived. The next leader is elected after
+//!   that round began. It therefore declares no node down until the leases renewed by its
+//!   predecessor have expired.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,59 +22,60 @@ use std::{
 
 use crate::{cluster::State, dump::schedule::NodeReach};
 
-/// Nodes report this often, and at once when something changes.
+/// Interval between heartbeats. A node also sends one immediately when its status changes.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A silent node keeps its agents for this long: some reports may be lost, and a Raft group may
-/// elect a leader meanwhile.
+/// How long a node keeps its agents without an acknowledged heartbeat. Long enough for a few lost
+/// heartbeats and a Raft election.
 pub const LEASE: Duration = Duration::from_millis(1_200);
 
-/// A node that was silent for this long is given up. Longer than [`LEASE`], so that its agents have
-/// stopped by themselves before others begin.
+/// A node is declared down after this long without a heartbeat. Longer than [`LEASE`], so that its
+/// agents stop before their replacements start.
 pub const SILENCE_MAX: Duration = Duration::from_millis(1_500);
 
-/// A report is answered on a majority's word from a round that began at most this long before it came:
-/// what is left between the end of a lease and the moment at which a new leader may give the node up.
+/// Maximum age of the quorum round that allows the leader to acknowledge a heartbeat, from the
+/// round's start to the heartbeat's arrival. This is the margin between a lease's expiry and the
+/// earliest time at which a new leader may declare the node down.
 pub const CONFIRMED_MAX: Duration = SILENCE_MAX.saturating_sub(LEASE);
 
-/// A source that its owner cannot reach moves after this time to a node that reaches it: a server
-/// that restarts is back sooner.
+/// A source that its owner cannot reach for this long moves to a node that can reach it. A server
+/// restart takes less time.
 pub const UNREACHABLE_MAX: Duration = Duration::from_secs(5);
 
-/// What a node tells of itself.
+/// The status that a node sends with each heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
-    /// It wants to stop: its work goes elsewhere.
+    /// The node is shutting down, so its work must be reassigned.
     pub is_draining: bool,
-    /// Its disk is full: what is agreed on does not reach it.
+    /// The node's disk is full, so it cannot store cluster state updates.
     pub is_full: bool,
-    /// Sources whose PostgreSQL it cannot reach.
+    /// Sources whose PostgreSQL server the node cannot reach.
     pub unreachable: BTreeSet<String>,
-    /// What it can read for dumps.
+    /// The node's ability to read dump ranges.
     pub reach: NodeReach,
 }
 
-/// Whether a node lives, as the leader concludes.
+/// A node's liveness, as determined by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Life {
-    /// It reports.
+    /// Heartbeats are arriving.
     Alive,
-    /// It has not been heard for too long.
+    /// Heartbeats have timed out.
     Silent,
-    /// Its process is known to be gone.
+    /// The node's process is known to have exited.
     Gone,
-    /// It wants to stop.
+    /// The node is shutting down.
     Draining,
 }
 
 impl Life {
-    /// Tells whether the node still does its work.
+    /// Returns whether the node is still doing its work.
     #[must_use]
     pub const fn is_there(self) -> bool {
         matches!(self, Self::Alive | Self::Draining)
     }
 
-    /// Returns the stable word.
+    /// Returns the state's stable name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -85,7 +87,7 @@ impl Life {
     }
 }
 
-/// What the leader knows of all nodes. Times are since any fixed moment.
+/// The leader's liveness table for all nodes. Times are offsets from an arbitrary fixed instant.
 #[derive(Clone, Debug)]
 pub struct Liveness {
     began: Duration,
@@ -94,18 +96,19 @@ pub struct Liveness {
 
 #[derive(Clone, Debug, Default)]
 struct Seen {
-    /// When it was last heard; `None` before the first report.
+    /// Time of the last heartbeat. `None` before the first one.
     heard: Option<Duration>,
     is_gone: bool,
     report: NodeReport,
-    /// Since when its disk is full.
+    /// When the node first reported a full disk.
     full_since: Option<Duration>,
-    /// Since when each source that it cannot reach is out of its reach.
+    /// For each unreachable source, when the node first reported it.
     unreachable_since: BTreeMap<String, Duration>,
 }
 
 impl Liveness {
-    /// Begins at a new leader: every node counts as alive until it had time to report.
+    /// Creates the table for a new leader. Every node counts as alive until it has had time to send
+    /// a heartbeat.
     #[must_use]
     pub const fn new(now: Duration) -> Self {
         Self {
@@ -114,8 +117,8 @@ impl Liveness {
         }
     }
 
-    /// Records a report; returns whether it says anything new: a node that was not alive, or
-    /// another report than the last one.
+    /// Records a heartbeat. Returns whether anything changed: the node was not known to be alive,
+    /// or its report differs from the previous one.
     pub fn heard(&mut self, node: &str, report: NodeReport, now: Duration) -> bool {
         let was_alive = self.is_alive(node, now);
         let seen = self.nodes.entry(node.to_owned()).or_default();
@@ -131,12 +134,11 @@ impl Liveness {
         is_news
     }
 
-    /// Records proof that a node's process is gone. The next report takes it back.
+    /// Records proof that a node's process has exited. The node's next heartbeat clears it.
     pub fn gone(&mut self, node: &str) {
         self.nodes.entry(node.to_owned()).or_default().is_gone = true;
     }
 
-    /// Tells whether a node counts as alive.
     #[must_use]
     pub fn is_alive(&self, node: &str, now: Duration) -> bool {
         let Some(seen) = self.nodes.get(node) else {
@@ -146,7 +148,6 @@ impl Liveness {
         !seen.is_gone && now.saturating_sub(heard) < SILENCE_MAX
     }
 
-    /// Returns how a node is.
     #[must_use]
     pub fn life(&self, node: &str, now: Duration) -> Life {
         let seen = self.nodes.get(node);
@@ -158,8 +159,9 @@ impl Liveness {
         }
     }
 
-    /// Tells whether a node may be given a source: it lives, has reported, stays, would learn of it, and
-    /// reaches the source's server.
+    /// Returns whether `source` may be assigned to `node`. The node must be alive, have sent a
+    /// heartbeat and reach the source's server. It must not be draining or have a full disk, which
+    /// would keep it from seeing the assignment.
     #[must_use]
     pub fn is_candidate(&self, node: &str, source: &str, now: Duration) -> bool {
         self.is_alive(node, now)
@@ -171,15 +173,15 @@ impl Liveness {
             })
     }
 
-    /// Returns the nodes whose disk is full, as they say.
+    /// Returns the nodes that report a full disk.
     #[must_use]
     pub fn full(&self) -> BTreeSet<String> {
         let full = self.nodes.iter().filter(|(_, seen)| seen.report.is_full);
         full.map(|(node, _)| node.clone()).collect()
     }
 
-    /// Returns the nodes that may be given ranges of dumps, with what they say that they can read: they
-    /// live, have reported and stay.
+    /// Returns the nodes that may be assigned dump ranges, each with its reported ability to read
+    /// them. They must be alive, have sent a heartbeat and not be draining.
     #[must_use]
     pub fn readers(&self, state: &State, now: Duration) -> BTreeMap<String, NodeReach> {
         let reports = self.nodes.iter().filter(|(node, seen)| {
@@ -191,8 +193,9 @@ impl Liveness {
             .collect()
     }
 
-    /// Tells whether the owner of a source keeps it: it lives, does not want to stop, and has not
-    /// been without the source's server, or without space, for too long.
+    /// Returns whether `node` keeps a source that it owns. The node must be alive and not draining.
+    /// It loses the source after `UNREACHABLE_MAX` without access to the source's server or with a
+    /// full disk.
     #[must_use]
     pub fn keeps(&self, node: &str, source: &str, now: Duration) -> bool {
         let Some(seen) = self.nodes.get(node) else {
@@ -204,16 +207,16 @@ impl Liveness {
         self.is_alive(node, now) && !seen.report.is_draining && !is_cut_off
     }
 
-    /// Tells whether no other node could take what a node owns: all others are away or stop as well. One
-    /// that has not been heard yet may still be there.
+    /// Returns whether no other node could take over from `node`, because all others are down or
+    /// draining. A node that has not had time to send a heartbeat counts as available.
     #[must_use]
     pub fn is_stranded(&self, state: &State, node: &str, now: Duration) -> bool {
         let mut others = state.nodes.keys().filter(|other| *other != node);
         others.all(|other| self.life(other, now) != Life::Alive)
     }
 
-    /// Returns when the next node would be given up for its silence, or a source for its distance:
-    /// the moment to look again if nothing is heard before.
+    /// Returns the next time at which a node's heartbeat or an unreachable source times out.
+    /// Placement must be re-evaluated then, unless a heartbeat arrives earlier.
     #[must_use]
     pub fn next_look(&self, state: &State, now: Duration) -> Option<Duration> {
         let silence = state.nodes.keys().filter_map(|node| {
@@ -229,25 +232,24 @@ impl Liveness {
     }
 }
 
-/// A node's right to go on with what it was given, as the node itself sees it.
+/// A node's local view of its lease, which allows it to keep running its assigned work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
     until: Duration,
 }
 
 impl Lease {
-    /// Records that the leader has answered the report that was sent at `sent`.
+    /// Extends the lease after the leader acknowledged the heartbeat sent at `sent`.
     pub fn renewed(&mut self, sent: Duration) {
         self.until = self.until.max(sent.saturating_add(LEASE));
     }
 
-    /// Tells whether the node may go on.
     #[must_use]
     pub fn is_held(&self, now: Duration) -> bool {
         now < self.until
     }
 
-    /// Returns when it ends if it is not renewed.
+    /// Returns when the lease expires unless it is renewed.
     #[must_use]
     pub const fn until(&self) -> Duration {
         self.until
@@ -376,8 +378,8 @@ mod tests {
     }
 
     proptest! {
-        /// A leader that was deposed at any moment after its last round, and answers what it may, has
-        /// renewed no lease beyond what the next leader waits for.
+        /// A leader may be deposed at any time after its last quorum round and still acknowledge
+        /// heartbeats. No lease that it renews may outlast the next leader's timeout.
         #[test]
         fn a_lease_of_the_old_leader_ends_before_the_new_one_gives_the_node_up(
             round in 1_000_u64..100_000,
@@ -392,8 +394,8 @@ mod tests {
             prop_assert!(next.is_alive("n1", lease.until().saturating_sub(ms(1))));
         }
 
-        /// However reports and answers travel, the leader gives a node up only after the node's
-        /// own lease has ended. `skew` is the difference of the two clocks' starts.
+        /// For any network delays, the leader declares a node down only after the node's lease has
+        /// expired. `skew` is the offset between the two clocks.
         #[test]
         fn a_lease_ends_before_the_node_is_given_up(
             skew in 0_u64..100_000,

@@ -1,4 +1,4 @@
-//! The nodes of a cluster, what each of them owns, and which protocol they speak.
+//! Cluster state commands for node membership, source assignment and the protocol version.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,9 @@ use super::{
 };
 use crate::{checkpoint::Epoch, confirm::Origin};
 
-/// Every epoch grows by this much when a cluster is recovered: more sources move than that while nobody
-/// notices that the survivor hears nothing. So what the lost nodes began last is older.
+/// Added to every epoch when a cluster is recovered from one survivor. This exceeds the number of
+/// reassignments that the lost nodes could commit before anyone notices that the survivor is cut
+/// off, so all their epochs become stale.
 pub const RECOVERY_EPOCHS: u64 = 1_000;
 
 impl State {
@@ -28,9 +29,11 @@ impl State {
         if self.nodes.len() >= NODES_MAX {
             return Err(Refusal::TooManyNodes);
         }
-        // Who proposes may not have heard of the last one: two would share a number, and a vote.
+        // Require the next ID in sequence. A proposer with stale state could otherwise give two
+        // nodes the same ID, and so the same vote.
         let next = self.last_node + 1;
-        // A node that was always alone changes its name by leaving and coming back.
+        // A node that has always been alone is renamed by removing it and adding it again with the
+        // same ID.
         let is_renamed = self.nodes.is_empty() && node.id == self.last_node;
         if node.id != next && !is_renamed {
             let Node { name, id, .. } = node;
@@ -41,7 +44,7 @@ impl State {
         Ok(Answer::Done)
     }
 
-    /// Forgets a node; its sources have no owner until they are assigned again.
+    /// Removes a node. Its sources have no owner until they are reassigned.
     pub(super) fn remove_node(&mut self, name: &str) -> Answer {
         self.owners.retain(|_, owner| owner != name);
         self.homes.retain(|_, home| home != name);
@@ -55,8 +58,8 @@ impl State {
         changed(removed.is_some())
     }
 
-    /// Keeps one node and forgets all others, as the last resort when they cannot agree any more. Every
-    /// source gets an epoch that no other node can have begun.
+    /// Removes all nodes except `survivor`, as a last resort after permanent quorum loss. Every
+    /// source gets an epoch that no other node can have used.
     pub fn recover(&mut self, survivor: u64) {
         let others = self.nodes.values().filter(|node| node.id != survivor);
         let names: Vec<String> = others.map(|node| node.name.clone()).collect();
@@ -72,7 +75,7 @@ impl State {
         }
     }
 
-    /// Begins a new epoch of a source on a node, when nobody else has since `after`.
+    /// Assigns a source to `node` in a new epoch, provided that the current epoch is still `after`.
     pub(super) fn assign(
         &mut self,
         name: &str,
@@ -96,7 +99,7 @@ impl State {
         if to <= agreed {
             return Ok(Answer::Unchanged);
         }
-        // One that was let in meanwhile may not speak it.
+        // A node that joined after the proposer's check may not support the new version.
         let are_asked = self.nodes.values().all(|node| nodes.contains(&node.id));
         if to != agreed + 1 || !are_asked {
             return Err(Refusal::Protocol { wanted: to, agreed });
@@ -108,7 +111,7 @@ impl State {
         Ok(changed(true))
     }
 
-    /// Keeps what the agent of a source attests.
+    /// Records the consumed position that a source's agent attests.
     pub(super) fn attest(
         &mut self,
         name: &str,

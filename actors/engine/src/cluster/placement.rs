@@ -1,14 +1,14 @@
-//! Which node runs which source: compares what is wanted with what is, and says what to propose.
+//! Source placement: decides which node runs each source, and returns the assignments to propose.
 //!
-//! Pure: the leader of the Raft group feeds it the agreed state and what it knows of the nodes, and
-//! proposes what comes out. A leader that knows nothing yet decides from the agreed state alone.
+//! The Raft leader passes in the cluster state and its liveness table, and proposes the resulting
+//! commands. A new leader with no heartbeats yet decides from the cluster state alone.
 //!
 //! # Invariants
 //!
-//! - A source stays where it is while its owner lives and reaches it: a node that comes back takes
-//!   nothing back by itself, and nothing moves to make things even.
-//! - A source without a candidate stays without a move: no epoch is spent.
-//! - The same knowledge gives the same answer.
+//! - A source stays with its owner as long as the owner is up and can reach it. Nothing moves
+//!   automatically when a node returns or the load is uneven.
+//! - A source without a candidate node is not reassigned, so its epoch does not change.
+//! - The same inputs always produce the same assignments.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -29,7 +29,7 @@ pub fn due(state: &State, liveness: &Liveness, now: Duration) -> Vec<Command> {
         }
         let others = |node: &&String| Some(node.as_str()) != owner;
         let Some(node) = choose(state, liveness, source, &load, now, others) else {
-            // An owner that lives but lost its way, with nobody better: it may find it again.
+            // No other node can take the source. Leave it with its owner, which may recover.
             continue;
         };
         *load.entry(node.clone()).or_default() += 1;
@@ -38,8 +38,8 @@ pub fn due(state: &State, liveness: &Liveness, now: Duration) -> Vec<Command> {
     commands
 }
 
-/// Returns the assignments that make the load even: at most one source more on any node than on
-/// another, with as few moves as that takes. Only on request.
+/// Returns the fewest assignments that balance the load, so that source counts differ by at most
+/// one between nodes. Runs only on request.
 #[must_use]
 pub fn rebalance(state: &State, liveness: &Liveness, now: Duration) -> Vec<Command> {
     let mut load = load(state);
@@ -70,8 +70,8 @@ fn load(state: &State) -> BTreeMap<String, usize> {
     load
 }
 
-/// Chooses the candidate that owns least; among equals the one with the highest hash of both
-/// names, so that the sources of a dead node spread over all others (rendezvous hashing).
+/// Chooses the candidate with the fewest sources. Ties go to the highest hash of the source and
+/// node names (rendezvous hashing), which spreads a dead node's sources over all other nodes.
 fn choose(
     state: &State,
     liveness: &Liveness,
@@ -98,7 +98,8 @@ fn assign(source: &Source, node: String) -> Command {
     }
 }
 
-/// FNV-1a over both names: even enough for a choice, and the same on every machine and version.
+/// FNV-1a over both names. It is uniform enough for tie-breaking, and identical on every machine
+/// and version.
 fn hash(source: &str, node: &str) -> u64 {
     let bytes = source.bytes().chain([0]).chain(node.bytes());
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {

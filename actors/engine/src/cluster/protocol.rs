@@ -1,67 +1,66 @@
-//! Which version of the protocol between nodes the cluster has agreed on, and when it is raised.
+//! Negotiation of the protocol version between nodes, and the feature gates that depend on it.
 //!
-//! A node speaks a range of versions. What is said, stored and proposed is of the version that was
-//! agreed on; it is raised once every node speaks the next one, and never lowered. Until then nodes of
-//! both versions make the same state of the same log, byte for byte, and each may go back to the older
-//! program.
+//! Each node supports a range of versions. Messages, stored data and proposals use the cluster's
+//! committed version. That version is raised once every node supports the next one, and is never
+//! lowered. Until then, old and new nodes build byte-identical state from the same Raft log, and
+//! any node can be rolled back to the older binary.
 //!
 //! # Invariants
 //!
-//! - What a version has added is empty before that version was agreed on.
-//! - No version is agreed on that a node of the state was not asked about.
+//! - State that a version adds stays empty until that version is committed.
+//! - A version is committed only after every node in the cluster state has confirmed support for
+//!   it.
 
 use std::{collections::BTreeMap, fmt};
 
 use crate::formats;
 
-/// The version of clusters that never agreed on one.
+/// The version of a cluster that has never raised its protocol.
 pub const PROTOCOL_FIRST: u32 = 1;
 
-/// From this version on it is agreed on which publication a source is captured with, and how much may be
-/// read from a replica a second.
+/// Adds the OID of each source's publication, and read rate limits for dump sources.
 pub const PROTOCOL_SECOND: u32 = 2;
 
-/// From this version on it is agreed on which history of its server a source is read from.
+/// Adds the server history that each source is read from.
 pub const PROTOCOL_THIRD: u32 = 3;
 
-/// From this version on it is agreed on what the log of a source's owner lacks that other nodes may hold.
+/// Adds missing ranges: changes that the owner's change log lacks and other nodes may hold.
 pub const PROTOCOL_FOURTH: u32 = 4;
 
-/// From this version on the log of a source may be in a topic that every node reads.
+/// Adds change logs stored in a Pulsar topic that every node reads.
 pub const PROTOCOL_FIFTH: u32 = 5;
 
-/// From this version on there may be replicas that follow their source.
+/// Adds logical replicas.
 pub const PROTOCOL_SIXTH: u32 = 6;
 
-/// From this version on a source may have a reader of its own choice.
+/// Adds the per-source reader mode.
 pub const PROTOCOL_SEVENTH: u32 = 7;
 
-/// From this version on the conflict rule of a replica can be changed.
+/// Allows changing a logical replica's conflict rule.
 pub const PROTOCOL_CONFLICT_RULE: u32 = 8;
 
-/// Every node reads the progress of a source in Pulsar from its state topic.
+/// From this version on, every node reads a Pulsar source's progress from its state topic.
 pub const PROTOCOL_STATE_TOPIC: u32 = 8;
 
-/// From this version on a topic can have an `http://` or `https://` service URL.
+/// Allows `http://` and `https://` service URLs for topics.
 pub(super) const PROTOCOL_HTTP_LOOKUP: u32 = 8;
 
-/// The versions that a node speaks: neighbouring ones, so that a cluster can be upgraded node by node.
+/// The protocol versions that a node supports. A contiguous range allows rolling upgrades.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spoken {
-    /// The oldest.
     pub oldest: u32,
-    /// The newest.
     pub newest: u32,
 }
 
 impl Spoken {
-    /// What this program speaks.
+    /// The versions that this binary supports.
     pub const OURS: Self = Self {
         oldest: PROTOCOL_FIRST,
         newest: formats::PROTOCOL,
     };
 
-    /// What a node speaks that names one version, and the newest if it knows that there are more.
+    /// Builds a peer's range from the versions that it reported. A peer that supports only one
+    /// version may report 0 as `newest`.
     #[must_use]
     pub fn told(version: u32, newest: u32) -> Self {
         Self {
@@ -70,14 +69,14 @@ impl Spoken {
         }
     }
 
-    /// Tells whether it speaks a version.
     #[must_use]
     pub const fn has(self, version: u32) -> bool {
         self.oldest <= version && version <= self.newest
     }
 
-    /// Returns the version in which it talks to others: the agreed one. A node that is new has not heard
-    /// of that yet, and one that lags behind not of the newest.
+    /// Returns the version to use with peers: the cluster's committed version, clamped to this
+    /// range. A new node does not know the committed version yet, and a lagging node may know only
+    /// an older one.
     #[must_use]
     pub fn said(self, agreed: u32) -> u32 {
         agreed.clamp(self.oldest, self.newest.max(self.oldest))
@@ -95,8 +94,9 @@ impl fmt::Display for Spoken {
     }
 }
 
-/// Returns the version that can be agreed on next: that every node speaks, voters and learners. `None` for
-/// a node that did not answer; a node that is away may come back as the older program.
+/// Returns the next version if every node, voter or learner, supports it. In `nodes`, `None` marks
+/// a node that did not respond. Such a node blocks the upgrade, because it may come back with the
+/// older binary.
 #[must_use]
 pub fn next_protocol(agreed: u32, nodes: &BTreeMap<u64, Option<Spoken>>) -> Option<u32> {
     let next = agreed + 1;
@@ -152,7 +152,7 @@ mod tests {
     fn a_node_talks_in_the_agreed_version_as_far_as_it_speaks_it() {
         let ours = spoken(2, 3);
         assert_eq!([1, 2, 3, 4].map(|agreed| ours.said(agreed)), [2, 2, 3, 3]);
-        // An older program names one version and knows of no other.
+        // An older binary reports only one version.
         assert_eq!(Spoken::told(1, 0), spoken(1, 1));
         assert_eq!(Spoken::told(1, 2), spoken(1, 2));
         let shown = [spoken(1, 1), spoken(1, 2)].map(|it| it.to_string());

@@ -1,8 +1,9 @@
-//! A source with everything that users decide about it: one record, from the wish to the answer.
+//! The complete record of a source with all its user settings, and the commands that add a source
+//! or move its change log.
 //!
-//! The state keeps it in parts, since each came with another version of the protocol: the source itself, what
-//! was said about its WAL, and where its log is. The log has another place from the moment at which its owner
-//! has copied it there.
+//! The state stores the source, its WAL retention settings and its change log backend separately,
+//! because each was added in a different protocol version. The backend changes only after the owner
+//! has copied the change log to it.
 
 use std::ops::Deref;
 
@@ -16,7 +17,8 @@ use super::{
 };
 use crate::{checkpoint::Epoch, confirm::Origin, log_place::LogPlace, wal_guard::WalWish};
 
-/// The word of the gap that a consumer gets when the only disk is lost that had its changes from a topic.
+/// Gap reason for changes that were moved from a topic to one node's disk, if that disk is then
+/// lost.
 const LOG_MOVED: &str = "log_moved";
 
 /// Returns the oldest protocol version whose nodes can decode `log`.
@@ -29,14 +31,12 @@ pub const fn protocol_for_log(log: &LogPlace) -> u32 {
     }
 }
 
-/// A source and what was said of it.
+/// A source with all its settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceRecord {
-    /// The source itself.
     pub source: Source,
-    /// What was said about the WAL that may be kept for it.
+    /// The WAL retention settings.
     pub wal: WalWish,
-    /// Where its log is.
     pub log: LogPlace,
 }
 
@@ -49,16 +49,12 @@ impl Deref for SourceRecord {
 }
 
 impl State {
-    /// Returns a source with what was said of it.
-    ///
-    /// # Errors
-    ///
-    /// [`Refusal::UnknownSource`], which names those that exist.
+    /// Returns a source with all its settings. The error lists the known sources.
     pub fn record(&self, name: &str) -> Result<SourceRecord, Refusal> {
         self.source(name).map(|source| self.record_of(source))
     }
 
-    /// Returns all sources with what was said of each, by name.
+    /// Returns all sources with their settings, ordered by name.
     pub fn records(&self) -> impl Iterator<Item = SourceRecord> {
         self.sources.values().map(|source| self.record_of(source))
     }
@@ -72,7 +68,7 @@ impl State {
         }
     }
 
-    /// Returns where the log of a source is.
+    /// Returns the backend of a source's change log.
     #[must_use]
     pub fn log_place(&self, name: &str) -> &LogPlace {
         self.added_fifth
@@ -81,11 +77,12 @@ impl State {
             .unwrap_or(&LogPlace::Embedded)
     }
 
-    /// Refuses a place that cannot be the log of a new source: two would write one topic.
+    /// Checks that source `name` may use `log` as its change log backend.
     ///
     /// # Errors
     ///
-    /// [`Refusal::Protocol`] while there are nodes that know no such place, and [`Refusal::LogTaken`].
+    /// Returns [`Refusal::Protocol`] if some nodes do not support the backend, and
+    /// [`Refusal::LogTaken`] if another source uses the same topic.
     pub fn check_log(&self, name: &str, log: &LogPlace) -> Result<(), Refusal> {
         let Some(topic) = log.topic() else {
             return Ok(());
@@ -102,7 +99,8 @@ impl State {
         }
     }
 
-    /// Adds a source with what was said of it. The same again changes nothing but the address of its topic.
+    /// Adds a source with its settings. Adding an existing source again can update only its topic's
+    /// address and its WAL retention settings.
     pub(super) fn add_record(&mut self, record: SourceRecord) -> Result<Answer, Refusal> {
         let SourceRecord { source, wal, log } = record;
         let name = source.name.clone();
@@ -113,7 +111,8 @@ impl State {
             return Err(Refusal::SourceExists { name });
         }
         if has_moved {
-            // Nodes of the version before refuse it: all must decide alike.
+            // Nodes of the previous version reject an address change, and all nodes must reach the
+            // same result.
             self.check_agreed(PROTOCOL_SIXTH)?;
         }
         let added = self.add_source(source)?;
@@ -121,7 +120,7 @@ impl State {
         if is_new && log != LogPlace::Embedded {
             self.added_fifth.logs.insert(name.clone(), log);
         }
-        // Of a source that is there, nothing said leaves what was said.
+        // For an existing source, unset WAL settings keep the stored ones.
         if added == Answer::Unchanged && wal == WalWish::default() {
             return Ok(changed(is_new));
         }
@@ -129,11 +128,12 @@ impl State {
         Ok(changed(is_new || said == Answer::Done))
     }
 
-    /// Refuses a place that the log of a source cannot move to.
+    /// Checks that a source's change log may move to the backend `to`.
     ///
     /// # Errors
     ///
-    /// [`Refusal::Protocol`] while there are nodes that know no moves, and [`Refusal::LogTaken`].
+    /// Returns [`Refusal::Protocol`] if some nodes do not support moves, and [`Refusal::LogTaken`]
+    /// if another source uses the same topic.
     pub fn check_move(&self, name: &str, to: &LogPlace) -> Result<(), Refusal> {
         self.check_agreed(PROTOCOL_SIXTH)?;
         self.check_log(name, to)
@@ -153,18 +153,19 @@ impl State {
             self.keep_on_owner(name, epoch, end)?;
         } else {
             self.added_fifth.logs.insert(name.to_owned(), to);
-            // The topic is the truth from now on, not the slot.
+            // From now on the topic is the source of truth, not the slot.
             self.attested.remove(name);
         }
-        // Readers on other nodes look for the log again under a new epoch.
+        // The new epoch makes readers on other nodes locate the change log again.
         let next = Epoch(epoch.0 + 1);
         self.source_mut(name)?.epoch = next;
         self.epochs.insert(name.to_owned(), next);
         Ok(Answer::Done)
     }
 
-    /// The slot has not waited for consumers while the log was a topic. What they lack lies on the owner's disk alone,
-    /// where the next owner must look for it instead of taking it for lost.
+    /// Records a forced slot advance after a move from a topic to disk. The slot did not wait for
+    /// consumers while the change log was a topic, so their unconsumed changes now exist only on
+    /// the owner's disk. The next owner must look there instead of treating them as lost.
     fn keep_on_owner(&mut self, name: &str, epoch: Epoch, end: Origin) -> Result<(), Refusal> {
         let owner = self.owner(name).and_then(|owner| self.nodes.get(owner));
         let Some(owner) = owner.map(|owner| owner.id).filter(|_| self.nodes.len() > 1) else {
@@ -181,8 +182,9 @@ impl State {
         self.let_slot_go(name, epoch, let_go).map(drop)
     }
 
-    /// Tells whether files that were written under `epoch` last are of no use, as the log is in a topic. Those of the
-    /// newest epoch may be a copy that is about to be agreed on.
+    /// Returns whether local change log files last written in `epoch` are obsolete, because the
+    /// change log is now in a topic. Files of the current epoch are kept: they may be a copy whose
+    /// move is about to be committed.
     #[must_use]
     pub fn is_left_log(&self, name: &str, epoch: Epoch) -> bool {
         let is_older = self.sources.get(name).is_some_and(|it| epoch < it.epoch);

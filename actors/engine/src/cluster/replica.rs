@@ -1,7 +1,8 @@
-//! The definition of one replica, as it lies in the replicated state: where dumps are read from.
+//! The cluster state of a dump source: a PostgreSQL server that dumps read from.
 //!
-//! Physical standbys share the page numbers of their source; a logical replica has its own.
-//! Holds where the password is, never the password; the url in it has none.
+//! A physical standby has the same page numbers as its source. A logical replica has its own. The
+//! definition holds a reference to the password, never the password itself, and the URL contains
+//! none.
 
 mod apply;
 
@@ -15,50 +16,48 @@ use crate::{
     lsn::PgTime,
 };
 
-/// At most this many replicas; each is asked for its health every second.
+/// Maximum number of dump sources. Each is health-checked every second.
 pub const REPLICAS_MAX: usize = 1_000;
 
-/// Ranges read from a replica at once when nothing else is said: enough for two dumps that say nothing, or
-/// for one that asks for more at once; little enough that a small standby serves its own users.
+/// Default number of ranges read concurrently from a dump source. Enough for two dumps with default
+/// options or one with higher parallelism, and low enough for a small standby to keep serving its
+/// own clients.
 pub const DEFAULT_RANGES_MAX: u32 = 4;
 
-/// At most this many ranges are read from a replica at once; each is a connection.
+/// Upper limit for concurrent ranges per dump source. Each range uses a connection.
 pub const RANGES_MAX_LIMIT: u32 = 64;
 
-/// Dumps pause while a replica is further behind than this, when nothing else is said.
+/// By default, dumps pause while a dump source lags by more than this.
 pub const DEFAULT_LAG_MAX: Duration = Duration::from_secs(30);
 
-/// A PostgreSQL that dumps of a source are read from.
+/// A dump source: a PostgreSQL server from which a source's dumps are read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    /// Its name.
     pub name: String,
-    /// The source whose rows it has.
     pub source: String,
-    /// Where PostgreSQL is, without a password.
+    /// The PostgreSQL URL, without a password.
     pub url: String,
-    /// Where the password is; `None` when none is needed.
+    /// `None` if no password is needed.
     pub password: Option<SecretRef>,
-    /// What it is.
     pub kind: ReplicaKind,
-    /// Identity of the source's server when it was added; a server of another one is not read.
+    /// The system identifier of the source's server when this dump source was added. A server with
+    /// a different identifier is not read.
     pub system_identifier: u64,
-    /// Ranges read from it at once, at most.
+    /// Maximum number of ranges read concurrently.
     pub ranges_max: u32,
-    /// Dumps pause while it is further behind than this.
+    /// Dumps pause while the replication lag exceeds this.
     pub lag_max: Duration,
-    /// When it was added.
     pub created_at: PgTime,
 }
 
 impl Replica {
-    /// Tells whether it has pages of its own.
+    /// Returns whether this is a logical replica, whose page numbers differ from the source's.
     #[must_use]
     pub fn is_logical(&self) -> bool {
         self.kind == ReplicaKind::Logical
     }
 
-    /// Tells whether both mean the same, whenever they were added.
+    /// Returns whether both have the same settings, ignoring creation time.
     #[must_use]
     pub fn is_same_definition(&self, other: &Self) -> bool {
         let created_at = self.created_at;
@@ -70,19 +69,19 @@ impl Replica {
     }
 }
 
-/// What a replica is; says how the position of a snapshot is found.
+/// The kind of a dump source, which determines how a snapshot's position is obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ReplicaKind {
     /// A physical standby of the source.
     Standby,
-    /// The source itself, for small set-ups.
+    /// The source itself, for small deployments.
     Source,
-    /// A database to which the source's log is applied.
+    /// A database to which the source's change log is applied.
     Logical,
 }
 
 impl ReplicaKind {
-    /// Returns the stable lower-case word.
+    /// Returns the kind's stable lower-case name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -93,39 +92,32 @@ impl ReplicaKind {
     }
 }
 
-/// Why a command about a replica was refused; the state did not change.
+/// The reason why a command on a dump source or logical replica was rejected. The state is
+/// unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ReplicaRefusal {
-    /// There is no such replica.
     #[error("unknown replica \"{name}\"; known replicas: {known}")]
     Unknown {
-        /// What was asked for.
         name: String,
-        /// What exists, joined by commas, or "none yet".
+        /// The existing replica names, separated by commas, or "none yet".
         known: String,
     },
-    /// A different replica has that name.
     #[error("replica \"{name}\" exists already with another definition")]
     Exists {
-        /// The name.
         name: String,
     },
-    /// A number is out of its limits.
     #[error("a replica reads 1 to {RANGES_MAX_LIMIT} ranges at once, not {ranges_max}")]
     RangesMax {
-        /// What was asked for.
         ranges_max: u32,
     },
-    /// The name breaks the rules.
     #[error(transparent)]
     InvalidName(#[from] InvalidName),
-    /// The cluster is full.
     #[error("there are {REPLICAS_MAX} replicas already, which is the limit")]
     TooMany,
 }
 
 impl ReplicaRefusal {
-    /// Returns what it means and what to do.
+    /// Returns the error code for this rejection.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         match self {

@@ -1,31 +1,29 @@
-//! Where the log of a source lies, as one node sees it.
+//! Routing: determines which node holds a source's change log.
 //!
-//! The node that runs the agent has the log. A node on its own has every log, whoever is written down
-//! as their owner: its name may have changed.
+//! The change log is on the node that runs the agent. A single node holds every change log
+//! regardless of the recorded owner, because the node may have been renamed.
 
 use super::State;
 use crate::checkpoint::Epoch;
 
-/// The way to a source's log.
+/// The location of a source's change log, relative to the local node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// This node has it.
+    /// The local node holds the change log.
     Here {
         /// The epoch of the assignment.
         epoch: Epoch,
     },
-    /// Another node has it.
+    /// Another node holds the change log.
     There {
-        /// Its name.
         node: String,
-        /// Its address.
         address: String,
         /// The epoch of the assignment.
         epoch: Epoch,
     },
-    /// No node runs the source now.
+    /// The source has no owner.
     Nobody {
-        /// The newest epoch.
+        /// The source's current epoch.
         epoch: Epoch,
     },
     /// There is no such source.
@@ -33,7 +31,7 @@ pub enum Route {
 }
 
 impl Route {
-    /// Returns the newest epoch that is known of the source.
+    /// Returns the source's current epoch, or `None` for an unknown source.
     #[must_use]
     pub const fn epoch(&self) -> Option<Epoch> {
         match self {
@@ -46,7 +44,7 @@ impl Route {
 }
 
 impl State {
-    /// Returns the way from the node `me` to a source's log.
+    /// Returns the route from node `me` to a source's change log.
     #[must_use]
     pub fn route(&self, source: &str, me: &str) -> Route {
         let Some(known) = self.sources.get(source) else {
@@ -68,8 +66,8 @@ impl State {
         }
     }
 
-    /// Tells whether every way is the same as in another state: the same nodes, the same sources under the same
-    /// epochs with the same owners, and the same holes in their logs, which are in the same places.
+    /// Returns whether all routes are the same as in `other`. Compares nodes, sources, epochs,
+    /// owners, missing ranges and change log backends.
     #[must_use]
     pub fn has_ways_of(&self, other: &Self) -> bool {
         let (sources, others) = (self.sources.iter(), other.sources.iter());
@@ -82,14 +80,16 @@ impl State {
             && self.added_fifth == other.added_fifth
     }
 
-    /// Tells whether a log that was written under `epoch` last is of a source that was removed, though
-    /// another one may have its name now. Nobody may go on from it: it belongs to another server.
+    /// Returns whether a change log last written in `epoch` belongs to a removed source, even if a
+    /// new source has the same name. Such a change log must never be resumed, because it came from
+    /// another server.
     ///
-    /// A log of a name that this state never heard of is not: others may know more.
+    /// Returns false for a name that this state has never seen, because other nodes may have newer
+    /// state.
     #[must_use]
     pub fn is_former_log(&self, source: &str, epoch: Epoch) -> bool {
         let newest = if self.sources.contains_key(source) {
-            // A log without any epoch is empty.
+            // A change log with epoch 0 is empty.
             self.since.get(source).filter(|_| epoch != Epoch(0))
         } else {
             self.epochs.get(source)
@@ -164,7 +164,7 @@ mod tests {
             [false; 4],
             "empty, or its own"
         );
-        // The same definition again is the same source.
+        // Adding the same definition again does not create a new source.
         apply(&mut state, vec![add()]);
         assert_eq!(is_former(&state, [1, 2, 3, 4]), [true, true, false, false]);
     }
@@ -189,7 +189,7 @@ mod tests {
             Command::AddNode(node("b", 2)),
             add_source("shop"),
             assign_to("shop", "a", 0),
-            // The same owner under another epoch writes another log.
+            // A new epoch changes the route even if the owner stays the same.
             assign_to("shop", "a", 1),
             assign_to("shop", "b", 2),
             Command::RemoveNode {

@@ -1,6 +1,6 @@
-//! The definition of one source, as it lies in the replicated state.
+//! The definition of a source in the cluster state.
 //!
-//! Holds where the password is, never the password; the url in it has none.
+//! It holds a reference to the password, never the password itself, and the URL contains none.
 
 use std::{borrow::Cow, fmt, str::FromStr};
 
@@ -8,50 +8,46 @@ use serde::{Deserialize, Serialize};
 
 use crate::{checkpoint::Epoch, lsn::PgTime};
 
-/// Names of sources and streams are at most this long: they are file names and label values.
+/// Maximum length of a source or stream name. These names are used as file names and label values.
 const NAME_BYTES_MAX: usize = 63;
 
 /// A captured PostgreSQL database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
-    /// Its name.
     pub name: String,
-    /// The stream that it feeds; consumers know only this.
+    /// The stream that this source feeds. Consumers see only this name.
     pub stream: String,
-    /// Where PostgreSQL is, without a password; empty for a source whose log somebody else writes.
+    /// The PostgreSQL URL, without a password. Empty if an external process writes the change log.
     pub url: String,
-    /// Where the password is; `None` when none is needed.
+    /// `None` if no password is needed.
     pub password: Option<SecretRef>,
-    /// Replication slot.
     pub slot: String,
-    /// Publication.
     pub publication: String,
     /// Patterns of captured tables, such as `public.*`.
     pub tables: Vec<String>,
-    /// Patterns of tables left out.
+    /// Patterns of excluded tables.
     pub exclude: Vec<String>,
-    /// Whether the agent rests; the slot then keeps WAL.
+    /// While paused, the agent does not run and the slot retains WAL.
     pub paused: bool,
-    /// The newest epoch; 0 before the first agent.
+    /// The current epoch. 0 before the first agent starts.
     pub epoch: Epoch,
-    /// When it was added.
     pub created_at: PgTime,
-    /// What to do when changes are lost.
     pub on_gap: OnGap,
-    /// Who declared it.
     pub origin: Origin,
-    /// Whether we made the publication, and so drop it with the source.
+    /// Whether pgcapture created the publication, and therefore drops it when the source is
+    /// removed.
     pub owns_publication: bool,
 }
 
 impl Source {
-    /// Tells whether there is a database to capture; else somebody else writes the log.
+    /// Returns whether there is a database to capture. If not, an external process writes the
+    /// change log.
     #[must_use]
     pub const fn has_database(&self) -> bool {
         !self.url.is_empty()
     }
 
-    /// Tells whether both capture the same tables of the same database through the same slot.
+    /// Returns whether both capture the same tables of the same database through the same slot.
     #[must_use]
     pub fn is_same_capture(&self, other: &Self) -> bool {
         self.name == other.name
@@ -64,18 +60,18 @@ impl Source {
     }
 }
 
-/// What to do when changes are lost.
+/// The policy for lost changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnGap {
-    /// Declare the gap and stop; an operator decides.
+    /// Declare the gap and stop until an operator intervenes.
     #[default]
     Halt,
-    /// Declare the gap and go on after it.
+    /// Declare the gap and continue after it.
     Continue,
 }
 
 impl OnGap {
-    /// Returns the stable lower-case word.
+    /// Returns the policy's stable lower-case name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -85,11 +81,10 @@ impl OnGap {
     }
 }
 
-/// The text does not say what to do when changes are lost.
+/// The text is not the name of a gap policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{text}\" is nothing to do at a gap; use halt or continue")]
 pub struct UnknownOnGap {
-    /// What was written.
     pub text: String,
 }
 
@@ -105,22 +100,23 @@ impl FromStr for OnGap {
     }
 }
 
-/// Who declared a source.
+/// How a source was defined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// A command of the administration API.
+    /// Through the administration API.
     #[default]
     Command,
-    /// A section of the configuration file.
+    /// In the configuration file.
     Config,
 }
 
-/// Where a secret is. The secret itself is read when it is used and never stored beside this.
+/// A reference to a secret. The secret is read at the time of use and is never stored with the
+/// reference.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SecretRef {
-    /// In an environment variable.
+    /// The name of an environment variable.
     Env(String),
-    /// In a file, without a trailing line end.
+    /// The path of a file. A trailing newline is not part of the secret.
     File(String),
 }
 
@@ -133,7 +129,8 @@ impl fmt::Display for SecretRef {
     }
 }
 
-/// The text is not a reference to a secret. Does not repeat the text: it may be the secret.
+/// The text is not a secret reference. The error omits the text, because it may be the secret
+/// itself.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a secret is given by reference: env:NAME or file:/path")]
 pub struct NotAReference;
@@ -154,23 +151,18 @@ impl FromStr for SecretRef {
     }
 }
 
-/// A name breaks the rules.
+/// A name violates the naming rules.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error(
     "\"{name}\" cannot name a {what}: use 1 to {NAME_BYTES_MAX} of a-z, A-Z, 0-9, \"-\", \"_\" and \".\", beginning with a letter or a digit"
 )]
 pub struct InvalidName {
-    /// `source` or `stream`.
+    /// The kind of object, such as `source` or `stream`.
     pub what: Cow<'static, str>,
-    /// The name.
     pub name: String,
 }
 
-/// Checks a name of a source or stream.
-///
-/// # Errors
-///
-/// [`InvalidName`], which says the rule.
+/// Validates the name of a source or stream. The error states the naming rules.
 pub fn check_name(what: &'static str, name: &str) -> Result<(), InvalidName> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     let is_valid = name.len() <= NAME_BYTES_MAX

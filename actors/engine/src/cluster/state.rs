@@ -1,7 +1,7 @@
-//! The agreed state as it is kept, and how things are found in it.
+//! The cluster state's data types and lookups.
 //!
-//! What has much to say of itself has a file of its own ([`Source`], [`Replica`], [`Dump`]); the rest stands
-//! here. Only commands change it: see [`State::apply`].
+//! The larger types have their own modules ([`Source`], [`Replica`], [`Dump`]). The state changes
+//! only through commands: see [`State::apply`].
 
 use std::{
     collections::BTreeMap,
@@ -33,61 +33,63 @@ use crate::{
     wal_guard::WalWish,
 };
 
-/// The agreed state.
+/// The cluster state, replicated through Raft.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// All sources by name.
     pub sources: BTreeMap<String, Source>,
-    /// Declared holes of each source, oldest first.
+    /// The declared gaps of each source, oldest first.
     pub gaps: BTreeMap<String, Vec<Gap>>,
-    /// The newest epoch of every source name that ever existed.
+    /// The latest epoch of every source name that has ever existed.
     pub epochs: BTreeMap<String, Epoch>,
-    /// All replicas by name.
+    /// All dump sources by name.
     pub replicas: BTreeMap<String, Replica>,
-    /// Pauses between ranges that were set for a subscription: its stream and its name.
+    /// Pauses between dump ranges, keyed by stream and consumer name.
     pub cool_downs: BTreeMap<(String, String), Duration>,
-    /// The number of the newest dump that ever existed.
+    /// The highest dump ID ever assigned.
     pub last_dump: DumpId,
     /// All nodes by name.
     pub nodes: BTreeMap<String, Node>,
-    /// The number of the newest node that ever joined; a removed one's is not given again.
+    /// The highest node ID ever assigned. The ID of a removed node is not reused.
     pub last_node: u64,
-    /// Which node runs the agent of each source, under the source's epoch.
+    /// The node that runs each source's agent in the current epoch.
     pub owners: BTreeMap<String, String>,
-    /// Up to where everything of a source is known to be consumed, as its agent has attested last.
+    /// For each source, the position up to which everything is consumed, as last attested by its
+    /// agent.
     pub attested: BTreeMap<String, confirm::Origin>,
-    /// The home of every subscription that has sessions.
+    /// The owner node of every subscription that has sessions.
     pub homes: Homes,
-    /// What was said of each source about the WAL that may be kept for it.
+    /// The WAL retention settings of each source.
     pub wal_wishes: BTreeMap<String, WalWish>,
-    /// Up to where the slot of each source was let go by a decision, whatever consumers lacked.
+    /// The latest forced slot advance of each source.
     pub let_go: BTreeMap<String, LetGo>,
-    /// How far all consumers of a stream had come when one of them went back, or began, behind that.
+    /// For each stream, the low watermark at the time when a consumer moved back or started below
+    /// it.
     pub reached: BTreeMap<String, Checkpoint>,
-    /// The newest epoch of each source's name when it was added: what was written under it or before
-    /// is of another source, which had that name earlier.
+    /// The epoch of each source's name when the source was added. Data written in that epoch or
+    /// earlier belongs to a previous source with the same name.
     pub since: BTreeMap<String, Epoch>,
-    /// All dumps that are not forgotten. Not serialised with the rest: a store keeps one row each, and
-    /// writes only those that changed, which it sees by the pointers.
+    /// All retained dumps. Not serialised with the rest: the store keeps one row per dump, and
+    /// writes only those whose `Arc` pointer changed.
     #[serde(skip)]
     pub dumps: BTreeMap<DumpId, Arc<Dump>>,
-    /// What newer versions of the protocol have added. Not serialised with the rest either: a row of
-    /// its own, which is not there while nodes of the first version take part.
+    /// State added by protocol version 2. Stored in a separate row, which does not exist while the
+    /// cluster has version 1 nodes.
     #[serde(skip)]
     pub added: Added,
-    /// What the third version has added: a row of its own too.
+    /// State added by protocol version 3, stored in a separate row.
     #[serde(skip)]
     pub added_third: AddedThird,
-    /// What the fourth version has added, in the same way.
+    /// State added by protocol version 4, stored in a separate row.
     #[serde(skip)]
     pub added_fourth: AddedFourth,
-    /// What the fifth version has added, in the same way.
+    /// State added by protocol version 5, stored in a separate row.
     #[serde(skip)]
     pub added_fifth: AddedFifth,
-    /// What the sixth version has added, in the same way.
+    /// State added by protocol version 6, stored in a separate row.
     #[serde(skip)]
     pub added_sixth: AddedSixth,
-    /// What the seventh version has added, in the same way.
+    /// State added by protocol version 7, stored in a separate row.
     #[serde(skip)]
     pub added_seventh: AddedSeventh,
 }
@@ -95,110 +97,111 @@ pub struct State {
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its name; what users and `application_name` call it.
+    /// The name shown to users and in `application_name`.
     pub name: String,
-    /// Its number in the Raft group. Never given twice.
+    /// The Raft node ID. Never reused.
     pub id: u64,
-    /// Where clients and peers reach it: `host:port`.
+    /// The `host:port` that clients and peers connect to.
     pub address: String,
-    /// When it joined.
     pub joined_at: PgTime,
 }
 
-/// A declared hole in a stream.
+/// A declared range of lost changes in a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
     /// Changes after this position may be missing.
     pub from: Lsn,
     /// Changes before this position may be missing; `None` while the end is not known.
     pub to: Option<Lsn>,
-    /// A stable word, such as `slot_lost`.
+    /// A stable reason code, such as `slot_lost`.
     pub reason: String,
-    /// When it was declared.
     pub declared_at: PgTime,
 }
 
-/// A stretch that the log of a node lacks, though it was captured.
+/// A range of changes that were captured but are missing from one node's change log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hole {
-    /// Number of the node whose log lacks it.
+    /// ID of the node whose change log lacks the range.
     pub node: u64,
-    /// The entry that stands for it there: a gap, and the last one before what that log has again.
+    /// Checkpoint of the gap entry that marks the range in that change log. It is the last entry
+    /// before the changes resume.
     pub until: Checkpoint,
-    /// The word of the gap if nobody has it any more; `None`: whoever lacks it went back to it, and is refused
-    /// then.
+    /// The gap reason to report if no node has the changes any more. `None` if only a consumer that
+    /// seeks backwards can reach the range. That consumer is then rejected.
     pub reason: Option<String>,
 }
 
 impl Hole {
-    /// Returns where the log goes on behind it.
+    /// Returns the LSN at which the change log resumes after the range.
     #[must_use]
     pub const fn end(&self) -> Lsn {
         Lsn(self.until.lsn.0.saturating_add(1))
     }
 }
 
-/// How far a slot was let go by a decision.
+/// A deliberate advance of a slot past changes that consumers may not have received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LetGo {
-    /// Up to here.
+    /// The LSN to which the slot was advanced.
     pub to: Lsn,
-    /// The word of the gap that consumers get who lack something before it.
+    /// The gap reason reported to consumers that missed changes before `to`.
     pub reason: String,
 }
 
-/// What the second version has added to the state, and the agreed version itself.
+/// State added by protocol version 2, including the committed version itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Added {
-    /// The version that was agreed on; 0 before one was.
+    /// The committed protocol version. 0 until the version is first raised.
     pub protocol: u32,
     /// OID of the publication that each source is captured with.
     pub publications: BTreeMap<String, u32>,
-    /// Bytes of rows that may be read from each replica a second; none for one without a limit.
+    /// The rate limit of each dump source, in row bytes per second. No entry means unlimited.
     pub replica_rates: BTreeMap<String, u64>,
 }
 
-/// What the third version has added to the state.
+/// State added by protocol version 3.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedThird {
-    /// The history that each source is read from; none for one that nobody has looked at since.
+    /// The server history that each source is read from. A source has no entry until its agent
+    /// records one.
     pub histories: BTreeMap<String, History>,
 }
 
-/// What the fourth version has added to the state.
+/// State added by protocol version 4.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedFourth {
-    /// What the logs of each source lack, oldest first; none for one whose logs lack nothing.
+    /// The missing ranges of each source, oldest first. A source without any has no entry.
     pub holes: BTreeMap<String, Vec<Hole>>,
 }
 
-/// What the fifth version has added to the state.
+/// State added by protocol version 5.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedFifth {
-    /// Where the log of each source is; none for one whose log is on the node that runs its agent.
+    /// The change log backend of each source. No entry means the embedded change log on the agent's
+    /// node.
     pub logs: BTreeMap<String, LogPlace>,
 }
 
-/// What the sixth version has added to the state.
+/// State added by protocol version 6.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedSixth {
-    /// The replicas that follow, by name.
+    /// Logical replicas by name.
     pub followers: BTreeMap<String, Follower>,
-    /// The upgrades that are not finished, by source.
+    /// Unfinished upgrades by source name.
     pub upgrades: BTreeMap<String, Upgrade>,
-    /// Where the log of a source went over to another database last.
+    /// For each source, the point at which its change log last switched to another database.
     pub seams: BTreeMap<String, Seam>,
 }
 
-/// What the seventh version has added to the state.
+/// State added by protocol version 7.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedSeventh {
-    /// Who decodes each source; none for one that leaves it to its node.
+    /// The reader mode of each source. No entry means the node's configuration applies.
     pub readers: BTreeMap<String, ReaderWish>,
 }
 
-/// The home of every subscription that has sessions. A clone shares them until one of both changes:
-/// every entry of the common log works on a copy of the state, and there may be tens of thousands.
+/// The owner node of every subscription that has sessions. Copy-on-write, because every Raft entry
+/// is applied to a clone of the state and there can be tens of thousands of subscriptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Homes(Arc<BTreeMap<SubscriptionId, String>>);
 
@@ -228,16 +231,16 @@ impl<'de> Deserialize<'de> for Homes {
     }
 }
 
-/// What an accepted command did.
+/// The result of an accepted command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// The state changed.
     Done,
-    /// It was so already.
+    /// The command was a no-op.
     Unchanged,
-    /// The new epoch.
+    /// A source was assigned in this new epoch.
     Assigned(Epoch),
-    /// The new dump.
+    /// A dump was created with this ID.
     DumpCreated(DumpId),
 }
 
@@ -248,16 +251,13 @@ impl State {
         self.sources.values().find(|source| source.stream == stream)
     }
 
-    /// Finds a source.
-    ///
-    /// # Errors
-    ///
-    /// [`Refusal::UnknownSource`], which names those that exist.
+    /// Looks up a source. The error lists the known sources.
     pub fn source(&self, name: &str) -> Result<&Source, Refusal> {
         self.sources.get(name).ok_or_else(|| self.unknown(name))
     }
 
-    /// Finds a source whose newest epoch is this one: an agent that was replaced changes nothing.
+    /// Looks up a source and checks that `epoch` is current. This fences agents that have been
+    /// replaced.
     pub(super) fn source_at(&self, name: &str, epoch: Epoch) -> Result<&Source, Refusal> {
         let source = self.source(name)?;
         if source.epoch != epoch {
@@ -287,7 +287,7 @@ impl State {
     }
 
     pub(super) fn source_mut(&mut self, name: &str) -> Result<&mut Source, Refusal> {
-        // Only then: it names all of them.
+        // Build the list of all source names only if the error needs it.
         let known = if self.sources.contains_key(name) {
             String::new()
         } else {
@@ -308,13 +308,13 @@ impl State {
         self.owners.get(source).map(String::as_str)
     }
 
-    /// Returns the agreed version of the protocol between nodes.
+    /// Returns the cluster's committed protocol version.
     #[must_use]
     pub fn protocol(&self) -> u32 {
         self.added.protocol.max(PROTOCOL_FIRST)
     }
 
-    /// Tells whether a version was agreed on.
+    /// Checks that the committed protocol version is at least `wanted`.
     pub(super) fn check_agreed(&self, wanted: u32) -> Result<(), Refusal> {
         let agreed = self.protocol();
         if wanted > agreed {

@@ -1,4 +1,4 @@
-//! The agreed state changes only as commands say.
+//! Tests of the commands for sources and nodes.
 
 use super::{fixtures::*, *};
 use crate::lsn::Lsn;
@@ -54,7 +54,7 @@ fn a_recovery_keeps_one_node_and_makes_every_epoch_older() {
     assert_eq!(state.owner("shop"), None);
     let next = Epoch(RECOVERY_EPOCHS + 2);
     assert_eq!(assign(&mut state, "shop"), Ok(Answer::Assigned(next)));
-    // A name that is used again goes on from there, too.
+    // A reused source name also continues from the recovered epoch.
     add(&mut state, source("audit")).unwrap();
     assert_eq!(assign(&mut state, "audit"), Ok(Answer::Assigned(next)));
 }
@@ -244,7 +244,7 @@ fn two_nodes_never_get_one_number() {
         assert_eq!(refused, Err(number));
     }
     assert_eq!(state, before);
-    // A removed node's number stays its own.
+    // The ID of a removed node is not reused.
     let name = "x".to_owned();
     state.apply(Command::RemoveNode { name }).unwrap();
     state.apply(Command::AddNode(node("y", 2))).unwrap_err();

@@ -1,15 +1,18 @@
-//! An upgrade: a source and a whole replica of it, which change places on request.
+//! The cluster state of an upgrade: a source and a full logical replica of it, which swap roles on
+//! request.
 //!
-//! A *switchover* makes the replica's database the source and the source's database the replica, in one command. The
-//! log goes on in a new incarnation, so consumers keep their positions, and replication back is the replica that was
-//! there already. A cutover and a rollback are the same switchover in two directions.
+//! A *switchover* makes the replica's database the source and the source's database the replica, in
+//! one command. The change log continues in a new incarnation, so consumers keep their positions.
+//! The existing logical replica now replicates in the reverse direction. A cutover and a rollback
+//! are the same switchover in opposite directions.
 //!
 //! # Invariants
 //!
-//! - Whatever becomes of a switchover, it ends by opening the database that the state calls the source. That it
-//!   fences is agreed on before, so that whoever runs the source next finishes it.
-//! - The places change in [`Phase::Fenced`] only, and nothing is opened before [`Phase::Opening`]: two nodes never
-//!   open different databases.
+//! - Whatever its outcome, a switchover ends by enabling writes on the database that the cluster
+//!   state names as the source. The intent to fence is committed first, so that the source's next
+//!   owner can finish an interrupted switchover.
+//! - Roles are swapped only in [`Phase::Fenced`], and writes are not enabled before
+//!   [`Phase::Opening`]. Two nodes therefore never enable writes on different databases.
 
 mod apply;
 mod switching;
@@ -29,18 +32,19 @@ use crate::{
 /// The upgrade of one source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upgrade {
-    /// The follower that is the other database: the new one before a cutover, the old one after it.
+    /// The logical replica that is the other database: the new one before a cutover, the old one
+    /// after it.
     pub replica: String,
-    /// Rows that the stream does not carry may stay behind.
+    /// Whether the upgrade may leave behind rows that the stream does not carry.
     pub is_partial: bool,
-    /// The source is the new database.
+    /// Whether the new database is now the source.
     pub is_cut_over: bool,
-    /// The newest switchover.
+    /// The most recent switchover.
     pub switchover: Option<Switchover>,
 }
 
 impl Upgrade {
-    /// Returns the switchover that has not ended.
+    /// Returns the switchover in progress, if any.
     #[must_use]
     pub fn under_way(&self) -> Option<&Switchover> {
         let newest = self.switchover.as_ref();
@@ -48,43 +52,39 @@ impl Upgrade {
     }
 }
 
-/// One attempt to change places.
+/// One attempt to swap the source and the replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Switchover {
-    /// When it was asked for; tells it from others.
+    /// When the switchover was requested. Also serves as its ID.
     pub began_at: PgTime,
-    /// What it is for.
     pub kind: SwitchoverKind,
-    /// What holds the application's queries meanwhile.
+    /// The pooler that queues the application's queries during the switchover.
     pub pooler: Option<Pooler>,
-    /// How far it is.
     pub phase: Phase,
-    /// Since when writes may have been refused.
+    /// The time from which writes may have been blocked.
     pub fenced_at: Option<PgTime>,
-    /// For how long they were.
+    /// How long writes were blocked.
     pub downtime: Option<Duration>,
-    /// Why it was given up.
+    /// The reason why the switchover was aborted.
     pub failure: Option<Remark>,
-    /// What is left for an operator to do.
+    /// Follow-up tasks for the operator.
     pub warnings: Vec<Remark>,
 }
 
-/// What a switchover is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SwitchoverKind {
     /// From the old database to the new one.
     Cutover,
-    /// From the new one back to the old one.
+    /// From the new database back to the old one.
     Rollback,
-    /// Every step, but the source stays where it is.
+    /// A dry run: performs every step but does not swap roles.
     Rehearsal,
 }
 
 impl SwitchoverKind {
-    /// Every kind.
     pub const ALL: [Self; 3] = [Self::Cutover, Self::Rollback, Self::Rehearsal];
 
-    /// Returns the stable lower-case word.
+    /// Returns the kind's stable lower-case name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -95,21 +95,21 @@ impl SwitchoverKind {
     }
 }
 
-/// How far a switchover is; it only goes forward.
+/// The phase of a switchover. Phases only advance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Phase {
-    /// The application notices nothing yet.
+    /// The application is not affected yet.
     Preparing,
-    /// Neither database may take writes.
+    /// Neither database may accept writes.
     Fenced,
-    /// It is decided which one will.
+    /// The source is decided, and writes are being enabled on it.
     Opening,
-    /// That one does.
+    /// The source accepts writes.
     Ended,
 }
 
 impl Phase {
-    /// Returns the stable lower-case word.
+    /// Returns the phase's stable lower-case name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -124,30 +124,30 @@ impl Phase {
 /// A PgBouncer in front of the source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pooler {
-    /// Where it is, with an administrator as the user and the pool as the database; without a password.
+    /// PgBouncer's URL, without a password. The user is an administrator, and the database is the
+    /// pool's name.
     pub url: String,
-    /// Where the password is.
     pub password: Option<SecretRef>,
-    /// Where the pool led when the switchover began.
+    /// The pool's target when the switchover began.
     pub led_to: String,
 }
 
-/// Something that an operator is told.
+/// A failure or warning for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remark {
-    /// Its stable code.
+    /// The stable error code.
     pub code: String,
-    /// What happened.
+    /// The message.
     pub text: String,
-    /// What to do.
+    /// The recommended next step.
     pub next: String,
 }
 
 impl Remark {
-    /// Characters of a text that are kept in the agreed state.
+    /// Maximum message length, in characters, that is stored in the cluster state.
     const TEXT_MAX: usize = 2_000;
 
-    /// Makes one with the usual next step.
+    /// Creates a message with the error code's default next step.
     #[must_use]
     pub fn new(explanation: &Explanation, text: &str) -> Self {
         Self {
@@ -158,46 +158,48 @@ impl Remark {
     }
 }
 
-/// Where a log goes over from one database to another: no row was changed between the two positions.
+/// The point at which a change log switches from one database to another. No row changed between
+/// the two positions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seam {
-    /// The last commit of the database that was left.
+    /// The last commit of the previous database.
     pub from: Lsn,
-    /// Where the slot of the next one begins.
+    /// The start of the next database's slot.
     pub to: Lsn,
 }
 
 impl Seam {
-    /// Tells whether a log that resumes there has all of the one database and nothing of the other.
+    /// Returns whether a change log that resumes at `resume_lsn` has all changes of the previous
+    /// database and none of the next.
     #[must_use]
     pub fn is_next_for(self, resume_lsn: Lsn) -> bool {
         self.from < resume_lsn && resume_lsn < self.to
     }
 }
 
-/// What is known of the two databases when they are equal and neither takes writes.
+/// The data for swapping the two databases, collected while they are identical and neither accepts
+/// writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exchange {
-    /// The end of the last transaction of the log; both have it.
+    /// The end of the change log's last transaction, which both databases have.
     pub drained: Checkpoint,
     /// The server that becomes the source.
     pub server: Server,
-    /// Where its slot begins, as that server counts.
+    /// The start of the new source's slot, as an LSN of that server.
     pub slot_lsn: Lsn,
-    /// OID of its publication.
+    /// OID of the new source's publication.
     pub publication: u32,
-    /// Where the source's password is from now on.
+    /// The source's password after the swap.
     pub source_password: Option<SecretRef>,
-    /// Where the replica's is.
+    /// The replica's password after the swap.
     pub replica_password: Option<SecretRef>,
 }
 
-/// What is done about the upgrade of a source.
+/// A change to the upgrade of a source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpgradeCommand {
-    /// Makes a follower the other database. Again it only changes what may stay behind.
+    /// Starts an upgrade to a logical replica. Repeating the command updates only `is_partial`.
     Start {
-        /// The follower.
         replica: String,
         /// See [`Upgrade::is_partial`].
         is_partial: bool,
@@ -206,74 +208,72 @@ pub enum UpgradeCommand {
     Begin {
         /// See [`Switchover::began_at`].
         began_at: PgTime,
-        /// What for.
         kind: SwitchoverKind,
         /// See [`Switchover::pooler`].
         pooler: Option<Pooler>,
     },
-    /// Takes the switchover that is under way a step further.
+    /// Advances the switchover in progress by one step.
     Advance {
-        /// Which; refused for another one.
+        /// Identifies the switchover. The command is rejected if this does not match.
         began_at: PgTime,
-        /// The step.
         step: SwitchoverStep,
     },
-    /// Forgets the upgrade; its follower is one like any other then.
+    /// Removes the upgrade. Its replica becomes an ordinary logical replica.
     Finish,
 }
 
-/// A step of a switchover that nodes agree on.
+/// A switchover step that is committed to the cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SwitchoverStep {
-    /// Writes may be refused from this moment on.
+    /// Writes may be blocked from this time on.
     Fence(PgTime),
-    /// Source and replica change places.
+    /// The source and the replica swap roles.
     Exchange(Box<Exchange>),
-    /// They stay where they are, and why, unless it is decided already.
+    /// The roles stay as they are, with the failure that caused this, if any. Ignored if the
+    /// outcome is already decided.
     Stay(Option<Remark>),
-    /// The source takes writes.
+    /// The source accepts writes again.
     End {
-        /// Since when.
+        /// When writes were enabled.
         opened_at: PgTime,
         /// See [`Switchover::warnings`].
         warnings: Vec<Remark>,
     },
 }
 
-/// Why a command about an upgrade was refused.
+/// The reason why an upgrade command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum UpgradeRefusal {
-    /// The source has none.
     #[error("source \"{0}\" has no upgrade")]
     Unknown(String),
-    /// A switchover has not ended.
+    /// A switchover is in progress.
     #[error("a {} is under way", .0.as_str())]
     UnderWay(SwitchoverKind),
-    /// A cutover after a cutover.
+    /// A cutover was requested after a cutover.
     #[error("the source is the new database already")]
     CutOver,
-    /// A rollback before a cutover.
+    /// A rollback was requested before a cutover.
     #[error("the source is the old database: there is nothing to roll back")]
     NotCutOver,
-    /// A step of a switchover that has gone on without it.
+    /// The step is stale: the switchover is in another phase or was replaced.
     #[error("the switchover was given up meanwhile")]
     Overtaken,
-    /// A follower that an upgrade needs.
+    /// The logical replica belongs to an upgrade.
     #[error("replica \"{0}\" belongs to an upgrade, until that is finished")]
     ReplicaInUse(String),
-    /// A first copy has a snapshot of the database that would be left.
+    /// An initial copy is using a snapshot of the current source database.
     #[error("replica \"{0}\" has not finished its first copy")]
     Copying(String),
-    /// A dump counts the pages of a database that would be another one.
+    /// An open dump depends on the page numbers of the current source database.
     #[error("a dump of the source is open")]
     Dumping,
-    /// No incarnation is left.
+    /// All incarnation numbers are used up.
     #[error("the source had too many histories; remove it and add it again")]
     TooManyBranches,
 }
 
 impl UpgradeRefusal {
-    /// Returns what it means.
+    /// Returns the error code for this rejection.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         if matches!(self, Self::Unknown(_)) {

@@ -1,8 +1,7 @@
-//! Applying a log to another database: the codes `PGC-A01` to `PGC-A19`.
+//! Error codes `PGC-A01` to `PGC-A19`: applying a change log to a logical replica.
 
 use super::Explanation;
 
-/// Every code of the family.
 pub const ALL: &[&Explanation] = &[
     &SECOND_APPLIER,
     &NO_POSITION,
@@ -20,7 +19,6 @@ pub const ALL: &[&Explanation] = &[
     &RECOPY_REFUSED,
 ];
 
-/// Somebody else applies to the database.
 pub const SECOND_APPLIER: Explanation = Explanation {
     code: "PGC-A01",
     title: "another applier writes to the database",
@@ -30,7 +28,6 @@ pub const SECOND_APPLIER: Explanation = Explanation {
            the message names",
 };
 
-/// Nothing says where to begin.
 pub const NO_POSITION: Explanation = Explanation {
     code: "PGC-A02",
     title: "the database has no position in this log",
@@ -39,7 +36,6 @@ pub const NO_POSITION: Explanation = Explanation {
     next: "copy the source into an empty database first, which leaves a position; or say where to begin if you know",
 };
 
-/// The role may not do what an applier does.
 pub const NO_RIGHT: Explanation = Explanation {
     code: "PGC-A03",
     title: "the role may not apply changes",
@@ -49,7 +45,6 @@ pub const NO_RIGHT: Explanation = Explanation {
     next: "connect as a superuser, or: GRANT SET ON PARAMETER session_replication_role TO ROLE;",
 };
 
-/// Changes are missing in the log.
 pub const GAP: Explanation = Explanation {
     code: "PGC-A04",
     title: "the log has a gap",
@@ -58,7 +53,6 @@ pub const GAP: Explanation = Explanation {
     next: "copy the source into an empty database again",
 };
 
-/// The log is not made of whole transactions.
 pub const BROKEN_LOG: Explanation = Explanation {
     code: "PGC-A05",
     title: "the log does not hold whole transactions",
@@ -67,7 +61,6 @@ pub const BROKEN_LOG: Explanation = Explanation {
     next: "look who else writes to the log; if nobody does, copy the source into an empty database again",
 };
 
-/// A row is not there, or not once.
 pub const ROW_MISSING: Explanation = Explanation {
     code: "PGC-A06",
     title: "the row of a change is not there once",
@@ -76,7 +69,6 @@ pub const ROW_MISSING: Explanation = Explanation {
     next: "correct the row that the message names, or choose another rule for conflicts",
 };
 
-/// Another row is in the way.
 pub const ROW_EXISTS: Explanation = Explanation {
     code: "PGC-A07",
     title: "another row is in the place of a new one",
@@ -85,7 +77,6 @@ pub const ROW_EXISTS: Explanation = Explanation {
     next: "delete the conflicting row, or choose another rule for conflicts",
 };
 
-/// The server does not take the values.
 pub const VALUES_REFUSED: Explanation = Explanation {
     code: "PGC-A08",
     title: "the database does not take the values of a change",
@@ -93,7 +84,6 @@ pub const VALUES_REFUSED: Explanation = Explanation {
     next: "alter the table so that it is like the source's",
 };
 
-/// The table is missing or differs.
 pub const TABLE_DIFFERS: Explanation = Explanation {
     code: "PGC-A09",
     title: "the database has no place for a change",
@@ -102,7 +92,6 @@ pub const TABLE_DIFFERS: Explanation = Explanation {
     next: "alter the table so that it is like the source's",
 };
 
-/// A change of the schema could not be repeated.
 pub const DDL_FAILED: Explanation = Explanation {
     code: "PGC-A10",
     title: "a change of the schema could not be repeated",
@@ -111,7 +100,6 @@ pub const DDL_FAILED: Explanation = Explanation {
     next: "fix the cause that the message names on the replica, such as a missing role, right, extension or setting",
 };
 
-/// The position is one of another log.
 pub const FOREIGN_POSITION: Explanation = Explanation {
     code: "PGC-A11",
     title: "the database's position belongs to another source",
@@ -121,7 +109,6 @@ pub const FOREIGN_POSITION: Explanation = Explanation {
     next: "apply the log that the database was filled from, or copy this source into an empty database",
 };
 
-/// A replayed statement had another outcome than on the source.
 pub const DDL_OUTCOME_DIFFERS: Explanation = Explanation {
     code: "PGC-A12",
     title: "a schema change has another outcome on the replica",
@@ -132,7 +119,6 @@ pub const DDL_OUTCOME_DIFFERS: Explanation = Explanation {
            correct the object by hand",
 };
 
-/// A replayed statement would drop more than on the source.
 pub const DDL_WOULD_DROP: Explanation = Explanation {
     code: "PGC-A13",
     title: "a schema change would drop objects that the source has kept",
@@ -143,7 +129,6 @@ pub const DDL_WOULD_DROP: Explanation = Explanation {
            with `pgcapture replica skip`",
 };
 
-/// A table cannot be copied again.
 pub const RECOPY_REFUSED: Explanation = Explanation {
     code: "PGC-A14",
     title: "the replica's table refuses the source's rows",

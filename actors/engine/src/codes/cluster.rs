@@ -1,8 +1,7 @@
-//! Nodes that agree with each other: the codes `PGC-R…`.
+//! Error codes `PGC-R…`: Raft consensus and cluster membership.
 
 use super::Explanation;
 
-/// No majority.
 pub const NO_QUORUM: Explanation = Explanation {
     code: "PGC-R01",
     title: "no majority of the nodes can be reached",
@@ -13,7 +12,6 @@ pub const NO_QUORUM: Explanation = Explanation {
            again",
 };
 
-/// Too large.
 pub const TOO_LARGE: Explanation = Explanation {
     code: "PGC-R02",
     title: "the change is too large to be agreed on",
@@ -22,7 +20,6 @@ pub const TOO_LARGE: Explanation = Explanation {
     next: "split it: fewer tables in one dump, or patterns instead of lists",
 };
 
-/// Another cluster.
 pub const OTHER_CLUSTER: Explanation = Explanation {
     code: "PGC-R03",
     title: "the node belongs to another cluster",
@@ -32,7 +29,6 @@ pub const OTHER_CLUSTER: Explanation = Explanation {
            it an empty [node] data_dir",
 };
 
-/// Another protocol.
 pub const OTHER_PROTOCOL: Explanation = Explanation {
     code: "PGC-R04",
     title: "the node speaks another version of the protocol between nodes",
@@ -40,7 +36,6 @@ pub const OTHER_PROTOCOL: Explanation = Explanation {
     next: "upgrade the older node",
 };
 
-/// The name is taken.
 pub const NAME_TAKEN: Explanation = Explanation {
     code: "PGC-R05",
     title: "a node of that name belongs to the cluster already",
@@ -50,7 +45,6 @@ pub const NAME_TAKEN: Explanation = Explanation {
            NAME` and start it again",
 };
 
-/// The node was removed.
 pub const REMOVED: Explanation = Explanation {
     code: "PGC-R06",
     title: "the node does not belong to the cluster any more",
@@ -58,7 +52,6 @@ pub const REMOVED: Explanation = Explanation {
     next: "give it an empty [node] data_dir to join again",
 };
 
-/// The name changed.
 pub const NAME_CHANGED: Explanation = Explanation {
     code: "PGC-R07",
     title: "the node's name is not the one that its cluster knows",
@@ -66,7 +59,6 @@ pub const NAME_CHANGED: Explanation = Explanation {
     next: "set [node] name to the name in the message, or join anew with an empty [node] data_dir",
 };
 
-/// The change of members cannot be done.
 pub const BAD_CHANGE: Explanation = Explanation {
     code: "PGC-R08",
     title: "the members of the cluster cannot be changed like that",
@@ -74,7 +66,6 @@ pub const BAD_CHANGE: Explanation = Explanation {
     next: "`pgcapture cluster status` shows who belongs to the cluster and how",
 };
 
-/// No peer let it in.
 pub const NOT_JOINED: Explanation = Explanation {
     code: "PGC-R09",
     title: "the node did not find its cluster",
@@ -84,7 +75,6 @@ pub const NOT_JOINED: Explanation = Explanation {
     next: "start the other nodes of [node] peers, and check that every node lists the same addresses",
 };
 
-/// Asked a node that does not lead.
 pub const NOT_LEADING: Explanation = Explanation {
     code: "PGC-R12",
     title: "the node does not lead the cluster",
@@ -93,7 +83,6 @@ pub const NOT_LEADING: Explanation = Explanation {
     next: "`pgcapture cluster status` shows who leads; ask there",
 };
 
-/// The cluster was recovered without the node.
 pub const RECOVERED: Explanation = Explanation {
     code: "PGC-R15",
     title: "the cluster was recovered without this node",
@@ -102,7 +91,6 @@ pub const RECOVERED: Explanation = Explanation {
     next: "give the node an empty [node] data_dir, with the recovered nodes in [node] peers: it joins again",
 };
 
-/// Nothing to recover.
 pub const NOTHING_TO_RECOVER: Explanation = Explanation {
     code: "PGC-R16",
     title: "there is nothing to recover",
@@ -111,7 +99,6 @@ pub const NOTHING_TO_RECOVER: Explanation = Explanation {
     next: "check [node] data_dir of the file given with -c, and start the node if it is alone already",
 };
 
-/// A node that would be dropped is alive.
 pub const STILL_ALIVE: Explanation = Explanation {
     code: "PGC-R17",
     title: "a node that would be dropped may be alive",
@@ -121,7 +108,6 @@ pub const STILL_ALIVE: Explanation = Explanation {
            what listens there, or pass --force",
 };
 
-/// No room for more.
 pub const STATE_FULL: Explanation = Explanation {
     code: "PGC-R18",
     title: "the cluster has no room for more sources, replicas or consumers",
@@ -133,7 +119,6 @@ pub const STATE_FULL: Explanation = Explanation {
            sessions that are not needed, or divide the sources between two clusters",
 };
 
-/// Not the same list of peers everywhere.
 pub const PEERS_DIFFER: Explanation = Explanation {
     code: "PGC-R13",
     title: "the nodes were told different lists of peers",
@@ -144,7 +129,6 @@ pub const PEERS_DIFFER: Explanation = Explanation {
            address in that list; then start the nodes that differed again",
 };
 
-/// Every code of the family.
 pub const ALL: &[&Explanation] = &[
     &NO_QUORUM,
     &TOO_LARGE,

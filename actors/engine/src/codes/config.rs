@@ -1,8 +1,7 @@
-//! Configuration: the codes `PGC-C…`.
+//! Error codes `PGC-C…`: configuration, TLS and authorization.
 
 use super::Explanation;
 
-/// The file cannot be read.
 pub const UNREADABLE: Explanation = Explanation {
     code: "PGC-C001",
     title: "the configuration file cannot be read",
@@ -10,7 +9,6 @@ pub const UNREADABLE: Explanation = Explanation {
     next: "check the path and its permissions; `pgcapture config show` prints the defaults",
 };
 
-/// The file is not TOML.
 pub const SYNTAX: Explanation = Explanation {
     code: "PGC-C002",
     title: "the configuration is not valid TOML",
@@ -18,7 +16,6 @@ pub const SYNTAX: Explanation = Explanation {
     next: "correct the marked place and run `pgcapture config check` again",
 };
 
-/// A value is of the wrong kind or out of range.
 pub const BAD_VALUE: Explanation = Explanation {
     code: "PGC-C003",
     title: "a value cannot be used",
@@ -27,7 +24,6 @@ pub const BAD_VALUE: Explanation = Explanation {
     next: "write the value as the message says; `pgcapture config schema` lists every key",
 };
 
-/// Two values contradict each other.
 pub const RELATION: Explanation = Explanation {
     code: "PGC-C004",
     title: "two values cannot work together",
@@ -36,7 +32,6 @@ pub const RELATION: Explanation = Explanation {
     next: "change one of the two values as the message says",
 };
 
-/// A key does not exist.
 pub const UNKNOWN_KEY: Explanation = Explanation {
     code: "PGC-C005",
     title: "unknown key",
@@ -45,7 +40,6 @@ pub const UNKNOWN_KEY: Explanation = Explanation {
     next: "use the suggested key, or remove it; `pgcapture config schema` lists every key",
 };
 
-/// A listener would be open to the network without protection.
 pub const INSECURE_LISTEN: Explanation = Explanation {
     code: "PGC-C006",
     title: "the node would listen beyond loopback without protection",
@@ -55,7 +49,6 @@ pub const INSECURE_LISTEN: Explanation = Explanation {
            set [tls]; or listen on 127.0.0.1, or pass --insecure if the network is trusted",
 };
 
-/// A secret stands in the file itself, or its reference leads nowhere.
 pub const SECRET: Explanation = Explanation {
     code: "PGC-C007",
     title: "a secret cannot be taken from where it is said to be",
@@ -64,7 +57,6 @@ pub const SECRET: Explanation = Explanation {
     next: "write env:NAME or file:/path and make sure that the node's user may read it",
 };
 
-/// The TLS files cannot be used.
 pub const TLS: Explanation = Explanation {
     code: "PGC-C008",
     title: "certificate or key cannot be used",
@@ -73,7 +65,6 @@ pub const TLS: Explanation = Explanation {
            them with `openssl x509 -in CERT -noout -text`",
 };
 
-/// One side does not trust the other's certificate.
 pub const UNTRUSTED: Explanation = Explanation {
     code: "PGC-C009",
     title: "a certificate is not trusted",
@@ -84,7 +75,6 @@ pub const UNTRUSTED: Explanation = Explanation {
            for a client with --client; then pass --ca, --cert and --key",
 };
 
-/// A command names a secret of the node that it may not have.
 pub const NOT_NAMED: Explanation = Explanation {
     code: "PGC-C010",
     title: "a command may not name this secret",
@@ -97,7 +87,6 @@ pub const NOT_NAMED: Explanation = Explanation {
            start them again",
 };
 
-/// One side speaks TLS, the other does not.
 pub const ONE_SIDED_TLS: Explanation = Explanation {
     code: "PGC-C011",
     title: "one side of the connection speaks TLS, and the other does not",
@@ -107,7 +96,6 @@ pub const ONE_SIDED_TLS: Explanation = Explanation {
            them out, with PGCAPTURE_CA and the others, and write http:// or the bare address",
 };
 
-/// A token would be readable on its way.
 pub const CLEAR_TOKEN: Explanation = Explanation {
     code: "PGC-C012",
     title: "a token is not sent without TLS",
@@ -117,7 +105,6 @@ pub const CLEAR_TOKEN: Explanation = Explanation {
            --token-file out",
 };
 
-/// The caller is known, and may not do this.
 pub const NO_ROLE: Explanation = Explanation {
     code: "PGC-C013",
     title: "the caller's roles do not allow this",
@@ -127,7 +114,6 @@ pub const NO_ROLE: Explanation = Explanation {
            roles on every node; it holds within seconds",
 };
 
-/// A certificate must be renewed.
 pub const EXPIRING: Explanation = Explanation {
     code: "PGC-C014",
     title: "a certificate ends soon",
@@ -137,7 +123,6 @@ pub const EXPIRING: Explanation = Explanation {
            the old ones",
 };
 
-/// Every code of the family.
 pub const ALL: &[&Explanation] = &[
     &UNREADABLE,
     &SYNTAX,

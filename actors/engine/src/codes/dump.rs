@@ -1,8 +1,7 @@
-//! Dumps as jobs: the codes `PGC-E01` to `PGC-E19`, E for existing rows. Reading them has the rest.
+//! Error codes `PGC-E01` to `PGC-E19`: dump jobs. The higher `E` codes cover reading a dump's rows.
 
 use super::Explanation;
 
-/// The source has no replica.
 pub const NO_REPLICA: Explanation = Explanation {
     code: "PGC-E01",
     title: "the source has no replica to read from",
@@ -11,7 +10,6 @@ pub const NO_REPLICA: Explanation = Explanation {
     next: "add one: pgcapture replica add NAME --source SOURCE --url URL",
 };
 
-/// The ends of a page range are swapped.
 pub const PAGES_BACKWARDS: Explanation = Explanation {
     code: "PGC-E02",
     title: "a page range runs backwards",
@@ -20,7 +18,6 @@ pub const PAGES_BACKWARDS: Explanation = Explanation {
     next: "give the smaller number first",
 };
 
-/// A page range begins behind the table's end.
 pub const PAGES_BEYOND_END: Explanation = Explanation {
     code: "PGC-E03",
     title: "a page range begins beyond the end of the table",
@@ -29,7 +26,6 @@ pub const PAGES_BEYOND_END: Explanation = Explanation {
     next: "leave --pages out to dump the whole table, or ask for pages that exist",
 };
 
-/// Another dump is in the way.
 pub const ALREADY_ACTIVE: Explanation = Explanation {
     code: "PGC-E04",
     title: "another dump of this uri is not over",
@@ -38,7 +34,6 @@ pub const ALREADY_ACTIVE: Explanation = Explanation {
     next: "wait for it, or end it: pgcapture dump cancel ID",
 };
 
-/// There is no such dump.
 pub const UNKNOWN: Explanation = Explanation {
     code: "PGC-E05",
     title: "there is no such dump",
@@ -46,7 +41,6 @@ pub const UNKNOWN: Explanation = Explanation {
     next: "see which there are: pgcapture dump ls",
 };
 
-/// The dump is in another state.
 pub const WRONG_STATE: Explanation = Explanation {
     code: "PGC-E06",
     title: "the dump is not in a state for that",
@@ -54,7 +48,6 @@ pub const WRONG_STATE: Explanation = Explanation {
     next: "look at it: pgcapture dump show ID; start another one if this one is over",
 };
 
-/// The request cannot be used.
 pub const BAD_REQUEST: Explanation = Explanation {
     code: "PGC-E07",
     title: "the dump cannot be created as asked",
@@ -63,7 +56,6 @@ pub const BAD_REQUEST: Explanation = Explanation {
     next: "change what the message names",
 };
 
-/// The table was rewritten again and again.
 pub const REWRITTEN_TOO_OFTEN: Explanation = Explanation {
     code: "PGC-E08",
     title: "the table was rewritten too often while it was read",
@@ -72,7 +64,6 @@ pub const REWRITTEN_TOO_OFTEN: Explanation = Explanation {
     next: "let what rewrites the table end (VACUUM FULL, CLUSTER, TRUNCATE), then: pgcapture dump retry ID",
 };
 
-/// The table was dropped while it was read.
 pub const DROPPED: Explanation = Explanation {
     code: "PGC-E09",
     title: "the table was dropped while it was read",
@@ -81,7 +72,6 @@ pub const DROPPED: Explanation = Explanation {
     next: "start a new dump if there is a new table of that name",
 };
 
-/// A range failed again and again.
 pub const RANGE_FAILED: Explanation = Explanation {
     code: "PGC-E10",
     title: "a range of the table could not be read in many tries",
@@ -90,7 +80,6 @@ pub const RANGE_FAILED: Explanation = Explanation {
     next: "remove the cause that the message names, then: pgcapture dump retry ID",
 };
 
-/// The controller is not there.
 pub const CONTROLLER_AWAY: Explanation = Explanation {
     code: "PGC-E11",
     title: "the dump controller is not ready",
@@ -99,7 +88,6 @@ pub const CONTROLLER_AWAY: Explanation = Explanation {
     next: "try again in a second; another node if this one is stopping",
 };
 
-/// The agreed state could not be changed.
 pub const NOT_KEPT: Explanation = Explanation {
     code: "PGC-E12",
     title: "the progress of a dump could not be recorded",
@@ -108,7 +96,6 @@ pub const NOT_KEPT: Explanation = Explanation {
     next: "see what the store says (disk full?); dumps go on by themselves once it takes writes",
 };
 
-/// A reader ended without a word.
 pub const READER_DIED: Explanation = Explanation {
     code: "PGC-E13",
     title: "the reader of a range ended unexpectedly",
@@ -116,7 +103,6 @@ pub const READER_DIED: Explanation = Explanation {
     next: "report it with the log around this message",
 };
 
-/// The uri stands for nothing.
 pub const UNKNOWN_URI: Explanation = Explanation {
     code: "PGC-E14",
     title: "the uri stands for no stream",
@@ -124,7 +110,6 @@ pub const UNKNOWN_URI: Explanation = Explanation {
     next: "see which streams there are: pgcapture stream ls",
 };
 
-/// There is no such replica.
 pub const UNKNOWN_REPLICA: Explanation = Explanation {
     code: "PGC-E15",
     title: "there is no such replica",
@@ -132,7 +117,6 @@ pub const UNKNOWN_REPLICA: Explanation = Explanation {
     next: "see which there are: pgcapture replica ls",
 };
 
-/// The replica cannot be added so.
 pub const BAD_REPLICA: Explanation = Explanation {
     code: "PGC-E16",
     title: "the replica cannot be added as asked",
@@ -141,7 +125,6 @@ pub const BAD_REPLICA: Explanation = Explanation {
     next: "change what the message names; remove the other one first to replace it",
 };
 
-/// Page ranges given by hand mean other rows now.
 pub const PAGES_MOVED: Explanation = Explanation {
     code: "PGC-E17",
     title: "the table was rewritten, and its page ranges were given by hand",
@@ -150,7 +133,6 @@ pub const PAGES_MOVED: Explanation = Explanation {
     next: "start a new dump with page ranges of the table as it is now, or of the whole table",
 };
 
-/// The node that read a range is away.
 pub const READER_AWAY: Explanation = Explanation {
     code: "PGC-E18",
     title: "the node that read a range is away",
@@ -160,7 +142,6 @@ pub const READER_AWAY: Explanation = Explanation {
     next: "nothing, the dump goes on; see which node is away: pgcapture cluster status",
 };
 
-/// The consumer would miss rows.
 pub const UPDATES_LEFT_OUT: Explanation = Explanation {
     code: "PGC-E19",
     title: "the consumer leaves out updates, which a dump of this table needs",
@@ -170,7 +151,6 @@ pub const UPDATES_LEFT_OUT: Explanation = Explanation {
            dump retry ID",
 };
 
-/// The family.
 pub const ALL: &[&Explanation] = &[
     &NO_REPLICA,
     &PAGES_BACKWARDS,

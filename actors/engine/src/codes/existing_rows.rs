@@ -1,8 +1,7 @@
-//! Reading existing rows from a replica: the codes `PGC-E20` to `PGC-E40`.
+//! Error codes `PGC-E20` to `PGC-E40`: reading rows from a dump source.
 
 use super::Explanation;
 
-/// Every code of the family.
 pub const ALL: &[&Explanation] = &[
     &REPLICA_UNREACHABLE,
     &NOT_A_STANDBY,
@@ -27,7 +26,6 @@ pub const ALL: &[&Explanation] = &[
     &EXTERNAL_FAILED,
 ];
 
-/// The replica cannot be reached.
 pub const REPLICA_UNREACHABLE: Explanation = Explanation {
     code: "PGC-E20",
     title: "the replica cannot be reached",
@@ -36,7 +34,6 @@ pub const REPLICA_UNREACHABLE: Explanation = Explanation {
     next: "check that the replica runs, its URL and pg_hba.conf; reading goes on by itself",
 };
 
-/// It is not a standby.
 pub const NOT_A_STANDBY: Explanation = Explanation {
     code: "PGC-E21",
     title: "the replica is not a standby, or was promoted",
@@ -46,7 +43,6 @@ pub const NOT_A_STANDBY: Explanation = Explanation {
     next: "remove the replica and add a standby of the server that is the source now",
 };
 
-/// Another cluster.
 pub const OTHER_SYSTEM: Explanation = Explanation {
     code: "PGC-E22",
     title: "the replica belongs to another source",
@@ -57,7 +53,6 @@ pub const OTHER_SYSTEM: Explanation = Explanation {
            primary, anew with pg_basebackup or pg_rewind if it must be",
 };
 
-/// Replay is behind what the session has delivered.
 pub const REPLICA_BEHIND: Explanation = Explanation {
     code: "PGC-E23",
     title: "the replica is behind",
@@ -67,7 +62,6 @@ pub const REPLICA_BEHIND: Explanation = Explanation {
            long query that holds it up (max_standby_streaming_delay)",
 };
 
-/// The rows lie elsewhere now.
 pub const TABLE_REWRITTEN: Explanation = Explanation {
     code: "PGC-E24",
     title: "the table was rewritten since the dump was planned",
@@ -76,7 +70,6 @@ pub const TABLE_REWRITTEN: Explanation = Explanation {
     next: "nothing: it is planned anew by itself",
 };
 
-/// The table is gone.
 pub const TABLE_MISSING: Explanation = Explanation {
     code: "PGC-E25",
     title: "there is no such table",
@@ -84,7 +77,6 @@ pub const TABLE_MISSING: Explanation = Explanation {
     next: "correct the name; if the table was dropped on purpose, cancel the dump",
 };
 
-/// The name or place of the table is another one.
 pub const TABLE_CHANGED: Explanation = Explanation {
     code: "PGC-E26",
     title: "the table is another one than when the dump was planned",
@@ -94,7 +86,6 @@ pub const TABLE_CHANGED: Explanation = Explanation {
     next: "nothing, if it has another name by purpose: start the dump again with that name",
 };
 
-/// Not in the publication.
 pub const NOT_PUBLISHED: Explanation = Explanation {
     code: "PGC-E27",
     title: "the table is not in the publication of the source",
@@ -103,7 +94,6 @@ pub const NOT_PUBLISHED: Explanation = Explanation {
     next: "add it, then start the dump again: ALTER PUBLICATION … ADD TABLE …;",
 };
 
-/// No right to read.
 pub const NO_SELECT: Explanation = Explanation {
     code: "PGC-E28",
     title: "the role may not read the table",
@@ -112,7 +102,6 @@ pub const NO_SELECT: Explanation = Explanation {
     next: "run on the source: GRANT USAGE ON SCHEMA … TO …; GRANT SELECT ON TABLE … TO …;",
 };
 
-/// Row level security.
 pub const ROW_SECURITY: Explanation = Explanation {
     code: "PGC-E29",
     title: "row level security hides rows of the table from the role",
@@ -121,7 +110,6 @@ pub const ROW_SECURITY: Explanation = Explanation {
     next: "read as the owner of the table, or run on the source: ALTER ROLE … BYPASSRLS;",
 };
 
-/// The server cancelled the reading.
 pub const READ_CANCELLED: Explanation = Explanation {
     code: "PGC-E30",
     title: "the replica cancelled the reading of a range",
@@ -132,7 +120,6 @@ pub const READ_CANCELLED: Explanation = Explanation {
            max_standby_streaming_delay on the replica, or make ranges smaller",
 };
 
-/// The connection broke in the middle.
 pub const REPLICA_LOST: Explanation = Explanation {
     code: "PGC-E31",
     title: "the connection to the replica broke while a range was read",
@@ -141,7 +128,6 @@ pub const REPLICA_LOST: Explanation = Explanation {
     next: "nothing, if it happens once; else look into the replica's log",
 };
 
-/// A transaction holds up the snapshot on the source.
 pub const SNAPSHOT_WAITS: Explanation = Explanation {
     code: "PGC-E32",
     title: "the source gives no snapshot while a transaction is open",
@@ -150,7 +136,6 @@ pub const SNAPSHOT_WAITS: Explanation = Explanation {
     next: "end that transaction, or add a standby as replica: there nothing has to be waited for",
 };
 
-/// No slot for a snapshot.
 pub const NO_SNAPSHOT_SLOT: Explanation = Explanation {
     code: "PGC-E33",
     title: "the source has no slot or walsender left for a snapshot",
@@ -160,7 +145,6 @@ pub const NO_SNAPSHOT_SLOT: Explanation = Explanation {
            ranges read at once, or add a standby as replica",
 };
 
-/// A row cannot be delivered.
 pub const ROW_UNREADABLE: Explanation = Explanation {
     code: "PGC-E34",
     title: "a row of the table cannot be delivered",
@@ -170,7 +154,6 @@ pub const ROW_UNREADABLE: Explanation = Explanation {
            repair the row; then retry the dump",
 };
 
-/// A logical replica.
 pub const LOGICAL_REPLICA: Explanation = Explanation {
     code: "PGC-E35",
     title: "the logical replica cannot be read",
@@ -181,7 +164,6 @@ pub const LOGICAL_REPLICA: Explanation = Explanation {
            look at `pgcapture replica show NAME`",
 };
 
-/// The server refused for another reason.
 pub const READ_REFUSED: Explanation = Explanation {
     code: "PGC-E36",
     title: "the replica refused to read the table",
@@ -190,7 +172,6 @@ pub const READ_REFUSED: Explanation = Explanation {
     next: "follow the server's words and retry the dump",
 };
 
-/// Nothing that has pages.
 pub const NO_HEAP: Explanation = Explanation {
     code: "PGC-E37",
     title: "the relation has no rows of its own to dump",
@@ -199,7 +180,6 @@ pub const NO_HEAP: Explanation = Explanation {
     next: "name the tables instead",
 };
 
-/// Temporary or unlogged.
 pub const NOT_IN_WAL: Explanation = Explanation {
     code: "PGC-E38",
     title: "the table is temporary or unlogged",
@@ -207,7 +187,6 @@ pub const NOT_IN_WAL: Explanation = Explanation {
     next: "leave it out, or add it to the publication after: ALTER TABLE … SET LOGGED;",
 };
 
-/// Too old for TID range scans.
 pub const REPLICA_TOO_OLD: Explanation = Explanation {
     code: "PGC-E39",
     title: "the replica's PostgreSQL is older than 14",
@@ -215,7 +194,6 @@ pub const REPLICA_TOO_OLD: Explanation = Explanation {
     next: "upgrade the replica",
 };
 
-/// A gateway's controller or agent in another process failed.
 pub const EXTERNAL_FAILED: Explanation = Explanation {
     code: "PGC-E40",
     title: "the controller or agent of a gateway is not available",

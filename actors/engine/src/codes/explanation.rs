@@ -1,14 +1,14 @@
-//! What an error code says to people.
+//! The type of an entry in the error code catalogue.
 
-/// What a code means.
+/// An error code with its user-facing explanation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Explanation {
     /// Stable name, such as `PGC-S04`.
     pub code: &'static str,
-    /// One line: what happened.
+    /// A one-line summary.
     pub title: &'static str,
-    /// Why it happens and what it means for the data.
+    /// The cause, and the consequences for the data.
     pub text: &'static str,
-    /// The next step to take.
+    /// The recommended next step.
     pub next: &'static str,
 }

@@ -1,8 +1,7 @@
-//! Consumers and their sessions: the codes `PGC-G…`.
+//! Error codes `PGC-G…`: consumers and their gateway sessions.
 
 use super::Explanation;
 
-/// Every code of the family.
 pub const ALL: &[&Explanation] = &[
     &UNKNOWN_URI,
     &NO_INIT,
@@ -27,7 +26,6 @@ pub const ALL: &[&Explanation] = &[
     &TOO_LONG_FOR_CONSUMER,
 ];
 
-/// Unknown uri.
 pub const UNKNOWN_URI: Explanation = Explanation {
     code: "PGC-G01",
     title: "unknown uri",
@@ -36,7 +34,6 @@ pub const UNKNOWN_URI: Explanation = Explanation {
     next: "list the streams with `pgcapture source ls`, and correct the uri",
 };
 
-/// No init.
 pub const NO_INIT: Explanation = Explanation {
     code: "PGC-G02",
     title: "no init",
@@ -45,7 +42,6 @@ pub const NO_INIT: Explanation = Explanation {
     next: "send CaptureInit with the uri before anything else",
 };
 
-/// Second init.
 pub const SECOND_INIT: Explanation = Explanation {
     code: "PGC-G03",
     title: "second init",
@@ -53,7 +49,6 @@ pub const SECOND_INIT: Explanation = Explanation {
     next: "open another stream for another uri",
 };
 
-/// Bad parameter.
 pub const BAD_PARAMETER: Explanation = Explanation {
     code: "PGC-G04",
     title: "bad parameter",
@@ -63,7 +58,6 @@ pub const BAD_PARAMETER: Explanation = Explanation {
            CaptureInit",
 };
 
-/// Unknown checkpoint.
 pub const UNKNOWN_CHECKPOINT: Explanation = Explanation {
     code: "PGC-G05",
     title: "unknown checkpoint",
@@ -73,7 +67,6 @@ pub const UNKNOWN_CHECKPOINT: Explanation = Explanation {
     next: "echo checkpoints exactly as they were received, on the stream they came from",
 };
 
-/// Position removed.
 pub const POSITION_REMOVED: Explanation = Explanation {
     code: "PGC-G06",
     title: "position removed",
@@ -84,7 +77,6 @@ pub const POSITION_REMOVED: Explanation = Explanation {
            URI --to earliest --yes`; raise the retention",
 };
 
-/// Request too large.
 pub const REQUEST_TOO_LARGE: Explanation = Explanation {
     code: "PGC-G07",
     title: "request too large",
@@ -93,7 +85,6 @@ pub const REQUEST_TOO_LARGE: Explanation = Explanation {
     next: "send shorter parameters",
 };
 
-/// Too many.
 pub const TOO_MANY: Explanation = Explanation {
     code: "PGC-G08",
     title: "too many",
@@ -102,7 +93,6 @@ pub const TOO_MANY: Explanation = Explanation {
            raise the limit",
 };
 
-/// Node is draining.
 pub const DRAINING: Explanation = Explanation {
     code: "PGC-G09",
     title: "node is draining",
@@ -111,7 +101,6 @@ pub const DRAINING: Explanation = Explanation {
            acknowledgements ended",
 };
 
-/// Stream unavailable.
 pub const STREAM_UNAVAILABLE: Explanation = Explanation {
     code: "PGC-G10",
     title: "stream unavailable",
@@ -119,7 +108,6 @@ pub const STREAM_UNAVAILABLE: Explanation = Explanation {
     next: "look at `pgcapture source show NAME` and try again",
 };
 
-/// Subscription moved.
 pub const SUBSCRIPTION_MOVED: Explanation = Explanation {
     code: "PGC-G11",
     title: "subscription moved",
@@ -127,7 +115,6 @@ pub const SUBSCRIPTION_MOVED: Explanation = Explanation {
     next: "reconnect; delivery continues at the new position",
 };
 
-/// Stored data damaged.
 pub const STREAM_DAMAGED: Explanation = Explanation {
     code: "PGC-G12",
     title: "stored data damaged",
@@ -136,7 +123,6 @@ pub const STREAM_DAMAGED: Explanation = Explanation {
            tables anew",
 };
 
-/// Cursor not kept.
 pub const CURSOR_NOT_KEPT: Explanation = Explanation {
     code: "PGC-G13",
     title: "cursor not kept",
@@ -145,7 +131,6 @@ pub const CURSOR_NOT_KEPT: Explanation = Explanation {
     next: "check the space and the rights of the data directory",
 };
 
-/// Session failed.
 pub const SESSION_FAILED: Explanation = Explanation {
     code: "PGC-G14",
     title: "session failed",
@@ -154,7 +139,6 @@ pub const SESSION_FAILED: Explanation = Explanation {
     next: "reconnect; report the node's log if it happens again",
 };
 
-/// Malformed request.
 pub const MALFORMED_REQUEST: Explanation = Explanation {
     code: "PGC-G15",
     title: "malformed request",
@@ -162,7 +146,6 @@ pub const MALFORMED_REQUEST: Explanation = Explanation {
     next: "check the client's version of pgcapture.proto",
 };
 
-/// Mode differs.
 pub const MODE_DIFFERS: Explanation = Explanation {
     code: "PGC-G16",
     title: "mode differs",
@@ -170,7 +153,6 @@ pub const MODE_DIFFERS: Explanation = Explanation {
     next: "use the same Mode in all consumers of the uri, or another consumer name",
 };
 
-/// Rows lost.
 pub const ROWS_LOST: Explanation = Explanation {
     code: "PGC-G17",
     title: "rows lost",
@@ -179,7 +161,6 @@ pub const ROWS_LOST: Explanation = Explanation {
     next: "look at `pgcapture dump show ID`; report the node's log if it happens again",
 };
 
-/// Another node keeps the subscription.
 pub const HOME_ELSEWHERE: Explanation = Explanation {
     code: "PGC-G18",
     title: "subscription kept by another node",
@@ -188,7 +169,6 @@ pub const HOME_ELSEWHERE: Explanation = Explanation {
     next: "reconnect, to any node; delivery continues where acknowledgements ended",
 };
 
-/// The node that keeps the subscription went away.
 pub const HOME_LOST: Explanation = Explanation {
     code: "PGC-G19",
     title: "the node that keeps the subscription went away",
@@ -198,7 +178,6 @@ pub const HOME_LOST: Explanation = Explanation {
     next: "reconnect, to any node; delivery continues where acknowledgements ended",
 };
 
-/// A message is too long for its consumer.
 pub const TOO_LONG_FOR_CONSUMER: Explanation = Explanation {
     code: "PGC-G21",
     title: "a consumer leaves at the same long message again and again",
@@ -209,7 +188,6 @@ pub const TOO_LONG_FOR_CONSUMER: Explanation = Explanation {
            --to LSN`, with an LSN behind the position that the message names",
 };
 
-/// Different programs share a subscription.
 pub const SHARED_BY_CHANCE: Explanation = Explanation {
     code: "PGC-G20",
     title: "different programs share one subscription",

@@ -1,8 +1,7 @@
-//! The initial copy of a replica that follows its source: the codes `PGC-I…`.
+//! Error codes `PGC-I…`: the initial copy of a logical replica.
 
 use super::Explanation;
 
-/// Every code of the family.
 pub const ALL: &[&Explanation] = &[
     &NO_TOOLS,
     &NOT_EMPTY,
@@ -21,7 +20,6 @@ pub const ALL: &[&Explanation] = &[
     &DATABASE_RIGHTS,
 ];
 
-/// `pg_dump` is missing or too old.
 pub const NO_TOOLS: Explanation = Explanation {
     code: "PGC-I01",
     title: "no pg_dump and pg_restore for the source's version",
@@ -31,7 +29,6 @@ pub const NO_TOOLS: Explanation = Explanation {
            postgresql-client-MAJOR; PGCAPTURE_PG_BIN names their directory where they lie elsewhere",
 };
 
-/// Tables are there already.
 pub const NOT_EMPTY: Explanation = Explanation {
     code: "PGC-I02",
     title: "the replica's database has something of that name already",
@@ -40,7 +37,6 @@ pub const NOT_EMPTY: Explanation = Explanation {
     next: "name an empty database in the url, or drop or rename what is named here",
 };
 
-/// The replica does not take the schema.
 pub const SCHEMA_REFUSED: Explanation = Explanation {
     code: "PGC-I03",
     title: "the replica refuses the schema of the source",
@@ -49,7 +45,6 @@ pub const SCHEMA_REFUSED: Explanation = Explanation {
     next: "mend what PostgreSQL names; the copy is tried again by itself, at once after `pgcapture replica resume`",
 };
 
-/// A table was rewritten in the middle.
 pub const REWRITTEN: Explanation = Explanation {
     code: "PGC-I04",
     title: "a table was rewritten while it was copied",
@@ -58,7 +53,6 @@ pub const REWRITTEN: Explanation = Explanation {
     next: "nothing: the copy begins again by itself; leave such statements until it is through",
 };
 
-/// The encodings do not fit.
 pub const ENCODING: Explanation = Explanation {
     code: "PGC-I05",
     title: "the replica's database has an encoding that cannot hold every text of the source",
@@ -68,7 +62,6 @@ pub const ENCODING: Explanation = Explanation {
            that is named here",
 };
 
-/// The replica takes no writes.
 pub const NOT_WRITABLE: Explanation = Explanation {
     code: "PGC-I06",
     title: "the replica's role cannot make tables there",
@@ -78,7 +71,6 @@ pub const NOT_WRITABLE: Explanation = Explanation {
            GRANT CREATE ON SCHEMA NAME TO ROLE;",
 };
 
-/// An extension is missing.
 pub const EXTENSION_MISSING: Explanation = Explanation {
     code: "PGC-I07",
     title: "the replica's server lacks an extension",
@@ -87,7 +79,6 @@ pub const EXTENSION_MISSING: Explanation = Explanation {
     next: "install the extension's package on the replica's server; CREATE EXTENSION is run by the copy",
 };
 
-/// Source and replica are one.
 pub const SAME_DATABASE: Explanation = Explanation {
     code: "PGC-I08",
     title: "the replica is the source's own database",
@@ -96,7 +87,6 @@ pub const SAME_DATABASE: Explanation = Explanation {
     next: "name another database or another server in the url",
 };
 
-/// No table is captured.
 pub const NOTHING_TO_COPY: Explanation = Explanation {
     code: "PGC-I09",
     title: "no captured table matches",
@@ -105,7 +95,6 @@ pub const NOTHING_TO_COPY: Explanation = Explanation {
            `pgcapture source set`",
 };
 
-/// The snapshot waits for a transaction.
 pub const SNAPSHOT_WAITS: Explanation = Explanation {
     code: "PGC-I10",
     title: "the copy waits for transactions that are open on the source",
@@ -114,7 +103,6 @@ pub const SNAPSHOT_WAITS: Explanation = Explanation {
     next: "end the transaction that is named here; the copy is tried again by itself",
 };
 
-/// The schema cannot be read.
 pub const SCHEMA_UNREADABLE: Explanation = Explanation {
     code: "PGC-I11",
     title: "pg_dump cannot read the schema of the source",
@@ -123,7 +111,6 @@ pub const SCHEMA_UNREADABLE: Explanation = Explanation {
     next: "mend what pg_dump names; the copy is tried again by itself, at once after `pgcapture replica resume`",
 };
 
-/// The log begins too late.
 pub const LOG_TOO_YOUNG: Explanation = Explanation {
     code: "PGC-I12",
     title: "the source's log does not reach back to the copy",
@@ -133,7 +120,6 @@ pub const LOG_TOO_YOUNG: Explanation = Explanation {
            `pgcapture source show NAME`",
 };
 
-/// A role is missing.
 pub const ROLE_MISSING: Explanation = Explanation {
     code: "PGC-I13",
     title: "the replica's server lacks a role of the source",
@@ -142,7 +128,6 @@ pub const ROLE_MISSING: Explanation = Explanation {
     next: "make the roles on the replica's server: `pg_dumpall --roles-only` on the source prints them",
 };
 
-/// A foreign key leads to a table that stays empty.
 pub const REFERS_TO_UNCAPTURED: Explanation = Explanation {
     code: "PGC-I14",
     title: "a captured table refers to one that is not captured",
@@ -150,7 +135,6 @@ pub const REFERS_TO_UNCAPTURED: Explanation = Explanation {
     next: "capture the other table too, with `pgcapture source set`; or leave out --whole-schema",
 };
 
-/// A role may create objects on the source that it may not create on the replica.
 pub const DATABASE_RIGHTS: Explanation = Explanation {
     code: "PGC-I15",
     title: "a role has fewer rights on the replica's database than on the source's",

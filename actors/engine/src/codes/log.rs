@@ -1,8 +1,7 @@
-//! The change log: the codes `PGC-L…`.
+//! Error codes `PGC-L…`: the change log.
 
 use super::Explanation;
 
-/// No space left on the disk of the log.
 pub const DISK_FULL: Explanation = Explanation {
     code: "PGC-L01",
     title: "no space left for the log",
@@ -13,7 +12,6 @@ pub const DISK_FULL: Explanation = Explanation {
            itself within a second",
 };
 
-/// The disk of the log runs short of space.
 pub const DISK_SHORT: Explanation = Explanation {
     code: "PGC-L10",
     title: "the disk of the log is nearly full",
@@ -24,7 +22,6 @@ pub const DISK_SHORT: Explanation = Explanation {
            is behind",
 };
 
-/// A write or a sync failed.
 pub const WRITE_FAILED: Explanation = Explanation {
     code: "PGC-L02",
     title: "the log cannot be written",
@@ -36,7 +33,6 @@ pub const WRITE_FAILED: Explanation = Explanation {
            and checked",
 };
 
-/// Stored bytes do not match their checksum.
 pub const CORRUPT: Explanation = Explanation {
     code: "PGC-L03",
     title: "the log is damaged",
@@ -47,7 +43,6 @@ pub const CORRUPT: Explanation = Explanation {
            again: consumers then see a declared gap",
 };
 
-/// Another process has the log open.
 pub const IN_USE: Explanation = Explanation {
     code: "PGC-L04",
     title: "the log is in use by another process",
@@ -56,7 +51,6 @@ pub const IN_USE: Explanation = Explanation {
     next: "stop the other pgcapture, or give this one a directory of its own",
 };
 
-/// Files of a newer version.
 pub const NEWER_VERSION: Explanation = Explanation {
     code: "PGC-L05",
     title: "the log was written by a newer pgcapture",
@@ -64,7 +58,6 @@ pub const NEWER_VERSION: Explanation = Explanation {
     next: "start the newer version again, or move the directory of the log away",
 };
 
-/// Retention has removed the position.
 pub const REMOVED: Explanation = Explanation {
     code: "PGC-L06",
     title: "retention has removed the position",
@@ -74,7 +67,6 @@ pub const REMOVED: Explanation = Explanation {
            source if consumers stay away for long",
 };
 
-/// A newer epoch holds the log.
 pub const FENCED: Explanation = Explanation {
     code: "PGC-L07",
     title: "a newer writer holds the log",
@@ -84,7 +76,6 @@ pub const FENCED: Explanation = Explanation {
            agents of one source",
 };
 
-/// The directory cannot be used.
 pub const UNUSABLE: Explanation = Explanation {
     code: "PGC-L08",
     title: "the directory of the log cannot be used",
@@ -93,7 +84,6 @@ pub const UNUSABLE: Explanation = Explanation {
            read-only",
 };
 
-/// The node that runs the source cannot be reached.
 pub const OWNER_AWAY: Explanation = Explanation {
     code: "PGC-L09",
     title: "the node that runs the source cannot be reached",
@@ -104,7 +94,6 @@ pub const OWNER_AWAY: Explanation = Explanation {
            source show NAME` for the owner and at that node",
 };
 
-/// A log could not be moved.
 pub const NOT_MOVED: Explanation = Explanation {
     code: "PGC-L11",
     title: "the log was not moved",
@@ -114,7 +103,6 @@ pub const NOT_MOVED: Explanation = Explanation {
     next: "mend what the message names, and run the same command again",
 };
 
-/// Every code of the family.
 pub const ALL: &[&Explanation] = &[
     &DISK_FULL,
     &DISK_SHORT,

@@ -1,8 +1,7 @@
-//! The node and its command line: the codes `PGC-N…`.
+//! Error codes `PGC-N…`: the node and its CLI.
 
 use super::Explanation;
 
-/// Another node has the data directory.
 pub const DATA_DIR_IN_USE: Explanation = Explanation {
     code: "PGC-N01",
     title: "the data directory is in use by another node",
@@ -11,7 +10,6 @@ pub const DATA_DIR_IN_USE: Explanation = Explanation {
     next: "stop the other node, or give this one its own [node] data_dir",
 };
 
-/// The data directory is of a newer version.
 pub const NEWER_STORE: Explanation = Explanation {
     code: "PGC-N02",
     title: "the data directory was written by a newer pgcapture",
@@ -20,7 +18,6 @@ pub const NEWER_STORE: Explanation = Explanation {
     next: "start the newer version again, or restore the directory from before the upgrade",
 };
 
-/// The data directory cannot be written.
 pub const DATA_DIR_UNWRITABLE: Explanation = Explanation {
     code: "PGC-N03",
     title: "the data directory cannot be written",
@@ -29,7 +26,6 @@ pub const DATA_DIR_UNWRITABLE: Explanation = Explanation {
     next: "check owner and mount of [node] data_dir, or name another directory",
 };
 
-/// The store's disk is full or broken.
 pub const STORE_FAILED: Explanation = Explanation {
     code: "PGC-N04",
     title: "the node's store cannot be written",
@@ -40,7 +36,6 @@ pub const STORE_FAILED: Explanation = Explanation {
            replaced, and the node restarted",
 };
 
-/// The store's contents are damaged.
 pub const STORE_DAMAGED: Explanation = Explanation {
     code: "PGC-N05",
     title: "the node's store is damaged",
@@ -55,7 +50,6 @@ pub const STORE_DAMAGED: Explanation = Explanation {
            are not",
 };
 
-/// An address cannot be bound.
 pub const ADDRESS_IN_USE: Explanation = Explanation {
     code: "PGC-N06",
     title: "an address cannot be listened on",
@@ -63,7 +57,6 @@ pub const ADDRESS_IN_USE: Explanation = Explanation {
     next: "choose another [node] listen or metrics address, or stop the other program",
 };
 
-/// The node cannot be reached.
 pub const UNREACHABLE: Explanation = Explanation {
     code: "PGC-N07",
     title: "the node cannot be reached",
@@ -72,7 +65,6 @@ pub const UNREACHABLE: Explanation = Explanation {
            --endpoint",
 };
 
-/// Token missing or wrong.
 pub const DENIED: Explanation = Explanation {
     code: "PGC-N08",
     title: "access denied",
@@ -80,7 +72,6 @@ pub const DENIED: Explanation = Explanation {
     next: "pass --token-file FILE or set PGCAPTURE_TOKEN_FILE",
 };
 
-/// A destructive command without consent.
 pub const NEEDS_YES: Explanation = Explanation {
     code: "PGC-N09",
     title: "the command destroys something and was not confirmed",
@@ -88,7 +79,6 @@ pub const NEEDS_YES: Explanation = Explanation {
     next: "run it again with --yes",
 };
 
-/// No such source, stream or consumer.
 pub const NOT_FOUND: Explanation = Explanation {
     code: "PGC-N10",
     title: "there is nothing of that name",
@@ -96,7 +86,6 @@ pub const NOT_FOUND: Explanation = Explanation {
     next: "`pgcapture source ls`, `pgcapture stream ls` and `pgcapture consumer ls` list them",
 };
 
-/// A name is taken or an object is in the way.
 pub const CONFLICT: Explanation = Explanation {
     code: "PGC-N11",
     title: "the change conflicts with what exists",
@@ -106,7 +95,6 @@ pub const CONFLICT: Explanation = Explanation {
            choose another name or stop what uses it",
 };
 
-/// A request makes no sense.
 pub const BAD_REQUEST: Explanation = Explanation {
     code: "PGC-N12",
     title: "the request cannot be understood",
@@ -114,7 +102,6 @@ pub const BAD_REQUEST: Explanation = Explanation {
     next: "correct what the message names; `--help` shows the grammar of every argument",
 };
 
-/// PostgreSQL for `dev` cannot be started.
 pub const NO_POSTGRES: Explanation = Explanation {
     code: "PGC-N13",
     title: "no PostgreSQL could be started",
@@ -124,7 +111,6 @@ pub const NO_POSTGRES: Explanation = Explanation {
            or use a running server with --pg URL",
 };
 
-/// The stop took longer than allowed.
 pub const UNCLEAN_STOP: Explanation = Explanation {
     code: "PGC-N14",
     title: "the node did not stop in time",
@@ -133,7 +119,6 @@ pub const UNCLEAN_STOP: Explanation = Explanation {
     next: "look at the lines before this one for what did not end",
 };
 
-/// A source's log cannot be opened.
 pub const LOG_DAMAGED: Explanation = Explanation {
     code: "PGC-N15",
     title: "the log of a source cannot be opened",
@@ -144,7 +129,6 @@ pub const LOG_DAMAGED: Explanation = Explanation {
            Do not remove the source: that drops its slot and the positions of its consumers",
 };
 
-/// No cluster of `pgcapture dev` to control.
 pub const NO_DEV: Explanation = Explanation {
     code: "PGC-N16",
     title: "no cluster of `pgcapture dev` runs there",
@@ -153,7 +137,6 @@ pub const NO_DEV: Explanation = Explanation {
     next: "run `pgcapture dev --nodes 3`, or name the port of the first node with --port",
 };
 
-/// A node of `pgcapture dev` that is not as it must be.
 pub const DEV_NODE: Explanation = Explanation {
     code: "PGC-N17",
     title: "a node of `pgcapture dev` is not as it must be for that",
@@ -161,7 +144,6 @@ pub const DEV_NODE: Explanation = Explanation {
     next: "`pgcapture dev status` shows all nodes",
 };
 
-/// `dev --pulsar` needs a distribution.
 pub const NO_PULSAR: Explanation = Explanation {
     code: "PGC-N20",
     title: "no Apache Pulsar could be started",
@@ -171,7 +153,6 @@ pub const NO_PULSAR: Explanation = Explanation {
            unpacked distribution",
 };
 
-/// The node that owns the source is away.
 pub const OWNER_AWAY: Explanation = Explanation {
     code: "PGC-N18",
     title: "the node that has to answer cannot be reached",
@@ -183,7 +164,6 @@ pub const OWNER_AWAY: Explanation = Explanation {
     next: "try again in some seconds; `pgcapture cluster status` shows which nodes live",
 };
 
-/// The cluster is not healthy.
 pub const NOT_HEALTHY: Explanation = Explanation {
     code: "PGC-N19",
     title: "the cluster is not healthy",
@@ -192,7 +172,6 @@ pub const NOT_HEALTHY: Explanation = Explanation {
     next: "look at the lines above; wait for it with `pgcapture cluster health --until healthy`",
 };
 
-/// Every code of the family.
 pub const ALL: &[&Explanation] = &[
     &DATA_DIR_IN_USE,
     &NEWER_STORE,

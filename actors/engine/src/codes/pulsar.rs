@@ -1,8 +1,7 @@
-//! A log in a topic of Apache Pulsar: the codes `PGC-P…`.
+//! Error codes `PGC-P…`: change logs stored in an Apache Pulsar topic.
 
 use super::Explanation;
 
-/// No broker answers.
 pub const UNREACHABLE: Explanation = Explanation {
     code: "PGC-P01",
     title: "no broker of Pulsar can be reached",
@@ -13,7 +12,6 @@ pub const UNREACHABLE: Explanation = Explanation {
            every node must reach those",
 };
 
-/// The broker refuses the login.
 pub const LOGIN: Explanation = Explanation {
     code: "PGC-P02",
     title: "Pulsar refuses the login of this node",
@@ -23,7 +21,6 @@ pub const LOGIN: Explanation = Explanation {
            consume on the namespace",
 };
 
-/// The topic has partitions.
 pub const PARTITIONED: Explanation = Explanation {
     code: "PGC-P03",
     title: "the topic is partitioned",
@@ -32,7 +29,6 @@ pub const PARTITIONED: Explanation = Explanation {
     next: "name a topic without partitions; `pulsar-admin topics create TOPIC` creates one",
 };
 
-/// Somebody else writes the topic.
 pub const HELD: Explanation = Explanation {
     code: "PGC-P04",
     title: "another producer writes the topic",
@@ -42,7 +38,6 @@ pub const HELD: Explanation = Explanation {
            who it is",
 };
 
-/// The broker refuses a request.
 pub const REFUSED: Explanation = Explanation {
     code: "PGC-P05",
     title: "the broker refuses a request",
@@ -51,7 +46,6 @@ pub const REFUSED: Explanation = Explanation {
     next: "mend what the broker names; the source goes on by itself then",
 };
 
-/// The topic holds something that is no log.
 pub const FOREIGN: Explanation = Explanation {
     code: "PGC-P06",
     title: "the topic holds something else",
@@ -61,7 +55,6 @@ pub const FOREIGN: Explanation = Explanation {
            it",
 };
 
-/// The topic has the log of another slot.
 pub const OCCUPIED: Explanation = Explanation {
     code: "PGC-P07",
     title: "the topic holds the changes of another slot",
@@ -71,7 +64,6 @@ pub const OCCUPIED: Explanation = Explanation {
            into this one, with --slot and --publication",
 };
 
-/// Brokers remove entries of the topic.
 pub const REMOVES: Explanation = Explanation {
     code: "PGC-P08",
     title: "brokers may remove what consumers lack",
@@ -81,7 +73,6 @@ pub const REMOVES: Explanation = Explanation {
            policies TENANT/NAMESPACE`",
 };
 
-/// Another program reads a consumer's subscription.
 pub const READ: Explanation = Explanation {
     code: "PGC-P09",
     title: "another program reads the subscription",
@@ -92,7 +83,6 @@ pub const READ: Explanation = Explanation {
            session has ended, any gateway continues where that session stopped",
 };
 
-/// No TLS with a broker.
 pub const TLS: Explanation = Explanation {
     code: "PGC-P10",
     title: "there is no TLS between this node and a broker",
@@ -103,7 +93,6 @@ pub const TLS: Explanation = Explanation {
            the address, which its certificate must have",
 };
 
-/// A consumer's subscription cannot be created or moved.
 pub const SUBSCRIPTION_FAILED: Explanation = Explanation {
     code: "PGC-P11",
     title: "a subscription of the topic cannot be created or updated",
@@ -113,7 +102,6 @@ pub const SUBSCRIPTION_FAILED: Explanation = Explanation {
            subscription, or raise the limit of subscriptions; the node retries automatically",
 };
 
-/// The state topic cannot be used.
 pub const NO_STATE_TOPIC: Explanation = Explanation {
     code: "PGC-P12",
     title: "the state topic cannot be used",
@@ -125,7 +113,6 @@ pub const NO_STATE_TOPIC: Explanation = Explanation {
            node's role produce and consume on it; the source uses it within a minute",
 };
 
-/// A removal from a topic of the Go program cannot be ruled out.
 pub const UNVERIFIED: Explanation = Explanation {
     code: "PGC-P13",
     title: "a reader cannot verify that no change was removed",
@@ -138,7 +125,6 @@ pub const UNVERIFIED: Explanation = Explanation {
            namespace a retention longer than any downtime",
 };
 
-/// The admin API denies access to the policies.
 pub const POLICIES_UNCHECKED: Explanation = Explanation {
     code: "PGC-P20",
     title: "the policies of the topic could not be checked",
@@ -149,7 +135,6 @@ pub const POLICIES_UNCHECKED: Explanation = Explanation {
            pulsar.admin from the node's configuration",
 };
 
-/// The OAuth2 issuer returns no token.
 pub const OAUTH2: Explanation = Explanation {
     code: "PGC-P21",
     title: "the OAuth2 issuer returns no access token",
@@ -159,7 +144,6 @@ pub const OAUTH2: Explanation = Explanation {
            the issuer",
 };
 
-/// Every code of this family.
 pub const ALL: &[&Explanation] = &[
     &UNREACHABLE,
     &LOGIN,

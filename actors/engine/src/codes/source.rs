@@ -1,8 +1,7 @@
-//! Sources: PostgreSQL, slots, publications: the codes `PGC-S…`.
+//! Error codes `PGC-S…`: sources, including their PostgreSQL server, slot and publication.
 
 use super::Explanation;
 
-/// Every code of the family.
 pub const ALL: &[&Explanation] = &[
     &BAD_URL,
     &UNREACHABLE,
@@ -67,13 +66,13 @@ pub const ALL: &[&Explanation] = &[
     &DDL_OUTDATED,
 ];
 
-/// Codes of troubles that pass by themselves.
+/// Codes of transient errors, which are retried.
 pub const RETRY: &[&str] = &[UNREACHABLE.code, READ_ONLY.code, SERVER_UNAVAILABLE.code];
 
-/// Codes after which the pipeline is built again at once.
+/// Codes after which the pipeline is rebuilt immediately.
 pub const REBUILD: &[&str] = &[CONNECTION_LOST.code];
 
-/// Codes that mean a gap, or a wrong source: nothing goes on without a decision.
+/// Codes that indicate a gap or the wrong source. Capture halts until an operator intervenes.
 pub const HALT: &[&str] = &[
     SLOT_MISSING.code,
     SLOT_INVALIDATED.code,
@@ -85,7 +84,7 @@ pub const HALT: &[&str] = &[
     FENCED.code,
 ];
 
-/// Codes with which an agent halts at a declared gap, so that an operator may accept it.
+/// Codes with which an agent halts at a declared gap, which an operator can then accept.
 pub const GAP: &[&str] = &[
     SLOT_MISSING.code,
     SLOT_INVALIDATED.code,
@@ -95,10 +94,10 @@ pub const GAP: &[&str] = &[
     OTHER_SERVER.code,
 ];
 
-/// Stands for the source in the next steps of [`GAP`]; a running agent puts its own name there.
+/// Placeholder for the source name in the next steps of the [`GAP`] codes. A running agent replaces
+/// it with its source's name.
 pub const NAME: &str = "NAME";
 
-/// The URL of a source cannot be read.
 pub const BAD_URL: Explanation = Explanation {
     code: "PGC-S01",
     title: "the URL of a source cannot be read",
@@ -108,7 +107,6 @@ pub const BAD_URL: Explanation = Explanation {
            (env: or file:).",
 };
 
-/// PostgreSQL cannot be reached.
 pub const UNREACHABLE: Explanation = Explanation {
     code: "PGC-S02",
     title: "PostgreSQL cannot be reached",
@@ -119,7 +117,6 @@ pub const UNREACHABLE: Explanation = Explanation {
            `pgcapture source set NAME --url URL`.",
 };
 
-/// PostgreSQL refused the login.
 pub const LOGIN_REFUSED: Explanation = Explanation {
     code: "PGC-S03",
     title: "PostgreSQL refused the login",
@@ -131,7 +128,6 @@ pub const LOGIN_REFUSED: Explanation = Explanation {
            itself.",
 };
 
-/// No trusted TLS with PostgreSQL.
 pub const TLS_FAILED: Explanation = Explanation {
     code: "PGC-S04",
     title: "no trusted TLS with PostgreSQL",
@@ -140,7 +136,6 @@ pub const TLS_FAILED: Explanation = Explanation {
     next: "Check sslmode, sslrootcert and the server's ssl settings.",
 };
 
-/// The database does not exist.
 pub const DATABASE_MISSING: Explanation = Explanation {
     code: "PGC-S05",
     title: "the database does not exist",
@@ -149,7 +144,6 @@ pub const DATABASE_MISSING: Explanation = Explanation {
            --url URL`; if the database was dropped for good: `pgcapture source rm NAME --keep-slot --yes`.",
 };
 
-/// The server is read-only.
 pub const READ_ONLY: Explanation = Explanation {
     code: "PGC-S06",
     title: "the server is read-only",
@@ -158,7 +152,6 @@ pub const READ_ONLY: Explanation = Explanation {
     next: "If it lasts, name the primary, or all hosts of the cluster.",
 };
 
-/// Wal_level is not logical.
 pub const WAL_LEVEL: Explanation = Explanation {
     code: "PGC-S07",
     title: "wal_level is not logical",
@@ -166,7 +159,6 @@ pub const WAL_LEVEL: Explanation = Explanation {
     next: "Run this on the source and restart PostgreSQL: ALTER SYSTEM SET wal_level = logical;",
 };
 
-/// The role may not replicate.
 pub const NO_REPLICATION_RIGHT: Explanation = Explanation {
     code: "PGC-S08",
     title: "the role may not replicate",
@@ -175,7 +167,6 @@ pub const NO_REPLICATION_RIGHT: Explanation = Explanation {
            replication role (rds_replication, …).",
 };
 
-/// A privilege is missing.
 pub const PRIVILEGE_MISSING: Explanation = Explanation {
     code: "PGC-S09",
     title: "a privilege is missing",
@@ -183,7 +174,6 @@ pub const PRIVILEGE_MISSING: Explanation = Explanation {
     next: "Grant what the message names, or run the printed SQL as the owner.",
 };
 
-/// No replication slot is free.
 pub const NO_FREE_SLOT: Explanation = Explanation {
     code: "PGC-S10",
     title: "no replication slot is free",
@@ -193,7 +183,6 @@ pub const NO_FREE_SLOT: Explanation = Explanation {
            max_replication_slots and restart PostgreSQL.",
 };
 
-/// No walsender is free.
 pub const NO_FREE_WALSENDER: Explanation = Explanation {
     code: "PGC-S11",
     title: "no walsender is free",
@@ -202,7 +191,6 @@ pub const NO_FREE_WALSENDER: Explanation = Explanation {
            max_wal_senders and restart PostgreSQL.",
 };
 
-/// The slot is in use.
 pub const SLOT_IN_USE: Explanation = Explanation {
     code: "PGC-S12",
     title: "the slot is in use",
@@ -210,7 +198,6 @@ pub const SLOT_IN_USE: Explanation = Explanation {
     next: "Stop the other client; if nobody needs it: SELECT pg_terminate_backend(PID);",
 };
 
-/// The slot does not exist.
 pub const SLOT_MISSING: Explanation = Explanation {
     code: "PGC-S13",
     title: "the slot does not exist",
@@ -221,7 +208,6 @@ pub const SLOT_MISSING: Explanation = Explanation {
            --accept-gap. A source that has captured nothing yet is removed and added again.",
 };
 
-/// The slot was invalidated.
 pub const SLOT_INVALIDATED: Explanation = Explanation {
     code: "PGC-S14",
     title: "the slot was invalidated",
@@ -232,7 +218,6 @@ pub const SLOT_INVALIDATED: Explanation = Explanation {
            --accept-gap; then fill the gap from the tables.",
 };
 
-/// The slot belongs to another output plugin.
 pub const SLOT_OTHER_PLUGIN: Explanation = Explanation {
     code: "PGC-S15",
     title: "the slot belongs to another output plugin",
@@ -241,7 +226,6 @@ pub const SLOT_OTHER_PLUGIN: Explanation = Explanation {
     next: "Choose another slot name.",
 };
 
-/// The plugin of pglogical does not start.
 pub const PGLOGICAL_UNUSABLE: Explanation = Explanation {
     code: "PGC-S95",
     title: "pglogical_output cannot be used in this database",
@@ -252,7 +236,6 @@ pub const PGLOGICAL_UNUSABLE: Explanation = Explanation {
            pglogical; SELECT pglogical.create_node('provider', 'dbname=' || current_database());",
 };
 
-/// pglogical has rules of its own for tables.
 pub const PGLOGICAL_TABLES: Explanation = Explanation {
     code: "PGC-S96",
     title: "pglogical_output treats tables otherwise than the publication says",
@@ -263,7 +246,6 @@ pub const PGLOGICAL_TABLES: Explanation = Explanation {
            IDENTITY DEFAULT, or is left out with --exclude.",
 };
 
-/// A column's type at the time of a change cannot be found.
 pub const TYPE_UNKNOWN: Explanation = Explanation {
     code: "PGC-S97",
     title: "the type of a column is not known any more",
@@ -273,7 +255,6 @@ pub const TYPE_UNKNOWN: Explanation = Explanation {
            of the schema, or use pgoutput.",
 };
 
-/// The slot belongs to another database.
 pub const SLOT_OTHER_DATABASE: Explanation = Explanation {
     code: "PGC-S16",
     title: "the slot belongs to another database",
@@ -281,7 +262,6 @@ pub const SLOT_OTHER_DATABASE: Explanation = Explanation {
     next: "Choose another slot name, or correct the database in the URL.",
 };
 
-/// A slot of that name exists.
 pub const SLOT_EXISTS: Explanation = Explanation {
     code: "PGC-S17",
     title: "a slot of that name exists",
@@ -290,7 +270,6 @@ pub const SLOT_EXISTS: Explanation = Explanation {
     next: "Choose another slot name, or drop the slot if nobody needs it.",
 };
 
-/// The publication does not exist.
 pub const PUBLICATION_MISSING: Explanation = Explanation {
     code: "PGC-S18",
     title: "the publication does not exist",
@@ -302,7 +281,6 @@ pub const PUBLICATION_MISSING: Explanation = Explanation {
            written, drop and make the slot too.",
 };
 
-/// A table has no replica identity.
 pub const IDENTITY_MISSING: Explanation = Explanation {
     code: "PGC-S19",
     title: "a table has no replica identity",
@@ -314,7 +292,6 @@ pub const IDENTITY_MISSING: Explanation = Explanation {
            generated columns on 18 the identity must be a key.",
 };
 
-/// A column type has no binary form.
 pub const BINARY_MISSING: Explanation = Explanation {
     code: "PGC-S20",
     title: "a column type has no binary form",
@@ -326,7 +303,6 @@ pub const BINARY_MISSING: Explanation = Explanation {
     next: "Nothing; exclude the table if you need the binary form of rare types elsewhere.",
 };
 
-/// The connection to PostgreSQL was lost.
 pub const CONNECTION_LOST: Explanation = Explanation {
     code: "PGC-S21",
     title: "the connection to PostgreSQL was lost",
@@ -335,7 +311,6 @@ pub const CONNECTION_LOST: Explanation = Explanation {
     next: "Nothing; it is tried again by itself. If it lasts, look into the server's log.",
 };
 
-/// PostgreSQL cannot serve now.
 pub const SERVER_UNAVAILABLE: Explanation = Explanation {
     code: "PGC-S22",
     title: "PostgreSQL cannot serve now",
@@ -343,7 +318,6 @@ pub const SERVER_UNAVAILABLE: Explanation = Explanation {
     next: "Nothing; it is tried again by itself. If it lasts, look into the server's log.",
 };
 
-/// A change is larger than the limit.
 pub const MESSAGE_TOO_LARGE: Explanation = Explanation {
     code: "PGC-S23",
     title: "a change is larger than the limit",
@@ -352,7 +326,6 @@ pub const MESSAGE_TOO_LARGE: Explanation = Explanation {
     next: "Raise limits.max_row in the node's configuration and restart the node.",
 };
 
-/// PostgreSQL sent what cannot be understood.
 pub const PROTOCOL_BROKEN: Explanation = Explanation {
     code: "PGC-S24",
     title: "PostgreSQL sent what cannot be understood",
@@ -361,7 +334,6 @@ pub const PROTOCOL_BROKEN: Explanation = Explanation {
     next: "Connect to PostgreSQL itself, not through a connection pooler.",
 };
 
-/// PostgreSQL refused a statement.
 pub const REFUSED: Explanation = Explanation {
     code: "PGC-S25",
     title: "PostgreSQL refused a statement",
@@ -369,7 +341,6 @@ pub const REFUSED: Explanation = Explanation {
     next: "Read the message; the server's log has the statement.",
 };
 
-/// The server is too old.
 pub const VERSION_TOO_OLD: Explanation = Explanation {
     code: "PGC-S26",
     title: "the server is too old",
@@ -377,7 +348,6 @@ pub const VERSION_TOO_OLD: Explanation = Explanation {
     next: "Upgrade the source.",
 };
 
-/// The source is a standby.
 pub const STANDBY: Explanation = Explanation {
     code: "PGC-S27",
     title: "the source is a standby",
@@ -385,7 +355,6 @@ pub const STANDBY: Explanation = Explanation {
     next: "Name the primary.",
 };
 
-/// This is another server than before.
 pub const OTHER_SERVER: Explanation = Explanation {
     code: "PGC-S28",
     title: "this is another server than before",
@@ -395,7 +364,6 @@ pub const OTHER_SERVER: Explanation = Explanation {
            go on with it, the gap declared to consumers: pgcapture source resume NAME --accept-gap.",
 };
 
-/// The slot has moved past the log.
 pub const POSITION_AHEAD: Explanation = Explanation {
     code: "PGC-S29",
     title: "the slot has moved past the log",
@@ -406,7 +374,6 @@ pub const POSITION_AHEAD: Explanation = Explanation {
            source resume NAME --accept-gap.",
 };
 
-/// The backlog cannot be read by COPY.
 pub const CATCH_UP_UNAVAILABLE: Explanation = Explanation {
     code: "PGC-S30",
     title: "the backlog cannot be read by COPY",
@@ -415,7 +382,6 @@ pub const CATCH_UP_UNAVAILABLE: Explanation = Explanation {
     next: "Raise max_replication_slots by one to catch up faster.",
 };
 
-/// The write-ahead log cannot be read.
 pub const WAL_UNAVAILABLE: Explanation = Explanation {
     code: "PGC-S35",
     title: "the log reader cannot be used",
@@ -425,7 +391,6 @@ pub const WAL_UNAVAILABLE: Explanation = Explanation {
            --reader slot.",
 };
 
-/// A sample of the log reader is not what pgoutput sends.
 pub const READER_DIFFERS: Explanation = Explanation {
     code: "PGC-S36",
     title: "the log reader and pgoutput differ",
@@ -435,7 +400,6 @@ pub const READER_DIFFERS: Explanation = Explanation {
            it with the positions and the server's version.",
 };
 
-/// pgoutput has used a stale cache entry.
 pub const STALE_CACHE: Explanation = Explanation {
     code: "PGC-S37",
     title: "rows may be missing or misnamed after a change to a partitioned table or a schema",
@@ -448,7 +412,6 @@ pub const STALE_CACHE: Explanation = Explanation {
            and `pgcapture source resume NAME` clear this warning.",
 };
 
-/// Old rows of partitions could not be completed.
 pub const OLD_ROW_DEFAULTS: Explanation = Explanation {
     code: "PGC-S38",
     title: "old rows of a partitioned table may have NULL instead of a default",
@@ -460,7 +423,6 @@ pub const OLD_ROW_DEFAULTS: Explanation = Explanation {
            `pgcapture source resume NAME` clear this warning.",
 };
 
-/// No PostgreSQL programs were found.
 pub const NO_BINARIES: Explanation = Explanation {
     code: "PGC-S31",
     title: "no PostgreSQL programs were found",
@@ -469,7 +431,6 @@ pub const NO_BINARIES: Explanation = Explanation {
            bin directory.",
 };
 
-/// The throw-away PostgreSQL does not start.
 pub const LOCAL_SERVER: Explanation = Explanation {
     code: "PGC-S32",
     title: "the throw-away PostgreSQL does not start",
@@ -478,7 +439,6 @@ pub const LOCAL_SERVER: Explanation = Explanation {
            free.",
 };
 
-/// The publication was dropped or changed under way.
 pub const PUBLICATION_DROPPED: Explanation = Explanation {
     code: "PGC-S33",
     title: "the publication was dropped or changed under way",
@@ -487,7 +447,6 @@ pub const PUBLICATION_DROPPED: Explanation = Explanation {
            pgcapture source resume NAME --accept-gap.",
 };
 
-/// A part of a pipeline failed.
 pub const PIPELINE_REBUILT: Explanation = Explanation {
     code: "PGC-S34",
     title: "a part of the pipeline failed and all of it was built again",
@@ -496,7 +455,6 @@ pub const PIPELINE_REBUILT: Explanation = Explanation {
     next: "report the message if it comes again: it is a defect of pgcapture",
 };
 
-/// A newer agent reads the slot.
 pub const FENCED: Explanation = Explanation {
     code: "PGC-S50",
     title: "a newer agent of this cluster reads the slot",
@@ -506,7 +464,6 @@ pub const FENCED: Explanation = Explanation {
            clusters with the same identity.",
 };
 
-/// The source keeps more WAL than its limit.
 pub const WAL_GUARD: Explanation = Explanation {
     code: "PGC-S51",
     title: "the source keeps more WAL for the slot than wal_guard allows",
@@ -520,7 +477,6 @@ pub const WAL_GUARD: Explanation = Explanation {
            `pgcapture source set NAME --wal-budget SIZE`.",
 };
 
-/// The node cannot prove its right to the source.
 pub const LEASE_LOST: Explanation = Explanation {
     code: "PGC-S52",
     title: "the node cannot prove its right to the source",
@@ -529,7 +485,6 @@ pub const LEASE_LOST: Explanation = Explanation {
     next: "Nothing; check the network between the nodes if it lasts.",
 };
 
-/// A position cannot be agreed on.
 pub const NOT_ATTESTED: Explanation = Explanation {
     code: "PGC-S53",
     title: "a position of the slot cannot be agreed on",
@@ -538,7 +493,6 @@ pub const NOT_ATTESTED: Explanation = Explanation {
     next: "Check that the cluster has a majority; it is tried again by itself.",
 };
 
-/// The stream breaks the rules of pgoutput.
 pub const PGOUTPUT_VIOLATION: Explanation = Explanation {
     code: "PGC-S40",
     title: "the stream does not follow the pgoutput protocol",
@@ -548,7 +502,6 @@ pub const PGOUTPUT_VIOLATION: Explanation = Explanation {
            pgcapture and PostgreSQL and compare the server's major version with the supported ones.",
 };
 
-/// A row is larger than the limit.
 pub const ROW_TOO_LARGE: Explanation = Explanation {
     code: "PGC-S41",
     title: "a row is larger than the limit",
@@ -558,7 +511,6 @@ pub const ROW_TOO_LARGE: Explanation = Explanation {
            restart the node: nothing is lost.",
 };
 
-/// A text has no translation to UTF-8.
 pub const TEXT_NOT_UTF8: Explanation = Explanation {
     code: "PGC-S42",
     title: "a text has no translation to UTF-8",
@@ -569,7 +521,6 @@ pub const TEXT_NOT_UTF8: Explanation = Explanation {
     next: "Nothing, or correct the text in the database.",
 };
 
-/// Too many relations on one connection.
 pub const TOO_MANY_RELATIONS: Explanation = Explanation {
     code: "PGC-S43",
     title: "too many tables on one connection",
@@ -579,7 +530,6 @@ pub const TOO_MANY_RELATIONS: Explanation = Explanation {
            tables over several publications and sources.",
 };
 
-/// More changes than a checkpoint counts.
 pub const TOO_MANY_CHANGES: Explanation = Explanation {
     code: "PGC-S44",
     title: "a transaction has more than four billion changes",
@@ -589,7 +539,6 @@ pub const TOO_MANY_CHANGES: Explanation = Explanation {
            transactions from then on.",
 };
 
-/// The server has lost what was captured.
 pub const HISTORY_DIVERGED: Explanation = Explanation {
     code: "PGC-S65",
     title: "the history of the server is another one",
@@ -600,7 +549,6 @@ pub const HISTORY_DIVERGED: Explanation = Explanation {
            again, and have PostgreSQL wait for its standbys (synchronized_standby_slots, from 17 on).",
 };
 
-/// The new history cannot be agreed on.
 pub const HISTORY_UNKEPT: Explanation = Explanation {
     code: "PGC-S66",
     title: "the new history of the server cannot be agreed on yet",
@@ -609,7 +557,6 @@ pub const HISTORY_UNKEPT: Explanation = Explanation {
     next: "Finish the upgrade of the cluster; `pgcapture cluster status` shows which node keeps it back.",
 };
 
-/// The slot is another installation's.
 pub const SLOT_OF_ANOTHER: Explanation = Explanation {
     code: "PGC-S70",
     title: "the slot belongs to another installation",
@@ -621,7 +568,6 @@ pub const SLOT_OF_ANOTHER: Explanation = Explanation {
            one is gone for good: `pgcapture source set NAME --take-slot`.",
 };
 
-/// An open transaction holds up the making of a slot.
 pub const OPEN_TRANSACTION: Explanation = Explanation {
     code: "PGC-S71",
     title: "an open transaction holds up the making of the slot",
@@ -631,7 +577,6 @@ pub const OPEN_TRANSACTION: Explanation = Explanation {
            pg_terminate_backend(PID);",
 };
 
-/// The address leads to a connection pooler.
 pub const POOLER: Explanation = Explanation {
     code: "PGC-S72",
     title: "the address leads to a connection pooler",
@@ -640,7 +585,6 @@ pub const POOLER: Explanation = Explanation {
     next: "Name PostgreSQL's own host and port, not those of the pooler.",
 };
 
-/// Tables that were asked for are not captured.
 pub const TABLES_MISSING: Explanation = Explanation {
     code: "PGC-S80",
     title: "tables that match --tables are not captured",
@@ -652,7 +596,6 @@ pub const TABLES_MISSING: Explanation = Explanation {
            SCHEMA.TABLE. What is not to be captured belongs into --exclude.",
 };
 
-/// The publication leaves out changes of the tables that it holds.
 pub const PUBLICATION_PARTIAL: Explanation = Explanation {
     code: "PGC-S81",
     title: "the publication leaves out changes of captured tables",
@@ -661,7 +604,6 @@ pub const PUBLICATION_PARTIAL: Explanation = Explanation {
     next: "Run the statement that the warning shows, if all changes are wanted.",
 };
 
-/// PostgreSQL takes us for a synchronous standby.
 pub const SYNCHRONOUS: Explanation = Explanation {
     code: "PGC-S82",
     title: "synchronous_standby_names counts pgcapture as a standby",
@@ -673,7 +615,6 @@ pub const SYNCHRONOUS: Explanation = Explanation {
            ALTER SYSTEM SET synchronous_standby_names = '…'; SELECT pg_reload_conf();",
 };
 
-/// Rows of partitions come under other names than before.
 pub const PARTITIONS_RENAMED: Explanation = Explanation {
     code: "PGC-S83",
     title: "rows of partitioned tables come under other names than before",
@@ -683,7 +624,6 @@ pub const PARTITIONS_RENAMED: Explanation = Explanation {
     next: "Run the statement that the warning shows, or change the consumers.",
 };
 
-/// The event triggers are those of an earlier release.
 pub const DDL_OUTDATED: Explanation = Explanation {
     code: "PGC-S90",
     title: "the event triggers are those of an earlier release",
@@ -693,7 +633,6 @@ pub const DDL_OUTDATED: Explanation = Explanation {
     next: "Have an administrator of the database run what this prints: pgcapture source ddl install NAME --print.",
 };
 
-/// Statements that change the schema do not come.
 pub const DDL_MISSING: Explanation = Explanation {
     code: "PGC-S84",
     title: "the source's DDL is not in its stream",

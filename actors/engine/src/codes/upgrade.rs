@@ -1,8 +1,7 @@
-//! Upgrades of PostgreSQL: the codes `PGC-U…`.
+//! Error codes `PGC-U…`: PostgreSQL upgrades and switchovers.
 
 use super::Explanation;
 
-/// Every code of the family.
 pub const ALL: &[&Explanation] = &[
     &UNKNOWN,
     &NOT_NOW,
@@ -21,7 +20,6 @@ pub const ALL: &[&Explanation] = &[
     &NOT_COPIED,
 ];
 
-/// None was started.
 pub const UNKNOWN: Explanation = Explanation {
     code: "PGC-U01",
     title: "the source has no upgrade",
@@ -29,7 +27,6 @@ pub const UNKNOWN: Explanation = Explanation {
     next: "begin one: pgcapture upgrade start SOURCE --to URL",
 };
 
-/// It is at another step.
 pub const NOT_NOW: Explanation = Explanation {
     code: "PGC-U02",
     title: "the upgrade is not where this can be done",
@@ -38,7 +35,6 @@ pub const NOT_NOW: Explanation = Explanation {
     next: "see where it stands: pgcapture upgrade status SOURCE; let copies and dumps end, or cancel them",
 };
 
-/// Data that the stream does not carry.
 pub const LEFT_BEHIND: Explanation = Explanation {
     code: "PGC-U03",
     title: "data would stay behind",
@@ -49,7 +45,6 @@ pub const LEFT_BEHIND: Explanation = Explanation {
            without a key); or, as for large objects, move the data yourself and run `upgrade start` with --partial",
 };
 
-/// The other server lacks something.
 pub const MISSING: Explanation = Explanation {
     code: "PGC-U04",
     title: "the other server lacks something that the database uses",
@@ -58,7 +53,6 @@ pub const MISSING: Explanation = Explanation {
            that use it",
 };
 
-/// It works, but differently.
 pub const DIFFERS: Explanation = Explanation {
     code: "PGC-U05",
     title: "the two databases differ",
@@ -67,7 +61,6 @@ pub const DIFFERS: Explanation = Explanation {
     next: "remove the difference before the cutover if you can, and test the application against the other database",
 };
 
-/// Writes cannot be stopped for certain.
 pub const CANNOT_FENCE: Explanation = Explanation {
     code: "PGC-U06",
     title: "a database cannot be fenced",
@@ -77,7 +70,6 @@ pub const CANNOT_FENCE: Explanation = Explanation {
            session_replication_role; disable subscriptions and end prepared transactions",
 };
 
-/// Writes would have been refused for too long.
 pub const TOO_SLOW: Explanation = Explanation {
     code: "PGC-U07",
     title: "the switchover took too long and was given up",
@@ -87,7 +79,6 @@ pub const TOO_SLOW: Explanation = Explanation {
     next: "remove what held that step up and run it again, or allow more: --max-downtime",
 };
 
-/// It was cut off.
 pub const GIVEN_UP: Explanation = Explanation {
     code: "PGC-U08",
     title: "the switchover was given up",
@@ -97,7 +88,6 @@ pub const GIVEN_UP: Explanation = Explanation {
            pg_prepared_xacts",
 };
 
-/// PgBouncer is not as it must be.
 pub const POOLER: Explanation = Explanation {
     code: "PGC-U09",
     title: "PgBouncer does not lead where it should",
@@ -107,7 +97,6 @@ pub const POOLER: Explanation = Explanation {
            before the switchover, and leave the RELOAD to it",
 };
 
-/// Something could not be tidied up.
 pub const LEFT_OVER: Explanation = Explanation {
     code: "PGC-U10",
     title: "objects of an upgrade or a replica are left in a database",
@@ -117,7 +106,6 @@ pub const LEFT_OVER: Explanation = Explanation {
            the database that is not the source: SELECT pg_drop_replication_slot('SLOT');",
 };
 
-/// Something does not come along.
 pub const NOT_FOLLOWED: Explanation = Explanation {
     code: "PGC-U11",
     title: "something does not follow the source",
@@ -127,7 +115,6 @@ pub const NOT_FOLLOWED: Explanation = Explanation {
            `pgcapture source ddl install SOURCE`, or leave the schema alone until the upgrade is finished",
 };
 
-/// Not another server.
 pub const SAME_SERVER: Explanation = Explanation {
     code: "PGC-U12",
     title: "the new database is on the server of the source",
@@ -135,7 +122,6 @@ pub const SAME_SERVER: Explanation = Explanation {
     next: "name a database of another server in --to",
 };
 
-/// A step of a cutover or rollback would be refused.
 pub const NO_RIGHT: Explanation = Explanation {
     code: "PGC-U13",
     title: "the role may not take every step of a switchover",
@@ -145,7 +131,6 @@ pub const NO_RIGHT: Explanation = Explanation {
            it for the time of the upgrade (pgcapture source ddl remove SOURCE --print) and leave the schema alone",
 };
 
-/// The schema comparison of a switchover.
 pub const SCHEMA_DIFFERS: Explanation = Explanation {
     code: "PGC-U14",
     title: "the schemas of the two databases differ",
@@ -155,7 +140,6 @@ pub const SCHEMA_DIFFERS: Explanation = Explanation {
            again; or accept the differences with --accept-schema-differences",
 };
 
-/// `--copy-roles` or `--copy-settings` fails.
 pub const NOT_COPIED: Explanation = Explanation {
     code: "PGC-U15",
     title: "a role or a setting cannot be copied",

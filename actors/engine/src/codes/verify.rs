@@ -1,11 +1,9 @@
-//! The comparison of a replica with its source: the codes `PGC-V…`.
+//! Error codes `PGC-V…`: verification of a logical replica against its source.
 
 use super::Explanation;
 
-/// Every code of the family.
 pub const ALL: &[&Explanation] = &[&DIFFERENT, &NOT_THERE, &UNDER_WAY, &NO_TABLE, &NO_SNAPSHOT];
 
-/// The two differ.
 pub const DIFFERENT: Explanation = Explanation {
     code: "PGC-V01",
     title: "the replica differs from its source",
@@ -16,7 +14,6 @@ pub const DIFFERENT: Explanation = Explanation {
            and capture or exclude the tables that are not captured",
 };
 
-/// The replica does not get to the position.
 pub const NOT_THERE: Explanation = Explanation {
     code: "PGC-V02",
     title: "the replica does not reach the position of the comparison",
@@ -26,7 +23,6 @@ pub const NOT_THERE: Explanation = Explanation {
            far behind more time",
 };
 
-/// Another comparison runs.
 pub const UNDER_WAY: Explanation = Explanation {
     code: "PGC-V03",
     title: "the replica is being verified already",
@@ -34,7 +30,6 @@ pub const UNDER_WAY: Explanation = Explanation {
     next: "wait for the other command, or end it with Ctrl-C",
 };
 
-/// A name leads to nothing.
 pub const NO_TABLE: Explanation = Explanation {
     code: "PGC-V04",
     title: "no table of the replica matches",
@@ -42,7 +37,6 @@ pub const NO_TABLE: Explanation = Explanation {
     next: "correct --tables; `pgcapture source show NAME` lists what is captured",
 };
 
-/// The snapshot waits for a transaction.
 pub const NO_SNAPSHOT: Explanation = Explanation {
     code: "PGC-V05",
     title: "the comparison waits for transactions that are open on the source",

@@ -1,4 +1,4 @@
-//! What may be confirmed, as tables.
+//! Table-driven tests of slot confirmation and change log start decisions.
 
 mod model;
 
@@ -64,7 +64,7 @@ fn consumers_at_the_tail_do_not_hold_an_idle_source() {
     confirmation.attested(durable);
     assert_eq!(confirmation.advance(durable, floor), Lsn(end));
     assert_eq!(confirmation.attest(durable, floor, START), None);
-    // Something new comes that nobody has consumed yet: what was let go stays so.
+    // New entries arrive that are not consumed yet. The confirmed LSN must not move back.
     let next = origin(at(end + 10, 3), end + 20);
     assert_eq!(confirmation.advance(next, floor), Lsn(end));
 }
@@ -129,14 +129,14 @@ fn a_log_goes_on_starts_anew_or_has_a_gap() {
     for (slot, floor, attested, wanted) in [
         (50, at(10, 0), None, LogStart::GoOn),
         (20, at(60, 0), None, LogStart::GoOn),
-        // As far as the cursors: proved by them.
+        // The slot is at the cursors, which prove that nothing is missing.
         (60, at(60, 0), None, anew(at(59, SEQ_LAST), 60)),
         (60, None, None, anew(at(59, SEQ_LAST), 60)),
-        // Beyond the cursors, where nothing was.
+        // The slot is past the cursors, within an attested range without entries.
         (80, at(60, 2), attested, anew(at(60, 2), 80)),
         (90, at(60, 2), attested, anew(at(60, 2), 90)),
         (60, at(60, 2), attested, anew(at(59, SEQ_LAST), 60)),
-        // Somebody else has moved the slot.
+        // Another client has advanced the slot.
         (
             91,
             at(60, 2),
@@ -172,7 +172,7 @@ fn a_hole_is_declared_after_what_every_consumer_has_got() {
         (LogStart::GoOn, None, None),
         (LogStart::GoOn, at(60, 1), at_cursor),
         (LogStart::Anew(slot), at(60, 1), at_cursor),
-        // Nobody lacks anything before the slot.
+        // No consumer is missing anything before the slot.
         (LogStart::Anew(slot), None, Some(slot)),
         (LogStart::LetGo(at_cursor), at(60, 1), at_cursor),
         (LogStart::Gap(None), at(40, 3), None),
@@ -191,7 +191,7 @@ fn who_went_back_behind_the_slot_is_refused_and_is_no_gap() {
     for (slot, reached, attested, wanted) in [
         (60, at(60, 2), None, anew(at(59, SEQ_LAST), 60)),
         (61, at(60, 2), None, gap),
-        // What was void beyond the cursors.
+        // The attested range past the cursors had no entries.
         (90, at(60, 2), attested, anew(at(60, 2), 90)),
         (90, at(60, 1), attested, gap),
         (91, at(60, 2), attested, gap),

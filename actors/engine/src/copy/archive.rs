@@ -1,19 +1,20 @@
-//! What of an archive of `pg_dump` a replica needs: the captured tables, and what those cannot be without.
+//! Selects the entries of a `pg_dump` archive that a logical replica needs: the captured tables and
+//! their dependencies.
 //!
-//! `pg_restore --list` names every entry with the catalog and the OID of its object, and `--use-list` prints
-//! those that are left. Entries without an object belong to a relation by name.
+//! `pg_restore --list` shows each entry with its object's catalog and OID, and `--use-list` prints
+//! the SQL of the selected entries. Entries without an object are matched to a relation by name.
 
 use std::collections::BTreeSet;
 
 use crate::{coverage::quote_ident, dump::TableName};
 
-/// An object as `pg_depend` names it: its catalog and its OID.
+/// An object as `pg_depend` identifies it: its catalog's OID and its own OID.
 pub type ObjectId = (u32, u32);
 
-/// Entries that have no object of their own, and belong to the relation that they name.
+/// Entry types that have no object of their own and belong to the relation that they name.
 const OF_RELATION: [&str; 3] = ["TABLE ATTACH ", "INDEX ATTACH ", "SEQUENCE OWNED BY "];
 
-/// Entries that belong to the schema `pgcapture` without lying in it.
+/// pgcapture's own entries that are not inside the `pgcapture` schema.
 const OF_CAPTURE: [&str; 4] = [
     "EVENT TRIGGER - pgcapture_",
     "EVENT TRIGGER - !pgcapture_",
@@ -21,19 +22,19 @@ const OF_CAPTURE: [&str; 4] = [
     "COMMENT - EXTENSION \"pgcapture\" ",
 ];
 
-/// The catalog of schemas, whose numbers never change. They are made apart: one that is there already will do.
+/// The fixed OID of `pg_namespace`. Schemas are created separately, because an existing schema can
+/// be reused.
 const SCHEMAS: u32 = 2615;
 
-/// What a replica needs.
+/// The objects that a logical replica needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Needed {
-    /// Every object.
     pub objects: BTreeSet<ObjectId>,
-    /// Tables, indexes and sequences among them.
+    /// The tables, indexes and sequences among `objects`.
     pub relations: BTreeSet<TableName>,
 }
 
-/// Returns the lines of an archive's list that are needed, in its order.
+/// Returns the needed lines of an archive's table of contents, in their original order.
 #[must_use]
 pub fn choose(list: &str, needed: &Needed) -> String {
     let relations = needed.relations.iter();
@@ -65,7 +66,7 @@ pub fn choose_all(list: &str) -> String {
     lines.map(|line| format!("{line}\n")).collect()
 }
 
-/// Reads `216; 1259 16397 TABLE app orders postgres`.
+/// Parses a line such as `216; 1259 16397 TABLE app orders postgres`.
 fn entry(line: &str) -> Option<(ObjectId, &str)> {
     let (number, rest) = line.split_once("; ")?;
     number.parse::<u32>().ok()?;
@@ -74,15 +75,16 @@ fn entry(line: &str) -> Option<(ObjectId, &str)> {
     Some(((catalog.parse().ok()?, oid.parse().ok()?), what))
 }
 
-/// Tells whether `schema name owner` names a relation; each may hold blanks.
+/// Returns whether the text `schema name owner` refers to one of `relations`. Each of the three
+/// parts may contain spaces.
 fn names_one(named: &str, relations: &BTreeSet<String>) -> bool {
     let ends = named.match_indices(' ').map(|(at, _)| at);
     let mut names = ends.filter_map(|end| named.get(..end));
     names.any(|name| relations.contains(name))
 }
 
-/// Returns the statements of a script that `pg_restore` printed, without its settings, which the server may be
-/// too old for, and without the words for `psql`.
+/// Returns the statements of a script printed by `pg_restore`. Strips the `psql` meta-commands, and
+/// the settings, which an older server may not support.
 #[must_use]
 pub fn statements(script: &str) -> &str {
     let Some(start) = script.find("\n--\n-- Name: ") else {
@@ -96,7 +98,7 @@ pub fn statements(script: &str) -> &str {
     end.and_then(|end| body.get(..end)).unwrap_or(body)
 }
 
-/// Returns a script that creates in the default tablespace what it would create in one of `missing`.
+/// Rewrites a script to use the default tablespace instead of the tablespaces in `missing`.
 #[must_use]
 pub fn without_tablespaces(script: &str, missing: &[String]) -> String {
     let spellings = missing.iter().flat_map(|it| [it.clone(), quote_ident(it)]);

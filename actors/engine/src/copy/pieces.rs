@@ -1,35 +1,34 @@
-//! Rows go over in pieces: pages of one table, several at a time.
+//! Splits tables into pieces (page ranges), which the initial copy transfers in parallel.
 
 use std::cmp::Reverse;
 
 use crate::dump::PageRange;
 
-/// A piece has about so many bytes: few enough that several streams end at about the same time, that no statement
-/// on the source runs for long, and that people see how far the copy is; enough that beginning one costs nothing.
+/// Target size of a piece. Small enough that parallel streams finish at about the same time, no
+/// statement on the source runs for long, and progress is visible. Large enough that the per-piece
+/// overhead is negligible.
 pub const PIECE_BYTES: u64 = 64 << 20;
 
-/// How large a table is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableSize {
-    /// Pages of its heap.
+    /// Number of heap pages.
     pub pages: u32,
-    /// Its bytes, long values included.
+    /// Total size, including TOASTed values.
     pub bytes: u64,
 }
 
-/// Pages of one table.
+/// A page range of one table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
-    /// The table's place among those that were cut.
+    /// Index of the table in the input of `cut`.
     pub table: usize,
-    /// Which pages.
     pub pages: PageRange,
-    /// Its share of the table's bytes.
+    /// This piece's share of the table's bytes.
     pub bytes: u64,
 }
 
-/// Cuts tables into pieces of about `piece_bytes`, those of the largest table first. The last one of a table is
-/// open ended: it may have grown since it was measured.
+/// Splits tables into pieces of about `piece_bytes`, largest table first. A table's last piece is
+/// open-ended, because the table may have grown since it was measured.
 #[must_use]
 pub fn cut(tables: &[TableSize], piece_bytes: u64) -> Vec<Piece> {
     let mut order: Vec<_> = tables.iter().enumerate().collect();

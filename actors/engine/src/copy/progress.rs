@@ -1,25 +1,25 @@
-//! How far a copy is.
+//! Progress reporting for the initial copy.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// What a copy does at the moment.
+/// The current step of an initial copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CopyStep {
-    /// It waits for a snapshot: for the transactions that are writing on the source.
+    /// Waiting for a snapshot, which needs the source's open write transactions to end.
     #[default]
     Snapshot,
-    /// It makes the tables.
+    /// Creating the tables.
     Schema,
-    /// It brings the rows.
+    /// Copying the rows.
     Rows,
-    /// It makes indexes and constraints.
+    /// Creating indexes and constraints.
     Indexes,
 }
 
 impl CopyStep {
-    /// Returns the stable lower-case word.
+    /// Returns the step's stable lower-case name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -31,26 +31,26 @@ impl CopyStep {
     }
 }
 
-/// How far a copy is. Bytes are those of the source's tables, as they were measured when it began.
+/// Progress of an initial copy. Byte counts are the source's table sizes, measured when the copy
+/// began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyProgress {
-    /// What it does.
     pub step: CopyStep,
-    /// Tables with rows of their own.
+    /// Number of tables that store rows themselves.
     pub tables: u64,
-    /// Those that are there as a whole.
+    /// Number of tables that are completely copied.
     pub tables_done: u64,
-    /// Bytes of all.
+    /// Total size of all tables.
     pub bytes: u64,
-    /// Bytes of the pieces that are there.
+    /// Size of the copied pieces.
     pub bytes_done: u64,
-    /// Time until the last row is there; `None` while that is not known.
+    /// Estimated time until all rows are copied. `None` while unknown.
     pub remaining: Option<Duration>,
 }
 
 impl CopyProgress {
-    /// Estimates what remains from the time that this attempt has taken. `kept` bytes were there before it, and say
-    /// nothing about its rate.
+    /// Estimates the remaining time from this attempt's rate. `kept` bytes were copied by earlier
+    /// attempts and do not count towards that rate.
     pub fn estimate(&mut self, kept: u64, elapsed: Duration) {
         let brought = self.bytes_done.saturating_sub(kept) as f64;
         let left = self.bytes.saturating_sub(self.bytes_done) as f64;

@@ -1,17 +1,18 @@
-//! Where a row of usual size is put together before it goes to the batch in one piece.
+//! A scratch buffer in which a typical row is assembled before it is appended to the batch in one
+//! copy.
 //!
-//! A row is a dozen short pieces, and a copy of a length that is not known costs more than the bytes
-//! that it moves. So short pieces are copied as whole blocks: what lies behind them on both sides is
-//! there to be touched, and the next piece overwrites it. The place is small and stays in the
-//! processor's cache.
+//! A row consists of about a dozen short pieces, for which the overhead of a variable-length copy
+//! dominates. Short pieces are therefore copied as fixed-size blocks. Source and destination both
+//! have valid bytes after the piece, and the next piece overwrites the excess. The buffer is small
+//! enough to stay in the CPU cache.
 
-/// Bytes that are copied at once.
+/// Size of a fixed-size block copy.
 pub(super) const BLOCK_BYTES: usize = 32;
 
-/// Larger rows gain nothing: their values are long.
+/// Larger rows do not benefit from block copies, because their values are long.
 const ROW_BYTES_MAX: usize = 4_096;
 
-/// A place for one row.
+/// A buffer for one row.
 #[derive(Debug)]
 pub(super) struct Scratch {
     bytes: Box<[u8]>,
@@ -26,18 +27,17 @@ impl Scratch {
         }
     }
 
-    /// Tells whether a row of this size fits.
     pub(super) const fn fits(row_bytes: usize) -> bool {
         row_bytes <= ROW_BYTES_MAX
     }
 
-    /// Begins a row. The caller puts no more into it than [`Self::fits`].
+    /// Starts a new row. Its total size must satisfy [`Self::fits`].
     #[inline]
     pub(super) fn begin(&mut self) {
         self.length = 0;
     }
 
-    /// Appends the first `count` bytes of `from`; what follows them may be read.
+    /// Appends the first `count` bytes of `from`. May read the bytes of `from` that follow them.
     #[inline]
     pub(super) fn put(&mut self, from: &[u8], count: usize) {
         let to = self.bytes.get_mut(self.length..).unwrap_or_default();
@@ -52,7 +52,8 @@ impl Scratch {
         self.length += count;
     }
 
-    /// Appends a tag and a length below 2^14, which every length in a row of this size is.
+    /// Appends a tag and a varint length below 2^14. Every length in a row that fits this buffer is
+    /// that small.
     #[inline]
     pub(super) fn put_length(&mut self, tag: u8, length: usize) {
         let mut bytes = [0; BLOCK_BYTES];
@@ -67,7 +68,7 @@ impl Scratch {
         }
     }
 
-    /// Overwrites a byte that was put already.
+    /// Overwrites a byte that was already appended.
     #[inline]
     pub(super) fn set(&mut self, at: usize, byte: u8) {
         if let Some(place) = self.bytes.get_mut(at) {
@@ -80,7 +81,6 @@ impl Scratch {
         self.length
     }
 
-    /// The row.
     #[inline]
     pub(super) fn row(&self) -> &[u8] {
         self.bytes.get(..self.length).unwrap_or_default()
@@ -93,7 +93,7 @@ const fn low_bits(value: usize) -> u8 {
     (value & 0x7F) as u8
 }
 
-/// Makes constant bytes ready to be put: a whole number of blocks.
+/// Pads constant bytes to a whole number of blocks, so that they can be block-copied.
 pub(super) fn padded(bytes: &[u8]) -> Box<[u8]> {
     let mut padded = bytes.to_vec();
     padded.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);

@@ -1,4 +1,4 @@
-//! The encoder agrees with prost, however the bytes are cut, and refuses what is no COPY.
+//! Tests that the encoder matches prost for any chunk boundaries, and rejects invalid COPY data.
 
 use pgcapture_proto::pgcapture::{Change, Field, Message, change::Operation, field, message::Type};
 use proptest::{collection::vec, prelude::*, sample::Index};
@@ -78,7 +78,7 @@ fn message(columns: &[RowColumn], row: &[Value]) -> Message {
     }
 }
 
-/// Feeds everything, cut at the given places, and returns the batches.
+/// Feeds `bytes`, split at the offsets in `cuts`, and returns the batches.
 fn encode(
     encoder: &mut RowEncoder,
     bytes: &[u8],
@@ -269,7 +269,7 @@ fn a_batch_begins_with_room_for_as_much_as_the_last_one_had() {
     );
     encoder.feed(last).unwrap();
     assert!(encoder.buffer.capacity() >= length);
-    // A row that is larger than any batch makes none of the next ones so large.
+    // An oversized row must not inflate the buffers of later batches.
     let huge = [vec![Some(vec![7; 900_000])], vec![Some(value)]];
     let mut encoder = RowEncoder::new(&label(), &columns, ROW_BYTES_MAX);
     let batches = encode(&mut encoder, &copy(&huge), &[]).unwrap();
@@ -304,7 +304,7 @@ fn what_is_no_copy_of_these_columns_is_refused() {
         refused(&large),
         CopyRowError::TooLarge { limit: 1_000, .. }
     ));
-    // It is refused before its bytes have come.
+    // The row is rejected from its announced length, before its data arrives.
     let announced = [
         header(),
         vec![0, 2, 0xff, 0xff, 0xff, 0xff, 0x7f, 0xff, 0xff, 0xff],

@@ -1,4 +1,4 @@
-//! The statements between what a publication holds and what is wanted.
+//! Generates the SQL that creates a publication or aligns it with the requested tables.
 
 use std::collections::BTreeSet;
 
@@ -9,18 +9,16 @@ use super::{
 };
 use crate::dump::TableName;
 
-/// What a publication lacks, and what it holds although nobody asks for it.
+/// The difference between a publication and the requested tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Tables to add.
     pub add: Vec<TableName>,
-    /// Tables to take out.
     pub drop: Vec<TableName>,
 }
 
 impl Changes {
-    /// Writes the statements in the order in which no change is missed: a table that takes the place of
-    /// another comes before that goes.
+    /// Returns the `ALTER PUBLICATION` statements. Tables are added before others are dropped, so
+    /// that no change is missed when one table replaces another.
     #[must_use]
     pub fn statements(&self, publication: &str) -> Vec<String> {
         let name = quote_ident(publication);
@@ -33,8 +31,8 @@ impl Changes {
     }
 }
 
-/// Writes the statement that makes a publication of our own. Rows of partitioned tables come under their
-/// names.
+/// Returns the SQL that creates pgcapture's own publication. Rows of partitions are published under
+/// the partitioned table's name.
 #[must_use]
 pub fn create_publication(name: &str, tables: &[TableName]) -> String {
     let name = quote_ident(name);
@@ -46,21 +44,25 @@ pub fn create_publication(name: &str, tables: &[TableName]) -> String {
     format!("CREATE PUBLICATION {name}{tables} WITH (publish_via_partition_root = true)")
 }
 
-/// Writes the statement that creates the Go program's default publication. Partitions keep their own names.
+/// Returns the SQL that creates the Go program's default publication. Partitions keep their own
+/// names.
 #[must_use]
 pub fn create_publication_for_all(name: &str) -> String {
     format!("CREATE PUBLICATION {} FOR ALL TABLES", quote_ident(name))
 }
 
-/// `ONLY`: a table that inherits from another one is asked for by its own name or not at all. Partitions come
-/// all the same.
+/// Uses `ONLY`, so that an inheritance child is published only if it is requested by name.
+/// Partitions are still included.
 fn listed(tables: &[TableName]) -> String {
     let tables: Vec<_> = tables.iter().map(sql_name).collect();
     format!("ONLY {}", tables.join(", ONLY "))
 }
 
-/// Says how a publication becomes what is wanted. What stands in it by schema, or because it is FOR ALL
-/// TABLES, stays: it was asked for in another way. What is asked for and cannot be added stays as well.
+/// Returns the changes that align a publication with the requested tables.
+///
+/// Tables published by schema or through FOR ALL TABLES are left alone, because they were requested
+/// separately. A requested table that is already published is kept, even if it could not be added
+/// now.
 #[must_use]
 pub fn changes(publication: &Publication, wish: &Wish, tables: &[Table]) -> Changes {
     if publication.all_tables || wish.tables.is_empty() {

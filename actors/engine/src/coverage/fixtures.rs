@@ -1,4 +1,4 @@
-//! A table and a publication as they usually are, for the tests of what is captured.
+//! Test fixtures for table coverage: a typical table and a typical publication.
 
 use super::*;
 
@@ -22,7 +22,7 @@ pub(crate) fn table(oid: u32, table: &str) -> Table {
     }
 }
 
-/// As `source add` makes it.
+/// Returns a publication like the one that `source add` creates.
 pub(crate) fn publication(members: &[u32]) -> Publication {
     Publication {
         name: "p".to_owned(),

@@ -1,4 +1,5 @@
-//! One look at the wish, the tables and the publication, from the partitioned tables down to their leaves.
+//! Computes table coverage in one pass over the requested patterns, the catalog and the
+//! publication, from partition roots down to leaves.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +9,15 @@ use super::{
 };
 use crate::{dump::TableName, table_pattern::TablePattern};
 
-/// Schema of our own tables on a source.
+/// The schema of pgcapture's own tables on a source.
 pub const OWN_SCHEMA: &str = "pgcapture";
-/// The one of them that is captured whenever it is there.
+/// The only table in that schema that is captured. It is added implicitly to any non-empty list of
+/// requested tables.
 const DDL_LOGS: &str = "ddl_logs";
 
-/// Says what is captured and what is not. Without publication it is judged as if it were made now, by
-/// [`create_publication`](super::create_publication): everything that can be captured is [`Why::NotPublished`].
+/// Determines which tables are captured and which are not. Without a publication, assumes that
+/// [`create_publication`](super::create_publication) is about to create one: every capturable table
+/// is then [`Why::NotPublished`].
 #[must_use]
 pub fn judge(publication: Option<&Publication>, wish: &Wish, tables: &[Table]) -> Coverage {
     let mut judge = Judge::new(publication, wish, tables);
@@ -40,7 +43,7 @@ fn is_own(table: &Table) -> bool {
     table.name.schema == OWN_SCHEMA
 }
 
-/// What the patterns say of a table, by its own name or by one above it.
+/// Whether the patterns select a table, by its own name or an ancestor's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asked {
     No,
@@ -48,7 +51,7 @@ pub(super) enum Asked {
     Excluded,
 }
 
-/// One look at everything.
+/// The state of one coverage computation.
 pub(super) struct Judge<'a> {
     publication: Option<&'a Publication>,
     wish: &'a Wish,
@@ -82,7 +85,7 @@ impl<'a> Judge<'a> {
         self.tables.get(&table.parent?).copied()
     }
 
-    /// What the patterns say, names above the table included.
+    /// Matches the patterns against a table and all its ancestors.
     pub(super) fn asked_at_all(&self, table: &Table) -> Asked {
         let above = self.parent(table);
         let above = above.map_or(Asked::No, |above| self.asked_at_all(above));
@@ -116,7 +119,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// A table that the publication holds, with everything below it.
+    /// Visits a published table and all its partitions.
     fn visit_published(&mut self, table: &'a Table, asked: Asked) {
         let via_root = self.publication.is_some_and(|it| it.via_root);
         let takes_all = self.wish.tables.is_empty();
@@ -139,7 +142,7 @@ impl<'a> Judge<'a> {
             self.found.captured.push(captured);
             return;
         }
-        // Single partitions were asked for.
+        // Only individual partitions were requested.
         for (heap, _) in heaps.iter().filter(|(_, asked)| *asked == Asked::Yes) {
             let label = if via_root { &table.name } else { &heap.name };
             let captured = Captured {
@@ -223,8 +226,8 @@ impl<'a> Judge<'a> {
             .is_none_or(|publication| publication.updates || publication.deletes)
     }
 
-    /// Tells whether UPDATE and DELETE work while the table is published. The server asks this of tables with
-    /// rows of their own that are written to WAL.
+    /// Returns whether UPDATE and DELETE work while the table is published. The server checks this
+    /// only for WAL-logged tables that store rows themselves.
     fn works(&self, table: &Table) -> bool {
         table.kind != TableKind::Ordinary
             || !table.is_logged
@@ -257,7 +260,7 @@ impl<'a> Judge<'a> {
         let name = sql_name(&table.name);
         let publication = self.publication.map(|it| quote_ident(&it.name));
         let help = match why {
-            // The second needs somebody who may do that for others.
+            // For `OtherOwner`, the statement must be run by a role that can act as the owner.
             Why::NotPublished | Why::OtherOwner(_) => publication.map(|publication| {
                 format!("ALTER PUBLICATION {publication} ADD TABLE ONLY {name};")
             }),
@@ -276,8 +279,8 @@ impl<'a> Judge<'a> {
 }
 
 impl Publication {
-    /// Tells whether it names this table, its schema or all tables. Partitions come with what is above them
-    /// besides.
+    /// Returns whether the publication lists this table, its schema or all tables. A partition that
+    /// is published only through an ancestor does not count.
     fn holds(&self, table: &Table) -> bool {
         if table.kind == TableKind::Foreign || !table.is_logged {
             return false;

@@ -1,4 +1,4 @@
-//! The judgement over tables of every shape.
+//! Tests of table coverage for all kinds of tables and publications.
 
 use super::{fixtures::*, *};
 
@@ -56,7 +56,7 @@ fn unasked(coverage: &Coverage) -> Vec<&str> {
     unasked.map(|it| it.table.as_str()).collect()
 }
 
-/// `orders` by year, `orders_1` of them by month.
+/// `orders` is partitioned by year, and its partition `orders_1` by month.
 fn orders() -> Vec<Table> {
     vec![
         partitioned(1, "orders"),
@@ -92,13 +92,13 @@ fn an_excluded_partition_is_left_out() {
     assert_eq!(found.split.len(), 2);
     let why = WhySplit::Excluded(name("orders_1_a"));
     assert!(found.split.iter().all(|split| split.why == why));
-    // The whole table is published already: the partition cannot be left out of that.
+    // If the whole table is already published, a single partition cannot be excluded.
     let found = judge(Some(&publication(&[1])), &without, &orders());
     assert_eq!(
         (captured(&found), unasked(&found)),
         (vec!["orders"], vec!["orders_1_a"])
     );
-    // A table above that is excluded takes its partitions with it.
+    // Excluding a partitioned table also excludes its partitions.
     let found = judge(None, &wish(&["public.*"], &["orders"]), &orders());
     assert_eq!(addable(&found), [""; 0]);
 }
@@ -115,7 +115,8 @@ fn single_partitions_can_be_asked_for() {
     assert_eq!(found.captured[0].label, Some(name("orders")));
 }
 
-/// Partitions made later would have no identity, and the application's UPDATE would fail on them.
+/// Partitions created later would have no replica identity, and the application's UPDATE would fail
+/// on them.
 #[test]
 fn a_partitioned_table_without_key_is_captured_partition_by_partition() {
     let tables = [
@@ -136,7 +137,7 @@ fn a_partitioned_table_without_key_is_captured_partition_by_partition() {
     assert_eq!(left_out.help.as_deref(), Some(help));
     let found = judge(None, &wish(&["log"], &[]), &tables[..1]);
     assert_eq!(found.missing[0].why, Why::NoPartition);
-    // Who publishes inserts only needs no identity.
+    // A publication of inserts only needs no replica identity.
     let inserts = Publication {
         updates: false,
         deletes: false,
@@ -159,7 +160,8 @@ fn a_partition_with_an_identity_of_its_own_counts() {
         .iter()
         .find(|it| it.help.as_deref() == Some(help));
     assert_eq!(left_out.unwrap().why, Why::NoIdentity);
-    // It is published all the same: the application is harmed now.
+    // If the table is published anyway, the partition is reported as breaking the application's
+    // writes.
     let found = judge(Some(&publication(&[1])), &wish(&["orders"], &[]), &tables);
     let harmed = vec![(name("orders_1_a"), Some(help.to_owned()))];
     assert_eq!(found.captured[0].harmed, harmed);
@@ -337,7 +339,8 @@ fn a_publication_changes_from_what_it_holds_to_what_is_wanted() {
         change(&[1, 5], &["orders"], &["orders_2"]),
         pair("orders_1", "orders a")
     );
-    // Published though it harms: that is told, and nothing is taken away for it.
+    // A published table without a replica identity is reported, but not dropped from the
+    // publication.
     assert_eq!(change(&[7], &["c"], &[]), pair("", ""));
     assert_eq!(change(&[5], &[], &["a"]), pair("", ""));
     let changes = Changes {

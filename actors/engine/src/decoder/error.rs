@@ -1,4 +1,4 @@
-//! Why a stream of pgoutput messages could not be decoded.
+//! Errors in decoding a stream of pgoutput messages.
 
 use crate::{
     codes::{Explanation, source},
@@ -8,133 +8,107 @@ use crate::{
     relations::{Relation, TooManyRelations},
 };
 
-/// A message could not be decoded. `lsn` is the transaction (its commit LSN), or where the stream
-/// stood.
+/// A message could not be decoded. `lsn` is the transaction's commit LSN, or the stream position if
+/// no transaction is open.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes are no pgoutput message.
+    /// The bytes are not a valid pgoutput message.
     #[error("{}: the stream is damaged at {lsn}", source::PGOUTPUT_VIOLATION.code)]
     Malformed {
-        /// Where.
         lsn: Lsn,
-        /// What is wrong with them.
         source: ParseError,
     },
-    /// Something that belongs into a transaction came outside of one.
+    /// A message that must be inside a transaction arrived outside one.
     #[error("{}: {what} came outside a transaction at {lsn}", source::PGOUTPUT_VIOLATION.code)]
     OutsideTransaction {
-        /// Where.
         lsn: Lsn,
-        /// What came.
+        /// The kind of message.
         what: &'static str,
     },
-    /// Something that never belongs into a transaction came inside one.
+    /// A message that must be outside a transaction arrived inside one.
     #[error("{}: {what} came inside transaction {lsn}", source::PGOUTPUT_VIOLATION.code)]
     InsideTransaction {
-        /// Where.
         lsn: Lsn,
-        /// What came.
+        /// The kind of message.
         what: &'static str,
     },
-    /// A transaction started before the last one ended.
+    /// A transaction began before the previous one ended.
     #[error("{}: transaction {lsn} begins inside {open}", source::PGOUTPUT_VIOLATION.code)]
     BeginInsideTransaction {
         /// The new transaction.
         lsn: Lsn,
-        /// The open one.
+        /// The transaction that was still open.
         open: Lsn,
     },
-    /// A Commit names another transaction than its Begin.
+    /// A Commit's LSN does not match its Begin.
     #[error("{}: transaction {lsn} ends with the commit of {found}", source::PGOUTPUT_VIOLATION.code)]
     CommitMismatch {
         /// The open transaction.
         lsn: Lsn,
-        /// What the Commit says.
+        /// The commit LSN in the Commit message.
         found: Lsn,
     },
-    /// Transactions came out of commit order on one connection.
+    /// Transactions arrived out of commit order on one connection.
     #[error("{}: transaction {lsn} came after {previous}", source::PGOUTPUT_VIOLATION.code)]
     CommitOrder {
-        /// The transaction.
         lsn: Lsn,
-        /// The one before it.
         previous: Lsn,
     },
     /// A row refers to a relation that was never described.
     #[error("{}: relation {id} in transaction {lsn} was not described", source::PGOUTPUT_VIOLATION.code)]
     UnknownRelation {
-        /// The transaction.
         lsn: Lsn,
-        /// The relation id.
         id: u32,
     },
     /// The server described too many relations.
     #[error("{}: too many relations at {lsn}", source::TOO_MANY_RELATIONS.code)]
     TooManyRelations {
-        /// Where.
         lsn: Lsn,
-        /// The limit.
         source: TooManyRelations,
     },
-    /// A row does not fit its relation or the wire contract.
+    /// A row does not match its relation or cannot be represented in the consumer protocol.
     #[error("{}: a row of {schema}.{table} in transaction {lsn} cannot be encoded", source::PGOUTPUT_VIOLATION.code)]
     Row {
-        /// The transaction.
         lsn: Lsn,
-        /// Namespace of the table.
         schema: String,
-        /// The table.
         table: String,
-        /// What is wrong with it.
         source: RowError,
     },
-    /// A row is larger than the limit.
     #[error(
         "{}: a row of {schema}.{table} in transaction {lsn} takes {bytes} bytes, more than \
          the limit of {limit}",
         source::ROW_TOO_LARGE.code
     )]
     RowTooLarge {
-        /// The transaction.
         lsn: Lsn,
-        /// Namespace of the table.
         schema: String,
-        /// The table.
         table: String,
-        /// Size of its entry.
+        /// Size of the encoded entry.
         bytes: usize,
-        /// The limit.
         limit: usize,
     },
-    /// A logical message is larger than the limit.
     #[error(
         "{}: a logical message \"{prefix}\" at {lsn} takes {bytes} bytes, more than the limit \
          of {limit}",
         source::ROW_TOO_LARGE.code
     )]
     MessageTooLarge {
-        /// Where.
         lsn: Lsn,
-        /// Its prefix.
         prefix: String,
-        /// Its size.
         bytes: usize,
-        /// The limit.
         limit: usize,
     },
-    /// A transaction stands where the log knows that there was none.
+    /// The server sent a transaction at an LSN where the change log recorded none.
     #[error(
         "{}: the server has a transaction at {lsn}, where there was none before",
         source::HISTORY_DIVERGED.code
     )]
     OtherHistory {
-        /// The transaction.
         lsn: Lsn,
     },
     /// A transaction has more changes than a checkpoint can count.
     #[error("{}: transaction {lsn} has more than 4294967294 changes", source::TOO_MANY_CHANGES.code)]
     TooManyChanges {
-        /// The transaction.
         lsn: Lsn,
     },
 }
@@ -160,7 +134,6 @@ impl DecodeError {
         }
     }
 
-    /// Returns the explanation of the error's code.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         match self {
@@ -179,8 +152,8 @@ impl DecodeError {
         }
     }
 
-    /// Tells whether reading the same WAL again ends the same way, so that a human must act; the
-    /// other errors may come from a damaged connection and are worth another one.
+    /// Returns whether rereading the same WAL would fail the same way, so that an operator must
+    /// act. The other errors may be caused by a broken connection and are worth a reconnect.
     #[must_use]
     pub const fn is_definite(&self) -> bool {
         match self {

@@ -1,13 +1,16 @@
-//! Cuts the wanted pages of a table into ranges.
+//! Splits a table's requested pages into dump ranges.
 //!
-//! A range aims at a size in bytes: first by what the catalog says of the table, then by what was
-//! really delivered. A dump that is fast has larger ranges ([`stretch`]). The last range of a whole table has no end, so that rows which arrive behind it
-//! are read; a table without pages is one such range. Ranges given by hand are handed out as they are.
+//! Ranges have a target size in bytes. The page count for that size is first estimated from the
+//! catalog, then corrected from the bytes actually delivered. A fast dump gets larger ranges
+//! ([`stretch`]).
+//!
+//! The last range of a whole table is open-ended, so that rows appended later are read too. An
+//! empty table is one such range. Explicit page ranges are assigned unchanged.
 //!
 //! # Invariants
 //!
-//! - No page of a whole table is cut twice, and none is left out.
-//! - Each range given by hand comes once, unless it is finished already.
+//! - Every page of a whole table is in exactly one range.
+//! - Each explicit range is returned once, unless it is already finished.
 
 use std::time::Duration;
 
@@ -17,44 +20,44 @@ use crate::{
     splice::RANGES_OPEN_MAX,
 };
 
-/// What was delivered corrects the plan by at most this factor: a bloated or half empty beginning says
-/// little about the rest.
+/// Maximum factor by which delivered bytes may correct the catalog's estimate. A bloated or
+/// half-empty start is not representative of the whole table.
 const CORRECTION_MAX: u64 = 8;
 
-/// Pages that must be finished before what they had says something.
+/// Minimum finished pages before the delivered bytes are used to correct the estimate.
 const SEEN_PAGES_MIN: u64 = 16;
 
-/// Pages that a table may grow by while it is dumped, however small it was: 8 MiB.
+/// Minimum allowance for a table's growth during a dump, however small the table: 8 MiB.
 const GROWTH_PAGES_MIN: u32 = 1_024;
 
-/// The last page that fits into a signed number, and of which the next does: readers elsewhere count
-/// so. A table of 16 TiB.
+/// The highest page number for external readers, which use signed 32-bit numbers and must also
+/// represent the following page. Corresponds to a 16 TiB table.
 const FOREIGN_PAGE_MAX: u32 = i32::MAX.cast_unsigned() - 1;
 
-/// Bytes of a page whose table says nothing about itself.
+/// Assumed bytes per page when the table had no pages at planning time.
 const PAGE_BYTES: u64 = 8_192;
 
-/// What a range shall take at most, from the ticket to its last acknowledgement: what is lost when it is
-/// read again, and how long it holds back the changes of its consumer.
+/// Target upper bound for a range's duration, from assignment to its last acknowledgement. This
+/// bounds the work lost on a retry, and how long the range delays its consumer's changes.
 pub const RANGE_TIME: Duration = Duration::from_millis(500);
 
-/// How many times the default size a range has at most: 256 MiB. What it costs to open one, some
-/// milliseconds, is little then at any speed.
+/// Maximum multiple of the default range size, which gives 256 MiB. At that size, the few
+/// milliseconds needed to open a range are negligible at any speed.
 pub const STRETCH_MAX: u32 = 8;
 
-/// Cuts one generation of one table.
+/// Produces the ranges for one generation of one table.
 #[derive(Debug, Default)]
 pub struct Cutter {
-    /// Pages of a whole table that were cut or are finished.
+    /// For a whole table: the pages that are already assigned or finished.
     taken: PageSet,
-    /// Ranges given by hand that were looked at.
+    /// For explicit ranges: the index of the next range to consider.
     looked_at: usize,
-    /// Ranges given by hand that are not to be cut, each once.
+    /// Explicit ranges to skip. Each entry skips one occurrence.
     left_out: Vec<PageRange>,
 }
 
 impl Cutter {
-    /// Makes a cutter that leaves finished pages out.
+    /// Creates a cutter that skips the finished pages.
     #[must_use]
     pub fn new(table: &DumpTable) -> Self {
         Self {
@@ -64,7 +67,7 @@ impl Cutter {
         }
     }
 
-    /// Leaves out a range that someone is reading already.
+    /// Skips a range that is already being read.
     pub fn leave_out(&mut self, table: &DumpTable, pages: PageRange) {
         match table.wanted.ranges() {
             None => drop(self.taken.insert(pages)),
@@ -72,14 +75,14 @@ impl Cutter {
         }
     }
 
-    /// Leaves out what was finished meanwhile, whoever had handed it out.
+    /// Skips the pages that have finished since, including ranges that another cutter produced.
     pub fn leave_out_done(&mut self, table: &DumpTable) {
         if table.wanted.ranges().is_none() {
             self.taken.insert_all(&table.done);
         }
     }
 
-    /// Cuts the next range; `None` when nothing is left.
+    /// Returns the next range, or `None` if no pages remain.
     pub fn next(&mut self, table: &DumpTable, range_bytes: u64) -> Option<PageRange> {
         match table.wanted.ranges() {
             None => self.next_of_whole(table, range_bytes),
@@ -96,7 +99,6 @@ impl Cutter {
         }
     }
 
-    /// Tells whether something is left to cut.
     #[must_use]
     pub fn has_next(&self, table: &DumpTable) -> bool {
         match table.wanted.ranges() {
@@ -117,7 +119,7 @@ impl Cutter {
         let gap = self.taken.first_gap(0)?;
         let count = page_count(table, range_bytes);
         let last = gap.first.saturating_add(count - 1);
-        // A rest that is not worth a snapshot of its own goes along.
+        // Include a remainder that is too small to justify its own snapshot.
         let rest = u64::from(table.layout.pages_end).saturating_sub(u64::from(last) + 1);
         let is_last = rest <= u64::from(count / 4);
         let range = PageRange {
@@ -133,11 +135,10 @@ impl Cutter {
     }
 }
 
-/// Returns the same pages with a last one that every reader can count to and scan.
+/// Gives an open-ended range a finite last page, which every reader can represent and scan to.
 ///
-/// A range without an end ends far enough behind the planned end of the table: at twice as many
-/// pages, and `GROWTH_PAGES_MIN` more. What is written behind even that, since the plan, comes as
-/// changes.
+/// The range ends at twice the planned page count plus `GROWTH_PAGES_MIN`. Rows beyond that were
+/// written after planning, so they arrive as changes.
 #[must_use]
 pub fn with_end(table: &DumpTable, pages: PageRange) -> PageRange {
     if pages.last != PageRange::OPEN {
@@ -149,11 +150,11 @@ pub fn with_end(table: &DumpTable, pages: PageRange) -> PageRange {
     PageRange { last, ..pages }
 }
 
-/// Returns how large ranges are before they are stretched.
+/// Returns the range size in bytes before stretching.
 ///
-/// Rows of all that are open wait in buffers of a fixed size until it is their turn, and so do the changes
-/// of their consumer. So the more are read at once the smaller they are, together two of the default size;
-/// a size that somebody asked for is kept.
+/// The rows of all open ranges, and their consumer's changes, wait in fixed-size buffers until they
+/// are delivered. Ranges therefore shrink as parallelism grows, so that together they equal two
+/// default-size ranges. An explicitly configured size is used unchanged.
 #[must_use]
 pub fn base_bytes(options: &DumpOptions) -> u64 {
     if options.range_bytes != DumpOptions::DEFAULT_RANGE_BYTES {
@@ -163,10 +164,14 @@ pub fn base_bytes(options: &DumpOptions) -> u64 {
     DumpOptions::DEFAULT_RANGE_BYTES * 2 / parallel
 }
 
-/// Returns how many times their size the next ranges have, after one that had `stretch` times its size
-/// and took so long: longer ones while they are done in less than half of [`RANGE_TIME`], shorter ones
-/// beyond it. Only of the default size: one that somebody asked for is kept, a rate or a pause wants
-/// small steps, and more than two at once hide what it costs to open one.
+/// Returns the size multiplier for the next ranges, after a range with multiplier `stretch` took
+/// `took`. It doubles below half of [`RANGE_TIME`] and halves above [`RANGE_TIME`].
+///
+/// The multiplier stays 1 in three cases:
+///
+/// - The range size was set explicitly.
+/// - A rate limit or cool-down is set, which needs small steps.
+/// - More than two ranges run in parallel, which already hides the cost of opening a range.
 #[must_use]
 pub fn stretch(options: &DumpOptions, stretch: u32, took: Duration) -> u32 {
     let is_default = options.range_bytes == DumpOptions::DEFAULT_RANGE_BYTES;
@@ -184,7 +189,7 @@ pub fn stretch(options: &DumpOptions, stretch: u32, took: Duration) -> u32 {
     }
 }
 
-/// Guesses the bytes of some pages of a table; of what lies behind its planned end, nothing.
+/// Estimates the bytes in a page range. Pages past the table's planned end count as empty.
 #[must_use]
 pub fn guess_bytes(table: &DumpTable, pages: PageRange) -> u64 {
     let end = u64::from(pages.last)
@@ -194,7 +199,7 @@ pub fn guess_bytes(table: &DumpTable, pages: PageRange) -> u64 {
     count.saturating_mul(bytes_per_page(table))
 }
 
-/// Guesses the bytes of the wanted pages that are not finished.
+/// Estimates the bytes in the requested pages that are not finished.
 #[must_use]
 pub fn guess_bytes_left(table: &DumpTable) -> u64 {
     let (done, total) = page_counts(table);
@@ -203,7 +208,7 @@ pub fn guess_bytes_left(table: &DumpTable) -> u64 {
         .saturating_mul(bytes_per_page(table))
 }
 
-/// Counts finished and wanted pages, up to the planned end of the table.
+/// Returns the numbers of finished and requested pages, up to the table's planned end.
 #[must_use]
 pub fn page_counts(table: &DumpTable) -> (u64, u64) {
     let end = table.layout.pages_end;
@@ -220,7 +225,7 @@ pub fn page_counts(table: &DumpTable) -> (u64, u64) {
     (table.done.count_below(end), total)
 }
 
-/// Returns how many pages make a range of that size; at least one.
+/// Returns the number of pages in a range of `range_bytes`, at least one.
 fn page_count(table: &DumpTable, range_bytes: u64) -> u32 {
     let count = range_bytes / bytes_per_page(table);
     u32::try_from(count).unwrap_or(u32::MAX).max(1)

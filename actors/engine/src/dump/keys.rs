@@ -1,20 +1,20 @@
-//! How one table is shared among logical replicas: by ranges of the hash of its key.
+//! Splits the dump of one table across logical replicas by ranges of its key's hash.
 //!
-//! Their pages have nothing in common, their keys have. Hashes give even shares without statistics, and mean the same
-//! under every collation.
+//! Page numbers differ between logical replicas, but keys are the same. Hashing gives even shares
+//! without statistics, and does not depend on the collation.
 
 use serde::{Deserialize, Serialize};
 
-/// Replicas that share one table, at most: each of them scans all of it, and sweeps it.
+/// Maximum replicas per table. Each replica scans and sweeps the whole table.
 const SHARES_MAX: usize = 8;
 
-/// A smaller table is read from one replica: 1 MiB.
+/// A table smaller than this (1 MiB) is read from a single replica.
 const SHARED_PAGES_MIN: u32 = 128;
 
-/// The rows whose key has a hash between two bounds, both included.
+/// The rows whose key hash is within an inclusive range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRange {
-    /// The columns of the key that are hashed.
+    /// The key columns that are hashed.
     pub columns: Vec<String>,
     /// Lowest hash.
     pub first: u16,
@@ -23,7 +23,8 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// Cuts a table of so many pages for so many replicas; no range when it stays whole.
+    /// Splits a table of `pages` pages across `replicas` replicas. Returns no ranges if the table
+    /// should not be split.
     #[must_use]
     pub fn cut(columns: &[String], pages: u32, replicas: usize) -> Vec<Self> {
         let count = replicas.min(SHARES_MAX);

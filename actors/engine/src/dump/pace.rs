@@ -1,21 +1,23 @@
-//! Spreads the rows of a range over the time that a rate gives them.
+//! Rate limiting within a single dump range.
 //!
-//! The schedule keeps a rate from range to range. Within one, a dump that may read little would still
-//! take all it can get for a moment, and whatever shares a machine with the node or with the replica
-//! would wait. So whoever reads asks the replica for a step of rows ([`StepSize`]) and pauses after it
-//! ([`RowPace`]): a server that was asked for all of them computes ahead until the kernels' buffers are
-//! full, which are megabytes. Decides only; time comes in as an argument.
+//! The scheduler enforces the rate across ranges. Without pacing inside a range, a rate-limited
+//! dump would still read in full-speed bursts, which would stall other work on the node's or the
+//! dump source's machine.
+//!
+//! The reader therefore fetches a small step of rows ([`StepSize`]) and then pauses ([`RowPace`]).
+//! Pausing alone is not enough: a server that is asked for all rows runs ahead until the kernel's
+//! socket buffers, which hold megabytes, are full.
 
 use std::time::Duration;
 
-/// A shorter pause is saved up for the next one: timers count in milliseconds.
+/// Shorter pauses are carried over to the next step, because timers have millisecond resolution.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// No pause is longer: a session must not take it for a reader that hangs. What is missing then the
-/// schedule makes up for, after the range.
+/// Longest pause, so that the session does not consider the reader hung. The scheduler makes up for
+/// any shortfall after the range.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The pace of one range.
+/// Computes the pauses that keep one range within its rate.
 #[derive(Clone, Debug)]
 pub struct RowPace {
     bytes_per_second: Option<u64>,
@@ -23,7 +25,7 @@ pub struct RowPace {
 }
 
 impl RowPace {
-    /// Begins a range; without a rate there is no pause.
+    /// Starts a range. `None` disables pacing.
     #[must_use]
     pub const fn new(bytes_per_second: Option<u64>) -> Self {
         Self {
@@ -32,8 +34,8 @@ impl RowPace {
         }
     }
 
-    /// Takes note of rows that were read, `elapsed` after the begin; returns how long to wait before
-    /// more are.
+    /// Records that `bytes` were read, `elapsed` after the range started. Returns how long to pause
+    /// before reading more.
     pub fn after(&mut self, bytes: u64, elapsed: Duration) -> Option<Duration> {
         let rate = self.bytes_per_second?.max(1);
         self.bytes = self.bytes.saturating_add(bytes);
@@ -44,19 +46,21 @@ impl RowPace {
     }
 }
 
-/// What a step brings is worth this much time at the rate: the time of a scheduler's slice, within
-/// which nobody notices that a processor was taken.
+/// A step fetches this many milliseconds' worth of the rate. That is about one OS scheduler time
+/// slice, too short for other processes to notice.
 const STEP_MILLIS: u64 = 2;
-/// A step is not smaller, however low the rate: it costs the server as much as some hundred rows.
+/// Minimum step size at any rate. Each step has a fixed server cost equal to a few hundred rows.
 const STEP_BYTES_MIN: u64 = 16 << 10;
-/// A step is not larger, however high the rate: beyond, the rate is no bound that anybody feels.
+/// Maximum step size. At rates that would need more, the limit has no noticeable effect.
 const STEP_BYTES_MAX: u64 = 4 << 20;
-/// Rows of the first step, whose size nobody knows: small even when each has a megabyte.
+/// Rows in the first step, when the row size is unknown. Small enough even for 1 MB rows.
 const STEP_ROWS_FIRST: u32 = 16;
-/// By what a step may have more rows than the one before: rows may be small here and large there.
+/// Maximum growth of the row count from one step to the next, because row sizes can vary within a
+/// table.
 const STEP_GROWTH_MAX: u32 = 8;
 
-/// How many rows are asked for at once, so that they are a few milliseconds of the rate.
+/// Chooses how many rows to fetch per step, so that a step is a few milliseconds' worth of the
+/// rate.
 #[derive(Clone, Debug)]
 pub struct StepSize {
     bytes: u64,
@@ -64,7 +68,6 @@ pub struct StepSize {
 }
 
 impl StepSize {
-    /// Begins a range.
     #[must_use]
     pub fn new(bytes_per_second: u64) -> Self {
         let bytes = bytes_per_second.saturating_mul(STEP_MILLIS) / 1_000;
@@ -74,13 +77,13 @@ impl StepSize {
         }
     }
 
-    /// Returns the rows of the next step; at least one.
+    /// Returns the row count for the next step, at least one.
     #[must_use]
     pub const fn rows(&self) -> u32 {
         self.rows
     }
 
-    /// Takes note of what a step brought. Nothing changes when it brought no row.
+    /// Adjusts the step size from the result of the last step. An empty step changes nothing.
     pub fn brought(&mut self, rows: u64, bytes: u64) {
         if rows == 0 {
             return;
@@ -102,7 +105,7 @@ mod tests {
         let mut pace = RowPace::new(Some(50 * MIB));
         let (mut now, mut pauses) = (Duration::ZERO, 0);
         for _ in 0..128 {
-            // Reading takes its part of the time.
+            // The time spent reading counts towards the rate.
             now += Duration::from_micros(500);
             if let Some(pause) = pace.after(MIB / 4, now) {
                 now += pause;
@@ -130,7 +133,7 @@ mod tests {
         assert_eq!(pace.after(u64::MAX, Duration::ZERO), Some(PAUSE_MAX));
     }
 
-    /// Returns the rows and bytes of each step of rows of `row_bytes`.
+    /// Runs `count` steps with rows of `row_bytes`, and returns each step's rows and bytes.
     fn steps(size: &mut StepSize, row_bytes: u64, count: usize) -> Vec<(u64, u64)> {
         let step = |_| {
             let rows = u64::from(size.rows());
@@ -148,10 +151,10 @@ mod tests {
         let wanted = 50 * MIB / 500;
         assert!(small.iter().all(|(_, bytes)| *bytes <= wanted), "{small:?}");
         assert!(small.last().unwrap().1 > wanted - 100, "{small:?}");
-        // Rows become large: one step is too large, no more.
+        // When rows become large, only one step is oversized.
         let large = steps(&mut size, MIB, 4);
         assert_eq!(large.get(1..), Some([(1, MIB); 3].as_slice()));
-        // And small again: it grows step by step.
+        // When rows become small again, the step grows gradually.
         let rows: Vec<u64> = steps(&mut size, 100, 4).iter().map(|step| step.0).collect();
         assert_eq!(rows, [1, 8, 64, 512]);
     }

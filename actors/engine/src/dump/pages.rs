@@ -1,32 +1,30 @@
-//! A set of heap pages, kept as the fewest ranges: neighbours are merged.
+//! A set of heap pages, stored as merged ranges.
 //!
-//! Holds which pages of a table are finished. It stays small because ranges are cut in order: what
-//! is finished is one long range and a few behind it. Pages are never taken out again.
+//! Tracks the finished pages of a table. The set stays small because ranges are assigned in order:
+//! it is typically one long range followed by a few short ones. Pages are never removed.
 
 use serde::{Deserialize, Serialize};
 
 use super::PageRange;
 
-/// A set of pages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageSet {
-    /// In order; no two touch.
+    /// Sorted. No two ranges overlap or are adjacent.
     ranges: Vec<PageRange>,
 }
 
 impl PageSet {
-    /// Makes an empty set.
     #[must_use]
     pub const fn new() -> Self {
         Self { ranges: Vec::new() }
     }
 
-    /// Adds pages; returns whether any of them is new. A range with its ends swapped adds nothing.
+    /// Adds pages and returns whether any of them is new. A range with `first > last` adds nothing.
     pub fn insert(&mut self, pages: PageRange) -> bool {
         if pages.first > pages.last || self.contains(pages) {
             return false;
         }
-        // The first range that touches `pages` or lies behind it, and the first behind both.
+        // `from..to` are the stored ranges that overlap or are adjacent to `pages`.
         let from = self
             .ranges
             .partition_point(|known| known.last < pages.first.saturating_sub(1));
@@ -51,7 +49,7 @@ impl PageSet {
         }
     }
 
-    /// Tells whether all of these pages are in the set.
+    /// Returns whether all of `pages` are in the set.
     #[must_use]
     pub fn contains(&self, pages: PageRange) -> bool {
         self.at_or_after(pages.first)
@@ -93,7 +91,6 @@ impl PageSet {
         &self.ranges
     }
 
-    /// Tells whether there is no page in the set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()

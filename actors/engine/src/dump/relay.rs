@@ -1,7 +1,8 @@
-//! Schedules of a standalone controller: ranges of pages that it relays from schedulers to gateways.
+//! The standalone controller's schedules, which relay page ranges from schedulers to gateways.
 //!
-//! The controller knows neither the uri nor the database, so it checks nothing but limits and stores nothing. A
-//! schedule lasts until its last range is done or it is stopped. A failed range is retried until then, with back-off.
+//! The controller has no access to the URI's stream or database, so it validates only limits and
+//! persists nothing. A schedule lasts until its last range is done or it is stopped. Until then, a
+//! failed range is retried with back-off.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -10,16 +11,15 @@ use std::{
 
 use super::{PageRange, TableName};
 
-/// Memory for all schedules together; enough for about three million ranges.
+/// Memory limit for all schedules together. Enough for about three million ranges.
 pub const RELAY_BYTES_MAX: usize = 256 << 20;
 
 /// The pause after failures doubles from 2 seconds up to 2^9 seconds.
 const BACKOFF_EXPONENT_MAX: u32 = 9;
 
-/// Pages of a table.
 pub type TablePages = (TableName, PageRange);
 
-/// The schedules, by uri.
+/// The schedules, keyed by URI.
 #[derive(Debug, Default)]
 pub struct Relay {
     schedules: BTreeMap<String, Schedule>,
@@ -33,14 +33,14 @@ struct Schedule {
     failure_count: u32,
     cool_down: Duration,
     is_stopped: bool,
-    /// Its size when it was added.
+    /// The schedule's memory use when it was added.
     bytes: usize,
 }
 
 /// Why a schedule was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RelayError {
-    /// The uri has a schedule that has not ended.
+    /// The URI already has a schedule that has not ended.
     #[error("already scheduled; wait for the schedule to end, or call StopSchedule")]
     AlreadyScheduled,
     /// [`RELAY_BYTES_MAX`] would be exceeded.
@@ -50,14 +50,14 @@ pub enum RelayError {
     Full,
 }
 
-/// What a gateway does next.
+/// The gateway's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Turn {
     /// Deliver this range, then report it with [`Relay::end`].
     Range(TablePages),
-    /// Ask again after this time.
+    /// Poll again after this delay.
     Pause(Duration),
-    /// Ask again when a schedule has changed.
+    /// Poll again when a schedule changes.
     Idle,
 }
 
@@ -66,18 +66,14 @@ pub enum Turn {
 pub enum Outcome {
     /// Its rows were acknowledged.
     Done,
-    /// The gateway sent it back.
+    /// The gateway reported a failure.
     Failed,
     /// The gateway's stream ended.
     Disconnected,
 }
 
 impl Relay {
-    /// Adds a schedule. An empty one has no effect.
-    ///
-    /// # Errors
-    ///
-    /// [`RelayError`]; nothing has changed then.
+    /// Adds a schedule. An empty schedule has no effect, and neither does a rejected one.
     pub fn schedule(&mut self, uri: &str, ranges: Vec<TablePages>) -> Result<(), RelayError> {
         if self.schedules.contains_key(uri) {
             return Err(RelayError::AlreadyScheduled);
@@ -100,7 +96,7 @@ impl Relay {
         Ok(())
     }
 
-    /// Drops the waiting ranges of a uri. The schedule ends with its running ranges.
+    /// Drops a URI's waiting ranges. The schedule ends when its running ranges have ended.
     pub fn stop(&mut self, uri: &str) {
         if let Some(schedule) = self.schedules.get_mut(uri) {
             schedule.is_stopped = true;
@@ -109,14 +105,15 @@ impl Relay {
         self.remove_if_ended(uri);
     }
 
-    /// Sets the pause that each gateway takes after a range, for the current schedule of a uri.
+    /// Sets the pause that each gateway takes after a range, for a URI's current schedule.
     pub fn set_cool_down(&mut self, uri: &str, cool_down: Duration) {
         if let Some(schedule) = self.schedules.get_mut(uri) {
             schedule.cool_down = cool_down;
         }
     }
 
-    /// Hands out a range. `idle_for` is the time since this gateway ended its last one.
+    /// Assigns a range to a gateway. `idle_for` is the time since that gateway's previous range
+    /// ended.
     pub fn take(&mut self, uri: &str, idle_for: Option<Duration>) -> Turn {
         let Some(schedule) = self.schedules.get_mut(uri) else {
             return Turn::Idle;
@@ -137,7 +134,8 @@ impl Relay {
         Turn::Range(range)
     }
 
-    /// Records the end of a range that [`Self::take`] returned. Returns whether the schedule has ended with it.
+    /// Records the end of a range that [`Self::take`] returned. Returns whether this ended the
+    /// schedule.
     pub fn end(&mut self, uri: &str, range: TablePages, outcome: Outcome) -> bool {
         let Some(schedule) = self.schedules.get_mut(uri) else {
             return false;
@@ -148,7 +146,7 @@ impl Relay {
             Outcome::Failed | Outcome::Disconnected if schedule.is_stopped => {}
             Outcome::Failed => {
                 schedule.failure_count = schedule.failure_count.saturating_add(1);
-                // Last in line, so that a range that always fails does not block the others.
+                // Requeue at the back, so that a range that always fails does not block the others.
                 schedule.waiting.push_back(range);
             }
             Outcome::Disconnected => schedule.waiting.push_front(range),

@@ -1,28 +1,32 @@
-//! What a replica says about itself, and what follows for scheduling.
+//! Derives a dump source's health for scheduling from the status that it reports.
 
 use std::time::Duration;
 
 use super::ReplicaHealth;
 use crate::{lsn::Lsn, splice::HOLD_MAX};
 
-/// What replay is given beyond the server's own limit, so that the server acts first where it can.
+/// Grace period on top of the server's own limit for replay delay, so that the server cancels the
+/// query first if it can.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// How a replica is, as far as dumps care.
+/// The status of a dump source that is relevant to dumps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaFacts {
-    /// How old the transaction is that it replayed last, while there is more to replay; else zero.
+    /// Age of the last replayed transaction while more WAL is waiting for replay. Otherwise zero.
     pub lag: Duration,
-    /// Somebody has paused replay.
     pub is_replay_paused: bool,
-    /// Sessions of others that wait for a lock now.
+    /// Number of other clients' sessions that are waiting for a lock.
     pub waiting_count: u32,
 }
 
 impl ReplicaFacts {
-    /// Judges whether ranges may be read. A wait for a lock is everyday; one that was there at the
-    /// last look as well (`before`) is not: the replica's own users come first then. Of a replica that is
-    /// further behind than changes wait for a range, no range comes in time, whatever `lag_max` says.
+    /// Decides whether ranges may be read from the dump source.
+    ///
+    /// A single lock wait is normal. Lock waits in two consecutive polls (`before`) pause the
+    /// dumps, so that the server's own clients have priority.
+    ///
+    /// A lag of `HOLD_MAX` or more also pauses dumps, regardless of `lag_max`. Changes are held
+    /// back for a range at most that long, so no range would arrive in time.
     #[must_use]
     pub fn judge(&self, lag_max: Duration, before: Option<&Self>) -> ReplicaHealth {
         let lag = self.lag;
@@ -38,18 +42,20 @@ impl ReplicaFacts {
     }
 }
 
-/// Since when replay of a standby has not moved. `now` is any clock that only grows.
+/// Detects stalled WAL replay on a standby. `now` is any monotonic clock.
 ///
-/// PostgreSQL ends a statement that replay has waited for long enough, but not while its session is blocked
-/// writing to a client that does not read: a consumer that stands still would hold up the standby for ever.
+/// PostgreSQL cancels a statement that has blocked replay for too long, but not while the session
+/// is blocked writing to a client. A stalled consumer could therefore block the standby's replay
+/// forever.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplayStand {
     since: Option<(Lsn, Duration)>,
 }
 
 impl ReplayStand {
-    /// Takes a look at a standby; tells whether replay has stood still, with more to replay, for longer than
-    /// `allowed` by the server. `None`: the server lets replay wait for ever.
+    /// Records a poll of the standby. Returns whether replay has made no progress, with WAL
+    /// pending, for longer than the server's limit `allowed`. `None` means that the server lets
+    /// replay wait indefinitely.
     pub fn is_overdue(
         &mut self,
         replayed: Lsn,

@@ -1,20 +1,23 @@
-//! Decides which range is read next, for whom, on which node and from which replica, and when one is
-//! tried again.
+//! The dump scheduler: decides which range is read next, for which session, on which node and from
+//! which dump source, and when a failed range is retried.
 //!
-//! The leader's knowledge: built from the agreed state alone, kept up to date by [`Schedule::sync`],
-//! and thrown away with the controller. What it hands out is *running* until it is finished or given
-//! up; what is finished is *being recorded* until the agreed state has it. A running range takes a place of
-//! its dump and of its replica until it is read to its end ([`Schedule::read`]): the next one is read while
-//! its last rows are delivered and acknowledged. Time comes in as an argument, counted from any moment;
-//! nothing here waits, reads or proposes.
+//! This is in-memory state on the leader. It is built from the cluster state alone, updated by
+//! [`Schedule::sync`] and discarded with the controller. It does no I/O. Time is passed in as an
+//! offset from an arbitrary fixed instant.
+//!
+//! An assigned range is *running* until it finishes or is abandoned. A finished range is *being
+//! recorded* until it is committed to the cluster state. A running range counts towards the
+//! concurrency limits of its dump and dump source only until it is fully read ([`Schedule::read`]).
+//! The next range is therefore read while the last rows are still being delivered and acknowledged.
 //!
 //! # Invariants
 //!
-//! - A page is never handed out while it is running, being recorded or finished in its generation.
-//! - The sweep of a table is handed out only when the agreed state has all its pages.
-//! - No more ranges are read at once than a replica, a node, or a dump, allows.
-//! - A range is read only from a replica that has the pages it was planned on.
-//! - A range that waits for its next try holds up nothing else.
+//! - A page is never assigned while it is running, being recorded or finished in the same
+//!   generation.
+//! - A table's sweep is assigned only after all its pages are committed as finished.
+//! - Concurrent reads never exceed the limit of a dump source, a node or a dump.
+//! - A range is read only from a dump source that has the pages it was planned on.
+//! - A range that is waiting for a retry blocks no other range.
 
 mod books;
 #[cfg(test)]
@@ -48,52 +51,47 @@ use crate::{
     splice::RANGES_OPEN_MAX,
 };
 
-/// A dump that found no free replica has the next one reserved for so long. Longer than a session needs
-/// to ask again, short enough not to matter when it is gone.
+/// How long the next free dump source is reserved for a dump that found none. Longer than a
+/// session's delay before it polls again, and short enough to be harmless if the session is gone.
 const HUNGER: Duration = Duration::from_secs(1);
 
-/// What was handed out to whom, and what waits.
+/// The scheduler's state: assigned ranges and pending work.
 #[derive(Debug, Default)]
 pub struct Schedule {
     jobs: BTreeMap<DumpId, Job>,
     replicas: BTreeMap<String, ReplicaBook>,
     nodes: Nodes,
-    /// Ranges handed out, by ticket.
+    /// Assigned ranges by ticket.
     running: BTreeMap<u64, Running>,
-    /// Finished ranges that the agreed state does not have yet, by ticket.
+    /// Finished ranges that are not yet committed to the cluster state, by ticket.
     recording: BTreeMap<u64, Running>,
     errands: VecDeque<Order>,
     last_ticket: u64,
 }
 
-/// A range that was handed out.
+/// A range assigned to a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
-    /// Number of the ticket.
+    /// Uniquely identifies this assignment.
     pub ticket: u64,
-    /// Of which dump.
     pub dump: DumpId,
     /// Index of the table in the dump.
     pub table: u32,
-    /// Generation of the table.
     pub generation: u32,
-    /// The source whose rows it has.
     pub source: String,
-    /// Which heap.
     pub heap: Heap,
-    /// Which of its rows.
     pub extent: Extent,
-    /// Only the rows with these keys.
+    /// If set, read only the rows in this key range.
     pub keys: Option<KeyRange>,
-    /// From which replica.
+    /// The dump source to read from.
     pub replica: String,
-    /// The node that reads it.
+    /// The node that reads the range.
     pub node: String,
-    /// Bytes a second that it may read, at most: its share of what the dump may, and the replica gives.
+    /// The range's rate limit: the lower of its shares of the dump's and the dump source's limits.
     pub rate_bytes_per_second: Option<u64>,
-    /// Ranges of the dump that are read at once, at most.
+    /// The dump's maximum number of concurrent ranges.
     pub parallel: u32,
-    /// The position that its snapshot must reach, whatever the session has delivered.
+    /// The minimum position of the range's snapshot, regardless of what the session has delivered.
     pub at_least: Lsn,
 }
 
@@ -105,19 +103,20 @@ struct Running {
     extent: Extent,
     place: Place,
     since: Duration,
-    /// Bytes that the dump's rate was charged with.
+    /// Bytes charged against the dump's rate limit.
     charged: u64,
-    /// Bytes that the replica's rate was charged with; 0 without one.
+    /// Bytes charged against the dump source's rate limit. 0 if it has none.
     replica_charged: u64,
-    /// Bytes a second that it was given of what the replica gives.
+    /// This range's share of the dump source's rate limit, in bytes per second.
     share: u64,
-    /// The server has said that there are no more rows.
+    /// The server has returned the range's last row.
     is_read: bool,
     tries: Tries,
 }
 
 impl Running {
-    /// Bytes that it has read by now, at most: it kept to its share of what it was charged with.
+    /// Returns an upper bound for the bytes read so far, from the range's rate share and capped at
+    /// the bytes charged.
     fn read_at_most(&self, now: Duration) -> u64 {
         let nanos = now.saturating_sub(self.since).as_nanos();
         let bytes = u128::from(self.share) * nanos / 1_000_000_000;
@@ -128,14 +127,14 @@ impl Running {
 }
 
 impl Schedule {
-    /// Makes a schedule of a node that is alone, and knows nothing yet. Its first ticket follows
-    /// `last_ticket`, so that tickets of an earlier life are strangers.
+    /// Creates an empty schedule for a single node. Tickets start after `last_ticket`, so that
+    /// tickets from an earlier controller are not mistaken for current ones.
     #[must_use]
     pub fn new(last_ticket: u64) -> Self {
         Self::on("", NODE_SEATS_MAX, last_ticket)
     }
 
-    /// The same on a node that reads so many ranges at once, at most.
+    /// Like `new`, on the node named `node`, which reads at most `seats` ranges concurrently.
     #[must_use]
     pub fn on(node: &str, seats: u32, last_ticket: u64) -> Self {
         Self {
@@ -145,7 +144,7 @@ impl Schedule {
         }
     }
 
-    /// Takes over what was agreed on. Cheap when little changed.
+    /// Updates the schedule from the cluster state. Cheap when little has changed.
     pub fn sync(&mut self, state: &State) {
         self.jobs
             .retain(|id, _| state.dumps.get(id).is_some_and(|dump| !dump.is_over()));
@@ -165,7 +164,8 @@ impl Schedule {
         for replica in state.all_readable() {
             let (name, replica) = (&replica.name, &*replica);
             let book = self.replicas.entry(name.clone()).or_default();
-            // Another server under an old name is asked anew.
+            // The definition changed, so this may be a different server. Reset its health until it
+            // is probed again.
             if book.definition.as_ref() != Some(replica) {
                 *book = ReplicaBook {
                     definition: Some(replica.clone()),
@@ -182,7 +182,7 @@ impl Schedule {
         self.drop_done_errands();
     }
 
-    /// Records how a replica is, as this node sees it.
+    /// Records a dump source's health as probed by this node.
     pub fn set_health(&mut self, replica: &str, health: ReplicaHealth) {
         if let Some(book) = self.replicas.get_mut(replica) {
             let is_ready = matches!(health, ReplicaHealth::Ready { .. });
@@ -191,7 +191,7 @@ impl Schedule {
         }
     }
 
-    /// Hands out the next range that is due for a subscription whose session is on the asking node.
+    /// Assigns the next due range of a subscription to a session on node `asking`.
     pub fn pull(
         &mut self,
         (stream, consumer): (&str, &str),
@@ -272,7 +272,7 @@ impl Schedule {
         })
     }
 
-    /// Forgets errands about what is over, failed or of another generation.
+    /// Drops queued effects whose dump has ended, or whose table has failed or been replanned.
     fn drop_done_errands(&mut self) {
         let jobs = &self.jobs;
         self.errands.retain(|order| {
@@ -282,8 +282,9 @@ impl Schedule {
         });
     }
 
-    /// Takes over what other nodes say that they can read. Ranges that a node has keep it: whoever
-    /// takes the rows sees first that it is gone, and gives them back.
+    /// Updates which dump sources the other nodes can read. Ranges that are already assigned to a
+    /// node stay assigned: the session that receives the rows notices a dead node first, and
+    /// returns them.
     pub fn set_others(&mut self, others: BTreeMap<String, NodeReach>) {
         self.nodes.set_others(others);
     }
@@ -298,18 +299,18 @@ impl Schedule {
         counts
     }
 
-    /// Returns how many nodes may read from a replica.
+    /// Returns how many nodes can read from a dump source.
     #[must_use]
     pub fn node_count(&self, replica: &str) -> usize {
         self.nodes.reaching(replica).count()
     }
 
-    /// Returns how a replica is, for all nodes together: one that this node cannot ask is fit to be
-    /// read when another node says so.
+    /// Returns a dump source's cluster-wide health. If this node cannot probe it, it counts as
+    /// ready when another node reports that it is.
     fn health(&self, name: &str, book: &ReplicaBook) -> ReplicaHealth {
         let is_ready = matches!(book.health, ReplicaHealth::Ready { .. });
         if !is_ready && self.is_ready(name, book) {
-            // How far it is behind stands in no report; it is not too far.
+            // Node reports do not include the lag, only that it is within the limit.
             let lag = Duration::ZERO;
             return ReplicaHealth::Ready { lag };
         }
@@ -326,7 +327,7 @@ impl Schedule {
         }
     }
 
-    /// Returns how many ranges may be read from a replica beside those that are.
+    /// Returns how many more ranges may be read concurrently from a dump source.
     fn free_ranges(&self, name: &str, book: &ReplicaBook) -> u32 {
         if self.is_ready(name, book) {
             book.ranges_max().saturating_sub(book.reading)
@@ -335,7 +336,7 @@ impl Schedule {
         }
     }
 
-    /// The same for now: a replica that was read as much as it may is rested.
+    /// Like `free_ranges`, but also applies the dump source's rate limit at time `now`.
     fn free_now(&self, name: &str, book: &ReplicaBook, now: Duration) -> u32 {
         let free = self.free_ranges(name, book);
         match self.share_of(book, now) {
@@ -345,7 +346,8 @@ impl Schedule {
         }
     }
 
-    /// Returns the bytes a second that a replica gives to the next range; `None` for all it can.
+    /// Returns the rate in bytes per second that a dump source grants to the next range. `None`
+    /// means unlimited.
     fn share(&self, replica: &str, now: Duration) -> Option<u64> {
         match self.share_of(self.replicas.get(replica)?, now) {
             Share::Bytes(bytes, _) => Some(bytes),
@@ -360,7 +362,8 @@ impl Schedule {
         let Some(definition) = &book.definition else {
             return Share::Nothing;
         };
-        // As many as may be read from it at once, when every dump that is asked for has as many as it wants.
+        // Split the rate by the number of ranges that this dump source would serve if every
+        // requested dump ran at full parallelism.
         let source = definition.source.as_str();
         let jobs = self.jobs.values();
         let jobs = jobs.filter(|job| job.is_wanted(now) && job.dump.source == source);
@@ -376,13 +379,16 @@ impl Schedule {
         book.rates.share(parts, now)
     }
 
-    /// Finds the place where the next range of a dump shall be read: the least loaded replica that may,
-    /// and the asking node or the one with the most room that reaches it; rather not those that failed with
-    /// the range. Equal ones take turns. Leaves room for hungry dumps whose turn is before.
+    /// Chooses the dump source and the node for a dump's next range.
     ///
-    /// A range gets its node when somebody takes it, never before. So none waits at a busy node while
-    /// another is idle: the node of the session reads, from where the rows go no further, as long as it does
-    /// not read much more than another; then whoever has the most room, up to the last range.
+    /// Picks the least loaded eligible dump source. Avoids the dump source and node on which the
+    /// range last failed, and breaks ties round-robin. Leaves capacity for starved dumps that are
+    /// ahead in line.
+    ///
+    /// A range is bound to a node only when a session pulls it, so no range waits on a busy node
+    /// while another is idle. The session's own node is preferred, which saves a network hop,
+    /// unless it is reading many more ranges than another node. Otherwise the node with the most
+    /// free capacity is chosen, down to the dump's last range.
     fn free_place(
         &self,
         (id, asking): (DumpId, &str),
@@ -420,7 +426,7 @@ impl Schedule {
         })
     }
 
-    /// Finds the node that shall read a range from a replica for a session of the asking node.
+    /// Chooses the node that reads a range from `replica` for a session on node `asking`.
     fn free_node(&self, replica: &str, asking: &str, tries: &Tries) -> Option<String> {
         let taken = self.reading_by_node();
         let taken = |node: &str| taken.get(node).copied().unwrap_or_default();
@@ -440,7 +446,7 @@ impl Schedule {
         free().min_by_key(rank).map(|(node, _)| node.to_owned())
     }
 
-    /// Counts the hungry dumps of the same source whose turn is before that of a dump.
+    /// Counts the starved dumps of the same source that are ahead of `job` in line.
     fn hungry_before(&self, job: &Job, now: Duration) -> usize {
         let is_before = |other: &&Job| {
             other.dump.id != job.dump.id
@@ -451,7 +457,7 @@ impl Schedule {
         self.jobs.values().filter(is_before).count()
     }
 
-    /// Reserves the next free replica for a dump, if there is one to become free.
+    /// Reserves the next free dump source for a dump, if any suitable one is ready.
     fn set_hungry(&mut self, id: DumpId, now: Duration) {
         let Some(job) = self.jobs.get(&id) else {
             return;
@@ -464,7 +470,7 @@ impl Schedule {
         }
     }
 
-    /// Returns the next moment after `now` at which something may be due that is not due now.
+    /// Returns the next time after `now` at which more work may become due.
     #[must_use]
     pub fn next_due(&self, now: Duration) -> Option<Duration> {
         let jobs = self.jobs.values().filter(|job| job.is_active());
@@ -476,22 +482,20 @@ impl Schedule {
         all.filter(|due| *due > now).min()
     }
 
-    /// Returns how long a running range has been running.
     #[must_use]
     pub fn age(&self, ticket: u64, now: Duration) -> Option<Duration> {
         let running = self.running.get(&ticket)?;
         Some(now.saturating_sub(running.since))
     }
 
-    /// Returns the number of the newest ticket.
     #[must_use]
     pub const fn last_ticket(&self) -> u64 {
         self.last_ticket
     }
 }
 
-/// Makes the book of a dump that is new to the schedule. Ranges of it may be running all the same: it
-/// had failed with a table, and was tried again before the others had ended.
+/// Creates the scheduler state for a dump. The dump may already have running ranges, if it failed
+/// and was retried before those ranges ended.
 fn new_job(
     dump: &Arc<Dump>,
     running: &BTreeMap<u64, Running>,

@@ -1,6 +1,7 @@
-//! How dumps and replicas are, for people: progress, rate, what waits, what failed and why.
+//! User-facing status of dumps and dump sources: progress, throughput, reasons for waiting, and
+//! failures.
 //!
-//! Made from the agreed state and what the schedule knows; says nothing that decides anything.
+//! The status is derived from the cluster state and the schedule. No decision depends on it.
 
 use std::time::Duration;
 
@@ -10,81 +11,68 @@ use crate::{
     lsn::PgTime,
 };
 
-/// How a dump is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DumpStatus {
-    /// Its number.
     pub id: DumpId,
-    /// Who asked.
+    /// The consumer's URI.
     pub uri: String,
-    /// Whose rows.
     pub source: String,
-    /// Where it stands.
     pub state: DumpState,
-    /// How it goes about it.
     pub options: DumpOptions,
-    /// When it was created.
     pub created_at: PgTime,
-    /// When it was over.
     pub ended_at: Option<PgTime>,
-    /// Its tables.
     pub tables: Vec<TableStatus>,
-    /// Sums over the tables.
+    /// Totals over all tables.
     pub progress: Progress,
-    /// Rows a second, lately.
+    /// Recent average.
     pub rows_per_second: u64,
-    /// Bytes a second, lately.
+    /// Recent average.
     pub bytes_per_second: u64,
-    /// How long it will take at this rate; `None` while there is no rate, or nothing left.
+    /// Estimated time left at the current rate. `None` if the rate is zero or no work remains.
     pub remaining: Option<Duration>,
     /// Ranges being read or delivered.
     pub running_count: u32,
-    /// Where they are read, the oldest first; at most [`READINGS_SHOWN_MAX`].
+    /// The running ranges, oldest first. At most [`READINGS_SHOWN_MAX`].
     pub readings: Vec<RangeReading>,
-    /// Ranges that failed or were sent back and wait for their next try, the most tried first; at
-    /// most [`RETRIES_SHOWN_MAX`].
+    /// Failed or requeued ranges that are waiting for a retry, most attempts first. At most
+    /// [`RETRIES_SHOWN_MAX`].
     pub retries: Vec<RangeRetry>,
-    /// How many wait so.
+    /// Total number of ranges waiting for a retry.
     pub retry_count: u32,
-    /// Ranges given back since this controller began.
+    /// Ranges returned unfinished since this controller started.
     pub given_up_count: u64,
-    /// Why nothing is handed out now, although there is work.
+    /// The reason why no range is being assigned although work remains.
     pub waits_for: Option<WaitsFor>,
 }
 
-/// A status shows at most this many ranges that wait for their next try.
 pub const RETRIES_SHOWN_MAX: usize = 20;
 
-/// A status shows at most this many ranges that run.
 pub const READINGS_SHOWN_MAX: usize = 20;
 
-/// A range that runs.
+/// A running range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeReading {
-    /// Of which table.
     pub table: TableName,
-    /// Which rows.
     pub extent: Extent,
-    /// From which replica.
     pub replica: String,
-    /// The node that reads it; empty for a node that has no name yet.
+    /// The reading node. Empty if the node has no name yet.
     pub node: String,
-    /// How long it has been running.
+    /// How long the range has been running.
     pub since: Duration,
-    /// Whether it was read to its end, and its rows are on their way.
+    /// Whether the range is fully read, and only its delivery remains.
     pub is_read: bool,
 }
 
-/// How much of a dump or a table is done.
+/// Progress of a dump or a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// Finished pages.
     pub pages_done: u64,
-    /// Pages wanted, as the plan saw them.
+    /// Requested pages, as of planning time.
     pub pages_total: u64,
     /// Rows acknowledged.
     pub row_count: u64,
-    /// Rows expected, as the server guesses.
+    /// The server's estimate of the row count.
     pub row_estimate: u64,
     /// Bytes acknowledged.
     pub bytes: u64,
@@ -92,42 +80,35 @@ pub struct Progress {
     pub range_count: u64,
 }
 
-/// How one table of a dump is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableStatus {
     /// The heap that is read.
     pub name: TableName,
-    /// The name of its rows in the stream.
+    /// The table name under which the rows are delivered.
     pub label: TableName,
-    /// How much is done.
     pub progress: Progress,
-    /// How far the sweep is.
     pub sweep: SweepStatus,
     /// Ranges being read or delivered.
     pub running_count: u32,
-    /// Ranges waiting for their next try.
+    /// Ranges waiting for a retry.
     pub retry_count: u32,
-    /// How often it was planned anew.
     pub replan_count: u32,
-    /// Why it failed.
     pub failure: Option<TableFailure>,
 }
 
-/// How far the last pass over a table is.
+/// The state of a table's final sweep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SweepStatus {
-    /// The table needs none.
     NotNeeded,
-    /// Pages come first.
+    /// The table's pages must finish first.
     Waiting,
-    /// It runs, or waits for its next try.
+    /// Running, or waiting for a retry.
     Running,
-    /// It is finished.
     Done,
 }
 
 impl SweepStatus {
-    /// Returns the stable lower-case word.
+    /// Returns the state's stable lower-case name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -139,83 +120,73 @@ impl SweepStatus {
     }
 }
 
-/// A range that waits for its next try.
+/// A range that is waiting for a retry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeRetry {
-    /// Of which table.
     pub table: TableName,
-    /// Which rows.
     pub extent: Extent,
-    /// Tries so far.
+    /// Attempts so far.
     pub try_count: u32,
-    /// Time to the next.
+    /// Time until the next attempt.
     pub due_in: Duration,
-    /// Why the last one ended.
+    /// The reason why the last attempt ended.
     pub reason: String,
 }
 
-/// Why a dump hands out nothing although there is work.
+/// The reason why a dump is not assigning ranges although work remains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WaitsFor {
-    /// Someone who takes the rows: no session asked for a range lately.
+    /// No session has pulled a range recently.
     Consumer,
-    /// A replica of the source; the text says what is wrong with those there are.
+    /// No dump source is ready. The text describes the problem with each one.
     Replica(String),
-    /// The cool-down or the rate limit, for so long.
+    /// The cool-down or the rate limit applies for this much longer.
     Pace(Duration),
-    /// The next try of ranges that failed, in so long.
+    /// Failed ranges are retried after this delay.
     Retry(Duration),
 }
 
-/// How a replica is.
+/// The status of a dump source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaStatus {
-    /// Its name.
     pub name: String,
-    /// Whose rows it has.
     pub source: String,
-    /// How it is.
     pub health: ReplicaHealth,
-    /// Ranges being read from it.
+    /// Number of ranges being read.
     pub running_count: u32,
-    /// Ranges at once, at most.
+    /// Maximum number of concurrent ranges.
     pub ranges_max: u32,
 }
 
-/// Whether ranges may be read from a replica.
+/// Whether ranges may be read from a dump source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ReplicaHealth {
-    /// It was not asked yet.
+    /// Not probed yet.
     #[default]
     Unknown,
-    /// They may.
     Ready {
-        /// How far it is behind.
         lag: Duration,
     },
-    /// It is too far behind.
+    /// The replication lag is too high.
     Behind {
-        /// How far.
         lag: Duration,
     },
-    /// Its own users come first now.
+    /// Dumps are paused to give the server's own clients priority.
     Busy {
-        /// How far it is behind.
         lag: Duration,
-        /// What they do.
+        /// Describes the competing activity.
         what: String,
     },
-    /// It cannot be used.
     Unusable {
-        /// Stable code.
+        /// The stable error code.
         code: String,
-        /// What is wrong.
+        /// The error message.
         what: String,
     },
 }
 
 impl ReplicaHealth {
-    /// Returns the stable lower-case word.
+    /// Returns the state's stable lower-case name.
     #[must_use]
     pub const fn as_str(&self) -> &'static str {
         match self {
@@ -227,7 +198,7 @@ impl ReplicaHealth {
         }
     }
 
-    /// Returns how far it is behind, if that is known.
+    /// Returns the replication lag, if known.
     #[must_use]
     pub const fn lag(&self) -> Option<Duration> {
         match self {

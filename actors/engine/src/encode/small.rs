@@ -1,9 +1,10 @@
-//! Rows of usual size are written in one walk, into a small buffer that is copied to the batch.
+//! Single-pass encoding of typical rows into a scratch buffer, which is then copied to the batch.
 //!
-//! The length of a change stands before it, as a varint. Adding it up first costs a second walk over
-//! all columns; here the row is written first, and its length is known then. Most fields have a short
-//! name and a short value: their constant bytes are copied as one piece of fixed size, and the two
-//! lengths are set in it. What does not fit is left to the two walks of the parent module.
+//! A change is prefixed with its varint length. Computing that length first costs an extra pass
+//! over all columns, so this module writes the row first and takes the length from the result. Most
+//! fields have a short name and value. Their constant bytes are copied as one fixed-size block, in
+//! which the two lengths are then patched. Rows that do not fit use the parent module's two-pass
+//! encoder.
 
 use prost::encoding::encode_varint;
 
@@ -15,16 +16,15 @@ use crate::{
     relations::{Column, PIECE_BYTES},
 };
 
-/// Room for a row. 16 KiB: rows of most tables, and it stays in the processor's nearest cache.
+/// Size of the scratch buffer. 16 KiB fits the rows of most tables and stays in the L1 cache.
 const SCRATCH_BYTES: usize = 16 * 1024;
 
-/// Lengths below this take one byte.
+/// Lengths below this encode as a one-byte varint.
 const ONE_BYTE_LENGTH: usize = 0x80;
 
-/// Bytes of the longest varint.
 const VARINT_BYTES_MAX: usize = 10;
 
-/// Where rows of usual size are written; kept, so that it is allocated once.
+/// A reusable buffer for encoding typical rows, allocated once.
 #[derive(Debug)]
 pub struct RowScratch {
     bytes: Box<[u8]>,
@@ -39,11 +39,11 @@ impl Default for RowScratch {
 }
 
 impl RowChange<'_> {
-    /// Writes the encoded `pgcapture.Change`; `None` when the row is too large for `scratch`.
+    /// Writes the encoded `pgcapture.Change`. Returns `None` if the row is too large for `scratch`.
     ///
     /// # Errors
     ///
-    /// [`RowError`] when the row does not fit its relation.
+    /// Returns [`RowError`] if the row does not match its relation.
     #[inline]
     pub fn write_small<'s>(
         &self,
@@ -71,7 +71,7 @@ impl RowChange<'_> {
     }
 }
 
-/// What was written, and how far; `None` of a method means that there is no room.
+/// A write cursor into the scratch buffer. Its methods return `None` when the buffer is full.
 struct Out<'a> {
     bytes: &'a mut [u8],
     at: usize,
@@ -122,7 +122,8 @@ impl Out<'_> {
         self.put(value)
     }
 
-    /// Numbers, times and uuids are copied without a call.
+    /// Copies the common fixed sizes (numbers, timestamps and UUIDs) inline, without a `memcpy`
+    /// call.
     #[inline]
     fn put_value(&mut self, value: &[u8]) -> Option<()> {
         match value.len() {
@@ -177,7 +178,7 @@ mod tests {
         relations::{Operation, Relation},
     };
 
-    /// A relation with a column of each name, and an INSERT message of the values.
+    /// Builds a relation with the named columns, and an INSERT message with `values`.
     fn row(names: &[&str], values: &[Option<&[u8]>]) -> (Relation, Vec<u8>) {
         let count = u16::try_from(names.len()).unwrap().to_be_bytes();
         let mut relation = [b"R\0\0\0\x01s\0t\0d", &count[..]].concat();
@@ -201,7 +202,8 @@ mod tests {
         (Relation::new(&relation), insert)
     }
 
-    /// Encodes in both ways; returns the bytes of the small one, if it took the row.
+    /// Encodes a row with both encoders. Returns the single-pass output, if the row fitted, and the
+    /// two-pass output.
     fn encode(relation: &Relation, insert: &[u8]) -> (Option<Vec<u8>>, Vec<u8>) {
         let Ok(Message::Insert(insert)) = Message::parse(insert) else {
             panic!("{insert:?}");
@@ -242,7 +244,8 @@ mod tests {
             let value = vec![b'x'; SCRATCH_BYTES - missing];
             let (relation, insert) = row(&["a", "b"], &[Some(&value), Some(&[1; 4])]);
             let (small, two_walks) = encode(&relation, &insert);
-            // A short field at the very end may be refused: a piece is written whole.
+            // A short field at the very end may not fit, because its fixed-size block is written in
+            // full.
             assert!(small.is_none() || two_walks.len() <= SCRATCH_BYTES);
             assert!(small.is_some() || two_walks.len() + PIECE_BYTES > SCRATCH_BYTES);
             taken += usize::from(small.is_some_and(|small| small == two_walks));

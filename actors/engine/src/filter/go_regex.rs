@@ -1,24 +1,23 @@
-//! Compiles a pattern written for Go's `regexp`, the syntax that old consumers send.
+//! Compiles patterns in the syntax of Go's `regexp`, which old consumers send.
 //!
-//! Both libraries descend from RE2 and agree on nearly everything. Where they differ, the pattern is
-//! rewritten: Perl classes and word boundaries are ASCII in Go, `\Q…\E` quotes, and inside a class
-//! `[`, `&&`, `--` and `~~` are plain characters.
+//! Go's `regexp` and the `regex` crate both derive from RE2 and agree on nearly everything. The
+//! pattern is rewritten for these differences in Go:
+//!
+//! - Perl classes and word boundaries are ASCII-only.
+//! - `\Q…\E` quotes literal text.
+//! - Inside a character class, `[`, `&&`, `--` and `~~` are literal.
 
 use std::{iter::Peekable, str::Chars};
 
 use regex::{Regex, RegexBuilder};
 
-/// A longer pattern is refused; names of tables end at 63 bytes.
+/// Maximum pattern length. Table names are at most 63 bytes, so this is ample.
 const PATTERN_BYTES_MAX: usize = 4_096;
 
-/// A compiled pattern that needs more memory is refused.
+/// Maximum memory of a compiled pattern.
 const COMPILED_BYTES_MAX: usize = 1 << 20;
 
-/// Compiles a pattern of Go's syntax.
-///
-/// # Errors
-///
-/// With the reason, when the pattern is malformed or too large.
+/// Compiles a pattern in Go's syntax. Returns the reason if it is malformed or too large.
 pub fn compile(pattern: &str) -> Result<Regex, String> {
     if pattern.len() > PATTERN_BYTES_MAX {
         return Err(format!("longer than {PATTERN_BYTES_MAX} bytes"));
@@ -29,7 +28,7 @@ pub fn compile(pattern: &str) -> Result<Regex, String> {
         .map_err(|error| reason(&error))
 }
 
-/// Keeps the line that says what is wrong; the others draw the pattern.
+/// Extracts the error's last line, which has the message. The other lines only show the pattern.
 fn reason(error: &regex::Error) -> String {
     let text = error.to_string();
     let last = text.lines().last().unwrap_or_default();
@@ -44,7 +43,7 @@ fn translate(pattern: &str) -> String {
             '\\' => escape(&mut chars, &mut translated),
             '[' => class(&mut chars, &mut translated),
             '{' => {
-                // Go takes a brace that starts no repetition as itself.
+                // Go treats a brace that does not start a repetition as a literal.
                 if is_repetition(&chars) {
                     translated.push('{');
                 } else {
@@ -67,7 +66,8 @@ fn escape(chars: &mut Peekable<Chars<'_>>, translated: &mut String) {
         Some('s') => translated.push_str("[\\t\\n\\f\\r ]"),
         Some('S') => translated.push_str("[^\\t\\n\\f\\r ]"),
         Some('b') => translated.push_str("(?-u:\\b)"),
-        // Of one's own: a bare `\B` without Unicode could split a character.
+        // Unlike in Go, `\B` stays Unicode-aware, because an ASCII-only `\B` could match inside a
+        // multi-byte character.
         Some('B') => translated.push_str("\\B"),
         Some(angle @ ('<' | '>')) => translated.push(angle),
         Some(other) => translated.extend(['\\', other]),
@@ -75,7 +75,7 @@ fn escape(chars: &mut Peekable<Chars<'_>>, translated: &mut String) {
     }
 }
 
-/// Copies what stands between `\Q` and `\E`, or the end, as plain text.
+/// Copies the text from `\Q` up to `\E`, or to the end of the pattern, as a literal.
 fn quote(chars: &mut Peekable<Chars<'_>>, translated: &mut String) {
     let mut literal = String::new();
     while let Some(c) = chars.next() {
@@ -121,7 +121,7 @@ fn class(chars: &mut Peekable<Chars<'_>>, translated: &mut String) {
     }
 }
 
-/// Tells whether what follows a `{` completes `{n}`, `{n,}` or `{n,m}`.
+/// Returns whether the text after a `{` completes `{n}`, `{n,}` or `{n,m}`.
 fn is_repetition(chars: &Peekable<Chars<'_>>) -> bool {
     let inside: String = chars.clone().take_while(|c| *c != '}').collect();
     let is_closed = chars.clone().any(|c| c == '}');

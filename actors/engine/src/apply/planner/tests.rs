@@ -1,4 +1,4 @@
-//! What a session would run for some changes.
+//! Tests of the statements that the planner produces for sequences of changes.
 
 use super::*;
 use crate::apply::{
@@ -6,7 +6,7 @@ use crate::apply::{
     table::{Column, Form},
 };
 
-/// What a session would run: the statement and its number of rows.
+/// Records each statement's SQL and row count, and its encoded values.
 #[derive(Default)]
 struct Script(Vec<(String, usize)>, Vec<Vec<u8>>);
 
@@ -48,7 +48,7 @@ fn planner(tables: &[Table]) -> Planner {
     planner
 }
 
-/// A change of the row `id`; `old` is its key before, where that has changed.
+/// Builds a change to the row with key `row`. `old` is the previous key, if the key changed.
 fn change<'a>(
     table: &'a str,
     operation: Operation,
@@ -117,10 +117,10 @@ fn changes_of_one_kind_go_together_and_those_of_one_row_stay_in_order() {
             (Insert, 2),
             (Update, 8),
             (Insert, 3),
-            // Of two updates of a row the last is seen.
+            // Two updates of the same row are merged into the last one.
             (Update, 9),
             (Update, 7),
-            // These come after what they are about.
+            // These must be written after the earlier changes to the same rows.
             (Update, 1),
             (Delete, 2),
             (Insert, 2),

@@ -1,4 +1,4 @@
-//! Requests that come twice, late, or from a node that is not the home any more.
+//! Tests of duplicate requests, late requests and requests from a former subscription owner.
 
 use super::*;
 use crate::{
@@ -23,7 +23,7 @@ fn state(request: u128, command: Command) -> Request {
     }
 }
 
-/// With one source, `shop`.
+/// Returns a state with one source, `shop`.
 fn agreed() -> Agreed {
     let mut agreed = Agreed::default();
     agreed.apply(state(100, add_source("shop"))).0.unwrap();
@@ -80,7 +80,7 @@ fn claim(request: u128, node: &str, instead_of: Option<&str>) -> Request {
     state(request, Command::Home(claim))
 }
 
-/// With two nodes as well.
+/// Returns a state with the source `shop` and two nodes.
 fn two_nodes() -> Agreed {
     let mut agreed = agreed();
     for (request, node) in [(101, "n1"), (102, "n2")] {
@@ -95,7 +95,7 @@ fn a_request_that_comes_twice_counts_once() {
     let mut agreed = agreed();
     assert_eq!(agreed.apply(save(1, 5)).0, Ok(Answer::Done));
     assert_eq!(agreed.apply(save(2, 9)).0, Ok(Answer::Done));
-    // The first one again, late: it must not move the cursor back.
+    // A late duplicate of the first request must not move the cursor back.
     let before = agreed.clone();
     let (outcome, touched) = agreed.apply(save(1, 5));
     assert_eq!((outcome, touched), (Ok(Answer::Done), Touched::default()));
@@ -129,7 +129,7 @@ fn it_tells_what_was_touched() {
     assert_eq!(touched.answered, Some((3, RequestId(3), Answer::Done)));
 }
 
-/// Applies all and returns where the cursor is then.
+/// Applies all requests and returns the LSN of the resulting committed position.
 fn position_after(agreed: &mut Agreed, requests: Vec<Request>) -> Option<u64> {
     for request in requests {
         agreed.apply(request).0.unwrap();
@@ -172,7 +172,7 @@ fn what_is_attested_without_consumers_was_reached_by_all_that_come() {
     agreed.apply(state(101, attest(5))).0.unwrap();
     let reached = Some(Checkpoint::new(Lsn(5), 1));
     assert_eq!(agreed.state.reached.get("shop").copied(), reached);
-    // With a consumer its cursor counts.
+    // Once the stream has a consumer, an attestation no longer counts as consumed.
     agreed.apply(save(1, 3)).0.unwrap();
     agreed.apply(state(102, attest(20))).0.unwrap();
     assert_eq!(agreed.state.reached.get("shop").copied(), reached);
@@ -195,7 +195,7 @@ fn a_source_that_is_added_again_with_another_limit_keeps_its_consumers() {
         state(3, add(WalWish::default())),
     ];
     assert_eq!(position_after(&mut agreed, requests), Some(5));
-    // Saying nothing leaves what was said.
+    // Adding the source without WAL settings keeps the existing ones.
     assert_eq!(agreed.state.wal_wishes.get("shop"), Some(&wish));
 }
 
@@ -224,10 +224,10 @@ fn what_a_frozen_home_wakes_up_with_moves_no_cursor_back() {
         state(5, Command::Home(release)),
     ];
     assert_eq!(position_after(&mut agreed, requests), Some(9));
-    // It is nobody's home now: nothing that it kept counts, old or not.
+    // n1 no longer owns the subscription, so all its saves are ignored, old or new.
     let late = vec![save(6, 6), save(7, 12)];
     assert_eq!(position_after(&mut agreed, late), Some(9));
-    // Nor does it once it is the home again, unless it goes on from there.
+    // After n1 reclaims ownership, only saves that do not move the cursor back are accepted.
     let again = vec![claim(8, "n1", None), save(9, 6)];
     assert_eq!(position_after(&mut agreed, again), Some(9));
     assert_eq!(position_after(&mut agreed, vec![save(10, 12)]), Some(12));
@@ -266,7 +266,7 @@ fn a_source_takes_its_consumers_with_it_wherever_they_are() {
     assert_eq!(touched.removed, [subscription()]);
     assert_eq!(agreed.cursors, CursorTable::default());
     assert!(agreed.state.homes.is_empty());
-    // Its home has not heard of it yet.
+    // A late save from the subscription owner, which has not yet seen the removal.
     let (_, touched) = agreed.apply(save(6, 10));
     assert!(touched.saved.is_empty());
     agreed.apply(state(7, add_source("shop"))).0.unwrap();
@@ -276,7 +276,7 @@ fn a_source_takes_its_consumers_with_it_wherever_they_are() {
 #[test]
 fn a_stream_begins_without_cursors_and_is_added_once() {
     let mut agreed = Agreed::default();
-    // As an earlier version could leave it.
+    // Simulate an orphaned cursor, which an earlier version could leave behind.
     let left = save(1, 9);
     if let Proposal::Cursors(command) = left.proposal {
         agreed.cursors.apply(command);

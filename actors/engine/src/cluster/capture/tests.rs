@@ -1,4 +1,5 @@
-//! What is agreed on of a source lasts until it goes, and changes under its newest epoch alone.
+//! Tests that a source's cluster state lasts until the source is removed, and changes only under
+//! the current epoch.
 
 use super::*;
 use crate::{
@@ -12,7 +13,7 @@ use crate::{
 
 const SHOP: &str = "shop";
 
-/// A source in a cluster that has agreed on a version of the protocol.
+/// Returns a cluster with one source, at the given protocol version.
 fn state(protocol: u32) -> State {
     let mut state = with_sources(&[SHOP]);
     raise(&mut state, protocol);
@@ -134,7 +135,7 @@ fn a_source_comes_with_what_is_said_of_its_wal() {
     assert_eq!(state.apply(add(wish)), Ok(Answer::Done));
     assert_eq!(state.apply(add(wish)), Ok(Answer::Unchanged));
     assert_eq!(state.wal_wishes[SHOP], wish);
-    // The same source with another limit.
+    // Add the same source with a different limit.
     let other = WalWish {
         limit_bytes: Some(1),
         ..wish
@@ -178,11 +179,11 @@ fn a_hole_is_open_until_it_has_an_end_or_the_slot_is_beyond_it() {
     assert_eq!(open(&state), Some(100));
     state.apply(declare(100, Some(150))).unwrap();
     assert_eq!(open(&state), None);
-    // The next owner knows less, and closes it from there.
+    // The next owner has a shorter change log, and closes the gap from an earlier start.
     state.apply(declare(200, None)).unwrap();
     state.apply(declare(190, Some(260))).unwrap();
     assert_eq!(open(&state), None);
-    // Told late, by a node that has slept since.
+    // A late declaration from a node that was suspended.
     state.apply(declare(210, None)).unwrap();
     assert_eq!(open(&state), Some(210));
     state.apply(let_go(0, 260)).unwrap();

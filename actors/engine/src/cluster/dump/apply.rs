@@ -1,4 +1,4 @@
-//! What the commands about dumps do to the agreed state.
+//! Applies dump commands to the cluster state.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -19,7 +19,8 @@ use crate::{
 };
 
 impl Dump {
-    /// Returns the pause after each of its ranges.
+    /// Returns the pause after each range: the longer of the dump's and the subscription's
+    /// cool-down.
     #[must_use]
     pub fn cool_down(&self, state: &State) -> Duration {
         let subscription = (self.stream.clone(), self.consumer.clone());
@@ -29,11 +30,6 @@ impl Dump {
 }
 
 impl State {
-    /// Finds a dump.
-    ///
-    /// # Errors
-    ///
-    /// [`DumpRefusal::Unknown`].
     pub fn dump(&self, id: DumpId) -> Result<&Arc<Dump>, Refusal> {
         let unknown = DumpRefusal::Unknown { id };
         self.dumps.get(&id).ok_or_else(|| unknown.into())
@@ -245,7 +241,7 @@ impl State {
 
     fn check_rule(&self, new: &NewDump, rule: DumpRule) -> Result<(), Refusal> {
         let oids: BTreeSet<_> = new.tables.iter().map(|table| table.heap.oid).collect();
-        // Each logical replica has OIDs of its own.
+        // Compare pinned tables by name, because OIDs differ between logical replicas.
         let names: BTreeSet<_> = new.tables.iter().map(|table| &table.heap.name).collect();
         let is_pinned = new.tables.iter().any(|table| table.wanted.pin().is_some());
         let is_shared = |table: &&Arc<DumpTable>| match is_pinned || table.wanted.pin().is_some() {
@@ -270,7 +266,8 @@ impl State {
         Ok(())
     }
 
-    /// Changes a table if it is there in that generation; `work` tells whether it did anything.
+    /// Runs `work` on a table if it exists at `generation`. `work` returns whether it changed the
+    /// table.
     fn change_table(
         &mut self,
         id: DumpId,
@@ -320,7 +317,8 @@ fn finish(table: &mut DumpTable, range: &FinishedRange) -> bool {
     let is_new = match range.extent {
         Extent::Pages(pages) => {
             let is_new = table.done.insert(pages);
-            // One snapshot of all that is wanted: nothing can have moved between ranges.
+            // If one snapshot covered all requested pages, no row can have moved between ranges, so
+            // no sweep is needed.
             let wanted = table.wanted.ranges().unwrap_or(&[PageRange::ALL]);
             table.sweep_done |= wanted == [pages] && table.wanted.keys().is_none();
             is_new
@@ -369,7 +367,7 @@ fn forget_failures(dump: &mut Dump) {
     }
 }
 
-/// Ends a dump of which nothing is left to do.
+/// Marks a dump as finished or failed once no work remains.
 fn settle(dump: &mut Dump, at: PgTime) {
     if matches!(dump.state, DumpState::Active | DumpState::Paused) {
         let is_over = |table: &Arc<DumpTable>| table.failure.is_some() || table.is_done();
@@ -387,7 +385,7 @@ fn settle(dump: &mut Dump, at: PgTime) {
     }
 }
 
-/// Returns what a failed dump would be as a new one, as far as the rules look.
+/// Converts a failed dump to a `NewDump`, so that a retry can be checked against the same rules.
 fn as_new(dump: &Dump) -> NewDump {
     let plan = |table: &Arc<DumpTable>| super::PlannedTable {
         heap: table.heap.clone(),

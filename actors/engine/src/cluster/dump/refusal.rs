@@ -1,4 +1,4 @@
-//! Why a command about a dump was refused.
+//! Rejections of dump commands.
 
 use std::borrow::Cow;
 
@@ -10,78 +10,65 @@ use crate::{
     dump::{DumpId, PageRange, TableName},
 };
 
-/// Why a command about a dump was refused; the state did not change.
+/// The reason why a dump command was rejected. The state is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DumpRefusal {
-    /// There is no such dump.
     #[error("unknown dump {id}; it never was, or is long over and forgotten")]
     Unknown {
-        /// What was asked for.
         id: DumpId,
     },
-    /// Another dump is in the way.
+    /// Another dump of the same subscription blocks this one.
     #[error("dump {id} of \"{uri}\" is not over{}", table.as_ref().map_or_else(String::new, |table| format!(" and has table {table}")))]
     Active {
-        /// Whose dump.
         uri: String,
-        /// Which.
         id: DumpId,
-        /// The table that both have, if that is why.
+        /// The table that both dumps include, if that is the reason.
         table: Option<TableName>,
     },
-    /// The dump is not in a state for that.
+    /// The action is not allowed in the dump's current state.
     #[error("cannot {} dump {id}: it is {}", action.as_str(), state.as_str())]
     WrongState {
-        /// Which.
         id: DumpId,
-        /// What was asked for.
         action: DumpAction,
-        /// Where it stands.
         state: DumpState,
     },
-    /// The dump cannot be forgotten yet.
+    /// The dump cannot be removed until it has ended.
     #[error("dump {id} is {}; cancel it first", state.as_str())]
     NotOver {
-        /// Which.
         id: DumpId,
-        /// Where it stands.
         state: DumpState,
     },
-    /// Nothing to dump.
+    /// The dump has no tables, or a table has no page ranges.
     #[error("a dump needs at least one table")]
     NoTable,
-    /// Ends of a range are swapped.
+    /// A range's first page is after its last page.
     #[error("pages {}-{} of {table} run backwards", pages.first, pages.last)]
     Backwards {
-        /// Of which table.
         table: TableName,
-        /// The range.
         pages: PageRange,
     },
-    /// A number is out of its limits.
+    /// An option's value is out of range.
     #[error("{option} is {found}; it must be {limits}")]
     Option {
-        /// Which option.
         option: Cow<'static, str>,
-        /// What was asked for.
+        /// The requested value.
         found: String,
-        /// What may be asked for.
+        /// The allowed range.
         limits: String,
     },
-    /// A limit is reached.
+    /// A limit would be exceeded.
     #[error("{what}: {count}, and the limit is {limit}")]
     TooMany {
-        /// Of what.
+        /// The name of the limited resource.
         what: Cow<'static, str>,
-        /// How many there would be.
+        /// The count that the command would result in.
         count: usize,
-        /// How many there may be.
         limit: usize,
     },
 }
 
 impl DumpRefusal {
-    /// Returns what it means and what to do.
+    /// Returns the error code for this rejection.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         match self {

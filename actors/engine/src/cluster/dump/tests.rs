@@ -1,4 +1,4 @@
-//! Commands about dumps do what they say, in any order, any number of times.
+//! Tests of dump commands, including reordered and repeated ones.
 
 use proptest::prelude::*;
 
@@ -377,8 +377,9 @@ fn a_change_copies_only_the_dump_and_the_table_it_is_about() {
 }
 
 proptest! {
-    /// Whatever the order, repetition and overlap of what is finished: pages only become more, the
-    /// dump ends when all is covered and swept, and the same commands make the same state.
+    /// For any order, repetition and overlap of finished ranges: the finished pages only grow, the
+    /// dump ends once all pages are covered and swept, and the same commands produce the same
+    /// state.
     #[test]
     fn a_dump_ends_exactly_when_everything_was_finished(
         ranges in proptest::collection::vec((0_u32..30, 1_u32..10, 0_u32..3), 1..60)

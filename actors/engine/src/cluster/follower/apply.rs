@@ -1,4 +1,4 @@
-//! What the commands about replicas that follow do to the agreed state, and how these are found in it.
+//! Applies logical replica commands to the cluster state, and looks up logical replicas.
 
 use super::{FOLLOWERS_MAX, Follower, FollowerAction};
 use crate::cluster::{
@@ -11,11 +11,7 @@ use crate::cluster::{
 };
 
 impl State {
-    /// Finds a replica that follows.
-    ///
-    /// # Errors
-    ///
-    /// [`ReplicaRefusal::Unknown`], which names those that exist.
+    /// Looks up a logical replica. The error lists the known replicas.
     pub fn follower(&self, name: &str) -> Result<&Follower, Refusal> {
         let found = self.added_sixth.followers.get(name);
         found.ok_or_else(|| self.unknown_replica(name).into())

@@ -1,4 +1,4 @@
-//! Sources move when they must, stay when they can, and spread.
+//! Tests that sources move only when necessary and spread evenly.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::cluster::{
 
 const NOW: Duration = Duration::from_secs(100);
 
-/// A cluster of `nodes` that all have just reported.
+/// Returns a cluster whose nodes have all just sent a heartbeat.
 fn cluster(nodes: usize, sources: usize) -> (State, Liveness) {
     let mut state = State::default();
     let mut liveness = Liveness::new(NOW);
@@ -117,8 +117,8 @@ fn a_source_of_a_removed_node_is_assigned_anew() {
 }
 
 proptest! {
-    /// Whatever dies and returns: only sources of nodes that are gone move, and in the end every
-    /// source has a living owner, if any node lives.
+    /// For any sequence of node failures and returns, only the sources of dead nodes move. Every
+    /// source ends up with a live owner if any node is alive.
     #[test]
     fn only_what_must_moves(
         deaths in proptest::collection::vec((0_usize..5, any::<bool>()), 0..20),

@@ -1,4 +1,4 @@
-//! What the commands about replicas do to the agreed state, and how replicas are found in it.
+//! Applies dump source commands to the cluster state, and looks up dump sources.
 
 use std::borrow::Cow;
 
@@ -14,25 +14,22 @@ use crate::cluster::{
 };
 
 impl State {
-    /// Finds a replica.
-    ///
-    /// # Errors
-    ///
-    /// [`ReplicaRefusal::Unknown`], which names those that exist.
+    /// Looks up a dump source. The error lists the known replicas.
     pub fn replica(&self, name: &str) -> Result<&Replica, Refusal> {
         self.replicas
             .get(name)
             .ok_or_else(|| self.unknown_replica(name).into())
     }
 
-    /// Returns the replicas of a source, by name.
+    /// Returns the dump sources of a source, ordered by name.
     pub fn replicas_of<'a>(&'a self, source: &'a str) -> impl Iterator<Item = &'a Replica> {
         self.replicas
             .values()
             .filter(move |replica| replica.source == source)
     }
 
-    /// Finds a replica that dumps may read: one that was added for that, or one that follows and has its first copy.
+    /// Looks up a server that dumps may read: a registered dump source, or a logical replica whose
+    /// initial copy has finished.
     #[must_use]
     pub fn readable(&self, name: &str) -> Option<Cow<'_, Replica>> {
         if let Some(replica) = self.replicas.get(name) {
@@ -56,7 +53,8 @@ impl State {
         }))
     }
 
-    /// Returns all replicas that dumps may read: by name, those that follow last.
+    /// Returns all servers that dumps may read: registered dump sources first, then logical
+    /// replicas, each ordered by name.
     pub fn all_readable(&self) -> impl Iterator<Item = Cow<'_, Replica>> {
         let names = self
             .replicas
@@ -65,7 +63,7 @@ impl State {
         names.filter_map(|name| self.readable(name))
     }
 
-    /// Returns how many bytes of rows may be read from a replica a second, by all dumps together.
+    /// Returns a dump source's rate limit in row bytes per second, shared by all dumps.
     #[must_use]
     pub fn replica_rate(&self, name: &str) -> Option<u64> {
         self.added.replica_rates.get(name).copied()

@@ -1,4 +1,4 @@
-//! Replicas are added once, belong to a source, and go with it.
+//! Tests of adding and removing dump sources, including removal with their source.
 
 use super::*;
 use crate::{

@@ -1,4 +1,4 @@
-//! What the commands about upgrades do to the agreed state.
+//! Applies upgrade commands to the cluster state.
 
 use std::{mem, time::Duration};
 
@@ -16,15 +16,11 @@ use crate::{
     lsn::{Lsn, PgTime},
 };
 
-/// The word of the gap for a consumer that lacks changes of the database that was left, once no node has them.
+/// Gap reason for a consumer that needs changes of the previous database, once no node has them.
 const SWITCHED: &str = "switchover";
 
 impl State {
-    /// Finds the upgrade of a source.
-    ///
-    /// # Errors
-    ///
-    /// When there is no such source, or it has none.
+    /// Looks up a source's upgrade. Fails if the source is unknown or has no upgrade.
     pub fn upgrade(&self, source: &str) -> Result<&Upgrade, Refusal> {
         self.source(source)?;
         let found = self.added_sixth.upgrades.get(source);
@@ -100,7 +96,8 @@ impl State {
         Ok(upgrade)
     }
 
-    /// Snapshots and page numbers belong to one database.
+    /// Rejects a switchover during an initial copy or a dump, because snapshots and page numbers
+    /// are valid in only one database.
     fn check_no_snapshots(&self, source: &str) -> Result<(), Refusal> {
         let mut followers = self.added_sixth.followers.values();
         if let Some(copying) = followers.find(|it| it.source == source && !it.is_copied) {
@@ -157,7 +154,8 @@ impl State {
         Ok(upgrade)
     }
 
-    /// Begins a new epoch as well: the agent of the database that is left has nothing more to say.
+    /// Swaps the source and the replica. Also starts a new epoch, which fences the previous
+    /// database's agent.
     fn exchange(&mut self, name: &str, replica: &str, exchange: Exchange) -> Result<(), Refusal> {
         let mut follower = self.follower(replica)?.clone();
         let mut history = self.history(name).cloned().unwrap_or_default();
@@ -179,8 +177,9 @@ impl State {
         self.added_sixth.seams.insert(key(), Seam { from, to });
         let followers = &mut self.added_sixth.followers;
         followers.insert(replica.to_owned(), follower);
-        // Where the slot is the truth, the new one has nothing of what came before: a consumer that has it all goes
-        // on with any owner, and one that has not reads from the node whose log has it.
+        // Where the slot is the source of truth, record that the new slot has none of the earlier
+        // changes. A consumer that has consumed them all can continue with any owner. Other
+        // consumers read them from the node whose change log has them.
         if let Some(attested) = self.attested.get_mut(name) {
             *attested = Origin {
                 previous: Some(exchange.drained),

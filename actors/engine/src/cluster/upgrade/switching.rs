@@ -1,14 +1,10 @@
-//! The check for a running switchover, which commands of upgrades and of replicas share.
+//! The check for a switchover in progress, shared by upgrade and replica commands.
 
 use super::{Upgrade, UpgradeRefusal};
 use crate::cluster::{refusal::Refusal, state::State};
 
 impl State {
-    /// Refuses what must wait for the end of a source's switchover.
-    ///
-    /// # Errors
-    ///
-    /// [`UpgradeRefusal::UnderWay`].
+    /// Returns [`UpgradeRefusal::UnderWay`] if the source has a switchover in progress.
     pub fn check_not_switching(&self, source: &str) -> Result<(), Refusal> {
         let upgrade = self.added_sixth.upgrades.get(source);
         match upgrade.and_then(Upgrade::under_way) {

@@ -1,4 +1,5 @@
-//! A switchover is decided once, and the log goes on behind it.
+//! Tests that a switchover's outcome is decided only once, and that the change log continues after
+//! it.
 
 use super::*;
 use crate::{

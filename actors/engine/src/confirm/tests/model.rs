@@ -1,4 +1,5 @@
-//! A model of two nodes that take a slot from one another: whatever happens, nothing is lost in silence.
+//! Model-based tests of two nodes that take over a slot from each other. No change may be lost
+//! silently.
 
 use proptest::prelude::*;
 
@@ -6,19 +7,19 @@ use super::*;
 
 #[derive(Clone, Debug)]
 enum Event {
-    /// A transaction with so many entries.
+    /// A transaction with `entries` entries commits.
     Commit { entries: u32 },
-    /// WAL in which nothing is for us.
+    /// WAL without published changes is written.
     Void { bytes: u64 },
-    /// The leader makes transactions and the progress after them durable.
+    /// The owner durably stores `count` transactions, and optionally the progress after them.
     Decode { count: usize, is_to_end: bool },
-    /// A consumer takes entries.
+    /// A consumer reads entries.
     Consume { consumer: usize, count: usize },
-    /// The leader attests and confirms; the attestation may be all that gets through.
+    /// The owner attests and confirms. If it is cut off, only the attestation succeeds.
     Confirm { is_cut_off: bool },
-    /// The other node, or the same one, becomes the leader.
+    /// A node becomes the owner. It may be the current owner.
     TakeOver { node: usize },
-    /// A consumer goes back over so many entries of the leader's log.
+    /// A consumer seeks back by `back` entries in the owner's change log.
     Seek { consumer: usize, back: usize },
 }
 
@@ -37,7 +38,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A node's log: the entries between where it begins and where it ends.
+/// A node's change log.
 #[derive(Clone, Debug, Default)]
 struct Log {
     begin: Option<Checkpoint>,
@@ -47,7 +48,7 @@ struct Log {
 
 /// A source, its slot, two nodes and two consumers.
 struct Model {
-    /// Transactions: entries, and the end of the commit record.
+    /// Each transaction's entries and the end LSN of its commit record.
     wal: Vec<(Vec<Checkpoint>, Lsn)>,
     wal_end: u64,
     slot: Lsn,
@@ -89,7 +90,8 @@ impl Model {
         let log = &mut self.logs[self.leader];
         let mut left = count;
         for (entries, end) in &self.wal {
-            // The server sends what commits at or after the start; what the log has is dropped.
+            // The server sends transactions that commit at or after the start LSN. Those already in
+            // the change log are dropped.
             if entries[0].lsn < log.end.resume_lsn {
                 continue;
             }
@@ -108,11 +110,11 @@ impl Model {
         }
     }
 
-    /// What a consumer reads next on the leader, or that it is refused.
+    /// Reads a consumer's next entries from the owner, or checks that it is rightly rejected.
     fn consume(&mut self, consumer: usize, count: usize) {
         let (log, cursor) = (&self.logs[self.leader], self.cursors[consumer]);
         if Some(cursor) < log.begin {
-            // Told, and so it asks for what is left.
+            // The consumer is rejected, and restarts at the earliest available position.
             assert!(
                 Some(cursor) < self.reached,
                 "only who went back is refused: {cursor} {log:?}"
@@ -169,7 +171,7 @@ impl Model {
         }
     }
 
-    /// What the agreed state notes of a cursor that goes back.
+    /// Moves a cursor back and records the previous low watermark, as the cluster state does.
     fn seek(&mut self, consumer: usize, back: usize) {
         let (log, cursor) = (&self.logs[self.leader], self.cursors[consumer]);
         let read = log.entries.iter().filter(|entry| **entry < cursor);
@@ -209,8 +211,8 @@ impl Model {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
-    /// Whoever leads, whatever is lost on the way: every consumer gets every entry, in order, and
-    /// the slot never lets go of one that somebody lacks.
+    /// For any sequence of takeovers and lost messages, every consumer receives every entry in
+    /// order. The slot never passes an entry that a consumer still needs.
     #[test]
     fn taking_over_loses_nothing(events in prop::collection::vec(event(), 0..80)) {
         let mut model = Model::new();
@@ -219,7 +221,8 @@ proptest! {
         }
     }
 
-    /// A slot that somebody else has moved over an entry that a consumer lacks is always a gap.
+    /// If another client advances the slot past an entry that a consumer needs, the result is
+    /// always a gap.
     #[test]
     fn a_slot_that_was_moved_is_never_passed_in_silence(
         events in prop::collection::vec(event(), 0..40),
@@ -234,7 +237,7 @@ proptest! {
         let (log, floor) = (&model.logs[node], model.floor());
         let mut gone = model.wal.iter().flat_map(|(entries, _)| entries);
         let is_lost = gone.any(|entry| {
-            // Who went back knows that other nodes may not have it.
+            // A consumer that sought back accepts that other nodes may not have those entries.
             let done = floor.max(model.reached);
             entry.lsn < to && Some(*entry) > done && Some(*entry) > log.end.previous
         });

@@ -1,4 +1,5 @@
-//! What the schedule keeps of one dump and one replica, and what it wants done outside.
+//! The scheduler's per-dump and per-replica state, and the effects that it asks the controller to
+//! perform.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,58 +16,59 @@ use crate::{
     },
 };
 
-/// The longest back-off of a range: 2 to this power in seconds.
+/// A range's back-off is capped at 2 to this power, in seconds.
 const BACK_OFF_EXPONENT_MAX: u32 = 9;
 
-/// A rate limit makes ranges of at most so much time: they are read at that rate ([`crate::dump::pace`]), and
-/// hold back the changes of their consumer meanwhile.
+/// Under a rate limit, a range is sized to take at most this long. It is read at that rate
+/// ([`crate::dump::pace`]) and delays its consumer's changes in the meantime.
 const RATE_STEP: Duration = cut::RANGE_TIME;
 
-/// A consumer that did not ask for so long, though there is something to take, is not there.
+/// A consumer that has not pulled available work for this long is considered absent.
 const ASKED_LATELY: Duration = Duration::from_secs(5);
 
-/// One dump that is not over.
+/// The scheduler's state for a dump that has not ended.
 #[derive(Debug)]
 pub(super) struct Job {
     pub(super) dump: Arc<Dump>,
-    /// As many as the dump has tables.
+    /// One entry per table of the dump.
     tables: Vec<TableBook>,
-    /// Tables before this one are done or failed.
+    /// All tables before this index are done or failed.
     first_open: usize,
-    /// Ranges that wait for their next try, by the moment it is due and a number.
+    /// Ranges waiting for a retry, keyed by due time and a sequence number.
     pub(super) retries: BTreeMap<(Duration, u64), Retry>,
     last_retry: u64,
     /// Pause after each range.
     pub(super) cool_down: Duration,
-    /// The cool-down ends here.
+    /// The end of the current cool-down.
     pub(super) not_before: Duration,
-    /// Pauses in a row because snapshots came too late, and the end of the last.
+    /// The number of consecutive back-offs caused by late snapshots, and the end of the latest one.
     pub(super) late_count: u32,
     pub(super) late_until: Duration,
-    /// The rate limit allows the next range here.
+    /// The time at which the rate limit allows the next range.
     paid_until: Duration,
-    /// Ranges being read.
+    /// Number of ranges being read.
     pub(super) reading: u32,
-    /// How many times their size ranges have: see [`cut::stretch`].
+    /// The range size multiplier. See [`cut::stretch`].
     pub(super) stretch: u32,
-    /// When a session last asked.
+    /// When a session last pulled.
     pub(super) asked_at: Option<Duration>,
-    /// It found no free replica and has the next one reserved until then.
+    /// The dump found no free dump source, and the next free one is reserved for it until this
+    /// time.
     pub(super) hungry_until: Option<Duration>,
-    /// The newest ticket: equal dumps take turns.
+    /// The dump's latest ticket, used for round-robin among dumps of equal priority.
     pub(super) last_ticket: u64,
     pub(super) given_up_count: u64,
     pub(super) meter: Meter,
 }
 
-/// One generation of one table.
+/// The scheduler's state for one generation of one table.
 #[derive(Debug)]
 struct TableBook {
     generation: u32,
     cutter: Cutter,
     is_read: bool,
     is_sweep_taken: bool,
-    /// Something is to be proposed about it first.
+    /// A replan or failure must be proposed before more ranges are assigned.
     has_errand: bool,
 }
 
@@ -82,7 +84,7 @@ impl TableBook {
     }
 }
 
-/// A range that waits for its next try.
+/// A range that is waiting for a retry.
 #[derive(Clone, Debug)]
 pub(super) struct Retry {
     pub(super) table: u32,
@@ -91,26 +93,26 @@ pub(super) struct Retry {
     pub(super) tries: Tries,
 }
 
-/// What became of a range so far.
+/// The retry history of a range.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tries {
-    /// Tries that ended with a pause; its exponent.
+    /// Attempts that ended in a back-off. Used as the back-off exponent.
     pub(super) pause_count: u32,
-    /// Tries in a row that failed to read.
+    /// Attempts that failed with a read error.
     pub(super) failure_count: u32,
-    /// Tries that were repeated at once.
+    /// Attempts that ended with a lost consumer or node. The first few are retried immediately.
     pub(super) free_count: u32,
-    /// All tries.
+    /// Total attempts.
     pub(super) count: u32,
-    /// Why the last one ended.
+    /// The reason why the last attempt ended.
     pub(super) reason: String,
-    /// The replica that failed with it.
+    /// The dump source on which the range last failed.
     pub(super) avoid: Option<String>,
-    /// The node that failed with it.
+    /// The node on which the range last failed.
     pub(super) avoid_node: Option<String>,
 }
 
-/// What is to be handed out.
+/// The next range to assign.
 #[derive(Debug)]
 pub(super) struct Work {
     pub(super) table: u32,
@@ -142,7 +144,7 @@ impl Job {
         }
     }
 
-    /// Takes over what was agreed on about the dump.
+    /// Updates the job from the dump's cluster state.
     pub(super) fn update(&mut self, dump: &Arc<Dump>) {
         if Arc::ptr_eq(&self.dump, dump) {
             return;
@@ -180,7 +182,7 @@ impl Job {
         });
     }
 
-    /// Forgets the failures of ranges of these tables: they are due, as if they had never been tried.
+    /// Clears the retry history of these tables' ranges, and makes them due immediately.
     fn begin_anew(&mut self, tables: &[usize]) {
         for ((due, number), mut retry) in std::mem::take(&mut self.retries) {
             let is_retried =
@@ -194,7 +196,8 @@ impl Job {
         }
     }
 
-    /// Leaves out what is being read or recorded: the dump is new to this schedule, the range is not.
+    /// Skips a range that is still being read or recorded when its dump is added to the schedule
+    /// again.
     pub(super) fn leave_out(&mut self, table: u32, generation: u32, extent: Extent) {
         let Ok(index) = usize::try_from(table) else {
             return;
@@ -210,7 +213,7 @@ impl Job {
         }
     }
 
-    /// Orders dumps: priority first, then who was served longest ago.
+    /// Returns the dump's sort key: highest priority first, then least recently served.
     pub(super) fn turn(&self) -> (std::cmp::Reverse<i32>, u64, u64) {
         let priority = std::cmp::Reverse(self.dump.options.priority);
         (priority, self.last_ticket, self.dump.id.0)
@@ -220,12 +223,12 @@ impl Job {
         self.dump.state == DumpState::Active
     }
 
-    /// Tells whether its consumer has asked a moment ago.
+    /// Returns whether the dump's consumer has pulled recently.
     pub(super) fn is_asked(&self, now: Duration) -> bool {
         self.asked_at.is_some_and(|at| now < at + ASKED_LATELY)
     }
 
-    /// Tells whether its ranges are read, or would be if there were room.
+    /// Returns whether the dump is reading ranges, or would be if there were capacity.
     pub(super) fn is_wanted(&self, now: Duration) -> bool {
         self.is_active() && (self.reading > 0 || self.is_asked(now))
     }
@@ -234,22 +237,23 @@ impl Job {
         self.is_active() && self.hungry_until.is_some_and(|until| now < until)
     }
 
-    /// Returns the moment from which pauses and rate allow another range.
+    /// Returns the earliest time at which the cool-down, back-off and rate limit allow another
+    /// range.
     pub(super) fn pace(&self) -> Duration {
         self.not_before.max(self.paid_until).max(self.late_until)
     }
 
-    /// Tells whether the dump's own limits allow another range now.
+    /// Returns whether the dump's own limits allow another range now.
     pub(super) fn may_begin(&self, now: Duration) -> bool {
         self.is_active() && self.reading < self.dump.options.parallel && self.pace() <= now
     }
 
-    /// Tells whether there is a range to hand out now.
+    /// Returns whether a range is ready to be assigned.
     pub(super) fn has_work(&self, now: Duration) -> bool {
         self.next_retry(now).is_some() || self.fresh_table(None).is_some()
     }
 
-    /// Tells whether one of them can be read from this replica.
+    /// Returns whether a range is ready to be read from `replica`.
     pub(super) fn has_work_on(&self, replica: &ReplicaBook, now: Duration) -> bool {
         let on = Some(replica);
         replica.is_of(&self.dump.source)
@@ -272,8 +276,8 @@ impl Job {
             .map(|(key, _)| *key)
     }
 
-    /// Takes the range to hand out now: first what is tried again, then pages, then the sweep, table by
-    /// table. `rate` is what the replica gives it.
+    /// Takes the next range to assign. Retries come first, then each table's pages and its sweep,
+    /// table by table. `rate` is the rate that the dump source grants to the range.
     pub(super) fn take_work(
         &mut self,
         on: &ReplicaBook,
@@ -308,8 +312,8 @@ impl Job {
         })
     }
 
-    /// Returns the size of ranges: what was asked for, more when the dump is fast, less when a slow rate
-    /// wants smaller steps.
+    /// Returns the range size: the configured size, increased for a fast dump and reduced under a
+    /// low rate limit.
     fn range_bytes(&self, rate: Option<u64>) -> u64 {
         let options = &self.dump.options;
         let rates = options.rate_bytes_per_second.into_iter().chain(rate);
@@ -341,7 +345,7 @@ impl Job {
         self.first_open += rest.take_while(is_closed).count();
     }
 
-    /// Charges the rate limit with what the range will probably deliver.
+    /// Charges the range's estimated size against the dump's rate limit.
     pub(super) fn charge(&mut self, work: &Work, now: Duration) -> u64 {
         let guess = match (work.extent, self.dump.table(work.table)) {
             (Extent::Pages(pages), Some(table)) => cut::guess_bytes(table, pages),
@@ -351,7 +355,7 @@ impl Job {
         guess
     }
 
-    /// Corrects a charge once it is known.
+    /// Corrects an estimated charge to the bytes actually delivered.
     pub(super) fn settle_charge(&mut self, now: Duration, charged: u64, delivered: u64) {
         self.pay(now, delivered, charged);
     }
@@ -367,14 +371,15 @@ impl Job {
         self.paid_until = until.saturating_sub(time(paid, rate));
     }
 
-    /// Returns what a range that is handed out now may read at most: an equal part with those that are
-    /// read already. Those keep what they were given; what all have read is kept to the rate by paying.
+    /// Returns the rate limit for a range assigned now: the dump's rate divided by the number of
+    /// ranges being read. Running ranges keep their earlier share. Charging keeps the total within
+    /// the rate.
     pub(super) fn rate_share(&self) -> Option<u64> {
         let rate = self.dump.options.rate_bytes_per_second?;
         Some((rate / u64::from(self.reading.max(1))).max(1))
     }
 
-    /// Puts a range back that is tried again at `due`.
+    /// Queues a range for a retry at `due`.
     pub(super) fn put_back(&mut self, due: Duration, retry: Retry) {
         let table = self.dump.table(retry.table);
         if table.is_some_and(|table| {
@@ -398,7 +403,7 @@ impl Job {
             .is_some_and(|book| book.has_errand)
     }
 
-    /// Tells whether ranges of a table may be handed out.
+    /// Returns whether a table's ranges may be assigned.
     fn may_read(&self, table: u32) -> bool {
         let has_failed = |table: &DumpTable| table.failure.is_some();
         !self.has_errand(table) && !self.dump.table(table).is_some_and(has_failed)
@@ -415,15 +420,17 @@ impl Job {
         self.tables.get_mut(usize::try_from(table).ok()?)
     }
 
-    /// Returns the moments at which something may become due.
+    /// Returns the times at which work may become due.
     pub(super) fn dues(&self) -> impl Iterator<Item = Duration> {
-        // One retry a moment is enough; those due already were told.
+        // One wake-up per due time is enough. The caller ignores past times, which were already
+        // signalled.
         let retries = self.retries.keys().map(|(due, _)| *due);
         retries.chain([self.pace()]).chain(self.hungry_until)
     }
 }
 
-/// Tells whether the agreed state has a range: another controller may have recorded it.
+/// Returns whether the cluster state has a range as finished. Another controller may have recorded
+/// it.
 fn is_finished(table: &DumpTable, extent: Extent) -> bool {
     match extent {
         Extent::Pages(pages) => table.done.contains(pages),
@@ -431,27 +438,27 @@ fn is_finished(table: &DumpTable, extent: Extent) -> bool {
     }
 }
 
-/// Returns how many bytes a rate gives to a time.
+/// Returns the bytes that `rate` allows in `time`.
 fn of_time(rate: u64, time: Duration) -> u64 {
     let bytes = u128::from(rate) * time.as_millis() / 1_000;
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-/// One replica.
+/// The scheduler's state for one dump source.
 #[derive(Debug, Default)]
 pub(super) struct ReplicaBook {
     pub(super) definition: Option<Replica>,
     pub(super) health: ReplicaHealth,
-    /// Ranges being read from it.
+    /// Number of ranges being read from this dump source.
     pub(super) reading: u32,
     pub(super) last_ticket: u64,
     pub(super) rates: RateBook,
-    /// Since when no node can read it.
+    /// The time since which no node can read this dump source.
     pub(super) unfit_since: Option<Duration>,
 }
 
 impl ReplicaBook {
-    /// Tells whether it has the pages on which a table of its source was planned.
+    /// Returns whether this dump source has the pages on which `table` was planned.
     pub(super) fn has(&self, table: &DumpTable) -> bool {
         let logical = self.definition.as_ref().filter(|it| it.is_logical());
         logical.map(|it| &it.name) == table.wanted.pin().map(|pin| &pin.replica)
@@ -469,20 +476,21 @@ impl ReplicaBook {
             .map_or(0, |replica| replica.ranges_max)
     }
 
-    /// Returns the part of its room that is taken, in thousandths.
+    /// Returns the used share of the concurrency limit, in thousandths.
     pub(super) fn load(&self) -> u32 {
         self.reading.saturating_mul(1_000) / self.ranges_max().max(1)
     }
 }
 
-/// How fast a dump went lately.
+/// Measures a dump's recent throughput.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
-    /// Rows and bytes by second, the newest last.
+    /// Per-second buckets of (second, rows, bytes), newest last.
     seconds: VecDeque<(u64, u64, u64)>,
 }
 
-/// A rate is taken over so many seconds: several ranges, yet a stop is seen soon.
+/// The averaging window. Long enough to cover several ranges, and short enough to show a stall
+/// quickly.
 const METER_SECONDS: u64 = 10;
 
 impl Meter {
@@ -507,7 +515,7 @@ impl Meter {
         }
     }
 
-    /// Returns rows and bytes a second.
+    /// Returns rows per second and bytes per second.
     pub(super) fn rates(&self, now: Duration) -> (u64, u64) {
         let second = now.as_secs();
         let recent = || {
@@ -524,39 +532,36 @@ impl Meter {
     }
 }
 
-/// Returns the pause before a range is tried again, without the cool-down: 2, 4, 8 … s.
+/// Returns the back-off before a range is retried, excluding the cool-down: 2, 4, 8 … seconds.
 pub(super) fn back_off(failure_count: u32) -> Duration {
     let exponent = failure_count.clamp(1, BACK_OFF_EXPONENT_MAX);
     Duration::from_secs(1 << exponent)
 }
 
-/// What the schedule wants done outside: the owner does it and proposes what comes out.
+/// Work that the scheduler asks the controller to do. The controller performs it and proposes the
+/// result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Errand {
-    /// Look how a table lies now, and begin a new generation.
+    /// Read the table's current layout and start a new generation.
     Replan {
-        /// Of which dump.
         dump: DumpId,
         /// Index of the table.
         table: u32,
-        /// The generation that ends.
+        /// The generation being replaced.
         generation: u32,
     },
-    /// End the work on a table.
+    /// Mark the table as failed.
     Fail {
-        /// Of which dump.
         dump: DumpId,
         /// Index of the table.
         table: u32,
-        /// Its generation.
         generation: u32,
-        /// Why.
         failure: TableFailure,
     },
 }
 
 impl Errand {
-    /// Returns dump, table and generation.
+    /// Returns the dump ID, table index and generation.
     #[must_use]
     pub const fn about(&self) -> (DumpId, u32, u32) {
         match self {
@@ -575,7 +580,7 @@ impl Errand {
     }
 }
 
-/// An errand and when to do it.
+/// A queued effect with its due time and retry state.
 #[derive(Debug)]
 pub(super) struct Order {
     pub(super) errand: Errand,

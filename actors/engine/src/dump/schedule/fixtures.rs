@@ -1,4 +1,4 @@
-//! Replicas, dumps and tables of any size, for the tests of dumps.
+//! Test fixtures for dumps: dump sources, dumps and tables of any size.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{
     lsn::{Lsn, PgTime},
 };
 
-/// A whole table of pages of 8 KiB each.
+/// Returns a plan for a whole table with 8 KiB pages.
 pub(crate) fn plan(oid: u32, pages_end: u32) -> PlannedTable {
     let name = TableName::public(&format!("t{oid}"));
     PlannedTable {

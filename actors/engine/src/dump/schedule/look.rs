@@ -1,4 +1,4 @@
-//! What the schedule tells people: see [`DumpStatus`].
+//! Builds the user-facing status of dumps and dump sources from the schedule. See [`DumpStatus`].
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,7 +12,6 @@ use crate::{
 };
 
 impl Schedule {
-    /// Tells how a dump of the agreed state is.
     #[must_use]
     pub fn status(&self, dump: &Dump, now: Duration) -> DumpStatus {
         let job = self.jobs.get(&dump.id);
@@ -55,7 +54,7 @@ impl Schedule {
         }
     }
 
-    /// Tells how every replica is, by name.
+    /// Returns the status of every dump source, ordered by name.
     pub fn replica_statuses(&self) -> impl Iterator<Item = ReplicaStatus> {
         self.replicas.iter().filter_map(|(name, book)| {
             let definition = book.definition.as_ref()?;
@@ -69,7 +68,7 @@ impl Schedule {
         })
     }
 
-    /// Tells which ranges of a dump run where, the oldest first.
+    /// Returns a dump's running ranges and where they are read, oldest first.
     fn readings(&self, dump: &Dump, now: Duration) -> Vec<RangeReading> {
         let running = self.running.values().filter(|range| range.dump == dump.id);
         let readings = running.filter_map(|range| {
@@ -85,7 +84,7 @@ impl Schedule {
         readings.take(READINGS_SHOWN_MAX).collect()
     }
 
-    /// Counts running ranges and those that wait for their next try, by table.
+    /// Counts the running ranges and the ranges waiting for a retry, by table.
     fn counts(&self, id: DumpId) -> BTreeMap<u32, (u32, u32)> {
         let mut counts: BTreeMap<u32, (u32, u32)> = BTreeMap::new();
         for range in self.running.values().filter(|range| range.dump == id) {
@@ -98,7 +97,8 @@ impl Schedule {
         counts
     }
 
-    /// Says why an active dump hands out nothing now; `None` while it does, or while all is running.
+    /// Returns the reason why an active dump is not assigning ranges. `None` if it is assigning
+    /// ranges or any range is running.
     fn waits_for(&self, job: &Job, now: Duration) -> Option<WaitsFor> {
         let is_running = || self.running.values().any(|range| range.dump == job.dump.id);
         if !job.is_active() || is_running() {

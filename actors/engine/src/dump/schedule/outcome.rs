@@ -1,4 +1,4 @@
-//! How a range ended, and what follows: recorded, tried again, planned anew, failed.
+//! Handles the end of a range: records it, retries it, or replans or fails its table.
 
 use std::time::Duration;
 
@@ -12,38 +12,38 @@ use crate::{
     dump::{DumpId, cut},
 };
 
-/// A range that could not be read this often in a row fails its table: with the pauses between, that
-/// is a quarter of an hour of a replica that seems well.
+/// A table fails after this many read errors of one range. With back-off, that is about 15 minutes
+/// on a dump source that appears healthy.
 pub const RANGE_TRIES_MAX: u32 = 10;
 
-/// A range whose consumer went away is handed out again at once, this often; then it pauses as after a
-/// failure. It may be the row that ends its consumer.
+/// Number of immediate retries of a range whose consumer disconnected. Later retries use back-off,
+/// because a row in the range may be what crashes the consumer.
 pub(super) const FREE_TRIES_MAX: u32 = 3;
 
-/// Why a range was given back.
+/// The reason why a range was returned unfinished.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Setback {
-    /// Its consumer went away.
+    /// The consumer disconnected.
     Disconnected,
-    /// No snapshot came in time that was new enough, with the reason. Another range would fare no better
-    /// now.
+    /// No sufficiently recent snapshot was available in time. Any other range would currently fail
+    /// too. Holds the reason.
     TooOld(String),
-    /// Its consumer sent a row back, or took none for too long; with the reason.
+    /// The consumer requeued a row, or accepted no rows for too long. Holds the reason.
     Consumer(String),
-    /// It could not be read this time.
+    /// A read error, which may be transient.
     Unread(TableFailure),
-    /// The node that read it is away, or did not take it: no fault of the range.
+    /// The reading node is down or did not accept the range. The range itself is not at fault.
     NodeLost(String),
-    /// The table lies elsewhere now.
+    /// The table was rewritten.
     Rewritten(String),
-    /// The table cannot be read, and will not get better by itself.
+    /// A permanent error in reading the table.
     Final(TableFailure),
 }
 
 impl Schedule {
-    /// Takes note that a range was read to its end: its rows are on their way, its place is free.
-    /// Returns whether there is a free place now. With a cool-down the place stays taken: the pause
-    /// follows the whole range.
+    /// Records that a range has been fully read, and frees its concurrency slot while its rows are
+    /// still being delivered. Returns whether a slot was freed. With a cool-down the slot stays
+    /// occupied, because the pause starts only after the range is finished.
     pub fn read(&mut self, ticket: u64) -> bool {
         let Some(range) = self.running.get_mut(&ticket) else {
             return false;
@@ -61,9 +61,12 @@ impl Schedule {
         true
     }
 
-    /// Takes the end of a range of which every row was acknowledged; returns what to propose, `None`
-    /// for a ticket that is not running. Then comes [`Self::recorded`] or [`Self::not_recorded`]. No rows
-    /// and no bytes: whoever delivered it does not count, and what was charged stays charged.
+    /// Records that all rows of a range were acknowledged. Returns the range to propose, or `None`
+    /// if the ticket is not running. The caller must then call [`Self::recorded`] or
+    /// [`Self::not_recorded`].
+    ///
+    /// Zero rows and zero bytes mean that the gateway does not report counts. The estimated charge
+    /// then stands.
     pub fn finished(
         &mut self,
         ticket: u64,
@@ -86,7 +89,7 @@ impl Schedule {
             job.late_count = 0;
             job.settle_charge(now, running.charged, read);
             let took = now.saturating_sub(running.since);
-            // A pause was meant for ranges of the size that was asked for.
+            // Do not stretch with a cool-down, which was chosen for ranges of the configured size.
             job.stretch = if job.cool_down.is_zero() {
                 cut::stretch(&job.dump.options, job.stretch, took)
             } else {
@@ -106,12 +109,13 @@ impl Schedule {
         Some(range)
     }
 
-    /// The agreed state has the end of a range; [`Self::sync`] was called with it.
+    /// Confirms that a finished range is committed. [`Self::sync`] must already have seen that
+    /// state.
     pub fn recorded(&mut self, ticket: u64) {
         self.recording.remove(&ticket);
     }
 
-    /// The end of a range could not be recorded: it is handed out again.
+    /// Reports that a finished range could not be committed. The range is assigned again.
     pub fn not_recorded(&mut self, ticket: u64, reason: &str, now: Duration) {
         if let Some(mut running) = self.recording.remove(&ticket) {
             reason.clone_into(&mut running.tries.reason);
@@ -121,7 +125,7 @@ impl Schedule {
         }
     }
 
-    /// Takes a range back that was not wholly acknowledged. Returns whether the ticket was running.
+    /// Takes back a range that was not fully acknowledged. Returns whether the ticket was running.
     pub fn give_up(&mut self, ticket: u64, setback: Setback, now: Duration) -> bool {
         let Some(mut running) = self.release(ticket) else {
             return false;
@@ -143,7 +147,8 @@ impl Schedule {
             Setback::TooOld(_) => {
                 tries.pause_count += 1;
                 tries.avoid = Some(running.place.replica.clone());
-                // Others come first, in case it is this table that is locked.
+                // Delay this range past the dump's back-off, so that other tables go first in case
+                // this one is locked.
                 from = pause_all(job, now);
             }
             Setback::Disconnected | Setback::NodeLost(_) => {
@@ -195,7 +200,8 @@ impl Schedule {
         true
     }
 
-    /// Returns something to do now, once; [`Self::errand_done`] says how it went.
+    /// Returns the next due effect and marks it as running. Report the result with
+    /// [`Self::errand_done`].
     pub fn next_errand(&mut self, now: Duration) -> Option<Errand> {
         let is_due = |order: &&mut Order| !order.is_running && order.due <= now;
         let order = self.errands.iter_mut().find(is_due)?;
@@ -203,8 +209,8 @@ impl Schedule {
         Some(order.errand.clone())
     }
 
-    /// Takes how an errand went. A done one must be in the agreed state that [`Self::sync`] has seen;
-    /// another is tried again later.
+    /// Records the result of an effect. A successful one must already be in the cluster state that
+    /// [`Self::sync`] has seen. A failed one is retried later.
     pub fn errand_done(&mut self, errand: &Errand, is_done: bool, now: Duration) {
         let is_it = |order: &Order| order.errand.about() == errand.about();
         let Some(index) = self.errands.iter().position(is_it) else {
@@ -223,7 +229,7 @@ impl Schedule {
         }
     }
 
-    /// Returns a replica of a source that may be asked how tables lie.
+    /// Returns a dump source that can be queried for the table layouts of `source`.
     #[must_use]
     pub fn replica_to_ask(&self, source: &str) -> Option<&str> {
         let usable = self.replicas.iter().filter(|(_, book)| book.is_of(source));
@@ -253,7 +259,7 @@ impl Schedule {
         }
     }
 
-    /// Takes a range out of the running ones and frees its places.
+    /// Removes a range from the running set and frees its concurrency slots.
     fn release(&mut self, ticket: u64) -> Option<Running> {
         let running = self.running.remove(&ticket)?;
         if !running.is_read {
@@ -276,7 +282,7 @@ impl Schedule {
     }
 }
 
-/// A range is read no more.
+/// Frees the concurrency slots and the rate share of a range that is no longer being read.
 fn free_places(job: Option<&mut Job>, book: Option<&mut ReplicaBook>, share: u64) {
     if let Some(job) = job {
         job.reading = job.reading.saturating_sub(1);
@@ -287,7 +293,8 @@ fn free_places(job: Option<&mut Job>, book: Option<&mut ReplicaBook>, share: u64
     }
 }
 
-/// Page numbers given by hand mean nothing in the new file; a whole table is planned anew.
+/// Replans a whole table. A table with explicit page ranges fails, because those page numbers are
+/// meaningless after a rewrite.
 fn after_rewrite(
     found: Option<&DumpTable>,
     what: String,
@@ -313,14 +320,15 @@ fn after_rewrite(
     }
 }
 
-/// Begins the cool-down of a dump and returns when a range of it is due again.
+/// Starts a dump's cool-down, and returns when the failed range is due again.
 fn pause(job: &mut Job, pause_count: u32, now: Duration) -> Duration {
     job.not_before = job.not_before.max(now + job.cool_down);
     now + job.cool_down + back_off(pause_count)
 }
 
-/// Pauses a whole dump, longer each time until a range of it is finished, and returns the end of that: each
-/// try holds up the changes of its consumer. Ranges that are given up together count once.
+/// Backs off a whole dump and returns the end of the back-off. The delay grows until a range
+/// finishes, because each attempt delays the consumer's changes. Ranges that fail together count
+/// once.
 fn pause_all(job: &mut Job, now: Duration) -> Duration {
     if job.late_until <= now {
         job.late_count += 1;

@@ -1,44 +1,45 @@
-//! The nodes that read, and the replicas that each of them reaches.
+//! Tracks the nodes that can read dump ranges, and the dump sources that each can reach.
 //!
-//! Nodes say themselves which replicas they reach and how much they can read at once; what they said is
-//! replaced as a whole.
+//! Each node reports its reachable dump sources and its concurrency limit. A new report replaces
+//! the previous one entirely.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::DumpOptions;
 
-/// Ranges that a node reads at once, at most: each is a connection and a few batches of rows.
+/// Maximum ranges that a node reads concurrently. Each uses a connection and a few batches of rows.
 pub const NODE_SEATS_MAX: u32 = 256;
 
-/// A node reads for its own sessions up to so many ranges more than the one that reads the fewest: as many
-/// as a dump has open when nothing is said. Such dumps have no row go through two nodes; of those with
-/// more, and where many sessions are on one node, the others take their part.
+/// A node reads for its own sessions until it has this many more ranges than the least busy node.
+///
+/// This equals a dump's default parallelism, so with default options no row passes through two
+/// nodes. Other nodes share the work at higher parallelism, or when one node has many sessions.
 pub const OWN_RANGES_MORE: u32 = DumpOptions::DEFAULT_PARALLEL;
 
-/// What a node can read, as it says itself.
+/// A node's reported ability to read dump ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReach {
-    /// Ranges that it reads at once, at most.
+    /// Maximum ranges that the node reads concurrently.
     pub seats: u32,
-    /// Replicas that it reaches and that are fit to be read from now.
+    /// Dump sources that the node can reach and that are currently ready.
     pub replicas: BTreeSet<String>,
 }
 
-/// A replica and the node that reads from it.
+/// A dump source and the node that reads from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) replica: String,
     pub(super) node: String,
 }
 
-/// The nodes that read.
+/// The nodes that can read dump ranges.
 #[derive(Debug, Default)]
 pub(super) struct Nodes {
-    /// The node of this schedule.
+    /// The node on which this scheduler runs.
     own: String,
     own_reach: NodeReach,
     others: BTreeMap<String, NodeReach>,
-    /// The newest ticket of each: equal ones take turns.
+    /// The latest ticket of each node, used to break ties round-robin.
     pub(super) last_tickets: BTreeMap<String, u64>,
 }
 
@@ -54,7 +55,7 @@ impl Nodes {
         }
     }
 
-    /// Takes note of whether this node may read from a replica.
+    /// Records whether this node can read from a dump source.
     pub(super) fn set_own(&mut self, replica: &str, may_read: bool) {
         if may_read {
             self.own_reach.replicas.insert(replica.to_owned());
@@ -79,13 +80,13 @@ impl Nodes {
         self.last_tickets.insert(node.to_owned(), ticket);
     }
 
-    /// Tells whether another node may read from a replica.
+    /// Returns whether another node can read from a dump source.
     pub(super) fn is_reached_elsewhere(&self, replica: &str) -> bool {
         let mut others = self.others.values();
         others.any(|reach| reach.seats > 0 && reach.replicas.contains(replica))
     }
 
-    /// Returns the nodes that may read from a replica, by name.
+    /// Returns the nodes that can read from a dump source, with their names.
     pub(super) fn reaching<'a>(
         &'a self,
         replica: &'a str,

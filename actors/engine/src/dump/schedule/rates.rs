@@ -1,39 +1,40 @@
-//! What may be read from a replica a second, shared out among the ranges that are read from it.
+//! Divides a dump source's rate limit among the ranges that are read from it.
 //!
-//! The leader hands out every range, whichever node reads it, and a range keeps to what it was given
-//! ([`crate::dump::pace`]). So it is enough that all that are being read were never given more than the limit
-//! together. Each is given an equal part of it, for as many as may be read at once; one for which less
-//! than half of a part is left waits until another ends.
+//! The leader assigns every range, whichever node reads it, and each range keeps to its share
+//! ([`crate::dump::pace`]). It is therefore enough that the shares of the ranges being read never
+//! add up to more than the limit. The limit is split equally by the number of ranges that may be
+//! read concurrently. If less than half a share is left, a new range waits until another ends.
 //!
-//! What a range turned out to have is paid for as well, before the next is begun: a pause has a longest time.
-//! A gateway of another kind keeps to no pace and does not say what it read: what was guessed is paid.
+//! A range's actual size is also charged before the next range starts, because pauses within a
+//! range are capped. An external gateway does not pace its reads or report their size, so it is
+//! charged the estimate.
 
 use std::time::Duration;
 
-/// What was given and paid of one replica's limit.
+/// Accounting for one dump source's rate limit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RateBook {
-    /// Bytes a second; `None` without a limit.
+    /// Bytes per second. `None` means unlimited.
     limit: Option<u64>,
-    /// What the ranges that are being read were given together.
+    /// Sum of the shares of the ranges being read.
     given: u64,
-    /// No range is begun before.
+    /// No range may start before this time.
     paid_until: Duration,
 }
 
-/// What a range may have of a replica's limit.
+/// The share of a dump source's rate limit that is available to the next range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Share {
-    /// All that can be read.
     Unlimited,
-    /// So many bytes a second, and as many ranges as this may be given that much.
+    /// The share in bytes per second, and the number of ranges that can still get a share.
     Bytes(u64, u32),
-    /// Nothing now.
+    /// No share is available now.
     Nothing,
 }
 
 impl RateBook {
-    /// Sets the limit. Under another one what was read before is not paid for: it kept to the one before.
+    /// Sets the limit. A changed limit clears the outstanding charges, because those reads kept to
+    /// the previous limit.
     pub(super) fn set_limit(&mut self, limit: Option<u64>) {
         if self.limit != limit {
             self.limit = limit;
@@ -41,19 +42,20 @@ impl RateBook {
         }
     }
 
-    /// Returns when everything that was read is paid for; `None` without a limit.
+    /// Returns the time at which the limit has covered all bytes charged so far. `None` without a
+    /// limit.
     pub(super) fn rested_at(&self) -> Option<Duration> {
         self.limit.map(|_| self.paid_until)
     }
 
-    /// Returns what the next range would be given, of an equal part for so many.
+    /// Returns the next range's share when the limit is split into `parts` equal shares.
     pub(super) fn share(&self, parts: u32, now: Duration) -> Share {
         let Some(limit) = self.limit else {
             return Share::Unlimited;
         };
         let part = (limit / u64::from(parts.max(1))).max(1);
         let left = limit.saturating_sub(self.given);
-        // A crumb would make a range that takes for ever.
+        // A tiny share would make the range take far too long.
         if self.paid_until > now || left < part.div_ceil(2) {
             return Share::Nothing;
         }
@@ -61,7 +63,8 @@ impl RateBook {
         Share::Bytes(part.min(left), count)
     }
 
-    /// Gives a share to a range that begins, and charges what it will probably have; returns the charge.
+    /// Grants `share` to a starting range and charges its estimated size. Returns the bytes
+    /// charged.
     pub(super) fn begin(&mut self, share: u64, guess: u64, now: Duration) -> u64 {
         self.given = self.given.saturating_add(share);
         self.paid_until = self.paid_until.max(now);
@@ -69,12 +72,12 @@ impl RateBook {
         self.limit.map_or(0, |_| guess)
     }
 
-    /// Takes the share of a range back that is read no more.
+    /// Releases the share of a range that is no longer being read.
     pub(super) const fn end(&mut self, share: u64) {
         self.given = self.given.saturating_sub(share);
     }
 
-    /// Corrects what a range was charged once it is known what it had.
+    /// Corrects a range's estimated charge to its actual size.
     pub(super) fn settle(&mut self, charged: u64, delivered: u64) {
         self.pay(delivered, charged);
     }
@@ -88,7 +91,7 @@ impl RateBook {
     }
 }
 
-/// Returns how long so many bytes take at a rate.
+/// Returns how long `bytes` take at `rate` bytes per second.
 pub(super) fn time(bytes: u64, rate: u64) -> Duration {
     let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(rate.max(1));
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
@@ -114,7 +117,7 @@ mod tests {
         let mut book = book(100);
         assert_eq!(book.share(2, START), Share::Bytes(50, 2));
         book.begin(50, 0, START);
-        // A third one wants a part meanwhile.
+        // The limit must now be split three ways.
         assert_eq!(book.share(3, START), Share::Bytes(33, 2));
         book.begin(33, 0, START);
         assert_eq!(book.share(3, START), Share::Bytes(17, 1));
@@ -161,7 +164,7 @@ mod tests {
                     given.push(share);
                 }
                 prop_assert!(given.iter().sum::<u64>() <= limit);
-                // As long as nothing is read, something may be.
+                // When no range is being read, a share must be available.
                 prop_assert!(!given.is_empty() || book.share(parts, START) != Share::Nothing);
             }
         }

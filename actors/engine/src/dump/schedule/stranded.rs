@@ -1,16 +1,16 @@
-//! Tables that are pinned to a logical replica which cannot be read any more.
+//! Replans tables that are pinned to a logical replica that can no longer be read.
 
 use std::time::Duration;
 
 use super::{Errand, Schedule};
 
-/// A replica that is away or behind for so long loses its tables. They begin anew elsewhere: a short absence is
-/// cheaper to wait for.
+/// A replica that is down or lagging for this long loses its tables, which restart on another dump
+/// source. Waiting out a shorter outage is cheaper than restarting.
 const UNFIT_MAX: Duration = Duration::from_secs(60);
 
 impl Schedule {
-    /// Has tables planned anew whose replica was removed, or has been unfit for long, while another one is ready.
-    /// Tells whether there were any.
+    /// Requests a replan of the tables whose replica was removed or has been unavailable for too
+    /// long, provided that another dump source is ready. Returns whether there were any.
     pub fn move_stranded(&mut self, now: Duration) -> bool {
         let books = self.replicas.iter();
         let ready: Vec<_> = books
@@ -27,7 +27,8 @@ impl Schedule {
                 continue;
             }
             for (index, table) in (0..).zip(&job.dump.tables) {
-                // Pages that were given by hand mean other rows elsewhere.
+                // Explicit page ranges cannot move, because they refer to different rows on another
+                // server.
                 let Some(pin) = table.wanted.pin().filter(|pin| pin.ranges.is_none()) else {
                     continue;
                 };

@@ -1,4 +1,4 @@
-//! Whatever happens to a range, the schedule does what its head says.
+//! Tests of the dump scheduler's invariants, and their shared harness.
 
 mod model;
 mod pace;
@@ -25,7 +25,7 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// Options for one small range at once, and a pause of so many seconds after each.
+/// Returns options for one small range at a time, with a cool-down of `count` seconds.
 fn cooling(count: u64) -> DumpOptions {
     DumpOptions {
         cool_down: seconds(count),
@@ -33,7 +33,8 @@ fn cooling(count: u64) -> DumpOptions {
     }
 }
 
-/// What the controller proposes for an errand; a table that is planned anew has so many pages.
+/// Returns the command that the controller would propose for an effect. A replanned table gets
+/// `pages_end` pages.
 fn proposal(errand: &Errand, pages_end: u32, at: PgTime) -> Command {
     let (dump, table, generation) = errand.about();
     Command::Dump(match errand.clone() {
@@ -54,7 +55,7 @@ fn proposal(errand: &Errand, pages_end: u32, at: PgTime) -> Command {
     })
 }
 
-/// An agreed state, the schedule that follows it, and the time.
+/// Test harness: a cluster state, the schedule that follows it, and the current time.
 struct World {
     state: State,
     schedule: Schedule,
@@ -62,7 +63,7 @@ struct World {
 }
 
 impl World {
-    /// Limits what may be read from a replica a second.
+    /// Sets a dump source's rate limit.
     fn try_set_rate(&mut self, replica: &str, rate: Option<u64>) -> Result<Answer, Refusal> {
         let name = replica.to_owned();
         self.state.apply(Command::SetReplicaRate { name, rate })
@@ -72,7 +73,7 @@ impl World {
         self.try_set_rate(replica, rate).unwrap();
     }
 
-    /// Replicas `r1`, `r2` … of `shop`, each for so many ranges at once.
+    /// Creates dump sources `r1`, `r2` … of `shop`, with the given concurrency limits.
     fn new(ranges_max: &[u32]) -> Self {
         let mut state = with_sources(&["shop", "audit"]);
         state.added.protocol = PROTOCOL_SECOND;
@@ -89,7 +90,7 @@ impl World {
         world
     }
 
-    /// Lets the schedule see the agreed state; all replicas are ready.
+    /// Syncs the schedule with the cluster state and marks all dump sources as ready.
     fn agree(&mut self) {
         self.schedule.sync(&self.state);
         for name in self.state.replicas.keys() {
@@ -117,12 +118,12 @@ impl World {
         self.pull_at("", consumer)
     }
 
-    /// For a session on a node.
+    /// Pulls for a session on `node`.
     fn pull_at(&mut self, node: &str, consumer: &str) -> Option<Assignment> {
         self.schedule.pull(("shop", consumer), node, self.now)
     }
 
-    /// Pulls and returns the pages; what comes must be pages.
+    /// Pulls a range and returns its pages. Panics on a sweep.
     fn pull_pages(&mut self, consumer: &str) -> Option<(u32, u32)> {
         self.pull(consumer).map(|assignment| pages(&assignment))
     }
@@ -172,7 +173,7 @@ impl World {
         self.state.dumps[&id].state
     }
 
-    /// Pulls and finishes until nothing comes; returns the extents in order.
+    /// Pulls and finishes ranges until none is available. Returns their extents in order.
     fn drain(&mut self, consumer: &str) -> Vec<Extent> {
         let mut extents = Vec::new();
         while let Some(assignment) = self.pull(consumer) {
@@ -396,13 +397,13 @@ fn ten_thousand_ranges_are_handed_out_each_once() {
             }
             running.push_back(assignment.ticket);
         }
-        // The middle first, so that what is finished has holes.
+        // Finish the middle range first, so that the finished pages are not contiguous.
         let Some(ticket) = running.remove(running.len() / 2) else {
             break;
         };
         world.finish(ticket);
     }
-    // What was delivered was less than what the pages had: ranges grew, by eight at most.
+    // Fewer bytes were delivered than estimated, so ranges grew, by a factor of at most eight.
     assert!((1_250..=10_000).contains(&count), "{count}");
     assert!(pages.contains(PageRange::ALL));
     assert_eq!(world.state_of(id), DumpState::Finished);

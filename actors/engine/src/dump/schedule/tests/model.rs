@@ -1,4 +1,5 @@
-//! Any order of events: everything is finished exactly once or failed, and no limit is broken.
+//! Model-based test: for any order of events, every page is finished exactly once or its table
+//! fails, and no limit is exceeded.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,6 @@ use proptest::prelude::*;
 use super::*;
 use crate::dump::PageSet;
 
-/// What may happen next.
 #[derive(Clone, Debug)]
 enum Event {
     Pull(usize),
@@ -43,24 +43,24 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// Bytes a second that `r1` gives.
+/// The rate limit of `r1`, in bytes per second.
 const RATE: u64 = 1_000_000;
 
 const CONSUMERS: [&str; 2] = ["a", "b"];
 
-/// The other nodes: what they reach, and how much they read at once.
+/// The other nodes: name, concurrency limit and reachable dump sources.
 const OTHERS: [(&str, u32, &[&str]); 2] = [("n2", 1, &["r1", "r2"]), ("n3", 2, &["r1"])];
 
-/// The world, and what a watcher knows of it.
+/// The harness, plus the state that the checker tracks.
 struct Watched {
     world: World,
     dumps: Vec<DumpId>,
     running: Vec<Assignment>,
-    /// Ranges that a controller handed out before it died.
+    /// Tickets that a controller assigned before it died.
     lost: BTreeSet<u64>,
-    /// Ranges that were read to their end.
+    /// Tickets of the fully read ranges.
     read: BTreeSet<u64>,
-    /// Which of the others are there, one bit each.
+    /// Bit mask of the `OTHERS` that are up.
     others: u8,
     /// Pages recorded by dump, table and generation.
     recorded: BTreeMap<(DumpId, u32, u32), PageSet>,
@@ -250,7 +250,7 @@ impl Watched {
             Event::Act(index, action) => {
                 let (id, at) = (self.dumps[index % self.dumps.len()], PgTime(6));
                 let command = DumpCommand::Act { id, action, at };
-                // A refusal is an answer too.
+                // A rejection is a valid outcome here.
                 drop(self.world.state.apply(Command::Dump(command)));
                 self.sync();
             }
@@ -273,7 +273,7 @@ impl Watched {
         }
     }
 
-    /// From here on nothing goes wrong: everything must come to its end, in so many steps.
+    /// Stops injecting faults and runs a bounded number of steps, in which every dump must end.
     fn heal(&mut self) {
         for id in self.dumps.clone() {
             for action in [DumpAction::Retry, DumpAction::Resume] {

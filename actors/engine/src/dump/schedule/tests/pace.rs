@@ -1,4 +1,4 @@
-//! Cool-down, rate, priorities, turns, and when to look again.
+//! Tests of cool-downs, rate limits, priorities, fairness and wake-up times.
 
 use super::*;
 
@@ -78,7 +78,7 @@ fn a_rate_is_kept_on_average() {
     let (begin, mut delivered) = (world.now, 0);
     while world.now < begin + seconds(300) {
         while let Some(assignment) = world.pull("a") {
-            // Twice what the plan guesses.
+            // Twice the planned estimate.
             let bytes = 2 * (64 << 10);
             world.finish_with(assignment.ticket, 1, bytes);
             delivered += bytes;
@@ -127,7 +127,7 @@ fn dumps_of_different_consumers_take_turns_on_one_replica() {
     }
     let mut served = Vec::new();
     for _ in 0..9 {
-        // The same consumer is always the quickest to ask.
+        // The same consumer always pulls first.
         let range = ["a", "b", "c"]
             .into_iter()
             .find_map(|name| world.pull(name));
@@ -191,7 +191,8 @@ fn with_nothing_to_wait_for_there_is_no_next_moment() {
     assert_eq!(world.next_due(), None);
 }
 
-/// Two dumps, and what their ranges read second by second when each keeps to its pace.
+/// Simulates two dumps whose ranges keep to their rate shares, and checks the bytes read in every
+/// one-second window.
 #[test]
 fn all_dumps_together_stay_under_the_rate_of_their_replica() {
     const RATE: u64 = 1_000_000;
@@ -203,7 +204,7 @@ fn all_dumps_together_stay_under_the_rate_of_their_replica() {
     let (mut running, mut taken) = (Vec::new(), Vec::new());
     for _ in 0..6_000 {
         while let Some(range) = world.pull("a").or_else(|| world.pull("b")) {
-            // Twice what the plan guesses.
+            // Twice the planned estimate.
             running.push((range, 2 * (64 << 10)));
         }
         let shares = running
@@ -265,7 +266,7 @@ fn what_was_not_read_is_not_paid_for() {
     world.create("a", small(1), 20_000);
     world.set_rate("r1", Some(1_000));
     world.agree();
-    // Some 64 seconds are charged; it ends after one.
+    // The range is charged about 64 seconds of the rate, but ends after one second.
     let range = world.pull("a").unwrap();
     world.now += seconds(1);
     world
@@ -277,14 +278,14 @@ fn what_was_not_read_is_not_paid_for() {
         world.pull("a")
     });
     assert!(range.is_some(), "{:?}", world.next_due());
-    // Whoever does not count pays what was guessed.
+    // A gateway that reports no counts is charged the estimate.
     let finished = world
         .schedule
         .finished(range.unwrap().ticket, 0, 0, world.now);
     record(&mut world.state, finished.unwrap());
     world.agree();
     assert!(world.pull("a").is_none());
-    // Another limit forgets it, and one that is taken away is waited for by nobody.
+    // Changing the limit clears the charge. After the limit is removed, no range waits for it.
     world.set_rate("r1", Some(2_000));
     world.agree();
     let range = world.pull("a").unwrap();

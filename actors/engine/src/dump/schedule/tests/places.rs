@@ -1,5 +1,4 @@
-//! Where ranges are read: every node that reaches the replica takes its part, and gives it back; a pinned table
-//! stays with its replica.
+//! Tests of range placement across nodes, of node loss, and of tables pinned to a logical replica.
 
 use super::*;
 use crate::{
@@ -7,7 +6,7 @@ use crate::{
     dump::KeyRange,
 };
 
-/// What a node says that reaches these replicas.
+/// Returns the report of a node that can reach `replicas`.
 fn reach(seats: u32, replicas: &[&str]) -> NodeReach {
     NodeReach {
         seats,
@@ -16,7 +15,7 @@ fn reach(seats: u32, replicas: &[&str]) -> NodeReach {
 }
 
 impl World {
-    /// A world whose schedule is that of node `n1`.
+    /// Creates a harness whose scheduler runs on node `n1`.
     fn of_nodes(ranges_max: &[u32], seats: u32) -> Self {
         let mut world = Self::new(ranges_max);
         world.schedule = Schedule::on("n1", seats, 0);
@@ -30,7 +29,7 @@ impl World {
         self.schedule.set_others(others.collect());
     }
 
-    /// Pulls until nothing comes; the nodes that read.
+    /// Pulls until no range is available, and returns the node of each range.
     fn nodes(&mut self) -> Vec<String> {
         let pulled = std::iter::from_fn(|| self.pull("a"));
         pulled.map(|assignment| assignment.node).collect()
@@ -56,7 +55,8 @@ fn every_node_takes_its_part_and_equal_ones_take_turns() {
     assert_eq!(nodes, ["n1", "n2", "n3", "n1"], "one after another too");
 }
 
-/// The nodes that read for sessions of consumer `a` on these nodes, one range each.
+/// Pulls one range for consumer `a` from each node in `asking`, and returns the nodes chosen to
+/// read them.
 fn nodes_for(world: &mut World, asking: &[&str]) -> Vec<String> {
     let pulled = asking.iter().map(|node| world.pull_at(node, "a").unwrap());
     pulled.map(|assignment| assignment.node).collect()
@@ -67,14 +67,15 @@ fn a_node_reads_for_its_own_sessions_but_not_much_more_than_another() {
     let mut world = World::of_nodes(&[64], 8);
     world.others(&[("n2", reach(8, &["r1"])), ("n3", reach(8, &["r1"]))]);
     world.create("a", small(64), 1_000);
-    // As many as a dump has open are read where they go.
+    // Up to the default parallelism, ranges are read on the session's own node.
     assert_eq!(OWN_RANGES_MORE, 2);
     let asking = ["n3", "n2", "n1", "n1", "n2", "n3"];
     assert_eq!(nodes_for(&mut world, &asking), asking);
-    // All sessions on one node: it is two ahead, and then takes turns.
+    // With all sessions on one node, that node gets two extra ranges. After that the nodes take
+    // turns.
     let nodes = nodes_for(&mut world, &["n2"; 6]);
     assert_eq!(nodes, ["n2", "n2", "n1", "n3", "n2", "n1"]);
-    // Nobody is known by that name: the one with the most room.
+    // For an unknown requesting node, the node with the most free capacity reads.
     let nodes = nodes_for(&mut world, &["x", "x"]);
     assert_eq!(nodes, ["n3", "n1"]);
 }
@@ -85,7 +86,7 @@ fn an_asking_node_that_cannot_read_a_range_does_not() {
     let others = [("n2", reach(8, &["r1"])), ("n3", reach(8, &["x"]))];
     world.others(&others);
     world.create("a", small(64), 1_000);
-    // Neither without a seat nor without a way to the replica.
+    // A node does not read if it has no free capacity or cannot reach the dump source.
     let nodes = nodes_for(&mut world, &["n1", "n1", "n3"]);
     assert_eq!(nodes, ["n1", "n2", "n2"]);
 
@@ -94,7 +95,7 @@ fn an_asking_node_that_cannot_read_a_range_does_not() {
     world.create("a", small(64), 1_000);
     let range = world.pull_at("n2", "a").unwrap();
     assert_eq!(range.node, "n2");
-    // It failed with this range: rather elsewhere, though the session is there.
+    // The range failed on n2, so it moves elsewhere even though its session is on n2.
     world.give_up(range.ticket, Setback::NodeLost("gone".to_owned()));
     let again = world.pull_at("n2", "a").unwrap();
     assert_eq!((again.extent, again.node.as_str()), (range.extent, "n1"));
@@ -163,7 +164,7 @@ fn a_lost_node_costs_its_ranges_at_once_and_no_other() {
     let running: Vec<_> = (0..4).map(|_| world.pull("a").unwrap()).collect();
     let lost = running.iter().find(|range| range.node == "n2").unwrap();
     world.finish(running[0].ticket);
-    // Its session sees it first; the report comes later.
+    // The session notices the lost node before the liveness report does.
     world.give_up(lost.ticket, Setback::NodeLost("gone".to_owned()));
     let again = world.pull("a").unwrap();
     assert_eq!(again.extent, lost.extent);
@@ -264,7 +265,7 @@ fn people_are_told_who_reads_what() {
     assert_eq!(told.collect::<Vec<_>>(), wanted);
 }
 
-/// A standby `r1`, and a table that is pinned to the logical replicas `a` and `b`, a share each.
+/// Sets up a standby `r1`, and a table split between the logical replicas `a` and `b`.
 fn shared() -> (World, DumpId) {
     let mut world = World::new(&[4]);
     let mut tables = Vec::new();

@@ -1,4 +1,4 @@
-//! Ranges that are given back, errands that follow, failures and new plans.
+//! Tests of returned ranges and the resulting retries, table failures and replans.
 
 use super::*;
 use crate::dump::WaitsFor;
@@ -11,7 +11,7 @@ fn requeued() -> Setback {
     Setback::Consumer("no".to_owned())
 }
 
-/// One replica, one range: gives it up and returns the seconds until it comes again.
+/// With one dump source and one range: fails the range and returns the seconds until its retry.
 fn pause_after(world: &mut World, setback: &Setback) -> u64 {
     let assignment = world.pull("a").expect("it is due");
     world.give_up(assignment.ticket, setback.clone());

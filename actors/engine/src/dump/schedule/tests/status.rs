@@ -1,4 +1,4 @@
-//! What people are told.
+//! Tests of the user-facing dump status.
 
 use super::*;
 use crate::dump::{SweepStatus, WaitsFor};
