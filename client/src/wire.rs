@@ -1,8 +1,8 @@
-//! Reads the bytes of a `CaptureMessage` in place: one pass, one allocation a row.
+//! Zero-copy parser for `CaptureMessage`: one pass, and one allocation per row.
 //!
-//! The generated types would allocate every column name; at half a million messages a second
-//! that is most of the work. This walker keeps positions inside the received buffer instead.
-//! Unknown fields are skipped, as proto3 wants. Never panics on what the wire brings.
+//! The generated protobuf types would allocate every column name, which is most of the work at half
+//! a million messages per second. This parser stores offsets into the received buffer instead. It
+//! skips unknown fields, as proto3 requires, and never panics on malformed input.
 
 use bytes::Bytes;
 
@@ -13,16 +13,16 @@ use crate::{
     raw::{Cell, CellKind, Operation, RawChange, RawRow, Span},
 };
 
-/// One parsed message: where it stands and what it says.
+/// A parsed message: its checkpoint, body and commit time.
 #[derive(Debug)]
 pub(crate) struct Parsed {
     pub(crate) checkpoint: Checkpoint,
     pub(crate) body: Body,
-    /// Microseconds since 2000-01-01 UTC; 0 = not sent.
+    /// Microseconds since 2000-01-01 UTC, or 0 if the server did not send a commit time.
     pub(crate) commit_time: u64,
 }
 
-/// What a message says. Rare kinds stay bytes and are decoded with the generated types.
+/// The payload of a message. Rare kinds are kept as bytes and decoded with the generated types.
 #[derive(Debug)]
 pub(crate) enum Body {
     Change(RawChange),
@@ -42,14 +42,14 @@ const WIRE_TYPE: Error = Error::Protocol("a field has an unknown wire type");
 const UTF8: Error = Error::Protocol("a name is not UTF-8");
 const TOO_LARGE: Error = Error::Protocol("a message is larger than 4 GiB");
 
-/// A field of a protobuf message.
+/// The value of a protobuf field.
 enum Value<'a> {
     Number(u64),
-    /// Start in the walked buffer, and the bytes.
+    /// The offset in the buffer being parsed, and the bytes.
     Bytes(usize, &'a [u8]),
 }
 
-/// Walks the fields of one message.
+/// Iterates over the fields of one protobuf message.
 struct Walker<'a> {
     buf: &'a [u8],
     at: usize,
@@ -147,7 +147,8 @@ fn parse_checkpoint(buf: &Bytes, bytes: &[u8]) -> Result<Checkpoint, Error> {
     Ok(Checkpoint::new(Lsn::new(lsn), seq, data))
 }
 
-/// Takes the next message off a `CaptureBatch`; `None` at its end.
+/// Removes the next message from a `CaptureBatch` and parses it. Returns `None` at the end of the
+/// batch.
 pub(crate) fn next_of_batch(batch: &mut Bytes) -> Result<Option<Parsed>, Error> {
     while !batch.is_empty() {
         let mut walker = Walker { buf: batch, at: 0 };
@@ -170,7 +171,7 @@ pub(crate) fn next_of_batch(batch: &mut Bytes) -> Result<Option<Parsed>, Error> 
 }
 
 fn span(start: usize, bytes: &[u8]) -> Span {
-    // The length of the whole buffer was checked against u32 in `parse_change`.
+    // The casts cannot truncate: `parse_change` checked that the buffer length fits in a `u32`.
     Span {
         start: start as u32,
         len: bytes.len() as u32,

@@ -1,4 +1,4 @@
-//! What the derive makes of columns.
+//! Tests of how `#[derive(Row)]` decodes columns.
 
 use std::str::FromStr;
 

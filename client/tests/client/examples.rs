@@ -1,4 +1,4 @@
-//! The examples run as they are, against the mock gateway.
+//! Runs the unmodified example programs against the mock gateway.
 
 #![expect(
     clippy::duplicate_mod,

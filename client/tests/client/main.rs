@@ -1,4 +1,4 @@
-//! The crate as its users see it.
+//! Integration tests of the client crate's public API.
 
 mod derive;
 mod examples;

@@ -1,8 +1,9 @@
-//! The programs of `docs/consumers.md`, as a reader of the page gets them to run: its own commands, in a
-//! copy of the checkout, against the mock gateway.
+//! Tests of the programs in `docs/consumers.md`. Runs the page's own commands in a copy of the
+//! checkout, against the mock gateway.
 //!
-//! Those in other languages fetch what they need, which is why their names begin with `quickstart_`:
-//! `deploy/quickstart test --fast` leaves them out. `deploy/quickstart install --test` installs the tools.
+//! The programs in other languages download their dependencies, so their test names start with
+//! `quickstart_` and `deploy/quickstart test --fast` skips them. `deploy/quickstart install --test`
+//! installs the required tools.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a panic is a failure")]
 
@@ -31,17 +32,19 @@ mod consumer;
 
 const PAGE: &str = include_str!("../../../docs/consumers.md");
 
-/// Fetching and building on a busy machine; what is awaited is a fact, this only ends a hang.
+/// Long enough to download and build on a busy machine. The tests wait for conditions, so this
+/// timeout only ends a hang.
 const PATIENCE: Duration = Duration::from_secs(900);
 
-/// The address in the page's commands.
+/// The gateway address that the commands on the docs page use.
 const ADDRESS: &str = "127.0.0.1:7700";
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// The shell commands below a heading; the last one starts the program.
+/// Returns the shell commands under a heading, split into the setup commands and the last command,
+/// which starts the program.
 fn commands(heading: &str) -> (&'static str, &'static str) {
     let (_, section) = PAGE.split_once(&format!("\n## {heading}\n")).unwrap();
     let (_, block) = section.split_once("```sh\n").unwrap();
@@ -49,7 +52,8 @@ fn commands(heading: &str) -> (&'static str, &'static str) {
     block.rsplit_once('\n').unwrap()
 }
 
-/// A part of the checkout, so that nothing is left in it.
+/// Copies the needed part of the checkout to a temporary directory, so that the test leaves no
+/// files in the checkout.
 fn checkout(language: &str) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     for folder in ["proto/proto", &format!("client/examples/{language}")] {
@@ -77,7 +81,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// A row with a serial key and a value of each kind that a program prints its own way.
+/// A row with a serial key and one value of each kind that the programs format differently.
 fn order(id: i32) -> TestRow {
     row("public.orders")
         .set("id", id)
@@ -86,7 +90,8 @@ fn order(id: i32) -> TestRow {
         .null("note")
 }
 
-/// Reads changes across a lost connection, then a gap: it ends there, and has acknowledged all before.
+/// Runs a program through a lost connection and then a gap. The program must exit at the gap, with
+/// all earlier changes acknowledged.
 async fn reads_until_the_gap(folder: &Path, run: &str) -> (String, String) {
     let gateway = Gateway::start().await;
     gateway.insert(order(7)).update(order(7)).commit();
@@ -115,8 +120,8 @@ async fn reads_until_the_gap(folder: &Path, run: &str) -> (String, String) {
     (printed, said)
 }
 
-/// Meets a value that the language has no place for: it ends there, says which column it is, and does not
-/// acknowledge it.
+/// Sends a value that the program's language cannot represent. The program must exit, name the
+/// column and not acknowledge the change.
 async fn ends_at_what_does_not_fit(folder: &Path, run: &str, (known, bytes): (Type, &[u8])) {
     let gateway = Gateway::start().await;
     let unfit = row("public.orders").binary("id", known.oid(), bytes);
@@ -141,7 +146,7 @@ fn the_page_shows_the_programs_as_they_are() {
         ("rust", "consumer.rs"),
     ] {
         let program = fs::read_to_string(root().join("client/examples").join(file)).unwrap();
-        // Lints are the business of this workspace.
+        // The docs page omits the lint attribute, which only this workspace needs.
         let ours = program.lines().find(|line| line.starts_with("#![expect("));
         let program = program.replace(&format!("{}\n\n", ours.unwrap_or("-")), "");
         let block = format!("```{language}\n{program}```\n");

@@ -1,7 +1,8 @@
-//! Programs written against versions 0.1 and 0.2 of this crate build as they are.
+//! Compile-time check that programs written for versions 0.1 and 0.2 of this crate still build.
 //!
-//! Everything public stands here as such programs use it: what does not compile any more would break them. It is
-//! not run. Lines are added for later versions, never changed.
+//! This file uses every public item the way those programs do, so a compile error here means a
+//! breaking change. The code is not run. Add lines for later versions, but never change existing
+//! lines.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -38,7 +39,7 @@ struct Order {
     id: i64,
 }
 
-/// Takes a value of this type.
+/// Asserts at compile time that the value has type `T`.
 fn is<T>(_: T) {}
 fn plain<T: Clone + Debug>() {}
 fn value<T: Clone + Copy + Debug + Eq>() {}
@@ -303,12 +304,12 @@ async fn dumps(client: &Client) -> Result<()> {
 #[test]
 fn programs_of_version_0_1_build() {
     traits();
-    // None of these is run: that they compile is the test.
+    // These functions are not called. The test is that they compile.
     is((connect, events, handlers, raw, dumps));
     is((decoding, errors));
 }
 
-/// Every type of 0.2 as a column.
+/// Reads a column as each type of version 0.2.
 fn column_types(row: &RawRow) -> Result<(), DecodeError> {
     value::<(Interval, Inet, Range<i32>)>();
     plain::<(Array<i32>, Numeric)>();
@@ -391,6 +392,6 @@ async fn test_gateway() {
 
 #[test]
 fn programs_of_version_0_2_build() {
-    // None of these is run: that they compile is the test.
+    // These functions are not called. The test is that they compile.
     is((column_types, additions_of_0_2, test_gateway));
 }

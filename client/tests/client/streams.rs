@@ -1,4 +1,4 @@
-//! The crate against the gateway of its test kit.
+//! Tests of streams against the mock gateway of the crate's test kit.
 
 mod common;
 mod debounce;

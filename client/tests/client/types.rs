@@ -1,5 +1,5 @@
-//! The table of types in the crate's documentation, line by line, with the bytes that PostgreSQL sends
-//! (`COPY (SELECT …) TO STDOUT (FORMAT binary)`).
+//! Tests every line of the type table in the crate's documentation, using the bytes that PostgreSQL
+//! sends (`COPY (SELECT …) TO STDOUT (FORMAT binary)`).
 
 #![expect(
     clippy::unwrap_used,
@@ -21,7 +21,7 @@ use postgres_types::FromSql;
 use rust_decimal::Decimal;
 use uuid::Uuid;
 
-/// OIDs as a database gives them to types of its own.
+/// OIDs in the range that a database assigns to user-defined types.
 const MOOD: u32 = 16_385;
 const MOODS: u32 = 16_384;
 const AGE: u32 = 16_390;
@@ -45,12 +45,13 @@ fn read<T: for<'a> FromSql<'a>>(oid: u32, hex: &str) -> Result<T, ValueError> {
     decode::sql(Value::Binary { oid, bytes: &bytes })
 }
 
-/// Which lines of the table were looked at.
+/// The lines of the type table that have been tested.
 #[derive(Default)]
 struct Seen(BTreeSet<String>);
 
 impl Seen {
-    /// Reads a value as the type of one line, which is named by its first column.
+    /// Decodes a value, compares it with `wanted`, and marks `line` as tested. A line is identified
+    /// by its first column.
     fn is<T>(&mut self, line: &str, oid: u32, hex: &str, wanted: T)
     where
         T: for<'a> FromSql<'a> + PartialEq + Debug,
@@ -277,7 +278,7 @@ fn every_line_of_the_table_holds() {
 #[test]
 fn what_does_not_fit_is_refused_and_never_guessed() {
     let refused = |result: Result<String, ValueError>| result.unwrap_err().to_string();
-    // A number in a domain is no text, and a whole one no fraction.
+    // A domain over an integer type must not decode as text or as a float.
     assert!(matches!(
         read::<String>(AGE, "0000002a"),
         Err(ValueError::Mismatch)
@@ -294,7 +295,7 @@ fn what_does_not_fit_is_refused_and_never_guessed() {
         read::<f64>(AGE, "000000000000002a"),
         Err(ValueError::Mismatch)
     ));
-    // Nothing is narrowed, whatever the value is.
+    // Integers are never narrowed, even if the value would fit.
     assert!(matches!(
         read::<i32>(20, "0000000000000001"),
         Err(ValueError::Mismatch)
@@ -354,7 +355,7 @@ fn damaged_values_are_errors_and_never_a_panic() {
     }
 }
 
-/// Reads a value in both forms.
+/// Asserts that the binary and text formats decode to the same value.
 fn same<T>(oid: u32, hex: &str, text: &str)
 where
     T: for<'a> FromSql<'a> + PartialEq + Debug,

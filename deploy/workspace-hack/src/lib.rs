@@ -1,5 +1,7 @@
-//! No code: a dev-dependency that makes `cargo test -p CRATE` use what `cargo test --workspace` has built.
+//! An empty dev-dependency that lets `cargo test -p CRATE` reuse the artifacts of
+//! `cargo test --workspace`.
 //!
-//! Cargo builds a dependency with the features that the chosen packages ask for, so each choice would build most of
-//! them again. The manifest names the crates that bring in the differences; `actors/tests/tidy.rs` says when one is
-//! missing. Nothing that is shipped depends on this crate.
+//! Cargo builds a dependency with the features that the selected packages request, so each package
+//! selection would rebuild most dependencies. The manifest lists the crates that cause the feature
+//! differences, and `actors/tests/tidy.rs` fails if one is missing. No shipped crate depends on
+//! this one.

@@ -1,13 +1,14 @@
-//! Folders that a released version has left, kept as an archive.
+//! Unpacks archives of directories that a released version wrote.
 
 use std::{fs::File, path::Path, process::Command};
 
 use anyhow::{Context as _, Result, ensure};
 
-/// Unpacks members of an archive where `tar` is to run, as the user that it runs as.
+/// Unpacks `members` of an archive, using the working directory and the user configured on the
+/// `tar` command.
 pub(crate) async fn unpack(mut tar: Command, archive: &Path, members: &[&str]) -> Result<()> {
     let file = File::open(archive).with_context(|| format!("open {}", archive.display()))?;
-    // Through a pipe: the server's user may not get to where the archive is.
+    // Pass the archive on stdin, because the server's user may not have access to its path.
     tar.args(["-x", "-J", "-p", "--no-same-owner", "-f", "-"]);
     tar.args(members).stdin(file);
     let mut tar = tokio::process::Command::from(tar);

@@ -1,4 +1,5 @@
-//! One `Capture` call in the test's hand, as old clients are written: it says what is sent, and when.
+//! A low-level `Capture` call, as legacy clients make it. The test controls which requests are sent
+//! and when.
 
 use anyhow::{Context as _, Result, ensure};
 use pgcapture_proto::pgcapture::{
@@ -12,13 +13,13 @@ use tonic::{Code, Status, Streaming, transport::Channel};
 
 use crate::{consumer::text, wait::PATIENCE};
 
-/// As old clients set it: a row may be large.
+/// The limit that legacy clients set, because a row can be large.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
-/// Requests under way.
+/// Capacity of the outgoing request queue.
 const REQUESTS_MAX: usize = 1_024;
 
-/// A stream; the consumer leaves when it is dropped.
+/// An open `Capture` stream. Dropping it disconnects the consumer.
 #[derive(Debug)]
 pub struct Capture {
     requests: Option<mpsc::Sender<CaptureRequest>>,
@@ -26,11 +27,7 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// Opens a stream and says which uri it is for, with parameters where there are any.
-    ///
-    /// # Errors
-    ///
-    /// When the node does not take the call.
+    /// Opens a stream and sends the init request with `uri` and any parameters.
     pub async fn open(
         channel: Channel,
         uri: &str,
@@ -47,16 +44,13 @@ impl Capture {
         Self::call(channel, Some(init)).await
     }
 
-    /// Opens a stream and says nothing.
-    ///
-    /// # Errors
-    ///
-    /// When the node does not take the call.
+    /// Opens a stream without sending an init request.
     pub async fn without_init(channel: Channel) -> Result<Self, Status> {
         Self::call(channel, None).await
     }
 
-    /// The first request lies ready when the call is made: a gateway may wait for it before it answers.
+    /// Queues the first request before making the call, because a gateway may wait for that request
+    /// before it responds.
     async fn call(channel: Channel, first: Option<Type>) -> Result<Self, Status> {
         let (requests, outbound) = mpsc::channel(REQUESTS_MAX);
         let first = first.map(|first| CaptureRequest {
@@ -72,11 +66,11 @@ impl Capture {
         })
     }
 
-    /// Sends any request.
+    /// Sends an arbitrary request.
     ///
     /// # Errors
     ///
-    /// When the node does not listen any more.
+    /// Fails if the request stream is closed.
     pub async fn send(&self, request: Type) -> Result<()> {
         let requests = self.requests.as_ref().context("the requests are closed")?;
         let r#type = Some(request);
@@ -84,49 +78,37 @@ impl Capture {
         sent.ok().context("the node does not listen any more")
     }
 
-    /// Waits for the next message, or for the status that the stream ends with.
+    /// Waits for the next message, without a timeout.
     ///
     /// # Errors
     ///
-    /// That status; [`Code::Ok`] for a good end.
+    /// Returns the final status when the stream ends. A normal end has [`Code::Ok`].
     pub async fn try_next(&mut self) -> Result<CaptureMessage, Status> {
         let message = self.stream.message().await?;
         message.ok_or_else(|| Status::ok("the stream has ended"))
     }
 
-    /// The next message.
+    /// Waits for the next message.
     ///
     /// # Errors
     ///
-    /// When none comes in time, or the stream ends.
+    /// Fails on a timeout or if the stream ends.
     pub async fn next(&mut self) -> Result<CaptureMessage> {
         let message = timeout(PATIENCE, self.try_next()).await;
         Ok(message.context("no message comes")??)
     }
 
-    /// Acknowledges a message.
-    ///
-    /// # Errors
-    ///
-    /// When the node does not listen any more.
+    /// Acknowledges one message.
     pub async fn ack(&self, message: &CaptureMessage) -> Result<()> {
         self.answer(message.checkpoint.clone(), "", false).await
     }
 
-    /// Acknowledges everything up to a message.
-    ///
-    /// # Errors
-    ///
-    /// When the node does not listen any more.
+    /// Acknowledges a message and all earlier messages (a cumulative acknowledgement).
     pub async fn ack_up_to(&self, message: &CaptureMessage) -> Result<()> {
         self.answer(message.checkpoint.clone(), "", true).await
     }
 
-    /// Sends a message back, to be delivered again.
-    ///
-    /// # Errors
-    ///
-    /// When the node does not listen any more.
+    /// Requeues a message for redelivery.
     pub async fn send_back(&self, message: &CaptureMessage, reason: &str) -> Result<()> {
         self.answer(message.checkpoint.clone(), reason, false).await
     }
@@ -145,22 +127,18 @@ impl Capture {
         .await
     }
 
-    /// Takes the next message, acknowledges and returns it.
-    ///
-    /// # Errors
-    ///
-    /// As for both.
+    /// Receives the next message, acknowledges it and returns it.
     pub async fn take(&mut self) -> Result<CaptureMessage> {
         let message = self.next().await?;
         self.ack(&message).await?;
         Ok(message)
     }
 
-    /// Takes messages up to the one with this id; returns the ids of all of them.
+    /// Receives and acknowledges messages up to the one with id `last`, and returns all their ids.
     ///
     /// # Errors
     ///
-    /// When the stream ends before, or falls silent.
+    /// Fails if the stream ends first, or if no message arrives in time.
     pub async fn take_until(&mut self, last: i64) -> Result<Vec<i64>> {
         let mut ids = Vec::new();
         while ids.last() != Some(&last) {
@@ -169,22 +147,22 @@ impl Capture {
         Ok(ids)
     }
 
-    /// Takes messages for ever, for a test that waits for something else meanwhile.
+    /// Receives and acknowledges messages forever, while the test waits for something else.
     ///
     /// # Errors
     ///
-    /// When the stream ends, or falls silent.
+    /// Fails if the stream ends, or if no message arrives in time.
     pub async fn take_on(&mut self) -> Result<()> {
         loop {
             self.take().await?;
         }
     }
 
-    /// Reads on until the stream ends; returns its status.
+    /// Discards messages until the stream ends, and returns its final status.
     ///
     /// # Errors
     ///
-    /// When it does not end in time.
+    /// Fails if the stream does not end in time.
     pub async fn end(&mut self) -> Result<Status> {
         let end = async {
             loop {
@@ -196,26 +174,27 @@ impl Capture {
         timeout(PATIENCE, end).await.context("it does not end")
     }
 
-    /// Says that nothing more will come.
+    /// Closes the request stream (half-close).
     pub fn finish(&mut self) {
         self.requests = None;
     }
 
-    /// Says so; returns the status that the stream ends with.
+    /// Closes the request stream, waits for the response stream to end, and returns its final
+    /// status.
     ///
     /// # Errors
     ///
-    /// When it does not end in time.
+    /// Fails if the stream does not end in time.
     pub async fn hang_up(&mut self) -> Result<Status> {
         self.finish();
         self.end().await
     }
 
-    /// Leaves in order: what was acknowledged is durable then.
+    /// Closes the stream gracefully. On success, all acknowledgements are durable.
     ///
     /// # Errors
     ///
-    /// When the node says anything but that all is well.
+    /// Fails unless the stream ends with status OK.
     pub async fn close(mut self) -> Result<()> {
         let status = self.hang_up().await?;
         ensure!(status.code() == Code::Ok, "{status}");
@@ -223,7 +202,7 @@ impl Capture {
     }
 }
 
-/// The number in the first column of the row that a message is about; 0 when there is none.
+/// Returns the first column of the message's row as an integer, or 0 if there is no such integer.
 #[must_use]
 pub fn id(message: &CaptureMessage) -> i64 {
     let change = message.change.as_ref();

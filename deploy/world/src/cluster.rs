@@ -1,28 +1,24 @@
-//! A server and three nodes that are one cluster. Nodes are counted from 0; the first one is `n1`.
+//! A test cluster: one PostgreSQL server and three nodes. Node indexes start at 0, so node 0 is
+//! `n1`.
 
 use anyhow::Result;
 
 use crate::{Node, NodeSetup, SOURCE, Server, ServerSetup, wait::until};
 
-/// Who reads the slot, as the server sees it: the second part of its application's name.
+/// Lists the nodes that are streaming from the server. The node name is the second part of
+/// `application_name`.
 const READERS: &str = "SELECT string_agg(split_part(application_name, '/', 2), ' ') \
      FROM pg_stat_replication WHERE application_name LIKE 'pgcapture/%' AND state = 'streaming'";
 
-/// The server and its nodes. Commands of each find the server in `$URL`.
+/// A PostgreSQL server and its nodes. Commands run on any node get the server's URL in `$URL`.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The server.
     pub server: Server,
-    /// The nodes.
     pub nodes: Vec<Node>,
 }
 
 impl Cluster {
-    /// Starts a server and nodes that know nothing of it.
-    ///
-    /// # Errors
-    ///
-    /// When a part does not start; says why.
+    /// Starts the server and the nodes, without adding a source.
     pub async fn start(server: ServerSetup, nodes: Vec<NodeSetup>) -> Result<Self> {
         let nodes = NodeSetup::start_together(nodes);
         let (server, mut nodes) = tokio::try_join!(server.start(), nodes)?;
@@ -31,12 +27,8 @@ impl Cluster {
         Ok(Self { server, nodes })
     }
 
-    /// Makes tables and has the first node capture them as source `shop`, with more options of `source
-    /// add`.
-    ///
-    /// # Errors
-    ///
-    /// When the server or the node refuses.
+    /// Creates the tables in `schema` and adds them as source `shop` through the first node.
+    /// `options` is appended to `source add`.
     pub async fn captures(&self, schema: &str, options: &str) -> Result<()> {
         self.server.sql(schema).await?;
         let add = format!("source add {SOURCE} --url $URL {options}");
@@ -44,11 +36,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// A node.
+    /// Returns the node at `index`.
     ///
     /// # Panics
     ///
-    /// When there is none of this number.
+    /// Panics if `index` is out of range.
     #[must_use]
     #[expect(
         clippy::indexing_slicing,
@@ -58,31 +50,21 @@ impl Cluster {
         &self.nodes[index]
     }
 
-    /// The node that reads the slot, as the server sees it.
-    ///
-    /// # Errors
-    ///
-    /// When there is none in time.
+    /// Waits until the server reports a node that reads the slot, and returns that node's index.
     pub async fn owner(&self) -> Result<usize> {
         self.owner_when(|_| true).await
     }
 
-    /// The node that reads the slot after another one did.
-    ///
-    /// # Errors
-    ///
-    /// When there is none in time.
+    /// Waits until a node other than `before` reads the slot, and returns that node's index.
     pub async fn owner_after(&self, before: usize) -> Result<usize> {
         self.owner_when(|owner| owner != before).await
     }
 
-    /// The node that reads the slot now; `None` when nobody does, and while the source moves.
-    ///
-    /// # Errors
-    ///
-    /// When the server does not answer.
+    /// Returns the node that currently reads the slot, or `None` if no node does or the source is
+    /// moving.
     pub async fn owner_now(&self) -> Result<Option<usize>> {
-        // Two for a moment when it moves: the old one ends, the new one has begun.
+        // During a move the query briefly returns two names: the new reader has started before the
+        // old one has exited.
         Ok(index_of(&self.server.value(READERS).await?))
     }
 
@@ -96,11 +78,12 @@ impl Cluster {
         .await
     }
 
-    /// Moves the source to a node, asked of another one, until the server sees it there.
+    /// Moves the source to node `to` by running `slot move` on node `asked`. Retries until the
+    /// server reports the new owner.
     ///
     /// # Errors
     ///
-    /// When it does not go there in time; shows what the last command said.
+    /// Fails on a timeout, with the output of the last command.
     pub async fn move_source(&self, asked: usize, to: usize) -> Result<()> {
         let line = format!("slot move {SOURCE} n{}", to + 1);
         until(&line, async || {
@@ -114,11 +97,8 @@ impl Cluster {
         .await
     }
 
-    /// The node that leads and its term, as another one sees it.
-    ///
-    /// # Errors
-    ///
-    /// When none does in time.
+    /// Waits until node `seen_by` reports a leader that is running, and returns the leader's index
+    /// and term.
     pub async fn leader(&self, seen_by: usize) -> Result<(usize, u64)> {
         let leads = |health: &serde_json::Value| {
             let leader = health.get("leader")?.as_str().and_then(index_of)?;

@@ -1,8 +1,8 @@
-//! A consumer that speaks the old `Capture` call, acknowledges each message and remembers everything in
-//! order.
+//! A test consumer that uses the legacy `Capture` call, acknowledges each message and records all
+//! messages in order.
 //!
-//! It reads in the background for as long as it lives, and comes again when its session breaks, to the
-//! next node where there are several.
+//! It reads in the background until it is dropped. When a session fails it reconnects, to the next
+//! node if there are several.
 
 mod message;
 mod session;
@@ -17,10 +17,10 @@ pub use self::message::{Message, text};
 use self::session::{Target, read};
 use crate::{History, Node, Server, Verdict, Writer, judge, judge::Got, wait::PATIENCE};
 
-/// Prefix of the logical messages that mark a place in the stream.
+/// Prefix of the logical messages that are written as markers in the stream.
 const MARK: &str = "pgcapture-world";
 
-/// What a consumer asks for, before it is connected.
+/// Builder for a `Consumer`.
 #[derive(Clone, Debug)]
 pub struct ConsumerSetup {
     uri: String,
@@ -28,25 +28,26 @@ pub struct ConsumerSetup {
 }
 
 impl ConsumerSetup {
-    /// Sets a parameter of the call.
+    /// Sets a parameter of the `Capture` call.
     #[must_use]
     pub fn parameter(mut self, name: &'static str, value: impl Into<Value>) -> Self {
         self.parameters.push((name, value.into()));
         self
     }
 
-    /// Asks for nothing, as old clients do: it begins at the end of the log, and sees changes only.
+    /// Clears all parameters, like a legacy client. The consumer starts at the end of the change
+    /// log and receives only changes.
     #[must_use]
     pub fn old(mut self) -> Self {
         self.parameters.clear();
         self
     }
 
-    /// Connects; returns once the node has its subscription.
+    /// Connects, and returns once the node reports the subscription.
     ///
     /// # Errors
     ///
-    /// When it has none in time; says how the last session ended.
+    /// Fails on a timeout, with the error that ended the last session.
     pub async fn open(self, nodes: &[&Node]) -> Result<Consumer> {
         let uri = self.uri;
         let received = Arc::new(watch::Sender::new(Received::default()));
@@ -66,26 +67,26 @@ impl ConsumerSetup {
     }
 }
 
-/// A consumer; goes away when it is dropped.
+/// A running test consumer. Dropping it disconnects.
 #[derive(Debug)]
 pub struct Consumer {
     received: Arc<watch::Sender<Received>>,
     reading: JoinSet<()>,
 }
 
-/// What it got.
 #[derive(Debug, Default)]
 struct Received {
     messages: Vec<Message>,
-    /// The newest mark among them.
+    /// The highest marker number received.
     mark: u64,
-    /// How the last session ended, or why there is none.
+    /// The error that ended the last session or prevented a connection.
     trouble: String,
 }
 
 impl Consumer {
-    /// Describes a consumer of a uri, `STREAM` or `STREAM/CONSUMER`. It begins at the start of the log and
-    /// sees gaps and logical messages.
+    /// Returns a builder for a consumer of `uri` (`STREAM` or `STREAM/CONSUMER`). By default the
+    /// consumer starts at the beginning of the change log and also receives gaps and logical
+    /// messages.
     #[must_use]
     pub fn of(uri: &str) -> ConsumerSetup {
         let setup = ConsumerSetup {
@@ -98,29 +99,31 @@ impl Consumer {
             .parameter("LogicalMessages", true)
     }
 
-    /// Everything it got, in order.
+    /// Returns all messages received so far, in order.
     #[must_use]
     pub fn received(&self) -> Vec<Message> {
         self.received.borrow().messages.clone()
     }
 
-    /// Leaves, and returns everything that it got: another one goes on after that.
+    /// Disconnects and returns all messages received. Another consumer can then continue the
+    /// subscription.
     pub async fn leave(mut self) -> Vec<Message> {
         self.reading.shutdown().await;
         self.received.send_replace(Received::default()).messages
     }
 
-    /// Forgets what it got so far, for runs that would fill the memory.
+    /// Discards the messages received so far, to bound memory in long runs.
     pub fn forget(&self) {
         self.received
             .send_modify(|received| received.messages.clear());
     }
 
-    /// Waits until something is found among the messages; looks again after each one.
+    /// Waits until `find` returns a value for the received messages. Calls `find` again after each
+    /// message.
     ///
     /// # Errors
     ///
-    /// When it is not in time; shows the last message and how the last session ended.
+    /// Fails on a timeout, with the last message and the last session error.
     pub async fn until<T>(
         &self,
         what: &str,
@@ -132,7 +135,7 @@ impl Consumer {
             found = find(&received.messages);
             found.is_some()
         });
-        // What `look` borrows is free again after this line.
+        // The mutable borrow of `found` by `look` ends on this line.
         let is_in_time = timeout(PATIENCE, look).await.is_ok();
         let seen = || {
             let received = self.received.borrow();
@@ -146,12 +149,8 @@ impl Consumer {
         found.filter(|_| is_in_time).with_context(seen)
     }
 
-    /// Waits for everything that a server has committed by now: writes a mark behind it and waits for
-    /// that.
-    ///
-    /// # Errors
-    ///
-    /// When it does not come in time.
+    /// Waits until the consumer has received everything that `server` has committed so far. Writes
+    /// a marker and waits for the marker to arrive.
     pub async fn caught_up(&self, server: &Server) -> Result<()> {
         let mark = session::next_mark();
         let write = format!("SELECT pg_logical_emit_message(true, '{MARK}', '{mark}')");
@@ -167,7 +166,7 @@ impl Consumer {
         is_in_time.then_some(()).with_context(trouble)
     }
 
-    /// The rows that were written to a table, in order, as text by the names of their columns.
+    /// Returns the rows written to `table`, in order, as maps from column name to text value.
     #[must_use]
     pub fn rows(&self, table: &str) -> Vec<BTreeMap<String, Option<String>>> {
         let received = self.received.borrow();
@@ -175,22 +174,23 @@ impl Consumer {
         messages.filter_map(|message| message.row(table)).collect()
     }
 
-    /// Compares with what a stopped writer has written and a server still has: waits for all of it, then
-    /// nothing may be lost, doubled or out of order, and what was undone must have been declared.
+    /// Waits for the consumer to catch up, then checks its messages against the history of a
+    /// stopped writer and the contents of `server`.
     ///
     /// # Errors
     ///
-    /// When there is any of that; shows how much, and examples.
+    /// Fails, with counts and examples, if a change was lost, duplicated or reordered, or if it was
+    /// undone and the node did not declare that.
     pub async fn compare(&self, writer: &Writer, server: &Server) -> Result<Verdict> {
         let history = writer.history(server).await?;
         let caught_up = self.caught_up(server).await;
         let verdict = self.judge(&history);
-        // What is missing says more than that the end did not come.
+        // The list of missing changes is more useful than the timeout error alone.
         caught_up.with_context(|| verdict.to_string())?;
         verdict.good()
     }
 
-    /// Compares what is there by now with a history.
+    /// Checks the messages received so far against `history`.
     #[must_use]
     pub fn judge(&self, history: &History) -> Verdict {
         let received = self.received.borrow();

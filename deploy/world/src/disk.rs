@@ -1,4 +1,4 @@
-//! Disks that are small, full, read-only, slow or refuse.
+//! Disk fault injection: small, full, read-only, slow or failing disks.
 
 use std::{
     fs,
@@ -14,27 +14,19 @@ use crate::NodeSetup;
 
 const SHIM: &str = include_str!("disk/refuse_sync.c");
 
-/// A small filesystem over a folder, unmounted when it is dropped. Mounting takes root.
+/// A small tmpfs mounted over a directory and unmounted on drop. Requires root.
 #[derive(Debug)]
 pub struct Disk(PathBuf);
 
 impl Disk {
-    /// Mounts one of this size, such as `24m`.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be mounted.
+    /// Mounts a tmpfs of the given size, such as `24m`.
     pub fn over(folder: &Path, size: &str) -> Result<Self> {
         let options = ["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"];
         done(Command::new("mount").args(options).arg(folder))?;
         Ok(Self(folder.to_owned()))
     }
 
-    /// Lets nobody write any more.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be mounted again.
+    /// Remounts the filesystem read-only.
     pub fn make_read_only(&self) -> Result<()> {
         done(
             Command::new("mount")
@@ -43,22 +35,22 @@ impl Disk {
         )
     }
 
-    /// Takes all space that is left.
+    /// Fills all free space with a filler file.
     ///
     /// # Errors
     ///
-    /// When not even a file can be made.
+    /// Fails if the file cannot be created.
     pub fn fill(&self) -> Result<()> {
         let mut filler = fs::File::create(self.filler()).context("fill a disk")?;
         while filler.write_all(&[0; 4_096]).is_ok() {}
         Ok(())
     }
 
-    /// Gives it back.
+    /// Frees the space that `fill` used.
     ///
     /// # Errors
     ///
-    /// When it was not taken.
+    /// Fails if the disk was not filled.
     pub fn empty(&self) -> Result<()> {
         fs::remove_file(self.filler()).context("empty a disk")
     }
@@ -76,18 +68,14 @@ impl Drop for Disk {
     }
 }
 
-/// A library that is put into a node and lets its syncs fail or be slow when the test says so.
+/// An `LD_PRELOAD` library that makes a node's sync calls fail or stall on the test's request.
 #[derive(Debug)]
 pub struct Syncs {
     folder: TempDir,
 }
 
 impl Syncs {
-    /// Builds the library; the C compiler is one that rustc needs as well.
-    ///
-    /// # Errors
-    ///
-    /// When there is none.
+    /// Compiles the library with `cc`, which rustc already requires.
     pub fn new() -> Result<Self> {
         let folder = tempfile::tempdir().context("make a folder")?;
         let source = folder.path().join("refuse_sync.c");
@@ -99,7 +87,7 @@ impl Syncs {
         Ok(Self { folder })
     }
 
-    /// Puts it into a node.
+    /// Configures `node` to preload the library.
     #[must_use]
     pub fn of(&self, node: NodeSetup) -> NodeSetup {
         let folder = self.folder.path().display().to_string();
@@ -108,7 +96,8 @@ impl Syncs {
         node.environment("PGCAPTURE_REFUSE", &folder)
     }
 
-    /// The file that is an order, or tells that one was obeyed; see the library.
+    /// Returns the path of a control file, which either requests a fault or records that the fault
+    /// was injected. See `refuse_sync.c`.
     #[must_use]
     pub fn order(&self, call: &str) -> PathBuf {
         self.folder.path().join(call)

@@ -1,10 +1,12 @@
-//! A temporary folder and the processes that live in it; both are gone when it is dropped.
+//! A temporary directory and the processes that run in it. Both are cleaned up on drop.
 //!
-//! A `kill -9` of the test runs no destructor. So a shell waits at the other end of a pipe, which the
-//! system closes with us however we end; it then ends the processes that are noted in the folder, and
-//! removes that. A parent-death signal would be lost where a child changes its user.
+//! Destructors do not run if the test is killed with `kill -9`. A watchdog shell therefore blocks
+//! on a pipe, which the OS closes however this process exits. The shell then terminates the
+//! processes registered in the directory and removes the directory. A parent-death signal would not
+//! work, because it is cleared when a child changes its user.
 //!
-//! A folder inside of one that somebody gave is evidence: it stays, and goes with that.
+//! A directory created inside a caller-supplied directory is kept for diagnosis, and is removed
+//! with its parent.
 
 use std::{
     env, fs,
@@ -20,18 +22,23 @@ use std::{
 use anyhow::{Context as _, Result};
 use tempfile::TempDir;
 
-/// Set to anything, the folders stay and their places are told: to look at logs after a failure.
+/// If this variable is set to any value, directories are kept and their paths are printed, so that
+/// logs can be inspected after a failure.
 const KEEP: &str = "PGCAPTURE_WORLD_KEEP";
 
-/// Where the processes are noted, one file each: its id, the signal that ends it, its time of birth.
+/// Subdirectory with one PID file per process. Each holds the PID, the signal that terminates the
+/// process, and its start time.
 const NOTES: &str = "processes";
 
-/// A unix socket's path may have 107 bytes; what is appended to the folder has fewer than 40.
+/// A Unix socket path can have at most 107 bytes, and fewer than 40 are appended to the directory
+/// path.
 const PATH_BYTES_MAX: usize = 60;
 
-/// `$1` is the folder, `$2` tells whether it stays. The time of birth tells a process from another one that
-/// was given the same number; a stopped process takes no signal until it goes on. Folders inside have caretakers of
-/// their own, but may be gone before those have read a note.
+/// The watchdog script. `$1` is the directory, and `$2` is `true` if the directory is kept.
+///
+/// The start time guards against PID reuse. SIGCONT is sent because a stopped process handles no
+/// signal until it continues. Nested directories have their own watchdogs, but are scanned too,
+/// because they may be removed before those watchdogs have read the PID files.
 const CARETAKER: &str = r#"
 born() { sed 's/.*) //' "/proc/$1/stat" 2>/dev/null | cut -d ' ' -f 20; }
 is_there() { kill -0 "$1" 2>/dev/null && [ "$(born "$1")" = "$2" ]; }
@@ -49,8 +56,8 @@ tries=50
 until rm -rf "$1" || [ $((tries -= 1)) -eq 0 ]; do sleep 0.1; done
 "#;
 
-/// Removes a path when this process is killed, and ends the processes that are noted below it. Its drop leaves
-/// all of that alone.
+/// A watchdog that cleans up if this process is killed: it terminates the processes registered
+/// under a path and removes the path. Dropping it stops the watchdog without any cleanup.
 #[derive(Debug)]
 pub struct Caretaker {
     shell: Child,
@@ -58,11 +65,7 @@ pub struct Caretaker {
 }
 
 impl Caretaker {
-    /// Takes care of a folder or file that nobody else needs.
-    ///
-    /// # Errors
-    ///
-    /// When there is no shell.
+    /// Starts a watchdog for a directory or file that no other process needs.
     pub fn of(path: &Path) -> io::Result<Self> {
         Self::watch(path, false)
     }
@@ -73,7 +76,8 @@ impl Caretaker {
             .arg(path)
             .arg(stays.to_string())
             .current_dir("/")
-            // A signal to our group, or Ctrl-C, does not take it along.
+            // Use a separate process group, so that the shell survives Ctrl-C and signals to our
+            // group.
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -86,7 +90,7 @@ impl Caretaker {
 
 impl Drop for Caretaker {
     fn drop(&mut self) {
-        // It may have been killed like anything else here.
+        // Ignore write errors: the shell may have been killed too.
         if let Some(mut pipe) = self.pipe.take() {
             drop(pipe.write_all(b"done\n"));
         }
@@ -96,25 +100,23 @@ impl Drop for Caretaker {
     }
 }
 
-/// The folder. What runs in it must be dropped before.
+/// A temporary directory. The processes that run in it must be dropped first.
 #[derive(Debug)]
 pub struct Folder {
-    // Goes before the directory.
+    // Declared first, so that it is dropped before the directory.
     _caretaker: Caretaker,
     directory: TempDir,
 }
 
 impl Folder {
-    /// Makes one that is gone with this value, in a given folder or where the system has temporary ones.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be made there.
+    /// Creates a directory that is removed on drop, in `parent` or else in the system's temporary
+    /// directory.
     pub fn new(parent: Option<&Path>) -> Result<Self> {
         Self::make(parent, false)
     }
 
-    /// Makes one inside of a given one, where it stays; without, as [`Self::new`].
+    /// Creates a directory in `parent` that is kept on drop. Without a parent, behaves like
+    /// [`Self::new`].
     pub(crate) fn within(parent: Option<&Path>) -> Result<Self> {
         Self::make(parent, parent.is_some())
     }
@@ -134,13 +136,12 @@ impl Folder {
         })
     }
 
-    /// Where it is.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Where a process of the folder is noted.
+    /// Returns the path of a process's PID file.
     pub(crate) fn note_of(&self, process: u32) -> PathBuf {
         self.path().join(NOTES).join(process.to_string())
     }
@@ -154,8 +155,8 @@ impl Drop for Folder {
     }
 }
 
-/// The system's temporary directory, or `/tmp` where the server's user cannot get there or its name is
-/// too long for a socket.
+/// Returns the system's temporary directory, or `/tmp` if the server's user cannot access that
+/// directory or its path is too long for a Unix socket.
 fn parent() -> PathBuf {
     let wanted = env::temp_dir();
     let ours = rustix::process::geteuid();
@@ -192,8 +193,8 @@ mod tests {
     async fn a_killed_harness_takes_its_processes_along() {
         let mut folder = Folder::new(None).unwrap();
         let mut process = sleeper(&folder);
-        // As the system does when the test is no more. Not QUIT here: a shell that runs the tests in the
-        // background has it ignored.
+        // Close the pipe, as the OS does when the test process dies. This test uses SIGTERM because
+        // a shell that runs the tests in the background makes them ignore SIGQUIT.
         drop(folder._caretaker.pipe.take());
         let status = process.ended(PATIENCE).await.unwrap();
         assert_eq!(status.signal(), Some(Signal::TERM.as_raw()));

@@ -1,46 +1,48 @@
-//! What was written: transactions, what became of each, and which of them a server still has.
+//! The write history: the attempted transactions, their outcomes, and which of them a server still
+//! has.
 //!
-//! Pure: the writer fills it, the judge reads it.
+//! This module does no I/O. The writer records the history and the checker reads it.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     ops::Range,
 };
 
-/// Ids and keys of a lane begin at its number times this: no other lane has them, and there is no end.
+/// The transaction ids and keys of a lane (a writer connection) start at the lane number times this
+/// value. The ranges of different lanes do not overlap and are too large to run out.
 pub(crate) const OF_LANE: i64 = 1 << 40;
 
-/// How a commit ended for the one who asked for it.
+/// The outcome of a commit, as the client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// PostgreSQL said that it is done. A failover may undo it all the same.
+    /// PostgreSQL confirmed the commit. A failover may still undo it.
     Confirmed,
-    /// PostgreSQL said that it is not.
+    /// PostgreSQL reported that the transaction did not commit.
     Refused,
-    /// The connection broke before the answer: it may be either.
+    /// The connection was lost before the response, so the transaction may or may not have
+    /// committed.
     Unknown,
 }
 
-/// One transaction. It touches a key once at most.
+/// A transaction of the writer. It touches each key at most once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// Unique among all writers, and growing in one lane.
+    /// Unique across all writers, and increasing within a lane.
     pub id: i64,
-    /// The connection that wrote it; one lane's transactions commit one after another, and no other lane
-    /// touches its keys.
+    /// The connection that wrote the transaction. A lane commits its transactions sequentially, and
+    /// no other lane touches its keys.
     pub lane: i64,
-    /// Keys of new rows; a key is given once, in whatever history.
+    /// Keys of inserted rows. A key is never reused, even if its transaction is undone.
     pub inserted: Range<i64>,
-    /// Keys of rows that it changed.
+    /// Keys of updated rows.
     pub updated: Vec<i64>,
-    /// Keys of rows that it removed; nothing touches them again, even when the removal is undone.
+    /// Keys of deleted rows. These keys are never touched again, even if the delete is undone.
     pub deleted: Vec<i64>,
-    /// What became of it.
     pub outcome: Outcome,
 }
 
 impl Transaction {
-    /// The changes that a consumer must get for it.
+    /// Returns the changes that a consumer must receive for this transaction.
     pub(crate) fn events(&self) -> impl Iterator<Item = Event> {
         let written = self.inserted.clone().chain(self.updated.iter().copied());
         let written = written.map(|key| Event::Written { key, by: self.id });
@@ -51,31 +53,29 @@ impl Transaction {
     }
 }
 
-/// One change as a consumer sees it. Each is made by one transaction only, so that it can be told from
-/// every other one.
+/// A change as a consumer sees it. Events are unique, because only one transaction can produce each
+/// of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
-    /// A row has the values that this transaction gave it.
+    /// A row was inserted or updated.
     Written {
-        /// Of the row.
         key: i64,
-        /// The transaction.
+        /// The id of the transaction that wrote the row.
         by: i64,
     },
-    /// A row is gone.
+    /// A row was deleted.
     Deleted {
-        /// Of the row.
         key: i64,
     },
-    /// The last row of a transaction, which names it.
+    /// The last row that a transaction writes, which holds the transaction's id.
     Committed {
-        /// The transaction.
+        /// The transaction id.
         by: i64,
     },
 }
 
 impl Event {
-    /// The lane that made it.
+    /// Returns the lane that produced this event.
     pub(crate) const fn lane(self) -> i64 {
         match self {
             Self::Written { by, .. } | Self::Committed { by } => by / OF_LANE,
@@ -84,7 +84,7 @@ impl Event {
     }
 }
 
-/// All that one writer tried, and what of it a server has.
+/// All transactions that one writer attempted, and which of them a server has.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     transactions: BTreeMap<i64, Transaction>,
@@ -93,8 +93,8 @@ pub struct History {
 }
 
 impl History {
-    /// Puts the writer's memory beside the ids of the transactions that a server has; those of other
-    /// writers do not count.
+    /// Combines the writer's transactions with the ids of the transactions that a server has. Ids
+    /// of other writers are ignored.
     pub fn new(
         transactions: impl IntoIterator<Item = Transaction>,
         surviving: impl IntoIterator<Item = i64>,
@@ -112,19 +112,19 @@ impl History {
         }
     }
 
-    /// Tells whether a key, or the id of a transaction, is one of this writer's.
+    /// Returns whether `lane` belongs to this writer.
     pub(crate) fn has_lane(&self, lane: i64) -> bool {
         self.lanes.contains(&lane)
     }
 
-    /// The transactions that the server has, by id: lane by lane in the order of their commits.
+    /// Returns the transactions that the server has, ordered by id: by lane, then in commit order.
     pub fn surviving(&self) -> impl Iterator<Item = &Transaction> {
         let all = self.transactions.values();
         all.filter(|transaction| self.surviving.contains(&transaction.id))
     }
 
-    /// Those that were confirmed, and that the server does not have: a failover or a restore has undone
-    /// them.
+    /// Returns the confirmed transactions that the server does not have, because a failover or a
+    /// restore undid them.
     pub fn undone(&self) -> impl Iterator<Item = &Transaction> {
         let all = self.transactions.values();
         all.filter(|transaction| {
@@ -133,14 +133,15 @@ impl History {
         })
     }
 
-    /// The changes of everything that was tried and that the server does not have.
+    /// Returns the changes of all attempted transactions that the server does not have.
     pub(crate) fn not_surviving(&self) -> HashSet<Event> {
         let all = self.transactions.values();
         let others = all.filter(|transaction| !self.surviving.contains(&transaction.id));
         others.flat_map(Transaction::events).collect()
     }
 
-    /// What the table must hold: for each key the transaction that wrote its row last.
+    /// Returns the expected table contents: for each key, the id of the transaction that last wrote
+    /// the row.
     #[must_use]
     pub fn table(&self) -> HashMap<i64, i64> {
         let mut rows = HashMap::new();
@@ -154,7 +155,8 @@ impl History {
         rows
     }
 
-    /// What contradicts itself: a server cannot have what it refused, or what nobody wrote.
+    /// Describes each inconsistency in the history: a transaction that the server has although it
+    /// was rejected or never written.
     #[must_use]
     pub fn contradictions(&self) -> Vec<String> {
         let of = |id: &i64| match self.transactions.get(id).map(|one| one.outcome) {
@@ -170,7 +172,7 @@ impl History {
 mod tests {
     use super::*;
 
-    /// Of lane 0.
+    /// Builds a confirmed transaction in lane 0.
     fn transaction(id: i64, inserted: Range<i64>, updated: &[i64], deleted: &[i64]) -> Transaction {
         Transaction {
             id,

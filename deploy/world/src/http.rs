@@ -1,4 +1,4 @@
-//! Pages over HTTP, head and body.
+//! A minimal HTTP GET client that returns the raw response, with headers and body.
 
 use std::{io, time::Duration};
 
@@ -9,14 +9,10 @@ use tokio::{
     time::timeout,
 };
 
-/// Far beyond what a page takes.
+/// Much longer than any request takes.
 const PAGE_WITHIN: Duration = Duration::from_secs(20);
 
-/// Fetches a page from an address.
-///
-/// # Errors
-///
-/// When it does not come in time.
+/// Sends a GET request for `path` to `address`, with a timeout.
 pub async fn page(address: &str, path: &str) -> Result<String> {
     let fetch = async { get(TcpStream::connect(address).await?, path, "").await };
     let page = timeout(PAGE_WITHIN, fetch).await;
@@ -24,11 +20,8 @@ pub async fn page(address: &str, path: &str) -> Result<String> {
     page.with_context(what)?.with_context(what)
 }
 
-/// Fetches a page over an open connection, with more lines of the head, each with its end.
-///
-/// # Errors
-///
-/// When the connection breaks.
+/// Sends a GET request over an open connection. `more` holds extra header lines, each ending in
+/// CRLF.
 pub async fn get(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     path: &str,

@@ -1,8 +1,11 @@
-//! Compares what a consumer got with what the server has: nothing lost, doubled, out of order or made
-//! up, and what was undone is declared.
+//! The checker: compares the changes that a consumer received with the transactions that the server
+//! has.
 //!
-//! Pure. Repeats are told apart by the consumer's sessions: within one a row comes once; a new one may
-//! begin with what the last one had not acknowledged yet.
+//! No change may be lost, duplicated, reordered or fabricated, and the node must declare changes
+//! that were undone. Within one session a change must arrive only once. A new session may start by
+//! redelivering changes that the previous session had not acknowledged.
+//!
+//! This module does no I/O.
 
 use std::{collections::HashMap, fmt};
 
@@ -10,31 +13,30 @@ use anyhow::{Result, ensure};
 
 use crate::history::{Event, History, Transaction};
 
-/// Examples that a verdict shows of each kind.
+/// The maximum number of examples reported for each kind of finding.
 const EXAMPLES: usize = 3;
 
-/// One thing that a consumer got, in the order in which it got it.
+/// An item in the sequence that a consumer received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Item {
-    /// A change of the writer's tables.
+    /// A change to one of the writer's tables.
     Change(Event),
-    /// The node says that the history is broken here: a gap, or a part that was undone.
+    /// The node declared a break in the history at this point: a gap, or changes that were undone.
     Declared,
 }
 
-/// An item and the session that brought it.
+/// An item and the session that delivered it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Got {
-    /// What it is.
     pub item: Item,
-    /// The consumer's sessions count from 1.
+    /// The consumer's session number, starting at 1.
     pub session: u32,
 }
 
-/// Findings of one kind: how many, and the first ones.
+/// Findings of one kind: their count and the first few examples.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// All of them.
+    /// The total, including findings that are not kept as examples.
     pub count: usize,
     examples: Vec<String>,
 }
@@ -48,36 +50,37 @@ impl Findings {
     }
 }
 
-/// What the comparison found.
+/// The result of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// Changes that the server has and the consumer never got.
+    /// Changes that the server has but the consumer never received.
     pub lost: Findings,
-    /// Changes that came twice within one session.
+    /// Changes that arrived twice within one session.
     pub doubled: Findings,
-    /// Changes that came before those of an earlier transaction of the same lane.
+    /// Changes that arrived before those of an earlier transaction of the same lane.
     pub disordered: Findings,
-    /// Changes that the server does not have, without a word from the node after them.
+    /// Received changes that the server does not have, with no later declaration from the node.
     pub undeclared: Findings,
-    /// Changes that nobody wrote.
+    /// Received changes that the writer never wrote.
     pub foreign: Findings,
-    /// Changes that the server has, and that came.
+    /// The number of changes that the server has and the consumer received.
     pub arrived: usize,
-    /// Changes that came again in a later session: allowed, the consumer had not acknowledged them, or
-    /// the node had not heard it.
+    /// The number of changes redelivered in a later session. This is allowed: the acknowledgement
+    /// was not sent or did not reach the node.
     pub redelivered: usize,
-    /// Changes that the server does not have, declared.
+    /// The number of received changes that the server does not have, followed by a declaration from
+    /// the node.
     pub undone: usize,
-    /// Changes of other writers: nothing is said about them.
+    /// The number of changes from other writers, which are not checked.
     pub others: usize,
 }
 
 impl Verdict {
-    /// Checks that there is no finding; returns itself.
+    /// Returns `self` if there are no findings.
     ///
     /// # Errors
     ///
-    /// When there is one; shows all kinds with examples.
+    /// Fails otherwise, listing each kind of finding with examples.
     pub fn good(self) -> Result<Self> {
         let findings = self.findings();
         let is_good = findings.iter().all(|(_, findings)| findings.count == 0);
@@ -116,14 +119,14 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Where a change came first.
+/// The index and session of a change's first delivery.
 #[derive(Clone, Copy, Debug)]
 struct First {
     at: usize,
     session: u32,
 }
 
-/// Compares.
+/// Checks the received items against `history`.
 #[must_use]
 pub fn judge(history: &History, got: &[Got]) -> Verdict {
     let mut verdict = Verdict::default();
@@ -154,8 +157,8 @@ pub fn judge(history: &History, got: &[Got]) -> Verdict {
     verdict
 }
 
-/// Takes the changes of a transaction that survived out of what came. `lanes` has for each lane where
-/// its last change came, and of which transaction it was.
+/// Removes the changes of a surviving transaction from `firsts`, and records lost and reordered
+/// changes. `lanes` maps each lane to the delivery index and transaction id of its latest change.
 fn take(
     transaction: &Transaction,
     firsts: &mut HashMap<Event, First>,
@@ -183,7 +186,7 @@ fn take(
     }
 }
 
-/// Looks at what came and is not in the server.
+/// Classifies the received changes that the server does not have.
 fn judge_rest(history: &History, got: &[Got], rest: &HashMap<Event, First>, verdict: &mut Verdict) {
     let lost_history = history.not_surviving();
     let last_word = got.iter().rposition(|got| got.item == Item::Declared);

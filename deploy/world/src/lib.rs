@@ -1,12 +1,13 @@
-//! A world to test the product in: PostgreSQL servers of any major with standbys, promotions and
-//! restores, addresses that wander, nodes of any version, a writer that knows what it wrote and a
-//! consumer that knows what it got.
+//! The test harness: PostgreSQL servers of any major version with standbys, promotions and
+//! restores, TCP proxies for fault injection, nodes of any version, and a writer and a consumer
+//! that record what they write and receive.
 //!
-//! It sees SQL, gRPC and processes only, so what holds here holds for users. Every part is a value that
-//! ends what it started when it is dropped, also when the test panics or is killed. Nothing sleeps for
-//! luck: each wait is for a fact, with a limit, and says in its error what was seen last.
+//! The harness uses only SQL, gRPC and processes, so tests observe the same behaviour as users.
+//! Each component stops the processes it started when it is dropped, and also if the test panics or
+//! is killed. There are no fixed sleeps: every wait polls for a condition, has a timeout, and
+//! reports the last observed state on failure.
 //!
-//! A test of a fault needs about ten lines:
+//! A fault test takes about ten lines:
 //!
 //! ```no_run
 //! # const PROGRAM: &str = "pgcapture";
@@ -26,37 +27,39 @@
 //! # }
 //! ```
 //!
-//! The parts, for everything else:
+//! The components:
 //!
-//! | part | does |
+//! | Component | Purpose |
 //! | --- | --- |
-//! | [`Server`] | starts, stops, crashes, is made anew, is copied and restored, runs SQL |
-//! | [`Server::standby`] | a standby: held back, caught up, promoted |
-//! | [`PgBouncer`] | a pooler in front of a server |
-//! | [`Link`], [`Port`] | an address whose target changes, refuses, falls silent; one where nobody is |
-//! | [`Node`] | a process of the product, alone or in a cluster; its state, events, log, pages |
-//! | [`Shell`] | commands as people type them, and how they must end; every node is one |
-//! | [`Writer`], [`History`] | known rows under load, and what of them a server still has |
-//! | [`Consumer`], [`judge()`] | what came, in order, compared with that |
-//! | [`Numbers`], [`Capture`] | rows 1, 2, 3 …, and a stream in the test's own hand |
-//! | [`EDGE_VALUES`], [`Regression`] | SQL for every type; PostgreSQL's own tests |
-//! | [`Disk`], [`Syncs`] | disks that are full, read-only, slow or refuse |
-//! | [`Pulsar`] | Apache Pulsar: brokers and a bookie that stop, crash, come back; a proxy, an [`OAuth2Issuer`] |
-//! | [`Folder`], [`Caretaker`] | what is gone at the end, also when this process is killed |
-//! | [`World`] | a server, a link and a node, connected |
-//! | [`Cluster`] | a server and three nodes |
-//! | [`Network`] | nodes of a cluster whose ways to each other are cut and healed |
-//! | [`ServerSetup::start_kept`], [`NodeSetup::start_kept`], [`PulsarSetup::start_kept`] | what a released version has left on disks |
+//! | [`Server`] | A PostgreSQL server: start, stop, crash, recreate, copy, restore, run SQL |
+//! | [`Server::standby`] | A standby that can be delayed, caught up or promoted |
+//! | [`PgBouncer`] | A connection pooler in front of a server |
+//! | [`Link`], [`Port`] | A TCP proxy that can change target, refuse or drop traffic; a reserved port with no listener |
+//! | [`Node`] | A pgcapture process, standalone or in a cluster, with its status, events, log and HTTP endpoints |
+//! | [`Shell`] | Runs CLI commands and checks their results; every node is also a shell |
+//! | [`Writer`], [`History`] | A recorded write workload, and which of its transactions a server still has |
+//! | [`Consumer`], [`judge()`] | Records delivered messages in order, and checks them against the history |
+//! | [`Numbers`], [`Capture`] | Rows numbered 1, 2, 3 …; a stream that the test drives directly |
+//! | [`EDGE_VALUES`], [`Regression`] | SQL for edge values of every type; PostgreSQL's regression tests |
+//! | [`Disk`], [`Syncs`] | Disks that are full, read-only, slow or failing |
+//! | [`Pulsar`] | Apache Pulsar: brokers and a bookie that can stop, crash and restart; a proxy; an [`OAuth2Issuer`] |
+//! | [`Folder`], [`Caretaker`] | Cleanup of directories and processes, even if this process is killed |
+//! | [`World`] | A server, a link and a node, connected |
+//! | [`Cluster`] | A server and three nodes |
+//! | [`Network`] | Cluster nodes whose network can be partitioned and healed |
+//! | [`ServerSetup::start_kept`], [`NodeSetup::start_kept`], [`PulsarSetup::start_kept`] | Start from archived data that a released version wrote |
 //!
-//! `PGCAPTURE_PG_BIN` names the directory of PostgreSQL's programs; the default is the system's newest major.
+//! `PGCAPTURE_PG_BIN` sets the directory of the PostgreSQL binaries. The default is the newest
+//! major version installed.
 //!
-//! | a test that | does this |
+//! | If a test | then it |
 //! | --- | --- |
-//! | needs a certain major | starts its server with [`ServerSetup::with_major`] |
-//! | expects different results on different majors | has a name that ends in `_on_each_major`, which CI also runs on 14 and 18 |
+//! | needs a specific major version | starts its server with [`ServerSetup::with_major`] |
+//! | expects different results on different major versions | has a name ending in `_on_each_major`, so that CI also runs it on 14 and 18 |
 //! | cannot run for another reason | calls [`skip()`] before it returns |
 //!
-//! With `PGCAPTURE_WORLD_KEEP=1` the folders stay, with all logs. `PGCAPTURE__AGENT__READER=log` reaches the nodes.
+//! `PGCAPTURE_WORLD_KEEP=1` keeps the temporary directories, with all logs.
+//! `PGCAPTURE__AGENT__READER=log` is passed on to the nodes.
 
 mod archive;
 mod capture;

@@ -1,4 +1,5 @@
-//! An address that stays while what is behind it changes: a virtual IP, a proxy, a network.
+//! A TCP proxy for network fault injection. Its address stays fixed while its target or state
+//! changes, so it can simulate a virtual IP, a proxy or a network link.
 
 use std::io;
 
@@ -16,10 +17,10 @@ use crate::{
     wait::PATIENCE,
 };
 
-/// Connections at a time; more wait in the system's queue.
+/// The maximum number of concurrent connections. Further connections wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 256;
 
-/// A TCP proxy at a port of its own.
+/// A TCP proxy on its own port.
 #[derive(Debug)]
 pub struct Link {
     port: u16,
@@ -28,16 +29,16 @@ pub struct Link {
     _accepting: JoinSet<()>,
 }
 
-/// What becomes of connections.
+/// The link's current target and state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Way {
     target: u16,
     state: State,
-    /// Grows with each change: a link may be led to the same target again.
+    /// Incremented on every change, so that redirecting to the same target also counts as a change.
     change: u64,
 }
 
-/// What a link does with connections.
+/// How a link treats connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
     Open,
@@ -46,11 +47,7 @@ pub(crate) enum State {
 }
 
 impl Link {
-    /// Opens a link to a port of 127.0.0.1.
-    ///
-    /// # Errors
-    ///
-    /// When the system has no port left.
+    /// Opens a link to a port on 127.0.0.1.
     pub fn to(target: u16) -> Result<Self> {
         let port = Port::reserve()?;
         let number = port.number();
@@ -71,56 +68,41 @@ impl Link {
         })
     }
 
-    /// Its port, the same whatever happens.
+    /// Returns the link's port, which never changes.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.port
     }
 
-    /// The URL of a database behind it, as the superuser of a [`crate::Server`].
+    /// Returns the URL of a database through this link, for the superuser of a [`crate::Server`].
     #[must_use]
     pub fn url(&self, database: &str) -> String {
         url(self.port, database)
     }
 
-    /// Leads to another port from now on, open; what was connected is closed.
-    ///
-    /// # Errors
-    ///
-    /// When the link does not follow.
+    /// Redirects the link to another port and opens it. Closes existing connections.
     pub async fn lead_to(&self, target: u16) -> Result<()> {
         self.change(|way| (way.target, way.state) = (target, State::Open))
             .await
     }
 
-    /// Closes what is connected and refuses what comes, as a machine without a server does.
-    ///
-    /// # Errors
-    ///
-    /// When the link does not follow.
+    /// Closes existing connections and refuses new ones, like a host with no server listening.
     pub async fn refuse(&self) -> Result<()> {
         self.change(|way| way.state = State::Refused).await
     }
 
-    /// Loses every byte, closes nothing, takes new connections and never answers: a cut cable.
-    ///
-    /// # Errors
-    ///
-    /// When the link does not follow.
+    /// Simulates a cut cable: forwards no data and closes no connection. New connections are
+    /// accepted but get no response.
     pub async fn silence(&self) -> Result<()> {
         self.change(|way| way.state = State::Silent).await
     }
 
-    /// Opens it again; connections that were silent are closed, so that they are made anew.
-    ///
-    /// # Errors
-    ///
-    /// When the link does not follow.
+    /// Reopens the link. Closes the silenced connections, so that clients reconnect.
     pub async fn heal(&self) -> Result<()> {
         self.change(|way| way.state = State::Open).await
     }
 
-    /// Brings it into a state; what is connected stays when it is in it already.
+    /// Sets the state. If the state is unchanged, existing connections are not affected.
     pub(crate) async fn set(&self, state: State) -> Result<()> {
         if self.wanted.borrow().state == state {
             return Ok(());
@@ -128,7 +110,7 @@ impl Link {
         self.change(|way| way.state = state).await
     }
 
-    /// Returns once new connections find the change.
+    /// Applies a change, and returns once it is in effect for new connections.
     async fn change(&self, change: impl FnOnce(&mut Way)) -> Result<()> {
         self.wanted.send_modify(|way| {
             change(way);
@@ -145,7 +127,7 @@ impl Link {
     }
 }
 
-/// Takes connections for as long as the link exists.
+/// Accepts connections until the link is dropped.
 async fn accept(
     port: Port,
     listener: TcpListener,
@@ -157,7 +139,7 @@ async fn accept(
     loop {
         let way = *wanted.borrow_and_update();
         if way.state == State::Refused {
-            // The port stays reserved: the system refuses.
+            // The port stays reserved but has no listener, so the OS refuses connections.
             if let Some(Err(error)) = listener.take().map(stop_listening) {
                 eprintln!("a link cannot be closed: {error:#}");
             }
@@ -187,23 +169,26 @@ async fn accept(
     }
 }
 
-/// Carries one connection until an end closes it or the way changes. A silent one is held until then.
+/// Proxies one connection until either side closes it or the link changes. A silenced connection is
+/// held open until the link is no longer silent.
 async fn carry(mut inbound: TcpStream, way: Way, mut seen: watch::Receiver<Way>) {
-    // Held here and not in the future below, which a silence drops: the connection stays.
+    // Owned here, so that the outbound connection stays open when silencing the link drops the
+    // future below.
     let mut outbound = None;
     if way.state == State::Open {
         let changed = seen.wait_for(|now| now.change != way.change);
         let state = tokio::select! {
             biased;
             changed = changed => changed.map_or(State::Refused, |now| now.state),
-            // Closed by one end, or nobody is there: so is the other.
+            // One side closed the connection or the target is unreachable. Close the other side
+            // too.
             _ = flow(&mut inbound, &mut outbound, way.target) => return,
         };
         if state != State::Silent {
             return;
         }
     }
-    // An error means that the link is gone, and so is what it held.
+    // An error means that the link was dropped, which also closes the held connections.
     drop(seen.wait_for(|now| now.state != State::Silent).await);
 }
 
@@ -226,7 +211,7 @@ mod tests {
 
     use super::*;
 
-    /// Says its name to everybody who connects.
+    /// Starts a server that sends the byte `name` to every client.
     async fn speaker(name: u8) -> (u16, JoinSet<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();

@@ -1,5 +1,5 @@
-//! The nodes of a cluster and the ways between them: each reaches every other one through a [`Link`] of its
-//! own, so that a network can fall apart.
+//! A simulated cluster network. Each node reaches every other node through a separate [`Link`], so
+//! that tests can partition the network.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,28 +13,26 @@ use crate::{
     link::{Link, State},
 };
 
-/// Names the file in which a node finds its ways; the product reads it for every new connection.
+/// Environment variable with the path of a node's routes file. The node rereads the file for every
+/// new connection.
 const ROUTES: &str = "PGCAPTURE_DEV_ROUTES";
 
-/// The nodes, counted from 0, and what becomes of their connections.
+/// The nodes, indexed from 0, and the links between them.
 ///
-/// [`Self::arrange`] makes the ways fit after a node was ended or started, or the groups were changed.
+/// Call [`Self::arrange`] to update the links after stopping or starting a node, or after changing
+/// `groups`.
 #[derive(Debug)]
 pub struct Network {
-    /// The nodes.
     pub nodes: Vec<Node>,
-    /// Nodes that still reach each other, every node in one group; none while all do.
+    /// The partitions: sets of nodes that can reach each other. Every node is in exactly one set.
+    /// Empty if the network is not partitioned.
     pub groups: Vec<BTreeSet<usize>>,
-    /// From a node to another one.
+    /// Keyed by the indexes `(from, to)`.
     links: BTreeMap<(usize, usize), Link>,
 }
 
 impl Network {
-    /// Starts nodes as one cluster.
-    ///
-    /// # Errors
-    ///
-    /// When one does not become ready; shows its log.
+    /// Starts the nodes as one cluster and waits until they are ready.
     pub async fn start(setups: &[NodeSetup]) -> Result<Self> {
         let mut network = Self::make(setups)?;
         network.nodes.iter_mut().try_for_each(Node::launch)?;
@@ -44,11 +42,7 @@ impl Network {
         Ok(network)
     }
 
-    /// Makes the nodes and the ways between them, and starts none.
-    ///
-    /// # Errors
-    ///
-    /// When a port is taken or the disk is full.
+    /// Creates the nodes and the links between them, without starting any node.
     pub fn make(setups: &[NodeSetup]) -> Result<Self> {
         let mut network = Self {
             nodes: Vec::new(),
@@ -61,42 +55,35 @@ impl Network {
         Ok(network)
     }
 
-    /// Starts one more node, which joins the others.
-    ///
-    /// # Errors
-    ///
-    /// When it does not become ready; shows its log.
+    /// Starts an additional node, which joins the cluster, and waits until it is ready.
     pub async fn add(&mut self, setup: &NodeSetup) -> Result<()> {
         let node = setup.make_beside(&self.nodes)?;
         self.connect(node)?;
         self.start_again(self.nodes.len() - 1).await
     }
 
-    /// Starts a node that was ended, on its data.
+    /// Restarts a stopped node on its existing data and waits until it is ready.
     ///
     /// # Errors
     ///
-    /// When there is none, it runs, or it does not become ready; shows its log.
+    /// Fails if the node does not exist, is already running or does not become ready.
     pub async fn start_again(&mut self, node: usize) -> Result<()> {
         self.nodes.get_mut(node).context("no such node")?.launch()?;
-        // It is not ready before the others reach it.
+        // The node cannot become ready until the other nodes can reach it.
         self.arrange().await?;
         let started = self.nodes.get_mut(node).context("no such node")?;
         started.ready().await
     }
 
-    /// Whether the way between two nodes is cut.
+    /// Returns whether the two nodes are in different partitions.
     #[must_use]
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
         let group = |node: usize| self.groups.iter().position(|group| group.contains(&node));
         group(from) != group(to)
     }
 
-    /// Opens the ways within a group, silences those between groups, and has those to a dead node refuse.
-    ///
-    /// # Errors
-    ///
-    /// When a link does not follow.
+    /// Opens the links within each partition, silences the links between partitions, and makes the
+    /// links to stopped nodes refuse connections.
     pub async fn arrange(&self) -> Result<()> {
         for ((from, to), link) in &self.links {
             let is_dead = self
@@ -113,7 +100,8 @@ impl Network {
         Ok(())
     }
 
-    /// Lays the ways between a node that does not run yet and those before it, and tells all of them.
+    /// Creates the links between a node that is not yet running and the existing nodes, and
+    /// rewrites every node's routes file.
     fn connect(&mut self, mut node: Node) -> Result<()> {
         let new = self.nodes.len();
         for (other, there) in self.nodes.iter().enumerate() {
@@ -126,7 +114,8 @@ impl Network {
         (0..self.nodes.len()).try_for_each(|from| self.write_routes(from))
     }
 
-    /// Writes a line `ADDRESS TARGET` for each way, in one step: a running node reads the file.
+    /// Writes a node's routes file, with one `ADDRESS TARGET` line per link. The file is replaced
+    /// atomically, because a running node reads it.
     fn write_routes(&self, from: usize) -> Result<()> {
         let mut routes = String::new();
         for (to, node) in self.nodes.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! A node of the product, of any version: a process, its configuration, its folder, and what it says of itself.
+//! A pgcapture node under test, of any version: its process, configuration and directory, and
+//! queries of its status.
 
 use std::{
     env,
@@ -29,16 +30,15 @@ use crate::{
     wait::{PATIENCE, until},
 };
 
-/// The name of the process and of its log.
+/// The name of the process and of its log file.
 const NAME: &str = "pgcapture";
 
-/// The file of its configuration.
 const CONFIG: &str = "pgcapture.toml";
 
-/// How long one question may take.
+/// Timeout of one admin request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
-/// What a node is to be, before it is started.
+/// Builder for a `Node`.
 #[derive(Clone, Debug)]
 pub struct NodeSetup {
     program: PathBuf,
@@ -50,8 +50,8 @@ pub struct NodeSetup {
 }
 
 impl NodeSetup {
-    /// Adds lines to its configuration. They begin in `[node]`; other sections may follow. `$FOLDER` in
-    /// them is the node's own folder.
+    /// Appends lines to the configuration file. The lines start in the `[node]` section, and other
+    /// sections may follow. `$FOLDER` is replaced with the node's directory.
     #[must_use]
     pub fn config(mut self, lines: &str) -> Self {
         self.config.push_str(lines);
@@ -59,72 +59,57 @@ impl NodeSetup {
         self
     }
 
-    /// Runs it by another command than `start`, with arguments behind blanks: `pg2pulsar …`.
+    /// Runs a subcommand other than `start`, with space-separated arguments, such as `pg2pulsar …`.
     #[must_use]
     pub fn command(mut self, words: &str) -> Self {
         words.clone_into(&mut self.command);
         self
     }
 
-    /// Sets a variable of its environment.
+    /// Sets an environment variable for the node.
     #[must_use]
     pub fn environment(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Puts its folder into this one, where it stays.
+    /// Creates the node's directory inside `folder`, and keeps it after the node is dropped.
     #[must_use]
     pub fn within(mut self, folder: &Path) -> Self {
         self.within = Some(folder.to_owned());
         self
     }
 
-    /// Lets it listen at these ports, for clients and for metrics, instead of free ones.
+    /// Uses these gRPC and metrics ports instead of choosing free ones.
     #[must_use]
     pub const fn ports(mut self, grpc: u16, http: u16) -> Self {
         self.ports = Some((grpc, http));
         self
     }
 
-    /// Makes one node that is alone, and does not start it.
-    ///
-    /// # Errors
-    ///
-    /// When the disk is full.
+    /// Creates a standalone node without starting it.
     pub fn make(&self) -> Result<Node> {
         self.make_in("n1", self.port()?, &[])
     }
 
-    /// Starts one node that is alone.
-    ///
-    /// # Errors
-    ///
-    /// When it does not become ready; shows its log.
+    /// Starts a standalone node and waits until it is ready.
     pub async fn start(self) -> Result<Node> {
         let mut node = self.make()?;
         node.start_again().await?;
         Ok(node)
     }
 
-    /// Starts several nodes as one cluster, named `n1`, `n2` and so on.
-    ///
-    /// # Errors
-    ///
-    /// When one does not become ready; shows its log.
+    /// Starts `count` nodes named `n1`, `n2` and so on as one cluster, and waits until they are
+    /// ready.
     pub async fn start_cluster(self, count: usize) -> Result<Vec<Node>> {
         let setups = vec![self; count];
         Self::start_together(setups).await
     }
 
-    /// The same with a set-up for each.
-    ///
-    /// # Errors
-    ///
-    /// When one does not become ready; shows its log.
+    /// Starts a cluster with one node per setup, and waits until the nodes are ready.
     pub async fn start_together(setups: Vec<Self>) -> Result<Vec<Node>> {
         let mut nodes = Self::make_together(&setups)?;
-        // None is ready before the others are there.
+        // Launch all nodes first, because no node becomes ready without its peers.
         nodes.iter_mut().try_for_each(Node::launch)?;
         for node in &mut nodes {
             node.ready().await?;
@@ -132,7 +117,7 @@ impl NodeSetup {
         Ok(nodes)
     }
 
-    /// Makes them and starts none.
+    /// Creates the nodes of a cluster without starting them.
     pub(crate) fn make_together(setups: &[Self]) -> Result<Vec<Node>> {
         let ports: Vec<Port> = setups.iter().map(Self::port).collect::<Result<_>>()?;
         let peers: Vec<_> = ports.iter().map(Port::address).collect();
@@ -141,18 +126,14 @@ impl NodeSetup {
             .collect()
     }
 
-    /// Starts one more node, which joins a cluster by itself.
-    ///
-    /// # Errors
-    ///
-    /// When it does not become ready; shows its log.
+    /// Starts an additional node, which joins `cluster` automatically, and waits until it is ready.
     pub async fn join(&self, cluster: &[Node]) -> Result<Node> {
         let mut node = self.make_beside(cluster)?;
         node.start_again().await?;
         Ok(node)
     }
 
-    /// Makes it and does not start it.
+    /// Creates an additional node for `cluster` without starting it.
     pub(crate) fn make_beside(&self, cluster: &[Node]) -> Result<Node> {
         let port = self.port()?;
         let peers = cluster.iter().map(Node::address);
@@ -160,18 +141,21 @@ impl NodeSetup {
         self.make_in(&format!("n{}", peers.len()), port, &peers)
     }
 
-    /// The port for clients.
+    /// Reserves the gRPC port.
     fn port(&self) -> Result<Port> {
         self.ports
             .map_or_else(Port::reserve, |(grpc, _)| Port::take(grpc))
     }
 
-    /// Starts the nodes of an archive together, each at its ports for clients and for metrics. Of each the
-    /// archive has the folder `NAME`, the configuration `NAME.toml`, and what both refer to in `password`.
+    /// Starts a cluster from an archive. `nodes` gives each node's name, gRPC port and metrics
+    /// port.
+    ///
+    /// For each node the archive must contain the data directory `NAME` and the configuration file
+    /// `NAME.toml`. It must also contain `password`, which both refer to.
     ///
     /// # Errors
     ///
-    /// When a port is taken, or a node does not become ready; shows its log.
+    /// Fails if a port is in use or a node does not become ready.
     pub async fn start_kept(self, archive: &Path, nodes: &[(&str, u16, u16)]) -> Result<Vec<Node>> {
         let mut started = Vec::new();
         for (name, grpc, http) in nodes {
@@ -208,7 +192,8 @@ impl NodeSetup {
         Ok(node)
     }
 
-    /// A folder and addresses for a node that keeps its data under this name.
+    /// Creates a node's directory and shell, without a configuration file. `data` is the name of
+    /// its data directory.
     fn place(&self, grpc: Port, http: Port, data: &str) -> Result<Node> {
         let mut shell = Shell::within(&self.program, Folder::within(self.within.as_deref())?)?;
         shell.set("PGCAPTURE_ENDPOINT", &grpc.address());
@@ -227,21 +212,22 @@ impl NodeSetup {
     }
 }
 
-/// A node; its process and its data are gone when it is dropped.
+/// A node under test. Dropping it kills the process and removes its data.
 ///
-/// It is also a [`Shell`] whose commands go to it. They find its address in their environment, the file of
-/// its configuration in `$CONFIG`, and in a [`crate::World`] the server in `$URL`.
+/// It dereferences to a [`Shell`] whose commands are sent to this node. The commands get the node's
+/// address from the environment, the path of its configuration file in `$CONFIG`, and, in a
+/// [`crate::World`], the server's URL in `$URL`.
 #[derive(Debug)]
 pub struct Node {
-    // Goes before its folder.
+    // Declared first, so that it is dropped before the directory.
     process: Option<Process>,
     command: String,
     pub(crate) environment: Vec<(String, String)>,
     grpc: Port,
     http: Port,
-    /// The name of its data's directory.
+    /// The name of the data directory.
     data: String,
-    /// Length of its log when it was started last.
+    /// The length of the log file at the last start, in bytes.
     begun: usize,
     shell: Shell,
 }
@@ -261,8 +247,8 @@ impl DerefMut for Node {
 }
 
 impl Node {
-    /// Describes a node. `program` is the binary: `env!("CARGO_BIN_EXE_pgcapture")`, or that of another
-    /// version.
+    /// Returns a builder for a node. `program` is the path of the binary:
+    /// `env!("CARGO_BIN_EXE_pgcapture")`, or a binary of another version.
     #[must_use]
     pub fn setup(program: impl AsRef<Path>) -> NodeSetup {
         NodeSetup {
@@ -275,92 +261,77 @@ impl Node {
         }
     }
 
-    /// Starts one as it comes.
-    ///
-    /// # Errors
-    ///
-    /// As for [`NodeSetup::start`].
+    /// Starts a standalone node with the default setup.
     pub async fn start(program: impl AsRef<Path>) -> Result<Self> {
         Self::setup(program).start().await
     }
 
-    /// Where clients connect, `host:port`; the same for as long as this value lives.
+    /// Returns the gRPC address as `host:port`. It does not change across restarts.
     #[must_use]
     pub fn address(&self) -> String {
         self.grpc.address()
     }
 
-    /// The port of that address.
+    /// Returns the gRPC port.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.grpc.number()
     }
 
-    /// Where metrics and health are served over HTTP, `host:port`.
+    /// Returns the HTTP address for metrics and health checks, as `host:port`.
     #[must_use]
     pub fn metrics(&self) -> String {
         self.http.address()
     }
 
-    /// The directory of its data.
+    /// Returns the path of the data directory.
     #[must_use]
     pub fn data(&self) -> PathBuf {
         self.file(&self.data)
     }
 
-    /// Its configuration as it stands in the file.
-    ///
-    /// # Errors
-    ///
-    /// When the file is gone.
+    /// Reads the configuration file.
     pub fn configuration(&self) -> Result<String> {
         fs::read_to_string(self.config_file()).context("read the configuration")
     }
 
-    /// Writes another configuration, for the next start.
-    ///
-    /// # Errors
-    ///
-    /// When the disk is full.
+    /// Replaces the configuration file. Takes effect at the next start.
     pub fn configure(&self, text: &str) -> Result<()> {
         fs::write(self.config_file(), text).context("write the configuration")
     }
 
-    /// Takes another version of the program for the next start.
+    /// Uses another binary, such as another version, from the next start.
     pub fn replace_program(&mut self, program: impl AsRef<Path>) {
         self.shell.replace_program(program);
     }
 
-    /// Everything it has said since its last start.
+    /// Returns the node's log output since its last start.
     #[must_use]
     pub fn log(&self) -> String {
         let log = process::read_log(&self.log_file());
         log.get(self.begun..).unwrap_or_default().to_owned()
     }
 
-    /// The file with everything that it has said since its first start.
+    /// Returns the path of the log file, which holds the output of all runs.
     #[must_use]
     pub fn log_file(&self) -> PathBuf {
         process::log_of(&self.folder, NAME)
     }
 
-    /// The last lines of that file, for an error.
+    /// Returns the last lines of the log file, for an error message.
     #[must_use]
     pub fn last_words(&self) -> String {
         format!("its log ends:\n{}", process::tail(&self.log_file()))
     }
 
-    /// Its process while it runs.
+    /// Returns the PID, or `None` if the node is not running.
     #[must_use]
     pub fn process(&self) -> Option<u32> {
         self.process.as_ref().map(Process::id)
     }
 
-    /// How it ended by itself; `None` while it runs, and when it was ended.
-    ///
-    /// # Errors
-    ///
-    /// When the system cannot say.
+    /// Returns the exit status if the node has exited on its own. Returns `None` while it is
+    /// running, or if the test stopped it.
     pub fn status(&mut self) -> Result<Option<ExitStatus>> {
         let status = self.process.as_mut().map(Process::status).transpose()?;
         let status = status.flatten();
@@ -370,11 +341,12 @@ impl Node {
         Ok(status)
     }
 
-    /// Ends it as an init system does, and waits; returns what it has said since its start.
+    /// Stops the node with SIGTERM, waits for it to exit, and returns its log output since the last
+    /// start.
     ///
     /// # Errors
     ///
-    /// When it does not run, does not end, or ends with a failure; shows its log.
+    /// Fails if the node is not running, does not exit in time or exits with a failure status.
     pub async fn stop(&mut self) -> Result<String> {
         let process = self.process.take().context("the node does not run")?;
         let status = process.end(Signal::TERM, PATIENCE).await?;
@@ -383,52 +355,40 @@ impl Node {
         Ok(self.log())
     }
 
-    /// Ends it as a crash does.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run.
+    /// Kills the node with SIGKILL to simulate a crash.
     pub async fn kill(&mut self) -> Result<()> {
         let process = self.process.take().context("the node does not run")?;
         process.end(Signal::KILL, PATIENCE).await?;
         Ok(())
     }
 
-    /// Sends it a signal, such as those that freeze it and let it go on.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run.
+    /// Sends a signal to the node, such as SIGSTOP or SIGCONT.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let process = self.process.as_ref().context("the node does not run")?;
         process.signal(signal)
     }
 
-    /// Ends it as a crash does, and starts it again.
-    ///
-    /// # Errors
-    ///
-    /// As for both.
+    /// Kills the node with SIGKILL and restarts it.
     pub async fn crash(&mut self) -> Result<()> {
         self.kill().await?;
         self.start_again().await
     }
 
-    /// Starts it again on its data and waits until it is ready.
+    /// Starts the stopped node on its existing data and waits until it is ready.
     ///
     /// # Errors
     ///
-    /// When it runs, or does not become ready; shows its log.
+    /// Fails if the node is already running or does not become ready.
     pub async fn start_again(&mut self) -> Result<()> {
         self.launch()?;
         self.ready().await
     }
 
-    /// Starts it and waits for nothing.
+    /// Starts the process without waiting for it to become ready.
     ///
     /// # Errors
     ///
-    /// When it runs.
+    /// Fails if the node is already running.
     pub fn launch(&mut self) -> Result<()> {
         ensure!(self.process.is_none(), "the node runs");
         self.begun = process::read_log(&self.log_file()).len();
@@ -436,7 +396,7 @@ impl Node {
         command.args(self.command.split(' '));
         command.arg("-c").arg(self.config_file());
         command.current_dir(self.folder.path());
-        // Nothing of the environment of this process may configure its nodes.
+        // The test process's own environment must not configure the node.
         for (name, _) in env::vars_os().filter(|(name, _)| is_ours(name)) {
             command.env_remove(name);
         }
@@ -447,11 +407,11 @@ impl Node {
         Ok(())
     }
 
-    /// Waits until it is ready.
+    /// Waits until `/readyz` returns 200.
     ///
     /// # Errors
     ///
-    /// When it ends, or is not in time; shows its log.
+    /// Fails on a timeout or if the node exits, with the end of its log.
     pub async fn ready(&mut self) -> Result<()> {
         let ready = until("a node to be ready", async || {
             if let Ok(Some(status)) = self.status() {
@@ -475,28 +435,20 @@ impl Node {
 }
 
 fn is_ours(variable: &OsStr) -> bool {
-    // Nodes need the `pg_dump` of the major that is tested.
+    // Pass `PGCAPTURE_PG_BIN` on, because nodes need the `pg_dump` of the major version under test.
     variable.to_string_lossy().starts_with("PGCAPTURE_")
         && variable != "PGCAPTURE_PG_BIN"
         && variable != "PGCAPTURE__AGENT__READER"
 }
 
-/// What it says about itself and its sources, and waiting for it.
+/// Queries of the status of the node and its sources, and waits for a given status.
 impl Node {
-    /// A connection for gRPC, made when it is first used.
-    ///
-    /// # Errors
-    ///
-    /// Never for a node of this crate.
+    /// Returns a gRPC channel that connects on first use.
     pub fn channel(&self) -> Result<Channel> {
         Ok(self.endpoint()?.connect_lazy())
     }
 
-    /// The same for questions, which must be answered soon.
-    ///
-    /// # Errors
-    ///
-    /// Never for a node of this crate.
+    /// Returns a lazily connected gRPC channel with a request timeout, for admin requests.
     pub fn questions(&self) -> Result<Channel> {
         let endpoint = self.endpoint()?.timeout(ANSWER_WITHIN);
         Ok(endpoint.connect_lazy())
@@ -507,20 +459,12 @@ impl Node {
         Ok(Endpoint::from_shared(address)?)
     }
 
-    /// A page over HTTP, head and body.
-    ///
-    /// # Errors
-    ///
-    /// When it does not answer.
+    /// Sends a GET request to the node's HTTP port, and returns the response with its headers.
     pub async fn page(&self, path: &str) -> Result<String> {
         page(&self.metrics(), path).await
     }
 
-    /// Its resident memory in bytes.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run, or the system does not tell.
+    /// Returns the node's resident memory in bytes.
     pub fn rss(&self) -> Result<u64> {
         let process = self.process().context("the node does not run")?;
         let status = fs::read_to_string(format!("/proc/{process}/status"))?;
@@ -529,31 +473,19 @@ impl Node {
         Ok(kib.context("its memory")? << 10)
     }
 
-    /// Opens a stream in the test's hand.
-    ///
-    /// # Errors
-    ///
-    /// When there is no connection.
+    /// Opens a `Capture` stream that the test drives directly.
     pub async fn capture(&self, uri: &str, parameters: &[(&str, Value)]) -> Result<Capture> {
         Ok(Capture::open(self.channel()?, uri, parameters).await?)
     }
 
-    /// The same, once it has its subscription.
-    ///
-    /// # Errors
-    ///
-    /// When it has none in time.
+    /// Opens a `Capture` stream and waits until the subscription has a session.
     pub async fn join(&self, uri: &str, parameters: &[(&str, Value)]) -> Result<Capture> {
         let capture = self.capture(uri, parameters).await?;
         self.until_joined(uri).await?;
         Ok(capture)
     }
 
-    /// Waits until somebody consumes a uri.
-    ///
-    /// # Errors
-    ///
-    /// When nobody does in time.
+    /// Waits until the subscription of `uri` has at least one session.
     pub async fn until_joined(&self, uri: &str) -> Result<()> {
         let mut client = AdminClient::new(self.questions()?);
         until(&format!("a session of {uri}"), async || {
@@ -569,11 +501,7 @@ impl Node {
         .await
     }
 
-    /// A source as it is now.
-    ///
-    /// # Errors
-    ///
-    /// When the node does not answer or has no such source.
+    /// Fetches a source's current definition and status.
     pub async fn source(&self, name: &str) -> Result<admin::Source> {
         let name = name.to_owned();
         let request = admin::GetSourceRequest { name };
@@ -583,11 +511,11 @@ impl Node {
         Ok(source.context("ask for a source")?.into_inner())
     }
 
-    /// Waits until the status of a source is as wanted; `what` says in an error what was waited for.
+    /// Waits until a source's status satisfies `is_wanted`.
     ///
     /// # Errors
     ///
-    /// When it is not in time; shows the last status.
+    /// Fails on a timeout, with the description `what` and the last status.
     pub async fn until_source(
         &self,
         name: &str,
@@ -606,22 +534,18 @@ impl Node {
         .await
     }
 
-    /// Waits until a source is in a state: `following`, `halted` and so on.
-    ///
-    /// # Errors
-    ///
-    /// When it is not in time; shows the last status.
+    /// Waits until a source is in the given state, such as `following` or `halted`.
     pub async fn until_state(&self, name: &str, state: &str) -> Result<admin::SourceStatus> {
         let what = format!("{name} to be {state}");
         self.until_source(name, &what, |status| status.state == state)
             .await
     }
 
-    /// Waits until a source is in trouble with this code, and is told what to do.
+    /// Waits until a source reports a diagnostic with this code.
     ///
     /// # Errors
     ///
-    /// When it is not in time; shows the last status.
+    /// Fails on a timeout, or if the diagnostic suggests no next step.
     pub async fn until_trouble(&self, name: &str, code: &str) -> Result<admin::Trouble> {
         let what = format!("{name} to be in trouble {code}");
         let has_code = |status: &admin::SourceStatus| {
@@ -634,11 +558,7 @@ impl Node {
         Ok(trouble)
     }
 
-    /// What happened lately, as `cluster events` shows it; the oldest first.
-    ///
-    /// # Errors
-    ///
-    /// When the node does not answer.
+    /// Returns the recent events that `cluster events` shows, oldest first.
     pub async fn events(&self) -> Result<Vec<admin::ClusterEvent>> {
         let request = admin::ListEventsRequest { limit: 0 };
         let mut client = ClusterClient::new(self.questions()?);
@@ -646,11 +566,8 @@ impl Node {
         Ok(events.context("ask for events")?.into_inner().events)
     }
 
-    /// Waits for a line of its log that has all these words, said since its last start; returns its fields.
-    ///
-    /// # Errors
-    ///
-    /// When there is none in time; shows the end of the log.
+    /// Waits for a log line since the last start that contains all of `words`, and returns its JSON
+    /// fields.
     pub async fn until_logged(&self, words: &str) -> Result<serde_json::Value> {
         until(&format!("a log line with {words}"), async || {
             let log = self.log();

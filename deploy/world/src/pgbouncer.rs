@@ -1,4 +1,4 @@
-//! A real PgBouncer in front of a server, pooling transactions.
+//! A real PgBouncer in transaction pooling mode in front of a test server.
 
 use std::{env, fs, path::PathBuf};
 
@@ -13,24 +13,23 @@ use crate::{
     sql::Session,
 };
 
-/// Its one pool.
+/// The name of the only pool.
 const POOL: &str = "app";
 
-/// See the module.
 #[derive(Debug)]
 pub struct PgBouncer {
-    // Goes before its folder.
+    // Declared first, so that it is dropped before the directory.
     process: Option<Process>,
     port: Port,
     folder: Folder,
 }
 
 impl PgBouncer {
-    /// Starts one whose pool leads to a server.
+    /// Starts a PgBouncer whose pool connects to `server`.
     ///
     /// # Errors
     ///
-    /// When it is not installed, or does not come up.
+    /// Fails if PgBouncer is not installed or does not start.
     pub async fn before(server: &Server) -> Result<Self> {
         let path = env::var_os("PATH").unwrap_or_default();
         let places = env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
@@ -46,7 +45,7 @@ impl PgBouncer {
         pooler.configure(server)?;
         let folder = pooler.folder.path();
         fs::write(folder.join("users"), format!("\"{USER}\" \"\"\n"))?;
-        // It refuses root, as the server does.
+        // Like PostgreSQL, PgBouncer refuses to run as root.
         server.programs.give(folder)?;
         let mut command = server.programs.command(&program.to_string_lossy(), folder);
         let process = Process::spawn(
@@ -60,11 +59,7 @@ impl PgBouncer {
         Ok(pooler)
     }
 
-    /// Writes a server into its file, which it does not read by itself.
-    ///
-    /// # Errors
-    ///
-    /// When the file cannot be written.
+    /// Points the configuration file at `server`. PgBouncer does not reload the file automatically.
     pub fn configure(&self, server: &Server) -> Result<()> {
         let (target, port) = (server.port(), self.port.number());
         let text = format!(
@@ -75,7 +70,7 @@ impl PgBouncer {
         Ok(fs::write(self.folder.path().join("pgbouncer.ini"), text)?)
     }
 
-    /// The address of its pool, for applications and administrators.
+    /// Returns the pool's URL, for both applications and administrators.
     #[must_use]
     pub fn url(&self) -> String {
         url(self.port.number(), POOL)

@@ -1,9 +1,9 @@
-//! A port that stays ours while nobody listens at it.
+//! Port reservation: keeps a port reserved even while no server listens on it.
 //!
-//! A server that is down must find its port again, but the system gives free ports to whoever
-//! connects somewhere. So each port is held by a socket that is bound and never listens: Linux lets
-//! another one listen beside it, refuses connections while there is none, and gives the port to nobody
-//! else.
+//! A stopped server must be able to restart on the same port, but the OS may assign a free port to
+//! any outgoing connection. Each port is therefore held by a socket that is bound but never
+//! listens. Linux then allows another socket to listen on the port, refuses connections while none
+//! does, and does not assign the port to anyone else.
 
 use std::{
     net::{self, Ipv4Addr, Shutdown, SocketAddr},
@@ -13,10 +13,10 @@ use std::{
 use anyhow::{Context as _, Result};
 use tokio::net::{TcpListener, TcpSocket};
 
-/// Connections that wait for a link in the system's queue.
+/// The listen backlog of a link.
 const BACKLOG: u32 = 64;
 
-/// A port of 127.0.0.1, free for one listener for as long as this value lives.
+/// A port on 127.0.0.1 that is reserved for one listener until this value is dropped.
 #[derive(Debug)]
 pub struct Port {
     number: u16,
@@ -24,26 +24,23 @@ pub struct Port {
 }
 
 impl Port {
-    /// Takes a free one.
-    ///
-    /// # Errors
-    ///
-    /// When there is none.
+    /// Reserves a free port.
     pub fn reserve() -> Result<Self> {
         Self::take(0)
     }
 
-    /// Takes this one.
+    /// Reserves the given port.
     ///
     /// # Errors
     ///
-    /// When somebody has it.
+    /// Fails if the port is in use.
     pub fn take(number: u16) -> Result<Self> {
         let socket = bound(number)?;
         let number = socket.local_addr().context("read a port's number")?.port();
         Ok(Self {
             number,
-            // Elsewhere a port is bound once; there it is free by luck, as everywhere.
+            // Other systems allow only one bind per port, so there the port is not held and may be
+            // lost to another process.
             _held: cfg!(target_os = "linux").then_some(socket),
         })
     }
@@ -52,24 +49,23 @@ impl Port {
         self.number
     }
 
-    /// Its address, `host:port`.
+    /// Returns the address as `host:port`.
     #[must_use]
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.number)
     }
 
-    /// Listens at it.
     pub(crate) fn listen(&self) -> Result<TcpListener> {
         let listener = bound(self.number)?.listen(BACKLOG);
         listener.with_context(|| format!("listen at port {}", self.number))
     }
 }
 
-/// Ends a listener at once. A drop may not: a child that another thread is starting has a copy of every socket until it
-/// runs its program.
+/// Stops a listener immediately. Dropping it may not be enough, because a child process that
+/// another thread is spawning holds a copy of every socket until it calls `exec`.
 pub(crate) fn stop_listening(listener: TcpListener) -> Result<()> {
     let socket = OwnedFd::from(listener.into_std().context("take a listener's socket")?);
-    // Elsewhere only connections can be shut down.
+    // Other systems support `shutdown` only on connected sockets.
     if cfg!(target_os = "linux") {
         let is_shut = net::TcpStream::from(socket).shutdown(Shutdown::Read);
         is_shut.context("shut a listener down")?;

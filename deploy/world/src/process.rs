@@ -1,4 +1,5 @@
-//! One child process in a folder: signalled by its id, always reaped, ended with this value.
+//! A child process that runs in a test directory. It is signalled by PID, terminated on drop and
+//! always reaped.
 
 use std::{
     fs::{self, File},
@@ -16,10 +17,10 @@ use crate::{
     wait::{until, until_within},
 };
 
-/// Lines of a log that an error shows.
+/// The number of log lines included in an error message.
 const LINES_SHOWN: usize = 25;
 
-/// A running or ended process.
+/// A child process, running or exited.
 #[derive(Debug)]
 pub(crate) struct Process {
     name: String,
@@ -29,7 +30,8 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts a process that writes to a log of the folder; `farewell` ends it when it is dropped.
+    /// Starts a process with its output appended to a log file in `folder`. The signal `farewell`
+    /// terminates it on drop.
     pub(crate) fn spawn(
         name: &str,
         folder: &Folder,
@@ -41,10 +43,11 @@ impl Process {
         let log = log.context("open a log")?;
         command.stdin(Stdio::null());
         command.stdout(log.try_clone().context("share a log")?);
-        // A group of its own keeps the terminal's Ctrl-C from it: its owner ends it.
+        // Use a separate process group, so that Ctrl-C in the terminal does not reach the child.
+        // The child's owner terminates it.
         command.stderr(log).process_group(0);
         let child = command.spawn();
-        // Only its name: its environment may hold a password.
+        // Report only the program name, because the command's environment may contain a password.
         let program = command.get_program().display();
         let child = child.with_context(|| format!("start {name}: {program}"))?;
         let note = folder.note_of(child.id());
@@ -70,7 +73,8 @@ impl Process {
         kill_process(id, signal).with_context(|| format!("send {signal:?} to {}", self.name))
     }
 
-    /// Stops the process and waits until all its threads have stopped: on a busy machine they run on after the signal.
+    /// Sends SIGSTOP and waits until all threads have stopped. On a busy machine they keep running
+    /// for a while after the signal.
     pub(crate) async fn freeze(&self) -> Result<()> {
         self.signal(Signal::STOP)?;
         let what = format!("{} to stop", self.name);
@@ -83,19 +87,19 @@ impl Process {
         .await
     }
 
-    /// How it ended; `None` while it runs.
+    /// Returns the exit status, or `None` while the process is running.
     pub(crate) fn status(&mut self) -> Result<Option<ExitStatus>> {
         let status = self.child.try_wait();
         status.with_context(|| format!("look after {}", self.name))
     }
 
-    /// Sends a signal and waits until the process has ended.
+    /// Sends a signal and waits for the process to exit.
     pub(crate) async fn end(mut self, signal: Signal, limit: Duration) -> Result<ExitStatus> {
         self.signal(signal)?;
         self.ended(limit).await
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits for the process to exit, without signalling it.
     pub(crate) async fn ended(&mut self, limit: Duration) -> Result<ExitStatus> {
         let what = format!("the end of {}", self.name);
         until_within(&what, limit, async || {
@@ -109,7 +113,8 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if !matches!(self.child.try_wait(), Ok(Some(_))) {
-            // It may be stopped; a stopped process takes no other signal.
+            // Also send SIGCONT, because a stopped process does not handle other signals until it
+            // continues.
             for signal in [self.farewell, Signal::CONT] {
                 if let Err(error) = self.signal(signal) {
                     eprintln!("{error:#}");
@@ -119,12 +124,13 @@ impl Drop for Process {
                 eprintln!("wait for {}: {error}", self.name);
             }
         }
-        // Without it the caretaker would look for a process that is gone, and find none.
+        // Errors are harmless: with a stale PID file, the watchdog only looks for a process that no
+        // longer exists.
         drop(fs::remove_file(&self.note));
     }
 }
 
-/// Runs a program to its end.
+/// Runs a command to completion, and fails with its stderr if it exits with an error.
 pub(crate) async fn run(name: &str, command: Command) -> Result<()> {
     let mut command = tokio::process::Command::from(command);
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
@@ -135,17 +141,17 @@ pub(crate) async fn run(name: &str, command: Command) -> Result<()> {
     Ok(())
 }
 
-/// The log of a process in a folder; restarts go on in it.
+/// Returns the path of a process's log file. A restarted process appends to the same file.
 pub(crate) fn log_of(folder: &Folder, name: &str) -> PathBuf {
     folder.path().join(format!("{name}.log"))
 }
 
-/// A log as it is now.
+/// Reads a log file. Returns an empty string if it cannot be read.
 pub(crate) fn read_log(path: &Path) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }
 
-/// The last lines of a log, for an error.
+/// Returns the last lines of a log file, for an error message.
 pub(crate) fn tail(path: &Path) -> String {
     let text = read_log(path);
     let lines: Vec<&str> = text.lines().collect();
@@ -153,10 +159,10 @@ pub(crate) fn tail(path: &Path) -> String {
     lines.get(first..).unwrap_or_default().join("\n")
 }
 
-/// The time of birth as the system counts it; empty where it does not tell.
+/// Returns the process's start time from `/proc`, or an empty string if it is not available.
 fn born(id: u32) -> String {
     let facts = fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
-    // The name may hold anything, a parenthesis too.
+    // The command name can contain any character, including a parenthesis, so split from the right.
     let behind_name = facts.rsplit(") ").next().unwrap_or_default();
     let born = behind_name.split(' ').nth(19);
     born.unwrap_or_default().to_owned()

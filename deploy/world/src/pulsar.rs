@@ -1,7 +1,9 @@
-//! A throw-away Apache Pulsar: ZooKeeper, a bookie and brokers, each a process that a test can end.
+//! A temporary Apache Pulsar cluster: ZooKeeper, a bookie and brokers, each a separate process that
+//! a test can kill.
 //!
-//! Not Pulsar's standalone mode: that one may never get its metadata back after a `kill -9`, while it calls
-//! itself healthy. Ready is what has stored a message and read it again, since a port opens much earlier.
+//! Pulsar's standalone mode is not used, because after a `kill -9` it may never recover its
+//! metadata while still reporting healthy. A broker counts as ready once it has stored a message
+//! and read it back, because its port opens much earlier.
 
 mod admin;
 mod distribution;
@@ -41,16 +43,18 @@ pub use self::{
 };
 use crate::{archive::unpack, folder::Folder, port::Port, process};
 
-/// Messages are at most this long when nobody says otherwise: Pulsar's own default.
+/// The default maximum message size, which is the same as Pulsar's.
 const MESSAGE_BYTES_MAX: u32 = 5 * 1024 * 1024;
 
-/// Where a broker sends itself a message and says `ok` when it has read it.
+/// The health check endpoint. The broker publishes a message to itself, and responds `ok` after
+/// reading it back.
 const HEALTH: &str = "/admin/v2/brokers/health";
 
-/// ZooKeeper may take a connection and say nothing while it starts.
+/// Timeout of a four-letter command. While ZooKeeper starts, it may accept a connection and never
+/// respond.
 const WORD_WITHIN: Duration = Duration::from_secs(1);
 
-// Programs with their arguments; the files are in the cluster's folder.
+// Java main classes with their arguments. File paths are relative to the cluster's directory.
 const ZOOKEEPER: &str = "org.apache.zookeeper.server.quorum.QuorumPeerMain zookeeper.cfg";
 const METADATA: &str = "org.apache.pulsar.PulsarClusterMetadataSetup --cluster test \
                         --default-namespace-bundle-number 4";
@@ -62,15 +66,15 @@ const PROXY: &str = "org.apache.pulsar.proxy.server.ProxyServiceStarter --config
 const PERF: &str = "org.apache.pulsar.testclient.PulsarPerfTestTool /dev/null produce --rate 100000000 \
                     --compression ZSTD --batch-max-messages 1000 --batch-time-window 10 --max-outstanding 16000";
 
-// Less dies under load, and saves little.
+// Lower limits save little memory and make the processes crash under load.
 const ZOOKEEPER_MEMORY: Memory = Memory::of(64, 32);
 const BOOKIE_MEMORY: Memory = Memory::of(96, 128);
 const BROKER_MEMORY: Memory = Memory::of(192, 192);
 const PROXY_MEMORY: Memory = Memory::of(96, 96);
-/// Its histograms alone take hundreds of MiB.
+/// The histograms of `pulsar-perf` alone take hundreds of MiB.
 const PERF_MEMORY: Memory = Memory::of(1_536, 512);
 
-/// What a cluster is to be, before it is started.
+/// Builder for a `Pulsar` cluster.
 #[derive(Clone, Debug)]
 pub struct PulsarSetup {
     brokers: usize,
@@ -85,22 +89,22 @@ pub struct PulsarSetup {
 }
 
 impl PulsarSetup {
-    /// Starts so many brokers instead of one.
+    /// Sets the number of brokers. The default is one.
     #[must_use]
     pub const fn brokers(mut self, count: usize) -> Self {
         self.brokers = count;
         self
     }
 
-    /// Lets nobody in without a token or a password: see [`Pulsar::token`] and [`Pulsar::user`]; over TLS a certificate
-    /// is enough, see [`Pulsar::client_certificate`].
+    /// Requires authentication with a token ([`Pulsar::token`]), a password ([`Pulsar::user`]) or,
+    /// over TLS, a client certificate ([`Pulsar::client_certificate`]).
     #[must_use]
     pub const fn token_auth(mut self) -> Self {
         self.has_tokens = true;
         self
     }
 
-    /// Serves TLS as well: see [`Pulsar::tls_url`].
+    /// Also serves TLS. See [`Pulsar::tls_url`].
     #[must_use]
     pub const fn tls(mut self) -> Self {
         self.has_tls = true;
@@ -121,39 +125,42 @@ impl PulsarSetup {
         self
     }
 
-    /// Starts later and is faster then: for measurements, and for people.
+    /// Enables full JIT optimization, which starts slower but runs faster. For benchmarks and
+    /// interactive use.
     #[must_use]
     pub const fn optimized(mut self) -> Self {
         self.is_optimized = true;
         self
     }
 
-    /// Refuses longer messages.
+    /// Sets the maximum message size that the cluster accepts.
     #[must_use]
     pub const fn message_bytes_max(mut self, bytes: u32) -> Self {
         self.message_bytes_max = bytes;
         self
     }
 
-    /// Puts its folder into this one, where it stays.
+    /// Creates the cluster's directory inside `folder`, and keeps it after the cluster is dropped.
     #[must_use]
     pub fn within(mut self, folder: &Path) -> Self {
         self.within = Some(folder.to_owned());
         self
     }
 
-    /// Lets the bookie keep its ledgers in this folder, such as a [`crate::Disk`].
+    /// Stores the bookie's ledgers in `folder`, for example on a [`crate::Disk`].
     #[must_use]
     pub fn ledgers_in(mut self, folder: &Path) -> Self {
         self.ledgers = Some(folder.to_owned());
         self
     }
 
-    /// Starts the cluster; `None` when Pulsar is not installed, and the test's output then says so.
+    /// Starts the cluster. If Pulsar is not installed, reports the test as skipped and returns
+    /// `None`.
     ///
     /// # Errors
     ///
-    /// When it does not start, or is not installed although `PGCAPTURE_PULSAR_REQUIRED` is 1.
+    /// Fails if the cluster does not start, or if Pulsar is not installed and
+    /// `PGCAPTURE_PULSAR_REQUIRED` is 1.
     pub async fn start(self) -> Result<Option<Pulsar>> {
         let Some(home) = distribution::find_or_skip()? else {
             return Ok(None);
@@ -161,12 +168,12 @@ impl PulsarSetup {
         self.start_from(home).await.map(Some)
     }
 
-    /// Starts a cluster on the folders `zookeeper`, `journal` and `ledgers` of an archive, at the ports that its broker
-    /// and its bookie had; `None` as for [`Self::start`].
+    /// Starts a cluster from the `zookeeper`, `journal` and `ledgers` directories of an archive, on
+    /// the ports that the archived broker and bookie used. Returns `None` like [`Self::start`].
     ///
     /// # Errors
     ///
-    /// As for [`Self::start`], and when a port is taken.
+    /// Fails like [`Self::start`], or if a port is in use.
     pub async fn start_kept(
         self,
         archive: &Path,
@@ -317,7 +324,7 @@ impl Broker {
         self.part.process.is_some()
     }
 
-    /// Waits until it has stored a message and read it again.
+    /// Waits until the health check passes: the broker has stored a message and read it back.
     async fn serves(&mut self, folder: &Folder, secret: Secret) -> Result<()> {
         let (address, token) = (self.web.address(), secret.token(SUPERUSER));
         let is_healthy = async || {
@@ -329,10 +336,11 @@ impl Broker {
     }
 }
 
-/// A cluster; its processes and its data are gone when it is dropped. Brokers are counted from 0.
+/// A running Pulsar cluster. Dropping it kills the processes and removes the data. Broker indexes
+/// start at 0.
 #[derive(Debug)]
 pub struct Pulsar {
-    // Processes go before their folder.
+    // The processes are declared first, so that they are dropped before the directory.
     proxy: Option<Broker>,
     brokers: Vec<Broker>,
     bookie: Part,
@@ -346,23 +354,23 @@ pub struct Pulsar {
 }
 
 impl Pulsar {
-    /// The unpacked distribution: what `PGCAPTURE_PULSAR_HOME` names, else the newest that `deploy/quickstart
-    /// install --test` has fetched.
+    /// Returns the path of the unpacked distribution: `PGCAPTURE_PULSAR_HOME` if set, otherwise the
+    /// newest version that `deploy/quickstart install --test` has downloaded.
     #[must_use]
     pub fn find() -> Option<PathBuf> {
         distribution::find()
     }
 
-    /// Tells whether there is one; the test's output says so when not.
+    /// Returns whether Pulsar is installed. If it is not, reports the test as skipped.
     ///
     /// # Errors
     ///
-    /// When there is none although `PGCAPTURE_PULSAR_REQUIRED` is 1.
+    /// Fails if Pulsar is not installed and `PGCAPTURE_PULSAR_REQUIRED` is 1.
     pub fn is_installed() -> Result<bool> {
         Ok(distribution::find_or_skip()?.is_some())
     }
 
-    /// Describes a cluster: one broker without tokens and TLS.
+    /// Returns a builder for a cluster, by default with one broker and no authentication or TLS.
     #[must_use]
     pub const fn setup() -> PulsarSetup {
         PulsarSetup {
@@ -378,55 +386,45 @@ impl Pulsar {
         }
     }
 
-    /// Starts one with a broker.
-    ///
-    /// # Errors
-    ///
-    /// As for [`PulsarSetup::start`].
+    /// Starts a cluster with one broker. See [`PulsarSetup::start`].
     pub async fn start() -> Result<Option<Self>> {
         Self::setup().start().await
     }
 
-    /// Starts one with more brokers.
-    ///
-    /// # Errors
-    ///
-    /// As for [`PulsarSetup::start`].
+    /// Starts a cluster with the given number of brokers. See [`PulsarSetup::start`].
     pub async fn start_with(brokers: usize) -> Result<Option<Self>> {
         Self::setup().brokers(brokers).start().await
     }
 
-    /// The one that all tests of a program share; the first that asks starts it, and it ends with the program.
-    /// Nobody can break it for the others: faults need a cluster of one's own.
+    /// Returns the cluster shared by all tests of a test binary. The first caller starts it, and it
+    /// runs until the binary exits. The shared reference keeps a test from breaking it for the
+    /// others; fault injection needs a separate cluster.
     ///
     /// # Errors
     ///
-    /// As for [`PulsarSetup::start`]; what failed once is not tried again.
+    /// Fails like [`PulsarSetup::start`]. A failed start is not retried.
     pub async fn shared() -> Result<Option<&'static Self>> {
-        // Nothing drops it: the folder's caretaker ends the processes.
+        // A static is never dropped, so the directory's watchdog terminates the processes.
         static SHARED: OnceCell<Result<Pulsar, String>> = OnceCell::const_new();
         Self::setup().start_once(&SHARED).await
     }
 
-    /// Like [`Self::shared`], with two brokers, a proxy, TLS, authentication and listeners.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::shared`].
+    /// Like [`Self::shared`], with two brokers, a proxy, TLS, authentication and advertised
+    /// listeners.
     pub async fn shared_secured() -> Result<Option<&'static Self>> {
         static SHARED: OnceCell<Result<Pulsar, String>> = OnceCell::const_new();
         let setup = Self::setup().brokers(2).token_auth().tls();
         setup.proxy().listeners().start_once(&SHARED).await
     }
 
-    /// The URL of the service, with all brokers.
+    /// Returns the service URL, listing all brokers.
     #[must_use]
     pub fn url(&self) -> String {
         let addresses = self.brokers.iter().map(|broker| broker.port.address());
         format!("pulsar://{}", addresses.collect::<Vec<_>>().join(","))
     }
 
-    /// The same over TLS; `None` unless the cluster was described so.
+    /// Returns the TLS service URL, or `None` if TLS is not enabled.
     #[must_use]
     pub fn tls_url(&self) -> Option<String> {
         let address = |broker: &Broker| Some(broker.tls.as_ref()?.address());
@@ -453,131 +451,116 @@ impl Pulsar {
     }
 
     /// Starts an OAuth2 issuer whose tokens have this lifetime and all permissions.
-    ///
-    /// # Errors
-    ///
-    /// When no port is free.
     pub async fn oauth2_issuer(&self, lifetime: Duration) -> Result<OAuth2Issuer> {
         OAuth2Issuer::start(self.secret, lifetime).await
     }
 
-    /// The file with the certificate that a client over TLS has to trust.
+    /// Returns the path of the certificate that TLS clients must trust.
     #[must_use]
     pub fn certificate(&self) -> PathBuf {
         tls::certificate_in(self.folder.path())
     }
 
-    /// The URL of the admin API, at a broker that runs.
+    /// Returns the admin API URL of a running broker.
     #[must_use]
     pub fn admin(&self) -> String {
         format!("http://{}", self.admin_address())
     }
 
-    /// A topic in the namespace `public/default`, as a user names it.
+    /// Returns the URL of a topic in the namespace `public/default`, as a user would write it.
     #[must_use]
     pub fn topic(&self, name: &str) -> String {
         format!("{}/public/default/{name}", self.url())
     }
 
-    /// A token that may do everything.
+    /// Returns a superuser token.
     #[must_use]
     pub fn token(&self) -> String {
         self.secret.token(SUPERUSER)
     }
 
-    /// The same for so long from now on.
+    /// Returns a superuser token that expires after `life`.
     #[must_use]
     pub fn token_for(&self, life: Duration) -> String {
         self.secret.token_for(SUPERUSER, life)
     }
 
-    /// Name and password of who may do everything.
+    /// Returns the superuser's name and password.
     #[must_use]
     pub const fn user(&self) -> (&'static str, &'static str) {
         (SUPERUSER, PASSWORD)
     }
 
-    /// The files with his certificate and its key.
+    /// Returns the paths of the superuser's client certificate and key.
     #[must_use]
     pub fn client_certificate(&self) -> (PathBuf, PathBuf) {
         tls::client_in(self.folder.path())
     }
 
-    /// A token of a role that may do nothing until somebody grants it more.
+    /// Returns a token for a role that has no permissions until they are granted.
     #[must_use]
     pub fn token_of(&self, role: &str) -> String {
         self.secret.token(role)
     }
 
-    /// A token that somebody else has signed.
+    /// Returns a token signed with the wrong key.
     #[must_use]
     pub fn bad_token(&self) -> String {
         Secret::new().token(SUPERUSER)
     }
 
-    /// Asks the admin API: `/admin/v2/…`. An answer that is no JSON comes as a string.
+    /// Sends a GET request to the admin API (`/admin/v2/…`). A response that is not JSON is
+    /// returned as a string.
     ///
     /// # Errors
     ///
-    /// When no broker answers, or it refuses; says what it said.
+    /// Fails if no broker responds or the request is rejected, with the response body.
     pub async fn get(&self, path: &str) -> Result<Value> {
         self.ask("GET", path, None).await
     }
 
-    /// Sends something to the admin API.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::get`].
+    /// Like [`Self::get`], with PUT and a JSON body.
     pub async fn put(&self, path: &str, json: impl Into<Value>) -> Result<Value> {
         self.ask("PUT", path, Some(json.into())).await
     }
 
-    /// The same with POST.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::get`].
+    /// Like [`Self::get`], with POST and a JSON body.
     pub async fn post(&self, path: &str, json: impl Into<Value>) -> Result<Value> {
         self.ask("POST", path, Some(json.into())).await
     }
 
-    /// Removes something through the admin API.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::get`].
+    /// Like [`Self::get`], with DELETE.
     pub async fn delete(&self, path: &str) -> Result<Value> {
         self.ask("DELETE", path, None).await
     }
 
-    /// Lets a namespace keep what all subscriptions have acknowledged.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::get`].
+    /// Sets unlimited retention on a namespace, so that it keeps messages that all subscriptions
+    /// have acknowledged.
     pub async fn keep_everything(&self, namespace: &str) -> Result<()> {
         let for_ever = json!({"retentionTimeInMinutes": -1, "retentionSizeInMB": -1});
         let path = format!("/admin/v2/namespaces/{namespace}/retention");
         self.post(&path, for_ever).await.map(drop)
     }
 
-    /// Reads all that a topic of `public/default` holds now, with no code of the product and without logging in.
+    /// Reads all current messages of a topic in `public/default`, without using product code and
+    /// without authenticating.
     ///
     /// # Errors
     ///
-    /// When it is empty, holds something else than changes, or the broker fails meanwhile.
+    /// Fails if the topic is empty or holds anything other than changes, or if the broker fails
+    /// during the read.
     pub async fn messages(&self, name: &str) -> Result<Vec<TopicMessage>> {
         let (messages, last) = self.messages_after(name, None).await?;
         last.context("the topic is empty")?;
         Ok(messages)
     }
 
-    /// Reads the messages after the entry `after` in the same way, and returns the last entry too.
+    /// Like `messages`, but reads only the messages after the entry `after`, and also returns the
+    /// last entry's id.
     ///
     /// # Errors
     ///
-    /// When the topic holds something other than changes, or the broker fails.
+    /// Fails if the topic holds anything other than changes, or if the broker fails.
     pub async fn messages_after(
         &self,
         name: &str,
@@ -603,7 +586,7 @@ impl Pulsar {
         Ok((messages, Some(end)))
     }
 
-    /// The processes that run: ZooKeeper, the bookie, the brokers.
+    /// Returns the PIDs of the running processes: ZooKeeper, the bookie and the brokers.
     #[must_use]
     pub fn processes(&self) -> Vec<u32> {
         let brokers = self.brokers.iter().map(|broker| &broker.part);
@@ -613,12 +596,11 @@ impl Pulsar {
             .collect()
     }
 
-    /// Lets `pulsar-perf` send messages of a size as fast as it can, in compressed batches of 1,000. Returns the messages a
-    /// second of its second report: it makes one in ten seconds, and compiles itself during the first.
+    /// Runs `pulsar-perf` at its maximum rate, with messages of the given size in compressed
+    /// batches of 1,000, and returns the messages per second.
     ///
-    /// # Errors
-    ///
-    /// When it does not come so far; shows its log.
+    /// The tool reports every ten seconds. The rate comes from the second report, because the first
+    /// includes JIT warm-up.
     pub async fn bare_producer(&self, message_bytes: u64) -> Result<f64> {
         let name = format!("perf-{:08x}", rand::random::<u32>());
         let program = format!(
@@ -645,72 +627,45 @@ impl Pulsar {
         rate()
     }
 
-    /// Stops the bookie: it stores no entry that is sent after this returns.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run.
+    /// Freezes the bookie with SIGSTOP. It stores no entry that is sent after this returns.
     pub async fn freeze_bookie(&self) -> Result<()> {
         let process = self.bookie.process.as_ref();
         process.context("the bookie does not run")?.freeze().await
     }
 
-    /// Continues a frozen bookie.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run.
+    /// Resumes a frozen bookie.
     pub fn resume_bookie(&self) -> Result<()> {
         let process = self.bookie.process.as_ref();
         let process = process.context("the bookie does not run")?;
         process.signal(Signal::CONT)
     }
 
-    /// Ends a broker as a crash does; the others miss it when its session with ZooKeeper is over, after 5 s.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run.
+    /// Kills a broker with SIGKILL. The other brokers notice when its ZooKeeper session expires,
+    /// after 5 s.
     pub async fn kill_broker(&mut self, index: usize) -> Result<()> {
         let broker = named(&mut self.brokers, index)?;
         broker.part.end(Signal::KILL).await
     }
 
-    /// Ends a broker that hands its topics over before.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run, or does not stop.
+    /// Shuts a broker down gracefully, so that it hands over its topics first.
     pub async fn stop_broker(&mut self, index: usize) -> Result<()> {
         let broker = named(&mut self.brokers, index)?;
         broker.part.end(Signal::TERM).await
     }
 
-    /// Starts a broker again, until messages pass through it.
-    ///
-    /// # Errors
-    ///
-    /// When it runs, or does not start; shows its log.
+    /// Restarts a stopped broker and waits until its health check passes.
     pub async fn start_broker(&mut self, index: usize) -> Result<()> {
         let broker = named(&mut self.brokers, index)?;
         broker.part.spawn(&self.distribution, &self.folder)?;
         broker.serves(&self.folder, self.secret).await
     }
 
-    /// Ends the bookie as a crash does: nothing can be written.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run.
+    /// Kills the bookie with SIGKILL, so that no write can succeed.
     pub async fn kill_bookie(&mut self) -> Result<()> {
         self.bookie.end(Signal::KILL).await
     }
 
-    /// Starts the bookie again, until messages pass through all brokers that run.
-    ///
-    /// # Errors
-    ///
-    /// When it runs, or does not start; shows its log.
+    /// Starts the stopped bookie and waits until the health checks of all running brokers pass.
     pub async fn start_bookie(&mut self) -> Result<()> {
         self.bookie.spawn(&self.distribution, &self.folder)?;
         let address = self.bookie_port.address();
@@ -749,13 +704,13 @@ impl Pulsar {
     }
 
     async fn start_brokers_and_bookie(&mut self) -> Result<()> {
-        // A broker takes longer than the bookie that it needs.
+        // Spawn the brokers first: they need the bookie, but take longer to start than it does.
         for broker in self.brokers.iter_mut().chain(&mut self.proxy) {
             broker.part.spawn(&self.distribution, &self.folder)?;
         }
         self.start_bookie().await?;
         match &mut self.proxy {
-            // It forwards the health check to a broker, and opens its HTTP port last.
+            // The proxy forwards the health check to a broker, and opens its HTTP port last.
             Some(proxy) => proxy.serves(&self.folder, self.secret).await,
             None => Ok(()),
         }

@@ -1,4 +1,4 @@
-//! SQL that exercises a server: the edge values of every type, and PostgreSQL's own regression tests.
+//! SQL workloads for tests: edge values of every type, and PostgreSQL's own regression tests.
 
 use std::{env, fs, path::PathBuf, process::Stdio};
 
@@ -7,32 +7,29 @@ use tokio::process::Command;
 
 use crate::{folder::Folder, process, server::Server, skip::skip};
 
-/// Makes a table `of TYPE` for every type, and the procedure `for_each`.
+/// Creates a table named `of TYPE` for every type, and the procedure `for_each`.
 pub const EDGE_VALUES: &str = include_str!("samples/types.sql");
 
-/// It tries to connect to servers that are not the test's.
+/// This regression test is never run, because it tries to connect to servers outside the test.
 const NEVER: &str = "subscription";
 
-/// Files of PostgreSQL's regression SQL, which `deploy/lib/regress.sh` fetches.
+/// PostgreSQL's regression test scripts, which `deploy/lib/regress.sh` downloads.
 #[derive(Debug)]
 pub struct Regression {
-    /// Those to run, in order.
+    /// The names of the scripts to run, in order.
     pub names: Vec<String>,
     home: PathBuf,
-    /// Where the server reads their data and writes their results.
+    /// The directory where the server reads the scripts' data and writes their results.
     files: Folder,
 }
 
 impl Regression {
-    /// Gives every table that is made the whole row as its identity.
+    /// Sets `REPLICA IDENTITY FULL` on every table that is created.
     pub const HARNESS: &str = include_str!("samples/regression.sql");
 
-    /// Finds the files that `PGCAPTURE_REGRESS` names, `all` for the whole schedule, else the `usual` ones; reports the
-    /// test as skipped and returns `None` where there are none for this major.
-    ///
-    /// # Errors
-    ///
-    /// When they cannot be read.
+    /// Selects the scripts listed in `PGCAPTURE_REGRESS` (`all` for the whole schedule), or those
+    /// in `usual` if the variable is not set. If there are no scripts for the server's major
+    /// version, reports the test as skipped and returns `None`.
     pub async fn of(server: &Server, usual: &str) -> Result<Option<Self>> {
         let major = server.major().to_string();
         let home =
@@ -67,13 +64,14 @@ impl Regression {
         }))
     }
 
-    /// Where a file is.
+    /// Returns the path of a script.
     #[must_use]
     pub fn script(&self, name: &str) -> PathBuf {
         self.home.join(format!("sql/{name}.sql"))
     }
 
-    /// The command that runs a file as `pg_regress` does. Many of its statements are meant to fail.
+    /// Builds the command that runs a script as `pg_regress` does. Many statements in the scripts
+    /// are expected to fail.
     #[must_use]
     pub fn psql(&self, server: &Server, name: &str) -> Command {
         let (mut psql, files) = (

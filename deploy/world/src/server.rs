@@ -1,4 +1,5 @@
-//! A throw-away PostgreSQL of any major: started, stopped, crashed, made anew, at one port.
+//! A temporary PostgreSQL server of any major version. It can be started, stopped, crashed and
+//! recreated, and keeps the same port.
 
 mod copy;
 mod programs;
@@ -29,49 +30,51 @@ use crate::{
     wait::{until, until_within},
 };
 
-/// Time for a start. It takes 0.1 s; recovery after a crash under load takes much more.
+/// A start normally takes 0.1 s, but crash recovery after load takes much longer.
 const START_WITHIN: Duration = Duration::from_secs(300);
 
-/// Time for a stop. A client that does not read delays a fast one by `wal_sender_timeout`.
+/// A client that does not read delays a fast shutdown by `wal_sender_timeout`.
 const STOP_WITHIN: Duration = Duration::from_secs(90);
 
-/// What a server says that is started while processes of a crashed one still hold its memory.
+/// The error that a starting server logs while processes of a crashed server still hold its shared
+/// memory.
 const HELD: &str = "pre-existing shared memory block";
 
-/// Name the programs of the newest and the oldest major under test. `deploy/quickstart test` sets both.
+/// Environment variables with the binary directories of the newest and the oldest major version
+/// under test. `deploy/quickstart test` sets both.
 const NEWER_BIN: &str = "PGCAPTURE_PG_NEWER_BIN";
 const OLDER_BIN: &str = "PGCAPTURE_PG_OLDER_BIN";
 
-/// Superuser of every server.
+/// The superuser of every test server.
 pub(crate) const USER: &str = "postgres";
 
-/// The name of the process and of its log.
+/// The name of the process and of its log file.
 const NAME: &str = "postgres";
 
-/// Where it listens, and what a test may count on: logical decoding, no wait for a disk. Nothing here is
-/// meant to survive the machine; what was written survives a killed process.
+/// Default settings: listen on loopback, allow logical decoding and skip fsync. Written data
+/// survives a killed process, and does not need to survive a machine crash.
 const SETTINGS: [(&str, &str); 6] = [
     ("listen_addresses", "127.0.0.1"),
     ("wal_level", "logical"),
     ("fsync", "off"),
     ("timezone", "UTC"),
     ("log_min_messages", "warning"),
-    // A standby looks for its server again at once, not after five seconds.
+    // Makes a standby reconnect to its primary quickly, instead of after five seconds.
     ("wal_retrieve_retry_interval", "100ms"),
 ];
 
-/// How a server stops.
+/// The shutdown mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// Sends clients away; walsenders finish first.
+    /// Fast shutdown: disconnects clients, but lets walsenders finish first.
     Fast,
-    /// As in a crash: no checkpoint, recovery at the next start.
+    /// Immediate shutdown: like a crash, with no checkpoint and with recovery at the next start.
     Immediate,
-    /// Nobody tells its processes: they notice.
+    /// SIGKILL to the postmaster only. Its child processes have to detect that on their own.
     Kill,
 }
 
-/// What a server is to be, before it is started.
+/// Builder for a `Server`.
 #[derive(Clone, Debug, Default)]
 pub struct ServerSetup {
     programs: Option<PathBuf>,
@@ -82,22 +85,23 @@ pub struct ServerSetup {
 }
 
 impl ServerSetup {
-    /// Takes PostgreSQL's programs from this directory, instead of `PGCAPTURE_PG_BIN` or the system.
+    /// Uses the PostgreSQL binaries in `bin`, instead of those in `PGCAPTURE_PG_BIN` or the
+    /// system's.
     #[must_use]
     pub fn programs(mut self, bin: &Path) -> Self {
         self.programs = Some(bin.to_owned());
         self
     }
 
-    /// Gives `initdb` one more option, such as `--encoding=SQL_ASCII`; without any it is UTF-8 with the
-    /// locale C.
+    /// Adds an `initdb` option, such as `--encoding=SQL_ASCII`. The default is UTF-8 with the C
+    /// locale.
     #[must_use]
     pub fn initdb(mut self, option: &str) -> Self {
         self.initdb.push(option.to_owned());
         self
     }
 
-    /// Sets something in `postgresql.conf`.
+    /// Adds a setting to `postgresql.conf`.
     #[must_use]
     pub fn setting(mut self, name: &str, value: &str) -> Self {
         self.settings.push((name.to_owned(), value.to_owned()));
@@ -111,14 +115,15 @@ impl ServerSetup {
         settings.fold(self, |setup, (name, value)| setup.setting(name, value))
     }
 
-    /// Puts a line into `pg_hba.conf`, above those that let everybody in over TCP.
+    /// Adds a line to `pg_hba.conf`, above the lines that trust all TCP connections.
     #[must_use]
     pub fn hba(mut self, line: &str) -> Self {
         self.hba.push(line.to_owned());
         self
     }
 
-    /// Takes the major that `PGCAPTURE_PG_NEWER_BIN` names, where it names one: what a test upgrades to.
+    /// Uses the major version in `PGCAPTURE_PG_NEWER_BIN`, if that is set. Tests use it as the
+    /// target of an upgrade.
     #[must_use]
     pub fn newer(self) -> Self {
         match env::var_os(NEWER_BIN) {
@@ -127,13 +132,13 @@ impl ServerSetup {
         }
     }
 
-    /// Selects a major in this range, such as `17..` or `..=14`: the default one if it fits, else the one that
-    /// `PGCAPTURE_PG_NEWER_BIN` or `PGCAPTURE_PG_OLDER_BIN` names. If none fits, reports the test as skipped and returns
-    /// `None`.
+    /// Selects a major version in a range such as `17..` or `..=14`. Tries the default version
+    /// first, then `PGCAPTURE_PG_NEWER_BIN` and `PGCAPTURE_PG_OLDER_BIN`. If none is in the range,
+    /// reports the test as skipped and returns `None`.
     ///
     /// # Errors
     ///
-    /// When one of these directories has no PostgreSQL programs.
+    /// Fails if one of these directories has no PostgreSQL binaries.
     pub fn with_major(self, majors: impl RangeBounds<u32> + Debug) -> Result<Option<Self>> {
         let named = [NEWER_BIN, OLDER_BIN].into_iter().filter_map(env::var_os);
         let named = named.map(|bin| Some(PathBuf::from(bin)));
@@ -149,18 +154,15 @@ impl ServerSetup {
         Ok(None)
     }
 
-    /// Puts its folder, and those of its standbys, into this one, where they stay.
+    /// Creates the directories of the server and its standbys inside `folder`, and keeps them after
+    /// the servers are dropped.
     #[must_use]
     pub fn within(mut self, folder: &Path) -> Self {
         self.within = Some(folder.to_owned());
         self
     }
 
-    /// Makes the server and starts it.
-    ///
-    /// # Errors
-    ///
-    /// When PostgreSQL is not installed or refuses; says what it said.
+    /// Initializes the data directory and starts the server.
     pub async fn start(self) -> Result<Server> {
         let mut server = self.place(Port::reserve()?)?;
         server.initdb().await?;
@@ -168,12 +170,8 @@ impl ServerSetup {
         Ok(server)
     }
 
-    /// Starts a server on the folder `postgres` of an archive, at the port that it had: a stopped server of the
-    /// same major has left it.
-    ///
-    /// # Errors
-    ///
-    /// When the port is taken, or the server does not start.
+    /// Starts a server on the `postgres` directory of an archive, on the port that the archived
+    /// server used. The directory must come from a stopped server of the same major version.
     pub async fn start_kept(self, archive: &Path, port: u16) -> Result<Server> {
         let mut server = self.place(Port::take(port)?)?;
         let folder = server.folder.path();
@@ -184,7 +182,7 @@ impl ServerSetup {
         Ok(server)
     }
 
-    /// A server with its programs and its folder, still without data.
+    /// Creates a server with its binaries and directory, but no data directory yet.
     fn place(self, port: Port) -> Result<Server> {
         let server = Server {
             process: None,
@@ -198,10 +196,10 @@ impl ServerSetup {
     }
 }
 
-/// A server; its processes and its data are gone when it is dropped.
+/// A PostgreSQL server under test. Dropping it terminates its processes and removes its data.
 #[derive(Debug)]
 pub struct Server {
-    // Goes before its folder.
+    // Declared first, so that it is dropped before the directory.
     process: Option<Process>,
     pub(crate) programs: Programs,
     port: Port,
@@ -210,89 +208,82 @@ pub struct Server {
 }
 
 impl Server {
-    /// Describes a server.
+    /// Returns a builder for a server.
     #[must_use]
     pub fn setup() -> ServerSetup {
         ServerSetup::default()
     }
 
-    /// Starts one as it comes.
-    ///
-    /// # Errors
-    ///
-    /// As for [`ServerSetup::start`].
+    /// Starts a server with the default setup.
     pub async fn start() -> Result<Self> {
         Self::setup().start().await
     }
 
-    /// The major version, for tests that take the branch that fits.
+    /// Returns the major version, for tests whose behaviour depends on it.
     #[must_use]
     pub const fn major(&self) -> u32 {
         self.programs.major()
     }
 
-    /// Its TCP port, the same for as long as this value lives.
+    /// Returns the TCP port, which does not change across restarts.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.port.number()
     }
 
-    /// Its first process while it runs.
+    /// Returns the postmaster's PID, or `None` if the server is stopped.
     #[must_use]
     pub fn process(&self) -> Option<u32> {
         self.process.as_ref().map(Process::id)
     }
 
-    /// The URL of one of its databases, as the superuser.
+    /// Returns the superuser's URL for a database.
     #[must_use]
     pub fn url(&self, database: &str) -> String {
         url(self.port(), database)
     }
 
-    /// The same over its unix socket.
+    /// Like `url`, but over the Unix socket.
     #[must_use]
     pub fn unix_url(&self, database: &str) -> String {
         let (folder, port) = (self.folder.path().display(), self.port());
         format!("postgres://{USER}@/{database}?host={folder}&port={port}")
     }
 
-    /// An address that leads to this server or to another, whichever takes writes.
+    /// Returns a multi-host URL that connects to whichever of this server and `other` accepts
+    /// writes.
     #[must_use]
     pub fn url_or(&self, other: &Self) -> String {
         let hosts = format!("127.0.0.1:{},127.0.0.1:{}", self.port(), other.port());
         format!("postgres://{USER}@{hosts}/postgres?target_session_attrs=read-write")
     }
 
-    /// The folder of its unix socket.
+    /// Returns the directory of the Unix socket.
     #[must_use]
     pub fn socket_folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Where PostgreSQL's programs are.
+    /// Returns the directory of the PostgreSQL binaries.
     #[must_use]
     pub fn programs(&self) -> &Path {
         self.programs.folder()
     }
 
-    /// The directory of its data.
+    /// Returns the path of the data directory.
     #[must_use]
     pub fn data(&self) -> PathBuf {
         self.folder.path().join("data")
     }
 
-    /// Everything it has logged.
+    /// Returns the whole server log.
     #[must_use]
     pub fn log(&self) -> String {
         process::read_log(&self.log_file())
     }
 
-    /// Opens a session in a database. It takes the unix socket, so it needs no password and no luck with
-    /// `pg_hba.conf`.
-    ///
-    /// # Errors
-    ///
-    /// When the server does not take it.
+    /// Opens a session in a database. Uses the Unix socket, so it needs no password and does not
+    /// depend on the test's `pg_hba.conf` rules.
     pub async fn session(&self, database: &str) -> Result<Session> {
         let folder = self.folder.path().display();
         let port = self.port();
@@ -300,29 +291,18 @@ impl Server {
         Session::connect(&dsn).await.context("open a session")
     }
 
-    /// Runs statements in a session of their own, in the database `postgres`.
-    ///
-    /// # Errors
-    ///
-    /// What the server says.
+    /// Runs statements in a new session in the database `postgres`.
     pub async fn sql(&self, statement: &str) -> Result<Rows> {
         self.session("postgres").await?.sql(statement).await
     }
 
-    /// The first value of an answer; empty when it is NULL or there is none.
-    ///
-    /// # Errors
-    ///
-    /// What the server says.
+    /// Returns the first value of a query's result, or an empty string if it is NULL or there are
+    /// no rows.
     pub async fn value(&self, statement: &str) -> Result<String> {
         self.session("postgres").await?.value(statement).await
     }
 
-    /// Waits until a query answers this value.
-    ///
-    /// # Errors
-    ///
-    /// When it does not in time; says what it answered last.
+    /// Waits until a query returns `wanted`.
     pub async fn until(&self, query: &str, wanted: &str) -> Result<()> {
         until(&format!("{query} = {wanted}"), async || {
             match self.value(query).await {
@@ -334,11 +314,7 @@ impl Server {
         .await
     }
 
-    /// Stops it; its data and its port stay.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run, or does not stop.
+    /// Stops the server, keeping its data and its port.
     pub async fn stop(&mut self, how: Stop) -> Result<()> {
         let process = self.process.take().context("the server does not run")?;
         let signal = match how {
@@ -350,32 +326,19 @@ impl Server {
         Ok(())
     }
 
-    /// Starts it again on its data.
-    ///
-    /// # Errors
-    ///
-    /// When it runs, or does not start; shows its log.
+    /// Starts the stopped server on its existing data.
     pub async fn start_again(&mut self) -> Result<()> {
         ensure!(self.process.is_none(), "the server runs");
         self.launch().await
     }
 
-    /// Stops it and starts it again.
-    ///
-    /// # Errors
-    ///
-    /// As for both.
     pub async fn restart(&mut self, how: Stop) -> Result<()> {
         self.stop(how).await?;
         self.launch().await
     }
 
-    /// Puts another server in its place: a new `initdb` with the same options, at the same port. An
-    /// address, a password, a name stay; everything else is gone.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be made or started.
+    /// Replaces the server with a new one: runs `initdb` with the same options and starts on the
+    /// same port. The address, password and name stay the same, and everything else is lost.
     pub async fn rebuild(&mut self) -> Result<()> {
         if self.process.is_some() {
             self.stop(Stop::Immediate).await?;
@@ -419,7 +382,7 @@ impl Server {
         fs::write(&hba, format!("{ours}\n{given}\n{defaults}")).context("write pg_hba.conf")
     }
 
-    /// Adds to a file of settings; the last line for a name counts.
+    /// Appends settings to a configuration file. The last line for a setting takes effect.
     fn configure(&self, file: &str, settings: &[(&str, &str)]) -> Result<()> {
         let file = self.data().join(file);
         let mut text = fs::read_to_string(&file).context("read a file of settings")?;
@@ -430,7 +393,7 @@ impl Server {
         fs::write(&file, text).context("write a file of settings")
     }
 
-    /// Starts it and waits until it takes sessions.
+    /// Starts the server and waits until it accepts connections.
     async fn launch(&mut self) -> Result<()> {
         let mut begun = self.log().len();
         let mut process = self.spawn()?;
@@ -441,7 +404,8 @@ impl Server {
                 is_ready(&file.unwrap_or_default(), process.id())?;
                 return Ok(Ok(()));
             };
-            // The processes of the crashed one write into the same log as they end.
+            // Search all new log output, because the crashed server's processes write to the same
+            // log as they exit.
             let log = self.log();
             if !log.get(begun..).is_some_and(|said| said.contains(HELD)) {
                 return Ok(Err(anyhow!("it ended with {status}")));
@@ -466,7 +430,8 @@ impl Server {
     }
 }
 
-/// The file's first line is the server's process, the eighth its state.
+/// Checks the contents of `postmaster.pid`. The first line is the postmaster's PID and the eighth
+/// is its status.
 fn is_ready(file: &str, process: u32) -> Result<(), String> {
     let mut lines = file.lines();
     let is_ours = lines.next().and_then(|line| line.parse().ok()) == Some(process);

@@ -1,4 +1,4 @@
-//! Commands as people type them: to their end, or in the background.
+//! Runs CLI commands through a shell, as users type them, in the foreground or the background.
 
 use std::{
     fs,
@@ -18,18 +18,18 @@ use crate::{
     wait::{PATIENCE, until},
 };
 
-/// What a failure ends with: the next step, or where to read on.
+/// The output of a failed command must contain one of these pointers to a next step or to help.
 const NEXT: [&str; 4] = ["next: ", "help: ", "Usage:", "For more information"];
 
-/// Between words that must all be said.
+/// Separates phrases that must all appear in the output.
 const AND: &str = " … ";
 
-/// Programs in the background are counted, so that each has a log of its own.
+/// Numbers the background commands, so that each gets its own log file.
 static STARTED: AtomicU32 = AtomicU32::new(1);
 
-/// A place to type commands of one program, with a folder of its own for everything temporary.
+/// Runs commands of one binary, with its own directory for temporary files.
 ///
-/// A command is written as for `sh`, without the program's name; patterns are left to the program.
+/// A command uses `sh` syntax and omits the binary's name. Glob patterns are passed on unexpanded.
 #[derive(Debug)]
 pub struct Shell {
     program: PathBuf,
@@ -38,11 +38,7 @@ pub struct Shell {
 }
 
 impl Shell {
-    /// Opens one for a program.
-    ///
-    /// # Errors
-    ///
-    /// When the disk is full.
+    /// Creates a shell for the binary `program`.
     pub fn new(program: impl AsRef<Path>) -> Result<Self> {
         Self::within(program.as_ref(), Folder::new(None)?)
     }
@@ -61,7 +57,7 @@ impl Shell {
         Ok(shell)
     }
 
-    /// Sets a variable for all commands from now on. `$FOLDER` is there from the start.
+    /// Sets an environment variable for all later commands. `$FOLDER` is always set.
     pub fn set(&mut self, name: &str, value: &str) {
         self.variables.push((name.to_owned(), value.to_owned()));
     }
@@ -74,19 +70,20 @@ impl Shell {
         &self.program
     }
 
-    /// Where its commands put what is temporary; empty at first.
+    /// Returns the commands' `TMPDIR`, which starts empty.
     #[must_use]
     pub fn temporary(&self) -> PathBuf {
         self.folder.path().join("tmp")
     }
 
-    /// The path of a file in its folder.
+    /// Returns the path of a file in the shell's directory.
     #[must_use]
     pub fn file(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
 
-    /// A command, for tests that read it while it runs; killed when it is dropped.
+    /// Builds a command, for tests that read its output while it runs. The process is killed on
+    /// drop.
     #[must_use]
     pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new("/bin/sh");
@@ -98,22 +95,24 @@ impl Shell {
         command
     }
 
-    /// Runs a command to its end, however that is.
+    /// Runs a command to completion, without checking its exit code.
     ///
     /// # Errors
     ///
-    /// When it cannot be started or does not end.
+    /// Fails if the command cannot be started or times out.
     pub async fn ask(&self, line: &str) -> Result<Ended> {
         Ended::of(self.command(line)).await
     }
 
-    /// Runs commands, one a line, and returns how the last one ended. Each must succeed, or end as its
-    /// comment says: `source rm shop # 7: --yes … next` is exit code 7 with both of these words, and
-    /// `source show shop # PGC-S51` a success that says this.
+    /// Runs one command per line and returns the output of the last.
+    ///
+    /// Each command must succeed, unless a trailing comment gives another expectation.
+    /// `source rm shop # 7: --yes … next` expects exit code 7 and both phrases in the output.
+    /// `source show shop # PGC-S51` expects success and that text in the output.
     ///
     /// # Errors
     ///
-    /// At the first one that ends otherwise; shows what it said.
+    /// Fails at the first command that does not meet its expectation, with that command's output.
     pub async fn run(&self, lines: &str) -> Result<Ended> {
         let mut last = None;
         let lines = lines.lines().map(str::trim);
@@ -127,20 +126,12 @@ impl Shell {
         last.context("no command was given")
     }
 
-    /// Runs a command with `-o json` and reads its answer.
-    ///
-    /// # Errors
-    ///
-    /// When it fails or writes something else.
+    /// Runs a command with `-o json` and parses its output.
     pub async fn json(&self, line: &str) -> Result<Value> {
         self.run(&format!("{line} -o json")).await?.json()
     }
 
-    /// Runs a command with `-o ndjson` and reads its answer, a value a line.
-    ///
-    /// # Errors
-    ///
-    /// When it fails or writes something else.
+    /// Runs a command with `-o ndjson` and parses its output, one value per line.
     pub async fn rows(&self, line: &str) -> Result<Vec<Value>> {
         let ended = self.run(&format!("{line} -o ndjson")).await?;
         let rows = ended.data.lines().map(serde_json::from_str);
@@ -148,11 +139,7 @@ impl Shell {
         rows.with_context(|| format!("no JSON: {ended:#?}"))
     }
 
-    /// Runs a command again and again until its JSON is as wanted.
-    ///
-    /// # Errors
-    ///
-    /// When it is not in time; shows the last answer.
+    /// Reruns a command until its JSON output satisfies `is_wanted`.
     pub async fn until(&self, line: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<Value> {
         until(line, async || {
             let answer = self.json(line).await;
@@ -165,10 +152,6 @@ impl Shell {
     }
 
     /// Starts a command in the background.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be started.
     pub fn start(&self, line: &str) -> Result<Running> {
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let name = format!("command-{number}");
@@ -181,23 +164,19 @@ impl Shell {
     }
 }
 
-/// How a command ended.
+/// The exit code and output of a finished command.
 #[derive(Clone, Debug)]
 pub struct Ended {
-    /// Its exit code; `None` when a signal ended it.
+    /// `None` if a signal terminated the command.
     pub exit: Option<i32>,
-    /// What it wrote to stdout: data.
+    /// The standard output.
     pub data: String,
-    /// What it wrote to stderr: talk.
+    /// The standard error output.
     pub talk: String,
 }
 
 impl Ended {
-    /// Runs a command to its end.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be started or does not end.
+    /// Runs a command to completion, with a timeout.
     pub async fn of(mut command: Command) -> Result<Self> {
         let output = timeout(PATIENCE, command.output()).await;
         let output = output.with_context(|| format!("it does not end: {command:?}"))?;
@@ -209,17 +188,13 @@ impl Ended {
         })
     }
 
-    /// Tells whether it succeeded.
+    /// Returns whether the exit code is 0.
     #[must_use]
     pub fn is_good(&self) -> bool {
         self.exit == Some(0)
     }
 
-    /// Reads its data as JSON.
-    ///
-    /// # Errors
-    ///
-    /// When it wrote something else.
+    /// Parses stdout as JSON.
     pub fn json(&self) -> Result<Value> {
         let value = serde_json::from_str(&self.data);
         value.with_context(|| format!("no JSON: {self:#?}"))
@@ -238,7 +213,7 @@ impl Ended {
     }
 }
 
-/// A program in the background; ended when it is dropped.
+/// A command running in the background. It is killed on drop.
 #[derive(Debug)]
 pub struct Running {
     process: Process,
@@ -246,17 +221,14 @@ pub struct Running {
 }
 
 impl Running {
-    /// Everything that it has written.
+    /// Returns the output so far, from both stdout and stderr.
     #[must_use]
     pub fn said(&self) -> String {
         process::read_log(&self.log)
     }
 
-    /// Waits until it has said these words, however far apart; returns everything that it has written.
-    ///
-    /// # Errors
-    ///
-    /// When it has not in time; shows its last lines.
+    /// Waits until the output contains all phrases in `words`, not necessarily adjacent, and
+    /// returns the whole output.
     pub async fn until_said(&self, words: &str) -> Result<String> {
         until(words, async || {
             let said = self.said();
@@ -268,41 +240,29 @@ impl Running {
         .await
     }
 
-    /// How it ended; `None` while it runs.
-    ///
-    /// # Errors
-    ///
-    /// When the system cannot say.
+    /// Returns the exit status, or `None` while the command is running.
     pub fn status(&mut self) -> Result<Option<ExitStatus>> {
         self.process.status()
     }
 
-    /// Sends it a signal.
-    ///
-    /// # Errors
-    ///
-    /// When it has ended.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         self.process.signal(signal)
     }
 
-    /// Ends it by a signal; returns its exit code.
-    ///
-    /// # Errors
-    ///
-    /// When it has ended already, or does not end.
+    /// Sends a signal, waits for the command to exit, and returns its exit code.
     pub async fn end(&mut self, signal: Signal) -> Result<Option<i32>> {
         self.signal(signal)?;
         Ok(self.process.ended(PATIENCE).await?.code())
     }
 }
 
-/// The first of several words that a text lacks.
+/// Returns the first phrase in `words` that `text` does not contain.
 pub(crate) fn missing<'a>(text: &str, words: &'a str) -> Option<&'a str> {
     words.split(AND).find(|word| !text.contains(word))
 }
 
-/// A program may run in another folder; a name without a path is looked for as ever.
+/// Makes the path absolute, because commands may run in another directory. A bare name is left
+/// unchanged and is looked up in the `PATH`.
 fn whole(program: &Path) -> PathBuf {
     fs::canonicalize(program).unwrap_or_else(|_| program.to_owned())
 }

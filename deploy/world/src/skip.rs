@@ -10,16 +10,14 @@ use std::{
 
 use anyhow::{Context as _, Result};
 
-/// Reports that the calling test is skipped. Call it on the test's own thread, and then return from the test.
-///
-/// # Errors
-///
-/// When standard error cannot be written.
+/// Reports that the calling test is skipped. Call it on the test's own thread, and then return from
+/// the test.
 pub fn skip(reason: &str) -> Result<()> {
     let thread = thread::current();
     let test = thread.name().context("a test's thread has its name")?;
     let line = format!("skipped: {test}: {reason}\n");
-    // Not `eprintln!`: the harness shows that output only for tests that fail.
+    // Do not use `eprintln!`: Rust's test harness captures its output and shows it only for failed
+    // tests.
     let written = io::stderr().write_all(line.as_bytes());
     written.context("report a skipped test")
 }

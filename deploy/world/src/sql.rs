@@ -1,4 +1,4 @@
-//! A session for SQL.
+//! A SQL session for tests.
 
 use std::{collections::HashMap, sync::Mutex, sync::PoisonError};
 
@@ -13,24 +13,20 @@ use tokio_postgres::{
 
 use crate::wait::{LOOK_EVERY, PATIENCE};
 
-/// The rows of an answer, every value as text.
+/// Result rows, with every value as text.
 pub type Rows = Vec<Vec<Option<String>>>;
 
-/// A session; ends with this value.
+/// A database session, closed on drop.
 #[derive(Debug)]
 pub struct Session {
-    /// The client, for everything that is not here.
+    /// The underlying client, for operations that this type does not wrap.
     pub client: Client,
     prepared: Mutex<HashMap<String, Statement>>,
     _driver: JoinSet<Result<(), Error>>,
 }
 
 impl Session {
-    /// Connects by a URL or a list of `key=value`.
-    ///
-    /// # Errors
-    ///
-    /// What the server or the way to it says.
+    /// Connects with a URL or a `key=value` connection string.
     pub async fn connect(dsn: &str) -> Result<Self, Error> {
         let (client, connection) = tokio_postgres::connect(dsn, NoTls).await?;
         let mut driver = JoinSet::new();
@@ -42,13 +38,10 @@ impl Session {
         })
     }
 
-    /// Connects, and tries again while the server is away.
-    ///
-    /// # Errors
-    ///
-    /// When it stays away.
+    /// Connects, retrying until the server accepts the connection or the timeout expires.
     pub async fn connect_again(dsn: &str) -> Result<Self> {
-        // Not by `until`: tasks of their own connect so, and what that returns is not `Send` in them.
+        // `until` cannot be used: spawned tasks call this function, and the future of `until` is
+        // not `Send` there.
         let deadline = Instant::now() + PATIENCE;
         loop {
             match Self::connect(dsn).await {
@@ -58,11 +51,8 @@ impl Session {
         }
     }
 
-    /// Executes a statement, prepared once per session; returns the rows that it changed.
-    ///
-    /// # Errors
-    ///
-    /// What the server says.
+    /// Executes a statement, which is prepared once per session, and returns the number of affected
+    /// rows.
     pub async fn execute(
         &self,
         statement: &str,
@@ -82,10 +72,6 @@ impl Session {
     }
 
     /// Runs one or more statements and returns all rows.
-    ///
-    /// # Errors
-    ///
-    /// What the server says; names the statement.
     pub async fn sql(&self, statement: &str) -> Result<Rows> {
         let answer = self.client.simple_query(statement).await;
         let answer = answer.with_context(|| format!("run {statement}"))?;
@@ -99,17 +85,14 @@ impl Session {
         Ok(rows.collect())
     }
 
-    /// The first value of an answer; empty when it is NULL or there is none.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::sql`].
+    /// Returns the first value of a query's result, or an empty string if it is NULL or there are
+    /// no rows.
     pub async fn value(&self, statement: &str) -> Result<String> {
         let first = self.sql(statement).await?.into_iter().flatten().next();
         Ok(first.flatten().unwrap_or_default())
     }
 
-    /// Runs statements in one message and returns how many rows each command touched.
+    /// Runs statements as one simple query, and returns the number of rows that each one affected.
     pub(crate) async fn touched(&self, statements: &str) -> Result<Vec<u64>, Error> {
         let answer = self.client.simple_query(statements).await?;
         let counts = answer.iter().filter_map(|message| {
@@ -122,8 +105,8 @@ impl Session {
     }
 }
 
-/// Tells whether an error leaves open what became of a commit: the connection is gone, or the server
-/// said that it is going.
+/// Returns whether an error leaves the outcome of a commit unknown: the connection was lost, or the
+/// server reported that it is shutting down.
 #[must_use]
 pub fn leaves_open(error: &Error) -> bool {
     const GOING: [SqlState; 3] = [

@@ -1,31 +1,27 @@
-//! The only way to wait here: for a fact, with a limit, and with what was seen last when it does not
-//! come.
+//! Polling helpers. Every wait in the harness is for a condition, has a timeout, and reports the
+//! last observed state on failure.
 
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use tokio::time::Instant;
 
-/// Far beyond what anything here takes: it only ends a hung test.
+/// The default timeout. It is much longer than any operation takes, and only ends a hung test.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Between two looks at a fact that nothing announces: short beside everything that is waited for.
+/// The interval for polling a condition. Short compared with anything that tests wait for.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Looks again and again until there is what is looked for.
+/// Polls `look` until it returns `Ok`.
 ///
 /// # Errors
 ///
-/// When it is not there within [`PATIENCE`]; names it and the last thing that was seen.
+/// Fails after [`PATIENCE`], with the description `what` and the last state that `look` reported.
 pub async fn until<T>(what: &str, look: impl AsyncFnMut() -> Result<T, String>) -> Result<T> {
     until_within(what, PATIENCE, look).await
 }
 
-/// The same with another limit.
-///
-/// # Errors
-///
-/// When it is not there in time; names it and the last thing that was seen.
+/// Like `until`, with the timeout `limit`.
 pub async fn until_within<T>(
     what: &str,
     limit: Duration,

@@ -1,4 +1,4 @@
-//! One server behind a link, one node, one source: what most tests begin with.
+//! The standard test fixture: one server behind a link, one node and one source.
 
 use std::path::Path;
 
@@ -10,64 +10,44 @@ use crate::{Consumer, Link, Load, Node, NodeSetup, Server, ServerSetup, Writer, 
 /// The name of the source and of its stream.
 pub const SOURCE: &str = "shop";
 
-/// A server, the way to it, and a node whose commands find that way in `$URL`.
+/// A server, a link to it, and a node whose commands get the link's URL in `$URL`.
 #[derive(Debug)]
 pub struct World {
-    /// The server.
     pub server: Server,
-    /// The way that the node and the writer take to it.
+    /// The proxy through which the node and the writer reach the server.
     pub link: Link,
-    /// The node.
     pub node: Node,
 }
 
 impl World {
-    /// Starts all three, and captures the writer's tables as source `shop`. `program` is the node's binary.
-    ///
-    /// # Errors
-    ///
-    /// When a part does not start; says why.
+    /// Starts the server, the link and the node, and captures the writer's tables as source `shop`.
+    /// `program` is the node's binary.
     pub async fn start(program: impl AsRef<Path>) -> Result<Self> {
         Self::of(program, SCHEMA).await
     }
 
-    /// The same with tables of the test.
-    ///
-    /// # Errors
-    ///
-    /// When a part does not start; says why.
+    /// Like `start`, with the tables that the SQL in `schema` creates.
     pub async fn of(program: impl AsRef<Path>, schema: &str) -> Result<Self> {
         let world = Self::bare(Server::setup(), Node::setup(program)).await?;
         world.captures(schema, "").await?;
         Ok(world)
     }
 
-    /// A server and a node that know nothing of each other.
-    ///
-    /// # Errors
-    ///
-    /// When a part does not start; says why.
+    /// Starts the server, the link and the node, without adding a source.
     pub async fn bare(server: ServerSetup, node: NodeSetup) -> Result<Self> {
         let (server, node) = tokio::try_join!(server.start(), node.start())?;
         Self::with(server, node)
     }
 
-    /// The same of parts that are there.
-    ///
-    /// # Errors
-    ///
-    /// When the system has no port left.
+    /// Combines an existing server and node, without adding a source.
     pub fn with(server: Server, mut node: Node) -> Result<Self> {
         let link = Link::to(server.port())?;
         node.set("URL", &link.url("postgres"));
         Ok(Self { server, link, node })
     }
 
-    /// Makes tables and captures them as source `shop`, with more options of `source add`.
-    ///
-    /// # Errors
-    ///
-    /// When the server or the node refuses, or the source is not followed in time.
+    /// Creates the tables in `schema`, adds them as source `shop`, and waits for the state
+    /// `following`. `options` is appended to `source add`.
     pub async fn captures(&self, schema: &str, options: &str) -> Result<()> {
         self.server.sql(schema).await?;
         let add = format!("source add {SOURCE} --url $URL {options}");
@@ -76,31 +56,19 @@ impl World {
         Ok(())
     }
 
-    /// A consumer of everything since the source was added.
-    ///
-    /// # Errors
-    ///
-    /// When it gets no subscription.
+    /// Opens a consumer of all changes since the source was added.
     pub async fn consumer(&self) -> Result<Consumer> {
         Consumer::of(SOURCE).open(&[&self.node]).await
     }
 
-    /// A load that follows the link, with its first transactions confirmed.
-    ///
-    /// # Errors
-    ///
-    /// When nothing is confirmed.
+    /// Starts a writer that connects through the link, and waits for its first commits.
     pub async fn writer(&self) -> Result<Writer> {
         let writer = Writer::start(&self.link.url("postgres"), Load::default());
         writer.commits(10).await?;
         Ok(writer)
     }
 
-    /// Waits until everything that is committed now is durable in the log.
-    ///
-    /// # Errors
-    ///
-    /// When it is not in time.
+    /// Waits until all transactions committed so far are durable in the change log.
     pub async fn caught_up(&self) -> Result<()> {
         let mark = "SELECT pg_logical_emit_message(true, 'mark', '')";
         self.server.sql(mark).await?;
@@ -112,21 +80,14 @@ impl World {
         Ok(())
     }
 
-    /// Everything in the log, as `tail` shows it.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be read.
+    /// Returns the whole change log, as the `tail` command prints it.
     pub async fn tail(&self) -> Result<Vec<Value>> {
         let all = format!("tail {SOURCE} --from earliest --exit-at-end");
         self.node.rows(&all).await
     }
 
-    /// The ids of all rows that were inserted into `t`, in the order of the log, once it has everything.
-    ///
-    /// # Errors
-    ///
-    /// When it has not in time.
+    /// Waits for the change log to catch up, then returns the ids of all rows inserted into `t`, in
+    /// change log order.
     pub async fn logged_ids(&self) -> Result<Vec<i64>> {
         self.caught_up().await?;
         let lines = self.tail().await?;

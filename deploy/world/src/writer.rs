@@ -1,8 +1,8 @@
-//! A load that knows what it wrote.
+//! A write workload that records its transactions.
 //!
-//! Several connections, the lanes, write rows of their own: inserts, updates and deletes in transactions
-//! of various sizes. Each transaction leaves its id in a table, so that afterwards the server itself says
-//! which of them it has: after a crash, a promotion or a restore there is no doubt about any.
+//! Several connections, called lanes, each insert, update and delete their own rows in transactions
+//! of various sizes. Each transaction also inserts its id into a table. After a crash, a promotion
+//! or a restore, that table shows exactly which transactions the server has.
 
 mod lane;
 mod numbers;
@@ -28,26 +28,26 @@ use crate::{
     wait::PATIENCE,
 };
 
-/// Its tables. They must be there before a source is added.
+/// The writer's tables. They must exist before a source is added.
 pub(crate) const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS world_rows \
      (id bigint PRIMARY KEY, txn bigint NOT NULL, filler text); \
      CREATE TABLE IF NOT EXISTS world_commits (id bigint PRIMARY KEY)";
 
-/// Lanes are counted through the whole process, so that several writers may share a server.
+/// Lane numbers are unique within the process, so that several writers can share a server.
 static LANES: AtomicI64 = AtomicI64::new(1);
 
-/// What a load is to be.
+/// The intensity of a workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// Connections that write at a time.
+    /// The number of concurrent connections.
     pub lanes: usize,
-    /// Pause of a lane after each transaction.
+    /// How long a lane sleeps after each transaction.
     pub pause: Duration,
 }
 
 impl Load {
-    /// For a load that runs beside something slow, such as the start of a broker: the usual one would leave a
-    /// backlog of millions of rows.
+    /// For a workload that runs during a slow operation, such as a broker start. The default
+    /// workload would build up a backlog of millions of rows.
     pub const LIGHT: Self = Self {
         lanes: 2,
         pause: Duration::from_millis(80),
@@ -55,7 +55,8 @@ impl Load {
 }
 
 impl Default for Load {
-    /// Enough that every fault meets transactions under way, and little enough for a busy machine.
+    /// Heavy enough that every fault hits transactions in progress, and light enough for a busy
+    /// machine.
     fn default() -> Self {
         Self {
             lanes: 3,
@@ -64,7 +65,7 @@ impl Default for Load {
     }
 }
 
-/// A load that runs until it is stopped.
+/// A workload that runs until it is stopped.
 #[derive(Debug)]
 pub struct Writer {
     memory: Arc<watch::Sender<Memory>>,
@@ -72,28 +73,24 @@ pub struct Writer {
     lanes: JoinSet<Result<()>>,
 }
 
-/// What all lanes remember together.
+/// The record of transactions that all lanes share.
 #[derive(Debug, Default)]
 struct Memory {
     transactions: Vec<Transaction>,
     confirmed: usize,
-    /// Why a transaction or a connection failed last.
+    /// The most recent transaction or connection error.
     trouble: String,
 }
 
 impl Writer {
-    /// Makes the tables.
-    ///
-    /// # Errors
-    ///
-    /// What the server says.
+    /// Creates the writer's tables.
     pub async fn make_tables(server: &Server) -> Result<()> {
         server.sql(SCHEMA).await?;
         Ok(())
     }
 
-    /// Starts a load at an address: that of a [`Server`], or of a [`crate::Link`] when it must find the
-    /// server wherever that goes.
+    /// Starts a workload against `url`. Use the URL of a [`Server`], or of a [`crate::Link`] if the
+    /// workload must follow a change of server.
     #[must_use]
     pub fn start(url: &str, load: Load) -> Self {
         let memory = Arc::new(watch::Sender::new(Memory::default()));
@@ -111,11 +108,11 @@ impl Writer {
         }
     }
 
-    /// Waits until so many more transactions are confirmed.
+    /// Waits until `count` more transactions are confirmed.
     ///
     /// # Errors
     ///
-    /// When they are not in time; shows why the last one failed.
+    /// Fails on a timeout, with the most recent error.
     pub async fn commits(&self, count: usize) -> Result<()> {
         let mut memory = self.memory.subscribe();
         let wanted = memory.borrow_and_update().confirmed + count;
@@ -131,11 +128,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Ends the load, each lane after the transaction that it is at.
+    /// Stops the workload. Each lane finishes its current transaction.
     ///
     /// # Errors
     ///
-    /// When a lane found what cannot be.
+    /// Fails if a lane observed an impossible result, such as a wrong row count.
     pub async fn stop(&mut self) -> Result<()> {
         self.stop.send_replace(true);
         while let Some(ended) = self.lanes.join_next().await {
@@ -144,7 +141,7 @@ impl Writer {
         Ok(())
     }
 
-    /// How many transactions ended so.
+    /// Returns the number of transactions with this outcome.
     #[must_use]
     pub fn count(&self, outcome: Outcome) -> usize {
         let memory = self.memory.borrow();
@@ -152,11 +149,12 @@ impl Writer {
         transactions.filter(|one| one.outcome == outcome).count()
     }
 
-    /// Puts what was written beside what a server has of it, once the load is stopped.
+    /// Builds the history from the recorded transactions and the contents of `server`.
     ///
     /// # Errors
     ///
-    /// When the load still runs, the server does not answer, or has what it cannot have.
+    /// Fails if the workload is still running, or if the server's contents contradict the recorded
+    /// transactions.
     pub async fn history(&self, server: &Server) -> Result<History> {
         ensure!(self.lanes.is_empty(), "the load still runs");
         let session = server.session("postgres").await?;
@@ -179,7 +177,7 @@ impl Writer {
     }
 }
 
-/// Rows of two numbers.
+/// Parses rows of two integers into a map.
 fn numbers(rows: crate::Rows) -> Result<HashMap<i64, i64>> {
     let pairs = rows.into_iter().map(|row| {
         let mut values = row.into_iter().flatten().map(|value| value.parse::<i64>());

@@ -1,7 +1,9 @@
-//! What every consumer of a stream has done with: the least of its cursors, as nodes agree on it, and
-//! of what readers on other nodes have taken, as this node knows it.
+//! Low watermarks: the position up to which every consumer of a stream has processed its changes.
 //!
-//! In a cluster the slot is the durable truth, and may be let go only so far.
+//! The low watermark is the minimum of the subscriptions' committed positions in the cluster state
+//! and of the positions that this node knows for readers on other nodes. In a cluster the
+//! replication slot is the durable source of truth, so it may be advanced only up to the low
+//! watermark.
 
 use std::{fmt::Debug, sync::Arc};
 
@@ -19,26 +21,25 @@ use tokio::sync::watch;
 
 use crate::peer_log::readers::RemoteReaders;
 
-/// Where the cursors of all subscriptions are.
+/// Read access to the committed positions of all subscriptions.
 pub trait Floors: Debug + Send + Sync {
-    /// Returns the least cursor of a stream; `None` when it has no subscription.
+    /// Returns the lowest committed position of a stream, or `None` if the stream has no
+    /// subscription.
     fn floor(&self, stream: &str) -> Option<Checkpoint>;
 
-    /// Returns the cursor of each subscription of a stream, by the consumer's name.
+    /// Returns the committed position of each subscription of a stream, with the consumer's name.
     fn cursors(&self, stream: &str) -> Vec<(String, Arc<Cursor>)>;
 
-    /// Watches a number that grows whenever a cursor has moved.
+    /// Watches a counter that is incremented whenever a committed position changes.
     fn moves(&self) -> watch::Receiver<u64>;
 }
 
-/// What consumers have done with, for logs whose disk runs short.
+/// Reports consumer progress to change logs, which need it when their disk is low on space.
 #[derive(Debug)]
 pub struct Done {
-    /// What was agreed on.
     pub consensus: Arc<dyn Consensus>,
-    /// Where the cursors are.
     pub floors: Arc<dyn Floors>,
-    /// Who reads from other nodes.
+    /// Readers on other nodes.
     pub readers: RemoteReaders,
 }
 
@@ -51,7 +52,7 @@ impl Consumers for Done {
             .into_iter()
             .flatten()
             .min();
-        // Nobody has subscribed: nobody lacks anything.
+        // With no subscription and no remote reader, no consumer needs any change.
         Some(least.unwrap_or(Checkpoint::new(Lsn(u64::MAX), u32::MAX)))
     }
 
@@ -62,16 +63,16 @@ impl Consumers for Done {
     }
 }
 
-/// The floor of one stream, for as long as this is kept.
+/// Tracks the low watermark of one stream until it is dropped.
 #[derive(Debug)]
 pub struct Floor {
-    /// The least cursor.
+    /// The current low watermark, or `None` if the stream has no subscription and no remote reader.
     pub least: watch::Receiver<Option<Checkpoint>>,
     _task: Task<()>,
 }
 
 impl Floor {
-    /// Follows the cursors of a source's stream, and the readers on other nodes.
+    /// Starts tracking the committed positions of a source's stream and its readers on other nodes.
     pub fn follow(floors: Arc<dyn Floors>, readers: RemoteReaders, source: &Source) -> Self {
         let (mut moves, mut taken) = (floors.moves(), readers.floor(&source.name));
         let stream = source.stream.clone();

@@ -1,17 +1,25 @@
-//! Which node keeps the books of a subscription, and what this node does about its own.
+//! Subscription ownership: finds the node that serves a subscription, and claims and releases the
+//! subscriptions that this node serves.
 //!
-//! A session asks for its place: here, or on the node that is the subscription's home. One task keeps the
-//! agreed state and the sessions of this node in step: homes without sessions are given back a moment
-//! later, so that a consumer that reconnects finds its books in memory; what another node took over is
-//! given up, and so is what belongs to a stream that is gone; what has sessions and no home is claimed. A
-//! node on its own claims nothing.
+//! Each session is placed on the subscription's owner, which is this node or another one. A
+//! background task reconciles the cluster state with this node's sessions:
+//!
+//! - A subscription without sessions is released after a short delay, so that a consumer that
+//!   reconnects finds its in-flight state still in memory.
+//! - A subscription is abandoned if another node has taken it over or its stream was removed.
+//! - A subscription that has sessions but no owner is claimed.
+//!
+//! A standalone node claims nothing.
 //!
 //! # Invariants
 //!
-//! - Books in memory are used under a new claim only if they go on from what is saved.
-//! - A home is given back only after its cursor is durable and its books have left the memory.
-//! - No session is placed here while that goes on.
-//! - A node that stops claims nothing any more: what it gave back stays free for the others.
+//! - After a new claim, in-memory subscription state is reused only if it continues from the saved
+//!   state.
+//! - A subscription is released only after its committed position is durable and its state is
+//!   removed from memory.
+//! - No session is placed on this node during a release.
+//! - A node that is shutting down makes no new claims, so the subscriptions it released stay
+//!   available to other nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,19 +39,22 @@ use tokio_util::sync::CancellationToken;
 
 use crate::peers::Peers;
 
-/// Homes are looked after at most this often, and one without sessions is given back at the second look.
+/// The minimum interval between reconciliations. A subscription is released when two consecutive
+/// reconciliations find it without sessions.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Claims of one proposal.
+/// The maximum number of claims in one proposal.
 const CLAIMS_TOGETHER_MAX: usize = 1_000;
 
-/// A claim is repeated this often when others win and leave again meanwhile.
+/// The maximum number of claim attempts. A retry is needed when another node wins the claim and
+/// releases it again in the meantime.
 const CLAIM_TRIES: usize = 5;
 
-/// How long a session that another node forwarded waits for this node to learn that it is the home.
+/// How long a forwarded session waits for this node's cluster state to show that this node is the
+/// owner.
 const KNOWLEDGE_MAX: Duration = Duration::from_secs(1);
 
-/// The homes of a node. Cheap to clone.
+/// This node's subscription ownership manager. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Homes {
     inner: Arc<Inner>,
@@ -56,56 +67,56 @@ struct Inner {
     consensus: Arc<dyn Consensus>,
     gateway: GatewayHandle,
     peers: Peers,
-    /// Sessions here, by subscription.
+    /// The number of sessions on this node for each subscription.
     held: Mutex<BTreeMap<SubscriptionId, usize>>,
-    /// Written while homes are given back.
+    /// Write-locked during a release, which blocks session placement and claims.
     gate: RwLock<()>,
     claims: Mutex<Vec<HomeClaim>>,
     proposing: tokio::sync::Mutex<()>,
-    /// What was proposed and not answered.
+    /// Claims that were proposed and have no response yet.
     asked: Mutex<BTreeSet<SubscriptionId>>,
     left: Notify,
-    /// The node stops: sessions that were forwarded from here end, and none is placed.
+    /// Cancelled at shutdown. Ends the sessions that this node forwarded, and prevents new
+    /// placements.
     stop: CancellationToken,
 }
 
-/// Where a session is served.
+/// The node that serves a session.
 #[derive(Debug)]
 pub enum Placed {
-    /// Here, while this is kept.
+    /// This node serves the session, as long as the guard is held.
     Here(Held),
-    /// On another node.
+    /// Another node owns the subscription.
     There {
-        /// Its name.
         node: String,
-        /// Its address.
         address: String,
     },
 }
 
-/// A session's hold on its home. Its drop lets the home go after the last one.
+/// A session's guard on this node's ownership of a subscription. The subscription can be released
+/// after the last guard is dropped.
 #[derive(Debug)]
 pub struct Held {
     inner: Arc<Inner>,
     id: SubscriptionId,
 }
 
-/// A home could not be found.
+/// An error in finding or claiming a subscription's owner.
 #[derive(Debug, thiserror::Error)]
 pub enum HomeError {
-    /// The state could not be changed.
+    /// The proposal to change the cluster state failed.
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// Others claimed and left again, every time.
+    /// On every attempt, another node claimed the subscription and released it again.
     #[error("the home of the subscription changes all the time")]
     Unsettled,
-    /// This node stops, and is nobody's home any more.
+    /// This node is shutting down and no longer accepts subscriptions.
     #[error("node is draining")]
     Draining,
 }
 
 impl Homes {
-    /// Starts to look after the homes of `node`.
+    /// Starts the reconciliation task for `node`.
     #[must_use]
     pub fn start(
         node: &str,
@@ -136,35 +147,31 @@ impl Homes {
         }
     }
 
-    /// Name of this node.
+    /// Returns this node's name.
     #[must_use]
     pub fn node(&self) -> &str {
         &self.inner.node
     }
 
-    /// The way to the others.
     #[must_use]
     pub fn peers(&self) -> &Peers {
         &self.inner.peers
     }
 
-    /// Ends what was forwarded, and every claim, when the node stops.
+    /// Returns the shutdown token. Cancelling it ends forwarded sessions and all pending claims.
     #[must_use]
     pub fn stop(&self) -> &CancellationToken {
         &self.inner.stop
     }
 
-    /// Tells whether the state knows a stream: a uri of another has no home.
+    /// Returns whether the subscription's stream exists in the cluster state. A subscription of an
+    /// unknown stream has no owner.
     #[must_use]
     pub fn knows(&self, id: &SubscriptionId) -> bool {
         self.inner.knows(id)
     }
 
-    /// Finds the place of a session, claiming the home when there is none.
-    ///
-    /// # Errors
-    ///
-    /// [`HomeError`]
+    /// Finds the node that must serve a session, and claims the subscription if it has no owner.
     pub async fn place(&self, id: &SubscriptionId) -> Result<Placed, HomeError> {
         let placed = self.inner.stop.run_until_cancelled(self.find_place(id));
         placed.await.unwrap_or(Err(HomeError::Draining))
@@ -177,7 +184,8 @@ impl Homes {
                 Home::Alone | Home::Here => return Ok(Placed::Here(self.hold(id))),
                 Home::There { node, address } => return Ok(Placed::There { node, address }),
                 Home::Unclaimed => {
-                    // Held before it is claimed, so that it is not given back at once.
+                    // Take the guard before claiming, so that the subscription is not immediately
+                    // released as idle.
                     let held = self.hold(id);
                     self.inner.claim(id, None).await?;
                     if matches!(self.inner.home(id), Home::Alone | Home::Here) {
@@ -189,8 +197,8 @@ impl Homes {
         Err(HomeError::Unsettled)
     }
 
-    /// Finds the place of a session that another node forwarded: here or nowhere. Waits a moment for what
-    /// that node knows already.
+    /// Places a session that another node forwarded, or returns `None` if this node is not the
+    /// owner. Waits briefly, because the forwarding node may have newer cluster state.
     pub async fn place_forwarded(&self, id: &SubscriptionId) -> Option<Held> {
         let mut state = self.inner.consensus.state();
         let node = &self.inner.node;
@@ -202,11 +210,7 @@ impl Homes {
         is_here(&self.inner.state()).then(|| self.hold(id))
     }
 
-    /// Claims the home of a node that is proven to be dead; look for the place again afterwards.
-    ///
-    /// # Errors
-    ///
-    /// [`HomeError`]
+    /// Claims a subscription whose owner is proven to be down. Call `place` again afterwards.
     pub async fn replace(&self, id: &SubscriptionId, dead: &str) -> Result<(), HomeError> {
         let claimed = async {
             let _open = self.inner.gate.read().await;
@@ -216,14 +220,16 @@ impl Homes {
         Ok(claimed.ok_or(HomeError::Draining)??)
     }
 
-    /// Gives every home back, so that the next sessions find theirs elsewhere. The gateway has drained,
-    /// and [`Self::stop`] was cancelled.
+    /// Releases all subscriptions, so that other nodes can claim them. Call it after the gateway
+    /// has drained and [`Self::stop`] has been cancelled.
     ///
     /// # Errors
     ///
-    /// [`HomeError`]; the others find out by themselves then.
+    /// Fails if the release cannot be committed. The other nodes then detect the missing owner on
+    /// their own.
     pub async fn drain(&self) -> Result<(), HomeError> {
-        // Whoever was claiming has given up; what was proposed for them may be agreed on yet.
+        // Pending claims were cancelled, but their proposals may still commit, so release those
+        // subscriptions too.
         let _closed = self.inner.gate.write().await;
         let mut ids: BTreeSet<_> = self.inner.claimed().into_iter().collect();
         ids.append(&mut self.inner.asked());
@@ -265,24 +271,26 @@ impl Inner {
         self.state().home(id, &self.node)
     }
 
-    /// A panic under the lock leaves the map as it was: go on.
+    /// Ignores lock poisoning, because a panic leaves the map consistent.
     fn held(&self) -> MutexGuard<'_, BTreeMap<SubscriptionId, usize>> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is claimed and not answered. A panic under the lock leaves the set as it was: go on.
+    /// Locks the set of claims that have no response yet. Ignores lock poisoning, because a panic
+    /// leaves the set consistent.
     fn asked(&self) -> MutexGuard<'_, BTreeSet<SubscriptionId>> {
         self.asked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What this node is the home of.
+    /// Returns the subscriptions that this node owns.
     fn claimed(&self) -> Vec<SubscriptionId> {
         let state = self.state();
         let mine = state.homes.iter().filter(|(_, home)| **home == self.node);
         mine.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Claims together with whoever else does; whether it was won stands in the state.
+    /// Proposes a claim, batched with concurrent claims. The cluster state then shows whether the
+    /// claim succeeded.
     async fn claim(
         &self,
         id: &SubscriptionId,
@@ -299,19 +307,20 @@ impl Inner {
             let count = waiting.len().min(CLAIMS_TOGETHER_MAX);
             waiting.drain(..count).collect()
         };
-        // Nothing left: whoever had the turn before proposed it.
+        // If the queue is empty, the previous holder of the lock has already proposed this claim.
         if !claims.is_empty() {
             self.propose_claims(claims).await?;
         }
         drop(turn);
         if self.home(id) == Home::Here {
-            // Another node may have kept the books since this one did last.
+            // Another node may have served the subscription since this node last did, so the
+            // in-memory state may be stale.
             self.gateway.renew(std::slice::from_ref(id)).await;
         }
         Ok(())
     }
 
-    /// Claims the homes of sessions that are here already, which have lost theirs.
+    /// Claims subscriptions that have sessions on this node but no longer have an owner.
     async fn claim_all(&self, ids: &[SubscriptionId]) -> Result<(), ProposeError> {
         for ids in ids.chunks(CLAIMS_TOGETHER_MAX) {
             let _open = self.gate.read().await;
@@ -327,8 +336,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Proposes claims. They are known as asked for until there is an answer: whoever is cut off meanwhile
-    /// may have them all the same.
+    /// Proposes claims and tracks them as pending until the response arrives. If the caller is
+    /// cancelled in the meantime, the claims may still commit.
     async fn propose_claims(&self, claims: Vec<HomeClaim>) -> Result<(), ProposeError> {
         let ids: BTreeSet<_> = claims.iter().map(|claim| claim.id.clone()).collect();
         self.asked().extend(ids.iter().cloned());
@@ -348,7 +357,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Brings the homes and the sessions of this node in step; returns the homes without sessions.
+    /// Reconciles ownership with this node's sessions. Returns the owned subscriptions that have no
+    /// sessions.
     async fn look(&self, idle_before: &BTreeSet<SubscriptionId>) -> BTreeSet<SubscriptionId> {
         let held: Vec<_> = self.held().keys().cloned().collect();
         let state = self.state();
@@ -358,7 +368,8 @@ impl Inner {
         for id in held {
             let subscription = &id.consumer;
             if !streams.contains(id.stream.as_str()) {
-                // A stream of the same name may come, with other positions.
+                // A new stream with the same name would have different positions, so discard the
+                // state.
                 tracing::info!(subscription, "the stream of the subscription is gone");
                 self.give_up(&id).await;
                 continue;
@@ -389,7 +400,8 @@ impl Inner {
         let again: BTreeSet<_> = found.intersection(idle_before).cloned().collect();
         if !again.is_empty() {
             let _closed = self.gate.write().await;
-            // Nobody is placed now: who came before stays.
+            // The write lock blocks new placements. Check again, to keep subscriptions that got a
+            // session before the lock was taken.
             let going = idle(self).intersection(&again).cloned().collect();
             if let Err(error) = self.release(going).await {
                 tracing::warn!(error, "homes could not be given back");
@@ -412,7 +424,7 @@ impl Inner {
     }
 }
 
-/// Looks after the homes: the body of the task. It ends when it is dropped.
+/// The reconciliation loop. Runs until its task is dropped.
 async fn look_after(inner: Arc<Inner>) {
     let mut state = inner.consensus.state();
     let mut idle = BTreeSet::new();

@@ -1,7 +1,8 @@
-//! Whether anybody listens at an address: the one proof of death that a network can give.
+//! TCP probe: checks whether a process listens at an address.
 //!
-//! A refused connection says that the host lives and the process does not. Silence, and every other failure
-//! (no route, a name that cannot be looked up, no file handle left here), prove nothing.
+//! A refused connection is the only proof of a dead process that a network can give: the host is up
+//! and the process is not. A timeout or any other failure (no route, a DNS failure, no free file
+//! descriptor on this node) proves nothing.
 
 use std::{
     io::{self, ErrorKind},
@@ -10,14 +11,14 @@ use std::{
 
 use tokio::{net::TcpStream, time::timeout};
 
-/// What became of a connection.
+/// The result of a TCP probe.
 #[derive(Debug)]
 pub(crate) enum Knock {
-    /// It was taken.
+    /// The connection was accepted.
     Taken,
-    /// It was refused: nobody listens there.
+    /// The connection was refused, so no process listens at the address.
     Refused,
-    /// Nothing is known, and why.
+    /// The probe was inconclusive, for the given reason.
     Unknown(String),
 }
 
@@ -34,7 +35,7 @@ impl Knock {
     }
 }
 
-/// Tries an address (`host:port`), for no longer than this.
+/// Probes an address (`host:port`), with the timeout `most`.
 pub(crate) async fn knock(address: &str, most: Duration) -> Knock {
     match timeout(most, TcpStream::connect(address)).await {
         Ok(Ok(_)) => Knock::Taken,

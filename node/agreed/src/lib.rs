@@ -1,7 +1,8 @@
-//! What the nodes of a cluster agree on, and what they are to each other.
+//! Raft consensus, the replicated store and peer communication.
 //!
-//! First what the disk holds and how it comes to all of them (`store`, `raft`), then who lives, then where
-//! logs, subscriptions and existing rows are that another node has.
+//! `store` and `raft` persist and replicate the cluster state, and `liveness` detects node
+//! failures. The remaining modules locate and access change logs, subscriptions and dump rows,
+//! including those on other nodes.
 
 pub mod store;
 

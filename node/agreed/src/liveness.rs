@@ -1,8 +1,8 @@
-//! Signs of life between nodes: every node reports to the leader of the Raft group, the leader keeps
-//! the book.
+//! Node liveness: every node sends heartbeats (node reports) to the Raft leader, which tracks them
+//! in a liveness table.
 //!
-//! What the leader has heard is soft state: it begins empty with every leadership and is never
-//! agreed on. What follows from it is decided in the engine (`cluster::liveness`).
+//! The table is soft state. It starts empty whenever a node becomes leader, and it is never
+//! replicated. The engine (`cluster::liveness`) makes the decisions based on it.
 
 pub mod probe;
 
@@ -31,7 +31,7 @@ pub use self::{
     reporter::{Reachable, Reporter, Standing},
 };
 
-/// What this node has heard of all nodes while it leads. Cheap to clone.
+/// The latest heartbeats of all nodes, kept only while this node is the leader. Cheap to clone.
 #[derive(Clone)]
 pub struct Book {
     began: Instant,
@@ -57,20 +57,20 @@ impl Default for Book {
 }
 
 impl Book {
-    /// Begins an empty book: this node leads from now on.
+    /// Starts an empty table when this node becomes the leader.
     pub fn open(&self) {
         *self.lock() = Some(Liveness::new(self.now()));
         self.has_changed();
     }
 
-    /// Forgets everything: another node leads. The second call does nothing.
+    /// Discards the table when this node is no longer the leader. Idempotent.
     pub fn close(&self) {
         if self.lock().take().is_some() {
             self.has_changed();
         }
     }
 
-    /// Records a report; `false` when this node does not lead.
+    /// Records a heartbeat. Returns `false` if this node is not the leader.
     pub fn heard(&self, node: &str, report: NodeReport) -> bool {
         let now = self.now();
         let mut open = self.lock();
@@ -84,7 +84,7 @@ impl Book {
         true
     }
 
-    /// Records proof that a node's process is gone.
+    /// Marks a node's process as proven to be down.
     pub fn gone(&self, node: &str) {
         if let Some(liveness) = self.lock().as_mut() {
             liveness.gone(node);
@@ -92,26 +92,28 @@ impl Book {
         self.has_changed();
     }
 
-    /// Reads the book, with the time now on its clock; `None` when this node does not lead.
+    /// Calls `read` with the table and the current time on the table's clock. Returns `None` if
+    /// this node is not the leader.
     pub fn read<T>(&self, read: impl FnOnce(&Liveness, Duration) -> T) -> Option<T> {
         let now = self.now();
         self.lock().as_ref().map(|liveness| read(liveness, now))
     }
 
-    /// Tells whether no other node could take what a node owns; not while this node does not lead.
+    /// Returns whether `node` is stranded: no other node could take over what it owns. Returns
+    /// `false` if this node is not the leader.
     #[must_use]
     pub fn is_stranded(&self, state: &State, node: &str) -> bool {
         self.read(|liveness, now| liveness.is_stranded(state, node, now))
             .unwrap_or(false)
     }
 
-    /// Watches a number that changes when something was heard that may matter.
+    /// Watches a counter that is incremented on every potentially relevant change to the table.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// Returns the moment of a time on the book's clock.
+    /// Converts a time on the table's clock to an `Instant`.
     #[must_use]
     pub fn moment(&self, at: Duration) -> Instant {
         self.began + at
@@ -125,7 +127,7 @@ impl Book {
         self.changes.send_modify(|number| *number += 1);
     }
 
-    /// A panic under the lock leaves a book that can be read: go on.
+    /// Ignores lock poisoning, because the table is still readable after a panic.
     fn lock(&self) -> MutexGuard<'_, Option<Liveness>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,7 +1,9 @@
-//! The open logs of this node: one directory a source, `data_dir/logs/<source>`, or a topic elsewhere.
+//! The registry of this node's open change logs. A source's change log is the directory
+//! `data_dir/logs/<source>` or a Pulsar topic.
 //!
-//! Opens each log once and hands out shares of it. Each has a slot of its own, so that one that takes long
-//! to open, or does not come to an end, holds up no other. Does not know who writes or reads.
+//! Opens each change log once and hands out shared references. Each change log has its own locks,
+//! so one that is slow or stuck while opening or closing does not block the others. The registry
+//! does not know the writers and readers.
 
 mod moving;
 mod open;
@@ -33,19 +35,19 @@ use tokio::sync::watch;
 pub use self::open::Open;
 use self::open::{ClusterProtocol, Login};
 
-/// The folder in the data directory that holds the notes about Pulsar topics.
+/// The subdirectory of the data directory that holds local metadata (notes) about Pulsar topics.
 const NOTES_DIRECTORY: &str = "topics";
 
-/// All logs of a node.
+/// All change logs of a node.
 #[derive(Debug)]
 pub struct Logs {
     directory: PathBuf,
     options: EmbeddedLogOptions,
     pulsar: PulsarAccess,
     pulsar_tokens: Arc<TokenCache>,
-    /// Never held while a disk or a broker is waited for.
+    /// This lock is never held while waiting for a disk or a broker.
     open: Mutex<BTreeMap<String, Open>>,
-    /// Those that somebody works on.
+    /// The locks of the change logs that have an operation in progress.
     slots: Mutex<BTreeMap<String, Arc<Slot>>>,
     changes: watch::Sender<u64>,
     consumers: OnceLock<Arc<dyn Consumers>>,
@@ -53,17 +55,18 @@ pub struct Logs {
     notes_directory: Option<PathBuf>,
 }
 
-/// The work on one log.
+/// The locks that serialize operations on one change log.
 #[derive(Debug, Default)]
 struct Slot {
-    /// Held while it is opened.
+    /// Held while the change log is being opened.
     opening: Mutex<()>,
-    /// Held while it is judged: what is opened meanwhile may not be what is removed then.
+    /// Held from inspecting a change log until acting on the result. Otherwise a change log opened
+    /// in between could be removed in place of the inspected one.
     judging: tokio::sync::Mutex<()>,
 }
 
 impl Logs {
-    /// Makes the registry; opens nothing.
+    /// Creates the registry without opening any change log.
     #[must_use]
     pub fn new(config: &Config) -> Self {
         let log = &config.log;
@@ -88,26 +91,28 @@ impl Logs {
         }
     }
 
-    /// Keeps the notes about topics in another data directory, or nowhere. For commands that run no node.
+    /// Stores the topic metadata in another data directory, or not at all if `None`. For commands
+    /// that do not run a node.
     #[must_use]
     pub fn with_notes_in(mut self, data_dir: Option<PathBuf>) -> Self {
         self.notes_directory = data_dir.map(|it| it.join(NOTES_DIRECTORY));
         self
     }
 
-    /// Says who knows what consumers have done with, for logs that are opened from now on. The second call
-    /// does nothing.
+    /// Sets the provider of consumer progress for change logs that are opened later. Only the first
+    /// call has an effect.
     pub fn ask_of_consumers(&self, consumers: Arc<dyn Consumers>) {
         self.consumers.get_or_init(|| consumers);
     }
 
-    /// Keeps the progress of Pulsar sources in their data topics while the cluster has nodes that read only those.
+    /// Ties the use of Pulsar state topics to the cluster's protocol version. Progress stays in the
+    /// data topics as long as any node can read only those.
     pub fn follow_protocol(&self, state: watch::Receiver<Arc<State>>) {
         self.state_topic
             .get_or_init(|| Arc::new(ClusterProtocol(state)));
     }
 
-    /// Watches a number that changes whenever a log is opened or closed.
+    /// Watches a counter that is incremented whenever a change log is opened or closed.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
@@ -117,12 +122,8 @@ impl Logs {
         self.changes.send_modify(|number| *number += 1);
     }
 
-    /// Opens a source's log, or returns the open one; one that has failed is opened again, which
-    /// checks what it holds. Blocks for some milliseconds.
-    ///
-    /// # Errors
-    ///
-    /// As [`EmbeddedLog::open`].
+    /// Opens a source's embedded change log, or returns the change log that is already open. A
+    /// failed change log is reopened, which validates its contents. Blocks for a few milliseconds.
     pub fn open(&self, source: &str) -> Result<Arc<dyn ChangeLog>, LogError> {
         let slot = self.slot(source);
         let _opening = lock(&slot.opening);
@@ -152,12 +153,8 @@ impl Logs {
         self.tell();
     }
 
-    /// Opens the log of a source in a topic, unless it is open. `owner` is what the producers of this cluster for
-    /// this source are called.
-    ///
-    /// # Errors
-    ///
-    /// As [`PulsarLog::open`].
+    /// Opens a source's change log in a Pulsar topic, unless it is already open. `owner` is the
+    /// name of this cluster's producers for the source.
     pub async fn open_topic(
         &self,
         source: &str,
@@ -178,11 +175,8 @@ impl Logs {
         Ok(())
     }
 
-    /// Opens the log of a source at a place where it is not yet; nobody else gets it. The caller closes it.
-    ///
-    /// # Errors
-    ///
-    /// As [`EmbeddedLog::open`] and [`PulsarLog::open`].
+    /// Opens a source's change log on a backend that the source does not use yet. The change log is
+    /// not registered, so it is private to the caller, who must close it.
     pub async fn open_beside(
         &self,
         source: &str,
@@ -212,7 +206,7 @@ impl Logs {
         opened.map_err(|error| self.io("open", source, std::io::Error::other(error)))?
     }
 
-    /// Returns the log of a source as it is open now.
+    /// Returns a source's open change log, with its backend.
     #[must_use]
     pub fn opened(&self, source: &str) -> Option<Open> {
         self.lock().get(source).cloned()
@@ -240,11 +234,7 @@ impl Logs {
         }
     }
 
-    /// Looks whether a topic can be the log of a source; changes nothing.
-    ///
-    /// # Errors
-    ///
-    /// As [`pulsar::look`].
+    /// Checks whether a topic can serve as a source's change log, without changing the topic.
     pub async fn look_at_topic(
         &self,
         topic: &PulsarTopic,
@@ -253,20 +243,13 @@ impl Logs {
         pulsar::look(&self.topic_options(topic, owner)).await
     }
 
-    /// Finds out whether a topic would take this cluster's producer now.
-    ///
-    /// # Errors
-    ///
-    /// As [`pulsar::may_write`].
+    /// Checks whether a topic would currently accept this cluster's producer.
     pub async fn may_write(&self, topic: &PulsarTopic, owner: &str) -> Result<(), PulsarError> {
         pulsar::may_write(&self.topic_options(topic, owner)).await
     }
 
-    /// Returns where another program has left a subscription of a topic.
-    ///
-    /// # Errors
-    ///
-    /// As [`pulsar::taken_over`].
+    /// Returns the position at which another program left a subscription of a topic, or `None` if
+    /// there is no such subscription.
     pub async fn taken_over(
         &self,
         topic: &PulsarTopic,
@@ -281,7 +264,8 @@ impl Logs {
         Ok(taken_over)
     }
 
-    /// Removes a subscription of a topic. One that stays is kept for a consumer that is gone, which is said.
+    /// Removes a subscription from a topic. A failure is logged, because the broker then keeps the
+    /// subscription for a consumer that no longer exists.
     pub async fn remove_subscription(&self, topic: &PulsarTopic, consumer: &str) {
         let options = self.topic_options(topic, "");
         if let Err(error) = pulsar::remove_subscription(&options, consumer).await {
@@ -289,12 +273,9 @@ impl Logs {
         }
     }
 
-    /// Opens a source's log as [`Self::open`] does. One that `is_former` tells by its newest epoch to be
-    /// another source's is removed first.
-    ///
-    /// # Errors
-    ///
-    /// As [`EmbeddedLog::open`].
+    /// Opens a source's change log like [`Self::open`]. First removes the existing change log if
+    /// `is_former`, given its newest epoch, reports that it belongs to an earlier source of the
+    /// same name.
     pub async fn open_own(
         self: &Arc<Self>,
         source: &str,
@@ -314,13 +295,11 @@ impl Logs {
         Ok(())
     }
 
-    /// Removes a source's log when `is_former` tells by its newest epoch that it is of no use; tells
-    /// whether that was so. One that cannot be read counts as one without an epoch. One that was not open
-    /// is not open afterwards. One in a topic stays: see [`Self::let_go_topics`].
+    /// Removes a source's change log if `is_former`, given its newest epoch, reports that it is
+    /// obsolete. Returns whether it was removed.
     ///
-    /// # Errors
-    ///
-    /// When it cannot be removed.
+    /// An unreadable change log counts as epoch 0. A change log that was closed before the call is
+    /// closed afterwards. A change log in a topic is never removed; see [`Self::let_go_topics`].
     pub async fn remove_former(
         self: &Arc<Self>,
         source: &str,
@@ -349,12 +328,12 @@ impl Logs {
         Ok(is_former)
     }
 
-    /// Returns whatever this node has of a source's log, though another one may run the source.
+    /// Returns this node's copy of a source's change log, even if another node now runs the source.
     ///
     /// # Errors
     ///
-    /// [`LogError::Removed`] when it has nothing, or only of an earlier source of that name; as
-    /// [`EmbeddedLog::open`] else.
+    /// Returns [`LogError::Removed`] if this node has no copy, or only one from an earlier source
+    /// of the same name. Otherwise fails like [`EmbeddedLog::open`].
     pub async fn held(
         self: &Arc<Self>,
         source: &str,
@@ -376,11 +355,7 @@ impl Logs {
         self.get(source).ok_or_else(nothing)
     }
 
-    /// Returns the names of the logs on this node's disk. Blocks for a moment.
-    ///
-    /// # Errors
-    ///
-    /// When the directory cannot be read.
+    /// Returns the names of the change logs on this node's disk. Blocks briefly.
     pub fn names(&self) -> std::io::Result<Vec<String>> {
         let entries = match fs::read_dir(&self.directory) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -388,13 +363,13 @@ impl Logs {
         };
         let mut names = Vec::new();
         for entry in entries {
-            // What is not a name was not made here.
+            // Skip names that are not UTF-8, because pgcapture did not create them.
             names.extend(entry?.file_name().into_string());
         }
         Ok(names)
     }
 
-    /// Opens a log and returns its newest epoch.
+    /// Opens a change log and returns its newest epoch.
     async fn epoch_of(self: &Arc<Self>, source: &str) -> Result<Epoch, LogError> {
         if let Some(log) = self.get(source).filter(|_| self.is_usable(source)) {
             return Ok(log.tail().borrow().epoch);
@@ -407,7 +382,8 @@ impl Logs {
         Ok(epoch)
     }
 
-    /// Lets go of the topics of sources that are gone, and closes their logs; returns whether all is done.
+    /// Releases the topics of removed sources and closes their change logs. Returns whether all of
+    /// them were released.
     pub async fn let_go_topics(&self, is_known: impl Fn(&str) -> bool) -> bool {
         let mut is_done = true;
         let mut gone = Vec::new();
@@ -415,7 +391,8 @@ impl Logs {
             let Some(log) = open.topic().filter(|_| !is_known(name)) else {
                 continue;
             };
-            // Its agent, which is being drained, would hold the topic again.
+            // Skip a change log that is still in use: its draining agent would acquire the topic
+            // again.
             if open.is_unused() {
                 gone.push((name.clone(), Arc::clone(log)));
             } else {
@@ -439,8 +416,8 @@ impl Logs {
         is_done
     }
 
-    /// Closes the logs that nobody has but this registry and that are `unwanted`; returns whether none of
-    /// these is left.
+    /// Closes the `unwanted` change logs that only this registry still references. Returns whether
+    /// no unwanted change log remains open.
     pub async fn close_unused(&self, unwanted: impl Fn(&str) -> bool) -> bool {
         let open: Vec<String> = self.lock().keys().cloned().collect();
         let mut is_done = true;
@@ -448,7 +425,8 @@ impl Logs {
             let slot = self.slot(source);
             let _judging = slot.judging.lock().await;
             let is_unused = self.lock().get(source).is_none_or(Open::is_unused);
-            // Asked again: it may be wanted since.
+            // Check `unwanted` again, because the answer may have changed while waiting for the
+            // lock.
             if is_unused && unwanted(source) {
                 self.close_one(source).await;
             }
@@ -487,7 +465,7 @@ impl Logs {
         }
     }
 
-    /// Tells whether a source's log is open and has not failed.
+    /// Returns whether a source's change log is open and has not failed.
     #[must_use]
     pub fn is_usable(&self, source: &str) -> bool {
         self.lock()
@@ -495,20 +473,23 @@ impl Logs {
             .is_some_and(|open| !open.has_failed())
     }
 
-    /// Tells whether a source's log, if it is open, is where a place says: it, or its brokers, may have moved.
+    /// Returns `false` if a source's change log is open on a backend other than `place`, because
+    /// the change log or its brokers have moved.
     #[must_use]
     pub fn is_at(&self, source: &str, place: &LogPlace) -> bool {
         self.lock().get(source).is_none_or(|open| open.is_at(place))
     }
 
-    /// Returns a source's log if it is open at a place: the one that it has moved from gets no more changes.
+    /// Returns a source's change log only if it is open on the backend `place`. After a move, the
+    /// old backend receives no more changes.
     #[must_use]
     pub fn get_at(&self, source: &str, place: &LogPlace) -> Option<Arc<dyn ChangeLog>> {
         let open = self.opened(source).filter(|open| open.is_at(place));
         open.as_ref().map(Open::log)
     }
 
-    /// Returns why a source's log takes nothing now, although it has not failed: `PGC-L01: …`.
+    /// Returns the reason (`PGC-L01: …`) if a source's change log currently blocks writes without
+    /// having failed.
     #[must_use]
     pub fn blocked(&self, source: &str) -> Option<String> {
         self.lock().get(source).and_then(Open::blocked)
@@ -520,7 +501,8 @@ impl Logs {
         self.lock().get(source).and_then(Open::topic).cloned()
     }
 
-    /// Tells whether any log on this node's disk takes nothing now: they share it.
+    /// Returns whether any change log on this node's disk currently blocks writes. They all share
+    /// that disk.
     #[must_use]
     pub fn is_any_blocked(&self) -> bool {
         let open = self.lock();
@@ -528,19 +510,19 @@ impl Logs {
         here.any(|open| open.blocked().is_some())
     }
 
-    /// Tells whether the disk of a source's log runs short.
+    /// Returns whether the disk of a source's change log is low on space.
     #[must_use]
     pub fn is_short(&self, source: &str) -> bool {
         self.lock().get(source).is_some_and(Open::is_short)
     }
 
-    /// Returns a source's log if it is open.
+    /// Returns a source's change log if it is open.
     #[must_use]
     pub fn get(&self, source: &str) -> Option<Arc<dyn ChangeLog>> {
         self.lock().get(source).map(Open::log)
     }
 
-    /// Closes every log; what was accepted is durable on return.
+    /// Closes all change logs. On return, every accepted batch is durable.
     pub async fn close(&self) {
         let logs = std::mem::take(&mut *self.lock());
         join_all(logs.values().map(|log| log.close())).await;
@@ -550,7 +532,7 @@ impl Logs {
         lock(&self.open)
     }
 
-    /// Returns the slot of a log. Those that nobody works on are forgotten.
+    /// Returns a change log's locks, and discards the locks that are no longer in use.
     fn slot(&self, source: &str) -> Arc<Slot> {
         let mut slots = lock(&self.slots);
         slots.retain(|_, slot| Arc::strong_count(slot) > 1);
@@ -558,7 +540,7 @@ impl Logs {
     }
 }
 
-/// A panic under the lock leaves what it guards as it was: go on.
+/// Ignores lock poisoning, because a panic leaves the guarded data consistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -576,7 +558,7 @@ mod tests {
 
     use super::*;
 
-    /// Every sync fails.
+    /// A disk on which every sync fails.
     #[derive(Debug)]
     struct BrokenDisk;
 
@@ -616,7 +598,7 @@ mod tests {
         let former = |newest| move |epoch| epoch <= Epoch(newest) && epoch != Epoch(0);
         write(logs.open("shop").unwrap().as_ref(), 3, 500).await;
         let resume = || logs.get("shop").unwrap().tail().borrow().resume_lsn;
-        // Open or not.
+        // The source's own change log is kept, whether it is already open or not.
         logs.open_own("shop", former(2)).await.unwrap();
         assert_eq!(resume(), Lsn(500));
         logs.close().await;
@@ -624,7 +606,7 @@ mod tests {
         assert_eq!(resume(), Lsn(500));
         logs.open_own("shop", former(3)).await.unwrap();
         assert_eq!(resume(), Lsn(0));
-        // What the new one writes is its own.
+        // The new source's writes have a newer epoch, so they are kept.
         write(logs.get("shop").unwrap().as_ref(), 4, 7).await;
         logs.open_own("shop", former(3)).await.unwrap();
         assert_eq!(resume(), Lsn(7));
@@ -650,7 +632,7 @@ mod tests {
     async fn a_log_that_takes_long_to_open_holds_up_no_other() {
         let folder = tempfile::tempdir().unwrap();
         let logs = logs(folder.path(), EmbeddedLogOptions::default());
-        // As its disk holds it while it answers nothing.
+        // Hold the lock, as an open on an unresponsive disk would.
         let slot = logs.slot("slow");
         let (held, is_held) = tokio::sync::oneshot::channel();
         let (answer, answered) = std::sync::mpsc::channel();
@@ -694,7 +676,7 @@ mod tests {
         assert!(!logs.is_usable("shop"));
         let again = loop {
             match logs.open("shop") {
-                // Its thread is about to give up the directory.
+                // The failed change log's thread has not released the directory yet.
                 Err(LogError::InUse { .. }) => tokio::task::yield_now().await,
                 opened => break opened.unwrap(),
             }

@@ -1,8 +1,9 @@
-//! The log of a source on the node that runs its agent, read from here.
+//! Reads a source's change log from the node that runs the source's agent.
 //!
-//! A [`RemoteLog`] is the log of one source at one node under one epoch. It shares one stream that
-//! tells its end and its health, and opens one more for each reader. When that node does not deliver
-//! any more it ends for good; whoever made it looks for the next owner (`routes`). Never writes.
+//! A [`RemoteLog`] is the change log of one source, on one node, in one epoch. It has one shared
+//! stream for tail and health updates, and opens another stream for each reader. It ends
+//! permanently when that node stops serving the change log, and its creator (`routes`) then finds
+//! the next owner. It is read-only.
 
 pub mod credit;
 
@@ -31,11 +32,11 @@ use tonic::Streaming;
 use self::{peer::Peer, reader::RemoteReader};
 use crate::peers::PeerChannel;
 
-/// A batch is as large as its largest row, and that has a limit at the source; a message is larger by
-/// a header.
+/// Effectively unlimited. A batch can be as large as its largest row, which the source limits, and
+/// a message adds only a header.
 const MESSAGE_BYTES_MAX: usize = u32::MAX as usize;
 
-/// A log on another node.
+/// A change log on another node.
 #[derive(Debug)]
 pub struct RemoteLog {
     peer: Peer,
@@ -48,12 +49,12 @@ pub struct RemoteLog {
 }
 
 impl RemoteLog {
-    /// Asks `node` for the log; returns when its end is known.
+    /// Connects to the change log on `node`, and returns once its tail is known.
     ///
     /// # Errors
     ///
-    /// [`LogError::Away`] when the node cannot be reached or does not run the source under that
-    /// epoch, or what it says of the log.
+    /// Returns [`LogError::Away`] if the node is unreachable or does not run the source in that
+    /// epoch. Otherwise returns the error that the node reports for the change log.
     pub async fn connect(
         channel: PeerChannel,
         node: &str,
@@ -105,7 +106,7 @@ impl RemoteLog {
         }))
     }
 
-    /// Waits until the node does not deliver any more, and returns why.
+    /// Waits until the node stops serving the change log, and returns the reason.
     pub async fn ended(&self) -> String {
         let mut ended = self.ended.clone();
         match ended.wait_for(Option::is_some).await.as_deref() {
@@ -115,14 +116,14 @@ impl RemoteLog {
     }
 }
 
-/// What the task tells.
+/// The state that the background task publishes.
 struct Shown {
     tail: watch::Sender<Tail>,
     health: watch::Sender<LogHealth>,
     extent: Arc<Mutex<LogExtent>>,
 }
 
-/// What the task of a [`RemoteLog`] says and hears.
+/// The RPCs of a [`RemoteLog`]'s background task.
 impl Peer {
     async fn next_news(
         &self,
@@ -140,7 +141,7 @@ impl Peer {
         }
     }
 
-    /// Shows what the node tells; returns why it tells no more.
+    /// Publishes the node's updates until the stream fails, and returns the error.
     async fn listen(self, mut news: Streaming<LogNews>, shown: Shown) -> LogError {
         loop {
             let (extent, health) = match self.next_news(&mut news).await {
@@ -161,7 +162,7 @@ impl Peer {
         }
     }
 
-    /// Passes on what readers ask for; returns only when the node cannot be asked.
+    /// Forwards the readers' progress requests. Returns only when a request fails.
     async fn ask(mut self, mut asked: watch::Receiver<Lsn>) -> LogError {
         while asked.changed().await.is_ok() {
             let request = AskProgressRequest {
@@ -175,19 +176,19 @@ impl Peer {
                 Err(status) => return self.away(&status),
             }
         }
-        // The log was dropped, and this task with it.
+        // The `RemoteLog` was dropped, which also aborts this task.
         std::future::pending().await
     }
 }
 
-/// A panic under the lock leaves an older value: go on.
+/// Ignores lock poisoning, because a panic only leaves an older value.
 fn lock(extent: &Mutex<LogExtent>) -> std::sync::MutexGuard<'_, LogExtent> {
     extent.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[async_trait]
 impl ChangeLog for RemoteLog {
-    /// Refused: a log is written where it lies.
+    /// Always fails, because only the node that stores a change log can write to it.
     async fn open_writer(&self, asked: Epoch) -> Result<Box<dyn LogWriter>, LogError> {
         Err(LogError::Fenced {
             asked,

@@ -1,10 +1,12 @@
-//! Ranges of dumps for the sessions of this node, from the controller of whichever node leads.
+//! Fetches dump ranges for this node's sessions from the dump controller on the current leader.
 //!
-//! A task stays a member of the leader: directly when that is this node, over the peer API otherwise. A
-//! ticket belongs to the membership that took it; when that ends its rows end without an *end*, its
-//! finish is refused and the next controller hands the range out again. Tickets get numbers of this node,
-//! since two controllers may give the same. The rows come straight from the node that the ticket names,
-//! whoever leads.
+//! A task keeps this node registered as a member of the leader's controller: directly if this node
+//! is the leader, otherwise over the peer API. A ticket belongs to the membership that pulled it.
+//! When that membership ends, the ticket's row stream closes without an end marker, finishing the
+//! ticket is rejected, and the next controller assigns the range again.
+//!
+//! Tickets are renumbered locally, because two controllers may issue the same number. Rows come
+//! directly from the node that the ticket names, regardless of the leader.
 
 pub mod frames;
 
@@ -37,7 +39,7 @@ use tokio_util::task::TaskTracker;
 use self::link::{Follower, Link, follow, hear_of_dumps};
 pub use self::{frames::OPEN_PATH, leadership::Leadership};
 
-/// Ranges from the leader.
+/// A `RangeSource` backed by the leader's dump controller.
 #[derive(Debug)]
 pub struct PeerRanges {
     inner: Arc<Inner>,
@@ -49,11 +51,11 @@ struct Inner {
     follower: Arc<Follower>,
     taken: Mutex<HashMap<u64, Taken>>,
     number: AtomicU64,
-    /// Calls that must come to their end whoever waits for them.
+    /// Calls that must run to completion even if the caller is cancelled.
     calls: TaskTracker,
 }
 
-/// A ticket as its controller knows it.
+/// A ticket with the controller's original number, and the membership that pulled it.
 #[derive(Clone, Debug)]
 struct Taken {
     link: Link,
@@ -61,7 +63,7 @@ struct Taken {
 }
 
 impl PeerRanges {
-    /// Begins to follow the leader.
+    /// Starts the tasks that track the leader.
     #[must_use]
     pub fn start(leadership: Leadership) -> Self {
         let node = leadership.node.clone();
@@ -86,7 +88,7 @@ impl PeerRanges {
 }
 
 impl Inner {
-    /// A panic under the lock leaves the map as it was: go on.
+    /// Ignores lock poisoning, because a panic leaves the map consistent.
     fn taken(&self) -> MutexGuard<'_, HashMap<u64, Taken>> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -106,7 +108,7 @@ impl Inner {
         })
     }
 
-    /// Takes a range and gives it a number of this node.
+    /// Pulls a range and gives its ticket a local number.
     async fn pull(&self, id: &SubscriptionId) -> Result<Option<RangeTicket>, DumpError> {
         let Some(link) = self.follower.link.borrow().clone() else {
             return Ok(None);
@@ -123,8 +125,9 @@ impl Inner {
         Ok(Some(shown))
     }
 
-    /// Says that a range is finished. Whatever the answer, the ticket is done with: who refuses it hands the
-    /// range out again, and who does not answer loses this member with all that it holds.
+    /// Reports a range as finished. The ticket is discarded whatever the response is. A controller
+    /// that rejects the call assigns the range again. If the controller does not respond, the
+    /// membership ends and all its ranges are given up.
     async fn finish(&self, ticket: &RangeTicket, delivered: Delivered) -> Result<(), DumpError> {
         let Taken {
             link,
@@ -149,7 +152,8 @@ impl RangeSource for PeerRanges {
         self.inner.follower.changes.subscribe()
     }
 
-    /// The call comes to its end though nobody waits any more: a ticket that nobody takes is given back.
+    /// Runs to completion even if the caller is cancelled. In that case the ticket is returned to
+    /// the controller.
     async fn pull(&self, id: &SubscriptionId) -> Result<Option<RangeTicket>, DumpError> {
         if !self.inner.is_asking(id) {
             return Ok(None);
@@ -189,7 +193,7 @@ impl RangeSource for PeerRanges {
         opened.unwrap_or_else(|| Err(wire::away("another node leads")))
     }
 
-    /// The call comes to its end though nobody waits any more, as for [`Self::pull`].
+    /// Like [`Self::pull`], runs to completion even if the caller is cancelled.
     async fn finish(&self, ticket: RangeTicket, delivered: Delivered) -> Result<(), DumpError> {
         let inner = Arc::clone(&self.inner);
         let finishing = async move { inner.finish(&ticket, delivered).await };
@@ -197,7 +201,7 @@ impl RangeSource for PeerRanges {
         finished.unwrap_or_else(|_| Err(wire::away("the node stops")))
     }
 
-    /// The same.
+    /// Runs to completion even if the caller is cancelled.
     async fn give_up(&self, ticket: RangeTicket, reason: GivenUp) {
         let inner = Arc::clone(&self.inner);
         let giving = async move { inner.give_up(&ticket, reason).await };

@@ -1,9 +1,9 @@
-//! The way to other nodes: one connection each, shared by everything that talks to them, and one more for
-//! signs of life, which waits behind nothing else (`vital`).
+//! Connections to other nodes. Each peer has one connection that all traffic shares, and a separate
+//! connection for heartbeats (`vital`), so that they never wait behind other traffic.
 //!
-//! A connection is made when it is first used and made again by itself when it broke. Peers are
-//! reached like any node: over TLS when this node serves it, with the same token. Knows addresses
-//! only; who is behind one is the business of whoever asks.
+//! A connection is opened on first use and reconnects automatically. Peers are reached like any
+//! node: over TLS if this node serves TLS, and with the same token. This module knows only
+//! addresses; the caller must verify which node is behind an address.
 
 mod routes;
 
@@ -37,24 +37,25 @@ use tonic::{
 use self::routes::Routes;
 pub use self::routes::VARIABLE as ROUTES_VARIABLE;
 
-/// A peer that does not answer a connection within this time is away for now.
+/// A peer that does not accept a connection within this time counts as unreachable for now.
 const CONNECT_MAX: Duration = Duration::from_millis(500);
 
-/// A silent peer is asked for a sign of life this often, and given up after as long again.
+/// The interval of HTTP/2 keepalive pings to an idle peer, and also the timeout of a ping.
 const KEEPALIVE: Duration = Duration::from_secs(1);
 
-/// What a peer may send on one stream before it is read. At 1 ms between nodes that is 1 GB/s.
+/// The HTTP/2 flow control window of one stream. It allows 1 GB/s at 1 ms of latency between nodes.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
-/// The same for all streams of a connection: so much that a thousand consumers that read nothing hold
-/// up no other stream.
+/// The HTTP/2 flow control window of a connection. It is large enough that a thousand stalled
+/// consumers block no other stream.
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
-/// What a peer may send in one frame: a batch of rows or changes. With the 16 KiB of the protocol each is a
-/// dozen writes and as many reads. Small enough not to hold up a heartbeat behind it: 2 ms at 1 Gbit/s.
+/// The maximum HTTP/2 frame size, which fits a batch of rows or changes. With the protocol's
+/// default of 16 KiB, a batch takes a dozen writes and as many reads. A frame is still small enough
+/// not to delay a heartbeat behind it: 2 ms at 1 Gbit/s.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 
-/// A channel that carries the token.
+/// A gRPC channel that adds the authentication token to requests.
 pub type PeerChannel = InterceptedService<Channel, PeerToken>;
 
 /// Connections to other nodes. Cheap to clone. The default has neither TLS nor a token.
@@ -73,9 +74,9 @@ struct Way {
 #[derive(Debug, Default)]
 struct Inner {
     way: Way,
-    /// Where connections are made and kept that carry signs of life only.
+    /// The runtime that drives the connections. Set only if they are dedicated to heartbeats.
     vital: Option<Handle>,
-    /// By address, with what was read from the files of TLS then.
+    /// Channels by address, each with the hash of the TLS files at the time it was created.
     channels: Mutex<BTreeMap<String, ([u8; 32], Channel)>>,
 }
 
@@ -95,16 +96,17 @@ impl Interceptor for PeerToken {
 }
 
 impl Peers {
-    /// Reads what connections need; connects nowhere.
+    /// Loads the TLS files and the token, without connecting.
     ///
     /// # Errors
     ///
-    /// When a file or the token cannot be read, or a detour of `pgcapture dev` is none.
+    /// Fails if a file or the token cannot be read, or if the routes file of `pgcapture dev` is
+    /// invalid.
     pub fn new(config: &Config) -> anyhow::Result<Self> {
         Self::secured(config, Tls::read(config)?)
     }
 
-    /// The same with certificates that are taken up anew as they change.
+    /// Like `new`, with certificates that are reloaded when they change.
     pub fn secured(config: &Config, tls: Tls) -> anyhow::Result<Self> {
         let token = config.auth.token.as_ref().map(read_secret).transpose()?;
         let token = token.map(|token| bearer(&token)).transpose()?;
@@ -121,8 +123,8 @@ impl Peers {
         })
     }
 
-    /// Returns connections to the same nodes that carry signs of life and nothing else, and are kept by
-    /// that runtime.
+    /// Returns a separate set of connections to the same nodes, dedicated to heartbeats and driven
+    /// by `runtime`.
     #[must_use]
     pub fn vital(&self, runtime: Handle) -> Self {
         Self {
@@ -134,13 +136,13 @@ impl Peers {
         }
     }
 
-    /// Returns the connection to `address` (`host:port`). It is made by the first call over it.
+    /// Returns the channel to `address` (`host:port`). It connects on the first call.
     ///
     /// # Errors
     ///
-    /// When the address is none.
+    /// Fails if the address is invalid.
     pub fn channel(&self, address: &str) -> Result<PeerChannel, tonic::transport::Error> {
-        // A panic under the lock leaves the map as it was: go on.
+        // Ignore lock poisoning, because a panic leaves the map consistent.
         let channels = self.inner.channels.lock();
         let mut channels = channels.unwrap_or_else(PoisonError::into_inner);
         let now = self.inner.way.tls.now();
@@ -189,7 +191,7 @@ impl Peers {
     }
 }
 
-/// Makes a connection for signs of life, whenever one is needed.
+/// The connector for heartbeat connections, called whenever a channel needs to connect.
 #[derive(Clone, Debug)]
 struct Dial {
     target: String,

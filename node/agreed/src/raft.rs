@@ -1,16 +1,19 @@
-//! How nodes agree: all of openraft, behind the seams `Consensus` and `CursorStore`.
+//! Raft consensus. Hides openraft behind the traits `Consensus` and `CursorStore`.
 //!
-//! A node's agreed state goes through Raft always; a node that is alone is a group of one, which
-//! elects itself within milliseconds and waits for its own disk only. What is agreed on is
-//! `engine::cluster::Agreed`; where it lies is `crate::store`; how it travels is `pgcapture_services::rpc::raft`.
+//! The cluster state always goes through Raft. A standalone node is a group of one, which elects
+//! itself within milliseconds and waits only for its own disk. The replicated state is
+//! `engine::cluster::Agreed`, `crate::store` persists it, and `pgcapture_services::rpc::raft` is
+//! the transport.
 //!
 //! # Invariants
 //!
-//! - A proposal is answered after a majority has it on disk and this node's state contains it.
-//! - A proposal that is sent again under its id counts once.
-//! - No right to act follows from being the leader: rights are epochs, which are agreed on.
-//! - A leader whose disk is full yields: it could agree to nothing, and would keep others from it.
-//! - Nothing is read under a lease: a clock that goes wrong cannot show an old state as new.
+//! - A proposal returns only after a quorum has it on disk and this node has applied it.
+//! - A proposal that is resent with the same id is applied only once.
+//! - Being the leader grants no right to act. Rights come from epochs, which are committed through
+//!   Raft.
+//! - A leader whose disk is full steps down, because it could not commit anything and would block
+//!   the other nodes.
+//! - Reads never rely on a leader lease, so a faulty clock cannot cause stale reads.
 
 mod types;
 
@@ -91,7 +94,7 @@ use crate::{
     store::{ClusterId, Identity, Store},
 };
 
-/// A member of the group: this node. Cheap to clone.
+/// This node's member of the Raft group. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct RaftConsensus {
     inner: Arc<Inner>,
@@ -104,24 +107,26 @@ struct Inner {
     log: Log,
     snapshots: Snapshots,
     identity: Identity,
-    /// The identities of the cluster before it was recovered.
+    /// The ids that the cluster had before it was recovered.
     former: Vec<ClusterId>,
     peers: Peers,
     network: Network,
     leadership: watch::Sender<Leadership>,
-    /// Why openraft has stopped by itself.
+    /// The reason, if openraft has stopped on its own.
     ended: watch::Sender<Option<String>>,
-    /// The nodes that do not speak the next version of the protocol, while this one leads.
+    /// While this node is the leader: the nodes that do not support the next protocol version.
     holding_back: watch::Sender<Vec<String>>,
-    /// The leader that died, for all that this node knows.
+    /// The leader that this node believes to be down.
     lost: watch::Sender<Option<Reign>>,
-    /// Whether this node leads, as the others say again and again.
+    /// Tracks whether the other nodes keep confirming this node's leadership.
     pulse: Pulse,
-    /// Held while a node is let in.
+    /// Held while a joining node is being admitted.
     joining: tokio::sync::Mutex<()>,
-    /// The question up to where everything is agreed on.
+    /// Coalesces concurrent requests for the read index (the position up to which the Raft log is
+    /// committed).
     read_index: Together<Result<Option<u64>, String>>,
-    /// This node stops, and no majority answers: nothing waits for one.
+    /// Cancelled when this node shuts down without a quorum, so that no operation waits for a
+    /// quorum.
     given_up: CancellationToken,
 }
 
@@ -134,14 +139,13 @@ impl std::fmt::Debug for Inner {
 }
 
 impl RaftConsensus {
-    /// Returns who this node is.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.inner.identity
     }
 
-    /// Waits until this node cannot take part any more, and returns why. It never can again: what
-    /// the disk holds after a failed write is not known.
+    /// Waits until this node can no longer take part in the group, and returns the reason. The
+    /// failure is permanent, because the disk's contents are unknown after a failed write.
     pub async fn failed(&self) -> String {
         let mut failure = self.inner.store.failure();
         let mut ended = self.inner.ended.subscribe();
@@ -153,12 +157,14 @@ impl RaftConsensus {
         }
     }
 
-    /// Lets every proposal and question fail at once from now on: this node stops, and no majority answers.
+    /// Makes all proposals and reads fail immediately from now on. Called when this node shuts down
+    /// and no quorum responds.
     pub fn give_up(&self) {
         self.inner.given_up.cancel();
     }
 
-    /// Leaves the group for this time; others go on. Proposals fail from now on.
+    /// Shuts down this node's Raft instance without changing the membership. The other nodes
+    /// continue, and proposals on this node fail from now on.
     pub async fn stop(&self) {
         self.inner.store.give_up_waiting();
         if let Err(error) = self.inner.raft.shutdown().await {
@@ -166,7 +172,7 @@ impl RaftConsensus {
         }
     }
 
-    /// Tells whether nobody else has a vote.
+    /// Returns whether this node is the only voter.
     pub fn is_alone(&self) -> bool {
         let mut voters = self.inner.raft.voter_ids();
         voters.next() == Some(self.inner.identity.id) && voters.next().is_none()

@@ -1,7 +1,7 @@
-//! What a consumer's uri stands for: `stream` or `stream/consumer`.
+//! Resolves a consumer's URI, `stream` or `stream/consumer`, to a subscription and a change log.
 //!
-//! Looks into the agreed state, and hands out the log by its route, so that an open session follows it
-//! from node to node. Owns nothing.
+//! The resolver reads the cluster state and returns a routed change log, so that an open session
+//! follows the change log from node to node. It owns no state.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,10 +19,11 @@ use tokio::sync::watch;
 
 use crate::routes::Routes;
 
-/// How long a new session waits for a log whose agent is just taken over; then its client comes again.
+/// How long a new session waits for a change log whose agent is failing over. After that the client
+/// must retry.
 const READY_MAX: Duration = Duration::from_secs(3);
 
-/// Resolves uris against the sources of the cluster.
+/// Resolves URIs against the cluster's sources.
 #[derive(Clone, Debug)]
 pub struct StreamResolver {
     state: watch::Receiver<Arc<State>>,
@@ -30,13 +31,12 @@ pub struct StreamResolver {
 }
 
 impl StreamResolver {
-    /// Makes a resolver over the agreed state and the routes to logs.
     #[must_use]
     pub const fn new(state: watch::Receiver<Arc<State>>, routes: Routes) -> Self {
         Self { state, routes }
     }
 
-    /// Returns the topic that a subscription reads, if it is one.
+    /// Returns the topic that a subscription reads, if its change log is in Pulsar.
     fn topic_of(&self, id: &SubscriptionId) -> Option<PulsarTopic> {
         let state = self.state.borrow();
         let source = state.source_of_stream(&id.stream)?;
@@ -57,8 +57,8 @@ impl StreamResolver {
     }
 }
 
-/// Splits a uri into the subscription that it names. A uri that names only a stream names the
-/// subscription of the same name.
+/// Parses a URI into a subscription id. A URI with only a stream refers to the subscription with
+/// the same name as the stream.
 #[must_use]
 pub fn subscription_of(uri: &str) -> SubscriptionId {
     let (stream, consumer) = match uri.split_once('/') {
@@ -72,7 +72,7 @@ pub fn subscription_of(uri: &str) -> SubscriptionId {
     }
 }
 
-/// Returns the uri that names a subscription.
+/// Returns the URI of a subscription.
 #[must_use]
 pub fn uri_of(id: &SubscriptionId) -> String {
     if id.stream == id.consumer {

@@ -1,8 +1,10 @@
-//! Where the log of each source is now: here, on the node that runs its agent, or nowhere.
+//! Change log routing: tracks whether each source's change log is on this node, on the node that
+//! runs its agent, or unavailable.
 //!
-//! Keeps one [`RoutedLog`] a source while somebody reads it, and a task for each that follows the
-//! agreed state: it takes this node's log while the agent runs here, and connects to the owner's
-//! otherwise, again and again with back-off. Reads nothing of a log itself.
+//! Keeps one [`RoutedLog`] per source while the source has readers, each with a task that watches
+//! the cluster state. The task uses the local change log while the agent runs on this node.
+//! Otherwise it connects to the owner, retrying with back-off. This module never reads a change log
+//! itself.
 
 mod holders;
 mod known;
@@ -32,13 +34,13 @@ pub use self::known::Known;
 use self::{holders::SourceHolders, known::connect};
 use crate::{logs::Logs, peer_log::RemoteLog};
 
-/// Pause after the first connection that failed: an owner that restarts is back within a second.
+/// The initial back-off after a failed connection. An owner that restarts is back within a second.
 const CONNECT_FIRST: Duration = Duration::from_millis(10);
 
-/// The longest pause. A new owner ends it at once.
+/// The maximum back-off. A change of owner interrupts the wait.
 const CONNECT_MAX: Duration = Duration::from_millis(500);
 
-/// The routes of a node. Cheap to clone.
+/// A node's routes to the change logs. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Routes {
     known: Arc<Known>,
@@ -46,7 +48,7 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Makes the routes; follows none before it is asked for.
+    /// Creates an empty set. A route is tracked only once it is requested.
     #[must_use]
     pub fn new(known: Known) -> Self {
         Self {
@@ -55,10 +57,11 @@ impl Routes {
         }
     }
 
-    /// Returns the log of a source, wherever it is. The same one while somebody has it.
+    /// Returns a source's change log, wherever it is. Callers get the same instance as long as any
+    /// of them holds it.
     #[must_use]
     pub fn log(&self, source: &str) -> Arc<RoutedLog> {
-        // A panic under the lock leaves the map as it was: go on.
+        // Ignore lock poisoning, because a panic leaves the map consistent.
         let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(log) = logs.get(source).and_then(Weak::upgrade) {
             return log;
@@ -83,12 +86,12 @@ impl Routes {
         log
     }
 
-    /// Returns what this node knows of logs by itself.
+    /// Returns the registry of this node's own change logs.
     pub(crate) fn logs(&self) -> &Logs {
         &self.known.logs
     }
 
-    /// Returns the log of a source whose agent runs here.
+    /// Returns a source's change log if its agent runs on this node.
     #[must_use]
     pub fn own_log(&self, source: &str) -> Option<Arc<dyn ChangeLog>> {
         let route = self.known.state.borrow().route(source, &self.known.node);
@@ -97,7 +100,7 @@ impl Routes {
     }
 }
 
-/// Follows the log of one source.
+/// Tracks the location of one source's change log.
 struct Follower {
     known: Arc<Known>,
     source: String,
@@ -107,7 +110,7 @@ struct Follower {
 }
 
 impl Follower {
-    /// The body of the task; it ends with the node's state.
+    /// The tracking task. Ends when the cluster state channel closes.
     async fn run(mut self) {
         loop {
             let route = self.route();
@@ -138,7 +141,7 @@ impl Follower {
         state.route(&self.source, &self.known.node)
     }
 
-    /// Waits until the route is another one; `false` when the node stops.
+    /// Waits until the route changes. Returns `false` if the node is shutting down.
     async fn moved(&mut self, route: &Route) -> bool {
         let (source, node) = (&self.source, &self.known.node);
         let is_other = |state: &Arc<State>| state.route(source, node) != *route;
@@ -149,7 +152,7 @@ impl Follower {
         self.place.send_replace(Place::Nowhere { reason });
     }
 
-    /// Shows this node's log, whenever it is opened, until the route is another one.
+    /// Publishes the local change log each time it is opened, until the route changes.
     async fn here(&mut self, route: &Route, epoch: Epoch) -> bool {
         let mut shown: Option<Arc<dyn ChangeLog>> = None;
         let mut opened = self.opened.clone();
@@ -166,7 +169,7 @@ impl Follower {
                         is_here: true,
                     }));
                 }
-                // Of a log that was closed its readers know.
+                // The change log was closed, and its readers already know that.
                 None if shown.is_some() => {}
                 None => self.nowhere("its log is not open yet".to_owned()),
             }
@@ -179,7 +182,7 @@ impl Follower {
         }
     }
 
-    /// Shows the log of another node until the route is another one.
+    /// Publishes another node's change log, reconnecting as needed, until the route changes.
     async fn there(&mut self, route: &Route, (node, address): (&str, &str), epoch: Epoch) -> bool {
         let mut backoff = Backoff::new(CONNECT_FIRST, CONNECT_MAX);
         loop {

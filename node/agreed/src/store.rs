@@ -1,21 +1,22 @@
-//! The durable state of one node: what the cluster agreed on, and this node's part of its log.
+//! A node's durable store: the replicated cluster state and this node's copy of the Raft log.
 //!
-//! One redb file in the data directory, guarded by a lock on `node.lock`. Rows of bytes and one
-//! value, [`Agreed`]; Raft itself is in `crate::raft`, which decides what is written when. It never
-//! holds a secret: a source names where its password is.
+//! The store is one redb file in the data directory, guarded by a lock on `node.lock`. It holds
+//! rows of bytes and one value, [`Agreed`]. `crate::raft` decides what is written and when. The
+//! store never holds a secret: a source only refers to where its password is.
 //!
 //! # Invariants
 //!
-//! - The log and the vote count once their transaction is on disk. What was applied is written
-//!   without waiting for the disk: the log is durable and is applied again after a crash. All lies
-//!   in one file, so that a crash leaves what some moment left, never a mixture.
-//! - A full disk is waited for (`patient`). After any other write that failed nothing is written
-//!   any more: what the disk holds is unknown.
-//! - Every page is checked when the file is opened, and that it ends where it was promised to end
-//!   (`attested`): damage is refused, never applied.
-//! - The file's format version is read before any value; a newer one is refused unchanged.
-//! - Dumps lie in rows of their own, one a dump and one a table of it, and so do cursors; an entry
-//!   writes only those that it changed.
+//! - Raft log entries and the vote count only once their transaction is on disk. Applied state is
+//!   written without a sync, because the Raft log is durable and is replayed after a crash.
+//!   Everything is in one file, so a crash leaves a consistent point in time.
+//! - Writes wait while the disk is full (`patient`). After any other write failure nothing more is
+//!   written, because the disk's contents are unknown.
+//! - On open, every page is verified, and the file must contain the last write that was reported as
+//!   durable (`attested`). A corrupt file is rejected and never applied.
+//! - The format version is read before any value. A file with a newer version is rejected and left
+//!   unchanged.
+//! - Each dump, each table of a dump and each committed position has its own row. An entry writes
+//!   only the rows that it changed.
 
 mod agreed;
 mod attested;
@@ -61,7 +62,7 @@ pub use self::{
 };
 pub use pgcapture_engine::formats::STORE as FORMAT_VERSION;
 
-/// redb's page cache. The state is small; the default of 1 GiB is not.
+/// The size of redb's page cache. The state is small, so the default of 1 GiB would be excessive.
 const CACHE_BYTES: usize = 4 << 20;
 
 /// The node's store. Cheap to clone.
@@ -76,26 +77,26 @@ struct Inner {
     directory: PathBuf,
     agreed: Mutex<Agreed>,
     state: watch::Sender<Arc<State>>,
-    /// The newest state that leads to some log by another way than the one before.
+    /// The latest state in which the route to some change log changed.
     ways: watch::Sender<Arc<State>>,
-    /// Grows whenever a cursor has moved.
+    /// Incremented whenever a committed position changes.
     cursor_moves: watch::Sender<u64>,
-    /// What the first failed write said.
+    /// The error of the first failed write.
     failure: watch::Sender<Option<String>>,
     space: Space,
     attested: Attested,
-    /// Encoded length of the agreed state, as it was written last.
+    /// The encoded size of the cluster state at its last write.
     state_bytes: AtomicUsize,
     _lock: DirectoryLock,
 }
 
 impl Store {
-    /// Opens or creates the store in `directory` and locks it until the last clone is dropped.
-    /// Blocking; called once at the start.
+    /// Opens or creates the store in `directory`, and locks it until the last clone is dropped.
+    /// Blocking; called once at startup.
     ///
     /// # Errors
     ///
-    /// [`StoreError`]; nothing was changed then.
+    /// The store is unchanged after an error.
     pub fn open(directory: &Path) -> Result<Self, StoreError> {
         private::create(directory).map_err(|source| StoreError::Unwritable {
             action: "create",
@@ -172,42 +173,42 @@ impl Store {
         Ok(store)
     }
 
-    /// Returns the data directory.
     #[must_use]
     pub fn directory(&self) -> &Path {
         &self.inner.directory
     }
 
-    /// Returns the encoded length of the agreed state, without cursors and dumps.
+    /// Returns the encoded size of the cluster state, excluding committed positions and dumps.
     pub(crate) fn state_bytes(&self) -> usize {
         self.inner.state_bytes.load(Ordering::Relaxed)
     }
 
-    /// Watches the agreed state.
+    /// Watches the cluster state.
     #[must_use]
     pub fn state(&self) -> watch::Receiver<Arc<State>> {
         self.inner.state.subscribe()
     }
 
-    /// Watches the same, told only when the way to some source's log has changed.
+    /// Watches the cluster state, but notifies only when the route to some source's change log
+    /// changes.
     #[must_use]
     pub(crate) fn ways(&self) -> watch::Receiver<Arc<State>> {
         self.inner.ways.subscribe()
     }
 
-    /// Watches a number that grows whenever a cursor has moved.
+    /// Watches a counter that is incremented whenever a committed position changes.
     #[must_use]
     pub fn cursor_moves(&self) -> watch::Receiver<u64> {
         self.inner.cursor_moves.subscribe()
     }
 
-    /// Watches for the first write that failed; nothing is written after it.
+    /// Watches for the first write failure. Nothing is written after it.
     #[must_use]
     pub fn failure(&self) -> watch::Receiver<Option<String>> {
         self.inner.failure.subscribe()
     }
 
-    /// Tells whether the disk is full and writes wait for space.
+    /// Returns whether the disk is full and writes are waiting for space.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.inner.space.is_full()
@@ -218,17 +219,18 @@ impl Store {
         self.inner.space.watch()
     }
 
-    /// Lets writes that wait for space fail: the node stops.
+    /// Makes the writes that are waiting for space fail. Called at shutdown.
     pub fn give_up_waiting(&self) {
         self.inner.space.give_up();
     }
 
-    /// Tells whether nothing waits for space any more.
+    /// Returns whether `give_up_waiting` was called.
     pub(crate) fn has_given_up(&self) -> bool {
         self.inner.space.has_given_up()
     }
 
-    /// Looks at the cursors as they are now. `look` must be short: it holds a lock.
+    /// Calls `look` with the current committed positions. It runs under a lock, so it must be
+    /// quick.
     pub fn with_cursors<T>(&self, look: impl FnOnce(&CursorTable) -> T) -> T {
         look(&self.inner.agreed().cursors)
     }
@@ -236,11 +238,12 @@ impl Store {
 
 impl Inner {
     fn agreed(&self) -> MutexGuard<'_, Agreed> {
-        // A panic while the lock was held leaves a value that was applied whole or not at all.
+        // Ignore lock poisoning, because each request is applied completely or not at all.
         self.agreed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Shows a state. First the ways: who has seen a source in the state finds the way to its log.
+    /// Publishes a new state. Routes are published first, so that anyone who sees a source in the
+    /// state can also find the route to its change log.
     fn show(&self, state: Arc<State>) {
         self.ways.send_if_modified(|before| {
             let is_new = !state.has_ways_of(before);
@@ -252,14 +255,14 @@ impl Inner {
         self.state.send_replace(state);
     }
 
-    /// Takes note of how long the encoded state is.
+    /// Records the size of the encoded state.
     fn note_state(&self, bytes: usize) {
         self.state_bytes.store(bytes, Ordering::Relaxed);
         metrics::gauge!("pgcapture_raft_state_bytes").set(bytes as f64);
     }
 
-    /// Runs one transaction. One that finds damage is undone; after one that failed every later call
-    /// fails.
+    /// Runs one write transaction. A transaction that finds corruption is rolled back. After a
+    /// write failure, every later call fails.
     fn write<T>(
         &self,
         durability: Durability,
@@ -298,7 +301,7 @@ fn begin(database: &Database, durability: Durability) -> Result<WriteTransaction
     Ok(transaction)
 }
 
-/// Opens the database and checks every page. A transaction that a crash cut off is given up.
+/// Opens the database and verifies every page. A transaction that a crash interrupted is discarded.
 fn open_checked(
     file: PatientFile<impl redb::StorageBackend>,
     path: &Path,
@@ -307,7 +310,7 @@ fn open_checked(
     let builder = builder.set_cache_size(CACHE_BYTES);
     let opened = builder.create_with_backend(file);
     let mut database = opened.map_err(|error| open_error(error, path))?;
-    // redb itself looks at checksums after a crash only, and a disk does not rot in crashes only.
+    // redb verifies checksums only after a crash, but a disk can also corrupt data at other times.
     let checked = database.check_integrity();
     if !checked.map_err(|error| open_error(error, path))? {
         tracing::warn!(file = %path.display(), "the last change of the node's store was not whole and is given up");
@@ -315,9 +318,10 @@ fn open_checked(
     Ok(database)
 }
 
-/// Runs something that may panic on bytes that no program of ours wrote.
+/// Runs code that may panic on a corrupt file, and turns the panic into an error.
 fn without_panic<T>(open: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
-    // Whatever it has built is gone with it.
+    // Asserting unwind safety is sound, because everything that the closure built is dropped with
+    // it.
     let opened = panic::catch_unwind(AssertUnwindSafe(open));
     opened.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -330,7 +334,7 @@ fn without_panic<T>(open: impl FnOnce() -> Result<T, StoreError>) -> Result<T, S
 fn open_error(error: redb::DatabaseError, path: &Path) -> StoreError {
     let (action, path, what) = ("open", path.to_owned(), error.to_string());
     if let redb::Error::Io(source) = redb::Error::from(error)
-        // A file that ends too early or begins otherwise is no fault of the disk.
+        // A truncated file or a wrong header is corruption, not an I/O failure.
         && !matches!(source.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
     {
         return StoreError::Unwritable {

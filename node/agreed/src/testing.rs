@@ -1,4 +1,4 @@
-//! What the unit tests of this crate share: sockets of their own to call, and a source.
+//! Shared helpers for this crate's unit tests: local sockets to connect to, and a sample source.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -12,7 +12,7 @@ use tokio::{
     time::timeout,
 };
 
-/// A socket that has an address and does not listen yet.
+/// Returns a socket that is bound but not listening, and its address.
 pub(crate) fn bound() -> (TcpSocket, String) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -20,19 +20,19 @@ pub(crate) fn bound() -> (TcpSocket, String) {
     (socket, address)
 }
 
-/// An address that refuses connections, and that nobody else can take.
+/// Returns an address that refuses connections and that no other process can take.
 pub(crate) fn refusing() -> &'static str {
     static BOUND: LazyLock<(TcpSocket, String)> = LazyLock::new(bound);
     &BOUND.1
 }
 
-/// A socket that takes connections.
+/// Returns a listening socket and its address.
 pub(crate) fn listening() -> (TcpListener, String) {
     let (socket, address) = bound();
     (socket.listen(64).unwrap(), address)
 }
 
-/// A socket that neither takes connections nor refuses them: its backlog is full.
+/// Returns a listener whose backlog is full, so that connections are neither accepted nor refused.
 pub(crate) async fn silent() -> (TcpListener, String) {
     let (socket, address) = bound();
     let listener = socket.listen(1).unwrap();

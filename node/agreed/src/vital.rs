@@ -1,12 +1,12 @@
-//! The thread on which this node shows that it lives.
+//! Dedicated thread for Raft and heartbeats, so that load cannot delay them.
 //!
-//! Raft, the reports to its leader and the connections of other nodes that carry nothing else run on a
-//! thread of their own, with a runtime of its own. Ten thousand sessions that open, or the agents of a
-//! hundred sources that start, keep the others busy for seconds; whoever is silent for as long is given up,
-//! though nothing is wrong with it. A thread that does little is also the one that a system with too few
-//! processors runs next. A node that is frozen is as silent as ever: its threads are frozen together.
+//! Raft, the heartbeats to the leader, and other nodes' dedicated heartbeat connections run on this
+//! thread, with its own runtime. Opening ten thousand sessions or starting the agents of a hundred
+//! sources keeps the other threads busy for seconds. A healthy node that sent no heartbeat for that
+//! long would be considered down. The OS scheduler also favours a mostly idle thread when CPUs are
+//! scarce. A frozen node is still detected, because all its threads freeze together.
 //!
-//! Nothing runs here that takes long, or waits for a disk.
+//! Nothing that takes long or waits for a disk may run on this thread.
 
 use std::{
     io,
@@ -17,7 +17,7 @@ use pgcapture_actors::supervise::{Task, TaskKind, spawn};
 use tokio::runtime::{self, Handle};
 use tokio_util::sync::CancellationToken;
 
-/// The thread; it ends, and with it all that runs on it, when this is dropped.
+/// The heartbeat thread. Dropping it stops the thread and all its tasks.
 #[derive(Debug)]
 pub struct VitalThread {
     runtime: Handle,
@@ -26,11 +26,6 @@ pub struct VitalThread {
 }
 
 impl VitalThread {
-    /// Starts it.
-    ///
-    /// # Errors
-    ///
-    /// When the system gives no thread.
     pub fn start() -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread()
             .enable_all()
@@ -40,7 +35,7 @@ impl VitalThread {
         let stopped = stop.clone();
         let run = move || {
             runtime.block_on(stopped.cancelled());
-            // What waits for a disk there, perhaps a full one, is not waited for.
+            // Do not wait for blocking tasks, which may be waiting for a full disk.
             runtime.shutdown_background();
         };
         let thread = Builder::new().name("vital".to_owned()).spawn(run)?;
@@ -51,19 +46,20 @@ impl VitalThread {
         })
     }
 
-    /// The way to run something on it.
+    /// Returns the handle of the thread's runtime.
     #[must_use]
     pub const fn handle(&self) -> &Handle {
         &self.runtime
     }
 
-    /// Runs `begin` here, so that what it spawns and connects runs there.
+    /// Runs `begin` on the calling thread within the heartbeat runtime's context, so that the tasks
+    /// and connections it creates run on the heartbeat thread.
     pub fn begin<T>(&self, begin: impl FnOnce() -> T) -> T {
         let _there = self.runtime.enter();
         begin()
     }
 
-    /// Spawns a task there.
+    /// Spawns a task on the heartbeat thread.
     pub fn spawn<T: Send + 'static>(
         &self,
         kind: TaskKind,
@@ -77,7 +73,8 @@ impl VitalThread {
 impl Drop for VitalThread {
     fn drop(&mut self) {
         self.stop.cancel();
-        // Its tasks are dropped then: they hold the lock on the node's folder.
+        // Join the thread so that its tasks are dropped, because they hold the lock on the data
+        // directory.
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
@@ -103,7 +100,7 @@ mod tests {
                 let name = thread::current().name().map(str::to_owned);
                 done.send(name).unwrap();
             });
-            // This runtime does nothing else before the other one has.
+            // Block this runtime until the heartbeat thread has run the task.
             assert_eq!(finished.recv().unwrap().as_deref(), Some("vital"));
             drop(name);
         });

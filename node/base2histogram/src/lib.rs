@@ -1,15 +1,16 @@
-//! Counts by powers of two, with the interface that openraft uses.
+//! A minimal histogram with power-of-two buckets that replaces openraft's `base2histogram`
+//! dependency.
 //!
-//! openraft counts the sizes of its batches for statistics that are asked for nowhere here. The
-//! crate that it names keeps 26 MiB of tables for that in every process, more than the rest of an
-//! idle node. This one has its name, and needs 520 bytes a histogram.
+//! openraft records its batch sizes for statistics that pgcapture never reads. The original crate
+//! keeps 26 MiB of tables for that in every process, more than the rest of an idle node uses. This
+//! crate has the same name and the interface that openraft uses, and needs 520 bytes per histogram.
 
 use std::{fmt, marker::PhantomData};
 
-/// One place for zero and one for every number of significant bits.
+/// The number of buckets: one for zero and one for each number of significant bits.
 const PLACES: usize = u64::BITS as usize + 1;
 
-/// How often values of each size were recorded. `T` is data that goes with them, none here.
+/// Counts of recorded values by bucket. `T` is the type of associated data, which is unused here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: [u64; PLACES],
@@ -23,7 +24,6 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// Begins with nothing recorded.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -32,12 +32,12 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// Counts one value.
+    /// Records one value.
     pub fn record(&mut self, value: u64) {
         self.record_n(value, 1);
     }
 
-    /// Counts a value that many times.
+    /// Records a value `times` times.
     pub fn record_n(&mut self, value: u64, times: u64) {
         let bits = u64::BITS - value.leading_zeros();
         let place = usize::try_from(bits).unwrap_or_default();
@@ -46,13 +46,13 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// Returns how many values were counted.
+    /// Returns the number of recorded values.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// Returns values that so many of a thousand stay below, each as the power of two beneath it.
+    /// Returns the percentiles, each rounded down to a power of two.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
@@ -82,26 +82,20 @@ impl<T> Histogram<T> {
     }
 }
 
-/// What parts of the values stay below.
+/// The percentiles of a histogram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PercentileStats {
-    /// Values.
+    /// The number of recorded values.
     pub samples: u64,
-    /// What 1 of 1,000 stays below.
+    /// The 0.1st percentile.
     pub p0_1: u64,
-    /// What 1 of 100 stays below.
     pub p1: u64,
-    /// What 5 of 100 stay below.
     pub p5: u64,
-    /// What 10 of 100 stay below.
     pub p10: u64,
-    /// The median.
     pub p50: u64,
-    /// What 90 of 100 stay below.
     pub p90: u64,
-    /// What 99 of 100 stay below.
     pub p99: u64,
-    /// What 999 of 1,000 stay below.
+    /// The 99.9th percentile.
     pub p99_9: u64,
 }
 
@@ -118,20 +112,19 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Histograms with a name each.
+/// A list of named histograms for display.
 #[derive(Clone, Debug, Default)]
 pub struct AsciiChart {
     named: Vec<(&'static str, PercentileStats)>,
 }
 
 impl AsciiChart {
-    /// Begins without any.
     #[must_use]
     pub const fn new() -> Self {
         Self { named: Vec::new() }
     }
 
-    /// Adds one.
+    /// Adds a named histogram.
     #[must_use]
     pub fn add(mut self, name: &'static str, histogram: Histogram) -> Self {
         self.named.push((name, histogram.percentile_stats()));

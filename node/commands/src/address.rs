@@ -1,8 +1,9 @@
-//! What libpq adds to an address by itself: a service, the `PG*` variables, the password file.
+//! Completes a connection string as libpq does, from a service file, the `PG*` variables and the
+//! password file.
 //!
-//! They are those of whoever types a command, so they are looked up here and go to the node inside the
-//! address. A node never looks at its own. What only suits a person at a terminal (`PGAPPNAME`,
-//! `PGCONNECT_TIMEOUT`, `PGCLIENTENCODING`) stays with that person.
+//! These belong to the user who runs the CLI, so they are resolved here and sent to the node within
+//! the connection string. A node never reads its own. Settings that suit only an interactive
+//! session (`PGAPPNAME`, `PGCONNECT_TIMEOUT`, `PGCLIENTENCODING`) are not forwarded.
 
 use std::{
     fs, io,
@@ -13,7 +14,7 @@ use pgcapture_actors::postgres::{Config, ConfigError, PgError, TypedAddress, pas
 
 use crate::{Failure, show::output};
 
-/// Parameters with the variables that stand for them.
+/// Connection parameters and their environment variables.
 const VARIABLES: [(&str, &str); 25] = [
     ("host", "PGHOST"),
     ("hostaddr", "PGHOSTADDR"),
@@ -42,15 +43,15 @@ const VARIABLES: [(&str, &str); 25] = [
     ("sslcompression", "PGSSLCOMPRESSION"),
 ];
 
-/// Where systems keep the services of everybody, unless `PGSYSCONFDIR` says so.
+/// The directories of the system-wide service file, unless `PGSYSCONFDIR` overrides them.
 const SYSTEM_DIRECTORIES: [&str; 2] = ["/etc/postgresql-common", "/etc"];
 
-/// Whoever types a command.
+/// The environment of the user who runs the CLI.
 struct Person<'a> {
     variable: &'a dyn Fn(&str) -> Option<String>,
 }
 
-/// Why an address cannot be completed.
+/// An error in completing a connection string.
 #[derive(Debug, thiserror::Error)]
 enum AddressError {
     #[error(transparent)]
@@ -65,7 +66,7 @@ enum AddressError {
     Nothing,
 }
 
-/// Fills in what an address does not say; what it says counts more.
+/// Fills in the parameters that a connection string omits. Explicit parameters take precedence.
 pub fn complete(typed: &str) -> Result<String, Failure> {
     let person = Person {
         variable: &|name| std::env::var(name).ok().filter(|value| !value.is_empty()),
@@ -73,7 +74,7 @@ pub fn complete(typed: &str) -> Result<String, Failure> {
     person.complete(typed).map_err(|error| {
         let explanation = &pgcapture_engine::codes::source::BAD_URL;
         Failure {
-            // As the node answers it.
+            // The same exit code as when the node rejects the URL.
             exit: 3,
             code: explanation.code.to_owned(),
             text: error.to_string(),
@@ -118,7 +119,8 @@ impl Person<'_> {
         self.ask("HOME").map(|home| Path::new(&home).join(file))
     }
 
-    /// Looks into the password file, unless the address has a password or names a file of the node.
+    /// Adds the password from the user's password file, unless the connection string has a password
+    /// or names a `passfile` on the node.
     fn add_password(&self, address: &mut TypedAddress) -> Result<(), AddressError> {
         let file = self.ask("PGPASSFILE").map(PathBuf::from);
         let file = file
@@ -134,14 +136,15 @@ impl Person<'_> {
         match password_from_file(&file, &config) {
             Ok(Some(password)) => address.add("password", password.expose()),
             Ok(None) => {}
-            // As libpq does: the login may need none.
+            // Only warn, as libpq does, because the login may not need a password.
             Err(PgError::Authentication(why)) => output::talk(&format!("warning: {why}\n")),
             Err(error) => output::talk(&format!("warning: {error}\n")),
         }
         Ok(())
     }
 
-    /// Returns what a service stands for: the person's own counts more than the system's.
+    /// Returns a service's parameters. The user's service file takes precedence over the
+    /// system-wide one.
     fn service(&self, service: &str) -> Result<Vec<(String, String)>, AddressError> {
         let own = self.ask("PGSERVICEFILE").map(PathBuf::from);
         let own = own.or_else(|| self.home(".pg_service.conf"));
@@ -175,7 +178,8 @@ impl Person<'_> {
     }
 }
 
-/// Turns the name of a file into one that does not depend on where the command is typed.
+/// Makes the value of a file parameter an absolute path, so that it does not depend on the working
+/// directory.
 fn from_here(name: &str, value: String) -> String {
     let is_file = matches!(
         name,
@@ -194,7 +198,7 @@ fn from_here(name: &str, value: String) -> String {
     }
 }
 
-/// Finds `[name]` and reads its lines `parameter=value`.
+/// Finds the section `[name]` and parses its `parameter=value` lines.
 fn section(text: &str, name: &str) -> Option<Vec<(String, String)>> {
     let lines = text.lines().map(str::trim);
     let mut lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -282,7 +286,7 @@ mod tests {
             complete(typed, &variables).unwrap(),
             format!("{typed}?password=p%20w")
         );
-        // The file that an address names is one of the node.
+        // A `passfile` in the connection string refers to a file on the node.
         let named = "postgres://u@db/shop?passfile=/etc/pgpass";
         assert_eq!(complete(named, &variables).unwrap(), named);
         rights(0o644);

@@ -1,39 +1,40 @@
-//! The commands that ask a running node, as one: whatever runs them sees one future.
+//! Dispatches the CLI commands that call a running node, behind a single future type.
 
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 
 use crate::{Failure, Global, consumer, dump, replica, slot, source, stream, tail, upgrade};
 
-/// Commands that ask a node, whichever of a cluster.
+/// Commands that call a running node, which can be any node of the cluster.
 #[derive(Debug, Subcommand)]
 pub enum AskCommand {
-    /// Captured databases.
+    /// Manage sources, the databases that changes are captured from.
     #[command(subcommand)]
     Source(source::SourceCommand),
-    /// Replication slots: position, lag, kept WAL.
+    /// Inspect and manage replication slots: position, lag and retained WAL.
     #[command(subcommand)]
     Slot(slot::SlotCommand),
-    /// Streams: what the logs hold.
+    /// Inspect streams and the contents of their change logs.
     #[command(subcommand)]
     Stream(stream::StreamCommand),
-    /// Show the changes of a stream; read only, disturbs no consumer.
+    /// Print the changes of a stream (read-only; does not affect consumers).
     Tail(tail::TailArgs),
-    /// Consumers and their positions.
+    /// Manage consumers and their committed positions.
     #[command(subcommand)]
     Consumer(consumer::ConsumerCommand),
-    /// Existing rows on demand, delivered to a consumer between its changes.
+    /// Dump (backfill) a table's current rows to a consumer, interleaved with its changes.
     #[command(subcommand)]
     Dump(dump::DumpCommand),
-    /// Databases that follow a source, and servers that existing rows are read from.
+    /// Manage logical replicas of a source and the servers that dumps read from.
     #[command(subcommand)]
     Replica(replica::ReplicaCommand),
-    /// Move a source to another major version of PostgreSQL or another host, and back.
+    /// Move a source to another PostgreSQL major version or host, or roll the move back.
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
 }
 
-/// Runs one of them. Boxed, so that the commands are compiled in this crate and not in the one that awaits them.
+/// Runs a command. The future is boxed, so that the commands are compiled in this crate and not in
+/// the one that awaits them.
 pub fn run(global: &Global, command: AskCommand) -> LocalBoxFuture<'_, Result<(), Failure>> {
     match command {
         AskCommand::Source(command) => Box::pin(source::run(global, command)),

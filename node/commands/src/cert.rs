@@ -1,7 +1,8 @@
-//! `pgcapture cert init|issue|show`: the cluster's own certificate authority, and what it signs.
+//! `pgcapture cert init|issue|show`: the cluster's own certificate authority (CA) and the
+//! certificates it issues.
 //!
-//! Asks no node and needs none: files in a folder, made by whoever keeps `ca.key`. What stands in the
-//! files is `authority`'s business; how they are written that of `files`.
+//! These commands do not need a node. They work on files in a directory and are run by the holder
+//! of `ca.key`. `authority` generates the files' contents, and `files` writes them.
 
 mod authority;
 mod files;
@@ -21,36 +22,38 @@ use crate::{
     show::{certificate::MadeView, output},
 };
 
-/// The name under which the authority's own files lie.
+/// The base name of the CA's own files.
 const AUTHORITY: &str = "ca";
 
-/// Ten years: a new authority means new certificates everywhere.
+/// Ten years, because replacing the CA means replacing every certificate.
 const AUTHORITY_DAYS: u16 = 3_650;
 
-/// What browsers take at most; a certificate that nobody renews ends within a time that people remember.
+/// The maximum validity that browsers accept. A certificate that is not renewed expires while
+/// people still remember it.
 const CERTIFICATE_DAYS: u16 = 825;
 
-/// How a node's own command line reaches it.
+/// The hosts through which the CLI reaches a node on the same machine.
 const LOOPBACK: [&str; 2] = ["localhost", "127.0.0.1"];
 
-/// Commands about certificates.
+/// Create and inspect TLS certificates.
 #[derive(Debug, Subcommand)]
 pub enum CertCommand {
-    /// Make an authority: ca.crt for everybody, ca.key for whoever issues certificates.
+    /// Create a certificate authority (CA): ca.crt for all nodes and clients, and ca.key for
+    /// issuing certificates.
     Init(InitArgs),
-    /// Make certificate and key of a node, or with --client of a consumer or an operator.
+    /// Issue a certificate and key for a node, or with --client for a consumer or an operator.
     Issue(IssueArgs),
-    /// Say whose certificates are, and how long they are good.
+    /// Show the subject and expiry date of certificates.
     Show(show::ShowArgs),
 }
 
-/// Where files lie, and whether they may be replaced.
+/// Options for the certificate directory and for overwriting files.
 #[derive(Args, Debug)]
 pub(super) struct FolderArgs {
-    /// Folder of the authority and of what it makes.
+    /// Directory for the CA and the certificates it issues.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
-    /// Replace files that are there.
+    /// Overwrite existing files.
     #[arg(long)]
     force: bool,
 }
@@ -60,7 +63,7 @@ pub(super) struct FolderArgs {
 pub struct InitArgs {
     #[command(flatten)]
     folder: FolderArgs,
-    /// How long the authority is good for, in days.
+    /// Validity period of the CA, in days.
     #[arg(long, default_value_t = AUTHORITY_DAYS, value_parser = clap::value_parser!(u16).range(1..=36_500))]
     days: u16,
 }
@@ -68,26 +71,26 @@ pub struct InitArgs {
 /// Arguments of `cert issue`.
 #[derive(Args, Debug)]
 pub struct IssueArgs {
-    /// Name of the node or client; also of the files.
+    /// Name of the node or client, also used for the file names.
     name: String,
-    /// Host name by which others reach the node; may be given several times. localhost and 127.0.0.1 are
-    /// always in it.
+    /// Hostname at which the node is reached (repeatable; localhost and 127.0.0.1 are always
+    /// included).
     #[arg(long, value_name = "HOST")]
     host: Vec<String>,
-    /// Address by which others reach the node; may be given several times.
+    /// IP address at which the node is reached (repeatable).
     #[arg(long, value_name = "IP")]
     ip: Vec<IpAddr>,
-    /// For a consumer or an operator: it opens connections and takes none.
+    /// Issue a client-only certificate, for a consumer or an operator.
     #[arg(long, conflicts_with_all = ["host", "ip"])]
     client: bool,
     #[command(flatten)]
     folder: FolderArgs,
-    /// How long the certificate is good for, in days.
+    /// Validity period of the certificate, in days.
     #[arg(long, default_value_t = CERTIFICATE_DAYS, value_parser = clap::value_parser!(u16).range(1..=36_500))]
     days: u16,
 }
 
-/// Runs one of them.
+/// Runs a `cert` subcommand.
 pub fn run(global: &Global, command: CertCommand) -> Result<(), Failure> {
     match command {
         CertCommand::Init(args) => init(global, &args),
@@ -167,7 +170,8 @@ fn view_of(name: &str, pair: &Pair, ca: PathBuf, issued: Issued) -> MadeView {
     }
 }
 
-/// For people: what to paste, and what is next. Otherwise the value.
+/// Prints the result. Human-readable output is a configuration snippet to paste and the next step;
+/// other formats print the value.
 fn show(global: &Global, view: &MadeView, role: &Role) -> Result<(), Failure> {
     if !global.output.is_for_people() {
         return Ok(output::one(global, view)?);

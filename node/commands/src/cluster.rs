@@ -1,4 +1,4 @@
-//! `pgcapture cluster status|health|members|remove|transfer|events|hash`.
+//! The `pgcapture cluster status|health|members|remove|transfer|events|hash` commands.
 
 mod health;
 
@@ -19,30 +19,30 @@ use crate::{
     watch::{self, WatchArgs},
 };
 
-/// Commands about the nodes.
+/// Inspect and manage the nodes of the cluster.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show leader, term and members; `-o json` for all of it.
+    /// Show the leader, term and members (use `-o json` for all details).
     Status(WatchArgs),
-    /// Say in one line whether everything works; exit code 3 when it does not.
+    /// Print a one-line health summary, and exit with code 3 if the cluster is unhealthy.
     Health(WatchArgs),
-    /// List the members.
+    /// List the cluster's members.
     Members(WatchArgs),
-    /// Take a node out for good; needs --yes.
+    /// Permanently remove a node from the cluster (requires --yes).
     Remove(RemoveArgs),
-    /// Let another member lead.
+    /// Transfer leadership to another member.
     Transfer(TransferArgs),
-    /// What happened lately, as the nodes remember it.
+    /// List the recent events that the nodes have recorded.
     Events(EventsArgs),
-    /// Compare the agreed state of all nodes; exit code 3 when it differs, 6 when not all could
-    /// be compared.
+    /// Compare the cluster state across all nodes (exit code 3 if it differs, 6 if some nodes could
+    /// not be compared).
     Hash,
 }
 
 /// Arguments of `cluster remove`.
 #[derive(Args, Debug)]
 pub struct RemoveArgs {
-    /// The node.
+    /// Name of the node to remove.
     name: String,
     #[command(flatten)]
     consent: Consent,
@@ -51,19 +51,19 @@ pub struct RemoveArgs {
 /// Arguments of `cluster transfer`.
 #[derive(Args, Debug)]
 pub struct TransferArgs {
-    /// The node that shall lead.
+    /// Name of the node that should become the leader.
     name: String,
 }
 
 /// Arguments of `cluster events`.
 #[derive(Args, Debug)]
 pub struct EventsArgs {
-    /// How many of the newest; 0 for all that are remembered.
+    /// Number of most recent events to show, or 0 for all recorded events.
     #[arg(short = 'n', long, default_value_t = 50)]
     limit: u32,
 }
 
-/// Runs one of them.
+/// Runs a `cluster` subcommand.
 pub async fn run(global: &Global, command: ClusterCommand) -> Result<(), Failure> {
     match command {
         ClusterCommand::Status(args) => status(global, args).await,
@@ -85,7 +85,7 @@ async fn status(global: &Global, args: WatchArgs) -> Result<(), Failure> {
     if !global.output.is_for_people() {
         return watch::show(global, args, true, async || Ok(vec![fetch().await?])).await;
     }
-    // For people: the members, and the group in one line under them.
+    // Human-readable output is the member table, with a one-line summary of the group below it.
     watch::show(global, args, false, async || {
         Ok(fetch().await?.into_members_with_headline())
     })
@@ -119,7 +119,7 @@ async fn transfer(global: &Global, args: TransferArgs) -> Result<(), Failure> {
     client
         .transfer_leadership(TransferLeadershipRequest { name })
         .await?;
-    // It was asked to; it leads when the members say so.
+    // The transfer has only been requested. Poll until the cluster status shows the new leader.
     let deadline = tokio::time::Instant::now() + global.timeout.0;
     loop {
         let status = client.get_cluster(GetClusterRequest {}).await?.into_inner();

@@ -1,7 +1,8 @@
-//! `pgcapture configure`: says to an agent what it shall do, again and again, as the command of the Go program does.
+//! `pgcapture configure`: repeatedly sends an agent its configuration, like the same command of the
+//! Go implementation.
 //!
-//! An agent of that program forgets it with every error, so that this command is what keeps it at work. A node keeps
-//! it; there the command only shows how it does.
+//! A Go agent loses its configuration after every error, so this command is what keeps it running.
+//! A node keeps its configuration, so against a node the repeated calls only report its status.
 
 use std::time::Duration;
 
@@ -17,47 +18,47 @@ use crate::{
     show::{output, plain::plain},
 };
 
-/// Pause between two calls, as scripts know it.
+/// The interval between calls that existing scripts expect.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// Arguments of `configure`.
 #[derive(Args, Debug)]
 pub struct ConfigureArgs {
-    /// Address of the agent: host:port.
+    /// Address of the agent, as host:port.
     #[arg(long = "AgentAddr", value_name = "ADDRESS")]
     agent: String,
-    /// What it shall do: pg2pulsar, pulsar2pg or status.
+    /// Command for the agent: pg2pulsar, pulsar2pg or status.
     #[arg(long = "AgentCommand", value_name = "COMMAND")]
     command: String,
-    /// Where PostgreSQL is.
+    /// PostgreSQL connection URL.
     #[arg(long = "PGConnURL", value_name = "URL")]
     url: String,
-    /// The same for replication.
+    /// PostgreSQL connection URL for replication.
     #[arg(long = "PGReplURL", value_name = "URL", default_value = "")]
     replication_url: String,
-    /// Where Pulsar is.
+    /// Pulsar service URL.
     #[arg(long = "PulsarURL", value_name = "URL")]
     service: String,
-    /// The topic.
+    /// Pulsar topic.
     #[arg(long = "PulsarTopic", value_name = "TOPIC")]
     topic: String,
-    /// A log of PostgreSQL that says where pulsar2pg begins.
+    /// PostgreSQL log file from which pulsar2pg determines its start position.
     #[arg(long = "PGLogPath", value_name = "FILE", default_value = "")]
     postgres_log: String,
-    /// Where pg2pulsar begins with an empty topic.
+    /// LSN at which pg2pulsar starts if the topic is empty.
     #[arg(long = "StartLSN", value_name = "LSN", default_value = "")]
     start_lsn: String,
-    /// How an agent of the Go program finds its place in the topic.
+    /// Method by which a Go agent tracks its position in the topic.
     #[arg(long = "PulsarTracker", value_name = "TRACKER", default_value = "")]
     tracker: String,
-    /// How often it notes that.
+    /// Interval at which the tracker saves the position.
     #[arg(
         long = "PulsarTrackerInterval",
         value_name = "TIME",
         default_value = ""
     )]
     tracker_interval: String,
-    /// Whether other clusters of Pulsar hear of it.
+    /// Whether to replicate the tracker's state to other Pulsar clusters.
     #[arg(
         long = "PulsarTrackerReplicateState",
         value_name = "BOOL",
@@ -68,26 +69,26 @@ pub struct ConfigureArgs {
         action = ArgAction::Set
     )]
     tracker_replicates: bool,
-    /// The output plugin of the slot: pgoutput or pglogical_output.
+    /// Output plugin of the replication slot: pgoutput or pglogical_output.
     #[arg(
         long = "DecodePlugin",
         value_name = "PLUGIN",
         default_value = "pgoutput"
     )]
     plugin: String,
-    /// Transactions that pulsar2pg applies together.
+    /// Number of transactions that pulsar2pg applies in one batch.
     #[arg(long = "BatchTxSize", value_name = "COUNT", default_value_t = 100)]
     batch_size: u32,
-    /// Tables to capture; default: all.
+    /// Tables to capture (default: all).
     #[arg(long = "Tables", value_name = "TABLES", value_delimiter = ',')]
     tables: Vec<String>,
-    /// Say it once, and end with what the agent answers.
+    /// Send the configuration once, print the agent's response and exit.
     #[arg(long)]
     once: bool,
 }
 
 impl ConfigureArgs {
-    /// The parameters, in the types that agents of the Go program expect.
+    /// Builds the parameters, with the types that Go agents expect.
     fn parameters(&self) -> Struct {
         let tables = self.tables.join(",");
         let texts = [
@@ -123,7 +124,8 @@ impl ConfigureArgs {
 ///
 /// # Errors
 ///
-/// With `--once` what the agent or the way to it says; else only the end by a signal.
+/// With `--once`, returns the agent's error or a connection error. Otherwise fails only when
+/// interrupted by a signal.
 pub async fn run(global: &Global, args: ConfigureArgs) -> Result<(), Failure> {
     let endpoint = match args.agent.strip_prefix(':') {
         Some(port) => format!("127.0.0.1:{port}"),

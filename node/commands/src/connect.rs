@@ -1,8 +1,8 @@
-//! The connection of a command to its node: addresses, TLS, token, time-outs.
+//! Connections from the CLI to a node: endpoints, TLS, token and timeouts.
 //!
-//! With several addresses each is tried once, in order, until one takes the connection. A node that
-//! dies afterwards ends the command: only whoever asked knows whether asking again is harmless. `tail`
-//! knows.
+//! If there are several endpoints, each is tried once, in order, until one accepts the connection.
+//! If that node fails later, the command fails, because only the caller knows whether a retry is
+//! safe. `tail` does its own retries.
 
 mod probe;
 
@@ -28,22 +28,22 @@ use tonic::{
 use self::probe::Shown;
 use crate::{Failure, Global};
 
-/// Largest answer that a command takes; rows can be as large as the node's limit for them.
+/// The maximum size of a response. A row can be as large as the node's row size limit.
 const ANSWER_BYTES_MAX: usize = 1 << 30;
 
-/// A dead peer is noticed within this time on an open stream.
+/// The HTTP/2 keepalive interval and timeout, which detect a dead node on an open stream.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// An address that takes no connection within this time is left for the next one.
+/// The next endpoint is tried if one does not accept the connection within this time.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 
-/// The most addresses of `--endpoint`. Each may cost [`CONNECT_MAX`]; no cluster has more that vote.
+/// The maximum number of addresses in `--endpoint`. Each can cost [`CONNECT_MAX`], and no cluster
+/// has more voters than this.
 const ENDPOINTS_MAX: usize = 16;
 
-/// Where https is without a port.
 const HTTPS_PORT: u16 = 443;
 
-/// A channel that carries the token.
+/// A gRPC channel that adds the authentication token to requests.
 pub(super) type Authorised = InterceptedService<Channel, Token>;
 
 /// Adds the token to every request.
@@ -61,54 +61,55 @@ impl Interceptor for Token {
     }
 }
 
-/// Connects to the administration API. Every call ends within `--timeout`.
+/// Connects to the admin API. Each call times out after `--timeout`.
 pub async fn admin(global: &Global) -> Result<AdminClient<Authorised>, Failure> {
     let channel = connect(global, Some(global.timeout.0)).await?;
     let client = AdminClient::with_interceptor(channel, token(global)?);
     Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
 }
 
-/// Connects to the administration of the cluster. Every call ends within `--timeout`.
+/// Connects to the cluster API. Each call times out after `--timeout`.
 pub(super) async fn cluster(global: &Global) -> Result<ClusterClient<Authorised>, Failure> {
     let channel = connect(global, Some(global.timeout.0)).await?;
     let client = ClusterClient::with_interceptor(channel, token(global)?);
     Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
 }
 
-/// Connects to the administration of replicas. Every call ends within `--timeout`.
+/// Connects to the replicas API. Each call times out after `--timeout`.
 pub(super) async fn replicas(global: &Global) -> Result<ReplicasClient<Authorised>, Failure> {
     let channel = connect(global, Some(global.timeout.0)).await?;
     let client = ReplicasClient::with_interceptor(channel, token(global)?);
     Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
 }
 
-/// Connects to the administration of upgrades. Every call ends within `--timeout`.
+/// Connects to the upgrades API. Each call times out after `--timeout`.
 pub(super) async fn upgrades(global: &Global) -> Result<UpgradesClient<Authorised>, Failure> {
     let channel = connect(global, Some(global.timeout.0)).await?;
     Ok(UpgradesClient::with_interceptor(channel, token(global)?))
 }
 
-/// Connects to the administration of dumps. Every call ends within `--timeout`.
+/// Connects to the dumps API. Each call times out after `--timeout`.
 pub(super) async fn dumps(global: &Global) -> Result<DumpsClient<Authorised>, Failure> {
     let channel = connect(global, Some(global.timeout.0)).await?;
     let client = DumpsClient::with_interceptor(channel, token(global)?);
     Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
 }
 
-/// Connects to an agent, ours or one of the Go program. Every call ends within `--timeout`.
+/// Connects to the agent API of a node or of the Go implementation. Each call times out after
+/// `--timeout`.
 pub(super) async fn agent(global: &Global) -> Result<AgentClient<Authorised>, Failure> {
     let channel = connect(global, Some(global.timeout.0)).await?;
     Ok(AgentClient::with_interceptor(channel, token(global)?))
 }
 
-/// Connects to watch a dump; the stream has no time-out.
+/// Connects to the dumps API without a call timeout, for watching a dump.
 pub(super) async fn dump_watch(global: &Global) -> Result<DumpsClient<Authorised>, Failure> {
     let channel = connect(global, None).await?;
     let client = DumpsClient::with_interceptor(channel, token(global)?);
     Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
 }
 
-/// Connects to the stream API of one node; streams have no time-out.
+/// Connects to the stream API of one node, without a call timeout.
 pub(super) async fn gateway(
     global: &Global,
     place: &Place,
@@ -118,7 +119,7 @@ pub(super) async fn gateway(
     Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
 }
 
-/// Connects to the first endpoint that takes the connection.
+/// Connects to the first endpoint that accepts the connection.
 async fn connect(global: &Global, limit: Option<Duration>) -> Result<Channel, Failure> {
     let mut failures = Vec::new();
     for place in places(global)? {
@@ -130,7 +131,7 @@ async fn connect(global: &Global, limit: Option<Duration>) -> Result<Channel, Fa
     Err(together(failures))
 }
 
-/// What is said when no endpoint could be used: the first failure, with the texts of all.
+/// Combines the failures of all endpoints: returns the first failure, with the messages of all.
 fn together(failures: Vec<Failure>) -> Failure {
     let texts: Vec<String> = failures.iter().map(|it| it.text.clone()).collect();
     let mut failures = failures.into_iter();
@@ -141,17 +142,17 @@ fn together(failures: Vec<Failure>) -> Failure {
     first
 }
 
-/// One of the nodes that may be asked.
+/// One of the nodes in `--endpoint`.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
-    /// As it was given.
+    /// The address as the user wrote it.
     pub(super) name: String,
     endpoint: Endpoint,
     shown: Option<Shown>,
 }
 
 impl Place {
-    /// Connects; every call over it ends within `limit`.
+    /// Connects. If `limit` is set, each call on the channel times out after it.
     async fn connect(&self, limit: Option<Duration>) -> Result<Channel, Failure> {
         let endpoint = match limit {
             Some(limit) => self.endpoint.clone().timeout(limit),
@@ -172,7 +173,8 @@ impl Place {
         Ok(channel)
     }
 
-    /// Fails when the node does not take our certificate, which the connection itself does not tell.
+    /// Fails if the node rejects the client certificate, which the gRPC connection itself does not
+    /// report.
     async fn check_trust(&self) -> Result<(), Failure> {
         let uri = self.endpoint.uri().clone();
         let (Some(shown), Some(host)) = (self.shown.clone(), uri.host().map(str::to_owned)) else {
@@ -190,7 +192,8 @@ impl Place {
     }
 }
 
-/// Reads `--endpoint`: addresses separated by commas; the scheme of one holds for those after it.
+/// Parses `--endpoint`, a comma-separated list of addresses. An address's scheme also applies to
+/// the addresses after it.
 pub(super) fn places(global: &Global) -> Result<Vec<Place>, Failure> {
     places_with(global, &Files::read(global)?)
 }
@@ -236,8 +239,8 @@ fn places_with(global: &Global, files: &Files) -> Result<Vec<Place>, Failure> {
     }
 }
 
-/// Tells whether an address is one of this machine: what goes there passes nobody, and nodes on loopback need no
-/// TLS.
+/// Returns whether an endpoint is on loopback. Such traffic does not leave the machine, so it needs
+/// no TLS.
 fn is_here(endpoint: &Endpoint) -> bool {
     let host = endpoint.uri().host().unwrap_or_default();
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
@@ -260,10 +263,10 @@ fn endpoint(global: &Global, url: &str, files: Option<&Files>) -> Result<Endpoin
     }
 }
 
-/// What the files of `--ca`, `--cert` and `--key` hold, read once for all addresses.
+/// The contents of the `--ca`, `--cert` and `--key` files, read once for all endpoints.
 struct Files {
     ca: Option<Vec<u8>>,
-    /// Certificate and key.
+    /// The client certificate and its key.
     identity: Option<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -288,7 +291,7 @@ impl Files {
         tls
     }
 
-    /// What is shown and trusted; `None` when nothing is trusted.
+    /// Returns the CA and the client certificate for the TLS probe, or `None` if no CA is set.
     fn shown(&self) -> Option<Shown> {
         Some(Shown {
             ca: self.ca.clone()?,
@@ -392,7 +395,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_next_address_is_tried_and_all_failures_are_told() {
-        // Until it listens, a socket refuses.
+        // A bound socket refuses connections until it listens.
         let sockets = [(); 2].map(|()| tokio::net::TcpSocket::new_v4().unwrap());
         let [closed, open] = sockets.each_ref().map(|socket| {
             socket.bind(([127, 0, 0, 1], 0).into()).unwrap();

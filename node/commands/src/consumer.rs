@@ -1,4 +1,4 @@
-//! `pgcapture consumer ls|show|seek|rm`: subscriptions and their positions.
+//! `pgcapture consumer ls|show|seek|rm`: subscriptions and their committed positions.
 
 use clap::{Args, Subcommand};
 use pgcapture_proto::admin::v1::{
@@ -11,26 +11,28 @@ use crate::{
     watch::{self, WatchArgs},
 };
 
-/// Commands about consumers.
+/// Manage consumers and their committed positions.
 #[derive(Debug, Subcommand)]
 pub enum ConsumerCommand {
     /// List consumers.
     ///
-    /// Sessions of one consumer share its changes: each change goes to one of them. STREAM/NAME is a consumer of
-    /// its own. STREAM alone is one for all who open it so: two programs that do get a part of the changes each.
+    /// The sessions of one consumer share its changes: each change is delivered to only one
+    /// session. STREAM/NAME is a separate named consumer. STREAM alone is one consumer shared by
+    /// every client that opens it that way, so two such programs each receive only part of the
+    /// changes.
     Ls(ListArgs),
     /// Show one consumer.
     Show(ShowArgs),
-    /// Move a consumer; its sessions are ended and reconnect. Needs --yes.
+    /// Move a consumer to another position, which makes its sessions reconnect (requires --yes).
     Seek(SeekArgs),
-    /// Forget a consumer and its position; needs --yes.
+    /// Remove a consumer and its committed position (requires --yes).
     Rm(RemoveArgs),
 }
 
 /// Arguments of `consumer ls`.
 #[derive(Args, Debug)]
 pub struct ListArgs {
-    /// Only those of this stream.
+    /// List only the consumers of this stream.
     #[arg(long)]
     stream: Option<String>,
     #[command(flatten)]
@@ -40,7 +42,7 @@ pub struct ListArgs {
 /// Arguments of `consumer show`.
 #[derive(Args, Debug)]
 pub struct ShowArgs {
-    /// The consumer: STREAM or STREAM/CONSUMER.
+    /// Consumer, as STREAM or STREAM/CONSUMER.
     uri: String,
     #[command(flatten)]
     watch: WatchArgs,
@@ -49,15 +51,16 @@ pub struct ShowArgs {
 /// Arguments of `consumer seek`.
 #[derive(Args, Debug)]
 pub struct SeekArgs {
-    /// The consumer: STREAM or STREAM/CONSUMER.
+    /// Consumer, as STREAM or STREAM/CONSUMER.
     uri: String,
-    /// Where to: earliest, latest, an LSN, a time such as 2026-01-31T08:00:00Z, or -10m.
+    /// Target position: earliest, latest, an LSN, a time such as 2026-01-31T08:00:00Z, or a
+    /// relative time such as -10m.
     #[arg(long, allow_hyphen_values = true)]
     to: String,
-    /// Only say what would happen.
+    /// Show what would happen without changing anything.
     #[arg(long)]
     dry_run: bool,
-    /// Do it.
+    /// Confirm the move.
     #[arg(long)]
     yes: bool,
 }
@@ -65,14 +68,14 @@ pub struct SeekArgs {
 /// Arguments of `consumer rm`.
 #[derive(Args, Debug)]
 pub struct RemoveArgs {
-    /// The consumer: STREAM or STREAM/CONSUMER.
+    /// Consumer, as STREAM or STREAM/CONSUMER.
     uri: String,
-    /// Do it.
+    /// Confirm the removal.
     #[arg(long)]
     yes: bool,
 }
 
-/// Runs one of them.
+/// Runs a `consumer` subcommand.
 pub async fn run(global: &Global, command: ConsumerCommand) -> Result<(), Failure> {
     match command {
         ConsumerCommand::Ls(args) => list(global, args).await,

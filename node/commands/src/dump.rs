@@ -1,4 +1,5 @@
-//! `pgcapture dump start|ls|show|watch|pause|resume|cancel|retry`: existing rows on demand.
+//! `pgcapture dump start|ls|show|watch|pause|resume|cancel|retry`: on-demand dumps (backfills) of
+//! tables.
 
 mod follow;
 mod start;
@@ -15,34 +16,34 @@ use crate::{
     watch::{self, WatchArgs},
 };
 
-/// Commands about dumps.
+/// Manage dumps (backfills).
 #[derive(Debug, Subcommand)]
 pub enum DumpCommand {
-    /// Ask for the existing rows of tables on a consumer's stream, and show how it goes on.
+    /// Start a dump of tables into a consumer's stream, and show its progress.
     Start(start::StartArgs),
-    /// List dumps, the newest first.
+    /// List dumps, newest first.
     Ls(ListArgs),
     /// Show one dump and its tables.
     Show(ShowArgs),
-    /// Show how a dump goes on until it ends; Ctrl-C leaves it running.
+    /// Show a dump's progress until it ends (Ctrl-C leaves the dump running).
     Watch(IdArgs),
-    /// Begin no more ranges; those that run end.
+    /// Pause a dump: running ranges finish, and no new ranges start.
     Pause(IdArgs),
-    /// Go on where it was paused.
+    /// Resume a paused dump.
     Resume(IdArgs),
-    /// End a dump for good; rows that were delivered stay delivered. Needs --yes.
+    /// Cancel a dump permanently, without undoing rows already delivered (requires --yes).
     Cancel(CancelArgs),
-    /// Run again what has failed; what was finished stays finished.
+    /// Retry the failed parts of a dump, without repeating the finished parts.
     Retry(IdArgs),
 }
 
 /// Arguments of `dump ls`.
 #[derive(Args, Debug)]
 pub struct ListArgs {
-    /// Only those of this stream.
+    /// List only the dumps of this stream.
     #[arg(long)]
     stream: Option<String>,
-    /// Only those that have not ended.
+    /// List only dumps that have not ended.
     #[arg(long)]
     open: bool,
     #[command(flatten)]
@@ -52,30 +53,30 @@ pub struct ListArgs {
 /// Arguments of `dump show`.
 #[derive(Args, Debug)]
 pub struct ShowArgs {
-    /// The dump, such as d-41.
+    /// Dump id, such as d-41.
     id: String,
     #[command(flatten)]
     watch: WatchArgs,
 }
 
-/// A dump by its id.
+/// Arguments of the subcommands that take only a dump id.
 #[derive(Args, Debug)]
 pub struct IdArgs {
-    /// The dump, such as d-41.
+    /// Dump id, such as d-41.
     id: String,
 }
 
 /// Arguments of `dump cancel`.
 #[derive(Args, Debug)]
 pub struct CancelArgs {
-    /// The dump, such as d-41.
+    /// Dump id, such as d-41.
     id: String,
-    /// Do it.
+    /// Confirm the cancellation.
     #[arg(long)]
     yes: bool,
 }
 
-/// Runs one of them.
+/// Runs a `dump` subcommand.
 pub async fn run(global: &Global, command: DumpCommand) -> Result<(), Failure> {
     match command {
         DumpCommand::Start(args) => start::run(global, args).await,

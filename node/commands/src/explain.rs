@@ -1,4 +1,4 @@
-//! `pgcapture explain CODE`: the long text of an error code.
+//! `pgcapture explain CODE`: prints the full description of an error code.
 
 use clap::{Args, ValueEnum};
 use pgcapture_engine::codes::{self, Explanation, node};
@@ -12,14 +12,15 @@ use crate::{
 /// Arguments of `explain`.
 #[derive(Args, Debug)]
 pub struct ExplainArgs {
-    /// A code such as PGC-S04; without one all are listed.
+    /// Error code such as PGC-S04 (default: list all codes).
     code: Option<String>,
     /// Print a page of docs/reference instead.
     #[arg(long, value_enum, value_name = "PAGE", hide = true)]
     pub reference: Option<Page>,
 }
 
-/// A page of the reference; the program writes it, which knows all commands.
+/// A page of the reference documentation. The main binary generates the pages, because it knows all
+/// commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[expect(missing_docs, reason = "named as the page")]
 pub enum Page {
@@ -62,7 +63,7 @@ impl From<&'static Explanation> for CodeView {
     }
 }
 
-/// Explains it.
+/// Prints the description of one error code, or lists all codes.
 pub fn run(global: &Global, args: &ExplainArgs) -> Result<(), Failure> {
     let Some(code) = &args.code else {
         let all: Vec<CodeView> = codes::all().map(CodeView::from).collect();
@@ -87,7 +88,7 @@ pub fn run(global: &Global, args: &ExplainArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Breaks a text into lines that fit a terminal.
+/// Wraps text to the width of a terminal.
 fn wrap(text: &str) -> String {
     const WIDTH: usize = 88;
     let mut lines = vec![String::new()];

@@ -1,4 +1,4 @@
-//! How a command fails: a code, a text, a next step, and one of the [`EXIT_CODES`].
+//! CLI errors: an error code, a message, a next step and one of the [`EXIT_CODES`].
 
 use std::{fmt::Write as _, io, process::ExitCode};
 
@@ -11,7 +11,7 @@ use crate::{
     show::{output, plain::plain},
 };
 
-/// What each exit code means.
+/// The meaning of each exit code.
 pub const EXIT_CODES: [(u8, &str); 9] = [
     (0, "ok"),
     (1, "failed"),
@@ -24,25 +24,25 @@ pub const EXIT_CODES: [(u8, &str); 9] = [
     (130, "interrupted"),
 ];
 
-/// The next step when no answer came in time. The node is there and was asked.
+/// The suggested next step after a timeout. The node is reachable and received the request.
 const LATE: &str = "the node may still do it: look before you repeat it; --timeout waits longer";
 
-/// Why a command ended without success.
+/// The error that a command exits with.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{code} {text}; next: {next}")]
 pub struct Failure {
-    /// Exit code of the process.
+    /// The process exit code.
     pub exit: u8,
-    /// Stable code of the error; empty when the text carries its own.
+    /// The stable error code, or empty if the message contains its own.
     pub code: String,
-    /// What happened; empty prints nothing.
+    /// The error message. If it and `code` are empty, nothing is printed.
     pub text: String,
-    /// What to do.
+    /// The suggested next step.
     pub next: String,
 }
 
 impl Failure {
-    /// Makes a failure of a known kind.
+    /// Creates a failure with a known error code and that code's next step.
     #[must_use]
     pub fn new(exit: u8, explanation: &Explanation, text: impl Into<String>) -> Self {
         Self {
@@ -53,7 +53,7 @@ impl Failure {
         }
     }
 
-    /// Makes a failure that says nothing: everything was printed already.
+    /// Creates a failure that prints nothing, for when all output has already been written.
     #[must_use]
     pub const fn silent(exit: u8) -> Self {
         Self {
@@ -64,19 +64,20 @@ impl Failure {
         }
     }
 
-    /// The user pressed Ctrl-C.
+    /// The failure for an interruption by Ctrl-C.
     #[must_use]
     pub const fn interrupted() -> Self {
         Self::silent(130)
     }
 
-    /// A destructive command was not confirmed; `plan` says what it would do.
+    /// The failure for a destructive command that was not confirmed. `plan` describes what the
+    /// command would do.
     #[must_use]
     pub fn needs_yes(plan: &str) -> Self {
         Self::new(7, &node::NEEDS_YES, format!("nothing was done; {plan}"))
     }
 
-    /// The arguments make no sense.
+    /// The failure for invalid arguments.
     #[must_use]
     pub fn usage(text: impl Into<String>) -> Self {
         Self::new(2, &node::BAD_REQUEST, text)
@@ -112,10 +113,12 @@ impl Failure {
     }
 }
 
-/// Maps an answer of the node to exit code and text. The node's own code and next step win.
+/// Maps a gRPC status to an exit code and a message. An error code and next step from the node take
+/// precedence.
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        // A node that answered was trusted: what it says of certificates is about somebody else's.
+        // If the node responded, TLS to it succeeded. Any certificate error in its response
+        // concerns another connection.
         let is_answer = status
             .metadata()
             .contains_key(pgcapture_proto::status::CODE_KEY);
@@ -145,7 +148,7 @@ impl From<Status> for Failure {
             Some(value.to_str().ok()?.to_owned())
         };
         let code = told(pgcapture_proto::status::CODE_KEY);
-        // What exists is in a state for something else: to people that is a conflict.
+        // A dump in the wrong state for the command is reported to users as a conflict.
         let is_conflict = code.as_deref() == Some(dump::WRONG_STATE.code);
         let exit = if is_conflict { 7 } else { exit };
         let known = code.as_deref().and_then(pgcapture_engine::codes::find);
@@ -157,12 +160,12 @@ impl From<Status> for Failure {
         } else {
             explanation.map_or("look at the log of the node", |known| known.next)
         };
-        // The message of our own statuses is `CODE: what; next: step`.
+        // pgcapture's own status messages have the form `CODE: what; next: step`.
         let message = status.message();
         let message = message.strip_prefix(code).unwrap_or(message);
         let message = message.strip_prefix(": ").unwrap_or(message);
         let (text, next) = message.rsplit_once("; next: ").unwrap_or((message, next));
-        // A proxy, or a node of another version, may say no more than the code.
+        // A proxy or a node of another version may send a status code with no message.
         let bare = format!("the answer was {:?}, without a reason", status.code());
         let text = if text.is_empty() { &bare } else { text };
         Self {
@@ -174,7 +177,7 @@ impl From<Status> for Failure {
     }
 }
 
-/// A reader that left (`| head`) is no failure; anything else is.
+/// A broken pipe (as with `| head`) is not a failure. Any other output error is.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {

@@ -1,4 +1,4 @@
-//! What the tests of streams share.
+//! Shared helpers for the stream tests.
 
 use std::{future::Future, time::Duration};
 
@@ -9,7 +9,7 @@ use pgcapture::{
 };
 use tokio::net::TcpSocket;
 
-/// Longer than anything here takes; a test that hangs fails.
+/// Longer than any of these tests takes. Makes a hanging test fail.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, PartialEq, Row)]
@@ -52,7 +52,7 @@ pub(crate) fn id_of(event: &Event<Order>) -> i64 {
     }
 }
 
-/// A stream of orders as it comes.
+/// Subscribes to the `orders` stream with default options.
 pub(crate) async fn orders(gateway: &Gateway) -> Events<Order> {
     subscribed(client(gateway).stream("orders")).await
 }
@@ -61,7 +61,7 @@ pub(crate) async fn subscribed(stream: Subscribe) -> Events<Order> {
     stream.subscribe().await.expect("the mock gateway serves")
 }
 
-/// The same with a name, in order and in batches.
+/// Subscribes to the `orders` stream as a named consumer, with ordered and batched delivery.
 pub(crate) async fn in_batches(gateway: &Gateway, size: u32) -> Events<Order> {
     let stream = client(gateway).consumer("c").stream("orders");
     subscribed(stream.batch(size).ordered()).await
@@ -77,7 +77,8 @@ pub(crate) async fn gateway_with(ids: impl IntoIterator<Item = i64>) -> Gateway 
     gateway
 }
 
-/// An address that refuses connections for as long as its socket lives: that is bound and does not listen.
+/// Returns an address that refuses connections until the socket is dropped. The socket is bound but
+/// does not listen.
 pub(crate) fn nobody() -> (String, TcpSocket) {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket
@@ -89,7 +90,7 @@ pub(crate) fn nobody() -> (String, TcpSocket) {
     )
 }
 
-/// The next event, which must come.
+/// Returns the next event. Panics on a timeout, an error or the end of the stream.
 pub(crate) async fn next(events: &mut Events<Order>) -> Event<Order> {
     let event = within(events.try_next())
         .await
@@ -97,8 +98,9 @@ pub(crate) async fn next(events: &mut Events<Order>) -> Event<Order> {
     event.expect("the stream goes on")
 }
 
-/// Has it take in what came with the opening of its stream while the clock stands: no interval ends between two of these
-/// changes, however slow the machine is.
+/// Polls the debouncer with the clock paused, so that it buffers all changes that arrived when the
+/// stream opened. No debounce interval can then expire between two of these changes, however slow
+/// the machine is.
 pub(crate) fn take_in_at_once(events: &mut Debounced<Order, i64>) {
     tokio::time::pause();
     let early = events.next().now_or_never();
@@ -106,7 +108,7 @@ pub(crate) fn take_in_at_once(events: &mut Debounced<Order, i64>) {
     assert!(early.is_none(), "before its time: {early:?}");
 }
 
-/// Takes and acknowledges so many events.
+/// Receives and acknowledges `count` events, and returns their ids.
 pub(crate) async fn ids(events: &mut Events<Order>, count: usize) -> Vec<i64> {
     let mut ids = Vec::new();
     for _ in 0..count {

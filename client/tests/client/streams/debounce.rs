@@ -1,4 +1,5 @@
-//! Debouncing against the mock gateway: what is delivered, and what is acknowledged when.
+//! Tests of debouncing against the mock gateway: which events are delivered, and when changes are
+//! acknowledged.
 
 use std::time::Duration;
 
@@ -120,7 +121,7 @@ async fn truncate_waits_for_what_came_before_it() {
     gateway.wait_for_acks(2).await;
 }
 
-/// Takes the next change, which must be an update, and returns the keys that it left and has.
+/// Returns the old and the new key of an event, which must be an update.
 fn move_of(event: &pgcapture::Event<Order>) -> (i64, i64) {
     let Change::Update { new, old, .. } = event.change() else {
         panic!("a move: {event:?}")
@@ -128,7 +129,8 @@ fn move_of(event: &pgcapture::Event<Order>) -> (i64, i64) {
     (old.get("id").expect("the key it came from"), new.id)
 }
 
-/// A consumer that keeps rows by key has the row under its old one.
+/// A consumer that stores rows by key still has the row under its old key, so it needs to see the
+/// key change.
 #[tokio::test]
 async fn a_delete_behind_a_move_comes_as_a_change_of_its_own() {
     let gateway = Gateway::start().await;

@@ -1,4 +1,4 @@
-//! Dumps that a client asks for, against the mock gateway.
+//! Tests of client-requested dumps against the mock gateway.
 
 use std::time::Duration;
 

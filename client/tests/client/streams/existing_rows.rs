@@ -1,4 +1,5 @@
-//! Existing rows between changes, against the mock gateway: marked, echoed, counted, redelivered.
+//! Tests of dump rows between changes, against the mock gateway: how they are marked, echoed in
+//! acknowledgements, counted and redelivered.
 
 use std::{
     sync::{Arc, Mutex},
@@ -14,7 +15,7 @@ use super::common::{
     Order, client, id_of, ids, in_batches, order_row, subscribed, take_in_at_once, within,
 };
 
-/// Two changes, a range of three rows, two changes.
+/// A gateway that sends two changes, a dump range of three rows, and two more changes.
 async fn changes_around_a_range() -> Gateway {
     let gateway = Gateway::start().await;
     gateway
@@ -112,7 +113,7 @@ async fn a_negative_answer_brings_the_whole_range_back_and_dedup_hides_none_of_i
     assert_eq!(ids(&mut events, 1).await, [1]);
     let second = within(events.try_next()).await.unwrap().unwrap();
     second.nack("index is down").await.unwrap();
-    // The third row was on its way already; its answer counts for the range that comes again.
+    // The third row was already in flight. Its acknowledgement counts toward the redelivered range.
     let mut seen = Vec::new();
     while gateway.finished_ranges() == 0 {
         let event = tokio::select! {
@@ -209,8 +210,9 @@ async fn debounced_they_are_written_over_what_waits_and_under_what_follows() {
     assert_eq!((gateway.acked(), gateway.finished_ranges()), (5, 1));
 }
 
-/// The gateway lost an acknowledgement and read the row at an older position than this process
-/// had come to: the change behind it must be shown again, or the old row would stay.
+/// The gateway lost an acknowledgement and read the dump row at an older position than this process
+/// had reached. The change after that row must be delivered again, or the consumer would keep the
+/// stale row.
 #[tokio::test]
 async fn dedup_shows_again_what_lies_behind_an_existing_row() {
     let gateway = Gateway::start().await;

@@ -1,4 +1,4 @@
-//! Handlers against the mock gateway: answers, order per key, the end.
+//! Tests of handlers against the mock gateway: acknowledgements, per-key ordering and termination.
 
 use std::{
     collections::HashMap,
@@ -40,7 +40,7 @@ async fn order_is_kept_per_key_while_keys_run_side_by_side() {
         .on(move |event: Event<Order>| {
             let seen = Arc::clone(&kept);
             async move {
-                // Different keys take differently long.
+                // Make the processing time differ between keys.
                 for _ in 0..id_of(&event) {
                     tokio::task::yield_now().await;
                 }
@@ -127,7 +127,7 @@ async fn a_row_that_does_not_fit_ends_the_run_before_anything_behind_it() {
         .run_until(std::future::pending());
     let error = within(run).await.unwrap_err();
     assert!(matches!(error, Error::Decode(_)), "{error}");
-    // What was handed out before it is answered.
+    // The changes dispatched before the bad row are acknowledged.
     assert_eq!(gateway.acked(), 5);
 }
 

@@ -1,4 +1,5 @@
-//! Streams whose gateway goes away, refuses or is told to stop, against the mock gateway.
+//! Tests of reconnection against the mock gateway: lost connections, rejected calls and stopping a
+//! stream.
 
 use std::time::Duration;
 
@@ -24,7 +25,8 @@ async fn after_a_cut_the_stream_goes_on_where_acknowledgements_ended() {
     while !(seen.contains(&3) && seen.contains(&4)) {
         seen.extend(ids(&mut events, 1).await);
     }
-    // Its connection is gone: no error, the change was delivered again.
+    // The event's connection is closed. Acknowledging it is not an error, because the change was
+    // redelivered.
     unanswered.ack().await.unwrap();
     assert!(gateway.inits().len() >= 2);
 }
@@ -48,7 +50,7 @@ async fn dedup_hides_what_was_acknowledged_before_the_gateway_stored_it() {
     let mut events = subscribed(stream).await;
     let first = events.try_next().await.unwrap().unwrap();
     gateway.disconnect();
-    // The first copy is answered while nobody is connected any more.
+    // The first delivery is acknowledged after its connection has closed.
     let next = tokio::select! {
         biased;
         next = events.next() => next,

@@ -1,4 +1,5 @@
-//! Typed streams against the mock gateway: changes, answers, reconnects, the end.
+//! Tests of typed streams against the mock gateway: changes, acknowledgements, reconnects and
+//! termination.
 
 use std::{
     sync::{

@@ -1,4 +1,4 @@
-//! One message as a consumer got it, and how a test reads it.
+//! A message received by the test consumer, with accessors for tests.
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -9,30 +9,31 @@ use crate::{
     judge::{Got, Item},
 };
 
-/// OIDs of the types that are read as numbers or text here; others are shown as hexadecimal bytes.
+/// OIDs of the types that `text` decodes, besides integers. Other types are shown as hexadecimal
+/// bytes.
 const BOOL: u32 = 16;
 const TEXTS: [u32; 7] = [18, 19, 25, 114, 1042, 1043, 142];
 
-/// A message and the session that brought it.
+/// A message and the session that delivered it.
 #[derive(Clone, Debug)]
 pub struct Message {
-    /// As it came.
     pub message: CaptureMessage,
-    /// The consumer's sessions count from 1.
+    /// The consumer's session number, starting at 1.
     pub session: u32,
-    /// When it came.
+    /// The time of receipt.
     pub at: Instant,
 }
 
 impl Message {
-    /// The change, when it is one of this table; the schema does not matter.
+    /// Returns the change if it belongs to `table`, in any schema.
     #[must_use]
     pub fn change(&self, table: &str) -> Option<&Change> {
         let change = self.message.change.as_ref();
         change.filter(|change| change.table == table)
     }
 
-    /// The new row, when one was written to this table: its columns by name, as text.
+    /// Returns the new row if this change wrote one to `table`, as a map from column name to text
+    /// value.
     #[must_use]
     pub fn row(&self, table: &str) -> Option<BTreeMap<String, Option<String>>> {
         let change = self.change(table).filter(|change| !change.new.is_empty())?;
@@ -44,14 +45,15 @@ impl Message {
         )
     }
 
-    /// The number of a mark, when it is one.
+    /// Returns the marker number if this message is a marker.
     pub(super) fn mark(&self, prefix: &str) -> Option<u64> {
         let logical = self.message.logical.as_ref();
         let mark = logical.filter(|logical| logical.prefix == prefix)?;
         std::str::from_utf8(&mark.content).ok()?.parse().ok()
     }
 
-    /// What the judge is told of it; nothing for the changes of others.
+    /// Converts the message to checker input. Returns `None` unless it is a gap or a change to the
+    /// writer's tables.
     pub(super) fn as_got(&self) -> Option<Got> {
         let session = self.session;
         let item = match &self.message.change {
@@ -63,7 +65,7 @@ impl Message {
     }
 }
 
-/// A change of the writer's tables.
+/// Converts a change to an `Event`, if it belongs to one of the writer's tables.
 fn event(change: &Change) -> Option<Event> {
     let number = |fields: &[Field], name: &str| {
         let field = fields.iter().find(|field| field.name == name)?;
@@ -86,7 +88,8 @@ fn event(change: &Change) -> Option<Event> {
     }
 }
 
-/// A value as text: whole numbers, booleans and texts as they are, the rest as `\x` and bytes.
+/// Formats a value as text. Integers, booleans and strings are decoded, and other types are shown
+/// as `\x` followed by hexadecimal bytes.
 #[must_use]
 pub fn text(field: &Field) -> Option<String> {
     let bytes = match field.value.as_ref()? {

@@ -1,4 +1,4 @@
-//! The sessions of a consumer, one after another.
+//! The test consumer's read and reconnect loop.
 
 use std::{
     sync::{
@@ -16,20 +16,19 @@ use tonic::transport::Endpoint;
 use super::{MARK, Message, Received};
 use crate::Capture;
 
-/// A node that does not take a connection for so long is given up.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 
-/// Pause before it connects again: short beside a node's start.
+/// Delay before reconnecting. Short compared with a node's startup time.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
 
-/// Marks are counted through the whole process: several consumers may read one server.
+/// The marker counter is process-wide, because several consumers may read from one server.
 static MARKS: AtomicU64 = AtomicU64::new(1);
 
 pub(super) fn next_mark() -> u64 {
     MARKS.fetch_add(1, Ordering::Relaxed)
 }
 
-/// Where to, and what for.
+/// The nodes to connect to and the subscription to request.
 #[derive(Debug)]
 pub(super) struct Target {
     pub(super) addresses: Vec<String>,
@@ -37,10 +36,10 @@ pub(super) struct Target {
     pub(super) parameters: Vec<(&'static str, Value)>,
 }
 
-/// Reads for ever.
+/// Reads messages forever, reconnecting to the next address after each failure.
 pub(super) async fn read(target: Target, received: Arc<watch::Sender<Received>>) {
     let mut session = 0;
-    // There is an address: a consumer is opened at nodes.
+    // `addresses` is not empty, because `open` requires at least one node.
     for address in target.addresses.iter().cycle() {
         session += 1;
         if let Err(error) = read_at(address, &target, session, &received).await {
@@ -51,7 +50,7 @@ pub(super) async fn read(target: Target, received: Arc<watch::Sender<Received>>)
     }
 }
 
-/// One session; ends with an error, always.
+/// Runs one session. Returns only with an error.
 async fn read_at(
     address: &str,
     target: &Target,

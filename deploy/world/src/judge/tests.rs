@@ -1,16 +1,16 @@
-//! The judge finds what is planted, and nothing else.
+//! Tests that the checker finds each injected fault and reports no false positives.
 
 use super::*;
 use crate::history::{OF_LANE, Outcome};
 
-/// Three transactions of lane 1, one of lane 2.
+/// Transaction ids: three in lane 1 and one in lane 2.
 const FIRST: i64 = OF_LANE + 11;
 const SECOND: i64 = OF_LANE + 12;
 const THIRD: i64 = OF_LANE + 13;
 const OTHER: i64 = 2 * OF_LANE + 1;
 const ALL: [i64; 4] = [FIRST, SECOND, THIRD, OTHER];
 
-/// Two lanes; lane 1 inserts, changes and removes, lane 2 inserts.
+/// The test history. Lane 1 inserts, updates and deletes; lane 2 only inserts.
 fn written() -> Vec<Transaction> {
     let transaction = |id, keys: [i64; 2], updated: &[i64], deleted: &[i64]| Transaction {
         id,
@@ -30,7 +30,7 @@ fn written() -> Vec<Transaction> {
     ]
 }
 
-/// The stream of a product without fault: transaction by transaction.
+/// Returns the fault-free stream of the given transactions, one transaction after another.
 fn stream(ids: &[i64]) -> Vec<Got> {
     let written = written();
     let of = |id: &i64| written.iter().find(|one| one.id == *id).unwrap().events();

@@ -1,4 +1,4 @@
-//! Pulsar's admin REST API.
+//! A minimal client for Pulsar's admin REST API.
 
 use std::time::Duration;
 
@@ -10,14 +10,15 @@ use tokio::{
     time::timeout,
 };
 
-/// Far beyond what a request takes; a broker's look at its own health ends by itself before.
+/// Much longer than any request takes, and longer than the broker's own health check timeout.
 const ANSWER_WITHIN: Duration = Duration::from_secs(90);
 
-/// A broker sends what another one owns to that one, which may have lost it meanwhile.
+/// A broker redirects a request to the resource's owner, which may have lost ownership in the
+/// meantime and redirect again.
 const REDIRECTS_MAX: usize = 5;
 
-/// Sends a request to a broker and follows it to others. Text that is no JSON comes as a string, an empty answer as
-/// null.
+/// Sends a request to a broker and follows redirects. A body that is not JSON is returned as a
+/// string, and an empty body as null.
 pub(crate) async fn ask(
     address: &str,
     token: &str,
@@ -27,7 +28,7 @@ pub(crate) async fn ask(
 ) -> Result<Value> {
     let what = || format!("{method} {path} at {address}");
     let body = body.map(Value::to_string).unwrap_or_default();
-    // In HTTP/1.0 answers come in one piece. A broker without tokens does not look at one.
+    // HTTP/1.0 avoids chunked responses. A broker without token authentication ignores the token.
     let rest = format!(
         "Authorization: Bearer {token}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
@@ -58,7 +59,7 @@ pub(crate) async fn ask(
 enum Answer<'a> {
     Good(&'a str),
     Elsewhere(&'a str),
-    /// The status, and what the broker says about it.
+    /// The HTTP status and the response body.
     Refused(&'a str, &'a str),
 }
 

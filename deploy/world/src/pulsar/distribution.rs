@@ -1,4 +1,5 @@
-//! Pulsar's programs: where they are, what is said when they are not, and how one of them runs in Java.
+//! Locates the Pulsar distribution and builds the Java commands that run its programs. Skips the
+//! test if Pulsar is not installed.
 
 use std::{
     env, fs,
@@ -10,24 +11,26 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::skip::skip;
 
-/// Names the unpacked distribution.
+/// Environment variable with the path of the unpacked distribution.
 const HOME: &str = "PGCAPTURE_PULSAR_HOME";
 
-/// Where this is 1, no test is skipped: the quickstart has installed Pulsar.
+/// If this variable is 1, a missing Pulsar fails the test instead of skipping it, because the
+/// quickstart has installed Pulsar.
 const REQUIRED: &str = "PGCAPTURE_PULSAR_REQUIRED";
 
-/// Folders of distributions begin with it; their version follows.
+/// A distribution's directory name is this prefix followed by the version.
 const PREFIX: &str = "apache-pulsar-";
 
 const NEXT: &str = "next: deploy/quickstart install --test";
 
-/// The oldest Java that Pulsar runs on.
+/// The oldest Java major version that Pulsar supports.
 const OLDEST_JAVA: u32 = 17;
 
-/// Since this version the JVM complains about what Netty and RocksDB do unless it is told to allow it.
+/// From this Java version on, the JVM warns about the unsafe memory access of Netty and RocksDB
+/// unless a flag allows it.
 const ASKS_FOR_UNSAFE: u32 = 23;
 
-/// What the libraries reach into.
+/// JDK packages whose internals the libraries access, passed to `--add-opens`.
 const OPENED: [&str; 7] = [
     "java.base/java.io",
     "java.base/java.nio",
@@ -49,11 +52,11 @@ const OPTIONS: [&str; 11] = [
     "-Dlog4j.shutdownHookEnabled=false",
     "-XX:+UseSerialGC",
     "-XX:+ExitOnOutOfMemoryError",
-    // Else it leaves a file outside its folder when it is killed.
+    // Without this flag, a killed JVM leaves a file outside its directory.
     "-XX:+PerfDisableSharedMem",
 ];
 
-/// Memory of a JVM in MiB.
+/// JVM memory limits in MiB.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Memory {
     heap: u32,
@@ -66,7 +69,7 @@ impl Memory {
     }
 }
 
-/// An unpacked distribution and the Java that runs it.
+/// An unpacked Pulsar distribution and the Java runtime to run it with.
 #[derive(Clone, Debug)]
 pub(crate) struct Distribution {
     libraries: PathBuf,
@@ -75,7 +78,8 @@ pub(crate) struct Distribution {
     is_optimized: bool,
 }
 
-/// The folder that is named, else the newest that the quickstart has unpacked.
+/// Returns the directory in `PGCAPTURE_PULSAR_HOME` if set, otherwise the newest distribution that
+/// the quickstart has unpacked.
 pub(crate) fn find() -> Option<PathBuf> {
     if let Some(named) = folder_in(HOME) {
         return Some(named);
@@ -88,7 +92,7 @@ pub(crate) fn find() -> Option<PathBuf> {
         .map(|(_, path)| path)
 }
 
-/// The same for a test: reports the test as skipped if there is none.
+/// Like `find`, but reports the test as skipped if there is no distribution.
 pub(crate) fn find_or_skip() -> Result<Option<PathBuf>> {
     let found = find();
     if found.is_none() {
@@ -127,7 +131,8 @@ impl Distribution {
         })
     }
 
-    /// One of its programs, with arguments behind blanks, in a folder that has the file `log4j2.xml`.
+    /// Builds the command for a Pulsar program. `program` includes its space-separated arguments.
+    /// `folder` is the working directory and must contain `log4j2.xml`.
     pub(crate) fn command(&self, folder: &Path, memory: Memory, program: &str) -> Command {
         let Memory { heap, direct } = memory;
         let mut command = Command::new(&self.java);
@@ -139,14 +144,16 @@ impl Distribution {
             command.arg("--sun-misc-unsafe-memory-access=allow");
         }
         if !self.is_optimized {
-            // A third of the work of a start is to compile well what then runs for seconds.
+            // Optimizing JIT compilation takes a third of the startup work, for code that then runs
+            // only for seconds.
             command.arg("-XX:TieredStopAtLevel=1");
         }
         command.args([
             format!("-Xms{heap}m"),
             format!("-Xmx{heap}m"),
             format!("-XX:MaxDirectMemorySize={direct}m"),
-            // Native libraries are unpacked there, and stay when the process is killed.
+            // Native libraries are unpacked to the temporary directory, and are left there if the
+            // process is killed.
             format!("-Djava.io.tmpdir={}", folder.display()),
             format!("-Dlog4j2.configurationFile={}/log4j2.xml", folder.display()),
         ]);
@@ -156,25 +163,27 @@ impl Distribution {
     }
 }
 
-/// Where `deploy/lib/pulsar.sh` unpacks them, for every checkout.
+/// Returns the directory where `deploy/lib/pulsar.sh` unpacks distributions. All checkouts share
+/// it.
 fn unpacked() -> Option<PathBuf> {
     let cache = folder_in("XDG_CACHE_HOME").or_else(|| Some(folder_in("HOME")?.join(".cache")))?;
     Some(cache.join("pgcapture"))
 }
 
-/// What a variable names; empty is as good as not set, as in a shell.
+/// Returns the path in an environment variable. As in a shell, an empty value counts as unset.
 fn folder_in(variable: &str) -> Option<PathBuf> {
     let named = env::var_os(variable).filter(|named| !named.is_empty());
     named.map(PathBuf::from)
 }
 
-/// The numbers of a version, which compare as versions do.
+/// Parses the version in a directory name into numbers that sort in version order.
 fn version_in(folder: &str) -> Option<Vec<u32>> {
     let numbers = folder.strip_prefix(PREFIX)?.split('.');
     numbers.map(|number| number.parse().ok()).collect()
 }
 
-/// Reads `openjdk version "17.0.15" 2025-04-15`, whatever stands before it.
+/// Parses the major version from a line like `openjdk version "17.0.15" 2025-04-15`, ignoring any
+/// preceding output.
 fn java_major_in(said: &str) -> Option<u32> {
     let version = said.split_once("version \"")?.1;
     let digits = version.split(|c: char| !c.is_ascii_digit()).next()?;

@@ -22,7 +22,7 @@ use super::token::{SUPERUSER, Secret};
 /// Connections are served one at a time, so a stalled client must not block the others.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running issuer. Dropping it stops it.
+/// A running issuer, stopped on drop.
 #[derive(Debug)]
 pub struct OAuth2Issuer {
     state: Arc<State>,
@@ -38,9 +38,9 @@ struct State {
 }
 
 impl OAuth2Issuer {
-    /// The only client id that it accepts.
+    /// The only client id that the issuer accepts.
     pub const CLIENT_ID: &str = "pgcapture";
-    /// That client's secret.
+    /// The secret of that client.
     pub const CLIENT_SECRET: &str = "canary-client-secret";
     /// The audience that a request must name.
     pub const AUDIENCE: &str = "pulsar";
@@ -70,7 +70,6 @@ impl OAuth2Issuer {
         })
     }
 
-    /// The issuer URL.
     #[must_use]
     pub fn url(&self) -> &str {
         &self.state.url
@@ -118,7 +117,8 @@ impl State {
         ];
         let has = |field| form.split('&').any(|it| it.split_once('=') == Some(field));
         if !required.into_iter().all(has) {
-            // Repeats the secret, which the client must keep out of its errors.
+            // The response deliberately echoes the secret, which the client must keep out of its
+            // error messages.
             let error = json!({"error": "invalid_client", "error_description": form});
             return ("401 Unauthorized", error);
         }

@@ -1,4 +1,4 @@
-//! One process of a cluster: started, ready when a fact says so, ended, started again.
+//! One process of a Pulsar cluster: start, readiness check, stop and restart.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use crate::{
     wait::until_within,
 };
 
-/// Time for a start. It takes seconds; a machine that builds something else meanwhile takes much more.
+/// A start normally takes seconds, but takes much longer on a machine that is also running a build.
 const START_WITHIN: Duration = Duration::from_secs(300);
 
-/// Time for an orderly stop; a broker hands its topics over before.
+/// Timeout of a graceful shutdown, during which a broker hands over its topics.
 const STOP_WITHIN: Duration = Duration::from_secs(60);
 
-/// A program with its file of settings, and its process while it runs.
+/// A Pulsar program with its configuration file, and its process while it is running.
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) name: String,
@@ -41,13 +41,14 @@ impl Part {
         let name = &self.name;
         ensure!(self.process.is_none(), "{name} runs");
         let mut command = distribution.command(folder.path(), self.memory, &self.program);
-        // Nothing of it is needed any more when nobody has ended it before.
+        // SIGKILL is enough on drop, because the process's data is no longer needed then.
         let process = Process::spawn(name, folder, &mut command, Signal::KILL)?;
         self.process = Some(process);
         Ok(())
     }
 
-    /// Waits until a look at it succeeds; shows its log when it ends before.
+    /// Waits until the readiness probe `look` succeeds. Fails with the end of the log if the
+    /// process exits first.
     pub(crate) async fn ready(
         &mut self,
         folder: &Folder,

@@ -1,7 +1,8 @@
-//! Reads every message of a topic as the broker has it.
+//! A minimal Pulsar client that reads every message of a topic exactly as the broker stores it.
 //!
-//! The product's readers leave out what stands twice, so they cannot tell whether anything does. This one shares no
-//! code with them. Its types are the few fields of `PulsarApi.proto` that a reader needs.
+//! The product's readers drop duplicates, so they cannot detect whether a topic contains any. This
+//! reader shares no code with them. Its types declare only the fields of `PulsarApi.proto` that a
+//! reader needs.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,7 @@ const PONG: i32 = 19;
 /// A value of `CompressionType`.
 const ZSTD: i32 = 3;
 
-/// Stands before the four bytes of a checksum.
+/// The magic number that precedes the four-byte checksum.
 const CHECKSUM: [u8; 2] = [0x0e, 0x01];
 
 #[derive(Message)]
@@ -106,7 +107,7 @@ struct Refusal {
 
 #[derive(Message)]
 struct Metadata {
-    // A list of `KeyValue` has the bytes of a map.
+    // A repeated `KeyValue` field has the same wire encoding as a map.
     #[prost(btree_map = "string, string", tag = 4)]
     properties: BTreeMap<String, String>,
     #[prost(string, tag = 6)]
@@ -131,7 +132,8 @@ struct Batched {
     bytes: u32,
 }
 
-/// Reads a topic at the broker that serves it, after the entry `after` and through the entry `last`.
+/// Reads a topic from the broker that owns it, starting after the entry `after` and ending with the
+/// entry `last`.
 pub(super) async fn scan(
     broker: &str,
     topic: &str,
@@ -196,7 +198,7 @@ impl Wire {
         Ok(self.0.write_all(&frame).await?)
     }
 
-    /// Returns the next command of a kind, and what stands behind it.
+    /// Returns the next command of the given kind, and the rest of its frame.
     async fn next(&mut self, kind: i32) -> Result<(Command, Vec<u8>)> {
         let read = async {
             loop {
@@ -253,7 +255,7 @@ fn unpack(entry: &[u8], chunks: &mut Vec<u8>, messages: &mut Vec<TopicMessage>) 
     Ok(())
 }
 
-/// Decodes what its length precedes; returns the rest too.
+/// Decodes a length-prefixed protobuf message, and returns it with the remaining bytes.
 fn sized<T: Message + Default>(bytes: &[u8]) -> Result<(T, &[u8])> {
     let (length, rest) = bytes.split_first_chunk().context("a cut frame")?;
     let parts = rest.split_at_checked(u32::from_be_bytes(*length) as usize);

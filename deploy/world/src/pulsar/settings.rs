@@ -1,4 +1,4 @@
-//! The files that a cluster's processes read.
+//! Writes the configuration files of a Pulsar cluster's processes.
 
 use std::{fmt::Display, fs, path::Path};
 
@@ -10,17 +10,17 @@ const BROKER: &str = include_str!("broker.conf");
 const PROXY: &str = include_str!("proxy.conf");
 const LOGGING: &str = include_str!("log4j2.xml");
 
-/// What a bookie's frame has around a message.
+/// The overhead of a bookie frame, in addition to the message.
 const FRAME_BYTES: u32 = 10 * 1024;
 
-/// The interface that a bookie listens at.
+/// The network interface that the bookie listens on.
 const LOOPBACK: &str = if cfg!(target_os = "linux") {
     "lo"
 } else {
     "lo0"
 };
 
-/// What is the same for all processes of a cluster.
+/// Settings shared by all processes of a cluster.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Common<'a> {
     pub(crate) folder: &'a Path,
@@ -29,7 +29,7 @@ pub(crate) struct Common<'a> {
     pub(crate) message_bytes_max: u32,
 }
 
-/// Where a broker or the proxy listens.
+/// The ports of a broker or the proxy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BrokerPorts {
     pub(crate) service: u16,
@@ -39,8 +39,8 @@ pub(crate) struct BrokerPorts {
 }
 
 impl BrokerPorts {
-    /// Returns the settings for three listeners: the default one, `external` under the name `localhost`, and `closed` at
-    /// an address where nothing listens.
+    /// Returns the settings for three listeners: the default one, `external` with the hostname
+    /// `localhost`, and `closed` at an address where nothing listens.
     pub(crate) fn listeners(self, closed: &str) -> String {
         let service = self.service;
         let tls = self
@@ -56,19 +56,19 @@ impl BrokerPorts {
 }
 
 impl Common<'_> {
-    /// Writes the files of all but the brokers.
+    /// Writes the ZooKeeper, bookie and logging configuration files.
     pub(crate) fn write(self) -> Result<()> {
         self.fill("zookeeper.cfg", ZOOKEEPER, &[])?;
         self.fill("bookie.conf", BOOKIE, &[])?;
         self.fill("log4j2.xml", LOGGING, &[])
     }
 
-    /// Writes the file of a broker, with more settings.
+    /// Writes a broker's configuration file, with the extra settings in `more`.
     pub(crate) fn write_broker(self, file: &str, ports: BrokerPorts, more: &str) -> Result<()> {
         self.write_server(file, &format!("{BROKER}\n{more}"), ports)
     }
 
-    /// Writes the file of a proxy that sends its lookups to the first of `brokers`.
+    /// Writes the configuration file of a proxy that sends its lookups to the first of `brokers`.
     pub(crate) fn write_proxy(
         self,
         ports: BrokerPorts,

@@ -1,5 +1,6 @@
-//! The certificates of a cluster that serves TLS: one for all brokers, which clients trust as it is, and one of its
-//! superuser, which the brokers trust as it is.
+//! Self-signed certificates for a TLS cluster. All brokers share one server certificate, which
+//! clients trust directly. The superuser has a client certificate, which the brokers trust
+//! directly.
 
 use std::{
     fs,
@@ -11,7 +12,7 @@ use rcgen::{CertificateParams, DnType, KeyPair};
 
 use super::token::SUPERUSER;
 
-/// Makes one for a run and returns the settings that name it.
+/// Generates the certificates for one test run, and returns the settings that refer to them.
 pub(crate) fn certify(folder: &Path) -> Result<String> {
     let names = ["127.0.0.1", "localhost"].map(str::to_owned);
     let made = rcgen::generate_simple_self_signed(names).context("make a certificate")?;
@@ -35,7 +36,7 @@ fn make_client((certificate, key): &(PathBuf, PathBuf)) -> Result<()> {
     Ok(())
 }
 
-/// Certificate and key of the superuser.
+/// Returns the paths of the superuser's certificate and key.
 pub(crate) fn client_in(folder: &Path) -> (PathBuf, PathBuf) {
     (folder.join("client.pem"), folder.join("client.key"))
 }

@@ -1,5 +1,5 @@
-//! Who may come in to a broker with authentication: whoever has a token of its secret (a JSON Web Token, signed with
-//! HS256), the password of the superuser, or his certificate.
+//! Authentication for test brokers. A client needs a JSON Web Token signed with the broker's secret
+//! (HS256), the superuser's password or the superuser's certificate.
 
 use std::{
     fs,
@@ -12,19 +12,18 @@ use base64::{Engine as _, engine::general_purpose};
 use hmac::{Hmac, Mac as _};
 use sha2::Sha256;
 
-/// The role that may do everything.
+/// The role with all permissions.
 pub(crate) const SUPERUSER: &str = "admin";
 
 /// The role of the proxy. A request through the proxy needs the permissions of this role and of the client's role.
 const PROXY_ROLE: &str = "proxy";
 
-/// The superuser's password.
 pub(crate) const PASSWORD: &str = "canary-password";
 
-/// It as `htpasswd` writes it.
+/// `PASSWORD` in `htpasswd` format.
 const PASSWORD_HASH: &str = "$apr1$pgcaptur$tLXYiVjjYzPnvU2N64OUU0";
 
-/// The secret that a broker checks tokens with.
+/// The key that a broker uses to verify tokens.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Secret([u8; 32]);
 
@@ -33,7 +32,8 @@ impl Secret {
         Self(rand::random())
     }
 
-    /// The settings of a broker that lets nobody else in; itself it comes with a token.
+    /// Returns the broker settings that require authentication. The broker's own client
+    /// authenticates with a token.
     pub(crate) fn settings(self, folder: &Path) -> Result<String> {
         let users = folder.join("users");
         fs::write(&users, format!("{SUPERUSER}:{PASSWORD_HASH}\n")).context("write a password")?;
@@ -71,12 +71,12 @@ impl Secret {
         )
     }
 
-    /// A token of a role.
+    /// Returns a token for `role` that never expires.
     pub(crate) fn token(self, role: &str) -> String {
         self.sign(&serde_json::json!({ "sub": role }))
     }
 
-    /// A token of a role that is good for so long from now on.
+    /// Returns a token for `role` that expires after `life`.
     pub(crate) fn token_for(self, role: &str, life: Duration) -> String {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let end = (now.unwrap_or_default() + life).as_secs();

@@ -1,4 +1,4 @@
-//! The messages of a topic, and the judge of their order.
+//! The messages of a Pulsar topic, and a checker for their order.
 
 use anyhow::{Context as _, Result};
 use pgcapture_proto::pgcapture::{Message, message::Type};
@@ -7,14 +7,13 @@ use prost::Message as _;
 /// The ledger id and the entry id of an entry in a topic.
 pub type EntryId = (i64, i64);
 
-/// A message as it stands in a topic.
+/// A message as it is stored in a topic.
 #[derive(Clone, Debug)]
 pub struct TopicMessage {
-    /// Commit LSN and place in the transaction, as its key says.
+    /// The commit LSN and the sequence number within the transaction, parsed from the message key.
     pub position: (u64, u32),
-    /// The epoch of its writer; the Go program has none.
+    /// The writer's epoch, or `None` if the Go implementation wrote the message.
     pub epoch: Option<u64>,
-    /// What it is.
     pub content: Type,
 }
 
@@ -39,8 +38,8 @@ fn position(key: &str) -> Option<(u64, u32)> {
     ))
 }
 
-/// Returns what must not be in a topic, each with the name of the property: a message twice or out of order, and one of
-/// an older epoch after one of a newer.
+/// Checks a topic for duplicate or reordered messages, and for a message from an older epoch after
+/// one from a newer epoch. Returns each violation with the name of the violated property.
 #[must_use]
 pub fn judge_topic(messages: &[TopicMessage]) -> Vec<(&'static str, String)> {
     let (mut findings, mut last, mut newest) = (Vec::new(), None, None);
@@ -55,7 +54,7 @@ pub fn judge_topic(messages: &[TopicMessage]) -> Vec<(&'static str, String)> {
             findings.push(("topic/older_epoch", what));
         }
         newest = newest.max(*epoch);
-        // It repeats a position and has none of its own.
+        // A keepalive repeats an earlier position and has none of its own.
         if matches!(content, Type::KeepAlive(_)) {
             continue;
         }

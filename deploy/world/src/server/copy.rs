@@ -1,4 +1,4 @@
-//! Copies of a data directory: as a snapshot of its disk is, and as a base backup is.
+//! Copies of a data directory: disk snapshots and base backups.
 
 use std::{
     fs,
@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use super::{Server, Stop, programs::Programs};
 use crate::folder::Folder;
 
-/// What a base backup leaves empty: the standby streams the log, and has slots of its own.
+/// Directories that a base backup leaves empty. The standby streams the WAL and has its own slots.
 const NOT_IN_BACKUP: [&str; 5] = [
     "pg_wal",
     "pg_replslot",
@@ -20,22 +20,18 @@ const NOT_IN_BACKUP: [&str; 5] = [
     "pg_notify",
 ];
 
-/// Files of the running server.
+/// Files that belong to the running postmaster and are never copied.
 const OF_PROCESS: [&str; 2] = ["postmaster.pid", "postmaster.opts"];
 
-/// What a server held once.
+/// A snapshot of a server's data directory.
 #[derive(Debug)]
 pub struct DataCopy {
     folder: Folder,
 }
 
 impl Server {
-    /// Copies the data as they are now, slots included. The server is crashed for it and goes on
-    /// afterwards: a snapshot of a disk finds it no better.
-    ///
-    /// # Errors
-    ///
-    /// When it does not stop, start, or the disk is full.
+    /// Copies the data directory, including slots. The server is crashed for the copy and then
+    /// restarted, so the copy is crash-consistent, like a disk snapshot.
     pub async fn copy_data(&mut self) -> Result<DataCopy> {
         let folder = Folder::within(self.setup.within.as_deref())?;
         self.stop(Stop::Immediate).await?;
@@ -45,11 +41,7 @@ impl Server {
         Ok(DataCopy { folder })
     }
 
-    /// Puts a copy back and starts the server on it: everything since then is undone.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::copy_data`].
+    /// Restores a copy and starts the server on it. All changes since the copy are lost.
     pub async fn restore(&mut self, old: &DataCopy) -> Result<()> {
         if self.process.is_some() {
             self.stop(Stop::Immediate).await?;
@@ -60,8 +52,8 @@ impl Server {
         self.start_again().await
     }
 
-    /// Makes a base backup while the server works. Without `pg_basebackup`: not every installation brings
-    /// it, and one of an older major refuses.
+    /// Takes a base backup of the running server. Does not use `pg_basebackup`, because some
+    /// installations lack it and an older major version of it rejects a newer server.
     pub(super) async fn back_up(&self, to: PathBuf) -> Result<()> {
         let (start, stop) = if self.major() < 15 {
             (
@@ -74,7 +66,7 @@ impl Server {
                 "SELECT labelfile FROM pg_backup_stop(false)",
             )
         };
-        // The backup belongs to its session.
+        // A backup must be started and stopped in the same session.
         let session = self.session("postgres").await?;
         session.sql(start).await?;
         copy(&self.programs, self.data(), to.clone(), &NOT_IN_BACKUP).await?;
@@ -85,8 +77,8 @@ impl Server {
     }
 }
 
-/// Copies a data directory; the folders in `emptied` stay empty. What vanishes meanwhile is left out, as
-/// PostgreSQL expects it of backups.
+/// Copies a data directory, leaving the directories in `emptied` empty. Files that disappear during
+/// the copy are skipped, as PostgreSQL expects of a backup.
 async fn copy(
     programs: &Programs,
     from: PathBuf,
@@ -102,7 +94,7 @@ fn copy_folder(programs: &Programs, from: &Path, to: &Path, emptied: &[&str]) ->
     let what = || format!("copy {} to {}", from.display(), to.display());
     fs::create_dir(to).with_context(what)?;
     let rights = fs::metadata(from).with_context(what)?.permissions();
-    // PostgreSQL refuses a directory that others may read.
+    // PostgreSQL rejects a data directory that other users can read.
     fs::set_permissions(to, rights).with_context(what)?;
     programs.give(to)?;
     if is_one_of(emptied, from) {

@@ -1,4 +1,5 @@
-//! PostgreSQL's programs: where they are, of which major, and the user that may run them.
+//! Locates the PostgreSQL binaries, and determines their major version and the OS user that runs
+//! them.
 
 use std::{
     env, fmt, fs,
@@ -9,10 +10,11 @@ use std::{
 
 use anyhow::{Context as _, Result};
 
-/// Names the directory of the programs, as for the product's own tests.
+/// Environment variable with the directory of the binaries. The product's own tests use the same
+/// variable.
 const BIN: &str = "PGCAPTURE_PG_BIN";
 
-/// Directories that hold one directory a major.
+/// Directories that contain one subdirectory per major version.
 const VERSIONED: [&str; 5] = [
     "/usr/lib/postgresql",
     "/usr",
@@ -21,10 +23,11 @@ const VERSIONED: [&str; 5] = [
     "/usr/local/opt",
 ];
 
-/// Where PostgreSQL's own build puts them.
+/// The default location for a build from source.
 const PLAIN: &str = "/usr/local/pgsql/bin";
 
-/// What is meant for the connections of the product must not reach the server's tools.
+/// Environment variables meant for the product's connections, which must not affect the server's
+/// tools.
 const OF_CLIENTS: [&str; 7] = [
     "PGDATA",
     "PGHOST",
@@ -35,7 +38,7 @@ const OF_CLIENTS: [&str; 7] = [
     "PGSERVICE",
 ];
 
-/// PostgreSQL's programs are nowhere.
+/// Error: no PostgreSQL binaries were found.
 #[derive(Debug)]
 pub struct NoPrograms {
     places: Vec<PathBuf>,
@@ -51,18 +54,18 @@ impl fmt::Display for NoPrograms {
 
 impl std::error::Error for NoPrograms {}
 
-/// One installation of PostgreSQL.
+/// A PostgreSQL installation.
 #[derive(Clone, Debug)]
 pub(crate) struct Programs {
     bin: PathBuf,
-    /// Of its own libpq, where it brings one: the system's may be older, and a standby then refuses its
-    /// own settings.
+    /// The directory of the installation's own libpq, if it has one. With an older system libpq, a
+    /// standby would reject its own settings.
     libraries: Option<PathBuf>,
     major: u32,
     account: Option<Account>,
 }
 
-/// User and group that the server runs as: it refuses root.
+/// The user and group that the server runs as, because PostgreSQL refuses to run as root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Account {
     pub(crate) user: u32,
@@ -70,11 +73,12 @@ pub(crate) struct Account {
 }
 
 impl Programs {
-    /// Those of a directory, else what `PGCAPTURE_PG_BIN` names, else the newest of the system.
+    /// Finds the binaries in `given`, otherwise in `PGCAPTURE_PG_BIN`, otherwise in the system's
+    /// newest installation.
     pub(crate) fn find(given: Option<&Path>) -> Result<Self> {
         let named = env::var_os(BIN).map(PathBuf::from);
         let places = match given.map(Path::to_owned).or(named) {
-            // Who names a directory does not want another.
+            // Do not fall back to other locations if a directory was specified.
             Some(bin) => vec![bin],
             None => usual_places(),
         };
@@ -82,7 +86,8 @@ impl Programs {
         let Some(bin) = found.cloned() else {
             return Err(NoPrograms { places }.into());
         };
-        // A `postgres` on the path may stand alone, its other programs beside what it leads to.
+        // A `postgres` on the `PATH` may be a lone symlink, with the other binaries next to its
+        // target.
         let bin = fs::canonicalize(bin.join("postgres"))
             .ok()
             .and_then(|program| program.parent().map(Path::to_owned))
@@ -107,7 +112,8 @@ impl Programs {
         &self.bin
     }
 
-    /// A program as the server's user runs it, in a folder.
+    /// Builds a command that runs `program` as the server's user, with `folder` as the working
+    /// directory.
     pub(crate) fn command(&self, program: &str, folder: &Path) -> Command {
         let mut command = Command::new(self.bin.join(program));
         command.current_dir(folder).env("LC_ALL", "C");
@@ -124,7 +130,7 @@ impl Programs {
         command
     }
 
-    /// Gives a file or folder to the server's user.
+    /// Makes the server's user the owner of a file or directory.
     pub(crate) fn give(&self, path: &Path) -> Result<()> {
         if let Some(Account { user, group }) = self.account {
             let given = std::os::unix::fs::chown(path, Some(user), Some(group));
@@ -142,7 +148,7 @@ impl Programs {
     }
 }
 
-/// Reads `postgres (PostgreSQL) 15.18 (Debian …)` or `… 19beta1`.
+/// Parses the major version from `postgres (PostgreSQL) 15.18 (Debian …)` or `… 19beta1`.
 fn major_in(said: &str) -> Option<u32> {
     let version = said.split_once(") ")?.1;
     let digits = version.split(|c: char| !c.is_ascii_digit()).next()?;
@@ -161,7 +167,7 @@ fn has_programs(directory: &Path) -> bool {
     programs.iter().all(|name| directory.join(name).is_file())
 }
 
-/// The newest of the system's packages, then what is on the path.
+/// Returns the default search path: the system's packages, newest first, then the `PATH`.
 fn usual_places() -> Vec<PathBuf> {
     let packages = VERSIONED
         .iter()
@@ -174,7 +180,8 @@ fn usual_places() -> Vec<PathBuf> {
         .collect()
 }
 
-/// The programs of `15`, `pgsql-16`, `postgresql@17` in a directory, the newest first.
+/// Returns the `bin` directories under subdirectories named like `15`, `pgsql-16` or
+/// `postgresql@17`, newest first.
 fn versions(parent: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
     let mut found: Vec<(u32, PathBuf)> = entries

@@ -1,4 +1,4 @@
-//! Standbys: made by streaming, held back, promoted.
+//! Streaming standbys: creation, induced lag and promotion.
 
 use std::fs;
 
@@ -7,25 +7,17 @@ use anyhow::{Context as _, Result};
 use super::{Server, USER};
 use crate::{folder::Folder, port::Port, wait::until};
 
-/// From here on logical slots can be synchronised to a standby.
+/// The first major version that can synchronise logical slots to a standby.
 const FAILOVER_SLOTS_SINCE: u32 = 17;
 
 impl Server {
-    /// Makes a physical standby with a slot of its own, and starts it. From 17 on it takes over those
-    /// logical slots that were made for failover; see [`Self::has_slot`].
-    ///
-    /// # Errors
-    ///
-    /// When the base backup fails or the standby does not start; says why.
+    /// Creates and starts a physical standby with its own replication slot. On PostgreSQL 17 and
+    /// later it synchronises the logical failover slots; see [`Self::has_slot`].
     pub async fn standby(&self) -> Result<Self> {
         self.standby_with(&[]).await
     }
 
-    /// The same with settings of its own.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::standby`].
+    /// Like [`Self::standby`], with additional settings for the standby.
     pub async fn standby_with(&self, own: &[(&str, &str)]) -> Result<Self> {
         let mut standby = Self {
             process: None,
@@ -49,28 +41,23 @@ impl Server {
             settings.push(("sync_replication_slots", "on"));
         }
         settings.extend(own);
-        // Not the other file: what ALTER SYSTEM has set, on this server or on one before, counts more.
+        // Use `postgresql.auto.conf`, because values that ALTER SYSTEM set on this server or an
+        // earlier one override `postgresql.conf`.
         standby.configure("postgresql.auto.conf", &settings)?;
         standby.launch().await?;
         Ok(standby)
     }
 
-    /// Cuts a standby off: from here on it lags. What it had received by then stays.
-    ///
-    /// # Errors
-    ///
-    /// When it does not let go of its server in time.
+    /// Disconnects this standby from its primary, so that it lags. It keeps the WAL that it has
+    /// already received.
     pub async fn hold(&self) -> Result<()> {
         self.follow_at("").await?;
         self.until("SELECT count(*) FROM pg_stat_wal_receiver", "0")
             .await
     }
 
-    /// Lets a standby follow a server, the one it had or another one of the same history.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be told, or does not begin to stream.
+    /// Points this standby at `primary` and waits until it streams. `primary` can be its previous
+    /// primary or another server with the same history.
     pub async fn follow(&self, primary: &Self) -> Result<()> {
         primary.make_slot_of(self).await?;
         self.follow_at(&primary.conninfo()).await?;
@@ -78,22 +65,13 @@ impl Server {
             .await
     }
 
-    /// Has a standby receive what comes, and replay none of it.
-    ///
-    /// # Errors
-    ///
-    /// When it does not pause.
+    /// Pauses replay on this standby. It continues to receive WAL.
     pub async fn pause_replay(&self) -> Result<()> {
         self.sql("SELECT pg_wal_replay_pause()").await?;
         self.until("SELECT pg_get_wal_replay_pause_state()", "paused")
             .await
     }
 
-    /// Has it replay again.
-    ///
-    /// # Errors
-    ///
-    /// What the server says.
     pub async fn resume_replay(&self) -> Result<()> {
         self.sql("SELECT pg_wal_replay_resume()").await.map(drop)
     }
@@ -105,23 +83,20 @@ impl Server {
         Ok(())
     }
 
-    /// Waits until a standby has replayed everything that its server has written by now.
-    ///
-    /// # Errors
-    ///
-    /// When it does not in time.
+    /// Waits until this standby has replayed all WAL that `primary` has written so far.
     pub async fn caught_up(&self, primary: &Self) -> Result<()> {
         let end = primary.value("SELECT pg_current_wal_lsn()").await?;
         let query = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
         self.until(&query, "t").await
     }
 
-    /// Waits until a standby has a copy of a failover slot that survives a promotion (17+). Somebody must
-    /// read the slot: one that stands still is never taken over.
+    /// Waits until this standby has a copy of a failover slot that survives promotion (PostgreSQL
+    /// 17+). A client must be reading the slot, because a slot that does not advance is never
+    /// synchronised.
     ///
     /// # Errors
     ///
-    /// When there is none in time; says which slots there are.
+    /// Fails on a timeout, listing the standby's slots.
     pub async fn has_slot(&self, slot: &str, primary: &Self) -> Result<()> {
         let query = format!(
             "SELECT count(*) FILTER (WHERE slot_name = '{slot}' AND synced AND NOT temporary) = 1, \
@@ -130,7 +105,7 @@ impl Server {
         );
         until("a synchronised slot", async || {
             let look = async {
-                // A slot is taken over once it can begin at such a record.
+                // The slot is synchronised only once it can restart from a standby snapshot record.
                 primary.sql("SELECT pg_log_standby_snapshot()").await?;
                 self.sql(&query).await
             };
@@ -143,11 +118,7 @@ impl Server {
         .await
     }
 
-    /// Ends a standby of this server and drops its slot, which would keep WAL for ever.
-    ///
-    /// # Errors
-    ///
-    /// When the server does not let go of the slot in time.
+    /// Stops a standby of this server and drops its slot, which would otherwise retain WAL forever.
     pub async fn dismiss(&self, standby: Self) -> Result<()> {
         let slot = standby.slot();
         drop(standby);
@@ -160,7 +131,7 @@ impl Server {
         Ok(())
     }
 
-    /// Makes the slot that keeps WAL for a standby, if there is none yet.
+    /// Creates the physical slot that retains WAL for a standby, unless it exists.
     async fn make_slot_of(&self, standby: &Self) -> Result<()> {
         let slot = standby.slot();
         let make = format!(
@@ -171,19 +142,16 @@ impl Server {
         Ok(())
     }
 
-    /// The name of that slot.
+    /// Returns the name of this standby's slot on its primary.
     fn slot(&self) -> String {
         format!("standby_{}", self.port())
     }
 
-    /// Makes a standby a primary; returns once it takes writes. The old primary knows nothing of it.
-    ///
-    /// # Errors
-    ///
-    /// When it is none, or does not become one.
+    /// Promotes this standby, and returns once it accepts writes. The old primary is not notified.
     pub async fn promote(&self) -> Result<()> {
         until("a promotion", async || {
-            // Replay may cancel any query of a standby, this one too.
+            // Retry, because a recovery conflict can cancel any query on a standby, including this
+            // one.
             let asked = self.value("SELECT pg_promote(false)").await;
             asked.map_err(|error| format!("{error:#}"))
         })
@@ -191,7 +159,8 @@ impl Server {
         self.until("SELECT pg_is_in_recovery()", "f").await
     }
 
-    /// How a standby connects; it synchronises slots through the database.
+    /// Returns the `primary_conninfo` for a standby. It includes a database, which slot
+    /// synchronisation needs.
     fn conninfo(&self) -> String {
         let port = self.port();
         format!("host=127.0.0.1 port={port} user={USER} dbname=postgres")

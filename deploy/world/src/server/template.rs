@@ -1,4 +1,5 @@
-//! What `initdb` makes, remembered: it takes a second or two of a processor, and a test program needs a hundred servers.
+//! An in-memory cache of `initdb` output. `initdb` takes one to two seconds of CPU time, and a test
+//! binary starts about a hundred servers.
 
 use std::{
     collections::BTreeMap,
@@ -12,13 +13,14 @@ use anyhow::{Context as _, Result};
 
 use super::programs::Programs;
 
-/// It takes 40 MiB, which `dev` and `bench` with their few servers must not have among their figures.
+/// The output is cached at this `initdb` run. The cache takes 40 MiB, which must not inflate the
+/// memory figures of `dev` and `bench`; they start only a few servers.
 const REMEMBERED_FROM: usize = 3;
 
-/// Where the first page of a WAL file names its system.
+/// The offset of the system identifier in the first page of a WAL segment.
 const SYSTEM_IN_WAL: usize = 24;
 
-/// How often the `initdb` of each folder of programs has run, and what it made.
+/// For each binary directory: the number of `initdb` runs and the cached output.
 type Templates = BTreeMap<PathBuf, (usize, Option<Arc<Template>>)>;
 
 fn templates() -> MutexGuard<'static, Templates> {
@@ -26,7 +28,8 @@ fn templates() -> MutexGuard<'static, Templates> {
     TEMPLATES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The files of a new server, and its folders, each before what is in it.
+/// The files and directories of a new data directory. A directory has no content (`None`) and
+/// precedes its entries.
 pub(super) struct Template(Vec<(PathBuf, Option<Vec<u8>>)>);
 
 impl Template {
@@ -34,7 +37,7 @@ impl Template {
         templates().get(programs.folder())?.1.clone()
     }
 
-    /// Takes note of what `initdb` has just made.
+    /// Counts an `initdb` run, and caches its output at run `REMEMBERED_FROM`.
     pub(super) fn note(programs: &Programs, data: &Path) -> Result<()> {
         let mut templates = templates();
         let (count, template) = templates.entry(programs.folder().to_owned()).or_default();
@@ -57,7 +60,7 @@ impl Template {
         fs::read_dir(path)?.try_for_each(|entry| self.add(data, name.join(entry?.file_name())))
     }
 
-    /// Writes a server with a system identifier of its own, as `initdb` would.
+    /// Writes a data directory with a new system identifier, as `initdb` would.
     pub(super) fn write(&self, programs: &Programs, data: &Path) -> Result<()> {
         let system = (rand::random::<u64>() >> 1).to_ne_bytes();
         for (name, content) in &self.0 {
@@ -81,7 +84,9 @@ impl Template {
     }
 }
 
-/// The file begins with the identifier. Its checksum stands behind the last field, wherever a version has that.
+/// Replaces the system identifier at the start of `pg_control` and updates the checksum. The
+/// checksum follows the last field, at an offset that depends on the version, so it is located by
+/// searching.
 fn control(bytes: &[u8], system: [u8; 8]) -> Option<Vec<u8>> {
     let checksum = |bytes: &[u8], end: usize| Some(crc32c::crc32c(bytes.get(..end)?).to_ne_bytes());
     let is_end = |end: &usize| {

@@ -1,4 +1,4 @@
-//! One connection that writes, breaks and comes again.
+//! A lane: one writer connection, which reconnects after a failure.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,13 +15,12 @@ use crate::{
     sql::{Session, leaves_open},
 };
 
-/// A server that does not answer for so long is given up; a connection may hang for ever.
+/// Timeout for connecting and for each transaction, because a connection can hang forever.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
-/// Pause before a lane connects again: short beside every outage.
+/// Delay before reconnecting. Short compared with any outage.
 const AGAIN_AFTER: Duration = Duration::from_millis(20);
 
-/// One lane.
 #[derive(Debug)]
 pub(super) struct Lane {
     number: i64,
@@ -46,12 +45,13 @@ impl Lane {
             pause,
             memory,
             plan: Plan::new(number),
-            // The same rows in each run, as far as the outages are the same.
+            // A fixed seed gives the same rows in every run, provided that the outages are the
+            // same.
             random: StdRng::seed_from_u64(number.unsigned_abs()),
         }
     }
 
-    /// Writes until it is told to stop. Fails only when the server does what cannot be.
+    /// Writes until `stop` is set. Fails only if the server returns an impossible result.
     pub(super) async fn write(mut self, stop: watch::Receiver<bool>) -> Result<()> {
         while !*stop.borrow() {
             let session = timeout(ANSWER_WITHIN, self.connect()).await;
@@ -66,10 +66,10 @@ impl Lane {
         Ok(())
     }
 
-    /// Opens a session and learns what there is.
+    /// Opens a session and loads the keys of this lane's existing rows.
     async fn connect(&mut self) -> Result<Session> {
         let session = Session::connect(&self.dsn).await?;
-        // The session that broke may still be about to commit.
+        // Terminate the previous session first, because it may still be about to commit.
         let end = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
                    WHERE pid <> pg_backend_pid() \
                    AND application_name = current_setting('application_name')";
@@ -84,7 +84,7 @@ impl Lane {
         Ok(session)
     }
 
-    /// Writes until something breaks.
+    /// Writes until a transaction fails or `stop` is set.
     async fn write_in(&mut self, session: &Session, stop: &watch::Receiver<bool>) -> Result<()> {
         while !*stop.borrow() {
             let mut transaction = self.plan.next(&mut self.random);
@@ -129,7 +129,7 @@ impl Lane {
     }
 }
 
-/// The whole transaction in one message: its answer is that of the commit.
+/// Builds the whole transaction as one query, so that its response is the outcome of the commit.
 fn statements(transaction: &Transaction) -> String {
     let Transaction {
         id,
@@ -150,7 +150,7 @@ fn statements(transaction: &Transaction) -> String {
     )
 }
 
-/// How many rows each of those statements touches.
+/// Returns the number of rows that each statement of `statements` must affect.
 fn counts(transaction: &Transaction) -> Vec<u64> {
     let inserted = transaction.inserted.clone().count();
     let (updated, deleted) = (transaction.updated.len(), transaction.deleted.len());

@@ -1,4 +1,5 @@
-//! Rows 1, 2, 3 … one after the other: a consumer must get every number once, in order.
+//! A workload that inserts rows 1, 2, 3 … sequentially. A consumer must receive every number
+//! exactly once and in order.
 
 use std::time::Duration;
 
@@ -11,14 +12,13 @@ use tokio::{
 
 use crate::{sql::Session, wait::PATIENCE};
 
-/// Rows that [`Numbers::more`] waits for.
+/// The number of rows that [`Numbers::more`] waits for.
 const MORE: i64 = 50;
 
-/// Pause before it connects again.
 const AGAIN_AFTER: Duration = Duration::from_millis(5);
 
-/// Writes the table `t`, whose first column is the key, until it is stopped. A row whose fate is unknown is
-/// tried again.
+/// Inserts into the table `t`, whose first column is the key, until stopped. An insert with an
+/// unknown outcome is retried.
 #[derive(Debug)]
 pub struct Numbers {
     written: watch::Receiver<i64>,
@@ -27,7 +27,7 @@ pub struct Numbers {
 }
 
 impl Numbers {
-    /// Starts at an address: that of a [`crate::Server`] or of a [`crate::Link`].
+    /// Starts writing to the URL of a [`crate::Server`] or a [`crate::Link`].
     #[must_use]
     pub fn start(url: &str) -> Self {
         let (told, written) = watch::channel(0);
@@ -41,17 +41,13 @@ impl Numbers {
         }
     }
 
-    /// The last row, as it grows: a clock for tests.
+    /// Watches the number of the last row written. Tests can use it as a logical clock.
     #[must_use]
     pub fn written(&self) -> watch::Receiver<i64> {
         self.written.clone()
     }
 
-    /// Waits until some more rows are written; returns the last one.
-    ///
-    /// # Errors
-    ///
-    /// When they are not in time.
+    /// Waits until `MORE` further rows are written, and returns the number of the last row.
     pub async fn more(&mut self) -> Result<i64> {
         let wanted = *self.written.borrow() + MORE;
         let reached = self.written.wait_for(|written| *written >= wanted);
@@ -59,11 +55,7 @@ impl Numbers {
         Ok(*reached.context("no rows are written")??)
     }
 
-    /// Stops; returns the last row.
-    ///
-    /// # Errors
-    ///
-    /// When the writer has failed.
+    /// Stops writing and returns the number of the last row.
     pub async fn stop(mut self) -> Result<i64> {
         self.stop.send_replace(true);
         let ended = self.writing.join_next().await.context("it writes")?;

@@ -1,4 +1,4 @@
-//! What a lane writes next. Pure, but for chance.
+//! Generates a lane's random transactions. Does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -6,30 +6,32 @@ use rand::{Rng as _, rngs::StdRng, seq::IteratorRandom as _};
 
 use crate::history::{OF_LANE, Outcome, Transaction};
 
-/// A lane keeps about so many rows, so that the table stays small however long it writes.
+/// The approximate number of rows that a lane keeps, so that the table stays small however long the
+/// lane writes.
 const ROWS_WANTED: usize = 300;
 
-/// One of so many transactions is large.
+/// On average, one in this many transactions is large.
 const LARGE_ONE_IN: u32 = 40;
 
-/// Rows of a large one: more than one message of the product holds.
+/// The number of rows that a large transaction inserts: more than fit in one pgcapture message.
 const LARGE: i64 = 1_500;
 
-/// Most rows that the others insert.
+/// The maximum number of rows that any other transaction inserts.
 const SMALL: i64 = 6;
 
-/// Most rows that a transaction changes.
+/// The maximum number of rows that a transaction updates.
 const UPDATED_MAX: usize = 6;
 
-/// A lane's memory: which keys and ids it has given, and which rows it may touch.
+/// A lane's state: the keys and ids it has used, and the rows it may touch.
 #[derive(Debug)]
 pub(super) struct Plan {
     lane: i64,
     next_id: i64,
     next_key: i64,
-    /// Rows that are there and that it never tried to remove.
+    /// Keys of existing rows that the lane has never tried to delete.
     rows: BTreeSet<i64>,
-    /// Removed, or tried: a removal that was undone and made again would look like one that came twice.
+    /// Keys that the lane has deleted or tried to delete. They are never touched again, because
+    /// repeating an undone delete would look like a duplicate delivery.
     finished: BTreeSet<i64>,
 }
 
@@ -44,14 +46,14 @@ impl Plan {
         }
     }
 
-    /// Learns which of its rows the server has: after a broken connection nobody knows, and another
-    /// server may have others.
+    /// Replaces the known rows with those that the server has. After a lost connection they are
+    /// unknown, and the new connection may reach another server with different rows.
     pub(super) fn learn(&mut self, rows: impl IntoIterator<Item = i64>) {
         let rows = rows.into_iter();
         self.rows = rows.filter(|key| !self.finished.contains(key)).collect();
     }
 
-    /// Chooses a transaction. Its ids and keys are used up, whatever becomes of it.
+    /// Generates the next transaction. Its id and keys are never reused, whatever its outcome.
     pub(super) fn next(&mut self, random: &mut StdRng) -> Transaction {
         let count = if random.random_ratio(1, LARGE_ONE_IN) {
             LARGE
@@ -79,7 +81,7 @@ impl Plan {
             inserted,
             updated,
             deleted,
-            // Until the server has answered.
+            // Updated when the server responds.
             outcome: Outcome::Unknown,
         }
     }
@@ -108,7 +110,8 @@ mod tests {
                 assert!(events.insert(event), "{event:?} again");
             }
             if round % 50 == 49 {
-                // It was undone: what it removed is there again, what it made is not.
+                // Simulate an undone transaction: its deleted rows are back and its inserted rows
+                // are gone.
                 plan.learn(before);
             }
             assert!(plan.rows.len() <= ROWS_WANTED + 2 * LARGE as usize);

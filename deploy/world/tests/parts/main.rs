@@ -1,4 +1,4 @@
-//! The parts of the world against the real programs.
+//! Tests of the harness components against real PostgreSQL and Pulsar.
 
 mod pulsar;
 mod servers;

@@ -1,4 +1,4 @@
-//! The world's Apache Pulsar, where it is installed.
+//! Tests of the harness's Pulsar cluster. Skipped if Pulsar is not installed.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ const TENANTS: &str = "/admin/v2/tenants";
 const TOPICS: &str = "/admin/v2/persistent/public/default";
 const PARTITIONS: &str = "/admin/v2/persistent/public/default/kept/partitions";
 
-/// One story, since a start costs more than all the rest.
+/// All checks share one test, because starting the cluster takes longer than all of them together.
 #[tokio::test]
 async fn a_cluster_is_as_it_was_described_and_survives_the_loss_of_its_parts() -> Result<()> {
     let setup = Pulsar::setup().brokers(2).token_auth().tls();
@@ -28,7 +28,7 @@ async fn a_cluster_is_as_it_was_described_and_survives_the_loss_of_its_parts() -
         return Ok(());
     };
     let connected = connect(&pulsar, &pulsar.token()).await?;
-    // Field 3 of the broker's answer, as a varint.
+    // Field 3 of the broker's response (the maximum message size), as a varint.
     let limit = [0x18, 0x80, 0x80, 0x40];
     let has_limit = connected.windows(limit.len()).any(|bytes| bytes == limit);
     assert!(has_limit, "{connected:?}");
@@ -42,7 +42,7 @@ async fn a_cluster_is_as_it_was_described_and_survives_the_loss_of_its_parts() -
         assert!(page.starts_with("HTTP/1.1 401"), "{page}");
     }
 
-    // Either broker owns some of them, and sends whoever asks it for the others there.
+    // Each broker owns some of these topics, and redirects requests for the others to their owner.
     for number in 0..4 {
         let topic = format!("{TOPICS}/topic-{number}");
         pulsar.put(&topic, ()).await?;
@@ -60,7 +60,7 @@ async fn a_cluster_is_as_it_was_described_and_survives_the_loss_of_its_parts() -
     Ok(())
 }
 
-/// Introduces a client to the broker over TLS, and returns the frame that it answers with.
+/// Sends a CONNECT command to the broker over TLS, and returns the response frame.
 async fn connect(pulsar: &Pulsar, token: &str) -> Result<Vec<u8>> {
     let mut trusted = RootCertStore::empty();
     trusted.add(CertificateDer::from_pem_file(pulsar.certificate())?)?;
@@ -89,7 +89,7 @@ async fn connect(pulsar: &Pulsar, token: &str) -> Result<Vec<u8>> {
     Ok(answer)
 }
 
-/// A protobuf field of bytes, fewer than 16,384.
+/// Encodes a length-delimited protobuf field of fewer than 16,384 bytes.
 fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let length = bytes.len();
     let length = [(length % 128) as u8 | 128, (length / 128) as u8];

@@ -1,4 +1,4 @@
-//! The servers of the world against real PostgreSQL, whichever is installed.
+//! Tests of the harness's servers against the installed PostgreSQL version.
 
 use pgcapture_world::{Load, Outcome, Result, Server, Stop, Writer};
 
@@ -72,7 +72,7 @@ async fn a_standby_that_is_held_lags_follows_again_and_is_promoted() -> Result<(
     assert_eq!(server.value(slots).await?, "1");
     standby.promote().await?;
     standby.sql("INSERT INTO t VALUES (3)").await?;
-    // It was held once, and has a standby of its own now.
+    // A promoted server that was once disconnected with `hold` can have its own standby.
     let next = standby.standby().await?;
     next.caught_up(&standby).await?;
     assert_eq!(next.value(COUNT).await?, "3");
@@ -110,7 +110,8 @@ async fn a_writer_knows_what_a_promotion_has_undone() -> Result<()> {
     writer.commits(30).await?;
     standby.caught_up(&server).await?;
     standby.hold().await?;
-    // Each lane may yet hear of one commit that the standby has.
+    // Each lane may still receive the confirmation of one commit that the standby already has, so
+    // wait for one extra commit per lane.
     writer.commits(30 + Load::default().lanes).await?;
     server.stop(Stop::Immediate).await?;
     standby.promote().await?;

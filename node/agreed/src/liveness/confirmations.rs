@@ -1,15 +1,15 @@
-//! Proof that this node still leads, got once for all who need it.
+//! Leadership confirmation by a quorum, shared between concurrent callers.
 //!
-//! A leader that was deposed may not know it for a while. What it tells other nodes about their leases
-//! must therefore rest on a round in which a majority said that it leads; one round serves everybody
-//! who asks for one that began late enough.
+//! A deposed leader may not know for a while that it was deposed. It may therefore renew leases
+//! only after a round in which a quorum confirmed its leadership. One round serves every caller for
+//! which it started recently enough.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use pgcapture_actors::consensus::Consensus;
 use tokio::time::Instant;
 
-/// The rounds of this node. Cheap to clone.
+/// Runs and caches leadership confirmation rounds. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Confirmations {
     inner: Arc<Inner>,
@@ -19,20 +19,19 @@ pub struct Confirmations {
 struct Inner {
     consensus: Arc<dyn Consensus>,
     known: Mutex<Known>,
-    /// Held during a round.
+    /// Held for the duration of a round.
     turn: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
 struct Known {
-    /// When the last round that succeeded began.
+    /// The start time of the last successful round.
     began: Option<Instant>,
-    /// When the last round that failed ended, and why.
+    /// The end time and the error of the last failed round.
     failed: Option<(Instant, String)>,
 }
 
 impl Confirmations {
-    /// Makes them over how nodes agree.
     #[must_use]
     pub fn new(consensus: Arc<dyn Consensus>) -> Self {
         Self {
@@ -44,18 +43,20 @@ impl Confirmations {
         }
     }
 
-    /// Returns once a majority has confirmed that this node leads, in a round that began at `at` or later.
+    /// Returns once a quorum has confirmed this node's leadership in a round that started at or
+    /// after `at`.
     ///
     /// # Errors
     ///
-    /// Why no majority did.
+    /// Returns the reason why the round failed.
     pub async fn since(&self, at: Instant) -> Result<(), String> {
         if self.is_known_since(at) {
             return Ok(());
         }
         let asked = Instant::now();
         let _turn = self.inner.turn.lock().await;
-        // Whoever had the turn before may have asked for this one as well, or in vain.
+        // The previous holder of the lock may have run a round that serves this call too. Reuse its
+        // success or its failure.
         if self.is_known_since(at) {
             return Ok(());
         }
@@ -84,7 +85,7 @@ impl Confirmations {
         self.known().began.is_some_and(|began| began >= at)
     }
 
-    /// A panic under the lock leaves what was known before: go on.
+    /// Ignores lock poisoning, because a panic leaves the earlier results intact.
     fn known(&self) -> MutexGuard<'_, Known> {
         self.inner
             .known

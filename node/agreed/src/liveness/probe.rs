@@ -1,4 +1,4 @@
-//! Looks whether anybody listens where a node was.
+//! Failure detection by TCP probe: checks whether a process still listens at a node's address.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,20 +9,21 @@ use tokio::time::sleep;
 use super::Book;
 use crate::knock::{Knock, knock};
 
-/// A connection that is neither taken nor refused within this time proves nothing.
+/// A probe that is neither accepted nor refused within this time is inconclusive.
 const PROBE_MAX: Duration = Duration::from_millis(300);
 
-/// A process that dies closes its sockets one after the other: its listener may take connections for
-/// a moment after others broke. So a connection that is taken is tried again, this often.
+/// The maximum number of probes while connections are accepted. A dying process closes its sockets
+/// one by one, so its listener may still accept connections just after its other connections broke.
 const PROBES: u32 = 5;
 
-/// Pause between two of them; the sockets of a process are closed within a few milliseconds.
+/// The delay between probes. A process's sockets are all closed within a few milliseconds.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
 
-/// How often a node that stops looks whether the others are still there.
+/// How often a node that is shutting down checks whether the other nodes are still up.
 const DESERTED_PAUSE: Duration = Duration::from_millis(100);
 
-/// Enters a node as gone if its address refuses connections; nothing else proves it.
+/// Probes a node, and marks it as down if its address refuses connections. No other result proves
+/// that it is down.
 pub async fn look_for(consensus: &dyn Consensus, book: &Book, node: &str) {
     let state = Arc::clone(&consensus.state().borrow());
     let Some(known) = state.nodes.get(node) else {
@@ -49,16 +50,16 @@ pub async fn look_for(consensus: &dyn Consensus, book: &Book, node: &str) {
     }
 }
 
-/// Looks for every node. A new leader has no connections that could close: a node that died with the
-/// old leader would be missed only for its silence.
+/// Probes every node. A new leader has no heartbeat streams that could break, so otherwise it would
+/// detect a node that died with the old leader only by timeout.
 pub async fn look_for_all(consensus: &dyn Consensus, book: &Book) {
     let state = Arc::clone(&consensus.state().borrow());
     let looks = state.nodes.keys();
     join_all(looks.map(|node| look_for(consensus, book, node))).await;
 }
 
-/// Ends once nobody listens at the address of any other node: nothing can be handed over then. A host
-/// that is silent proves nothing.
+/// Returns once the addresses of all other nodes refuse connections, so that no handover is
+/// possible. A host that does not respond does not count as down.
 pub async fn deserted(consensus: &dyn Consensus, node: &str) {
     loop {
         let state = Arc::clone(&consensus.state().borrow());
@@ -85,7 +86,8 @@ mod tests {
         testing::{listening, refusing, silent},
     };
 
-    /// Whether a new leader concludes that a node at an address is gone. One that is not becomes silent with time.
+    /// Returns whether a new leader's probe marks the node at `address` as down. Any other node
+    /// would eventually time out instead.
     async fn is_gone_at(address: &str) -> bool {
         let group = Group::of(&[("n2", address)]);
         let book = Book::default();
@@ -103,7 +105,7 @@ mod tests {
 
     #[tokio::test]
     async fn other_failures_prove_nothing() {
-        // No address at all, and one that no connection can be made to.
+        // An invalid address, and an address where connections time out.
         let (_full, silent) = silent().await;
         for address in ["n2", &silent] {
             assert!(!is_gone_at(address).await, "{address}");

@@ -1,5 +1,5 @@
-//! What nodes can read for dumps: this one tells it with its reports, and the controller of dumps is told of
-//! the others for as long as this node leads.
+//! Dump reader capacity of the nodes. Each node reports its capacity in its heartbeats, and the
+//! leader passes the capacity of the other nodes to the dump controller.
 
 use std::{num::NonZero, sync::Arc, thread::available_parallelism};
 
@@ -9,11 +9,11 @@ use tokio::{sync::watch, time::sleep_until};
 
 use super::Book;
 
-/// Ranges that a processor may have at once: one takes a part of it, and waits for its replica or its
-/// consumer for the rest.
+/// Concurrent dump ranges per CPU. A range uses only part of a CPU, and spends the rest of the time
+/// waiting for its dump source or its consumer.
 const SEATS_A_PROCESSOR: u32 = 8;
 
-/// Returns how many ranges this machine reads at once, at most.
+/// Returns the maximum number of dump ranges that this machine reads concurrently.
 #[must_use]
 pub fn seats() -> u32 {
     let count = available_parallelism().map_or(1, NonZero::get);
@@ -21,8 +21,8 @@ pub fn seats() -> u32 {
     count.saturating_mul(SEATS_A_PROCESSOR).min(NODE_SEATS_MAX)
 }
 
-/// Tells the controller of dumps what other nodes can read, for ever: nothing while this node does not
-/// lead.
+/// Keeps the dump controller informed of what the other nodes can read. Publishes an empty set
+/// while this node is not the leader.
 pub async fn tell_controller(
     consensus: Arc<dyn Consensus>,
     book: Book,

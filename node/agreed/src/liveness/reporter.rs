@@ -1,8 +1,9 @@
-//! Reports to whoever leads, and holds this node's lease.
+//! Sends heartbeats (node reports) to the leader and maintains this node's lease.
 //!
-//! The lease is the node's right to let its agents write. It is renewed by the leader's answers,
-//! counted from when the report was sent; a node that leads renews its own only after a quorum has
-//! confirmed that it still does. What reports say comes from [`Reachable`].
+//! A node's agents may write only while it holds the lease. Each response from the leader renews
+//! the lease, counted from the time the heartbeat was sent. The leader renews its own lease only
+//! after a quorum has confirmed its leadership. [`Reachable`] supplies the contents of the
+//! heartbeats.
 
 use std::{collections::VecDeque, fmt::Debug, sync::Arc};
 
@@ -22,16 +23,17 @@ use tokio_util::sync::CancellationToken;
 use super::{Book, Confirmations};
 use crate::peers::Peers;
 
-/// Reports on their way, or not answered yet; a leader that is further behind counts as silent.
+/// The maximum number of queued or unanswered heartbeats. A leader that lags further behind counts
+/// as unresponsive.
 const REPORTS_WAITING_MAX: usize = 8;
 
-/// What this node can say of itself.
+/// The source of this node's heartbeat contents.
 pub trait Reachable: Debug + Send + Sync {
-    /// Watches what the next report says.
+    /// Watches the contents of the next heartbeat.
     fn report(&self) -> watch::Receiver<NodeReport>;
 }
 
-/// Reports of one node.
+/// Sends one node's heartbeats.
 #[derive(Debug)]
 pub struct Reporter {
     node: String,
@@ -44,25 +46,25 @@ pub struct Reporter {
     stranded: watch::Sender<bool>,
 }
 
-/// What a node learns from the answers to its reports.
+/// This node's status, as derived from the responses to its heartbeats.
 #[derive(Clone, Debug)]
 pub struct Standing {
-    /// Whether it holds its lease.
+    /// Whether this node holds its lease.
     pub lease: watch::Receiver<bool>,
-    /// Whether no other node could take what it owns.
+    /// Whether no other node could take over what this node owns.
     pub stranded: watch::Receiver<bool>,
 }
 
-/// Why reporting to one leader has ended.
+/// The reason why sending heartbeats to a leader stopped.
 enum Ended {
-    /// Somebody else leads.
+    /// The leader changed.
     Moved,
-    /// The connection broke, or the other one says that it does not lead.
+    /// The connection failed, or the peer responded that it is not the leader.
     Broken(String),
 }
 
 impl Reporter {
-    /// Makes the reporter of a node; nothing runs before [`Self::start`].
+    /// Creates a reporter. It does nothing until [`Self::start`] is called.
     #[must_use]
     pub fn new(
         node: String,
@@ -83,7 +85,8 @@ impl Reporter {
         }
     }
 
-    /// Starts to report until `stop`; what is learned from it can be watched.
+    /// Sends heartbeats until `stop` is cancelled. Returns watches of the resulting status, and the
+    /// tasks.
     #[must_use]
     pub fn start(self, stop: CancellationToken) -> (Standing, [Task<()>; 2]) {
         let (held_tx, lease) = watch::channel(false);
@@ -129,7 +132,8 @@ impl Reporter {
         }
     }
 
-    /// Leads, and renews its own lease as often as a quorum confirms it.
+    /// Runs while this node is the leader. Records its own heartbeats, and renews its lease each
+    /// time a quorum confirms its leadership.
     async fn report_to_self(
         &mut self,
         leadership: &mut watch::Receiver<pgcapture_actors::consensus::Leadership>,
@@ -158,7 +162,7 @@ impl Reporter {
         }
     }
 
-    /// Reports to another node for as long as it leads.
+    /// Sends heartbeats to another node as long as that node is the leader.
     async fn report_to(
         &mut self,
         leader: &str,
@@ -179,7 +183,8 @@ impl Reporter {
         let (reports, waiting) = mpsc::channel(REPORTS_WAITING_MAX);
         let mut number = 0;
         let mut sent = VecDeque::with_capacity(REPORTS_WAITING_MAX);
-        // The first report opens the stream: the answer's head comes with its answer.
+        // Queue the first heartbeat before opening the stream, because the response headers arrive
+        // with its response.
         self.send(&reports, &mut number, &mut sent);
         let call = LivenessClient::new(channel);
         let mut call = call;
@@ -221,7 +226,8 @@ impl Reporter {
         }
     }
 
-    /// Sends a report unless too many wait: the next tick sends a newer one.
+    /// Sends a heartbeat, unless too many are unanswered. In that case a later tick sends a newer
+    /// one.
     fn send(
         &mut self,
         reports: &mpsc::Sender<proto::NodeReport>,
@@ -248,7 +254,7 @@ impl Reporter {
         }
     }
 
-    /// An answer to a report answers the ones before it.
+    /// Handles a response, which also acknowledges all earlier heartbeats.
     fn answered(&self, number: u64, sent: &mut VecDeque<(u64, Instant)>) {
         while let Some((oldest, at)) = sent.front().copied() {
             if oldest > number {
@@ -277,7 +283,7 @@ impl Reporter {
     }
 }
 
-/// Turns the time of the last answered report into a lease that is held or not.
+/// Publishes whether the lease is held, based on the send time of the last acknowledged heartbeat.
 async fn keep_lease(mut renewed: watch::Receiver<Option<Instant>>, held: watch::Sender<bool>) {
     let began = Instant::now();
     let mut lease = Lease::default();

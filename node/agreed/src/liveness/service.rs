@@ -1,7 +1,7 @@
-//! The service that other nodes report to while this one leads.
+//! The gRPC service that receives heartbeats from other nodes while this node is the leader.
 //!
-//! The end of a report stream is a sign as well: if nobody listens at the node's address, its process
-//! is gone, and its sources need not wait for the silence to be long enough.
+//! The end of a heartbeat stream triggers a TCP probe. If no process listens at the node's address,
+//! the node is down, and its sources can fail over without waiting for the heartbeat timeout.
 
 use std::{collections::BTreeSet, pin::pin, sync::Arc};
 
@@ -26,21 +26,22 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::liveness::{Book, Confirmations, probe::look_for};
 
-/// Answers that wait for a slow node; it takes them far faster than it reports.
+/// The capacity of a stream's response queue. A node reads responses much faster than it sends
+/// heartbeats.
 const ANSWERS_WAITING_MAX: usize = 8;
 
-/// Hears reports.
+/// Receives heartbeats.
 #[derive(Clone, Debug)]
 pub struct LivenessService {
-    /// Who leads, and where nodes are.
+    /// Provides the current leader and the node addresses.
     pub consensus: Arc<dyn Consensus>,
-    /// Where reports go.
+    /// Records the heartbeats.
     pub book: Book,
-    /// What an answer rests on.
+    /// Confirms this node's leadership before it responds.
     pub confirmations: Confirmations,
-    /// Owns the streams.
+    /// Tracks the tasks that serve the streams.
     pub orders: TaskTracker,
-    /// Ends the streams.
+    /// Cancelled to end the streams.
     pub stop: CancellationToken,
 }
 
@@ -73,8 +74,8 @@ impl Liveness for LivenessService {
 }
 
 impl LivenessService {
-    /// Hears a node until its stream ends or this node leads no more; `node` becomes its name and
-    /// whether it has said that it stops.
+    /// Serves one node's heartbeats until the stream ends or this node is no longer the leader.
+    /// Sets `node` to the sender's name and to whether the sender reported that it is draining.
     async fn hear(
         &self,
         reports: &mut Streaming<proto::NodeReport>,
@@ -91,7 +92,7 @@ impl LivenessService {
                     };
                     *node = Some((report.node.clone(), report.draining));
                     unanswered = Some((report.node.clone(), report.number, Instant::now()));
-                    // Heard at once, whenever it is answered.
+                    // Record the heartbeat immediately, even if its response has to wait.
                     (!self.hear_one(report)).then(|| Err(not_leading()))
                 }
                 answer = &mut answering, if !answering.is_terminated() => Some(answer),
@@ -102,7 +103,8 @@ impl LivenessService {
                     return;
                 }
             }
-            // The answer to a report answers those before it.
+            // Respond only to the newest heartbeat. The response also acknowledges the earlier
+            // ones.
             if answering.is_terminated()
                 && let Some((name, number, received)) = unanswered.take()
             {
@@ -111,7 +113,7 @@ impl LivenessService {
         }
     }
 
-    /// Enters a report in the book; `false` when this node does not lead.
+    /// Records a heartbeat in the liveness table. Returns `false` if this node is not the leader.
     fn hear_one(&self, report: proto::NodeReport) -> bool {
         let heard = NodeReport {
             is_draining: report.draining,
@@ -125,7 +127,8 @@ impl LivenessService {
         self.book.heard(&report.node, heard)
     }
 
-    /// Answers a report, which renews the node's lease: only a leader that was confirmed may do that.
+    /// Builds the response to a heartbeat. The response renews the sender's lease, so a quorum must
+    /// have confirmed this node's leadership first.
     async fn answer(
         &self,
         node: String,
@@ -165,7 +168,7 @@ mod tests {
 
     type Reports = mpsc::Sender<proto::NodeReport>;
 
-    /// A leader that hears, and a node that has sent it its first report.
+    /// Starts a leader's liveness service, and a client that has sent its first heartbeat.
     async fn reporting(
         group: &Arc<Group>,
     ) -> (Book, Reports, Streaming<proto::ReportAnswer>, Task<()>) {
@@ -206,7 +209,8 @@ mod tests {
         let group = Arc::new(Group::of(&[("n2", "n2")]));
         let (_book, reports, mut answers, _server) = reporting(&group).await;
         assert_eq!(answers.message().await.unwrap().unwrap().number, 1);
-        // It does not know yet: what was confirmed a moment ago may serve on, and for no longer.
+        // The leader does not know yet that it was deposed. It may use a recent confirmation for at
+        // most `CONFIRMED_MAX`.
         group.is_deposed.store(true, Ordering::SeqCst);
         let deposed = Instant::now();
         let ended = async {

@@ -1,4 +1,5 @@
-//! Rounds that prove leadership are shared, and what the tests beside this one stand on.
+//! Tests that leadership confirmation rounds are shared, and the fixture for the other liveness
+//! tests.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -12,16 +13,16 @@ use tokio::sync::Semaphore;
 
 use super::*;
 
-/// A group that has nodes at addresses and whose leader, this node, may have been deposed without
-/// knowing it.
+/// A mock Raft group with the given node addresses. This node is the leader, and may have been
+/// deposed without knowing it.
 #[derive(Debug)]
 pub(crate) struct Group {
     state: watch::Sender<Arc<State>>,
     leadership: watch::Sender<Leadership>,
     pub(crate) is_deposed: AtomicBool,
-    /// Rounds so far.
+    /// The number of confirmation rounds so far.
     pub(crate) rounds: AtomicUsize,
-    /// Each round takes one of these.
+    /// Each round needs one permit, so that a test can delay rounds.
     pub(crate) may_answer: Semaphore,
 }
 

@@ -1,4 +1,5 @@
-//! The end of a move: the copy becomes the log of its source, and the old place is cleared.
+//! Completes the move of a change log to another backend: the copy becomes the source's change log,
+//! and the old backend is cleaned up.
 
 use std::time::Duration;
 
@@ -8,19 +9,16 @@ use tokio::time::{Instant, sleep};
 
 use super::{Logs, open::Open};
 
-/// Readers have left a log this long after it has moved, but for those of consumers that take nothing.
+/// How long to wait for readers to leave a change log after a move. Only the readers of stalled
+/// consumers stay longer.
 const LEFT_AFTER: Duration = Duration::from_secs(2);
 
-/// How often that is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 impl Logs {
-    /// Removes the files of a source's log when `is_left` tells by their newest epoch that it has moved away from
-    /// them; tells whether none are left. Files that are open stay.
-    ///
-    /// # Errors
-    ///
-    /// When they cannot be read or removed.
+    /// Removes the files of a source's change log if `is_left`, given their newest epoch, reports
+    /// that the change log has moved to another backend. Files that are open are kept. Returns
+    /// whether no files remain.
     pub async fn remove_left(
         &self,
         source: &str,
@@ -37,7 +35,7 @@ impl Logs {
                 log.extent().tail.epoch
             }
             Err(LogError::InUse { .. }) => return Ok(false),
-            // A removal that was cut short.
+            // Corrupt files are left over from an interrupted removal.
             Err(LogError::Corrupt { .. }) => Epoch(0),
             Err(error) => return Err(error),
         };
@@ -47,7 +45,8 @@ impl Logs {
         self.remove_files(source).await.map(|()| true)
     }
 
-    /// Makes a copy the log of its source, which it has moved to. A topic stays open, and so knows where its entries are.
+    /// Registers the copy that a move created as the source's change log. A topic stays open, so it
+    /// keeps its knowledge of where its entries are.
     pub async fn adopt(&self, source: &str, copy: Open) {
         let slot = self.slot(source);
         let _judging = slot.judging.lock().await;
@@ -55,12 +54,14 @@ impl Logs {
         self.insert(source, copy);
     }
 
-    /// Removes our subscriptions from a topic that a log has moved away from: its brokers would keep it for them.
+    /// Removes pgcapture's subscriptions from a topic that a change log has moved away from.
+    /// Otherwise the brokers would retain the topic's messages for them.
     pub async fn leave(&self, left: Open, consumers: &[String]) {
         let Some(log) = left.topic() else {
             return;
         };
-        // While it is open it makes them again.
+        // Wait for the change log's users to finish, because it recreates the subscriptions while
+        // it is open.
         let deadline = Instant::now() + LEFT_AFTER;
         while !left.is_unused() && Instant::now() < deadline {
             sleep(LOOK_EVERY).await;

@@ -1,4 +1,4 @@
-//! An open log of either kind, and how this node logs in to the brokers of a topic.
+//! An open change log on either backend, and this node's credentials for Pulsar brokers.
 
 use std::sync::Arc;
 
@@ -14,17 +14,17 @@ use pgcapture_engine::{
 use pgcapture_settings::config::PulsarAccess;
 use tokio::sync::watch;
 
-/// An open log of either kind.
+/// An open change log on either backend.
 #[derive(Clone, Debug)]
 pub enum Open {
-    /// On this node's disk.
+    /// Stored on this node's disk.
     Embedded(Arc<EmbeddedLog>),
-    /// In a topic.
+    /// Stored in a Pulsar topic.
     Pulsar(Arc<PulsarLog>),
 }
 
 impl Open {
-    /// Returns a share of it.
+    /// Returns a shared reference to the change log.
     #[must_use]
     pub fn log(&self) -> Arc<dyn ChangeLog> {
         match self {
@@ -33,7 +33,7 @@ impl Open {
         }
     }
 
-    /// Tells whether nobody has it but this.
+    /// Returns whether this is the only reference to the change log.
     pub(super) fn is_unused(&self) -> bool {
         match self {
             Self::Embedded(log) => Arc::strong_count(log) == 1,
@@ -60,7 +60,7 @@ impl Open {
         matches!(*self.log().health().borrow(), LogHealth::Failed { .. })
     }
 
-    /// Returns why it takes nothing now.
+    /// Returns the reason if the change log currently blocks writes.
     pub(super) fn blocked(&self) -> Option<String> {
         match &*self.log().health().borrow() {
             LogHealth::Blocked { reason } => Some(reason.clone()),
@@ -68,7 +68,7 @@ impl Open {
         }
     }
 
-    /// Tells whether its disk runs short.
+    /// Returns whether the change log's disk is low on space.
     pub(super) fn is_short(&self) -> bool {
         match self {
             Self::Embedded(log) => log.is_short(),
@@ -76,7 +76,8 @@ impl Open {
         }
     }
 
-    /// Makes accepted batches durable, or moves the subscriptions of a topic a last time.
+    /// Closes the change log. An embedded change log makes its accepted batches durable, and a
+    /// topic advances its subscriptions one last time.
     pub async fn close(&self) {
         match self {
             Self::Embedded(log) => log.close().await,
@@ -85,7 +86,7 @@ impl Open {
     }
 }
 
-/// Allows the state topic once every node of the cluster reads it.
+/// Allows the state topic once every node in the cluster can read it.
 #[derive(Debug)]
 pub(super) struct ClusterProtocol(pub(super) watch::Receiver<Arc<State>>);
 
@@ -95,7 +96,7 @@ impl StateTopicGate for ClusterProtocol {
     }
 }
 
-/// What this node's configuration says of the brokers of a topic.
+/// This node's configured credentials for the brokers of a topic.
 #[derive(Debug)]
 pub(super) struct Login {
     pub(super) access: PulsarAccess,

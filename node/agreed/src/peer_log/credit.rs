@@ -1,36 +1,37 @@
-//! How much of a log may be under way to a reader on another node.
+//! Credit-based flow control for change log readers on other nodes.
 //!
-//! The reader grants bytes and takes in everything that comes at once, into a queue of its own: a
-//! slow one costs a window of memory and holds up nobody on the same connection. Pure.
+//! The reader grants credit in bytes, and immediately moves everything it receives into its own
+//! queue. A slow reader therefore costs one window of memory and does not block other streams on
+//! the same connection. This module does no I/O.
 
-/// What may be under way to one reader. At 0.2 ms between nodes it allows 10 GB/s, at 2 ms still 1 GB/s;
-/// a thousand readers that are stuck hold 2 GiB at worst.
+/// The bytes that may be in flight to one reader. This allows 10 GB/s at 0.2 ms of latency between
+/// nodes, and 1 GB/s at 2 ms. A thousand stalled readers hold at most 2 GiB.
 pub const READ_WINDOW_BYTES: u64 = 2 << 20;
 
-/// A batch counts as this much at least: it bounds the number of batches under way.
+/// The minimum credit that a batch costs, which bounds the number of batches in flight.
 pub const BATCH_CHARGE_MIN: u64 = 4 << 10;
 
-/// Credit is given back in portions, so that it costs a message for many batches.
+/// Credit is returned in portions of at least this size, so that one message covers many batches.
 pub const CREDIT_PORTION_BYTES: u64 = READ_WINDOW_BYTES / 4;
 
-/// A reader that grants more is not ours; the sum stays far from overflowing.
+/// The cap on credit, which keeps the sum far from overflow. pgcapture's own readers never grant
+/// more.
 pub const CREDIT_MAX: u64 = 1 << 30;
 
-/// Messages that can be under way at once: batches, the answers to probes, the end.
+/// The maximum number of messages in flight: batches, probe responses and the end of the stream.
 pub const MESSAGES_WAITING_MAX: usize = (READ_WINDOW_BYTES / BATCH_CHARGE_MIN) as usize + 16;
 
-/// What a batch of that many bytes costs.
+/// Returns the credit that a batch of `length` bytes costs.
 #[must_use]
 pub fn charge(length: usize) -> u64 {
     (length as u64).max(BATCH_CHARGE_MIN)
 }
 
-/// What a sender may still send.
+/// The sender's remaining credit, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Allowance(i64);
 
 impl Allowance {
-    /// Begins with what was granted.
     #[must_use]
     pub fn new(granted: u64) -> Self {
         let mut allowance = Self(0);
@@ -38,38 +39,38 @@ impl Allowance {
         allowance
     }
 
-    /// Adds what is granted.
+    /// Adds credit, up to `CREDIT_MAX`.
     pub fn grant(&mut self, bytes: u64) {
         let most = i64::try_from(CREDIT_MAX).unwrap_or(i64::MAX);
         let bytes = i64::try_from(bytes).unwrap_or(most).min(most);
         self.0 = self.0.saturating_add(bytes).min(most);
     }
 
-    /// Tells whether a batch may be sent. One that is larger than what is left may: it is charged
-    /// whole, so that the largest row goes through any window.
+    /// Returns whether a batch may be sent. A batch may exceed the remaining credit and is then
+    /// charged in full, so that the largest row fits through any window.
     #[must_use]
     pub const fn is_open(self) -> bool {
         self.0 > 0
     }
 
-    /// Charges a batch.
+    /// Deducts the cost of a batch.
     pub fn spend(&mut self, length: usize) {
         let bytes = i64::try_from(charge(length)).unwrap_or(i64::MAX);
         self.0 = self.0.saturating_sub(bytes);
     }
 }
 
-/// What a reader has taken and not yet granted anew.
+/// Credit that the reader has consumed and not yet returned to the sender.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Owed(u64);
 
 impl Owed {
-    /// Adds a batch that was taken.
+    /// Adds the cost of a consumed batch.
     pub fn take(&mut self, length: usize) {
         self.0 = self.0.saturating_add(charge(length));
     }
 
-    /// Returns what is worth a message now.
+    /// Returns the owed credit if it is large enough to justify a message.
     #[must_use]
     pub const fn portion(self) -> Option<u64> {
         if self.0 >= CREDIT_PORTION_BYTES {
@@ -79,13 +80,13 @@ impl Owed {
         }
     }
 
-    /// Returns all that is owed: worth a message when nothing else comes.
+    /// Returns any owed credit, however small. Used when the stream is idle.
     #[must_use]
     pub const fn all(self) -> Option<u64> {
         if self.0 > 0 { Some(self.0) } else { None }
     }
 
-    /// Takes away what was granted.
+    /// Subtracts credit that was returned to the sender.
     pub fn granted(&mut self, bytes: u64) {
         self.0 = self.0.saturating_sub(bytes);
     }

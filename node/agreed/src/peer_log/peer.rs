@@ -1,4 +1,4 @@
-//! The node that a log is read from, and what it means when it does not answer.
+//! The peer node that a remote change log is read from, and the errors for when it is unavailable.
 
 use std::time::Duration;
 
@@ -8,15 +8,16 @@ use tonic::Status;
 
 use crate::peers::PeerChannel;
 
-/// A node that has not answered an opening call by then is away. It may wait for its own knowledge of
-/// the assignment meanwhile; see `rpc::peer_log`.
+/// A node that does not respond to an open request within this time counts as unreachable. During
+/// this time the node may be waiting to learn that the source was assigned to it; see
+/// `rpc::peer_log`.
 const OPEN_MAX: Duration = Duration::from_secs(2);
 
-/// Which log, where.
+/// A change log's name and a client for the node that has it.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) client: PeerLogClient<PeerChannel>,
-    /// For errors.
+    /// The node's name, for error messages.
     pub(super) node: String,
     pub(super) name: LogName,
 }
@@ -44,7 +45,7 @@ impl Peer {
         opened.unwrap_or_else(|_| Err(self.silent(&format!("no answer within {OPEN_MAX:?}"))))
     }
 
-    /// Refuses an answer about another log or epoch.
+    /// Rejects a response that is about another change log or epoch.
     pub(super) fn check(&self, name: Option<&LogName>) -> Result<(), LogError> {
         if name == Some(&self.name) {
             return Ok(());

@@ -1,7 +1,7 @@
-//! One reader of a log on another node.
+//! A reader of a change log on another node.
 //!
-//! A task takes in what comes at once, so that nothing of a slow reader stays in the connection that
-//! all share; the window that the reader grants bounds what waits here.
+//! A task immediately moves incoming messages to a queue, so that a slow reader's data does not
+//! stay in the shared connection. The reader's credit window bounds the queue.
 
 use std::time::Duration;
 
@@ -23,21 +23,20 @@ use super::{
     wire,
 };
 
-/// Credits and probes on their way out. A full queue only delays them.
+/// The capacity of the queue of outgoing credits and probes. A full queue only delays them.
 const REQUESTS_WAITING_MAX: usize = 8;
 
-/// A reader to which nothing comes for this long tells that it has taken everything. Under load the
-/// portions of its credit tell that often enough.
+/// After receiving nothing for this long, a reader returns all credit to report that it has
+/// consumed everything. Under load, the regular credit portions report its progress often enough.
 const QUIET: Duration = Duration::from_millis(100);
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct RemoteReader {
     peer: Peer,
     requests: mpsc::Sender<ReadLogRequest>,
     arrived: mpsc::Receiver<Result<Arrived, LogError>>,
     owed: Owed,
-    /// Number of the last probe that was sent.
+    /// The sequence number of the last probe sent.
     probe: u64,
     _task: Task<()>,
 }
@@ -45,12 +44,12 @@ pub(super) struct RemoteReader {
 #[derive(Debug)]
 enum Arrived {
     Batch(Batch),
-    /// Everything that was durable at this probe has come.
+    /// All batches that were durable when the node received this probe have arrived.
     Reached(u64),
 }
 
 impl RemoteReader {
-    /// Opens a reader; returns once the position was found.
+    /// Opens a reader, and returns once the node has found the start position.
     pub(super) async fn open(mut peer: Peer, start: Start) -> Result<Self, LogError> {
         let (requests, outbound) = mpsc::channel(REQUESTS_WAITING_MAX);
         let open = read_log_request::Kind::Open(OpenLog {
@@ -103,8 +102,8 @@ impl RemoteReader {
         }
     }
 
-    /// Waits for what comes. When nothing does for a while, all credit is given back: the other
-    /// node learns that everything was taken.
+    /// Waits for the next message. If none arrives for a while, returns all owed credit, so that
+    /// the other node learns that everything was consumed.
     async fn arrived(&mut self) -> Result<Arrived, LogError> {
         if let Some(owed) = self.owed.all() {
             match timeout(QUIET, self.arrived.recv()).await {
@@ -131,8 +130,8 @@ impl LogReader for RemoteReader {
         }
     }
 
-    /// Asks the node when nothing waits here: what is durable there when the call begins comes before
-    /// `None`.
+    /// Sends a probe to the node if no batch is queued locally. Returns `None` only after all
+    /// batches that were durable on that node when the call began.
     async fn try_next(&mut self) -> Result<Option<Batch>, LogError> {
         while let Ok(arrived) = self.arrived.try_recv() {
             if let Arrived::Batch(batch) = arrived? {
@@ -140,7 +139,7 @@ impl LogReader for RemoteReader {
             }
         }
         let Ok(permit) = self.requests.reserve().await else {
-            // It ended; the queue says why.
+            // The stream has ended, and the error is in the queue.
             return self.next().await.map(Some);
         };
         self.probe += 1;
@@ -157,7 +156,7 @@ impl LogReader for RemoteReader {
     }
 }
 
-/// Takes in what comes until the stream or the reader ends: the body of a task.
+/// The receive task: queues incoming messages until the stream ends or the reader is dropped.
 async fn take_in(
     peer: Peer,
     mut answers: Streaming<ReadLogAnswer>,

@@ -1,8 +1,9 @@
-//! How far readers on other nodes have come, as their credits tell.
+//! Tracks the positions of readers on other nodes, based on the credit that they return.
 //!
-//! Where the slot is the durable truth, it may not be let go beyond what a reader elsewhere has taken:
-//! with the node gone, the next owner must be able to decode that again. A reader without a
-//! subscription counts for as long as it reads; nothing of it is agreed on.
+//! If the slot is the durable source of truth, it must not advance past the position of a remote
+//! reader: if this node fails, the next owner must be able to decode those changes again. A reader
+//! without a subscription counts only while it is reading. Its position is not stored in the
+//! cluster state.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 
 use super::credit::charge;
 
-/// Readers on other nodes, by source. Cheap to clone.
+/// The readers on other nodes, by source. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct RemoteReaders {
     inner: Arc<Inner>,
@@ -25,15 +26,15 @@ struct Inner {
     sources: Mutex<BTreeMap<String, Places>>,
 }
 
-/// How far the readers of one source are.
+/// The positions of one source's readers.
 #[derive(Debug, Default)]
 struct Places {
     readers: BTreeMap<u64, Checkpoint>,
-    /// The least of them.
+    /// The minimum of the readers' positions.
     floor: watch::Sender<Option<Checkpoint>>,
 }
 
-/// The place of one reader. Its drop forgets it.
+/// Tracks one reader's position. Dropping it unregisters the reader.
 #[derive(Debug)]
 pub struct ReaderPlace {
     inner: Arc<Inner>,
@@ -42,16 +43,17 @@ pub struct ReaderPlace {
     sent: Sent,
 }
 
-/// What was sent and is not known to be taken: the last entry and the charge of each batch.
+/// Batches that were sent but are not known to be consumed, each with its last checkpoint and its
+/// cost in credit.
 #[derive(Debug, Default)]
 struct Sent {
     batches: VecDeque<(Checkpoint, u64)>,
-    /// Taken of the first of them.
+    /// Credit already returned toward the first batch.
     credit: u64,
 }
 
 impl RemoteReaders {
-    /// Takes in a reader that has everything up to `at`.
+    /// Registers a reader that has consumed everything up to `at`.
     #[must_use]
     pub fn enter(&self, source: &str, at: Checkpoint) -> ReaderPlace {
         let number = self.inner.change(source, |readers| {
@@ -68,7 +70,8 @@ impl RemoteReaders {
         }
     }
 
-    /// Watches what every reader of a source has taken; `None` while there is none.
+    /// Watches the position up to which all of a source's readers have consumed. It is `None` while
+    /// there are no readers.
     #[must_use]
     pub fn floor(&self, source: &str) -> watch::Receiver<Option<Checkpoint>> {
         let mut sources = self.inner.sources();
@@ -78,7 +81,7 @@ impl RemoteReaders {
 }
 
 impl Inner {
-    /// Changes the readers of a source, and tells who watches it when the least has moved.
+    /// Modifies a source's readers, and notifies the watchers if the minimum position changed.
     fn change<T>(
         &self,
         source: &str,
@@ -97,14 +100,14 @@ impl Inner {
         changed
     }
 
-    /// A panic under the lock leaves the map as it was: go on.
+    /// Ignores lock poisoning, because a panic leaves the map consistent.
     fn sources(&self) -> MutexGuard<'_, BTreeMap<String, Places>> {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl ReaderPlace {
-    /// Returns the last entry that was sent, or where the reader began.
+    /// Returns the checkpoint of the last entry sent, or the reader's start position.
     #[must_use]
     pub fn at(&self) -> Checkpoint {
         let sent = self.sent.batches.back().map(|(last, _)| *last);
@@ -116,12 +119,12 @@ impl ReaderPlace {
         })
     }
 
-    /// Records that a batch of that length, which ends with this entry, is on its way.
+    /// Records that a batch of `length` bytes, ending at the checkpoint `last`, was sent.
     pub fn sent(&mut self, last: Checkpoint, length: usize) {
         self.sent.batches.push_back((last, charge(length)));
     }
 
-    /// Records that the reader has taken so much.
+    /// Records credit that the reader returned, and advances its position accordingly.
     pub fn credited(&mut self, bytes: u64) {
         let Some(at) = self.sent.credited(bytes) else {
             return;
@@ -132,7 +135,8 @@ impl ReaderPlace {
 }
 
 impl Sent {
-    /// Returns the last entry of the last batch that was taken whole.
+    /// Applies returned credit. Returns the last checkpoint of the last batch that is now fully
+    /// consumed.
     fn credited(&mut self, bytes: u64) -> Option<Checkpoint> {
         self.credit = self.credit.saturating_add(bytes);
         let mut taken = None;

@@ -1,7 +1,7 @@
-//! Logs on the wire between nodes: what a message means, in both directions.
+//! Conversions between change log types and their protobuf messages in the peer API.
 //!
-//! Pure. What another node sends is checked here: a message that lacks something is a
-//! [`LogError::Away`], never a default.
+//! Messages from other nodes are validated here. An incomplete message becomes a
+//! [`LogError::Away`], never a default value. This module does no I/O.
 
 use pgcapture_actors::log::{LogError, LogExtent, LogHealth, Start, Tail};
 use pgcapture_engine::{
@@ -15,7 +15,7 @@ use pgcapture_proto::peer::v1::{
     open_log,
 };
 
-/// Returns a position as it is sent.
+/// Encodes a checkpoint.
 #[must_use]
 pub fn checkpoint(checkpoint: Checkpoint) -> LogCheckpoint {
     LogCheckpoint {
@@ -28,7 +28,7 @@ fn to_checkpoint(sent: &LogCheckpoint) -> Checkpoint {
     Checkpoint::new(Lsn(sent.lsn), sent.seq)
 }
 
-/// Returns a start as it is sent.
+/// Encodes a start position.
 #[must_use]
 pub fn start(start: Start) -> open_log::Start {
     match start {
@@ -40,7 +40,7 @@ pub fn start(start: Start) -> open_log::Start {
     }
 }
 
-/// Reads a start.
+/// Decodes a start position.
 #[must_use]
 pub fn to_start(sent: &open_log::Start) -> Start {
     match sent {
@@ -52,7 +52,7 @@ pub fn to_start(sent: &open_log::Start) -> Start {
     }
 }
 
-/// Returns a batch as it is sent; its bytes are shared, not copied.
+/// Encodes a batch without copying its bytes.
 #[must_use]
 pub fn batch(batch: Batch) -> LogBatch {
     LogBatch {
@@ -66,7 +66,7 @@ pub fn batch(batch: Batch) -> LogBatch {
     }
 }
 
-/// Reads a batch; its bytes are shared with the message.
+/// Decodes a batch without copying its bytes.
 #[must_use]
 pub fn to_batch(sent: LogBatch) -> Batch {
     let span = sent.first.as_ref().zip(sent.last.as_ref());
@@ -80,7 +80,7 @@ pub fn to_batch(sent: LogBatch) -> Batch {
     }
 }
 
-/// Returns what a log holds and how it is, as it is sent.
+/// Encodes a change log's extent and health.
 #[must_use]
 pub fn state(extent: &LogExtent, health: &LogHealth) -> LogState {
     let (condition, reason) = match health {
@@ -106,7 +106,7 @@ pub fn state(extent: &LogExtent, health: &LogHealth) -> LogState {
     }
 }
 
-/// Reads what a log holds and how it is.
+/// Decodes a change log's extent and health.
 #[must_use]
 pub fn to_state(sent: &LogState) -> (LogExtent, LogHealth) {
     let tail = sent.tail.unwrap_or_default();
@@ -132,7 +132,7 @@ pub fn to_state(sent: &LogState) -> (LogExtent, LogHealth) {
     (extent, health)
 }
 
-/// Returns an error of a log as it is sent.
+/// Encodes a change log error.
 #[must_use]
 pub fn refusal(error: &LogError) -> LogRefusal {
     let kind = match error {
@@ -163,7 +163,7 @@ pub fn refusal(error: &LogError) -> LogRefusal {
     LogRefusal { kind: Some(kind) }
 }
 
-/// Returns the answer of a node that does not run the source under that epoch.
+/// Builds the rejection from a node that does not run the source in the requested epoch.
 #[must_use]
 pub fn not_owner(epoch: Epoch, owner: &str) -> LogRefusal {
     LogRefusal {
@@ -174,7 +174,7 @@ pub fn not_owner(epoch: Epoch, owner: &str) -> LogRefusal {
     }
 }
 
-/// Reads why `node` does not deliver.
+/// Decodes a rejection from `node` into an error.
 #[must_use]
 pub fn to_error(node: &str, sent: LogRefusal) -> LogError {
     let away = |reason: String| LogError::Away {
@@ -200,7 +200,7 @@ pub fn to_error(node: &str, sent: LogRefusal) -> LogError {
             what,
         },
         Some(log_refusal::Kind::Closed(Closed { reason })) => LogError::Closed { reason },
-        // Its disk may be mended, or another node may take over.
+        // Treat this as temporary: the node's disk may be fixed, or another node may take over.
         Some(log_refusal::Kind::Io(Io { reason })) => away(reason),
         Some(log_refusal::Kind::Malformed(what)) => {
             away(format!("it does not understand the request: {what}"))

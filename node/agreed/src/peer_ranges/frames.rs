@@ -1,9 +1,12 @@
-//! The rows of a range as gRPC messages, written and read without a copy of them.
+//! Zero-copy gRPC framing for the rows of a dump range.
 //!
-//! A message of rows is two pieces: a head that ends where the bytes of the rows begin, and these, as they
-//! were read. What is received stays in the pieces that it came in; bytes that lie in one are cut out of
-//! it. The form is that of `OpenRangeAnswer`, which generated code writes and reads as well, as nodes of
-//! the version before do: with the places after the bytes, in frames of any size. Pure.
+//! A rows message is sent as two buffers: a prefix that ends where the row bytes begin, and the row
+//! bytes as they were read. Received data stays in the chunks it arrived in, and bytes within a
+//! single chunk are sliced out without copying.
+//!
+//! The wire format is that of `OpenRangeAnswer`, so generated code can read and write it too. Nodes
+//! of the previous version use generated code, which puts the row offsets (`places`) after the
+//! bytes and uses frames of any size. This module does no I/O.
 
 use std::collections::VecDeque;
 
@@ -17,22 +20,22 @@ use prost::{
 
 use super::wire;
 
-/// The call that rows come by.
+/// The path of the gRPC method that streams the rows.
 pub const OPEN_PATH: &str = "/pgcapture.peer.v1.PeerRanges/Open";
 
-/// Compressed flag and length of a message.
+/// The gRPC message header: the compressed flag and the length.
 const HEADER_BYTES: usize = 5;
 
-/// `OpenRangeAnswer.rows`.
+/// The protobuf key of `OpenRangeAnswer.rows`.
 const ROWS: u8 = 0x12;
 
-/// `OpenRangeAnswer.Rows.bytes`.
+/// The protobuf key of `OpenRangeAnswer.Rows.bytes`.
 const BYTES: u8 = 0x0A;
 
-/// `OpenRangeAnswer.Rows.places`, packed.
+/// The protobuf key of the packed field `OpenRangeAnswer.Rows.places`.
 const PLACES: u8 = 0x12;
 
-/// Returns a message as it is sent.
+/// Encodes a message with its gRPC header.
 #[must_use]
 pub fn message(message: &impl Message) -> Bytes {
     let encoded = message.encode_to_vec();
@@ -42,7 +45,7 @@ pub fn message(message: &impl Message) -> Bytes {
     frame.freeze()
 }
 
-/// Returns a message of rows as it is sent: the head, and the bytes, shared.
+/// Encodes a rows message as two buffers: the prefix, and the row bytes, which are not copied.
 #[must_use]
 pub fn rows(batch: RowBatch) -> [Bytes; 2] {
     let RowBatch { bytes, rows } = batch;
@@ -65,7 +68,8 @@ pub fn rows(batch: RowBatch) -> [Bytes; 2] {
     [head.into(), bytes]
 }
 
-/// A batch ends far below 4 GiB, and no row is larger than 1 GiB.
+/// The length always fits in 32 bits: a batch is cut far below 4 GiB, and no row is larger than 1
+/// GiB.
 fn put_header(frame: &mut impl BufMut, length: usize) {
     frame.put_u8(0);
     frame.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
@@ -76,52 +80,52 @@ fn put_key(head: &mut Vec<u8>, key: u8, length: usize) {
     encode_varint(length as u64, head);
 }
 
-/// Writes a number of a row: a million rows have two million.
+/// Writes a row's offset or length. This is a hot path, with two calls per row.
 #[inline]
 fn put_varint(head: &mut Vec<u8>, mut value: u32) {
     while value >= 0x80 {
-        // The low seven bits.
+        // The low seven bits, with the continuation bit set.
         head.push((value & 0x7F) as u8 | 0x80);
         value >>= 7;
     }
     head.push(value as u8);
 }
 
-/// What another node says of a range.
+/// A decoded message from the node that reads a range.
 #[derive(Debug)]
 pub enum Answer {
-    /// Rows.
     Rows(RowBatch),
-    /// Anything else.
+    /// Any message other than rows.
     Other(open_range_answer::Kind),
 }
 
-/// The bytes that came are no message that may come.
+/// The received bytes are not a valid message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
-/// What was received and not read yet: less than a message and a piece. A message has less than 4 GiB, as
-/// the length of one has 32 bits; one of rows is as large as its largest row.
+/// A buffer of received bytes that are not decoded yet. It holds less than one message plus one
+/// chunk. A message is smaller than 4 GiB because its length has 32 bits, and a rows message can be
+/// as large as its largest row.
 #[derive(Debug, Default)]
 pub struct Received(Pieces);
 
 impl Received {
-    /// Takes in what came.
+    /// Appends a received chunk.
     pub fn push(&mut self, piece: Bytes) {
         self.0.push(piece);
     }
 
-    /// Tells whether something is left of which the rest has not come.
+    /// Returns whether the buffer is empty, with no partial message left.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.length == 0
     }
 
-    /// Takes the next message once all of it has come.
+    /// Decodes and removes the next message, or returns `None` if it is still incomplete.
     ///
     /// # Errors
     ///
-    /// [`Malformed`]; nothing that follows can be read.
+    /// After [`Malformed`], the rest of the stream cannot be decoded.
     pub fn take(&mut self) -> Result<Option<Answer>, Malformed> {
         let Some(header) = self.0.peek_header() else {
             return Ok(None);
@@ -145,7 +149,7 @@ fn read(message: &Pieces) -> Result<Answer, Malformed> {
             .then_some(Answer::Rows(batch))
             .ok_or(Malformed);
     }
-    // Not in the form that rows have; generated code knows every other.
+    // The fast path for rows does not apply, so fall back to the generated decoder.
     let answer = OpenRangeAnswer::decode(message.clone()).map_err(|_| Malformed)?;
     match answer.kind.ok_or(Malformed)? {
         open_range_answer::Kind::Rows(rows) => {
@@ -158,7 +162,8 @@ fn read(message: &Pieces) -> Result<Answer, Malformed> {
     }
 }
 
-/// Reads rows in either order of the two fields; `None` when it is anything else.
+/// Decodes a rows message with its two fields in either order. Returns `None` for any other
+/// message.
 fn read_rows(mut message: Pieces) -> Option<RowBatch> {
     if message.chunk().first() != Some(&ROWS) {
         return None;
@@ -186,7 +191,7 @@ fn read_rows(mut message: Pieces) -> Option<RowBatch> {
 }
 
 fn read_places(mut packed: &[u8]) -> Option<Vec<(u32, u32)>> {
-    // Each number ends with the one byte that says so.
+    // Count the varints: only the last byte of each has the high bit clear.
     let count = packed.iter().filter(|byte| **byte < 0x80).count();
     let mut places = Vec::with_capacity(count / 2);
     while !packed.is_empty() {
@@ -203,7 +208,7 @@ fn is_inside(batch: &RowBatch) -> bool {
     places.all(|(offset, length)| u64::from(*offset) + u64::from(*length) <= most)
 }
 
-/// Bytes in the pieces that they came in, none of them empty.
+/// A byte buffer made of the non-empty chunks in which the data arrived.
 #[derive(Clone, Debug, Default)]
 struct Pieces {
     pieces: VecDeque<Bytes>,
@@ -230,7 +235,7 @@ impl Pieces {
         Some(header)
     }
 
-    /// Takes the first bytes; there must be so many.
+    /// Splits off the first `length` bytes. The buffer must contain at least that many.
     fn split_to(&mut self, mut length: usize) -> Self {
         let mut first = Self::default();
         while length > 0
@@ -263,7 +268,7 @@ impl Buf for Pieces {
         drop(self.split_to(count));
     }
 
-    /// Copies only what lies in several pieces.
+    /// Copies only if the bytes span several chunks.
     fn copy_to_bytes(&mut self, length: usize) -> Bytes {
         assert!(length <= self.length, "more than there is");
         let mut taken = self.split_to(length);
@@ -301,7 +306,7 @@ mod tests {
         }
     }
 
-    /// As nodes of the version before send it.
+    /// Encodes rows as nodes of the previous version do.
     fn old_form(batch: &RowBatch) -> Bytes {
         let places = batch.rows.iter();
         let rows = Rows {
@@ -319,7 +324,7 @@ mod tests {
         message(&OpenRangeAnswer { kind: Some(kind) })
     }
 
-    /// Receives in pieces of at most so many bytes.
+    /// Decodes `sent`, delivered in chunks of at most `most` bytes.
     fn receive(sent: &[u8], most: usize) -> Result<Vec<Answer>, Malformed> {
         let (mut received, mut answers) = (Received::default(), Vec::new());
         for piece in sent.chunks(most) {
@@ -377,7 +382,7 @@ mod tests {
             most in 1_usize..50,
         ) {
             let mut received = Received::default();
-            // A message that is there as a whole, whatever is in it.
+            // A valid header, so that the random bytes are decoded as a complete message.
             received.push(Bytes::from(vec![0, 0, 0, 0, u8::try_from(sent.len() % 256).unwrap()]));
             for piece in sent.chunks(most) {
                 received.push(Bytes::copy_from_slice(piece));
@@ -399,7 +404,7 @@ mod tests {
             Some(Answer::Rows(arrived)) => assert_eq!(arrived.bytes.as_ptr(), sent.bytes.as_ptr()),
             other => panic!("{other:?}"),
         }
-        // The old form in one piece neither.
+        // The old format is not copied either if it arrives in one chunk.
         let old = old_form(&sent);
         let memory = old.as_ptr_range();
         received.push(old);

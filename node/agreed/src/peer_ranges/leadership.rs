@@ -1,4 +1,4 @@
-//! Who leads, and what a node needs to take part in dumps whoever that is.
+//! The current leader and the other dependencies that a node needs to take part in dumps.
 
 use std::sync::Arc;
 
@@ -8,23 +8,23 @@ use tokio::sync::watch;
 
 use crate::peers::Peers;
 
-/// What ranges of the cluster depend on.
+/// The dependencies of `PeerRanges`.
 #[derive(Debug)]
 pub struct Leadership {
-    /// Name of this node.
+    /// This node's name.
     pub node: String,
-    /// Its own address.
+    /// This node's address.
     pub address: String,
-    /// The cluster that it belongs to.
+    /// The cluster that this node belongs to.
     pub cluster: String,
-    /// The leader's address; `None` while there is none.
+    /// The leader's address, or `None` while there is no leader.
     pub leader: watch::Receiver<Option<String>>,
-    /// This node's controller, for when it leads.
+    /// This node's dump controller, used while this node is the leader.
     pub local: Arc<dyn RangeSource>,
-    /// What reads on this node, whoever leads.
+    /// Reads ranges on this node, regardless of the leader.
     pub reader: Arc<dyn RangeReader>,
-    /// The way to the others.
     pub peers: Peers,
-    /// The agreed state: only subscriptions with a dump that is not over ask. Without it all do.
+    /// The cluster state. If set, only subscriptions with an unfinished dump pull ranges. If
+    /// `None`, all subscriptions do.
     pub state: Option<watch::Receiver<Arc<State>>>,
 }

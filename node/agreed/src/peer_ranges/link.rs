@@ -1,8 +1,8 @@
-//! The membership of this node in the leader's controller, and the task that keeps one.
+//! This node's membership in the leader's dump controller, and the task that maintains it.
 //!
-//! An order whose answer does not come may have been done or not. Neither side could tell which ranges the
-//! other takes for held, so such a membership is ended: the leader gives up what it holds, and this node
-//! joins anew.
+//! A request that gets no response may or may not have been executed. Neither side then knows which
+//! ranges the other considers held, so the membership is ended: the leader gives up the member's
+//! ranges, and this node joins again.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -22,34 +22,35 @@ use tonic::{Status, Streaming};
 use super::{leadership::Leadership, wire};
 use crate::peers::PeerChannel;
 
-/// A leader that has not answered by then is away, and the membership ends.
+/// A leader that does not respond within this time counts as unreachable, and the membership ends.
 const CALL_MAX: Duration = Duration::from_secs(10);
 
-/// The same for a finish, which is an entry of the common log behind another one: twice what such an entry
-/// may take, and more, since a membership that ends has every range of this node read again.
+/// The timeout for finishing a range, which appends a Raft log entry that may have to wait for
+/// another entry. It is more than twice the time that one entry may take, because ending the
+/// membership makes every range of this node be read again.
 const FINISH_MAX: Duration = Duration::from_secs(20);
 
-/// Pause before the leader is joined again.
+/// The initial back-off before rejoining the leader.
 const JOIN_FIRST: Duration = Duration::from_millis(20);
 
-/// The longest pause; a new leader ends it.
+/// The maximum back-off. A leader change interrupts the wait.
 const JOIN_MAX: Duration = Duration::from_millis(500);
 
-/// A membership. Cheap to clone.
+/// A membership in a dump controller. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     way: Way,
-    /// The membership has ended: what it holds is handed out again.
+    /// Cancelled when the membership ends. Its ranges are then assigned again.
     pub(super) gone: CancellationToken,
 }
 
-/// Keeps this node a member of whoever leads.
+/// Keeps this node a member of the current leader's dump controller.
 #[derive(Debug)]
 pub(super) struct Follower {
     pub(super) leadership: Leadership,
-    /// Grows whenever there may be a range.
+    /// Incremented whenever a range may have become available.
     pub(super) changes: watch::Sender<u64>,
-    /// The membership; `None` while there is no leader.
+    /// The current membership, or `None` while there is no leader.
     pub(super) link: watch::Sender<Option<Link>>,
 }
 
@@ -74,12 +75,12 @@ impl Follower {
     }
 }
 
-/// The way to the controller.
+/// How the controller is reached.
 #[derive(Clone, Debug)]
 enum Way {
-    /// This node leads.
+    /// This node is the leader.
     Here(Arc<dyn RangeSource>),
-    /// Another one does.
+    /// Another node is the leader.
     There(Box<Member>),
 }
 
@@ -106,7 +107,8 @@ impl Link {
             stream: id.stream.clone(),
             consumer: id.consumer.clone(),
         };
-        // What it hands out in an answer that is lost would be held by nobody.
+        // A lost response ends the membership, because no session would hold a range assigned in
+        // that response.
         let pulled = self
             .answered(CALL_MAX, client.pull(request))
             .await?
@@ -119,7 +121,7 @@ impl Link {
         ticket.transpose()
     }
 
-    /// Tells the controller that the server has no more rows of a range.
+    /// Notifies the controller that all rows of a range have been read from the server.
     pub(super) async fn was_read(&self, ticket: &RangeTicket) {
         let Member { mut client, member } = match &self.way {
             Way::Here(local) => return local.was_read(ticket).await,
@@ -141,8 +143,9 @@ impl Link {
         delivered: Delivered,
     ) -> Result<(), DumpError> {
         if self.gone.is_cancelled() {
-            // A leader elsewhere gives up what this node held. Its own controller must be told: it
-            // may lead again, and would take the range for running.
+            // A remote leader gives up this node's ranges on its own. The local controller must be
+            // notified: this node may become the leader again, and would then consider the range
+            // still running.
             if let Way::Here(local) = &self.way {
                 local.give_up(ticket, GivenUp::Disconnected).await;
             }
@@ -174,12 +177,13 @@ impl Link {
             reason: Some(wire::reason(reason)),
         };
         if let Err(error) = self.answered(CALL_MAX, client.give_up(request)).await {
-            // With the membership everything that it holds is given up.
+            // The failure ended the membership, which gives up all its ranges anyway.
             tracing::debug!(number, %error, "a range was given back to nobody");
         }
     }
 
-    /// Waits for the answer to an order that changes what the membership holds; without one it ends.
+    /// Waits for the response to a request that changes which ranges the membership holds. Ends the
+    /// membership if there is no response.
     async fn answered<T>(
         &self,
         limit: Duration,
@@ -215,7 +219,7 @@ async fn in_time<T>(
     }
 }
 
-/// Stays a member of whoever leads: the body of the task.
+/// The membership task: joins each new leader, and rejoins after a failure.
 pub(super) async fn follow(follower: Arc<Follower>) {
     let mut leader = follower.leadership.leader.clone();
     let mut backoff = Backoff::new(JOIN_FIRST, JOIN_MAX);
@@ -260,11 +264,12 @@ async fn lead_here(follower: &Follower) {
     while changes.changed().await.is_ok() {
         follower.tell();
     }
-    // There never will be any range, until another node leads.
+    // The controller will offer no more ranges, so wait for a leader change.
     std::future::pending::<()>().await;
 }
 
-/// Returns why it is no member any more, and whether it was.
+/// Joins a remote leader and runs until the membership ends. Returns the reason, and whether the
+/// join had succeeded.
 async fn lead_there(follower: &Follower, address: &str) -> (DumpError, bool) {
     let (member, mut changes) = match join(follower, address).await {
         Ok(joined) => joined,
@@ -274,7 +279,7 @@ async fn lead_there(follower: &Follower, address: &str) -> (DumpError, bool) {
     let gone = link.gone.clone();
     follower.set_link(Some(link));
     loop {
-        // Returning drops the stream, which tells the leader.
+        // Returning drops the stream, which notifies the leader that the membership has ended.
         let change = gone.run_until_cancelled(changes.message()).await;
         match change {
             Some(Ok(Some(_))) => follower.tell(),
@@ -304,8 +309,9 @@ async fn join(
     Ok((Member { client, member }, changes))
 }
 
-/// Wakes those who pull when this node hears of a dump: the leader knows of it first, and may have told
-/// of its ranges before anybody here could ask.
+/// Wakes the sessions that pull ranges when a dump appears in this node's cluster state. The leader
+/// learns of the dump first, and may have announced its ranges before any local session could pull
+/// them.
 pub(super) async fn hear_of_dumps(follower: Arc<Follower>, mut state: watch::Receiver<Arc<State>>) {
     let mut known = BTreeSet::new();
     loop {

@@ -1,8 +1,10 @@
-//! The rows of one range, from the node that reads it.
+//! Streams the rows of one dump range from the node that reads it.
 //!
-//! The answers are read by hand ([`super::frames`]): what comes in one piece goes on as it is. Credit is given back when a batch has gone on, so that a consumer that does not read holds at most a
-//! window here and stops the reading of the replica behind it. What breaks off is told as the fault of
-//! that node: another one reads the range.
+//! Responses are decoded by [`super::frames`], so data that arrives in one chunk is passed on
+//! without a copy. Credit is returned only after a batch has been passed on. A stalled consumer
+//! therefore holds at most one window on this node, and back-pressure pauses the read from the dump
+//! source. A broken stream is reported as a failure of the reading node, so that another node reads
+//! the range.
 
 use std::future::poll_fn;
 
@@ -33,11 +35,11 @@ use crate::{
     peers::{PeerChannel, Peers},
 };
 
-/// Credits on their way out.
+/// The capacity of the queue of outgoing credits.
 const REQUESTS_WAITING_MAX: usize = 8;
 
-/// Opens a range on the node that its ticket names, which waits for a replica that is behind. `calls`
-/// owns the task that takes the rows in; it ends with the range.
+/// Opens a range on the node that its ticket names. That node waits if its dump source lags.
+/// `calls` owns the task that receives the rows, which ends with the range.
 pub(super) async fn open(
     peers: &Peers,
     cluster: &str,
@@ -76,8 +78,8 @@ pub(super) async fn open(
     Ok(OpenedRange { at, rows })
 }
 
-/// Takes rows in until they end, or whoever reads them does, or the ticket is worth nothing any more: then
-/// the channel closes without an end.
+/// Forwards rows until the range ends, the receiver is dropped or the ticket becomes invalid. In
+/// the last case the channel closes without an end marker.
 async fn take_in(
     mut answers: Answers,
     requests: mpsc::Sender<Bytes>,
@@ -98,7 +100,8 @@ async fn take_in(
                 (RowEvent::Rows(batch), length)
             }
             Ok(Answer::Other(open_range_answer::Kind::End(_))) => {
-                // Neither waits for the other: the consumer may be slow, the leader away.
+                // Run both concurrently, because the consumer may be slow and the leader may be
+                // unreachable.
                 let (told, ()) = tokio::join!(events.send(RowEvent::End), on_read);
                 return drop(told);
             }
@@ -130,7 +133,7 @@ fn request(kind: open_range_request::Kind) -> Bytes {
     frames::message(&OpenRangeRequest { kind: Some(kind) })
 }
 
-/// Sends the call and waits for the head of the answer.
+/// Starts the gRPC call and waits for the response headers.
 async fn call(mut channel: PeerChannel, requests: mpsc::Receiver<Bytes>) -> Result<Body, String> {
     let sent = ReceiverStream::new(requests).map(|bytes| Ok::<_, Status>(Frame::data(bytes)));
     let mut request = http::Request::new(Body::new(StreamBody::new(sent)));
@@ -153,7 +156,7 @@ async fn call(mut channel: PeerChannel, requests: mpsc::Receiver<Bytes>) -> Resu
     }
 }
 
-/// What a node says of a range.
+/// The response stream from the node that reads a range.
 struct Answers {
     node: String,
     body: Body,
@@ -185,7 +188,7 @@ impl Answers {
     }
 }
 
-/// Returns why a stream has ended.
+/// Returns the reason why a stream ended, from its trailers.
 fn ended(trailers: Option<&http::HeaderMap>) -> String {
     let status = trailers.and_then(Status::from_header_map);
     let message = status.map(|status| status.message().to_owned());

@@ -1,4 +1,4 @@
-//! Ranges on the wire between nodes: what a message means, in both directions. Pure.
+//! Conversions between dump range types and their protobuf messages in the peer API. Does no I/O.
 
 use bytes::Bytes;
 use pgcapture_actors::dump::{DumpError, GivenUp, RangeRemedy, RangeTicket, RowBatch};
@@ -15,10 +15,10 @@ use pgcapture_proto::peer::v1::{
     ticket::{self, Pages},
 };
 
-/// A message of another node that lacks something.
+/// The error text for an incomplete message from another node.
 pub const MALFORMED: &str = "a message of the leader cannot be understood";
 
-/// Returns an error that is over when the range is tried again.
+/// Returns a transient error, after which the range is retried.
 #[must_use]
 pub fn away(what: impl Into<String>) -> DumpError {
     DumpError {
@@ -28,7 +28,8 @@ pub fn away(what: impl Into<String>) -> DumpError {
     }
 }
 
-/// Returns the error of a node that reads a range and does not answer.
+/// Returns the error for when the node that reads a range is unreachable. The range is retried on
+/// another node.
 #[must_use]
 pub fn reader_away(node: &str, why: &str) -> DumpError {
     DumpError {
@@ -38,7 +39,7 @@ pub fn reader_away(node: &str, why: &str) -> DumpError {
     }
 }
 
-/// Returns an error as it is sent.
+/// Encodes an error.
 #[must_use]
 pub fn failure(error: &DumpError) -> RangeFailure {
     let remedy = match error.remedy {
@@ -54,7 +55,7 @@ pub fn failure(error: &DumpError) -> RangeFailure {
     }
 }
 
-/// Reads an error. A code that this version does not know becomes the one of a failed range.
+/// Decodes an error. A code that this version does not know is replaced with `RANGE_FAILED`.
 #[must_use]
 pub fn to_error(sent: &RangeFailure) -> DumpError {
     DumpError {
@@ -83,7 +84,7 @@ fn to_table_name(sent: HeapName) -> TableName {
     }
 }
 
-/// Returns a ticket as it is sent.
+/// Encodes a ticket.
 #[must_use]
 pub fn ticket(ticket: &RangeTicket) -> Ticket {
     let heap = &ticket.heap;
@@ -115,7 +116,7 @@ pub fn ticket(ticket: &RangeTicket) -> Ticket {
     }
 }
 
-/// Reads a ticket; `None` when it lacks something.
+/// Decodes a ticket. Returns `None` if it is incomplete.
 #[must_use]
 pub fn to_ticket(sent: Ticket) -> Option<RangeTicket> {
     Some(RangeTicket {
@@ -155,7 +156,7 @@ pub fn to_ticket(sent: Ticket) -> Option<RangeTicket> {
     })
 }
 
-/// Returns rows as they are sent; their bytes are shared, not copied.
+/// Encodes rows without copying their bytes.
 #[must_use]
 pub fn rows(batch: RowBatch) -> Rows {
     let places = batch.rows.iter();
@@ -167,7 +168,7 @@ pub fn rows(batch: RowBatch) -> Rows {
     }
 }
 
-/// Reads rows; `None` when a place lies outside of the bytes.
+/// Decodes rows. Returns `None` if a row's offset and length point outside the bytes.
 #[must_use]
 pub fn to_rows(sent: Rows) -> Option<RowBatch> {
     let Rows { bytes, places } = sent;
@@ -185,7 +186,7 @@ pub fn to_rows(sent: Rows) -> Option<RowBatch> {
     Some(RowBatch { bytes, rows })
 }
 
-/// Returns why a range is given up, as it is sent.
+/// Encodes the reason for giving up a range.
 #[must_use]
 pub fn reason(reason: GivenUp) -> Reason {
     match reason {
@@ -197,7 +198,7 @@ pub fn reason(reason: GivenUp) -> Reason {
     }
 }
 
-/// Reads why a range is given up.
+/// Decodes the reason for giving up a range.
 #[must_use]
 pub fn to_reason(sent: Option<Reason>) -> GivenUp {
     match sent {

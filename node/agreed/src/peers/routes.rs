@@ -1,9 +1,9 @@
-//! Detours for `pgcapture dev`: a node of it reaches every other one through a proxy that `dev` runs,
-//! so that `dev partition` can cut the way.
+//! Route overrides for `pgcapture dev`. Its nodes reach each other through proxies that `dev` runs,
+//! so that `dev partition` can cut the connections.
 //!
-//! For `dev` only. The environment variable [`VARIABLE`] names a file of lines `ADDRESS TARGET`; it is
-//! read again for every new connection, because nodes join later. Both must be loopback addresses:
-//! nothing can be led out of the machine, or into it.
+//! Only `dev` uses this. The environment variable [`VARIABLE`] names a file of `ADDRESS TARGET`
+//! lines. The file is reread for every new connection, because nodes can join later. Both addresses
+//! must be loopback addresses, so traffic cannot be redirected out of the machine or into it.
 
 use std::{
     fs, io,
@@ -11,46 +11,42 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Names the file; unset everywhere but in nodes that `pgcapture dev` started.
+/// The environment variable with the path of the routes file. It is set only for nodes that
+/// `pgcapture dev` started.
 pub const VARIABLE: &str = "PGCAPTURE_DEV_ROUTES";
 
-/// Where the detours are; the default has none.
+/// The location of the routes file. The default has no overrides.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Routes {
     file: Option<PathBuf>,
 }
 
-/// The file cannot be used.
+/// An unreadable or invalid routes file.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RouteError {
-    /// It cannot be read.
     #[error("{VARIABLE}: {file} cannot be read")]
     Read {
-        /// Its name.
         file: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// A line is none.
+    /// A line is malformed.
     #[error("{VARIABLE}: \"{line}\" is no line ADDRESS TARGET")]
     Line {
-        /// What it says.
         line: String,
-        /// Why; `None` when a word is missing.
+        /// The parse error, or `None` if the line has only one word.
         #[source]
         source: Option<AddrParseError>,
     },
-    /// A line leads elsewhere.
+    /// A line contains an address that is not a loopback address.
     #[error("{VARIABLE}: \"{line}\" leaves this machine; detours are for `pgcapture dev` only")]
     NotLoopback {
-        /// What it says.
         line: String,
     },
 }
 
 impl Routes {
-    /// Reads the variable and checks the file that it names.
+    /// Reads the environment variable and validates the file that it names.
     pub(super) fn from_environment() -> Result<Self, RouteError> {
         let routes = Self {
             file: std::env::var_os(VARIABLE).map(PathBuf::from),
@@ -58,7 +54,7 @@ impl Routes {
         routes.target("").map(|_| routes)
     }
 
-    /// Returns where to connect for `address`: there, without a detour.
+    /// Returns the address to connect to: the override for `address`, or else `address` itself.
     pub(super) fn target(&self, address: &str) -> Result<String, RouteError> {
         let direct = address.to_owned();
         let Some(file) = &self.file else {

@@ -1,8 +1,9 @@
-//! Connections that carry signs of life and nothing else.
+//! Dedicated heartbeat connections.
 //!
-//! Whoever makes one says so with its first byte, which no TLS and no HTTP/2 begins with, and the other node
-//! answers with the same: it then serves the connection on a thread of its own (`crate::vital`). A node of an
-//! earlier version answers otherwise, or hangs up; it is reached by a connection like any other then.
+//! The client starts such a connection with a marker byte that cannot start a TLS or HTTP/2
+//! connection. The server echoes the byte and serves the connection on a dedicated thread
+//! (`crate::vital`). A node of an earlier version responds differently or closes the connection,
+//! and the client then falls back to a regular connection.
 
 use std::{io, time::Duration};
 
@@ -12,22 +13,24 @@ use tokio::{
     time::timeout,
 };
 
-/// The first byte of such a connection, and of its answer.
+/// The first byte that each side sends on a heartbeat connection.
 pub const MARK: u8 = pgcapture_engine::formats::VITAL;
 
-/// A connection whose first byte does not come within this time is closed: a client sends it at once.
+/// A connection is closed if its first byte does not arrive within this time. Clients send that
+/// byte immediately.
 pub(crate) const FIRST_BYTE_MAX: Duration = Duration::from_secs(10);
 
-/// What a new connection is for.
+/// The kind of an accepted connection.
 #[derive(Debug)]
 pub enum Purpose {
-    /// Signs of life.
+    /// A dedicated heartbeat connection.
     Vital(TcpStream),
-    /// Anything.
+    /// A regular connection.
     Any(TcpStream),
 }
 
-/// Connects to `target` for signs of life.
+/// Opens a heartbeat connection to `target`, or a regular connection if the peer does not support
+/// them.
 pub(super) async fn dial(target: String) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect(&target).await?;
     stream.set_nodelay(true)?;
@@ -43,7 +46,8 @@ pub(super) async fn dial(target: String) -> io::Result<TcpStream> {
     }
 }
 
-/// Finds out what a connection that was taken is for; `None` when it was closed before it said so.
+/// Determines the kind of an accepted connection from its first byte. Returns `None` if the
+/// connection closes or times out first.
 pub async fn purpose(mut stream: TcpStream) -> Option<Purpose> {
     let look = async {
         let mut first = [0];

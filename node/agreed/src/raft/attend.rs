@@ -1,14 +1,17 @@
-//! Noticing at once that the leader died.
+//! Fast detection of leader failure.
 //!
-//! A process that dies closes its connections, and its address refuses new ones. Waiting for silence
-//! would take most of a second; so every follower keeps one call to the leader open that never ends.
-//! When it breaks and the leader's address *refuses* a connection, the leader is gone; a network that
-//! is merely silent never leads to that, and is left to Raft's own time-outs.
+//! A process that dies closes its connections, and its address refuses new ones. An election
+//! timeout would take most of a second, so every follower keeps a long-lived call to the leader
+//! open. If that call breaks and the leader's address *refuses* a connection, the leader is down. A
+//! network that only drops packets never triggers this, and is left to Raft's own timeouts.
 //!
-//! One follower's word is not enough to begin an election, which would depose a leader that works. It
-//! asks the others: when a majority has lost the same leader, the one of them with the longest log
-//! begins, and the others vote for it although the leader's lease is not over. Safety does not rest on
-//! any of this: an election is Raft's own, and nothing is read under a lease.
+//! One follower's observation is not enough to start an election, which could depose a healthy
+//! leader. The follower therefore asks the other voters. If a quorum has lost the same leader, the
+//! one with the longest Raft log starts an election, and the others vote for it even though the
+//! leader's lease has not expired.
+//!
+//! Safety does not depend on this module: the election is a normal Raft election, and no read
+//! relies on a lease.
 
 use std::time::Duration;
 
@@ -25,44 +28,45 @@ use super::{
 };
 use crate::knock::knock;
 
-/// A leader's address that does not answer within this time is silent, which proves nothing.
+/// A probe of the leader's address that gets no response within this time is inconclusive.
 const CONNECT_MAX: Duration = Duration::from_millis(200);
 
-/// The others are asked within this time; they answer from memory.
+/// Timeout of a request to another node. It is short because nodes respond from memory.
 const ASK_MAX: Duration = Duration::from_millis(150);
 
-/// The others notice within milliseconds, but not in the same one: they are asked this often.
+/// The maximum number of rounds of asking the other voters. They notice the failure within
+/// milliseconds, but not at the same instant.
 const ASKS: u32 = 8;
 
-/// Pause between two tries of anything here.
+/// The delay between rounds.
 const PAUSE: Duration = Duration::from_millis(15);
 
-/// A call that cannot be opened is opened again after this time.
+/// The delay before reopening the call to the leader.
 const REOPEN_AFTER: Duration = Duration::from_millis(100);
 
-/// How attending a leader ended.
+/// The reason why the call to the leader ended.
 enum End {
-    /// Its address refuses connections.
+    /// The leader's address refuses connections.
     Refused,
-    /// Something else.
+    /// Any other reason, which does not prove that the leader is down.
     Unknown,
 }
 
 impl super::RaftConsensus {
-    /// Tells whether this node knows that the leader it followed last is gone.
+    /// Returns whether this node knows that the leader it last followed is down.
     pub(super) fn has_lost_leader(&self) -> bool {
         let lost = self.inner.lost.borrow();
         lost.is_some() && *lost == self.inner.reign().map(|(reign, _)| reign)
     }
 
-    /// Tells whether this node has lost that leader as well.
+    /// Returns whether this node has also detected the failure of `leader` in `term`.
     pub fn has_lost(&self, leader: u64, term: u64) -> bool {
         *self.inner.lost.borrow() == Some(Reign { leader, term })
     }
 }
 
 impl Inner {
-    /// Attends whoever leads, for ever: the body of an owned task.
+    /// The watcher task: watches the current leader forever.
     pub(super) async fn attend(&self) {
         let mut metrics = self.raft.server_metrics();
         loop {
@@ -91,7 +95,8 @@ impl Inner {
         }
     }
 
-    /// Returns the leader that this node follows; `None` when it leads itself or follows nobody.
+    /// Returns the leader that this node follows, or `None` if this node is the leader or has no
+    /// leader.
     fn reign(&self) -> Option<(Reign, Peer)> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -106,7 +111,7 @@ impl Inner {
         Some((reign, peer.clone()))
     }
 
-    /// Waits until somebody else leads, or nobody.
+    /// Waits until this node no longer follows this leader in this term.
     async fn reign_over(&self, reign: Reign) {
         let mut metrics = self.raft.server_metrics();
         while self.reign().is_some_and(|(now, _)| now == reign) {
@@ -116,7 +121,7 @@ impl Inner {
         }
     }
 
-    /// Keeps a call to a leader open, and returns when it broke.
+    /// Keeps a call to the leader open, and returns when the call ends.
     async fn attend_to(&self, reign: Reign, peer: &Peer) -> End {
         let client = self.network.client(reign.leader, peer);
         let request = AttendRequest {
@@ -130,7 +135,8 @@ impl Inner {
             Ok(mut open) => {
                 self.lost.send_replace(None);
                 match open.message().await {
-                    // It leaves in order, and has handed over.
+                    // The leader is shutting down gracefully and has already transferred
+                    // leadership.
                     Ok(_) => return End::Unknown,
                     Err(error) => {
                         tracing::debug!(leader = %peer.name, %error, "the leader hung up");
@@ -148,8 +154,8 @@ impl Inner {
         }
     }
 
-    /// Begins an election when a majority has lost the same leader, and nobody among them has a
-    /// longer log.
+    /// Starts an election if a quorum has lost the same leader and none of those voters has a
+    /// longer Raft log.
     async fn replace(&self, reign: Reign) {
         for _ in 0..ASKS {
             let voters = self.other_voters(reign.leader);
@@ -174,7 +180,8 @@ impl Inner {
         }
     }
 
-    /// Asks another node whether it lost the leader, too; then it tells how long its log is.
+    /// Asks another node whether it has also lost the leader. If so, returns that node's last log
+    /// id and its node id.
     async fn ask(&self, id: u64, peer: &Peer, reign: Reign) -> Option<(Option<LogId>, u64)> {
         let client = self.network.client(id, peer);
         let request = LeaderLostRequest {
@@ -191,8 +198,8 @@ impl Inner {
         answer.lost.then_some((last, id))
     }
 
-    /// Returns the others that vote but for the leader, and how many make a majority; `None` when
-    /// this node does not vote.
+    /// Returns the voters other than this node and the leader, and the quorum size. Returns `None`
+    /// if this node is not a voter.
     fn other_voters(&self, leader: u64) -> Option<(Vec<(u64, Peer)>, usize)> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();

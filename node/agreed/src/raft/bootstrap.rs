@@ -1,4 +1,4 @@
-//! The first node of a new cluster.
+//! Bootstraps a new cluster with its first node.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use super::{
 };
 use crate::store::{ClusterId, Identity, Mark, Store};
 
-/// Makes a store the first node of a new cluster, which begins with what the store holds. Does
-/// nothing when it belongs to one.
+/// Makes a store the first node of a new cluster, with the store's contents as the initial cluster
+/// state. Does nothing if the store already belongs to a cluster.
 ///
 /// # Errors
 ///
-/// [`RaftError`]; nothing has changed then.
+/// The store is unchanged after an error.
 pub fn bootstrap(store: &Store, name: &str, address: &str) -> Result<(), RaftError> {
     if store.identity()?.is_some() {
         return Ok(());
@@ -37,9 +37,9 @@ pub fn bootstrap(store: &Store, name: &str, address: &str) -> Result<(), RaftErr
         name: name.to_owned(),
         address: address.to_owned(),
     };
-    // As if the first entry of the log, which names this node, had been applied and removed: there
-    // is no log from which another node could learn what the store held before, so that it must
-    // learn it from a snapshot.
+    // Act as if the first Raft log entry, which adds this node, had been applied and purged. The
+    // store's earlier contents are not in the Raft log, so this forces other nodes to get them from
+    // a snapshot.
     let first = LogId::new(
         LeaderId {
             term: 0,

@@ -1,7 +1,8 @@
-//! Whether all nodes were told the same of each other.
+//! Checks that the nodes' configured addresses and peer lists are consistent.
 //!
-//! A node that starts asks every other one of its list once; who is silent is asked again. What differs is
-//! told with its place and what to do; nothing else depends on it once there is a cluster.
+//! At startup a node asks each of its peers once, and retries those that do not respond. Each
+//! difference is logged with its location and a next step. Once a cluster exists, a difference has
+//! no other effect.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -15,11 +16,11 @@ use pgcapture_proto::peer::v1::IdentifyResponse;
 use super::identify::{Wish, identify};
 use crate::peers::Peers;
 
-/// Who is silent is asked again after this time: a node that is started later is seen soon, and one that
-/// is gone for good costs nothing.
+/// The retry interval for peers that did not respond. Short enough to see a late node soon, and
+/// long enough that a permanently removed node costs almost nothing.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
 
-/// Compares with one peer's answer.
+/// Compares this node's configuration with one peer's response.
 pub(super) fn with(wish: &Wish, listed: &str, answer: IdentifyResponse) -> Vec<Difference> {
     let theirs = Told {
         address: answer.address,
@@ -28,7 +29,7 @@ pub(super) fn with(wish: &Wish, listed: &str, answer: IdentifyResponse) -> Vec<D
     differences(&wish.told(), listed, &theirs)
 }
 
-/// Tells what differs before there is a cluster: nobody begins one.
+/// Logs the differences that prevent a new cluster from being bootstrapped.
 pub(super) fn tell(found: &[Difference]) {
     let differ = &codes::cluster::PEERS_DIFFER;
     for difference in found {
@@ -40,8 +41,8 @@ pub(super) fn tell(found: &[Difference]) {
     }
 }
 
-/// Asks every other node of the list once, and tells what differs from what this node was told. Returns
-/// when all have answered.
+/// Asks every other node in the peer list for its configuration, and logs the differences from this
+/// node's. Returns when all have responded.
 pub async fn compare_peers(wish: &Wish, peers: &Peers) -> Vec<Difference> {
     let others = wish.peers.iter().filter(|it| **it != wish.address);
     let mut silent: BTreeSet<String> = others.cloned().collect();

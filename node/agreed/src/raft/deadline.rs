@@ -1,10 +1,10 @@
-//! Calls to other nodes end in time.
+//! Timeouts for calls to other nodes.
 
 use std::{future::Future, time::Duration};
 
 use tonic::{Response, Status};
 
-/// Waits for an answer as long as it may take.
+/// Awaits a gRPC call, and fails with `DEADLINE_EXCEEDED` after `limit`.
 pub(super) async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,

@@ -1,4 +1,4 @@
-//! What other nodes find behind this node's address, before and after it belongs to a cluster.
+//! The state that this node's peer API serves, both before and after the node joins a cluster.
 
 use std::sync::Arc;
 
@@ -9,30 +9,28 @@ use tokio_util::sync::CancellationToken;
 use super::{RaftConsensus, RaftError, Wish};
 use crate::store::{ClusterId, Store};
 
-/// The door that the peer API is served behind. Cheap to clone.
+/// The peer API's handle to this node's identity and its Raft member, if there is one. Cheap to
+/// clone.
 #[derive(Clone, Debug)]
 pub struct Door {
     name: String,
-    /// What this node was told.
+    /// This node's configured address and peer list.
     told: Arc<Told>,
-    /// The cluster that the node's store belongs to. It stays known after a stop: a node that is about to
-    /// end waits for no cluster either.
+    /// The cluster that the node's store belongs to. It stays set after `close`, so that a node
+    /// that is shutting down does not appear to be waiting for a cluster.
     cluster: watch::Sender<Option<ClusterId>>,
     member: watch::Sender<Option<RaftConsensus>>,
     stop: CancellationToken,
-    /// What the node waits for before it is a member.
+    /// A description of what the node is waiting for before it becomes a member.
     waits: watch::Sender<String>,
-    /// The versions of the protocol that the node speaks.
+    /// The protocol versions that the node supports.
     spoken: Spoken,
 }
 
 impl Door {
-    /// Makes the door of the node whose store this is, and which was told that. It is closed, yet tells which cluster the store
-    /// belongs to: whoever begins a cluster must know that there is one.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
+    /// Creates the endpoint for a node with this configuration and store. It starts closed, but
+    /// already reports the store's cluster, because a node that would bootstrap a cluster must
+    /// learn that one exists.
     pub fn of(wish: &Wish, store: &Store) -> Result<Self, RaftError> {
         let identity = store.identity()?;
         Ok(Self {
@@ -46,69 +44,67 @@ impl Door {
         })
     }
 
-    /// Has the node speak other versions than this program does: for tests of clusters whose nodes are of
-    /// different ones.
+    /// Overrides the supported protocol versions, for tests of mixed-version clusters.
     #[must_use]
     pub fn speaking(mut self, spoken: Spoken) -> Self {
         self.spoken = spoken;
         self
     }
 
-    /// The versions of the protocol that the node speaks.
+    /// Returns the protocol versions that the node supports.
     pub const fn spoken(&self) -> Spoken {
         self.spoken
     }
 
-    /// What this node was told.
+    /// Returns this node's configured address and peer list.
     pub fn told(&self) -> &Told {
         &self.told
     }
 
-    /// Takes note of what the node waits for: `for n2:7700 to answer`.
+    /// Records what the node is waiting for, such as `for n2:7700 to answer`.
     pub(super) fn now_waits(&self, what: String) {
         self.waits.send_replace(what);
     }
 
-    /// What the node waits for on its way to its cluster.
+    /// Describes what the node is waiting for while it joins its cluster.
     pub fn waits(&self) -> String {
         self.waits.borrow().clone()
     }
 
-    /// Opens it: the node is a member from now on.
+    /// Starts serving peer requests with this Raft member.
     pub fn open(&self, member: RaftConsensus) {
         self.belongs_to(member.identity().cluster);
         self.now_waits("for a majority of its cluster, and for what was agreed on".to_owned());
         self.member.send_replace(Some(member));
     }
 
-    /// Tells others from now on that the node belongs to a cluster.
+    /// Reports to other nodes from now on that this node belongs to `cluster`.
     pub(super) fn belongs_to(&self, cluster: ClusterId) {
         self.cluster.send_replace(Some(cluster));
     }
 
-    /// Closes it: calls that never end, end.
+    /// Stops serving peer requests and ends the long-lived calls.
     pub fn close(&self) {
         self.stop.cancel();
         self.member.send_replace(None);
     }
 
-    /// Returns the node's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Returns the cluster that the node belongs to, whether its member is behind the door or not.
+    /// Returns the cluster that the node belongs to, even if its Raft member is not running.
     pub fn cluster(&self) -> Option<ClusterId> {
         *self.cluster.borrow()
     }
 
-    /// Returns the member behind it.
+    /// Returns the Raft member, or `None` while the endpoint is closed.
     pub fn member(&self) -> Option<RaftConsensus> {
         self.member.borrow().clone()
     }
 
-    /// Ends when it closes.
+    /// Waits until `close` is called.
     pub async fn closed(self) {
         self.stop.cancelled().await;
     }

@@ -1,4 +1,4 @@
-//! Why a group cannot be started or changed.
+//! Errors in starting or changing the Raft group.
 
 use std::io;
 
@@ -6,24 +6,22 @@ use pgcapture_engine::codes::{self, Explanation};
 
 use crate::store::StoreError;
 
-/// The group cannot be started or changed.
+/// An error in starting or changing the Raft group.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
-    /// The store.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Something with a code.
+    /// An error with a pgcapture error code.
     #[error("{}: {text}", explanation.code)]
     Coded {
-        /// What it means.
         explanation: &'static Explanation,
-        /// What happened.
+        /// The details of this occurrence.
         text: String,
     },
 }
 
 impl RaftError {
-    /// Returns what the error means and what to do.
+    /// Returns the error code, with its meaning and next step.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         match self {
@@ -32,7 +30,7 @@ impl RaftError {
         }
     }
 
-    /// Returns what happened without the code, for whoever shows that by itself.
+    /// Returns the message without the error code, for callers that display the code separately.
     #[must_use]
     pub fn text(&self) -> String {
         let text = self.to_string();

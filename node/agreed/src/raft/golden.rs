@@ -1,8 +1,8 @@
-//! What lies on disks and travels between nodes keeps its form: files of bytes that an earlier version
-//! wrote are read, mean the same, and are written again byte for byte.
+//! Golden tests for the storage and wire formats. Bytes that an earlier version wrote must decode
+//! to the same values and re-encode to the same bytes.
 //!
-//! A line of a file is a name and bytes in hexadecimal. The files of a form are never changed once it
-//! was released, only added to.
+//! Each line of a fixture file is a name and hexadecimal bytes. Once a format is released, lines
+//! may be added to its files but never changed.
 
 mod messages;
 mod samples;
@@ -18,10 +18,10 @@ use pgcapture_engine::{
 use super::types::{Entry, LogId, Peer, Reply, StoredMembership, Vote, from_bytes, to_bytes};
 use crate::store::{Batch, Row, Store};
 
-/// Names, and the bytes that are written for them now.
+/// Names with their bytes as the current code encodes them.
 type Written = Vec<(String, Vec<u8>)>;
 
-/// What to do when bytes differ.
+/// The instructions shown when the bytes differ.
 const NEXT: &str = "\
     The encoding of what nodes agree on has changed. Nodes that are upgraded would misread their own \
     disks and each other. Put the old encoding back (new variants of enums go to the end, new fields \
@@ -29,19 +29,19 @@ const NEXT: &str = "\
     keep reading the old one, and put the new bytes into a file of their own beside \
     the old ones. A line that is only missing is added to the file of the newest form.";
 
-/// Every request of the samples, and how it ended.
+/// The sample requests of protocol version 1, with their outcomes.
 const REQUESTS: &str = "form-1-requests.txt";
 
-/// Requests about dumps from logical replicas.
+/// Requests for dumps from logical replicas.
 const PINNED_DUMPS: &str = "protocol-6-dump-requests.txt";
 
-/// What Raft itself keeps.
+/// Raft's own persistent data.
 const MARKS: &str = "form-1-raft.txt";
 
-/// Every row of the store after all requests.
+/// All rows of the store after applying those requests.
 const ROWS: &str = "store-5-rows.txt";
 
-/// What came with each later version of the protocol, and how it ended.
+/// The requests that each later protocol version added, with their outcomes.
 const REQUESTS_SINCE: [&str; 7] = [
     "protocol-2-requests.txt",
     "protocol-3-requests.txt",
@@ -52,7 +52,7 @@ const REQUESTS_SINCE: [&str; 7] = [
     "protocol-8-requests.txt",
 ];
 
-/// Every row of the store after these as well.
+/// All rows of the store after applying the requests of each later version.
 const ROWS_SINCE: [&str; 7] = [
     "store-6-rows.txt",
     "store-7-rows.txt",
@@ -63,7 +63,7 @@ const ROWS_SINCE: [&str; 7] = [
     "store-12-rows.txt",
 ];
 
-/// Reads a file of kept examples.
+/// Reads a fixture file.
 pub(super) fn kept(name: &str) -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures");
     fs::read_to_string(folder.join(name)).unwrap()
@@ -82,7 +82,7 @@ fn unhex(text: &str) -> Vec<u8> {
     digits.chunks(2).map(byte).collect()
 }
 
-/// The lines of a file: name and bytes.
+/// Parses a fixture file into names and bytes.
 fn lines(file: &str) -> Vec<(String, Vec<u8>)> {
     let text = kept(file);
     let lines = text.lines().map(|line| line.split_once(' ').unwrap());
@@ -91,7 +91,8 @@ fn lines(file: &str) -> Vec<(String, Vec<u8>)> {
         .collect()
 }
 
-/// Fails unless the file holds exactly these lines, and shows what it would hold.
+/// Asserts that the fixture file holds exactly these lines. On failure, prints the current
+/// encoding.
 #[track_caller]
 fn assert_same(file: &str, written: &[(String, Vec<u8>)]) {
     let lines = written.iter();
@@ -109,7 +110,7 @@ fn assert_same(file: &str, written: &[(String, Vec<u8>)]) {
     panic!("{NEXT}\n\nfirst difference (now, before): {differs:#?}\n\nnow:\n{text}");
 }
 
-/// Requests, each under an id of its own from `first` on.
+/// Wraps proposals in named requests, with consecutive ids starting at `first`.
 fn named(proposals: Vec<Proposal>, first: u128) -> Vec<(String, Request)> {
     let request = |(proposal, id): (Proposal, u128)| {
         let id = RequestId(id << 64 | id);
@@ -118,12 +119,12 @@ fn named(proposals: Vec<Proposal>, first: u128) -> Vec<(String, Request)> {
     proposals.into_iter().zip(first..).map(request).collect()
 }
 
-/// The requests of the first version.
+/// Returns the requests of protocol version 1.
 fn requests() -> Vec<(String, Request)> {
     named(samples::proposals(), 1)
 }
 
-/// Those of each later version, one after the other.
+/// Returns the requests of each later protocol version, in order.
 fn requests_since() -> [Vec<(String, Request)>; 7] {
     let mut next = requests().len() as u128 + 1;
     [
@@ -157,7 +158,8 @@ fn every_command_has_a_sample() {
     assert_eq!(sampled, known);
 }
 
-/// Applies requests and checks that they and their answers have the form of the file, and mean the same.
+/// Applies the requests, and checks that they and their outcomes encode to the fixture's bytes and
+/// decode back to the same values.
 fn check_requests(
     file: &str,
     agreed: &mut Agreed,
@@ -210,7 +212,7 @@ fn requests_and_answers_keep_their_form() {
     check_requests(PINNED_DUMPS, &mut agreed, &pinned_dumps(), Vec::new());
 }
 
-/// What the requests make of an empty store, as rows.
+/// Returns the store's rows, encoded and named by kind.
 fn rows(store: &Store) -> Vec<(String, Vec<u8>)> {
     let mut written = Vec::new();
     let view = store.view().unwrap();
@@ -235,7 +237,8 @@ fn rows(store: &Store) -> Vec<(String, Vec<u8>)> {
     written
 }
 
-/// Checks that a store has the rows of the file, and that they are read as what it holds.
+/// Checks that the store's rows match the fixture, and that loading the fixture reproduces the
+/// store's state.
 fn check_rows(file: &str, store: &Store, version: u32) {
     assert_same(file, &rows(store));
     assert_eq!(store.view().unwrap().version().unwrap(), version);
@@ -269,7 +272,8 @@ fn a_whole_state_keeps_its_form() {
     for kind in ["state", "cursor", "dump", "dump_table", "answered"] {
         assert!(written.iter().any(|it| it.0 == kind), "no row of {kind}");
     }
-    // Nothing of the second version before it is agreed on: the program before reads all of it.
+    // The store holds nothing from protocol version 2 until that version is committed, so the
+    // previous binary can read all of it.
     check_rows(ROWS, &store, formats::store_of(1));
     let versions = requests_since().into_iter().zip(ROWS_SINCE);
     for ((newer, file), protocol) in versions.zip(2..) {
@@ -279,7 +283,7 @@ fn a_whole_state_keeps_its_form() {
     assert_eq!(store.view().unwrap().version().unwrap(), formats::STORE);
 }
 
-/// An entry's place.
+/// Returns a log id with the given index.
 fn id(index: u64) -> LogId {
     let leader = LeaderId {
         term: 7,
@@ -288,7 +292,7 @@ fn id(index: u64) -> LogId {
     LogId::new(leader, index)
 }
 
-/// Three members, the third of which is about to vote.
+/// A joint membership of three nodes, in which the third is becoming a voter.
 fn membership() -> openraft::Membership<u64, Peer> {
     let peer = |number: u64| Peer {
         name: format!("n{number}"),

@@ -1,4 +1,5 @@
-//! What a node was told of itself and the others, and asking another one who it is.
+//! A node's configured name, address and peers, and the `Identify` call that asks a peer for its
+//! identity.
 
 use std::time::Duration;
 
@@ -9,25 +10,26 @@ use tonic::Status;
 use super::deadline::within;
 use crate::{peers::Peers, store::Identity};
 
-/// A peer that does not answer within this time is silent for now.
+/// A peer that does not respond within this time counts as unreachable for now.
 const IDENTIFY_MAX: Duration = Duration::from_millis(500);
 
-/// A node that comes back waits this long for one that may refuse it; where nobody listens, not at all.
+/// How long a restarting member waits for a peer that might reject it because the cluster was
+/// recovered. A refused connection fails immediately.
 const RECOVERED_MAX: Duration = Duration::from_secs(1);
 
-/// What a node knows of its cluster before it belongs to one.
+/// A node's cluster configuration, which is all it knows before it joins a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wish {
-    /// Its name.
+    /// This node's name.
     pub name: String,
-    /// Where others reach it: `host:port`.
+    /// The address at which other nodes reach this node, as `host:port`.
     pub address: String,
-    /// The nodes that begin the cluster, or any of a cluster; `host:port`.
+    /// The nodes that bootstrap a new cluster, or any nodes of an existing cluster, as `host:port`.
     pub peers: Vec<String>,
 }
 
 impl Wish {
-    /// What others are shown of it.
+    /// Returns the part of the configuration that is shared with peers.
     pub(crate) fn told(&self) -> Told {
         Told {
             address: self.address.clone(),
@@ -45,7 +47,7 @@ pub(super) async fn identify(
     let limit = member.map_or(IDENTIFY_MAX, |_| RECOVERED_MAX);
     let cluster = member.map_or_else(Vec::new, |it| it.cluster.0.to_be_bytes().to_vec());
     let request = IdentifyRequest {
-        // Answered to everybody.
+        // Nodes of every version respond to this call.
         protocol: Spoken::OURS.oldest,
         name: wish.name.clone(),
         cluster: cluster.into(),

@@ -1,10 +1,12 @@
-//! How a node comes to its cluster.
+//! Cluster discovery: joins an existing cluster or bootstraps a new one.
 //!
-//! A node with data, or without peers, is a member or begins a cluster of its own. A node with an empty
-//! data directory and a list of peers asks them who they are. When one belongs to a cluster, it asks
-//! that cluster's leader to be let in. When none does, the first of the list begins the cluster, but
-//! only once every other one has answered that it waits too: one that is silent may belong to a
-//! cluster, of which there must not be two. Nodes that were told different lists wait as well.
+//! A node that has data or has no peers either is already a member or bootstraps its own cluster. A
+//! node with an empty data directory and a peer list asks the peers to identify themselves. If one
+//! of them belongs to a cluster, the node asks that cluster's leader to admit it.
+//!
+//! If no peer belongs to a cluster, the first node in the list bootstraps one, but only after every
+//! other peer has responded that it is waiting too. An unreachable peer might belong to a cluster,
+//! and there must never be two. Nodes with different peer lists also keep waiting.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -34,35 +36,37 @@ use crate::{
     store::{Identity, LogWrite, Mark, Store, StoreError},
 };
 
-/// Pause between two rounds of asking.
+/// The delay between discovery rounds.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// What waits for peers is told this often: after this many rounds.
+/// The reason for waiting is logged once per this many rounds.
 const ROUNDS_TOLD: u32 = 50;
 
-/// What a round of asking found.
+/// The result of a discovery round.
 enum Found {
-    /// Leaders, and members that may know them, of a cluster.
+    /// A cluster exists. Holds the addresses of its leaders, then of members that may know the
+    /// leader.
     Cluster(Vec<String>),
-    /// All others wait.
+    /// All other peers are waiting for a cluster too.
     AllWait,
-    /// Nobody belongs to a cluster, and none may be begun.
+    /// No responding peer belongs to a cluster, but it is not yet safe to bootstrap one.
     NotYet {
-        /// Who does not answer.
+        /// The peers that did not respond.
         silent: Vec<String>,
-        /// Why one of them does not, when it is for a certificate.
+        /// The reason why one of those peers failed, if it is an authentication or certificate
+        /// error.
         distrust: Option<String>,
-        /// How others were told something else than this node.
+        /// The differences between the peers' configurations and this node's.
         differ: Vec<Difference>,
     },
 }
 
-/// Brings a store to its cluster, and tells it to whoever asks at the door. Returns at once when it
-/// belongs to one; waits for the peers otherwise, for as long as it takes.
+/// Makes the store a member of its cluster, and publishes the cluster id through `door`. Returns
+/// without waiting if the store is already a member. Otherwise waits for the peers indefinitely.
 ///
 /// # Errors
 ///
-/// [`RaftError`]: when the cluster refuses this node, or the store is another node's.
+/// Fails if the cluster rejects this node, or if the store belongs to another node.
 pub async fn enter(
     store: &Store,
     wish: &Wish,
@@ -80,7 +84,7 @@ pub async fn enter(
     Ok(())
 }
 
-/// Makes a store that belongs to no cluster a member of one.
+/// Joins or bootstraps a cluster, for a store that does not belong to one.
 async fn find(store: &Store, wish: &Wish, peers: &Peers, door: &Door) -> Result<(), RaftError> {
     let others: Vec<String> = wish
         .peers
@@ -144,12 +148,13 @@ fn tell_silent(silent: &[String], distrust: Option<&str>) {
     }
 }
 
-/// A node keeps its name; only one that was always alone may be called something else. Its store is told
-/// the new name, also when the agreed state has it already, since companions may have come in between.
+/// Checks the configured name against the stored one. Only a node that has always been standalone
+/// may be renamed. The store's identity is updated even if the cluster state already has the new
+/// name, because other nodes may have joined in the meantime.
 fn named(store: &Store, identity: Identity, wish: &Wish) -> Result<Identity, RaftError> {
     let state = Arc::clone(&store.state().borrow());
     let me = state.nodes.values().find(|node| node.id == identity.id);
-    // What the cluster calls it: the name in the store may be an older one.
+    // Prefer the name in the cluster state, because the name in the store's identity may be older.
     let found = me.map_or_else(|| identity.name.clone(), |me| me.name.clone());
     let is_alone = state.last_node <= 1;
     if found != wish.name && !is_alone {
@@ -169,8 +174,9 @@ fn named(store: &Store, identity: Identity, wish: &Wish) -> Result<Identity, Raf
     Ok(renamed)
 }
 
-/// A node that comes back asks the others once whether the cluster has gone on without it: with two of
-/// its kind it would find a majority of the cluster that was. Who is silent says nothing.
+/// Asks the other nodes once at restart whether the cluster was recovered without this node.
+/// Otherwise two such nodes could form a quorum of the old cluster. Peers that do not respond are
+/// ignored.
 async fn check_recovered(
     store: &Store,
     identity: &Identity,
@@ -195,12 +201,12 @@ async fn check_recovered(
 }
 
 impl RaftConsensus {
-    /// Tells the others this node's name and address when they changed. A node whose address the others
-    /// do not know yet is told so in the log, and goes on.
+    /// Updates this node's name and address in the cluster state if they have changed. If the
+    /// proposal fails, logs a warning and continues.
     ///
     /// # Errors
     ///
-    /// When the node was removed.
+    /// Fails if this node was removed from the cluster.
     pub async fn introduce(&self, wish: &Wish) -> Result<(), RaftError> {
         let identity = self.identity();
         let state = self.state();
@@ -249,7 +255,7 @@ async fn ask_all(others: &[String], wish: &Wish, peers: &Peers) -> Result<Found,
     judge(wish, others.iter().zip(answers))
 }
 
-/// Says what the answers of all other nodes of the list mean.
+/// Evaluates the responses of all other nodes in the peer list.
 fn judge<'a>(
     wish: &Wish,
     answers: impl Iterator<Item = (&'a String, Result<IdentifyResponse, Status>)>,
@@ -285,13 +291,14 @@ fn judge<'a>(
     })
 }
 
-/// Why a peer and this node do not speak: a certificate, a token or a role.
+/// Returns the reason if the error is due to a certificate, a token or a role.
 fn distrusted(error: &Status) -> Option<String> {
     let is_denied = matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied);
     tls::distrust(error).or_else(|| is_denied.then(|| error.message().to_owned()))
 }
 
-/// Asks members to be let in, leaders first; tells whether one did.
+/// Sends a join request to the members in turn, leaders first. Returns whether one of them admitted
+/// this node.
 async fn join(
     store: &Store,
     wish: &Wish,
@@ -338,8 +345,8 @@ async fn join(
     Ok(false)
 }
 
-/// Returns what makes asking to be let in harmless when it is done twice: it survives a crash between
-/// being let in and knowing it.
+/// Returns the request id that makes joining idempotent. It is persisted, so that it survives a
+/// crash between being admitted and recording that.
 fn request_of(store: &Store) -> Result<[u8; 16], RaftError> {
     if let Some(bytes) = store.mark(Mark::Joining)? {
         return Ok(from_bytes(&bytes)?);
@@ -349,7 +356,7 @@ fn request_of(store: &Store) -> Result<[u8; 16], RaftError> {
     Ok(request)
 }
 
-/// Turns a peer's refusal into our own error, with the peer's code.
+/// Converts a peer's rejection to a `RaftError` with the peer's error code.
 fn refusal(error: &Status) -> RaftError {
     let message = error.message();
     let coded = message.split_once(": ");
@@ -393,7 +400,7 @@ mod tests {
     fn a_cluster_is_begun_only_when_all_wait_with_the_same_list() {
         let same = judged(Ok(answer(&["a:1", "b:1"])));
         assert!(matches!(same, Found::AllWait));
-        // Both would be the first.
+        // With the first of these lists, both nodes would bootstrap a cluster.
         for list in [&["b:1", "a:1"][..], &["a:1", "b:1", "c:1"], &[]] {
             let Found::NotYet { silent, differ, .. } = judged(Ok(answer(list))) else {
                 panic!("{list:?}")

@@ -1,4 +1,4 @@
-//! Telling who leads, by name.
+//! Publishes the current leader by node name.
 
 use openraft::{ServerState, async_runtime::watch::WatchReceiver as _};
 use pgcapture_actors::consensus::Leadership;
@@ -7,14 +7,14 @@ use tokio::sync::watch;
 use super::machine::Raft;
 use crate::store::Store;
 
-/// A leader, in one term.
+/// A leader and its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Reign {
     pub(super) leader: u64,
     pub(super) term: u64,
 }
 
-/// Tells who leads whenever it changes: the body of an owned task.
+/// The task that publishes every leadership change.
 pub(super) async fn tell_leadership(
     raft: Raft,
     store: Store,

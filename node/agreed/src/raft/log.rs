@@ -1,11 +1,12 @@
-//! The common log on this node's disk, as openraft wants it.
+//! Raft log storage: openraft's log store, implemented on this node's disk.
 //!
-//! An append can be read as soon as it returns, and is told durable once it is on disk. One task
-//! writes: it takes all that waits and makes one transaction of it, so that several appends cost one
-//! wait for the disk. Votes, truncations and purges go through the same queue, in order.
+//! An appended entry is readable as soon as the append returns, and is reported as durable once it
+//! is on disk. A single writer task commits all queued writes in one transaction (group commit), so
+//! several appends cost one disk sync. Votes, truncations and purges go through the same queue, in
+//! order.
 //!
-//! A write that failed is never tried again: the store refuses everything after it, openraft stops,
-//! and with it the node.
+//! A failed write is never retried. The store rejects all later writes, openraft stops, and so does
+//! the node.
 
 use std::{
     collections::BTreeMap,
@@ -27,13 +28,14 @@ use tokio::sync::{mpsc, oneshot};
 use super::types::{ENTRY_BYTES_MAX, Entry, LogId, Types, Vote, from_bytes, to_bytes};
 use crate::store::{LogWrite, Mark, Store, StoreError};
 
-/// Writes that wait for the disk. openraft appends what it has in one call, so that few wait.
+/// The capacity of the write queue. It is rarely full, because openraft appends all available
+/// entries in one call.
 const WRITES_MAX: usize = 256;
 
-/// Entries that are read at once for applying.
+/// The number of entries read at once for applying.
 const READ_CHUNK: u64 = 256;
 
-/// The log of this node.
+/// This node's Raft log.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     shared: Arc<Shared>,
@@ -44,7 +46,7 @@ pub(crate) struct Log {
 #[derive(Debug)]
 struct Shared {
     store: Store,
-    /// Entries that are not on disk yet.
+    /// Entries that are not on disk yet, by index.
     pending: Mutex<BTreeMap<u64, Pending>>,
 }
 
@@ -52,14 +54,14 @@ struct Shared {
 #[derive(Clone, Debug)]
 struct Pending {
     entry: Arc<Entry>,
-    /// Its length on disk.
+    /// The entry's encoded size.
     bytes: usize,
 }
 
-/// A write on its way to the disk.
+/// A queued write.
 struct Write {
     what: Vec<LogWrite>,
-    /// The entries in it: first and last index.
+    /// The first and last index of the entries in this write.
     entries: Option<(u64, u64)>,
     done: Done,
 }
@@ -70,7 +72,7 @@ enum Done {
 }
 
 impl Log {
-    /// Opens the log and starts the task that writes. The task ends with the last clone.
+    /// Opens the Raft log and starts the writer task. The task ends when the last clone is dropped.
     pub(crate) fn open(store: Store) -> Self {
         let (writes, queue) = mpsc::channel(WRITES_MAX);
         let shared = Arc::new(Shared {
@@ -85,12 +87,12 @@ impl Log {
         }
     }
 
-    /// Returns the last entry.
+    /// Returns the id of the last entry.
     pub(super) fn last_log_id(&self) -> io::Result<Option<LogId>> {
         self.shared.last_log_id()
     }
 
-    /// Writes and waits until it is on disk.
+    /// Queues a write and waits until it is on disk.
     async fn write(&self, what: Vec<LogWrite>) -> io::Result<()> {
         let (done, outcome) = oneshot::channel();
         let write = Write {
@@ -106,7 +108,7 @@ impl Log {
 
 impl Shared {
     fn pending(&self) -> MutexGuard<'_, BTreeMap<u64, Pending>> {
-        // Nothing in here panics half way.
+        // Ignore lock poisoning: no code panics partway through an update of this map.
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -119,9 +121,10 @@ impl Shared {
             .transpose()
     }
 
-    /// Reads entries in order, as many as fit; at least one when there is one.
+    /// Reads entries in order, up to `bytes_max`. Returns at least one entry if any exists.
     fn read(&self, first: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        // What waits first: an entry leaves it only once it can be read from the disk.
+        // Read the pending entries first. An entry is removed from them only once it is readable
+        // from disk, so none is missed.
         let waiting: Vec<_> = {
             let pending = self.pending();
             let range = pending.range(first..end.max(first));
@@ -134,7 +137,8 @@ impl Shared {
             for (_, bytes) in rows.map_err(io::Error::other)? {
                 entries.push(from_bytes(&bytes)?);
             }
-            // Cut at the limit, or a hole that openraft must see: nothing may follow it.
+            // The read stopped at the size limit, or entries are missing, which openraft must see.
+            // Either way, do not append later entries.
             if first + (entries.len() as u64) < on_disk {
                 return Ok(entries);
             }
@@ -251,7 +255,7 @@ impl RaftLogStorage<Types> for Log {
     }
 }
 
-/// Writes until nobody can append any more.
+/// The writer task. Runs until all senders are dropped.
 async fn write_all(shared: Arc<Shared>, mut queue: mpsc::Receiver<Write>) {
     let mut batch = Vec::with_capacity(WRITES_MAX);
     while queue.recv_many(&mut batch, WRITES_MAX).await > 0 {
@@ -281,7 +285,7 @@ async fn write_all(shared: Arc<Shared>, mut queue: mpsc::Receiver<Write>) {
             let outcome = outcome.clone().map_err(io::Error::other);
             match write.done {
                 Done::Flushed(flushed) => flushed.io_completed(outcome),
-                // Who asked may be gone.
+                // The caller may have been cancelled.
                 Done::Waiting(waiting) => drop(waiting.send(outcome)),
             }
         }

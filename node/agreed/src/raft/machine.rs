@@ -1,7 +1,8 @@
-//! Applying the common log to what this node keeps, as openraft wants it.
+//! The Raft state machine: applies committed entries to this node's store, for openraft.
 //!
-//! Entries come as a stream; a chunk of them is one transaction, together with the place in the log
-//! and the members at that place. Whoever waits for an entry is answered after it.
+//! Entries arrive as a stream. Each chunk is applied in one transaction, together with the applied
+//! log id and the membership at that point. Waiting clients get their responses after that
+//! transaction.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -20,15 +21,16 @@ use super::{
 };
 use crate::store::{Batch, Mark, Store};
 
-/// Entries that are applied in one transaction.
+/// The maximum number of entries applied in one transaction.
 const APPLY_CHUNK: usize = 256;
 
-/// A snapshot that found no room, or no file handle, is tried again after this time.
+/// The retry interval for a snapshot operation that failed for lack of disk space or file
+/// descriptors.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(crate) type Raft = openraft::Raft<Types, StateMachine>;
 
-/// What the log is applied to. Cheap to clone.
+/// The Raft state machine. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct StateMachine {
     store: Store,
@@ -40,8 +42,8 @@ impl StateMachine {
         Self { store, snapshots }
     }
 
-    /// Does something with snapshots, again and again while there is no room or no file handle for it: to
-    /// openraft every error is the end of the node, and these pass.
+    /// Runs a snapshot operation, retrying while disk space or file descriptors are exhausted.
+    /// These errors are transient, but openraft treats every error as fatal to the node.
     async fn patiently<T: Send + 'static>(
         &self,
         work: impl Fn(&Store, &Snapshots) -> io::Result<T> + Send + Sync + 'static,

@@ -1,8 +1,10 @@
-//! Who belongs to the cluster: letting in, letting go, handing over, and telling how it stands.
+//! Cluster membership: admitting and removing nodes, transferring leadership, and reporting the
+//! group's status.
 //!
-//! A change of members is a change of the agreed state; the leader brings Raft's members after it,
-//! one step after the other (`engine::membership`). So every node may be asked for one, and a leader
-//! that dies half way leaves nothing half done.
+//! A membership change is first committed as a change to the cluster state. The leader then
+//! reconciles Raft's membership with that state, one step at a time (`engine::membership`). Any
+//! node can therefore accept a membership change, and a leader that dies partway leaves no change
+//! incomplete.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -26,82 +28,82 @@ use super::{
 };
 use crate::store::StoreError;
 
-/// A node that misses at most this many entries may vote: it has them within milliseconds.
+/// A node that lags by at most this many entries may become a voter, because it catches up within
+/// milliseconds.
 const CAUGHT_UP: u64 = 64;
 
-/// How often a leader looks whether its members are as they should be.
+/// How often the leader checks that Raft's membership matches the cluster state.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// A number that another leader has given meanwhile is found out by the refusal; elections are rarer.
+/// The maximum number of attempts to assign a node id. A rejection reveals that another leader has
+/// assigned the id in the meantime. That takes an election, so a few attempts are enough.
 const NUMBER_TRIES: usize = 5;
 
-/// A step that does not end within this time is begun anew.
+/// A membership step that does not finish within this time is retried.
 const STEP_MAX: Duration = Duration::from_secs(10);
 
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// What was agreed on.
+    /// The node's record in the cluster state.
     pub node: Node,
-    /// Whether it votes.
     pub is_voter: bool,
-    /// Whether it leads.
     pub is_leader: bool,
-    /// Entries that it misses; only the leader knows.
+    /// The number of Raft log entries that the node lacks. Known only on the leader.
     pub lag: Option<u64>,
 }
 
-/// How the group stands, as this node knows it.
+/// The status of the Raft group, as seen by this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// The term.
     pub term: u64,
-    /// Who leads.
+    /// The leader's name, if known.
     pub leader: Option<String>,
-    /// All members.
     pub members: Vec<Member>,
-    /// Index of the newest entry here.
+    /// The index of the last entry in this node's Raft log.
     pub last_log: u64,
-    /// Index up to which a majority has everything.
+    /// The index up to which a quorum has all entries.
     pub committed: u64,
-    /// Index up to which this node's state contains everything.
+    /// The index up to which this node has applied all entries.
     pub applied: u64,
-    /// The agreed version of the protocol between nodes.
+    /// The cluster's committed protocol version.
     pub protocol: u32,
-    /// Nodes that do not speak the next version, or did not say; only the leader knows.
+    /// The nodes that do not support the next protocol version or have not reported their versions.
+    /// Known only on the leader.
     pub holding_back: Vec<String>,
 }
 
-/// A fingerprint of everything that was agreed on up to a place in the log: equal on every node.
+/// A hash of the replicated state at one Raft log index. It is the same on every node at that
+/// index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AgreedHash {
-    /// The place.
+    /// The applied index that the hash covers.
     pub applied: u64,
     /// SHA-256.
     pub sum: [u8; 32],
 }
 
-/// How asking to be let in ended.
+/// The outcome of a join request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LetIn {
-    /// With this number.
+    /// The node was admitted with this id.
     Joined(u64),
-    /// It was let in before and removed since.
+    /// The node was admitted earlier and has since been removed.
     Removed,
-    /// It does not speak the version that was agreed on, which is this one.
+    /// The node does not support the cluster's protocol version, which is the value.
     OtherProtocol(u32),
-    /// Somebody else leads.
+    /// This node is not the leader.
     NotLeader,
 }
 
 impl RaftConsensus {
-    /// Returns the members, as this node knows them.
+    /// Returns the members, as seen by this node.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         self.status().members
     }
 
-    /// Returns how the group stands, as this node knows it.
+    /// Returns the group's status, as seen by this node.
     #[must_use]
     pub fn status(&self) -> GroupStatus {
         let state = Arc::clone(&self.state().borrow());
@@ -109,8 +111,8 @@ impl RaftConsensus {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last_log = metrics.last_log_index.unwrap_or(0);
-        // A change of members counts once it is agreed on in both its parts: until then the loss of
-        // a node that had a vote before may hold it up.
+        // Report a node as a voter only once both phases of the joint consensus change are
+        // committed. Until then, losing a previous voter can stall the change.
         let committed = metrics.committed_membership_config.membership();
         let configs = committed.get_joint_config();
         let votes = |id: &u64| !configs.is_empty() && configs.iter().all(|it| it.contains(id));
@@ -139,7 +141,7 @@ impl RaftConsensus {
         }
     }
 
-    /// Waits until the group stands as wished, as this node knows it.
+    /// Waits until the group's status on this node satisfies `is_so`.
     pub async fn wait_until(&self, mut is_so: impl FnMut(&GroupStatus) -> bool + Send) {
         let mut state = self.state();
         let mut metrics = self.inner.raft.metrics();
@@ -154,11 +156,7 @@ impl RaftConsensus {
         }
     }
 
-    /// Returns the fingerprint of what was agreed on. Reads all of it.
-    ///
-    /// # Errors
-    ///
-    /// [`RaftError`].
+    /// Computes the hash of the replicated state. Reads the whole store.
     pub async fn hash(&self) -> Result<AgreedHash, RaftError> {
         let store = self.inner.store.clone();
         let hash = tokio::task::spawn_blocking(move || {
@@ -179,12 +177,12 @@ impl RaftConsensus {
         hash.await.map_err(RaftError::broken)?
     }
 
-    /// Removes a node: it owns nothing any more, has no vote, and is not let in with its old data. The
-    /// second call does nothing.
+    /// Removes a node. It loses everything it owns and its vote, and cannot rejoin with its old
+    /// data. Idempotent.
     ///
     /// # Errors
     ///
-    /// When it is the only one that votes, or no majority agrees.
+    /// Fails if the node is the only voter, or if there is no quorum.
     pub async fn remove(&self, name: &str) -> Result<(), RaftError> {
         let members = self.members();
         let others = members
@@ -200,11 +198,11 @@ impl RaftConsensus {
         self.propose(removal).await.map(drop).map_err(propose_error)
     }
 
-    /// Lets another node lead. Returns once it does.
+    /// Transfers leadership to the named node, and returns once that node is the leader.
     ///
     /// # Errors
     ///
-    /// When it does not vote, or does not lead within some seconds.
+    /// Fails if the node is not a voter or does not become the leader within a few seconds.
     pub async fn transfer(&self, name: &str) -> Result<(), RaftError> {
         let members = self.members();
         let heir = members
@@ -229,7 +227,8 @@ impl RaftConsensus {
         })
     }
 
-    /// Hands leadership over, if this node has it and anybody can take it. For a stop in order.
+    /// Transfers leadership if this node is the leader and another node can take over. Used for
+    /// graceful shutdown.
     pub async fn step_aside(&self) {
         let members = self.members();
         let is_mine = self.leadership().borrow().is_me;
@@ -242,7 +241,7 @@ impl RaftConsensus {
         }
     }
 
-    /// Asks whoever leads to hand over.
+    /// Asks the current leader to transfer leadership to the named node.
     async fn ask_transfer(&self, name: &str) {
         if self.transfer_here(name).await {
             return;
@@ -263,7 +262,8 @@ impl RaftConsensus {
         }
     }
 
-    /// Hands over when this node leads, to one that answers; tells whether it leads.
+    /// If this node is the leader, starts a transfer to the named node, provided that node is
+    /// responsive. Returns whether this node is the leader.
     pub async fn transfer_here(&self, name: &str) -> bool {
         if !self.leadership().borrow().is_me {
             return false;
@@ -284,8 +284,8 @@ impl RaftConsensus {
         true
     }
 
-    /// Lets a node in that speaks this, under the name and address that it gives. `request` makes asking
-    /// again harmless.
+    /// Admits a node with the given name, address and supported protocol versions. The id `request`
+    /// makes retries idempotent.
     pub async fn let_in(
         &self,
         name: &str,
@@ -293,12 +293,13 @@ impl RaftConsensus {
         request: RequestId,
         spoken: Spoken,
     ) -> Result<LetIn, ProposeError> {
-        // One after the other: each needs a number of its own.
+        // Admit one node at a time, because each needs a unique id.
         let _order = self.inner.joining.lock().await;
         if !self.leadership().borrow().is_me {
             return Ok(LetIn::NotLeader);
         }
-        // A raise that was given up, or that the leader before proposed, may be agreed on already.
+        // Catch up first: a protocol upgrade that timed out, or that the previous leader proposed,
+        // may already be committed.
         self.catch_up().await?;
         let agreed = self.state().borrow().protocol();
         if !spoken.has(agreed) {
@@ -314,7 +315,7 @@ impl RaftConsensus {
         self.let_in_as(id, name, address, request).await
     }
 
-    /// Proposes one number.
+    /// Proposes adding the node with the given id.
     pub(super) async fn let_in_as(
         &self,
         id: u64,
@@ -333,14 +334,14 @@ impl RaftConsensus {
             proposal: Proposal::State(Command::AddNode(node)),
         };
         self.agree_as(request).await?;
-        // It may have been let in under another number, when it asked before. The number of one that
-        // was removed is nobody's any more.
+        // An earlier attempt may have admitted the node with another id, so look it up. The id of a
+        // removed node is never reused.
         let state = self.state();
         let node = state.borrow().nodes.get(name).map(|node| node.id);
         Ok(node.map_or(LetIn::Removed, LetIn::Joined))
     }
 
-    /// Returns the leader, unless it is this node or not known.
+    /// Returns the leader, or `None` if the leader is this node or unknown.
     fn leader_peer(&self) -> Option<(u64, Peer)> {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -353,8 +354,8 @@ impl RaftConsensus {
 }
 
 impl Inner {
-    /// Brings the members of the group after the agreed state, while this node leads: the body of an
-    /// owned task.
+    /// The task that reconciles Raft's membership with the cluster state while this node is the
+    /// leader.
     pub(super) async fn keep_members(&self) {
         let mut state = self.store.state();
         loop {
@@ -383,8 +384,9 @@ impl Inner {
         }
     }
 
-    /// Returns the wanted members and the present ones; `None` while this node does not lead, or the last
-    /// change is not agreed on yet: no other one is taken then.
+    /// Returns the desired and the current membership. Returns `None` if this node is not the
+    /// leader, or if the previous change is not committed yet, since no other change can start
+    /// until then.
     fn look(&self) -> Option<(BTreeMap<u64, Peer>, Present)> {
         let state = self.store.state();
         let peer = |node: &Node| Peer {
@@ -436,8 +438,8 @@ impl Inner {
             Step::GiveVote(id) => (ChangeMembers::AddVoterIds([id].into()), true),
             Step::Add(id) => (ChangeMembers::AddNodes(of(id).unwrap_or_default()), true),
             Step::Readdress(id) => (ChangeMembers::SetNodes(of(id).unwrap_or_default()), true),
-            // Nobody more: openraft goes on to the votes that the change was to lead to. Who lost his is
-            // let go of by the next step.
+            // Adding no voters makes openraft complete the joint consensus change. The next step
+            // removes any node that lost its vote.
             Step::Finish => (ChangeMembers::AddVoterIds([].into()), true),
         };
         let changed = self.raft.change_membership(change, retain).await;

@@ -1,7 +1,9 @@
-//! Calling other members: what openraft sends, and what this node asks for itself.
+//! The Raft transport: outgoing calls to other members, from openraft and from this node's own
+//! code.
 //!
 //! All calls to a node share its one connection (`crate::peers`) and have a deadline. A node of
-//! another cluster or protocol refuses them; that is told, and counts as out of reach.
+//! another cluster or with an incompatible protocol version rejects the calls. The rejection is
+//! logged, and the node counts as unreachable.
 
 use std::{
     future::Future,
@@ -45,29 +47,29 @@ use crate::{
     store::{Identity, Store},
 };
 
-/// A message between nodes is at most this long: entries of one append, at most one of which may
-/// be as long as an entry may.
+/// The maximum size of a message between nodes. It fits the entries of one append, of which at most
+/// one can have the maximum entry size.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// Length of a piece of a snapshot.
+/// The size of a snapshot chunk.
 const PIECE_BYTES: usize = 512 << 10;
 
-/// Pieces of a snapshot that wait for the network.
+/// The maximum number of snapshot chunks queued for sending.
 const PIECES_MAX: usize = 2;
 
-/// Entries must be on a follower's disk within this time, or they are sent again.
+/// Entries are resent if a follower has not written them to disk within this time.
 const APPEND_MAX: Duration = Duration::from_secs(1);
 
-/// A proposal that no majority has agreed to after this time is given up. Longer than two elections.
+/// A proposal fails if it is not committed within this time, which is longer than two elections.
 pub(super) const PROPOSE_MAX: Duration = Duration::from_secs(5);
 
-/// Connections of openraft.
+/// openraft's network factory.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     identity: Identity,
     peers: Peers,
     spoken: Spoken,
-    /// Has the version of the protocol that was agreed on.
+    /// The cluster state, which holds the committed protocol version.
     state: watch::Receiver<Arc<State>>,
 }
 
@@ -81,7 +83,7 @@ impl Network {
         }
     }
 
-    /// The way to one member.
+    /// Returns a client for one member.
     pub(super) fn client(&self, target: u64, node: &Peer) -> Client {
         Client {
             to: target,
@@ -91,12 +93,12 @@ impl Network {
         }
     }
 
-    /// All versions of the protocol that this node takes.
+    /// Returns the protocol versions that this node accepts.
     pub(super) const fn spoken(&self) -> Spoken {
         self.spoken
     }
 
-    /// The version in which it speaks now.
+    /// Returns the protocol version in which this node currently sends messages.
     pub(super) fn said(&self) -> u32 {
         self.spoken.said(self.state.borrow().protocol())
     }
@@ -110,28 +112,27 @@ impl RaftNetworkFactory<Types> for Network {
     }
 }
 
-/// The way to one member. Makes no connection before the first call.
+/// A client for one member. It connects on the first call.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     to: u64,
     address: String,
     network: Network,
-    /// Whether a refusal was told.
+    /// Whether a rejection has already been logged.
     is_told: Arc<AtomicBool>,
 }
 
-/// How a forwarded proposal ended.
+/// The result of a proposal that was forwarded to the leader.
 pub(crate) enum Forwarded {
-    /// It was agreed on, or refused.
+    /// The proposal was committed, and the state machine accepted or rejected it.
     Done {
-        /// How it ended.
         outcome: Outcome,
-        /// Its place in the log.
+        /// The proposal's index in the Raft log.
         index: u64,
     },
-    /// Somebody else leads.
+    /// The called node is not the leader.
     NotLeader,
-    /// It could not be kept.
+    /// The leader could not store the proposal.
     Failed(String),
 }
 
@@ -142,7 +143,8 @@ impl Client {
         Ok(RaftClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// What stands before a message that is sent now.
+    /// Returns the envelope for an outgoing message: protocol version, cluster, sender and
+    /// recipient.
     pub(super) fn envelope(&self) -> Envelope {
         let identity = &self.network.identity;
         Envelope {
@@ -153,7 +155,7 @@ impl Client {
         }
     }
 
-    /// Asks the leader to have a change agreed on.
+    /// Forwards a proposal to the leader.
     pub(super) async fn propose(&self, request: &[u8]) -> Result<Forwarded, Status> {
         let request = ProposeRequest {
             envelope: Some(self.envelope()),
@@ -173,7 +175,7 @@ impl Client {
         }
     }
 
-    /// Asks the leader up to where everything is agreed on; `None` when it does not lead.
+    /// Asks the leader for the read index. Returns `None` if the called node is not the leader.
     pub(super) async fn read_index(&self) -> Result<Option<u64>, Status> {
         let request = ReadIndexRequest {
             envelope: Some(self.envelope()),
@@ -195,7 +197,7 @@ impl Client {
         })
     }
 
-    /// Calls one of the methods whose bodies are openraft's.
+    /// Calls an RPC whose request and response bodies are openraft messages.
     async fn call<T, R, F>(
         &self,
         body: &T,
@@ -212,7 +214,7 @@ impl Client {
         wire::read(&answer.body).map_err(unreadable)
     }
 
-    /// The same as openraft wants its errors.
+    /// Like `call`, with errors converted to openraft's `RPCError`.
     async fn ask<T, R, F>(
         &self,
         body: &T,
@@ -274,7 +276,7 @@ impl Client {
             tonic::Code::FailedPrecondition | tonic::Code::Unauthenticated
         );
         let distrust = tls::distrust(error);
-        // Once is enough: it is tried again and again.
+        // Log only once, because the call is retried continuously.
         if let Some(reason) = &distrust
             && !self.is_told.swap(true, Ordering::Relaxed)
         {
@@ -309,7 +311,8 @@ impl RaftNetworkV2<Types> for Client {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        // Heartbeats have until the next election (`pulse`); entries wait for a disk.
+        // A heartbeat may take almost until the election timeout (see `pulse`). An append with
+        // entries must also wait for the disk.
         let limit = if rpc.entries.is_empty() {
             option.soft_ttl()
         } else {

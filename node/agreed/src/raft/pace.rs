@@ -1,13 +1,14 @@
-//! How fast a group notices and decides.
+//! Raft timing: the heartbeat interval and the election timeout.
 
 use std::time::Duration;
 
-/// How fast a group notices and decides.
+/// The timing settings of a Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
-    /// How often a leader shows that it lives.
+    /// The interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// A follower that hears nothing for this long wants to lead; doubled for the slowest.
+    /// The minimum election timeout: a follower that hears nothing for this long may start an
+    /// election. The maximum is twice this value.
     pub election: Duration,
 }
 

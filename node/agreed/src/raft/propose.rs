@@ -1,8 +1,9 @@
-//! Having a request agreed on, from any node; as the store of cursors, this is where acknowledgements become durable.
+//! Proposing Raft entries from any node. Also implements the cursor store, so acknowledgements
+//! become durable here.
 //!
-//! The leader proposes by itself; every other node asks the leader over the peer API, again and again
-//! under one id until the deadline, whoever leads meanwhile. What it then answers, its own state
-//! contains.
+//! The leader proposes locally. Any other node forwards the proposal to the current leader over the
+//! peer API, and retries with the same request id until the deadline, even across leader changes.
+//! When a proposal returns, this node has applied it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -37,25 +38,26 @@ use crate::{
     store::{Identity, VALUE_BYTES_MAX},
 };
 
-/// A majority that does not confirm a leader within this time may have another one.
+/// If a quorum does not confirm the leader within this time, it may have elected another one.
 const CONFIRM_MAX: Duration = Duration::from_secs(1);
 
-/// With nobody to ask, the next try is made after this time at the latest.
+/// The maximum delay before a retry while no leader is available.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// In a cluster cursors that nobody waits for are saved at this pace: every save is an entry of
-/// every node's log.
+/// In a cluster, the interval for saving committed positions that no caller waits for. Every save
+/// adds an entry to every node's Raft log.
 const CLUSTER_PACE: Duration = Duration::from_secs(1);
 
-/// Cursors of one entry have at most about this many bytes; more are several entries.
+/// The approximate maximum size of the committed positions in one entry. More are split over
+/// several entries.
 const CURSOR_BYTES_MAX: usize = ENTRY_BYTES_MAX / 2;
 
-/// A state that is larger gets no more sources, replicas and homes: a quarter of what a value of the
-/// store may have is left for whatever is proposed at the same moment, and for gaps, epochs and
-/// attestations, which are never refused for their size.
+/// Above this size, the cluster state accepts no more sources, replicas or subscription owners. The
+/// remaining quarter of the store's value size limit is reserved for concurrent proposals, and for
+/// gaps, epochs and attestations, which are never rejected for size.
 pub(super) const STATE_BYTES_MAX: usize = VALUE_BYTES_MAX / 4 * 3;
 
-/// Where a call goes.
+/// The location of the leader.
 enum Route {
     Here,
     There(u64, Peer),
@@ -63,13 +65,13 @@ enum Route {
 }
 
 impl RaftConsensus {
-    /// Has a change agreed on.
+    /// Commits a proposal under a new request id.
     async fn agree(&self, proposal: Proposal) -> Result<Answer, ProposeError> {
         let id = RequestId(rand::random());
         self.agree_as(Request { id, proposal }).await
     }
 
-    /// Has a change agreed on under an id that is known: once, however often it is called.
+    /// Commits a request. It is applied only once, however often this is called with the same id.
     pub(super) async fn agree_as(&self, request: Request) -> Result<Answer, ProposeError> {
         let broken = |error: std::io::Error| ProposeError::Store {
             reason: error.to_string(),
@@ -94,14 +96,15 @@ impl RaftConsensus {
         }
     }
 
-    /// Waits for what a majority must say; `None` when it does not in time, or was given up.
+    /// Awaits an operation that needs a quorum. Returns `None` on a timeout, or after `give_up` was
+    /// called.
     pub(super) async fn while_there_is_hope<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let work = tokio::time::timeout(PROPOSE_MAX, work);
         let done = self.inner.given_up.run_until_cancelled(work).await;
         done.and_then(Result::ok)
     }
 
-    /// Nothing is agreed on while this node waits for space on its disk.
+    /// Fails if this node's store is waiting for disk space, because nothing can be committed then.
     fn refuse_when_full(&self) -> Result<(), ProposeError> {
         if !self.inner.store.is_full() {
             return Ok(());
@@ -112,7 +115,7 @@ impl RaftConsensus {
         })
     }
 
-    /// Tries until there is an outcome.
+    /// Retries the proposal until it has an outcome.
     async fn drive(
         &self,
         request: &Request,
@@ -134,7 +137,8 @@ impl RaftConsensus {
                             return Ok(outcome);
                         }
                         Ok(Forwarded::NotLeader) => {}
-                        // A leader whose disk fails ends, and another one may agree.
+                        // A leader whose disk fails shuts down, so retry: the next leader may
+                        // commit the proposal.
                         Ok(Forwarded::Failed(reason)) => {
                             *seen = format!("node {}: {reason}", peer.name);
                         }
@@ -147,13 +151,14 @@ impl RaftConsensus {
         }
     }
 
-    /// Proposes on this node; `None` when it does not lead.
+    /// Proposes on this node. Returns `None` if this node is not the leader.
     pub(crate) async fn propose_here(
         &self,
         request: Request,
     ) -> Result<Option<(Outcome, u64)>, ProposeError> {
         self.refuse_when_full()?;
-        // Whoever asks may speak more than others here do.
+        // Check again here, because the forwarding node may support a newer protocol version than
+        // other nodes.
         self.state().borrow().check_readable(&request.proposal)?;
         match self.inner.raft.client_write(request).await {
             Ok(written) => {
@@ -171,8 +176,8 @@ impl RaftConsensus {
         }
     }
 
-    /// Returns up to where everything is agreed on that was before the call; `None` when this node
-    /// does not lead.
+    /// Returns the read index, which covers everything committed before the call. Returns `None` if
+    /// this node is not the leader.
     pub async fn read_index_here(&self) -> Result<Option<u64>, ProposeError> {
         let read = self.inner.raft.get_read_log_id(ReadPolicy::ReadIndex).await;
         match read {
@@ -187,14 +192,14 @@ impl RaftConsensus {
         }
     }
 
-    /// Waits until this node knows everything that was agreed on before the call.
+    /// Waits until this node has applied everything that was committed before the call.
     pub(super) async fn catch_up(&self) -> Result<(), ProposeError> {
         if self.is_alone() {
             return Ok(());
         }
         let asked = self.while_there_is_hope(async {
             loop {
-                // Whoever asks while a question is on its way shares the next one.
+                // Callers that arrive while a request is in flight share the next request.
                 let asked = self.inner.read_index.ask(|| self.ask_read_index()).await;
                 let broken = |reason| ProposeError::Store { reason };
                 if let Some(index) = asked.map_err(broken)? {
@@ -210,7 +215,7 @@ impl RaftConsensus {
         })
     }
 
-    /// Asks the leader once up to where everything is agreed on; `None` when nobody knows now.
+    /// Asks the leader once for the read index. Returns `None` if no leader can provide it now.
     async fn ask_read_index(&self) -> Result<Option<u64>, String> {
         Ok(match self.route() {
             Route::Here => self
@@ -236,8 +241,8 @@ impl RaftConsensus {
             })
     }
 
-    /// Returns the name under which the state knows this node: one that was always alone may have
-    /// changed it.
+    /// Returns this node's name in the cluster state. A node that has always been standalone may
+    /// have been renamed.
     fn name_now(&self) -> String {
         let Identity { id, name, .. } = &self.inner.identity;
         let state = self.state();
@@ -246,7 +251,7 @@ impl RaftConsensus {
         me.map_or(name, |node| &node.name).clone()
     }
 
-    /// Proposes one entry and returns the subscriptions whose cursor was refused.
+    /// Proposes one entry, and returns the subscriptions whose position was rejected.
     async fn save_part(
         &self,
         cursors: Vec<(SubscriptionId, Cursor)>,
@@ -260,7 +265,8 @@ impl RaftConsensus {
         Ok(self.refused_of(cursors))
     }
 
-    /// Finds out whose cursors are not what was proposed last. This node's state contains the entry.
+    /// Returns the subscriptions whose stored position differs from the proposed one. This node
+    /// must already have applied the entry.
     fn refused_of(&self, cursors: Vec<(SubscriptionId, Cursor)>) -> Vec<SubscriptionId> {
         self.inner.store.with_cursors(|known| {
             let is_refused = |(id, cursor): &(SubscriptionId, Cursor)| {
@@ -286,23 +292,25 @@ impl RaftConsensus {
             .map_or(Route::Nowhere, |peer| Route::There(id, peer.clone()))
     }
 
-    /// Waits until somebody else leads, or a moment.
+    /// Waits for a leadership change, for at most `RETRY_AFTER`.
     async fn wait_for_change(&self) {
         let mut leadership = self.inner.leadership.subscribe();
         leadership.mark_unchanged();
-        // Whatever ends it, the next try looks again.
+        // The result does not matter, because the next attempt looks up the leader again.
         let _woken = tokio::time::timeout(RETRY_AFTER, leadership.changed()).await;
     }
 }
 
-/// Tells whether something may be proposed while the encoded state has so many bytes. Nothing is added to
-/// one that a node could soon not read again; what shrinks it, what moves what is there, and what must
-/// be kept whatever happens goes on. Claims are proposed together: those that replace a dead home go on, and
-/// take the others along.
+/// Checks whether a proposal is allowed when the encoded cluster state has `state_bytes` bytes.
+///
+/// Additions are rejected when the state is close to the size that a node can no longer read back.
+/// Proposals that shrink the state, move existing items, or must always be recorded are allowed.
+/// Claims are batched, and a batch is allowed as a whole if any of its claims replaces a failed
+/// owner.
 ///
 /// # Errors
 ///
-/// [`ProposeError::StateFull`].
+/// Returns [`ProposeError::StateFull`] if the proposal is not allowed.
 pub(super) fn room_for(proposal: &Proposal, state_bytes: usize) -> Result<(), ProposeError> {
     let adds = match proposal {
         Proposal::State(Command::Home(HomeCommand::Claim { claims, .. })) => {

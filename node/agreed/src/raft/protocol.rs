@@ -1,9 +1,10 @@
-//! Which version nodes speak with each other: what this one says and takes, and when more is agreed on.
+//! Protocol version negotiation: the version that this node sends and accepts, and upgrades of the
+//! cluster's version.
 //!
-//! A message is of the agreed version; one of any version that this node speaks is taken, since nodes hear
-//! of a raised version one after the other. While the cluster is behind what the leader speaks, the leader
-//! asks every node what it speaks, by the one call that nodes of all versions answer. The decision is the
-//! engine's (`cluster::next_protocol`).
+//! Nodes send messages in the committed version. They accept any version they support, because
+//! nodes learn of an upgrade at different times. While the cluster's version is lower than the
+//! leader's newest, the leader polls every node for its supported versions, using the one call that
+//! all versions answer. The engine decides when to upgrade (`cluster::next_protocol`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,19 +19,20 @@ use pgcapture_proto::peer::v1::{IdentifyRequest, raft_client::RaftClient};
 
 use super::{Inner, RaftConsensus, deadline::within};
 
-/// How often nodes are asked while some may not speak the next version. It must be so twice, with the same
-/// nodes: of those that begin a cluster together the last ones join meanwhile.
+/// The interval for polling nodes while some may not support the next version. An upgrade needs the
+/// same result from the same nodes twice, so that the last nodes of a new cluster have time to
+/// join.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// A node that does not answer within this time is away.
+/// A node that does not respond within this time counts as unreachable.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
-/// A raised version must be agreed on within this time, or is proposed again.
+/// A version upgrade that is not committed within this time is proposed again.
 const RAISE_MAX: Duration = Duration::from_secs(10);
 
 impl RaftConsensus {
-    /// Agrees on the newest version at once: a node that is alone has nobody to ask. What cannot be agreed on
-    /// now is tried again by itself.
+    /// Upgrades to the newest version immediately, for a standalone node, which has no peers to
+    /// ask. If that fails, the background task retries.
     pub async fn speak_newest(&self) {
         let inner = &self.inner;
         let agreed = inner.store.state().borrow().protocol();
@@ -42,12 +44,12 @@ impl RaftConsensus {
     }
 }
 
-/// What all nodes speak; `None` for one that did not say.
+/// The supported versions of each node, or `None` for a node that did not report them.
 type Heard = BTreeMap<u64, Option<Spoken>>;
 
 impl Inner {
-    /// Raises the agreed version while this node leads, once every node speaks the next one: the body of
-    /// an owned task.
+    /// The task that upgrades the cluster's protocol version while this node is the leader, once
+    /// every node supports the next version.
     pub(super) async fn keep_protocol(&self) {
         let mut leadership = self.leadership.subscribe();
         let mut state = self.store.state();
@@ -81,7 +83,7 @@ impl Inner {
         }
     }
 
-    /// Raises the agreed version as far as all speak it.
+    /// Upgrades to the newest version that all nodes support.
     async fn raise_for_all(&self, mut agreed: u32, heard: &Heard) {
         let nodes: BTreeSet<u64> = heard.keys().copied().collect();
         while let Some(to) = next_protocol(agreed, heard) {
@@ -96,7 +98,8 @@ impl Inner {
         }
     }
 
-    /// Asks every node what it speaks: those of the agreed state and those that still take part.
+    /// Polls the supported versions of every node that is in the cluster state or still in the Raft
+    /// membership.
     async fn hear_all(&self) -> Heard {
         let mut places: BTreeMap<u64, (String, String)> = {
             let metrics = self.raft.server_metrics();
@@ -121,7 +124,8 @@ impl Inner {
         join_all(asked).await.into_iter().collect()
     }
 
-    /// Asks one node; `None` when it does not answer, or another one answers there.
+    /// Polls one node. Returns `None` if it does not respond, or if a different node responds at
+    /// its address.
     async fn hear(&self, name: &str, address: &str) -> Option<Spoken> {
         let cluster = self.identity.cluster.0.to_be_bytes();
         let request = IdentifyRequest {
@@ -150,9 +154,9 @@ impl Inner {
         behind.map(|node| node.name.clone()).collect()
     }
 
-    /// Tells whether it is agreed on now.
+    /// Proposes version `to`, and returns whether it was committed.
     async fn raise(&self, to: u32, nodes: BTreeSet<u64>) -> bool {
-        // Nobody is let in meanwhile who may not speak it.
+        // Block admissions in the meantime, because a joining node may not support the new version.
         let _order = self.joining.lock().await;
         let request = Request {
             id: RequestId(rand::random()),

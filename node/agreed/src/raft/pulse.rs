@@ -1,12 +1,14 @@
-//! How often a leader shows that it lives, apart from how long an answer may take.
+//! Leader heartbeats, with an interval that is independent of the response timeout.
 //!
-//! openraft has one setting for both, and takes a fifth of it as the beat of a clock that wakes every node.
-//! A leader must show itself several times within the shortest time after which a follower wants to lead;
-//! but an answer that comes a little later than the next beat proves as much as one in time, and a node that
-//! is busy needs that: whoever leads has to be confirmed, or all agents of the cluster lose their lease. So
-//! the setting is how long an answer may take, and the beats come from here: whoever asks whether it still
-//! leads shows itself to all others, without a line in the log for each time. The answer serves whoever else
-//! wants to know.
+//! openraft uses one setting for both, and runs a timer that wakes every node at a fifth of that
+//! setting. The leader must send several heartbeats within the minimum election timeout. However, a
+//! response that arrives shortly after the next heartbeat is just as valid, and a busy node needs
+//! that slack: if the leader is not confirmed, all agents in the cluster lose their leases.
+//!
+//! openraft's setting is therefore used as the response timeout, and this module sends the
+//! heartbeats. Each heartbeat is a leadership check (ReadIndex), which contacts all other nodes
+//! without logging a line each time. Other callers that need a leadership confirmation reuse its
+//! result.
 
 use std::time::Duration;
 
@@ -21,19 +23,20 @@ use tokio::{
 
 use super::{Pace, machine::Raft};
 
-/// An answer may take so many tenths of the shortest election time-out: it must be known before that.
+/// The response timeout, in tenths of the minimum election timeout. The result must be known before
+/// an election can start.
 const ANSWER_TENTHS: u32 = 9;
 
-/// How long a beat may stay without its answer.
+/// Returns the timeout of a heartbeat response.
 pub(super) fn answer_max(pace: Pace) -> Duration {
     pace.election * ANSWER_TENTHS / 10
 }
 
-/// The beats of a leader. Cheap to clone.
+/// Sends the leader's heartbeats and tracks their confirmation. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Pulse {
     every: Duration,
-    /// When the last beat began in which a majority said that this node leads.
+    /// The start time of the last heartbeat in which a quorum confirmed this node's leadership.
     confirmed: watch::Sender<Option<Instant>>,
 }
 
@@ -45,7 +48,7 @@ impl Pulse {
         }
     }
 
-    /// Lets the leader show that it lives, whenever this node leads others: the body of an owned task.
+    /// The heartbeat task. Sends heartbeats whenever this node is the leader and has other members.
     pub(super) async fn beat(self, raft: Raft) {
         let mut metrics = raft.server_metrics();
         loop {
@@ -62,7 +65,8 @@ impl Pulse {
             }
             let began = Instant::now();
             let next = began + self.every;
-            // Who votes alone need ask nobody; those who join then hear of it all the same.
+            // A sole voter's leadership check contacts no other node, so send a plain heartbeat to
+            // reach the joining nodes.
             let has_ended = if raft.voter_ids().nth(1).is_none() {
                 raft.trigger().heartbeat().await.is_err()
             } else {
@@ -76,7 +80,7 @@ impl Pulse {
                     Ok(Err(OpenraftError::APIError(_))) | Err(_) => false,
                 }
             };
-            // Whoever asks it for anything learns why.
+            // Raft has stopped. Other callers get the reason from their own Raft calls.
             if has_ended {
                 return;
             }
@@ -84,8 +88,9 @@ impl Pulse {
         }
     }
 
-    /// Returns `true` once a majority has said that this node leads, in a beat that began after the call;
-    /// `false` when that does not come soon, which proves nothing.
+    /// Returns `true` once a quorum has confirmed this node's leadership in a heartbeat that
+    /// started after the call. Returns `false` if that does not happen soon, which does not prove
+    /// that leadership is lost.
     pub(super) async fn is_confirmed(&self) -> bool {
         let asked = Instant::now();
         let mut confirmed = self.confirmed.subscribe();
@@ -122,7 +127,8 @@ mod tests {
                 election: Duration::from_millis(election),
             };
             let config = config(pace, &identity).unwrap();
-            // What openraft waits for an answer, and would beat at by itself.
+            // openraft uses this setting as its response timeout, and as its heartbeat interval if
+            // its own heartbeats are enabled.
             assert!(config.heartbeat_interval > heartbeat * 2);
             assert!(config.heartbeat_interval < config.election_timeout_min);
             assert!(!config.enable_heartbeat);
@@ -134,7 +140,7 @@ mod tests {
         let pulse = Pulse::new(Pace::default());
         assert!(!pulse.is_confirmed().await, "nothing beats");
         pulse.confirmed.send_replace(Some(Instant::now()));
-        // Answered after the question, begun before it.
+        // This heartbeat is confirmed after the call, but started before it.
         let (before, other) = (Instant::now(), pulse.clone());
         tokio::time::advance(Duration::from_millis(1)).await;
         let late = async {

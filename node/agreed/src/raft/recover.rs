@@ -1,13 +1,16 @@
-//! Going on without a majority: what `pgcapture cluster recover` does to the store of a survivor.
+//! Recovery from permanent quorum loss: the changes that `pgcapture cluster recover` makes to a
+//! surviving node's store.
 //!
-//! A cluster that lost the disks of a majority can agree on nothing any more, its own members included.
-//! So the store of one survivor, which no node runs on, is made the first node of a cluster again: what
-//! its log holds is applied to the end, agreed on or not, the log is removed, and the node becomes the
-//! only member. What only the others had is lost; nobody can say what it was.
+//! A cluster that has lost the disks of a majority cannot commit anything, including membership
+//! changes. Recovery turns the store of one stopped survivor into the first node of a cluster
+//! again. It applies all entries in the Raft log, committed or not, removes the Raft log, and makes
+//! the node the only member. Anything that only the other nodes had is lost, and there is no way to
+//! know what that was.
 //!
-//! The cluster gets another identity: the others, should their disks turn up, would go on with the old
-//! one, and two would agree on different things. The part of it that PostgreSQL sees stays, and every
-//! epoch jumps, so that this cluster's agents may end what is left of theirs.
+//! The cluster gets a new id. Otherwise, if the other nodes' disks came back, they would continue
+//! under the old id and two clusters would commit different states. The part of the id that
+//! PostgreSQL sees stays the same and every epoch jumps ahead, so that the recovered cluster's
+//! agents may terminate any remaining agents of the old one.
 
 use std::{collections::BTreeMap, fs, io};
 
@@ -21,40 +24,41 @@ use super::{
 };
 use crate::store::{Batch, ClusterId, Identity, Mark, Store};
 
-/// Entries that are applied in one transaction: as many as a running node takes at most.
+/// The number of entries applied in one transaction, the same as the maximum on a running node.
 const APPLY_CHUNK: u64 = 256;
 
-/// Bytes that are read at once: some of the largest entries.
+/// The number of bytes read at once, enough for several entries of the maximum size.
 const READ_BYTES_MAX: usize = 8 << 20;
 
-/// Identities that are remembered: a cluster that was recovered more often has forgotten by whom.
+/// The number of previous cluster ids to keep. After more recoveries than this, the oldest ids are
+/// no longer recognized.
 const FORMER_MAX: usize = 16;
 
-/// The bits of an identity that connections to PostgreSQL name.
+/// The bits of a cluster id that appear in connections to PostgreSQL.
 const SHORT_BITS: u128 = 0xffff_ffff << 96;
 
-/// What a recovery would do.
+/// A summary of a recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
-    /// The node that goes on.
+    /// The name of the surviving node.
     pub node: String,
-    /// The last entry of the common log that it has.
+    /// The index of the last entry in its Raft log.
     pub last_index: u64,
     /// The term of that entry.
     pub last_term: u64,
-    /// Who does not belong to the cluster any more.
+    /// The nodes that are removed from the cluster.
     pub dropped: Vec<Node>,
-    /// Sources that it knows.
+    /// The number of sources in the survivor's state.
     pub source_count: usize,
-    /// Subscriptions whose position it knows.
+    /// The number of subscriptions with a committed position in the survivor's state.
     pub cursor_count: usize,
 }
 
-/// Says what [`recover`] would do; changes nothing.
+/// Describes what [`recover`] would do, without changing anything.
 ///
 /// # Errors
 ///
-/// [`RaftError`]: when the store belongs to no cluster, or to one of which it is the only member.
+/// Fails if the store belongs to no cluster, or is already its cluster's only member.
 pub fn plan(store: &Store) -> Result<Recovery, RaftError> {
     let identity = store.identity()?;
     let identity = identity.ok_or_else(|| nothing("the data directory belongs to no cluster"))?;
@@ -79,12 +83,13 @@ pub fn plan(store: &Store) -> Result<Recovery, RaftError> {
     })
 }
 
-/// Makes the store the first and only node of the cluster, and returns what it did. The second call
-/// finds nothing to do.
+/// Makes the store the only node of the cluster, and returns a summary. A second call fails because
+/// there is nothing to recover.
 ///
 /// # Errors
 ///
-/// As for [`plan`], or when the disk fails; the store is then what it was, or recovered.
+/// Fails like [`plan`], or on a disk error. The store is then either not recovered or fully
+/// recovered.
 pub fn recover(store: &Store) -> Result<Recovery, RaftError> {
     plan(store)?;
     apply_rest(store)?;
@@ -108,7 +113,7 @@ pub fn recover(store: &Store) -> Result<Recovery, RaftError> {
     former.push(before.cluster);
     let forgotten = former.len().saturating_sub(FORMER_MAX);
     former.drain(..forgotten);
-    // As the first node of a new cluster: everything is applied, and nothing is in the log.
+    // As for the first node of a new cluster: everything is applied, and the Raft log is empty.
     let marks = [
         (Mark::Purged, to_bytes(&last)?),
         (Mark::Applied, to_bytes(&Some(last))?),
@@ -123,27 +128,27 @@ pub fn recover(store: &Store) -> Result<Recovery, RaftError> {
         ..before
     };
     store.begin_anew(&identity, state, last.index(), &marks)?;
-    // They name the old identity and are of no use any more.
+    // The snapshots contain the old cluster id, so they are useless now.
     match fs::remove_dir_all(store.directory().join("snapshots")) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
         _ => Ok(done),
     }
 }
 
-/// Returns the identities that the cluster of a store had before it was recovered.
+/// Returns the ids that the store's cluster had before it was recovered.
 pub(super) fn former(store: &Store) -> Result<Vec<ClusterId>, RaftError> {
     let bytes = store.mark(Mark::Former)?;
     let former = bytes.map(|bytes| from_bytes(&bytes)).transpose()?;
     Ok(former.unwrap_or_default())
 }
 
-/// Another identity that PostgreSQL takes for the same.
+/// Returns a new cluster id that looks the same to PostgreSQL.
 fn successor(before: ClusterId) -> ClusterId {
     let fresh = rand::random::<u128>() & !SHORT_BITS;
     ClusterId(before.0 & SHORT_BITS | fresh)
 }
 
-/// The last place in the log that the store knows.
+/// Returns the store's last log id, applied or not.
 fn last(store: &Store) -> Result<Option<LogId>, RaftError> {
     let (applied, _) = place(|mark| store.mark(mark).map_err(io::Error::other))?;
     let entry = store.last_entry()?;
@@ -152,7 +157,7 @@ fn last(store: &Store) -> Result<Option<LogId>, RaftError> {
     Ok(applied.max(entry))
 }
 
-/// Applies what the log holds behind what was applied.
+/// Applies all Raft log entries that have not been applied yet.
 fn apply_rest(store: &Store) -> Result<(), RaftError> {
     loop {
         let (applied, _) = place(|mark| store.mark(mark).map_err(io::Error::other))?;
@@ -163,7 +168,7 @@ fn apply_rest(store: &Store) -> Result<(), RaftError> {
         for (_, bytes) in rows {
             let entry: Entry = from_bytes(&bytes)?;
             reached = Some(entry.log_id());
-            // Members that were never agreed on, and those that were, end here alike.
+            // Skip membership entries, committed or not, because recovery replaces the membership.
             if let EntryPayload::Normal(request) = entry.payload {
                 batch.requests.push(request);
             }

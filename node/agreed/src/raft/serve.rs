@@ -1,7 +1,8 @@
-//! Answering other members: what `pgcapture_services::rpc::raft` calls.
+//! Handlers for Raft RPCs from other members, called by `pgcapture_services::rpc::raft`.
 //!
-//! Nothing is done for a node of another cluster or protocol, nor for one that means another node:
-//! addresses are given to other machines, and data directories are copied.
+//! Requests are rejected if they come from another cluster, use an unsupported protocol version, or
+//! are addressed to another node. This happens when addresses are reassigned to other machines or
+//! data directories are copied.
 
 use std::{
     fs,
@@ -28,24 +29,24 @@ use super::{
 };
 use crate::store::ClusterId;
 
-/// A call whose body is openraft's.
+/// An RPC whose body is an openraft message.
 #[derive(Clone, Copy, Debug)]
 pub enum Call {
-    /// Entries for the log.
+    /// AppendEntries.
     Append,
-    /// A vote is asked for.
+    /// RequestVote.
     Vote,
-    /// Whether a vote would be given.
+    /// Asks whether a vote would be granted.
     PreVote,
-    /// Another member shall lead.
+    /// A leadership transfer.
     Transfer,
 }
 
-/// A snapshot that arrives.
+/// A snapshot that is being received.
 pub struct Incoming {
     vote: Vote,
     meta: SnapshotMeta,
-    /// The version in which it is sent.
+    /// The protocol version that the sender uses.
     protocol: u32,
     file: fs::File,
     path: PathBuf,
@@ -53,11 +54,11 @@ pub struct Incoming {
     bytes: u64,
 }
 
-/// A snapshot may have at most this many bytes: the largest state that nodes agree on, and more.
+/// The maximum size of a snapshot, which is more than the largest possible replicated state.
 const SNAPSHOT_BYTES_MAX: u64 = 4 << 30;
 
 impl RaftConsensus {
-    /// Refuses what is not meant for this node.
+    /// Rejects a request with the wrong protocol version, cluster or recipient.
     pub fn admit(&self, envelope: Option<&Envelope>) -> Result<(), Status> {
         let envelope = envelope.ok_or_else(|| Status::invalid_argument("no envelope"))?;
         let identity = &self.inner.identity;
@@ -85,7 +86,7 @@ impl RaftConsensus {
         Ok(())
     }
 
-    /// Refuses who has the data of the cluster from before it was recovered.
+    /// Rejects a node whose data is from before the cluster was recovered.
     pub fn refuse_former(&self, cluster: Option<ClusterId>) -> Result<(), Status> {
         if !cluster.is_some_and(|cluster| self.inner.former.contains(&cluster)) {
             return Ok(());
@@ -95,7 +96,7 @@ impl RaftConsensus {
         Err(refused(&codes::cluster::RECOVERED, &what))
     }
 
-    /// As [`Self::admit`], and refuses who was removed.
+    /// Like [`Self::admit`], and also rejects a node that was removed.
     pub fn admit_member(&self, envelope: Option<&Envelope>) -> Result<(), Status> {
         self.admit(envelope)?;
         let from = envelope.map_or(0, |envelope| envelope.from);
@@ -110,7 +111,7 @@ impl RaftConsensus {
         ))
     }
 
-    /// Hands a call to openraft; answers in the version in which it was made.
+    /// Passes an RPC to openraft, and encodes the response in the request's protocol version.
     pub async fn call(&self, call: Call, protocol: u32, body: &[u8]) -> Result<Vec<u8>, Status> {
         let raft = &self.inner.raft;
         match call {
@@ -120,7 +121,8 @@ impl RaftConsensus {
             }
             Call::Vote => {
                 let mut rpc: VoteRequest<Types> = read(body)?;
-                // Who knows that the leader died need not wait until its lease is over.
+                // If this node knows that the leader is down, it can vote without waiting for the
+                // leader's lease to expire.
                 rpc.leadership_transfer |= self.has_lost_leader();
                 answer(raft.vote(rpc).await, protocol)
             }
@@ -132,7 +134,7 @@ impl RaftConsensus {
         }
     }
 
-    /// Proposes a forwarded request; `None` when this node does not lead.
+    /// Proposes a forwarded request. Returns `None` if this node is not the leader.
     pub async fn propose_bytes(
         &self,
         request: &[u8],
@@ -148,7 +150,7 @@ impl RaftConsensus {
         }
     }
 
-    /// Returns the leader's address as this node knows it; empty when it does not.
+    /// Returns the leader's address, or an empty string if it is unknown.
     pub fn leader_address(&self) -> String {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -157,14 +159,15 @@ impl RaftConsensus {
         leader.map(|peer| peer.address.clone()).unwrap_or_default()
     }
 
-    /// Returns the last entry of the log as nodes of this version read it; empty when there is none.
+    /// Returns the last log id, encoded for the given protocol version. Empty if the Raft log has
+    /// no entry.
     pub fn last_log_id(&self, protocol: u32) -> Vec<u8> {
         let last = self.inner.log.last_log_id().ok().flatten();
         let bytes = last.map(|last| wire::write(&last, protocol));
         bytes.and_then(Result::ok).unwrap_or_default()
     }
 
-    /// Begins to receive a snapshot.
+    /// Starts receiving a snapshot.
     pub fn receive(&self, protocol: u32, head: &[u8]) -> Result<Incoming, Status> {
         let (vote, meta) = read(head)?;
         let (file, path) = self.inner.snapshots.receive().map_err(broken)?;
@@ -179,7 +182,7 @@ impl RaftConsensus {
         })
     }
 
-    /// Installs a snapshot that has arrived.
+    /// Validates and installs a fully received snapshot.
     pub async fn install(&self, incoming: Incoming) -> Result<Vec<u8>, Status> {
         let protocol = incoming.protocol;
         let checked = tokio::task::spawn_blocking(move || incoming.finish()).await;
@@ -190,7 +193,7 @@ impl RaftConsensus {
 }
 
 impl Incoming {
-    /// Adds a piece. Blocking, but only as long as a write to memory.
+    /// Appends a chunk. Blocks, but only for a write to the page cache.
     pub fn add(&mut self, bytes: &[u8]) -> Result<(), Status> {
         self.bytes += bytes.len() as u64;
         if self.bytes > SNAPSHOT_BYTES_MAX {
@@ -199,7 +202,8 @@ impl Incoming {
         self.file.write_all(bytes).map_err(broken)
     }
 
-    /// Checks that it is whole, of this cluster, and what it says it is.
+    /// Checks that the snapshot is complete, belongs to this cluster and matches its announced
+    /// metadata.
     fn finish(self) -> Result<(Vote, Snapshot), Status> {
         let file = self.file.try_clone().map_err(broken)?;
         let snapshot = SnapshotFile::of(file);
@@ -221,14 +225,15 @@ impl Incoming {
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        // The open file lives on as long as somebody reads it; a start removes what is left.
+        // The open file stays readable after it is unlinked. If the removal fails, the next start
+        // removes the file.
         if let Err(error) = fs::remove_file(&self.path) {
             tracing::warn!(%error, file = %self.path.display(), "a received snapshot is left over");
         }
     }
 }
 
-/// Makes the refusal of a peer. It must not be tried again unchanged.
+/// Builds the status that rejects a peer's request. The request must not be retried unchanged.
 pub fn refused(explanation: &'static Explanation, what: &str) -> Status {
     let coded = status(explanation.code, what, explanation.next);
     let mut refused = Status::failed_precondition(coded.message());

@@ -1,10 +1,13 @@
-//! Snapshots as files: everything that was agreed on at one place in the log.
+//! Raft snapshot files. A snapshot holds the whole replicated state at one log index.
 //!
-//! A file is made from one look at the store, under another name, synced and then renamed: what has
-//! the name of a snapshot is whole. Its last bytes are a SHA-256 of all others, and it names the
-//! cluster it belongs to: a damaged or foreign file is told and left out, and the one before it is
-//! used, of which one is kept. Where there is no room for a file now, or no handle, nothing is left of it
-//! and whoever wanted it tries again ([`passes`]).
+//! A snapshot is written from one consistent view of the store to a temporary file, synced and then
+//! renamed, so a file with a snapshot's name is always complete. The file contains its cluster id
+//! and ends with a SHA-256 of all preceding bytes. A file that is corrupt or from another cluster
+//! is logged and skipped, and the previous snapshot, which is kept for this purpose, is used
+//! instead.
+//!
+//! If disk space or file descriptors run out, the partial file is removed and the caller retries
+//! ([`passes`]).
 //!
 //! ```text
 //! "PGCSNAP", form | length, header | length, row | length, row | … | 0 | SHA-256
@@ -31,35 +34,35 @@ use super::{
 };
 use crate::store::{ClusterId, Mark, Row, Store, StoreError};
 
-/// How a file begins; the byte of its form comes next.
+/// The first bytes of a snapshot file. The format version byte follows.
 const MAGIC: &[u8; 7] = b"PGCSNAP";
 
-/// Length of the checksum at the end.
+/// The length of the trailing checksum.
 const SUM_BYTES: u64 = 32;
 
-/// Files that are kept: the newest, and the one before for the case that it is damaged.
+/// The number of files to keep: the newest, and the previous one in case the newest is corrupt.
 const KEPT: usize = 2;
 
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotFile>;
 
-/// An open file. It can be read even when its name is gone. Cheap to clone.
+/// An open snapshot file. It stays readable after it is unlinked. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotFile {
     file: Arc<File>,
 }
 
-/// The snapshots of a node.
+/// A node's snapshot directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Snapshots {
     folder: PathBuf,
     cluster: ClusterId,
 }
 
-/// What a snapshot says about itself.
+/// The header of a snapshot file.
 #[derive(Debug, Serialize, Deserialize)]
 struct Header {
     cluster: ClusterId,
-    /// Version of the store that its rows come from.
+    /// The store format version of the rows.
     format: u32,
     meta: SnapshotMeta,
 }
@@ -96,7 +99,7 @@ impl Header {
 }
 
 impl Snapshots {
-    /// Opens the folder of a node's snapshots and removes what a crash left unfinished.
+    /// Opens a node's snapshot directory and removes temporary files left by a crash.
     pub(crate) fn open(directory: &Path, cluster: ClusterId) -> io::Result<Self> {
         let folder = directory.join("snapshots");
         fs::create_dir_all(&folder)?;
@@ -109,7 +112,7 @@ impl Snapshots {
         Ok(Self { folder, cluster })
     }
 
-    /// Makes a snapshot of what the store holds now. Blocking.
+    /// Builds a snapshot of the store's current contents. Blocking.
     pub(crate) fn build(&self, store: &Store) -> io::Result<Snapshot> {
         let view = store.view().map_err(io::Error::other)?;
         let (last_log_id, last_membership) =
@@ -121,7 +124,8 @@ impl Snapshots {
         let temporary = Unfinished(self.temporary());
         let header = Header {
             cluster: self.cluster,
-            // Nodes of the version before read it as long as there are any.
+            // Use the store's current version, so that older nodes can read the snapshot as long as
+            // the cluster has any.
             format: view.version().map_err(io::Error::other)?,
             meta: meta.clone(),
         };
@@ -133,7 +137,7 @@ impl Snapshots {
         Ok(Snapshot { meta, snapshot })
     }
 
-    /// Puts what a snapshot holds in the place of what the store holds. Blocking. All or nothing.
+    /// Atomically replaces the store's contents with the snapshot's. Blocking.
     pub(crate) fn install(
         &self,
         store: &Store,
@@ -162,13 +166,14 @@ impl Snapshots {
         self.keep(&temporary.0, meta).map(drop)
     }
 
-    /// Returns the newest snapshot that is whole. Blocking.
+    /// Returns the newest valid snapshot. Blocking.
     pub(crate) fn newest(&self) -> io::Result<Option<Snapshot>> {
         for path in self.files()? {
             let opened = SnapshotFile::open(&path);
             match opened.and_then(|snapshot| Ok((self.check(&snapshot)?, snapshot))) {
                 Ok((meta, snapshot)) => return Ok(Some(Snapshot { meta, snapshot })),
-                // It says nothing about the file.
+                // A transient error does not mean that the file is corrupt, so do not skip the
+                // file.
                 Err(error) if passes(&error) => return Err(error),
                 Err(error) => {
                     let file = path.display();
@@ -179,7 +184,7 @@ impl Snapshots {
         Ok(None)
     }
 
-    /// Reads a snapshot whole and returns what it stands for.
+    /// Validates a snapshot by reading all of it, and returns its metadata.
     pub(crate) fn check(&self, snapshot: &SnapshotFile) -> io::Result<SnapshotMeta> {
         let mut rows = self.open_rows(snapshot, None)?;
         for row in rows.by_ref() {
@@ -188,7 +193,7 @@ impl Snapshots {
         Ok(rows.meta)
     }
 
-    /// Returns a file to receive a snapshot into.
+    /// Creates a temporary file to receive a snapshot into.
     pub(crate) fn receive(&self) -> io::Result<(File, PathBuf)> {
         let path = self.temporary();
         let file = File::options();
@@ -202,7 +207,7 @@ impl Snapshots {
         Ok((file, path))
     }
 
-    /// Opens the rows of a snapshot of this cluster whose checksum is right.
+    /// Verifies a snapshot's checksum, version and cluster, and returns an iterator over its rows.
     fn open_rows(
         &self,
         snapshot: &SnapshotFile,
@@ -237,7 +242,7 @@ impl Snapshots {
         })
     }
 
-    /// Gives a finished file its name, and removes what is older than what is kept.
+    /// Renames a finished file to its final name, and removes all but the newest `KEPT` snapshots.
     fn keep(&self, temporary: &Path, meta: &SnapshotMeta) -> io::Result<SnapshotFile> {
         let index = meta.last_log_id.map_or(0, |id| id.index());
         let path = self.folder.join(format!("{index:020}.snapshot"));
@@ -249,7 +254,7 @@ impl Snapshots {
         SnapshotFile::open(&path)
     }
 
-    /// Returns the files, newest first.
+    /// Returns the snapshot files, newest first.
     fn files(&self) -> io::Result<Vec<PathBuf>> {
         let mut files = Vec::new();
         for entry in fs::read_dir(&self.folder)? {
@@ -282,12 +287,12 @@ impl SnapshotFile {
         }
     }
 
-    /// Returns its length in bytes.
+    /// Returns the file's length in bytes.
     pub(crate) fn length(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
 
-    /// Reads from the beginning.
+    /// Returns a reader that starts at the beginning of the file.
     fn reader(&self) -> io::Result<BufReader<At>> {
         let length = self.length()?;
         Ok(BufReader::new(At {
@@ -297,7 +302,7 @@ impl SnapshotFile {
         }))
     }
 
-    /// Reads a piece; empty at the end.
+    /// Reads a chunk at `offset`. Returns an empty chunk at the end of the file.
     pub(crate) fn piece(&self, offset: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
         let left = self.length()?.saturating_sub(offset);
         let length = usize::try_from(left).unwrap_or(usize::MAX).min(bytes_max);
@@ -323,7 +328,7 @@ impl SnapshotFile {
     }
 }
 
-/// Tells whether what failed may succeed in a moment: the disk is full, or there is no file handle.
+/// Returns whether an error is transient: disk space, file descriptors or memory are exhausted.
 pub(super) fn passes(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
@@ -331,7 +336,7 @@ pub(super) fn passes(error: &io::Error) -> bool {
     )
 }
 
-/// A file that has not got its name yet; what is left of it goes with this.
+/// A temporary snapshot file, removed on drop unless it was renamed.
 struct Unfinished(PathBuf);
 
 impl Drop for Unfinished {
@@ -345,7 +350,7 @@ impl Drop for Unfinished {
     }
 }
 
-/// Reads a shared file at a place of its own.
+/// A reader with its own offset into a shared file.
 struct At {
     file: Arc<File>,
     offset: u64,
@@ -361,11 +366,11 @@ impl Read for At {
     }
 }
 
-/// Rows of a snapshot, from its header on.
+/// An iterator over the rows that follow a snapshot's header.
 struct Rows {
     reader: BufReader<At>,
     meta: SnapshotMeta,
-    /// Version of the store that they come from.
+    /// The store format version of the rows.
     version: u32,
 }
 
@@ -393,7 +398,7 @@ fn frame(reader: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-/// Writes a file with its checksum.
+/// Writes a snapshot file and its checksum.
 struct Writer {
     file: BufWriter<File>,
     hasher: Sha256,

@@ -1,4 +1,5 @@
-//! Starts this node as a member, with everything that it does by itself, and waits until it knows what it knew.
+//! Raft startup: starts this node's Raft member and its background tasks, and waits for the state
+//! to be recovered.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -33,34 +34,31 @@ use crate::{
     store::{Identity, Store},
 };
 
-/// Entries after which a snapshot is made: some megabytes of log, applied again within a second.
+/// The number of entries between snapshots. That is a few megabytes of Raft log, which can be
+/// replayed within a second.
 const SNAPSHOT_AFTER: u64 = 4_096;
 
-/// Entries that are kept behind a snapshot, for followers that are a little late.
+/// The number of entries kept after a snapshot covers them, for followers that lag slightly.
 const LOG_KEPT: u64 = 1_024;
 
-/// Entries of one message to a follower.
+/// The maximum number of entries in one message to a follower.
 const MESSAGE_ENTRIES_MAX: u64 = 64;
 
-/// Calls and events that wait inside openraft. A full queue is back-pressure.
+/// The capacity of openraft's internal queues. A full queue applies back-pressure.
 const CHANNEL_MAX: u64 = 1_024;
 
-/// A snapshot must be transferred and installed within this time; it has some megabytes.
+/// The timeout for transferring and installing a snapshot, which has a few megabytes.
 pub(super) const SNAPSHOT_MAX: Duration = Duration::from_secs(60);
 
-/// How often to look whether openraft has stopped by itself.
+/// How often to check whether openraft has stopped on its own.
 const ENDED_EVERY: Duration = Duration::from_millis(250);
 
-/// A node that starts waits this long for what it knew before, if others must tell it. Then it
-/// serves what it has.
+/// How long a starting node waits for other nodes to help it recover its previous state. After that
+/// it serves the state that it has.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
 
 impl RaftConsensus {
-    /// Opens the store in `directory` as a node that is alone, and starts it.
-    ///
-    /// # Errors
-    ///
-    /// [`RaftError`].
+    /// Opens the store in `directory` and starts it as a standalone node.
     pub async fn alone(directory: &Path, name: &str) -> Result<Self, RaftError> {
         let directory = directory.to_owned();
         let opened = tokio::task::spawn_blocking(move || Store::open(&directory)).await;
@@ -71,28 +69,29 @@ impl RaftConsensus {
         Ok(node)
     }
 
-    /// Starts a member. Its state is what the disk held; see [`Self::recover`].
+    /// Starts a member with the state that is on disk. Call [`Self::recover`] to catch up.
     ///
     /// # Errors
     ///
-    /// [`RaftError`]; also when the store belongs to no cluster yet.
+    /// Fails if the store does not belong to a cluster yet, among other reasons.
     pub async fn start(store: Store, pace: Pace, peers: Peers) -> Result<Self, RaftError> {
         Self::start_speaking(store, pace, peers, Spoken::OURS).await
     }
 
-    /// The same as a node that speaks other versions of the protocol than this program does: for tests of
-    /// clusters whose nodes are of different ones.
+    /// Like `start`, with the supported protocol versions overridden. For tests of mixed-version
+    /// clusters.
     ///
     /// # Errors
     ///
-    /// [`RaftError`]; also when the cluster has agreed on a version that the node does not speak.
+    /// Also fails if the node does not support the cluster's protocol version.
     pub fn start_speaking(
         store: Store,
         pace: Pace,
         peers: Peers,
         spoken: Spoken,
     ) -> BoxFuture<'static, Result<Self, RaftError>> {
-        // A future that leaves a crate unboxed is compiled in each that awaits it, and this one holds all of openraft.
+        // Box the future. An unboxed future is compiled again in each crate that awaits it, and
+        // this one contains all of openraft.
         Box::pin(Self::start_member(store, pace, peers, spoken))
     }
 
@@ -136,7 +135,8 @@ impl RaftConsensus {
             given_up: CancellationToken::new(),
         });
         let (attending, keeping) = (Arc::clone(&inner), Arc::clone(&inner));
-        // Beside openraft: it shows something new with each of its beats, and that is to wake no other thread.
+        // Watch the metrics on openraft's own runtime: they change with every heartbeat, which must
+        // not wake another thread.
         let (ended, ending) = (inner.ended.clone(), fatal(inner.raft.metrics()));
         let (yielding, raising) = (Arc::clone(&inner), Arc::clone(&inner));
         let tasks = [
@@ -166,15 +166,18 @@ impl RaftConsensus {
         })
     }
 
-    /// Waits until the state is what it was before, or, if other nodes are needed for that and do not
-    /// answer, some seconds. The door must be open: others ask this node meanwhile.
+    /// Waits until this node has recovered the state it had before the restart. If that needs other
+    /// nodes and they do not respond, gives up after a few seconds. The peer API (`Door`) must be
+    /// open, because other nodes call this node in the meantime.
     ///
     /// # Errors
     ///
-    /// When the log cannot be read or written, or a node that is new learns nothing.
+    /// Fails if the Raft log cannot be read or written, or if a new node does not receive the
+    /// cluster state.
     pub async fn recover(&self) -> Result<(), RaftError> {
         let raft = &self.inner.raft;
-        // What openraft shows by itself says nothing before it has looked.
+        // Query the Raft state directly, because openraft's metrics are empty until it has loaded
+        // that state.
         let voters = raft.with_raft_state(|state| {
             let effective = state.membership_state.effective();
             effective.voter_ids().collect::<Vec<_>>()
@@ -202,7 +205,7 @@ impl RaftConsensus {
             let code = codes::cluster::NO_QUORUM.code;
             tracing::warn!(%error, code, "the other nodes did not answer; this one starts with what it knows");
         }
-        // A node that is new knows nothing, not even itself, until it is told.
+        // A new node has no cluster state, not even its own record, until the leader replicates it.
         let id = self.inner.identity.id;
         let mut state = self.inner.store.state();
         let is_known = state.wait_for(|state| state.nodes.values().any(|node| node.id == id));
@@ -226,7 +229,8 @@ impl RaftConsensus {
     }
 }
 
-/// A node that has not heard of its cluster yet is told by the others.
+/// Checks that this node supports the cluster's protocol version. A node without cluster state yet
+/// passes, because its peers do the check.
 fn check_protocol(store: &Store, spoken: Spoken) -> Result<(), RaftError> {
     let state = Arc::clone(&store.state().borrow());
     let agreed = state.protocol();
@@ -244,7 +248,7 @@ pub(super) fn config(pace: Pace, identity: &Identity) -> Result<openraft::Config
     let config = openraft::Config {
         cluster_name: identity.cluster.to_string(),
         heartbeat_interval: millis(pulse::answer_max(pace)),
-        // They come at their own pace.
+        // `Pulse` sends the heartbeats, at its own interval.
         enable_heartbeat: false,
         election_timeout_min: millis(pace.election),
         election_timeout_max: millis(pace.election * 2),
@@ -255,9 +259,10 @@ pub(super) fn config(pace: Pace, identity: &Identity) -> Result<openraft::Config
         api_channel_size: Some(CHANNEL_MAX),
         notification_channel_size: Some(CHANNEL_MAX),
         state_machine_channel_size: Some(CHANNEL_MAX),
-        // Without it a node that heard nobody for a while would depose a leader that works.
+        // Without pre-vote, a node that was isolated for a while would depose a healthy leader.
         enable_pre_vote: Some(true),
-        // A leader that comes back could act on a state that the disk has not caught up with.
+        // A leader restored after a restart could act on a state that has not caught up with its
+        // Raft log.
         enable_leader_restore: Some(false),
         backoff: "50ms 100ms 200ms ..500ms".to_owned(),
         ..openraft::Config::default()
@@ -265,17 +270,17 @@ pub(super) fn config(pace: Pace, identity: &Identity) -> Result<openraft::Config
     config.validate().map_err(RaftError::broken)
 }
 
-/// Waits until openraft has stopped by itself, and returns why.
+/// Waits until openraft stops with a fatal error, and returns the error.
 async fn fatal(mut metrics: WatchReceiverOf<Types, openraft::RaftMetrics<Types>>) -> String {
     loop {
         if let Err(fatal) = &metrics.borrow_and_update().running_state {
             return fatal.to_string();
         }
         if metrics.changed().await.is_err() {
-            // Nothing runs any more; whoever dropped it knows.
+            // Raft was dropped deliberately, so there is no error to report.
             return std::future::pending().await;
         }
-        // They change with each answer to a beat.
+        // Throttle, because the metrics change with every heartbeat response.
         tokio::time::sleep(ENDED_EVERY).await;
     }
 }

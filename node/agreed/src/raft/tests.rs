@@ -1,4 +1,4 @@
-//! A node that is alone: what a proposal costs, and what ends it.
+//! Tests of a standalone Raft node: the disk cost of a proposal, and failures that stop the node.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -29,12 +29,14 @@ use crate::{
     testing::{bound, refusing, source},
 };
 
-/// The leader calls the nodes that it knows.
+/// Adds a node at an address that refuses connections, because the leader calls every node that it
+/// knows.
 pub(super) fn add_node(number: u64) -> Command {
     add_node_at(number, refusing())
 }
 
-/// A text with a blank is no address: nothing is called there.
+/// Tests can pass an address that contains a space. It is invalid, so the leader never connects to
+/// it.
 fn add_node_at(number: u64, address: &str) -> Command {
     Command::AddNode(Node {
         name: format!("n{number}"),
@@ -48,7 +50,7 @@ fn claim_home(consumer: usize) -> Command {
     claim_home_of(consumer, None)
 }
 
-/// A claim instead of a dead home, or of none.
+/// Builds a claim that replaces the failed owner `dead`, or a plain claim if `None`.
 fn claim_home_of(consumer: usize, dead: Option<&str>) -> Command {
     let claim = HomeClaim {
         id: subscription(consumer),
@@ -60,7 +62,7 @@ fn claim_home_of(consumer: usize, dead: Option<&str>) -> Command {
     })
 }
 
-/// The source whose consumers have cursors.
+/// Adds the source that the tests' subscriptions belong to.
 fn add_shop() -> Command {
     Command::AddSource(Box::new(source("shop")))
 }
@@ -71,7 +73,8 @@ async fn on_disk(disk: &Arc<Disk>) -> (TempDir, RaftConsensus) {
     (folder, raft)
 }
 
-/// A node that is alone and speaks the first version only: it agrees on no other by itself.
+/// Starts a standalone node that supports only protocol version 1, so that it proposes no version
+/// upgrade on its own.
 pub(super) async fn of_first_version(store: Store) -> RaftConsensus {
     bootstrap(&store, "n1", "").unwrap();
     let spoken = Spoken::told(1, 1);
@@ -82,7 +85,8 @@ pub(super) async fn of_first_version(store: Store) -> RaftConsensus {
     raft
 }
 
-/// Runs a node as a process does: at its end nothing of it is left, not even the lock on its folder.
+/// Runs a node in its own runtime, like a process. When `work` ends nothing remains, not even the
+/// lock on the data directory.
 pub(super) async fn life<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
     let lived = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread();
@@ -114,13 +118,13 @@ async fn a_proposal_costs_one_durable_transaction() {
     let before = disk.syncs.load(Ordering::SeqCst);
     let resizes = disk.resizes.load(Ordering::SeqCst);
     for number in 20..30 {
-        // No new node: the members follow those, which is an entry of its own.
+        // Do not add nodes here, because the resulting membership change would be an extra entry.
         let answer = raft.propose(claim_home(number)).await.unwrap();
         assert_eq!(answer, Answer::Done);
     }
     let syncs = disk.syncs.load(Ordering::SeqCst) - before;
     let resizes = disk.resizes.load(Ordering::SeqCst) - resizes;
-    // The entry's own; applying it waits for nothing. One more may make the file longer.
+    // Expect one sync per entry, because applying does not sync. Growing the file may add one more.
     assert!(
         (10..=11).contains(&syncs),
         "{syncs} syncs, {resizes} resizes for 10 proposals"
@@ -165,7 +169,7 @@ async fn what_was_answered_is_there_after_a_crash() {
     let saved = vec![(subscription(1), cursor(3))];
     raft.save(saved.clone()).await.unwrap();
     raft.propose(add_node(2)).await.unwrap();
-    // The folder as a crash leaves it.
+    // Copy the open file, as a crash would leave it.
     let crashed = tempfile::tempdir().unwrap();
     std::fs::copy(
         folder.path().join("node.redb"),
@@ -263,7 +267,7 @@ async fn the_log_is_cut_and_a_snapshot_takes_its_place() {
     assert_eq!(after.await.sum, before.sum);
 }
 
-/// A disk without room over a folder. Mounting takes root.
+/// A tiny tmpfs mounted over a directory. Requires root.
 struct SmallDisk(std::path::PathBuf);
 
 impl SmallDisk {
@@ -299,7 +303,7 @@ async fn a_snapshot_without_room_waits_and_does_not_end_the_node() {
     let disk = SmallDisk::over(folder.path().join("snapshots"));
     let path = folder.path().to_owned();
     let raft = RaftConsensus::alone(&path, "n1").await.unwrap();
-    // The first snapshot is more than the disk holds.
+    // Make the first snapshot larger than the disk.
     raft.propose(add_node_at(2, &" ".repeat(60_000)))
         .await
         .unwrap();
@@ -328,7 +332,7 @@ async fn a_number_that_is_taken_meanwhile_is_not_given_again() {
         raft.let_in(name, refusing(), request, Spoken::OURS).await
     };
     assert_eq!(let_in("x", x).await.unwrap(), LetIn::Joined(2));
-    // What a leader proposes that has not heard of the last one yet.
+    // Simulate the proposal of a leader that has not seen the last admission yet.
     let stale = raft.let_in_as(2, "y", refusing(), y).await;
     assert!(
         matches!(
@@ -419,7 +423,7 @@ async fn a_node_that_was_renamed_while_it_was_alone_starts_when_it_has_companion
     let store = Store::open(&directory).unwrap();
     let door = Door::of(&wish("new"), &store).unwrap();
     let peers = Peers::default();
-    // It tells the name that it has now, not the one that it had.
+    // The error reports the node's current name, not its previous one.
     for name in ["other", "old"] {
         let refused = enter(&store, &wish(name), &peers, &door).await.map(drop);
         let text = refused.unwrap_err().to_string();

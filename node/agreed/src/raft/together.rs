@@ -1,23 +1,23 @@
-//! One question for all who ask at the same time.
+//! Coalesces concurrent requests into one call.
 //!
-//! Who asks while a question is on its way does not get its answer, which may be older than the call,
-//! but shares the next one with everybody else who came meanwhile.
+//! A caller that arrives while a call is in flight does not get that call's result, which could be
+//! stale. It shares the next call with all other callers that arrived in the meantime.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Mutex;
 
-/// Answers that are shared.
+/// Shares the result of one call among concurrent callers.
 #[derive(Debug)]
 pub(super) struct Together<T> {
-    /// Who has asked so far.
+    /// The number of callers so far. Each caller's ticket is its position in this count.
     asked: AtomicU64,
     turn: Mutex<Turn<T>>,
 }
 
 #[derive(Debug)]
 struct Turn<T> {
-    /// Everybody up to here is answered by this.
+    /// The cached result is valid for all tickets up to this one.
     answered: u64,
     answer: Option<T>,
 }
@@ -35,8 +35,8 @@ impl<T> Default for Together<T> {
 }
 
 impl<T: Clone> Together<T> {
-    /// Returns the answer to a question that was put after the call. One that is dropped on its way is
-    /// put again by the next who waits.
+    /// Returns the result of a call that started after this method was entered. If the running call
+    /// is cancelled, the next waiting caller makes a new one.
     pub(super) async fn ask<F: Future<Output = T>>(&self, question: impl FnOnce() -> F) -> T {
         let ticket = self.asked.fetch_add(1, Ordering::SeqCst) + 1;
         let mut turn = self.turn.lock().await;
@@ -82,7 +82,7 @@ mod tests {
                     .await
             }
         };
-        // The first is on its way when all others come.
+        // The first call is in flight when all other callers arrive.
         let mut first = Box::pin(ask());
         assert!(first.as_mut().now_or_never().is_none());
         let mut others = Box::pin(join_all((0..999).map(|_| ask())));
@@ -95,7 +95,7 @@ mod tests {
         gate.add_permits(1);
         assert_eq!(first.await, 1);
         gate.add_permits(1);
-        // None of them gets the answer to a question that was older than its own.
+        // No caller gets the result of a call that started before it arrived.
         assert_eq!(others.join().await.unwrap(), vec![2; 999]);
         assert_eq!(count.load(Ordering::SeqCst), 2);
     }

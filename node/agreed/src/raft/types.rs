@@ -1,7 +1,7 @@
-//! What openraft is told about us, and how its values become bytes.
+//! openraft's type configuration, and the bincode encoding of its values.
 //!
-//! Everything that is written to disk or sent to a node of another version begins with a byte that
-//! tells its form.
+//! Every value that is written to disk or sent to a node of another version starts with a format
+//! byte.
 
 use std::io;
 
@@ -14,21 +14,21 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::store::{ClusterId, Mark, VALUE_BYTES_MAX};
 
-/// An entry is at most this long. A large dump plan has some hundred KiB; a message between nodes
-/// must hold at least one entry.
+/// The maximum size of a Raft entry. A large dump plan takes a few hundred KiB, and a message
+/// between nodes must fit at least one entry.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 
-/// The form of encoded values.
+/// The format byte of encoded values.
 const FORM: u8 = formats::VALUE;
 
-/// A value that is read is at most this long: a batch of entries on its way to a follower.
+/// The size limit for decoding a value. The largest value is a batch of entries sent to a follower.
 const READ_BYTES_MAX: usize = 8 << 20;
 
-/// A row of a snapshot is at most this long: the longest value of the store, and what names it.
+/// The maximum size of a snapshot row: the store's largest value plus its key.
 pub(crate) const ROW_BYTES_MAX: usize = VALUE_BYTES_MAX + (1 << 20);
 
 openraft::declare_raft_types!(
-    /// The types of our Raft.
+    /// pgcapture's openraft type configuration.
     pub(crate) Types:
         D = Request,
         R = Reply,
@@ -37,16 +37,15 @@ openraft::declare_raft_types!(
         AsyncRuntime = TokioRuntime,
 );
 
-/// How an entry ended; `None` for those that are Raft's own.
+/// The outcome of applying an entry, or `None` for Raft's internal entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reply(pub(crate) Option<Outcome>);
 
-/// A member of the group, as Raft knows it.
+/// A member of the group, as stored in Raft's membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Peer {
-    /// Its name.
     pub(crate) name: String,
-    /// Where it is reached: `host:port`.
+    /// The node's address, as `host:port`.
     pub(crate) address: String,
 }
 
@@ -55,7 +54,7 @@ pub(crate) type LogId = openraft::type_config::alias::LogIdOf<Types>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<Types>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
-/// Encodes a value behind the byte of its form.
+/// Encodes a value, prefixed with the format byte.
 pub(crate) fn to_bytes<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     let mut bytes = vec![FORM];
     bincode::serde::encode_into_std_write(value, &mut bytes, bincode::config::standard())
@@ -63,12 +62,12 @@ pub(crate) fn to_bytes<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Decodes what [`to_bytes`] made.
+/// Decodes a value that [`to_bytes`] encoded.
 pub(crate) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     decode::<T, READ_BYTES_MAX>(bytes)
 }
 
-/// Decodes a row of a snapshot: it may be longer than any message.
+/// Decodes a snapshot row, which may be larger than any message.
 pub(crate) fn row_from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     decode::<T, ROW_BYTES_MAX>(bytes)
 }
@@ -90,7 +89,7 @@ fn decode<T: DeserializeOwned, const MAX: usize>(bytes: &[u8]) -> io::Result<T> 
     }
 }
 
-/// Reads up to where the log is applied, and who belongs to the cluster there.
+/// Reads the last applied log id and the membership at that point.
 pub(super) fn place(
     mark: impl Fn(Mark) -> io::Result<Option<Vec<u8>>>,
 ) -> io::Result<(Option<LogId>, StoredMembership)> {
@@ -102,7 +101,7 @@ pub(super) fn place(
     Ok((applied, membership.transpose()?.unwrap_or_default()))
 }
 
-/// Returns the cluster that an envelope names.
+/// Parses the cluster id of a message envelope.
 pub fn cluster_of(bytes: &[u8]) -> Option<ClusterId> {
     let bytes = bytes.try_into().ok()?;
     Some(ClusterId(u128::from_be_bytes(bytes)))

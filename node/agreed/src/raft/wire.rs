@@ -1,8 +1,9 @@
-//! What Raft's members say to each other, in messages of our own.
+//! The wire encoding of Raft messages between members.
 //!
-//! openraft's structs change with its versions. Nodes that have agreed on version 4 of the protocol exchange the
-//! messages of `raft.proto` instead, so that a cluster can be upgraded node by node whatever openraft does. To
-//! nodes of older versions openraft's structs are said, as they were then; both forms have kept examples.
+//! openraft's structs change between its versions. From protocol version 4 on, nodes exchange the
+//! messages of `raft.proto` instead, so that a rolling upgrade works regardless of changes in
+//! openraft. With older protocol versions, nodes send openraft's structs in their layout of that
+//! time. Both encodings have golden fixtures.
 
 use std::{collections::BTreeMap, io};
 
@@ -28,9 +29,9 @@ use super::types::{
     Entry, LogId, Peer, SnapshotMeta, StoredMembership, Types, Vote, from_bytes, to_bytes,
 };
 
-/// What can be said in both forms.
+/// A value that can be sent in both encodings.
 pub(super) trait Said: Serialize + DeserializeOwned {
-    /// Our message for it.
+    /// The corresponding protobuf message.
     type Message: Message + Default;
 
     fn to_message(&self) -> io::Result<Self::Message>;
@@ -38,7 +39,7 @@ pub(super) trait Said: Serialize + DeserializeOwned {
     fn of_message(message: Self::Message) -> io::Result<Self>;
 }
 
-/// Writes a value as nodes understand it that have agreed on this version of the protocol.
+/// Encodes a value for the given protocol version.
 pub(super) fn write<T: Said>(value: &T, protocol: u32) -> io::Result<Vec<u8>> {
     if protocol < PROTOCOL_FOURTH {
         return to_bytes(value);
@@ -46,7 +47,7 @@ pub(super) fn write<T: Said>(value: &T, protocol: u32) -> io::Result<Vec<u8>> {
     Ok(message_bytes(&value.to_message()?))
 }
 
-/// Reads what [`write`] made, in whichever version.
+/// Decodes a value that [`write`] encoded for any protocol version.
 pub(super) fn read<T: Said>(bytes: &[u8]) -> io::Result<T> {
     match message_of(bytes) {
         Some(message) => T::of_message(message?),
@@ -54,14 +55,14 @@ pub(super) fn read<T: Said>(bytes: &[u8]) -> io::Result<T> {
     }
 }
 
-/// Writes a message of our own behind the byte of its form.
+/// Encodes a protobuf message, prefixed with its format byte.
 pub(super) fn message_bytes(message: &impl Message) -> Vec<u8> {
     let mut bytes = vec![formats::MESSAGE];
     bytes.append(&mut message.encode_to_vec());
     bytes
 }
 
-/// Reads a message of our own; `None` when the bytes have another form.
+/// Decodes a protobuf message. Returns `None` if the format byte indicates another encoding.
 pub(super) fn message_of<M: Message + Default>(bytes: &[u8]) -> Option<io::Result<M>> {
     let (_, body) = bytes
         .split_first()

@@ -1,11 +1,13 @@
-//! A leader that cannot write lets another one lead.
+//! Leadership transfer when the leader's disk is full.
 //!
-//! While the disk is full the node goes on with everything that needs no write; as a leader it would show
-//! that it lives, and nobody could change anything. So it hands leadership to whoever has the whole log.
-//! What is under way reaches the others from memory, so that they can have it all.
+//! A node with a full disk continues everything that needs no write. As the leader it would keep
+//! sending heartbeats while no node could commit anything, so it transfers leadership to a node
+//! that has the whole Raft log. Entries that are not on disk yet are replicated from memory, so the
+//! other nodes can have all of them.
 //!
-//! A leader that has begun to hand over takes no proposals any more, whatever becomes of its disk. So it
-//! hands over again, to another one if need be, until somebody else leads.
+//! A leader that has started a transfer accepts no more proposals, even if its disk recovers. It
+//! therefore retries the transfer, with another node if necessary, until a different node is the
+//! leader.
 
 use std::time::Duration;
 
@@ -15,26 +17,26 @@ use tokio::sync::watch;
 
 use super::{Inner, RaftConsensus};
 
-/// A full disk may have space again in a moment, since retention and others delete: leadership is not
-/// handed over before this time.
+/// How long the disk must stay full before leadership is transferred. Retention or other processes
+/// may free space quickly.
 const YIELD_AFTER: Duration = Duration::from_millis(300);
 
-/// Whoever was asked to lead does so within this time, or the next one is asked; each time this much
-/// longer.
+/// How long to wait for the chosen node to become the leader before trying the next one. Each
+/// attempt waits longer by this amount.
 const TAKE_MAX: Duration = Duration::from_millis(500);
 
-/// The time grows up to this many times that.
+/// The maximum wait, as a multiple of `TAKE_MAX`.
 const TAKE_GROWTH_MAX: u32 = 10;
 
 impl RaftConsensus {
-    /// Watches whether the disk is full: what is agreed on does not reach this node then.
+    /// Watches whether the disk is full. While it is, this node cannot apply committed entries.
     pub fn full(&self) -> watch::Receiver<bool> {
         self.inner.store.full()
     }
 }
 
 impl Inner {
-    /// Hands leadership over whenever this node has it and its disk is full: the body of an owned task.
+    /// The task that transfers leadership whenever this node is the leader and its disk is full.
     pub(super) async fn yield_when_full(&self) {
         let mut full = self.store.full();
         loop {
@@ -46,7 +48,7 @@ impl Inner {
                 continue;
             }
             self.hand_over().await;
-            // It may be chosen again while the disk is still full.
+            // This node may be elected again while its disk is still full.
             let mut metrics = self.raft.server_metrics();
             tokio::select! {
                 passed = full.wait_for(|is_full| !is_full) => if passed.is_err() {
@@ -59,7 +61,7 @@ impl Inner {
         }
     }
 
-    /// Asks one after the other to lead, for as long as this node does.
+    /// Tries to transfer leadership to each candidate in turn, as long as this node is the leader.
     async fn hand_over(&self) {
         let mut metrics = self.raft.server_metrics();
         let mut asked: u32 = 0;
@@ -88,14 +90,16 @@ impl Inner {
                     }
                 }
             };
-            // Whether it was taken is looked at again.
+            // The result does not matter, because the loop checks again whether this node is the
+            // leader.
             let most = TAKE_MAX * asked.clamp(1, TAKE_GROWTH_MAX);
             drop(tokio::time::timeout(most, taken).await);
         }
     }
 
-    /// Returns the other voters that answer: those that have the whole log, then those that are behind. One
-    /// that is gone must not be asked to lead: nobody would for as long as it is waited for.
+    /// Returns the other voters that are responsive, ordered by increasing replication lag. An
+    /// unreachable node must not be chosen, because the group would have no working leader while
+    /// waiting for it.
     pub(super) fn heirs(&self) -> Vec<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

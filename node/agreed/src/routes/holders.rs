@@ -1,7 +1,8 @@
-//! Where what the log of a source lacks may lie: on this node's disk, and on those of all others.
+//! Finds the nodes whose disks may hold a range that is missing from a source's change log.
 //!
-//! Asks every node of the agreed state for whatever it has of the source, whether it runs it or not. A node that
-//! does not answer may have it; one that says so has nothing.
+//! Asks every node in the cluster state, including this one, for its copy of the source's change
+//! log, whether or not it runs the source. A node that does not respond may still have the range.
+//! Only a negative response rules a node out.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ use pgcapture_proto::peer::v1::LogName;
 use super::known::{Known, connect};
 use crate::peer_log::RemoteLog;
 
-/// The holders of one source.
+/// Looks up the copies of one source's change log.
 #[derive(Debug)]
 pub(crate) struct SourceHolders {
     pub(crate) known: Arc<Known>,

@@ -1,4 +1,4 @@
-//! What the way to a log depends on, and the way to that of another node.
+//! The dependencies of change log routing, and connecting to another node's change log.
 
 use std::sync::Arc;
 
@@ -9,24 +9,22 @@ use tokio::sync::watch;
 
 use crate::{logs::Logs, peer_log::RemoteLog, peers::Peers};
 
-/// What a route depends on.
+/// The dependencies of `Routes`.
 #[derive(Debug)]
 pub struct Known {
-    /// Name of this node.
+    /// This node's name.
     pub node: String,
-    /// The cluster that it belongs to.
+    /// The cluster that this node belongs to.
     pub cluster: String,
-    /// The agreed state.
     pub state: watch::Receiver<Arc<State>>,
-    /// This node's logs.
+    /// This node's change logs.
     pub logs: Arc<Logs>,
-    /// The way to the others.
     pub peers: Peers,
-    /// Where changes that no node has are recorded.
+    /// Used to record a gap when no node has the missing changes.
     pub consensus: Option<Arc<dyn Consensus>>,
 }
 
-/// Connects to the log of a node.
+/// Connects to a change log on another node.
 pub(crate) async fn connect(
     peers: &Peers,
     (node, address): (&str, &str),

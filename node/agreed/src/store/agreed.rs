@@ -1,6 +1,6 @@
-//! Applying entries of the common log, and reading what they made.
+//! Applies committed Raft entries to the store and publishes the resulting state.
 //!
-//! A batch of entries is one transaction, together with the place in the log that it reaches.
+//! A batch of entries is written in one transaction, together with the log id that it reaches.
 
 use std::sync::Arc;
 
@@ -15,16 +15,16 @@ use super::{
     value::encode,
 };
 
-/// Entries that are applied together.
+/// Entries that are applied in one transaction.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
-    /// The requests in the order of the log.
+    /// The requests in Raft log order.
     pub(crate) requests: Vec<Request>,
-    /// Where the log then is, and who belongs to the cluster then.
+    /// The applied log id and the membership after the batch.
     pub(crate) marks: Vec<(Mark, Vec<u8>)>,
 }
 
-/// What a batch writes.
+/// The rows that a batch writes or removes.
 #[derive(Default)]
 struct Changes {
     state: Option<Vec<u8>>,
@@ -36,8 +36,8 @@ struct Changes {
 }
 
 impl Store {
-    /// Applies a batch and returns how each request ended. Blocking. The published state contains it
-    /// when this returns.
+    /// Applies a batch and returns each request's outcome. Blocking. On return, the published state
+    /// includes the batch.
     pub(crate) fn apply(&self, batch: Batch) -> Result<Vec<Outcome>, StoreError> {
         let mut outcomes = Vec::with_capacity(batch.requests.len());
         let mut changes = Changes::default();
@@ -59,7 +59,8 @@ impl Store {
             changes.dumps = dumps::changes(&before, &after)?;
             changes.added = format::added_rows(&before, &after)?;
         }
-        // From then on an older program must not use the file, whenever the node is killed.
+        // Sync a protocol upgrade immediately. From now on an older binary must not use the file,
+        // even if the node is killed.
         let is_raised = before.protocol() != after.protocol();
         let durability = if is_raised {
             Durability::Immediate

@@ -1,12 +1,14 @@
-//! What was promised to be on disk: the number of durable writes, in a small file beside the store's.
+//! Detects lost writes by recording the number of durable writes in a small file next to the store.
 //!
-//! redb gives the last transaction up when its pages are not what their checksums say, and goes on from
-//! the one before. That is right for a write that a crash cut off, and wrong for one that was answered: a
-//! vote would be forgotten, or an entry that a majority counts on. So each durable write has a number in
-//! the store, and is attested here once it was synced. A store that ends before what is attested has lost
-//! something, and is not used.
+//! If the last transaction's pages fail their checksums, redb discards that transaction and
+//! continues from the previous one. That is correct for a write interrupted by a crash, but not for
+//! an acknowledged write: the node would forget a vote, or an entry that a quorum relies on. Each
+//! durable write therefore gets a sequence number in the store, and that number is recorded
+//! (attested) here after the sync. A store whose last write is older than the attested one has lost
+//! data and is rejected.
 //!
-//! The file itself is never synced. It is at most late, and then attests less; what it attests is true.
+//! This file is never synced. It can only lag, so it may attest fewer writes than are durable, but
+//! never more.
 
 use std::{
     fs::File,
@@ -15,20 +17,19 @@ use std::{
     path::Path,
 };
 
-/// The file's name.
 const NAME: &str = "node.attested";
 
-/// The number and its complement: a file that holds something else attests nothing.
+/// The file holds the number and its bitwise complement. Any other content counts as 0.
 const BYTES: usize = 16;
 
-/// The open file.
+/// The open attestation file.
 #[derive(Debug)]
 pub(super) struct Attested {
     file: File,
 }
 
 impl Attested {
-    /// Opens or creates the file; returns the number that it attests, too.
+    /// Opens or creates the file, and also returns the attested write number.
     pub(super) fn open(directory: &Path) -> io::Result<(Self, u64)> {
         let mut options = File::options();
         let options = options.read(true).write(true).create(true).truncate(false);
@@ -42,8 +43,8 @@ impl Attested {
         Ok((Self { file }, number))
     }
 
-    /// Attests that the write of this number is on disk. A failure leaves less attested, which is
-    /// told and does no harm.
+    /// Records that write `number` is on disk. A failure is only logged, because attesting fewer
+    /// writes is safe.
     pub(super) fn attest(&self, number: u64) {
         let both = (u128::from(!number) << 64) | u128::from(number);
         if let Err(error) = self.file.write_all_at(&both.to_le_bytes(), 0) {

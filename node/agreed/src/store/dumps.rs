@@ -1,8 +1,8 @@
-//! The rows of dumps: one a dump, one a table of it.
+//! Storage of dumps: one row per dump, and one row per table of a dump.
 //!
-//! Finishing a range changes one table of one dump. What a command changed is seen by the pointers:
-//! the agreed state shares everything else with the one before. So ten thousand ranges are ten
-//! thousand small rows, not ten thousand copies of everything.
+//! Finishing a range changes one table of one dump. Changes are detected by pointer comparison,
+//! because a new cluster state shares everything unchanged with the previous one. Ten thousand
+//! ranges therefore cost ten thousand small row writes, not ten thousand copies of the whole state.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,7 +19,7 @@ use super::{
     value::{decode, encode},
 };
 
-/// What a command changed.
+/// The dump rows to write or remove.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     gone: Vec<DumpId>,
@@ -27,7 +27,8 @@ pub(super) struct Changes {
     tables: Vec<((u64, u32), Vec<u8>)>,
 }
 
-/// Compares two states that share what is equal. The number of a dump's tables never changes.
+/// Compares two states that share their unchanged parts. The number of tables in a dump never
+/// changes.
 pub(super) fn changes(before: &State, after: &State) -> Result<Changes, StoreError> {
     let mut changes = Changes::default();
     let is_gone = |id: &&DumpId| !after.dumps.contains_key(id);
@@ -48,7 +49,6 @@ pub(super) fn changes(before: &State, after: &State) -> Result<Changes, StoreErr
     Ok(changes)
 }
 
-/// Writes what changed.
 pub(super) fn write(transaction: &WriteTransaction, changes: &Changes) -> Result<(), redb::Error> {
     if changes.gone.is_empty() && changes.dumps.is_empty() {
         return Ok(());
@@ -80,7 +80,7 @@ pub(super) fn read(
     for ((id, index), bytes) in rows.tables {
         let table: DumpTable = decode(&bytes)?;
         let dump = dumps.get_mut(&DumpId(id)).ok_or_else(|| damaged(id))?;
-        // Rows come in the order of their keys.
+        // Rows are sorted by key, so each table's index must be the next one.
         if key(DumpId(id), dump.tables.len())? != (id, index) {
             return Err(damaged(id));
         }
@@ -92,7 +92,7 @@ pub(super) fn read(
         .collect())
 }
 
-/// The rows of both tables of the file, in the order of their keys.
+/// The rows of the two redb tables for dumps, sorted by key.
 #[derive(Default)]
 struct Rows {
     dumps: Vec<(u64, Vec<u8>)>,

@@ -1,4 +1,4 @@
-//! Why the store cannot be opened or used, and what to do about it.
+//! Errors in opening or using the store.
 
 use std::{
     io,
@@ -7,58 +7,54 @@ use std::{
 
 use pgcapture_engine::{codes, formats};
 
-/// The store cannot be opened or used.
+/// An error in opening or using the store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Another process has the directory.
+    /// Another process holds the lock on the data directory.
     #[error("{}: {} is in use by another node", codes::node::DATA_DIR_IN_USE.code, directory.display())]
     InUse {
-        /// The directory.
         directory: PathBuf,
     },
     /// The directory cannot be created or written.
     #[error("{}: cannot {action} {}", codes::node::DATA_DIR_UNWRITABLE.code, path.display())]
     Unwritable {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On what.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
-    /// Written by a newer version.
+    /// The store was written by a newer version of pgcapture.
     #[error("{}: {} has format version {found}; this pgcapture reads up to {}", codes::node::NEWER_STORE.code, path.display(), formats::STORE)]
     NewerVersion {
-        /// The file.
         path: PathBuf,
-        /// Its version.
+        /// The file's format version.
         found: u32,
     },
-    /// The file does not hold what we write.
+    /// The file is corrupt.
     #[error("{}: the node's store is damaged: {what}", codes::node::STORE_DAMAGED.code)]
     Damaged {
-        /// What is wrong, at the start with the file.
+        /// A description of the corruption. At startup it includes the file's path.
         what: String,
     },
-    /// The file belongs to a member of a cluster, and the caller wants something else.
+    /// The store belongs to a cluster member with a different name than the configured one.
     #[error("{}: this data directory belongs to node \"{found}\" of a cluster, not to \"{wanted}\"", codes::cluster::NAME_CHANGED.code)]
     OtherNode {
-        /// The name in the file.
+        /// The name in the store.
         found: String,
         /// The name in the configuration.
         wanted: String,
     },
-    /// The disk refused.
+    /// A disk operation failed.
     #[error("{}: the node's store cannot be used: {what}", codes::node::STORE_FAILED.code)]
     Failed {
-        /// What redb said.
+        /// redb's error message.
         what: String,
     },
 }
 
 impl StoreError {
-    /// Names the file that is damaged.
+    /// Adds the file's path to a `Damaged` error.
     pub(super) fn in_file(self, path: &Path) -> Self {
         if let Self::Damaged { what } = self {
             let what = format!("{}: {what}", path.display());
@@ -67,7 +63,7 @@ impl StoreError {
         self
     }
 
-    /// Returns what the error means and what to do.
+    /// Returns the error code, with its meaning and next step.
     #[must_use]
     pub const fn explanation(&self) -> &'static codes::Explanation {
         match self {

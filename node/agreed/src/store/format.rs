@@ -1,15 +1,18 @@
-//! The form of the file: its version, and how older ones are brought to it.
+//! The store's format versions, and migration of older files.
 //!
-//! Version 1 had sources, gaps and epochs in one value. Version 2 has replicas and cool-downs beside
-//! them, and dumps in rows of their own. Version 3 has nodes and owners. Version 4 has the common log,
-//! the last answers and the number of the newest node. Version 5 has what is said about kept WAL, how far
-//! slots were let go, and since when a source has its name. Bringing a file forward is one transaction: it
-//! is of the one version or the other, whenever the node is killed.
+//! - Version 1 has sources, gaps and epochs in one value.
+//! - Version 2 adds replicas and cool-downs, and dumps in their own rows.
+//! - Version 3 adds nodes and owners.
+//! - Version 4 adds the Raft log, the responses to recent requests and the highest node id.
+//! - Version 5 adds the retained WAL settings, how far slots were forcibly advanced, and since when
+//!   a source has had its name.
+//! - Version 6 adds a row for the state that protocol version 2 introduced.
+//! - Versions 7 to 11 each add one more row, for protocol version 3 and later.
 //!
-//! Version 6 has a row for what the second version of the protocol between nodes has added. A file is
-//! written in it from the moment on in which the cluster agrees on that: until then the program of the
-//! version before can go on with the file. Versions 7 to 11 have one more each, for the third version and
-//! those after it. The numbers stand in [`formats`].
+//! A migration is one transaction, so the file has either the old or the new version whenever the
+//! node is killed. From version 6 on, a file is migrated only once the cluster has committed the
+//! corresponding protocol version. Until then, the previous binary can still use the file. The
+//! version numbers are defined in [`formats`].
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
@@ -36,7 +39,7 @@ use super::{
     value::{decode, encode},
 };
 
-/// The agreed state as version 1 kept it.
+/// The cluster state in store version 1.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct StateV1 {
     pub(super) sources: BTreeMap<String, Source>,
@@ -55,7 +58,7 @@ impl From<StateV1> for State {
     }
 }
 
-/// The agreed state as version 2 kept it.
+/// The cluster state in store version 2.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct StateV2 {
     pub(super) sources: BTreeMap<String, Source>,
@@ -80,7 +83,7 @@ impl From<StateV2> for State {
     }
 }
 
-/// The agreed state as version 3 kept it.
+/// The cluster state in store version 3.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct StateV3 {
     pub(super) sources: BTreeMap<String, Source>,
@@ -111,7 +114,7 @@ impl From<StateV3> for State {
     }
 }
 
-/// The agreed state as version 4 kept it.
+/// The cluster state in store version 4.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct StateV4 {
     pub(super) sources: BTreeMap<String, Source>,
@@ -146,7 +149,7 @@ impl From<StateV4> for State {
     }
 }
 
-/// Reads what was agreed on, makes the file when it is new, and brings an older one forward.
+/// Reads the replicated state. Initializes a new file, and migrates an older one.
 pub(super) fn read_or_create(database: &Database, path: &Path) -> Result<Agreed, StoreError> {
     let transaction = database
         .begin_write()
@@ -175,23 +178,23 @@ pub(super) fn read_or_create(database: &Database, path: &Path) -> Result<Agreed,
     Ok(agreed)
 }
 
-/// Returns the version in which a state is kept.
+/// Returns the store version in which a state is saved.
 pub(super) fn version_of(state: &State) -> u32 {
     formats::store_of(state.protocol())
 }
 
-/// What newer versions of the protocol have added, as rows.
+/// The rows for state that later protocol versions added.
 #[derive(Debug)]
 pub(super) struct AddedRows {
-    /// Of the file that has them.
+    /// The store version of a file with these rows.
     version: u32,
     rows: Vec<(&'static str, Vec<u8>)>,
 }
 
-/// Returns the rows of what was added that another state has not; `None` when they are the same.
+/// Returns the added rows that differ between two states, or `None` if there are none.
 pub(super) fn added_rows(before: &State, after: &State) -> Result<Option<AddedRows>, StoreError> {
     let (known, version) = (version_of(before), version_of(after));
-    // The row is there from the moment on in which the version is agreed on, if with nothing in it.
+    // A row exists from the moment its protocol version is committed, even if it is empty.
     let is_due = |since: u32, is_other: bool| {
         let since = formats::store_of(since);
         version >= since && (known < since || is_other)
@@ -218,7 +221,7 @@ pub(super) fn added_rows(before: &State, after: &State) -> Result<Option<AddedRo
     Ok((!rows.is_empty()).then_some(AddedRows { version, rows }))
 }
 
-/// Writes the rows of what was added, and with them the version from which on there are these.
+/// Writes the added rows, together with the store version that includes them.
 pub(super) fn write_added(
     transaction: &WriteTransaction,
     added: &AddedRows,
@@ -238,7 +241,7 @@ pub(super) fn write_version(
     Ok(())
 }
 
-/// Reads the version that a file has at a look.
+/// Reads the file's format version in a read transaction.
 pub(super) fn version_at(transaction: &ReadTransaction) -> Result<u32, redb::Error> {
     let meta = transaction.open_table(META)?;
     let version = meta.get(FORMAT_KEY)?;
@@ -251,7 +254,8 @@ fn version(transaction: &WriteTransaction) -> Result<Option<u32>, redb::Error> {
     Ok(version.map(|version| version.value()))
 }
 
-/// Reads the state as a version keeps it that is not newer than this one.
+/// Reads the state as it is saved in store version `version`, which must not be newer than the
+/// current one.
 pub(super) fn read_state(
     transaction: &WriteTransaction,
     version: u32,
@@ -265,7 +269,7 @@ pub(super) fn read_state(
     }
 }
 
-/// Reads the state in one of its forms. A file that knew no dumps has no rows of them.
+/// Reads the state, decoding it as `T`. A file from before dumps existed has no dump rows.
 fn read_as<T: Default + DeserializeOwned + Into<State>>(
     transaction: &WriteTransaction,
 ) -> Result<State, StoreError> {
@@ -300,7 +304,8 @@ fn state_value(transaction: &WriteTransaction, key: &str) -> Result<Option<Vec<u
     Ok(value.map(|value| value.value().to_vec()))
 }
 
-/// Writes what a file of this version has; what it had stays.
+/// Migrates the file to `version`: writes the version and the state and creates missing tables.
+/// Other rows are kept.
 fn bring_forward(
     transaction: &WriteTransaction,
     state: &[u8],
@@ -311,7 +316,8 @@ fn bring_forward(
     tables::create(transaction)
 }
 
-/// Reads everything that was agreed on, with the state given by whoever knows its form.
+/// Reads the rest of the replicated state and combines it with `state`, which the caller has
+/// decoded according to its version.
 pub(super) fn read(transaction: &WriteTransaction, state: State) -> Result<Agreed, StoreError> {
     let mut saved = Vec::new();
     for (id, bytes) in cursor_rows(transaction).map_err(failed)? {
@@ -319,7 +325,7 @@ pub(super) fn read(transaction: &WriteTransaction, state: State) -> Result<Agree
     }
     let mut cursors = CursorTable::default();
     cursors.apply(CursorCommand::Save {
-        // Read back, not moved: nobody's home is asked.
+        // The positions are being loaded rather than advanced, so no ownership check applies.
         by: String::new(),
         cursors: saved,
     });

@@ -1,6 +1,6 @@
-//! The lock on a data directory: one node at a time.
+//! The data directory lock, which allows only one node per directory.
 //!
-//! An `flock` on `node.lock`; the kernel releases it when the process ends, however it ends.
+//! It is an `flock` on `node.lock`, which the kernel releases however the process exits.
 
 use std::{
     fs::{File, OpenOptions},
@@ -43,7 +43,8 @@ impl DirectoryLock {
 }
 
 impl Drop for DirectoryLock {
-    /// Closing is not enough: a child that another thread is starting shares the file until it runs its program.
+    /// Unlocks explicitly. Closing the file is not enough, because a child process that another
+    /// thread is spawning shares the file until it calls `exec`.
     fn drop(&mut self) {
         if let Err(error) = flock(&self.file, FlockOperation::Unlock) {
             tracing::warn!(%error, "the lock on the data directory ends only with its file");

@@ -1,7 +1,7 @@
-//! This node's part of the common log, its vote, and who it is: rows of bytes.
+//! Storage of this node's Raft log, vote and identity, as rows of bytes.
 //!
-//! What the bytes mean is the business of `crate::raft`. Every write here is on disk when the call
-//! returns, and every call is one transaction, however much it writes.
+//! `crate::raft` interprets the bytes. Each write call is one transaction, however much it writes,
+//! and is on disk when the call returns.
 
 use std::{fmt, sync::Arc};
 
@@ -17,12 +17,12 @@ use super::{
     value::{decode, encode},
 };
 
-/// What tells one cluster from all others. Made at random with the cluster.
+/// A cluster's unique id, generated randomly when the cluster is created.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterId(pub u128);
 
 impl ClusterId {
-    /// Returns the short form, which names of connections have room for.
+    /// Returns the 32-bit short form, which fits in connection names.
     #[must_use]
     pub fn short(self) -> pgcapture_engine::fence::ClusterId {
         let [first, second, third, fourth, ..] = self.0.to_be_bytes();
@@ -42,32 +42,31 @@ impl fmt::Debug for ClusterId {
     }
 }
 
-/// Who a node is. Given once, by its cluster.
+/// A node's identity, assigned once by its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The cluster that it belongs to.
     pub cluster: ClusterId,
-    /// Its number there.
+    /// The node's id within the cluster.
     pub id: u64,
-    /// Its name there.
+    /// The node's name within the cluster.
     pub name: String,
 }
 
-/// A write to the log.
+/// A write to the Raft log storage.
 #[derive(Debug)]
 pub(crate) enum LogWrite {
-    /// Adds entries after the last one.
+    /// Appends entries after the last one.
     Append(Vec<(u64, Vec<u8>)>),
-    /// Removes the entries from that index on.
+    /// Removes the entries from this index on.
     Truncate(u64),
-    /// Removes the entries up to and including that index.
+    /// Removes the entries up to and including this index.
     Purge(u64),
-    /// Sets a value.
+    /// Sets a metadata value.
     Set(Mark, Vec<u8>),
 }
 
 impl Store {
-    /// Does all writes in one transaction. Blocking.
+    /// Performs all writes in one durable transaction. Blocking.
     pub(crate) fn write_log(&self, writes: &[LogWrite]) -> Result<(), StoreError> {
         self.inner.write(Durability::Immediate, |transaction| {
             for write in writes {
@@ -77,31 +76,28 @@ impl Store {
         })
     }
 
-    /// Reads a value.
+    /// Reads a metadata value.
     pub(crate) fn mark(&self, mark: Mark) -> Result<Option<Vec<u8>>, StoreError> {
         let read = || mark_in(&self.inner.database.begin_read()?, mark);
         read().map_err(failed)
     }
 
-    /// Returns who this node is; `None` before it belongs to a cluster.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError`].
+    /// Returns this node's identity, or `None` if it does not belong to a cluster yet.
     pub fn identity(&self) -> Result<Option<Identity>, StoreError> {
         let bytes = self.mark(Mark::Identity)?;
         bytes.map(|bytes| decode(&bytes)).transpose()
     }
 
-    /// Tells whether there is anything that a cluster would have to keep.
+    /// Returns whether the store has no cluster state and no committed positions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         let agreed = self.inner.agreed();
         agreed.state.as_ref() == &State::default() && agreed.cursors.iter().next().is_none()
     }
 
-    /// Makes this node a member: in one transaction with what it begins with. With `first` it is the
-    /// first node of a new cluster, and what the store holds is what the cluster begins with.
+    /// Stores this node's identity and the initial metadata in one transaction. If `first` is set,
+    /// this node becomes the first node of a new cluster, and the store's contents become that
+    /// cluster's initial state.
     pub(crate) fn become_member(
         &self,
         identity: &Identity,
@@ -128,8 +124,8 @@ impl Store {
         Ok(())
     }
 
-    /// Makes this node the only one of its cluster, in one transaction: under another identity, with
-    /// this state, and without the log up to `last`.
+    /// Makes this node the only member of its cluster. In one transaction, replaces the identity
+    /// and the state, and purges the Raft log up to `last`.
     pub(crate) fn begin_anew(
         &self,
         identity: &Identity,
@@ -150,8 +146,8 @@ impl Store {
         Ok(())
     }
 
-    /// Reads entries from `first` to before `end`, until `bytes_max` is reached; at least one when
-    /// there is one.
+    /// Reads the entries in `first..end`, up to `bytes_max`. Returns at least one entry if any
+    /// exists.
     pub(crate) fn entries(
         &self,
         (first, end): (u64, u64),

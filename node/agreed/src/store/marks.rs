@@ -1,27 +1,27 @@
-//! Values of which a node has one each: what Raft must not forget, and how much was written.
+//! Per-node metadata values: Raft's persistent state and the count of durable writes.
 
 use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, WriteTransaction};
 
 use super::{StoreError, error::failed, tables::MARKS};
 
-/// A value of which there is one.
+/// The key of a per-node metadata value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
-    /// The id under which it asked to be let in.
+    /// The request id that this node uses to join a cluster.
     Joining,
-    /// Who this node is.
+    /// This node's identity.
     Identity,
-    /// For whom it voted.
+    /// This node's Raft vote.
     Vote,
-    /// Up to where the log was removed.
+    /// The id of the last purged Raft log entry.
     Purged,
-    /// Up to where the log was applied.
+    /// The id of the last applied Raft log entry.
     Applied,
-    /// Who belonged to the cluster there.
+    /// The membership as of the last applied entry.
     Membership,
-    /// The identities that the cluster had before it was recovered.
+    /// The ids that the cluster had before it was recovered.
     Former,
-    /// How many durable writes there were.
+    /// The number of durable writes so far.
     Writes,
 }
 
@@ -40,7 +40,7 @@ impl Mark {
     }
 }
 
-/// Reads a value inside a transaction.
+/// Reads a metadata value within a transaction.
 pub(super) fn mark_in(
     transaction: &ReadTransaction,
     mark: Mark,
@@ -50,7 +50,7 @@ pub(super) fn mark_in(
     Ok(value.map(|value| value.value().to_vec()))
 }
 
-/// Sets values inside a transaction.
+/// Writes metadata values within a transaction.
 pub(super) fn write_marks(
     transaction: &WriteTransaction,
     marks: &[(Mark, Vec<u8>)],
@@ -62,7 +62,8 @@ pub(super) fn write_marks(
     Ok(())
 }
 
-/// Gives a durable write its number, inside its transaction.
+/// Increments the count of durable writes within the write's transaction, and returns the write's
+/// number.
 pub(super) fn count_write(transaction: &WriteTransaction) -> Result<u64, StoreError> {
     let count = || {
         let mut table = transaction.open_table(MARKS)?;
@@ -77,7 +78,7 @@ pub(super) fn count_write(transaction: &WriteTransaction) -> Result<u64, StoreEr
     count().map_err(failed)?
 }
 
-/// Returns the number of the last durable write; 0 in a file that did not count them yet.
+/// Returns the number of the last durable write, or 0 if the file has no count yet.
 pub(super) fn writes(database: &Database) -> Result<u64, StoreError> {
     let read = || mark_in(&database.begin_read()?, Mark::Writes);
     number(read().map_err(failed)?.as_deref())

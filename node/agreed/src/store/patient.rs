@@ -1,9 +1,9 @@
-//! The store's file, which waits while the disk is full.
+//! A redb storage backend whose writes wait while the disk is full.
 //!
-//! redb takes nothing any more after a write failed, for the rest of a database's life. A full disk
-//! passes, so the write waits here until there is space; what asks the store meanwhile is refused
-//! by whoever looks at [`Space::is_full`]. Every other failure goes through: what a broken disk holds
-//! is not known any more.
+//! After one failed write, redb rejects all writes for as long as the database is open. A full disk
+//! is temporary, so a write blocks here until there is space. Callers check [`Space::is_full`] to
+//! reject new requests in the meantime. Every other failure is passed on, because the contents of a
+//! failed disk are unknown.
 
 use std::{
     fmt::Debug,
@@ -17,10 +17,10 @@ use pgcapture_engine::codes;
 use redb::{BackendError, StorageBackend};
 use tokio::sync::watch;
 
-/// A full disk is tried again this often.
+/// The retry interval for a write to a full disk.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Whether the disk has space. Cheap to clone.
+/// Tracks whether writes are waiting for disk space. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Space {
     inner: Arc<(Mutex<Want>, Condvar)>,
@@ -29,45 +29,45 @@ pub(super) struct Space {
 
 #[derive(Debug, Default)]
 struct Want {
-    /// Writes that wait.
+    /// The number of blocked writes.
     waiting: usize,
-    /// Nobody waits any more: the node stops.
+    /// Set at shutdown. Writes then fail instead of waiting.
     is_given_up: bool,
 }
 
 impl Space {
-    /// Tells whether a write waits for space.
+    /// Returns whether any write is waiting for space.
     pub(super) fn is_full(&self) -> bool {
         self.lock().waiting > 0
     }
 
-    /// Watches that.
+    /// Watches the value of `is_full`.
     pub(super) fn watch(&self) -> watch::Receiver<bool> {
         self.is_full.subscribe()
     }
 
-    /// Counts a write that begins to wait, or that waits no more.
+    /// Updates the number of blocked writes.
     fn count(&self, change: impl FnOnce(&mut usize)) {
         let mut want = self.lock();
         change(&mut want.waiting);
         let is_full = want.waiting > 0;
-        // Under the lock, so that nobody is told of an older count after a newer one.
+        // Publish under the lock, so that watchers never see an older value after a newer one.
         self.is_full
             .send_if_modified(|before| std::mem::replace(before, is_full) != is_full);
     }
 
-    /// Lets every write that waits fail, now and from now on. The second call does nothing.
+    /// Makes all current and future waits for space fail. Idempotent.
     pub(super) fn give_up(&self) {
         self.lock().is_given_up = true;
         self.inner.1.notify_all();
     }
 
-    /// Tells whether nobody waits any more.
+    /// Returns whether `give_up` was called.
     pub(super) fn has_given_up(&self) -> bool {
         self.lock().is_given_up
     }
 
-    /// Waits a moment; returns whether to try again.
+    /// Waits for one retry interval, and returns whether to retry.
     fn wait(&self) -> bool {
         let want = self.lock();
         if want.is_given_up {
@@ -78,7 +78,7 @@ impl Space {
         !want.is_given_up
     }
 
-    /// A panic under the lock leaves a count that is right: go on.
+    /// Ignores lock poisoning, because a panic leaves the count correct.
     fn lock(&self) -> MutexGuard<'_, Want> {
         self.inner.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -193,7 +193,7 @@ mod tests {
 
     const TABLE: TableDefinition<'_, u64, u64> = TableDefinition::new("t");
 
-    /// Memory that is full while somebody says so.
+    /// An in-memory backend that reports a full disk while `is_full` is set.
     #[derive(Debug)]
     struct Small {
         memory: InMemoryBackend,
@@ -243,7 +243,7 @@ mod tests {
         Ok(())
     }
 
-    /// Returns once a write waits for space.
+    /// Returns once a write is waiting for space.
     fn await_full(space: &Space) {
         while !space.is_full() {
             std::thread::yield_now();

@@ -1,7 +1,8 @@
-//! What a node stores is for its own user alone: folders 0700, files 0600.
+//! Restricts a node's files to its own user: mode 0700 for directories and 0600 for files.
 //!
-//! Earlier versions made them as the umask had it, so what is there is put right at every start. Nothing but what a
-//! node makes is touched: a data directory may hold files of others.
+//! Permissions are corrected at every start, because files from earlier versions have the umask's
+//! permissions. Only the paths that a node creates are changed, because a data directory may also
+//! hold other files.
 
 use std::{
     fs::{self, DirBuilder, Metadata},
@@ -10,7 +11,7 @@ use std::{
     path::Path,
 };
 
-/// What a node makes in its data directory.
+/// The files and directories that a node creates in its data directory.
 const OWN: [&str; 8] = [
     "configured",
     "logs",
@@ -22,13 +23,13 @@ const OWN: [&str; 8] = [
     "snapshots",
 ];
 
-/// Rights of the group and of others.
+/// The permission bits for group and others.
 const RIGHTS_OF_OTHERS: u32 = 0o077;
 
-/// A directory in which all may write, as `/tmp`: nobody's own.
+/// The sticky bit. It marks a shared directory such as `/tmp`, whose permissions are left alone.
 const STICKY: u32 = 0o1000;
 
-/// Makes the data directory if it is not there.
+/// Creates the data directory if it does not exist.
 pub(super) fn create(directory: &Path) -> io::Result<()> {
     DirBuilder::new()
         .recursive(true)
@@ -36,14 +37,14 @@ pub(super) fn create(directory: &Path) -> io::Result<()> {
         .create(directory)
 }
 
-/// Takes from others what they may do with a node's files. A volume that belongs to somebody else stays as it
-/// is, and that is said.
+/// Removes group and other permissions from a node's files. If that fails, as on a volume that
+/// another user owns, logs a warning.
 pub(super) fn close(directory: &Path) {
     let own = OWN.iter().map(|name| directory.join(name));
     let own = own.filter(|path| path.exists());
     let closed = own.map(|path| close_all(&path, &fs::metadata(&path)?));
     let first = fs::metadata(directory).and_then(|known| tighten(directory, &known));
-    // One that cannot be closed keeps none of the others open.
+    // Continue after a failure, so that the other paths are still restricted.
     let failed = closed.fold(first.err(), |failed, closed| failed.or(closed.err()));
     if let Some(error) = failed {
         tracing::warn!(
@@ -63,7 +64,8 @@ fn close_all(path: &Path, known: &Metadata) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         let known = entry.metadata()?;
-        // What somebody has linked to from in here is elsewhere, and his.
+        // Skip symlinks, because their targets are outside the data directory and may belong to
+        // someone else.
         if !known.is_symlink() {
             close_all(&entry.path(), &known)?;
         }

@@ -1,5 +1,4 @@
-//! The rows of everything that was agreed on, in one order: what a snapshot holds, and what is
-//! compared between nodes.
+//! The whole replicated state as rows in a fixed order, for snapshots and for comparing nodes.
 
 use std::sync::Arc;
 
@@ -17,50 +16,52 @@ use super::{
     value::encode,
 };
 
-/// One row.
+/// A row of the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Row {
-    /// The state but for its dumps.
+    /// The cluster state without its dumps.
     State(Vec<u8>),
-    /// A cursor: stream, consumer, value.
+    /// A subscription's committed position: stream, consumer and value.
     Cursor(String, String, Vec<u8>),
     /// A dump without its tables.
     Dump(u64, Vec<u8>),
-    /// A table of a dump.
+    /// One table of a dump.
     DumpTable((u64, u32), Vec<u8>),
-    /// An answer of the last ones.
+    /// The stored response to a recent request, for deduplication.
     Answered(u64, Vec<u8>),
-    /// What the second version of the protocol has added to the state; not there before.
+    /// The state that protocol version 2 added. Absent in earlier versions.
     Added(Vec<u8>),
-    /// What the third has added; not there before.
+    /// The state that protocol version 3 added. Absent in earlier versions.
     AddedThird(Vec<u8>),
-    /// What the fourth has added; not there before.
+    /// The state that protocol version 4 added. Absent in earlier versions.
     AddedFourth(Vec<u8>),
-    /// What the fifth has added; not there before.
+    /// The state that protocol version 5 added. Absent in earlier versions.
     AddedFifth(Vec<u8>),
-    /// What the sixth has added; not there before.
+    /// The state that protocol version 6 added. Absent in earlier versions.
     AddedSixth(Vec<u8>),
-    /// What the seventh has added; not there before.
+    /// The state that protocol version 7 added. Absent in earlier versions.
     AddedSeventh(Vec<u8>),
 }
 
-/// One look at the file: later writes do not change what it shows.
+/// A consistent read view of the store, unaffected by later writes.
 #[derive(Debug)]
 pub(crate) struct View {
     transaction: ReadTransaction,
 }
 
 impl Store {
-    /// Takes a look at everything that was agreed on, as it is now.
+    /// Returns a consistent view of the current replicated state.
     pub(crate) fn view(&self) -> Result<View, StoreError> {
         let transaction = self.inner.database.begin_read();
         let transaction = transaction.map_err(|error| failed(error.into()))?;
         Ok(View { transaction })
     }
 
-    /// Puts rows in the place of everything that was agreed on, with the place in the log that they
-    /// stand for. All or nothing, and on disk when this returns. Blocking. `version` is that of the store
-    /// that the rows come from, from `formats::STORE_IN_SNAPSHOTS_MIN` on.
+    /// Replaces the whole replicated state with `rows`, and writes `marks`, which give their
+    /// position in the Raft log. Atomic, blocking, and durable on return.
+    ///
+    /// `version` is the store version of the rows, and must be at least
+    /// `formats::STORE_IN_SNAPSHOTS_MIN`.
     pub(crate) fn replace(
         &self,
         rows: impl IntoIterator<Item = Result<Row, StoreError>>,
@@ -126,17 +127,17 @@ fn write(transaction: &WriteTransaction, rows: &[Row]) -> Result<(), redb::Error
 }
 
 impl View {
-    /// Reads a value as it was.
+    /// Reads a metadata value as of this view.
     pub(crate) fn mark(&self, mark: Mark) -> Result<Option<Vec<u8>>, StoreError> {
         marks::mark_in(&self.transaction, mark).map_err(failed)
     }
 
-    /// Returns the version of the file as it was.
+    /// Returns the store's format version as of this view.
     pub(crate) fn version(&self) -> Result<u32, StoreError> {
         format::version_at(&self.transaction).map_err(failed)
     }
 
-    /// Hands every row to `take`, in the order of tables and keys.
+    /// Calls `take` for every row, ordered by table and key.
     pub(crate) fn each<E: From<StoreError>>(
         &self,
         mut take: impl FnMut(Row) -> Result<(), E>,

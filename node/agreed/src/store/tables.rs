@@ -1,54 +1,54 @@
-//! The tables of the file, and the keys of rows that have a name.
+//! The store's redb table definitions and fixed row keys.
 
 use redb::{TableDefinition, WriteTransaction};
 
-/// The version of the file.
+/// Holds the file's format version.
 pub(super) const META: TableDefinition<'_, &str, u32> = TableDefinition::new("meta");
 pub(super) const FORMAT_KEY: &str = "format";
 
-/// The agreed state: a row, and one each for what later versions of the protocol have added.
+/// The cluster state: one base row, and one row for the additions of each later protocol version.
 pub(super) const STATE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("state");
 
-/// The row of the state without what was added.
+/// The key of the base row.
 pub(super) const STATE_KEY: &str = "cluster";
 
-/// The row of what the second version of the protocol has added, which is not there before version 6.
+/// The key of protocol version 2's additions. Present from store version 6 on.
 pub(super) const ADDED_KEY: &str = "cluster.added";
 
-/// The row of what the third version has added, which is not there before version 7.
+/// The key of protocol version 3's additions. Present from store version 7 on.
 pub(super) const ADDED_THIRD_KEY: &str = "cluster.added.3";
 
-/// The row of what the fourth version has added, which is not there before version 8.
+/// The key of protocol version 4's additions. Present from store version 8 on.
 pub(super) const ADDED_FOURTH_KEY: &str = "cluster.added.4";
 
-/// The row of what the fifth version has added, which is not there before version 9.
+/// The key of protocol version 5's additions. Present from store version 9 on.
 pub(super) const ADDED_FIFTH_KEY: &str = "cluster.added.5";
 
-/// The row of what the sixth version has added, which is not there before version 10.
+/// The key of protocol version 6's additions. Present from store version 10 on.
 pub(super) const ADDED_SIXTH_KEY: &str = "cluster.added.6";
 
-/// The row of what the seventh version has added, which is not there before version 11.
+/// The key of protocol version 7's additions. Present from store version 11 on.
 pub(super) const ADDED_SEVENTH_KEY: &str = "cluster.added.7";
 
-/// How far each subscription is, by stream and consumer.
+/// The committed position of each subscription, keyed by stream and consumer.
 pub(super) const CURSORS: TableDefinition<'_, (&str, &str), &[u8]> =
     TableDefinition::new("cursors");
 
-/// The last answers, by their place.
+/// The responses to recent requests, keyed by sequence number.
 pub(super) const ANSWERED: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("answered");
 
-/// Dumps, and the tables of each by their number in it.
+/// Dumps by id, and their tables by dump id and index within the dump.
 pub(super) const DUMPS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("dumps");
 pub(super) const DUMP_TABLES: TableDefinition<'_, (u64, u32), &[u8]> =
     TableDefinition::new("dump_tables");
 
-/// This node's part of the common log, by index.
+/// This node's Raft log, keyed by index.
 pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("raft_log");
 
-/// Values of which there is one each: see [`Mark`](super::marks::Mark).
+/// Per-node metadata values. See [`Mark`](super::marks::Mark).
 pub(super) const MARKS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("raft");
 
-/// Makes those that are not there.
+/// Creates any missing tables.
 pub(super) fn create(transaction: &WriteTransaction) -> Result<(), redb::Error> {
     transaction.open_table(META)?;
     transaction.open_table(STATE)?;

@@ -1,4 +1,5 @@
-//! What was confirmed is there after a reopening; what cannot be used says why.
+//! Tests that confirmed writes survive reopening the store, and that an unusable store reports the
+//! reason.
 
 use pgcapture_actors::consensus::ProposeError;
 use pgcapture_engine::{
@@ -24,7 +25,7 @@ mod failing;
 
 pub(crate) use failing::Disk;
 
-/// What Raft does with a store, without Raft.
+/// Test helpers that use the store as Raft does, without running Raft.
 #[expect(
     clippy::unused_async,
     reason = "tests await them as the seams of the store"
@@ -43,7 +44,7 @@ impl Store {
         })
     }
 
-    /// With the stream whose cursors are saved.
+    /// Opens a store and adds the source `shop`, whose committed positions the tests save.
     fn open_with_shop(directory: &Path) -> Self {
         let store = Self::open(directory).unwrap();
         let add = Command::AddSource(Box::new(source("shop")));
@@ -56,7 +57,7 @@ impl Store {
             by: "n1".to_owned(),
             cursors,
         }))?;
-        // What follows an entry in the log makes it durable.
+        // Applied state becomes durable with the next Raft log write.
         self.write_log(&[])
     }
 
@@ -184,7 +185,8 @@ async fn a_cut_off_writer_leaves_the_last_confirmed_state() {
             .await
             .unwrap();
     }
-    // The file as a crash leaves it: copied while open, without the marks of a clean close.
+    // Simulate a crash by copying the file while it is open, so that it lacks the markers of a
+    // clean close.
     let crashed = tempfile::tempdir().unwrap();
     fs::copy(
         directory.path().join("node.redb"),
@@ -241,7 +243,7 @@ fn from_a_raised_version_on_an_older_program_finds_a_newer_format() {
         nodes: [].into(),
     };
     store.agree(Proposal::State(raise)).unwrap();
-    // As a crash leaves it right then.
+    // Simulate a crash right after the protocol upgrade.
     let crashed = tempfile::tempdir().unwrap();
     let file = crashed.path().join("node.redb");
     fs::copy(directory.path().join("node.redb"), &file).unwrap();
@@ -309,7 +311,7 @@ async fn a_home_wakes_nobody_who_follows_a_log_and_an_assignment_does() {
     };
     store.propose(assign).await.unwrap();
     assert!(ways.has_changed().unwrap());
-    // Neither of both shows an older state than the other then.
+    // After a route change, both watches show the same route.
     let (state, ways) = (state.borrow_and_update(), ways.borrow_and_update());
     assert_eq!(state.route("shop", "n1"), ways.route("shop", "n1"));
 }

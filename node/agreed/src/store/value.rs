@@ -1,11 +1,11 @@
-//! How a value becomes the bytes of a row, and a value again.
+//! The bincode encoding of row values.
 
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::StoreError;
 
-/// A stored value is at most this long: 1,000 sources with their gaps stay far below, and a damaged
-/// length cannot ask for more memory.
+/// The maximum size of a stored value. A thousand sources with their gaps stay far below it, and it
+/// keeps a corrupt length from causing a larger allocation.
 pub(crate) const VALUE_BYTES_MAX: usize = 16 << 20;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, StoreError> {

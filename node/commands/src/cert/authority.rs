@@ -1,8 +1,8 @@
-//! An authority and what it signs: all of rcgen.
+//! Generates the CA and signs certificates. All use of rcgen is in this module.
 //!
-//! The authority is its key: its name is made from it, so that two authorities never have one name,
-//! and nothing of ca.crt must be parsed to sign. Before something is handed out it is verified against
-//! ca.crt as a node will do it, so that files that do not belong together are found here.
+//! The CA's subject name is derived from its key. Two CAs therefore never share a name, and signing
+//! does not need to parse ca.crt. Every new certificate is verified against ca.crt as a node would
+//! verify it, so mismatched CA files are detected here.
 
 use std::sync::Arc;
 
@@ -22,37 +22,38 @@ use sha2::{Digest as _, Sha256};
 
 use crate::Failure;
 
-/// Bytes of the key's hash that tell authorities apart.
+/// The number of bytes of the key's hash that go into the CA's name to make it unique.
 const TAG_BYTES: usize = 4;
 
-/// A certificate and its key, in PEM.
+/// A certificate and its key, in PEM format.
 pub(super) struct Issued {
     pub(super) cert: String,
     pub(super) key: String,
-    /// Who it is for.
+    /// The hostnames and addresses that the certificate is valid for.
     pub(super) hosts: Vec<String>,
-    /// Its last day.
+    /// The expiry date.
     pub(super) expires: String,
 }
 
-/// What a certificate is good for.
+/// The purpose of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Takes connections under these names and addresses, and opens them to other nodes.
+    /// A server certificate for these hostnames and addresses, which is also a client certificate
+    /// for connecting to other nodes.
     Node { hosts: Vec<String> },
-    /// Opens connections only.
+    /// A client certificate only.
     Client,
 }
 
-/// Who signs.
+/// The CA that signs certificates.
 pub(super) struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// ca.crt, which everybody trusts.
+    /// The contents of ca.crt, which all nodes and clients trust.
     cert: CertificateDer<'static>,
 }
 
 impl Authority {
-    /// Makes one.
+    /// Generates a new CA.
     pub(super) fn make(days: u16) -> Result<Issued, Failure> {
         let key = KeyPair::generate().map_err(failed)?;
         let mut params = params_of(&key)?;
@@ -67,7 +68,7 @@ impl Authority {
         })
     }
 
-    /// Reads one.
+    /// Loads a CA from its PEM certificate and key.
     pub(super) fn load(cert: &str, key: &str) -> Result<Self, Failure> {
         let key = KeyPair::from_pem(key).map_err(|error| unusable("ca.key", &error))?;
         let cert = CertificateDer::from_pem_slice(cert.as_bytes())
@@ -79,7 +80,7 @@ impl Authority {
         })
     }
 
-    /// Makes and signs a certificate.
+    /// Generates a key and signs a certificate for it.
     pub(super) fn issue(&self, name: &str, role: &Role, days: u16) -> Result<Issued, Failure> {
         let (hosts, mut usages) = match role {
             Role::Node { hosts } => (hosts.clone(), vec![ExtendedKeyUsagePurpose::ServerAuth]),
@@ -109,7 +110,7 @@ impl Authority {
         })
     }
 
-    /// Does what a node does with a certificate that it is shown.
+    /// Verifies a certificate the way a node verifies a client's.
     fn verify(&self, cert: &CertificateDer<'_>) -> Result<(), Failure> {
         let mut roots = RootCertStore::empty();
         roots
@@ -130,7 +131,7 @@ impl Authority {
     }
 }
 
-/// The authority that a key is.
+/// Derives the CA's certificate parameters from its key.
 fn params_of(key: &KeyPair) -> Result<CertificateParams, Failure> {
     let mut params = CertificateParams::new(Vec::new()).map_err(failed)?;
     let hash = Sha256::digest(key.public_key_raw());
@@ -141,13 +142,13 @@ fn params_of(key: &KeyPair) -> Result<CertificateParams, Failure> {
         .collect();
     let name = format!("pgcapture authority {tag}");
     params.distinguished_name.push(DnType::CommonName, name);
-    // It signs nodes and clients, and no other authority.
+    // The CA signs node and client certificates, but no intermediate CA.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
 }
 
-/// The first and the last day; the first is yesterday, since clocks differ.
+/// Returns the first and the last day of validity. The first is yesterday, to allow for clock skew.
 fn span(days: u16) -> Result<(Date, Date), Failure> {
     let now = Timestamp::from_microsecond(clock::now().unix_micros());
     let now = now.map_err(|error| Failure::usage(format!("this machine's clock: {error}")))?;

@@ -1,8 +1,8 @@
-//! Certificate and key as files: a key is readable by its owner alone from its first byte on, and is
-//! never replaced by accident.
+//! Reads and writes certificate and key files. A key file is readable only by its owner from the
+//! moment it is created, and is never overwritten by accident.
 //!
-//! Both are written under other names first and then renamed, so that a crash leaves a whole file or
-//! none.
+//! Both files are written under temporary names and then renamed, so a crash leaves either a
+//! complete file or none.
 
 use std::{
     fs,
@@ -17,16 +17,16 @@ use tempfile::NamedTempFile;
 use super::authority::Issued;
 use crate::Failure;
 
-/// Everybody may read a certificate.
+/// A certificate is world-readable.
 const CERT_MODE: u32 = 0o644;
 
-/// Only its owner may read a key.
+/// A key is readable only by its owner.
 const KEY_MODE: u32 = 0o600;
 
-/// Only its owner may look into the folder.
+/// The directory is accessible only to its owner.
 const FOLDER_MODE: u32 = 0o700;
 
-/// The two files of a name.
+/// The paths of a certificate file and its key file.
 pub(super) struct Pair {
     pub(super) cert: PathBuf,
     pub(super) key: PathBuf,
@@ -34,7 +34,8 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    /// The files of a name in a folder; absolute, so that they can be pasted anywhere.
+    /// Returns the paths for `name` in `folder`. They are absolute, so that they can be pasted
+    /// anywhere.
     pub(super) fn at(folder: &Path, name: &str) -> Result<Self, Failure> {
         let folder = std::path::absolute(folder).map_err(|error| failed("find", folder, &error))?;
         Ok(Self {
@@ -44,7 +45,7 @@ impl Pair {
         })
     }
 
-    /// Refuses to replace what is there, unless it was asked for.
+    /// Fails if either file exists, unless `is_forced` is set.
     pub(super) fn refuse_existing(&self, is_forced: bool) -> Result<(), Failure> {
         let found = [&self.key, &self.cert].into_iter().find(|it| it.exists());
         match found {
@@ -53,14 +54,14 @@ impl Pair {
         }
     }
 
-    /// Reads certificate and key.
+    /// Reads the certificate and the key.
     pub(super) fn read(&self) -> Result<(String, String), Failure> {
         let read =
             |path: &Path| fs::read_to_string(path).map_err(|error| failed("read", path, &error));
         Ok((read(&self.cert)?, read(&self.key)?))
     }
 
-    /// Writes both, the key first: without it the certificate is worthless.
+    /// Writes both files. The key comes first, because a certificate without its key is useless.
     pub(super) fn write(&self, issued: &Issued, is_forced: bool) -> Result<(), Failure> {
         fs::DirBuilder::new()
             .recursive(true)
@@ -73,7 +74,7 @@ impl Pair {
 
     fn put(&self, path: &Path, text: &str, mode: u32, is_forced: bool) -> Result<(), Failure> {
         let write = || {
-            // Made for its owner alone, whatever the umask is.
+            // The temporary file is created with owner-only permissions, regardless of the umask.
             let mut file = NamedTempFile::new_in(&self.folder)?;
             file.write_all(text.as_bytes())?;
             let permissions = fs::Permissions::from_mode(mode);
@@ -103,7 +104,7 @@ fn failed(action: &str, path: &Path, error: &io::Error) -> Failure {
     Failure::new(1, &config::TLS, text).next("check the path given with --dir and its permissions")
 }
 
-/// What is there already is not replaced.
+/// Returns the error for a file that already exists.
 fn taken(text: String) -> Failure {
     Failure::new(7, &node::CONFLICT, text).next(
         "use another --dir or name, or replace it with --force: what it made is worthless then",
@@ -134,7 +135,7 @@ mod tests {
         assert_eq!(mode(&pair.folder), 0o700);
 
         assert_eq!(pair.refuse_existing(false).unwrap_err().exit, 7);
-        // Somebody else wrote it between the look and the writing.
+        // Simulate another process creating the file between the check and the write.
         assert_eq!(pair.write(&issued("two"), false).unwrap_err().exit, 7);
         let (cert, key) = pair.read().unwrap();
         assert_eq!((cert.as_str(), key.as_str()), ("cert one", "key one"));

@@ -1,4 +1,4 @@
-//! `pgcapture cert show`: whose certificates are, and how long they are good.
+//! `pgcapture cert show`: prints the subject and expiry date of certificates.
 
 use std::{
     fs,
@@ -19,9 +19,9 @@ use crate::{
 /// Arguments of `cert show`.
 #[derive(Args, Debug)]
 pub struct ShowArgs {
-    /// Files with certificates; default: all of the folder.
+    /// Certificate files to show (default: all certificates in the directory).
     files: Vec<PathBuf>,
-    /// Folder of the authority and of what it makes.
+    /// Directory for the CA and the certificates it issues.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
 }

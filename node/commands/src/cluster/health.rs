@@ -1,4 +1,5 @@
-//! `pgcapture cluster health`: asks for what `show::health` tells, and ends with an exit code for scripts.
+//! `pgcapture cluster health`: fetches the data that `show::health` presents, and sets an exit code
+//! for scripts.
 
 use pgcapture_engine::codes;
 use pgcapture_proto::admin::v1::{GetClusterRequest, ListConsumersRequest, ListSourcesRequest};
@@ -19,7 +20,7 @@ async fn show(global: &Global, args: WatchArgs) -> Result<(), Failure> {
     let mut last = HealthView::default();
     let is_table = global.output.is_for_people();
     let fetch = async || {
-        // Connected anew: a node that has been away answers again.
+        // Reconnect for every poll, so that a node that was down can respond again.
         let mut cluster = connect::cluster(global).await?;
         let mut admin = connect::admin(global).await?;
         let members = cluster
@@ -34,7 +35,7 @@ async fn show(global: &Global, args: WatchArgs) -> Result<(), Failure> {
         let consumers = consumers.map(tonic::Response::into_inner);
         Ok::<_, Failure>(HealthView::new(&members, &sources, consumers.as_ref()))
     };
-    // Here an error is a state to be waited through, so that `watch::show` is not enough.
+    // `watch::show` cannot be used, because `--until` must keep polling through errors.
     let deadline = began + global.timeout.0;
     loop {
         let outcome = fetch().await;

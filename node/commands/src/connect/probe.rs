@@ -1,9 +1,9 @@
-//! Finds out whether a node takes the certificate that a command shows.
+//! A TLS probe that checks whether a node accepts the CLI's client certificate.
 //!
-//! A node says no after the client's part of the handshake is over: in HTTP/2 that is a connection that
-//! breaks for no visible reason. So a connection of its own waits for the node's first word, which is
-//! its refusal or anything else. Only the clear answer counts; whatever else happens is left to the real
-//! connection.
+//! A node rejects a certificate after the client's part of the handshake is complete, so over
+//! HTTP/2 the connection just breaks with no visible reason. The probe opens a separate connection
+//! and waits for the node's first message, which may be the rejection. Only a definite TLS error is
+//! reported. Any other failure is left to the real connection.
 
 use std::{
     fmt, io,
@@ -17,25 +17,26 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
 };
 
-/// A node that says nothing within this time has refused nothing.
+/// If the node sends nothing within this time, it has not rejected the certificate.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// What a command shows and trusts, in PEM.
+/// The trusted CA and the client certificate, in PEM format.
 #[derive(Clone)]
 pub(super) struct Shown {
     pub(super) ca: Vec<u8>,
-    /// Certificate and key.
+    /// The client certificate and its key.
     pub(super) identity: Option<(Vec<u8>, Vec<u8>)>,
 }
 
-/// The key is a secret.
+/// Omits the fields, because the key is a secret.
 impl fmt::Debug for Shown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shown").finish_non_exhaustive()
     }
 }
 
-/// Returns why the two sides do not trust each other; `None` when they do, or nobody knows. Blocking.
+/// Returns the TLS error if either side does not trust the other. Returns `None` if they do, or if
+/// the probe is inconclusive. Blocking.
 pub(super) fn distrust(host: &str, port: u16, shown: &Shown) -> Option<rustls::Error> {
     let config = config(shown)?;
     let name = ServerName::try_from(host.to_owned()).ok()?;
@@ -44,7 +45,8 @@ pub(super) fn distrust(host: &str, port: u16, shown: &Shown) -> Option<rustls::E
     error.into_inner()?.downcast().ok().map(|error| *error)
 }
 
-/// Waits for the first word after the handshake. What rustls says is inside the error.
+/// Completes the handshake and waits for the node's first message. A rustls error is wrapped in the
+/// returned I/O error.
 fn wait(host: &str, port: u16, tls: &mut ClientConnection) -> io::Result<()> {
     let address = (host, port).to_socket_addrs()?.next();
     let address = address.ok_or(io::ErrorKind::NotFound)?;
@@ -57,7 +59,7 @@ fn wait(host: &str, port: u16, tls: &mut ClientConnection) -> io::Result<()> {
     while tls.wants_write() {
         tls.write_tls(&mut socket)?;
     }
-    // Before version 1.3 the node had to say yes to end the handshake.
+    // Before TLS 1.3, a completed handshake already means that the node accepted the certificate.
     if tls.protocol_version() == Some(ProtocolVersion::TLSv1_3) {
         tls.read_tls(&mut socket)?;
         tls.process_new_packets().map_err(io::Error::other)?;

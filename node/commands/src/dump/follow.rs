@@ -1,7 +1,7 @@
-//! Follows a dump to its end: a bar on a terminal, plain lines elsewhere.
+//! Shows a dump's progress until it ends: a progress bar on a terminal, and plain lines otherwise.
 //!
-//! Only looks: Ctrl-C, a lost node or a closed terminal leave the dump as it is. A node that is away
-//! for a moment is asked again.
+//! Watching is read-only: Ctrl-C, a lost node or a closed terminal does not affect the dump. If the
+//! node is briefly unreachable, the watch is retried.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use crate::{
     show::{dump::DumpView, output, plain::plain},
 };
 
-/// Before a node that is away is asked again.
+/// The delay before retrying an unreachable node.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
 
-/// Shows a dump until it ends.
+/// Shows a dump's progress until it ends.
 pub(super) async fn run(global: &Global, id: &str) -> Result<(), Failure> {
     let mut interrupt = Interrupt::listen()?;
     let mut screen = Screen::new(global);
@@ -42,7 +42,8 @@ pub(super) async fn run(global: &Global, id: &str) -> Result<(), Failure> {
     }
 }
 
-/// Reads until the dump has ended. `None` stands for an interruption, which the caller notices.
+/// Watches until the dump has ended. In the error type, `None` stands for an interruption, which
+/// only the caller produces.
 async fn follow(
     global: &Global,
     id: &str,
@@ -57,7 +58,8 @@ async fn follow(
             },
             Err(failure) => failure,
         };
-        // Exit code 6 is a node that cannot be reached; everything else is an answer.
+        // Exit code 6 means that the node is unreachable. Any other failure is a definite response
+        // and is not retried.
         if failure.exit != 6 {
             return Err(Some(failure));
         }
@@ -85,7 +87,7 @@ async fn read(
     seen_at: &mut Instant,
 ) -> Result<DumpView, Status> {
     let broken = |status: Status| {
-        // A connection that breaks in the middle of an answer.
+        // Treat a connection that breaks in the middle of a response as an unreachable node.
         let is_cut = matches!(
             status.code(),
             Code::Unknown | Code::Internal | Code::Cancelled
@@ -107,7 +109,7 @@ async fn read(
     Err(Status::unavailable("the node has ended the watch"))
 }
 
-/// The data, and the exit code that says how it ended.
+/// Prints the dump's final status, and fails unless the dump finished successfully.
 fn finish(global: &Global, dump: &DumpView) -> Result<(), Failure> {
     match global.output {
         Format::Table | Format::Wide => {

@@ -1,4 +1,4 @@
-//! `pgcapture dump start`: asks for existing rows and follows the dump to its end.
+//! `pgcapture dump start`: starts a dump and shows its progress until it ends.
 
 use std::str::FromStr;
 
@@ -15,9 +15,9 @@ use crate::{
 /// Arguments of `dump start`.
 #[derive(Args, Debug)]
 pub struct StartArgs {
-    /// The stream on which the rows are delivered.
+    /// Stream on which the rows are delivered.
     stream: String,
-    /// Tables, or patterns of tables such as 'public.*'.
+    /// Tables to dump, as names or patterns such as 'public.*'.
     #[arg(
         long = "table",
         value_name = "TABLE",
@@ -25,30 +25,31 @@ pub struct StartArgs {
         required = true
     )]
     tables: Vec<String>,
-    /// Heap pages of the one table: 0-999, or 1000- to its end.
+    /// Range of heap pages to dump from a single table, such as 0-999, or 1000- for the rest of the
+    /// table.
     #[arg(long, value_name = "FIRST-LAST")]
     pages: Option<Pages>,
-    /// The consumer that shall get the rows; default: the one named as the stream.
+    /// Consumer that receives the rows (default: the consumer with the same name as the stream).
     #[arg(long, value_name = "NAME")]
     consumer: Option<String>,
-    /// Ranges read at a time, two when not said; at most eight are open for a consumer.
+    /// Number of ranges to read concurrently (default: 2; a consumer has at most 8 open at once).
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     parallel: Option<u32>,
-    /// Read no faster than this, such as 50MiB/s.
+    /// Maximum read rate, such as 50MiB/s.
     #[arg(long)]
     rate: Option<Rate>,
-    /// Before others when higher, after them when lower.
+    /// Priority relative to other dumps; higher values run first.
     #[arg(long, default_value_t = 0, allow_hyphen_values = true)]
     priority: i32,
-    /// Rest this long after each range.
+    /// Time to pause after each range.
     #[arg(long, value_name = "TIME")]
     cool_down: Option<Span>,
-    /// Do not wait for the end.
+    /// Return immediately instead of waiting for the dump to end.
     #[arg(long)]
     detach: bool,
 }
 
-/// Heap pages as they are typed, both ends included.
+/// An inclusive range of heap pages from the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pages {
     first: u32,

@@ -1,4 +1,4 @@
-//! What members of Raft say to each other, in both forms.
+//! Golden tests for Raft messages between nodes, in the old and the new encoding.
 
 use std::fmt::Debug;
 
@@ -17,20 +17,20 @@ use crate::raft::{
     wire::{self, Said},
 };
 
-/// As nodes of versions 1 to 3 of the protocol say it: openraft's structs as they were then.
+/// The encoding of protocol versions 1 to 3: openraft's structs as they were at that time.
 const OLD: &str = "protocol-1-messages.txt";
 
-/// As nodes say it from version 4 on.
+/// The encoding of protocol version 4 and later.
 const NEW: &str = "protocol-4-messages.txt";
 
-/// Every message in one form.
+/// Collects all sample messages, encoded for one protocol version.
 struct Book {
     protocol: u32,
     written: Written,
 }
 
 impl Book {
-    /// Adds a message, which must mean the same when it is read.
+    /// Encodes a message, checks that it decodes to the same value, and adds it.
     fn add<T: Said + Debug>(&mut self, name: &str, said: &T) {
         let bytes = wire::write(said, self.protocol).unwrap();
         let read: T = wire::read(&bytes).unwrap();

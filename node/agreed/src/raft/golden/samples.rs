@@ -1,4 +1,4 @@
-//! One value of every command, in an order in which each is accepted.
+//! Sample values of every command, in an order in which each is accepted.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ use pgcapture_engine::{
     wal_guard::{WalPolicy, WalWish},
 };
 
-/// Names of all kinds of requests. [`name`] does not build when there is a new one: it is named there
-/// and here, and gets a sample.
+/// The names of all request kinds. A new kind makes [`name`] fail to compile: add its name there
+/// and here, and add a sample.
 pub(super) const NAMES: [&str; 40] = [
     "set_reader",
     "add_source",
@@ -66,7 +66,7 @@ pub(super) const NAMES: [&str; 40] = [
     "move_log",
 ];
 
-/// Returns the name of a kind of request.
+/// Returns the name of a request's kind.
 pub(super) fn name(proposal: &Proposal) -> String {
     let name = match proposal {
         Proposal::Cursors(CursorCommand::Save { .. }) => "cursors_save",
@@ -117,8 +117,7 @@ pub(super) fn name(proposal: &Proposal) -> String {
     name.to_owned()
 }
 
-/// Returns every kind of request that came with version 2 of the protocol, accepted after
-/// [`proposals`].
+/// Returns each request kind that protocol version 2 added. Apply after [`proposals`].
 pub(super) fn proposals_of_2() -> Vec<Proposal> {
     state(vec![
         Command::RaiseProtocol {
@@ -137,8 +136,7 @@ pub(super) fn proposals_of_2() -> Vec<Proposal> {
     ])
 }
 
-/// Returns every kind of request that came with version 5 of the protocol, accepted after
-/// [`proposals_of_4`].
+/// Returns each request kind that protocol version 5 added. Apply after [`proposals_of_4`].
 pub(super) fn proposals_of_5() -> Vec<Proposal> {
     let topic = PulsarTopic {
         scheme: Scheme::PulsarSsl,
@@ -164,8 +162,7 @@ pub(super) fn proposals_of_5() -> Vec<Proposal> {
     ])
 }
 
-/// Returns every kind of request that came with version 6 of the protocol, accepted after
-/// [`proposals_of_5`].
+/// Returns each request kind that protocol version 6 added. Apply after [`proposals_of_5`].
 pub(super) fn proposals_of_6() -> Vec<Proposal> {
     let follower = |name: &str, source: &str, tables: &[&str]| {
         Command::AddFollower(Box::new(Follower {
@@ -212,7 +209,7 @@ pub(super) fn proposals_of_6() -> Vec<Proposal> {
     ])
 }
 
-/// Returns every kind of request about an upgrade, accepted after [`proposals_of_6`].
+/// Returns each request kind for database upgrades. Apply after [`proposals_of_6`].
 pub(super) fn upgrade() -> Vec<Proposal> {
     let (began_at, password) = (PgTime(8_000), Some(SecretRef::Env("MOVED".to_owned())));
     let advance = |step| UpgradeCommand::Advance { began_at, step };
@@ -266,7 +263,7 @@ pub(super) fn upgrade() -> Vec<Proposal> {
     state(commands.map(of_source).into())
 }
 
-/// Returns the refusals about upgrades.
+/// Returns the rejections for database upgrades.
 pub(super) fn refusals_of_upgrades() -> Vec<Refusal> {
     let refusals = [
         UpgradeRefusal::Unknown("shop".to_owned()),
@@ -282,7 +279,7 @@ pub(super) fn refusals_of_upgrades() -> Vec<Refusal> {
     refusals.map(Refusal::from).into()
 }
 
-/// Returns the refusals that came with version 5 of the protocol.
+/// Returns the rejections that protocol version 5 added.
 pub(super) fn refusals_of_5() -> Vec<Refusal> {
     vec![Refusal::LogTaken {
         log: "pulsar://b1.internal:6650/acme/cdc/placed".to_owned(),
@@ -290,8 +287,7 @@ pub(super) fn refusals_of_5() -> Vec<Refusal> {
     }]
 }
 
-/// Returns every kind of request that came with version 4 of the protocol, accepted after
-/// [`proposals_of_3`].
+/// Returns each request kind that protocol version 4 added. Apply after [`proposals_of_3`].
 pub(super) fn proposals_of_4() -> Vec<Proposal> {
     state(vec![
         Command::RaiseProtocol {
@@ -307,8 +303,7 @@ pub(super) fn proposals_of_4() -> Vec<Proposal> {
     ])
 }
 
-/// Returns every kind of request that came with version 3 of the protocol, accepted after
-/// [`proposals_of_2`].
+/// Returns each request kind that protocol version 3 added. Apply after [`proposals_of_2`].
 pub(super) fn proposals_of_3() -> Vec<Proposal> {
     let switch = Switch {
         timeline: 1,
@@ -353,7 +348,7 @@ pub(super) fn proposals_of_3() -> Vec<Proposal> {
     ])
 }
 
-/// Returns the refusals that came with version 2 of the protocol.
+/// Returns the rejections that protocol version 2 added.
 pub(super) fn refusals_of_2() -> Vec<Refusal> {
     vec![Refusal::Protocol {
         wanted: 3,
@@ -361,7 +356,7 @@ pub(super) fn refusals_of_2() -> Vec<Refusal> {
     }]
 }
 
-/// Returns every kind of request of the first version of the protocol at least once.
+/// Returns each request kind of protocol version 1 at least once.
 pub(super) fn proposals() -> Vec<Proposal> {
     let mut all = nodes();
     all.extend(sources());
@@ -370,7 +365,7 @@ pub(super) fn proposals() -> Vec<Proposal> {
     all
 }
 
-/// Returns some refusals of different kinds.
+/// Returns sample rejections of several kinds.
 pub(super) fn refusals() -> Vec<Refusal> {
     vec![
         Refusal::UnknownSource {
@@ -579,7 +574,7 @@ fn create(consumer: &str, rule: DumpRule) -> DumpCommand {
     }
 }
 
-/// Returns every kind of request that came with version 7 of the protocol.
+/// Returns each request kind that protocol version 7 added.
 pub(super) fn proposals_of_7() -> Vec<Proposal> {
     let set = |reader| Command::SetReader {
         name: "shop".to_owned(),
@@ -594,7 +589,7 @@ pub(super) fn proposals_of_7() -> Vec<Proposal> {
     ])
 }
 
-/// Returns the requests that came with version 8 of the protocol, accepted after [`proposals_of_7`].
+/// Returns the requests that protocol version 8 added. Apply after [`proposals_of_7`].
 pub(super) fn proposals_of_8() -> Vec<Proposal> {
     let nodes = [1, 2].into();
     state(vec![
@@ -606,7 +601,7 @@ pub(super) fn proposals_of_8() -> Vec<Proposal> {
     ])
 }
 
-/// Returns what version 6 of the protocol has added for dumps from logical replicas.
+/// Returns the requests that protocol version 6 added for dumps from logical replicas.
 pub(super) fn pinned_dumps() -> Vec<Proposal> {
     let replica = Replica {
         name: "l1".to_owned(),

@@ -1,4 +1,4 @@
-//! openraft's own suite, group commit, and what happens when the disk fails.
+//! Tests of the Raft log storage: openraft's storage test suite, group commit and disk failures.
 
 use openraft::{
     entry::RaftEntry as _,
@@ -60,7 +60,8 @@ async fn entries_are_read_before_they_are_durable_and_after_a_restart() {
     appended(&mut log, 2..4).await.unwrap();
     let vote = Vote::new(3, 1);
     log.save_vote(&vote).await.unwrap();
-    // The file as a crash leaves it: copied while open, without the marks of a clean close.
+    // Simulate a crash by copying the file while it is open, so that it lacks the markers of a
+    // clean close.
     let crashed = tempfile::tempdir().unwrap();
     std::fs::copy(
         folder.path().join("node.redb"),

@@ -1,4 +1,4 @@
-//! A snapshot is whole and ours, or it is left out.
+//! Tests that a snapshot is used only if it is intact and belongs to this cluster.
 
 use pgcapture_actors::consensus::Consensus as _;
 use pgcapture_engine::cluster::{Command, Proposal, Request, RequestId};
@@ -12,7 +12,7 @@ use crate::{
     store::Batch,
 };
 
-/// A store that agreed on something, without what runs on it.
+/// Returns a store with some committed entries and no Raft instance running on it.
 async fn store(folder: &Path, nodes: std::ops::Range<u64>) -> Store {
     let path = folder.to_owned();
     crate::raft::tests::life(async move {
@@ -71,7 +71,7 @@ async fn a_snapshot_of_another_cluster_is_refused_and_changes_nothing() {
     let refused = snapshots.install(&my_store, &foreign.meta, &foreign.snapshot);
     assert_eq!(refused.unwrap_err().to_string(), "it is of another cluster");
     assert_eq!(*my_store.state().borrow(), before);
-    // Nor is it taken for ours when somebody copies it here.
+    // The foreign snapshot is also ignored if it is copied into this node's directory.
     let name = their_snapshots.files().unwrap().remove(0);
     let copied = snapshots.folder.join("99999999999999999999.snapshot");
     fs::copy(name, copied).unwrap();
@@ -109,8 +109,8 @@ fn what_a_crash_left_unfinished_is_removed() {
     assert_eq!(fs::read_dir(&snapshots.folder).unwrap().count(), 0);
 }
 
-/// Writes a snapshot as version 4 did: its state ended before what version 5 adds, which is empty here
-/// and has one byte.
+/// Writes a snapshot in store version 4. Its state lacks the trailing fields that version 5 added,
+/// which are empty here and take one byte each.
 fn write_version_4(snapshots: &Snapshots, store: &Store, path: &Path) -> SnapshotMeta {
     let meta = snapshots.build(store).unwrap().meta;
     let header = Header {
@@ -181,7 +181,7 @@ async fn a_snapshot_has_the_form_of_the_agreed_version() {
     }
 }
 
-/// Of an empty state.
+/// Returns the header of a snapshot of an empty state.
 fn header(format: u32) -> Header {
     Header {
         cluster: ClusterId(1),
@@ -190,7 +190,7 @@ fn header(format: u32) -> Header {
     }
 }
 
-/// A whole file of each form, as hexadecimal digits.
+/// Fixtures with a complete file of each snapshot format, in hexadecimal.
 const FILES: [&str; 2] = ["snapshot-1.txt", "snapshot-2.txt"];
 
 #[test]

@@ -1,9 +1,9 @@
-//! A file that was damaged is refused with its name and what to do, or holds everything that was
-//! promised; nothing else is ever read from it.
+//! Corruption tests. A corrupt store file must either be rejected with its path and a next step, or
+//! still hold all acknowledged data. Wrong data is never returned.
 
 use super::*;
 
-/// What a store was told to keep.
+/// The contents of a store, for comparison.
 #[derive(Debug, PartialEq, Eq)]
 struct Kept {
     state: State,
@@ -24,7 +24,7 @@ fn kept(store: &Store) -> Kept {
     }
 }
 
-/// A store with something of everything, still open.
+/// Returns an open store with some data of every kind.
 async fn filled(folder: &Path) -> Store {
     let store = Store::open(folder).unwrap();
     let add = Command::AddSource(Box::new(source("shop")));
@@ -43,7 +43,7 @@ async fn filled(folder: &Path) -> Store {
     store
 }
 
-/// Opens a folder with these bytes as the file, and with what was attested.
+/// Opens a store from these file contents and a copy of the attestation file.
 fn open(bytes: &[u8], attested: &Path) -> Result<Kept, StoreError> {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("node.redb"), bytes).unwrap();
@@ -67,7 +67,7 @@ async fn a_file_that_was_cut_off_is_refused() {
     let store = filled(folder.path()).await;
     let file = folder.path().join("node.redb");
     let attested = folder.path().join("node.attested");
-    // As a crash leaves it, and as a clean end does.
+    // Test the file both as a crash leaves it and after a clean close.
     let crashed = fs::read(&file).unwrap();
     let expected = kept(&store);
     assert_eq!(open(&crashed, &attested).unwrap(), expected);
@@ -105,7 +105,8 @@ async fn a_flipped_bit_is_refused_or_harmless_wherever_it_is() {
     let clean = fs::read(&file).unwrap();
     for bytes in [crashed, clean] {
         let mut refused = 0;
-        // The first page is the header: every bit counts. Of others, some that hold rows.
+        // Flip bits densely in the header on the first page, where every bit matters, and at sample
+        // offsets in the other non-empty pages.
         let header = (0..320).step_by(3);
         let is_empty = |page: &usize| {
             bytes[*page..(*page + PAGE).min(bytes.len())]
@@ -173,6 +174,6 @@ async fn a_write_whose_attestation_was_lost_is_no_damage() {
     fs::write(&attested, &late).unwrap();
     let store = Store::open(folder.path()).unwrap();
     assert_eq!(store.mark(Mark::Vote).unwrap(), Some(vec![11]));
-    // Attested anew at the start.
+    // Opening the store updates the attestation file.
     assert_ne!(fs::read(&attested).unwrap(), late);
 }

@@ -1,4 +1,5 @@
-//! Dumps survive; only what changed is written; older files open.
+//! Tests that dumps survive a restart, that only changed rows are written, and that older store
+//! versions open.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -170,7 +171,7 @@ async fn ten_thousand_ranges_stay_small_on_disk() {
             dump: DumpId(1),
             table: 0,
             generation: 0,
-            // Every second range: the worst case, nothing merges.
+            // Finish every second range. This is the worst case, because no ranges merge.
             extent: Extent::Pages(PageRange {
                 first: number * 20,
                 last: number * 20 + 9,
@@ -211,12 +212,12 @@ async fn a_source_takes_its_rows_with_it() {
     assert!(after.dumps.is_empty() && after.replicas.is_empty());
 }
 
-/// Makes a file as version 1 left it.
+/// Writes a file in store version 1.
 fn write_v1(path: &Path, old: &StateV1) {
     write_old(path, 1, old);
 }
 
-/// Makes a file of an older version, with a cursor in it.
+/// Writes a file in an older store version, with one committed position.
 fn write_old(path: &Path, version: u32, old: &impl Serialize) {
     let database = Database::create(path).unwrap();
     let transaction = database.begin_write().unwrap();
@@ -310,7 +311,7 @@ async fn a_file_of_version_four_is_brought_forward_whole() {
     assert_eq!(after, wanted);
     assert_eq!(after.attested["shop"], origin);
     assert!(after.wal_wishes.is_empty() && after.let_go.is_empty());
-    // A source of then is given a limit now.
+    // A source from the old file can now be given a WAL limit.
     let wish = WalWish {
         limit_bytes: Some(20 << 30),
         ..WalWish::default()
@@ -320,7 +321,8 @@ async fn a_file_of_version_four_is_brought_forward_whole() {
     assert_eq!(store.propose(set).await.unwrap(), Answer::Done);
     let (after, _store) = reopened(store, directory.path());
     assert_eq!(after.wal_wishes["shop"], wish);
-    // Since when it has its name was not kept: its log is taken for its own.
+    // The old file does not record since when the source has had its name, so its change log is
+    // assumed to be its own.
     assert!(!after.is_former_log("shop", Epoch(3)));
 }
 
@@ -354,7 +356,7 @@ fn a_new_file_has_the_version_that_the_program_before_reads() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
-    /// Whatever is done to dumps, the file holds what the memory holds.
+    /// After any sequence of dump commands, the state on disk equals the state in memory.
     #[test]
     fn the_file_and_the_memory_agree(
         steps in proptest::collection::vec((0_u8..5, 1_u64..4, 0_u32..3), 1..12)
@@ -372,7 +374,7 @@ proptest! {
                     3 => act(id, DumpAction::Cancel),
                     _ => Command::Dump(DumpCommand::Remove { id: id_of }),
                 };
-                // A refusal is an answer too.
+                // A rejected command is a valid outcome too.
                 drop(store.propose(command).await);
             }
             let before = State::clone(&store.state().borrow());

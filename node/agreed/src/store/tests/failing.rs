@@ -1,4 +1,4 @@
-//! A disk that fails, and one that counts.
+//! A test storage backend that injects sync failures and counts operations.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -6,14 +6,13 @@ use redb::StorageBackend;
 
 use super::*;
 
-/// What a disk does.
+/// The fault switch and the counters of a test disk.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
-    /// Whether the next sync fails, and all after it seem to go well: what Linux does.
+    /// If set, the next sync fails and later syncs appear to succeed, as on Linux.
     pub(crate) is_failing: AtomicBool,
-    /// Syncs so far.
     pub(crate) syncs: AtomicUsize,
-    /// Times that the file became longer or shorter.
+    /// The number of times the file's length changed.
     pub(crate) resizes: AtomicUsize,
 }
 
@@ -51,7 +50,7 @@ impl StorageBackend for Backend {
 }
 
 impl Store {
-    /// Opens a store on a disk that fails when told to.
+    /// Opens a store on a test disk.
     pub(crate) fn open_failing(directory: &Path, disk: &Arc<Disk>) -> Self {
         let lock = DirectoryLock::take(directory).unwrap();
         let file = fs::OpenOptions::new()
@@ -80,7 +79,7 @@ fn after_a_failed_sync_nothing_is_written_any_more() {
     disk.is_failing.store(true, Ordering::SeqCst);
     let error = store.write_log(&vote(2)).unwrap_err();
     assert_eq!(error.explanation().code, "PGC-N04");
-    // The disk says that all is well again; it is not asked.
+    // Syncs would succeed again, but the store must not touch the disk.
     let syncs = disk.syncs.load(Ordering::SeqCst);
     assert!(store.write_log(&vote(3)).is_err());
     assert!(
