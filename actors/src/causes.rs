@@ -1,8 +1,8 @@
-//! An error in one line: its `Display` does not repeat its source.
+//! Formats an error and its causes on one line, because an error's `Display` does not include its
+//! source.
 
 use std::error::Error;
 
-/// Returns an error with the whole chain of its causes.
 #[must_use]
 pub fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();

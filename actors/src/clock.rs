@@ -1,10 +1,10 @@
-//! The wall clock, read by shells only: engine values take time as an argument.
+//! Wall clock access. Only the I/O layer reads the clock; the engine takes the time as an argument.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pgcapture_engine::lsn::PgTime;
 
-/// Returns the present moment. A clock before 1970 counts as 1970.
+/// Returns the current time. A time before 1970 is clamped to 1970.
 #[must_use]
 pub fn now() -> PgTime {
     let since = SystemTime::now()
@@ -13,7 +13,8 @@ pub fn now() -> PgTime {
     PgTime::from_unix_micros(i64::try_from(since.as_micros()).unwrap_or(i64::MAX))
 }
 
-/// Returns the seconds since a moment of another machine's clock; 0 when that is ahead.
+/// Returns the seconds elapsed since a timestamp from another machine's clock, or 0 if it is in the
+/// future.
 #[must_use]
 pub fn seconds_since(moment: PgTime) -> f64 {
     let micros = now().0.saturating_sub(moment.0).max(0);

@@ -1,8 +1,8 @@
-//! The agreed state of the cluster: all that actors know about how nodes agree.
+//! The `Consensus` trait: the actors' only interface to the replicated cluster state.
 //!
-//! Raft stands behind this trait, for one node as for many. Whoever wants a change proposes it, on
-//! any node; whoever depends on the state watches it. Being the leader is knowledge that may be old:
-//! it says who shall look after the cluster, and is never a right to write anything.
+//! Raft implements the trait, for a single node as well as for a cluster. Any node can propose a
+//! change, and components that depend on the state watch it. A node's view of leadership may be
+//! stale. It decides which node manages the cluster, but never authorizes a write.
 
 use std::{fmt::Debug, sync::Arc};
 
@@ -13,52 +13,54 @@ use pgcapture_engine::{
 };
 use tokio::sync::watch;
 
-/// The way to the agreed state. Cheap to clone behind an `Arc`.
+/// Access to the cluster state. Shared through an `Arc`.
 #[async_trait]
 pub trait Consensus: Debug + Send + Sync {
-    /// Proposes a change and returns once it is agreed on and durable. The state that
-    /// [`Self::state`] shows then contains it. When the call is dropped or times out, the change
-    /// may have happened; commands are idempotent, propose again.
+    /// Proposes a change and returns once it is committed and durable. [`Self::state`] then
+    /// includes the change.
     ///
-    /// # Errors
-    ///
-    /// [`ProposeError`].
+    /// If the call is dropped or times out, the change may still have been committed. Commands are
+    /// idempotent, so the caller can propose again.
     async fn propose(&self, command: Command) -> Result<Answer, ProposeError>;
 
-    /// Watches the agreed state as this node knows it.
+    /// Watches this node's view of the cluster state.
     fn state(&self) -> watch::Receiver<Arc<State>>;
 
-    /// Watches the same, told only when the way to some source's log has changed
-    /// ([`State::has_ways_of`]); never older than what [`Self::state`] shows. Whoever follows one of
-    /// thousands of logs is not woken for every home and every attestation.
+    /// Watches the cluster state, but is notified only when the route to some source's change log
+    /// changes ([`State::has_ways_of`]). The value is never older than that of [`Self::state`].
+    ///
+    /// With thousands of change logs, this avoids waking each reader for every change of a
+    /// subscription owner and every attestation.
     fn ways(&self) -> watch::Receiver<Arc<State>> {
         self.state()
     }
 
-    /// Watches who leads, as this node knows it.
+    /// Watches this node's view of the current leader.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
-    /// Proves that this node still leads: returns once a majority has said so after the call.
+    /// Verifies that this node is still the leader. Returns once a quorum has confirmed it after
+    /// the call began.
     ///
     /// # Errors
     ///
-    /// [`ProposeError::Unavailable`] when it does not lead, or no majority answered in time.
+    /// [`ProposeError::Unavailable`] if this node is not the leader, or no quorum responded in
+    /// time.
     async fn confirm_leadership(&self) -> Result<(), ProposeError>;
 }
 
-/// Who leads the cluster, as one node knows it.
+/// One node's view of the cluster leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// Grows with every election.
+    /// Increases with every election.
     pub term: u64,
-    /// The leader's name; `None` while there is none that this node knows of.
+    /// The leader's name. `None` if this node knows of no leader.
     pub leader: Option<String>,
-    /// Whether it is this node.
+    /// Whether this node is the leader.
     pub is_me: bool,
 }
 
 impl Leadership {
-    /// Returns what a node that is alone knows.
+    /// Returns the leadership of a single-node cluster.
     #[must_use]
     pub fn alone(name: &str) -> Self {
         Self {
@@ -69,45 +71,41 @@ impl Leadership {
     }
 }
 
-/// A proposal did not get through.
+/// A proposal failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// The state refuses the command.
+    /// The state machine rejected the command.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// No majority of the nodes agreed within the deadline. The change may still happen.
+    /// No quorum accepted the change before the deadline. The change may still be committed.
     #[error("{}: no majority of the nodes agreed in time{}", codes::cluster::NO_QUORUM.code, display(reason))]
     Unavailable {
-        /// What was seen last; may be empty.
+        /// The last error observed. May be empty.
         reason: String,
     },
-    /// It is too large for an entry of the common log; nothing changed.
+    /// The command is too large for a Raft log entry. Nothing changed.
     #[error("{}: the change has {bytes} bytes, and the limit is {bytes_max}", codes::cluster::TOO_LARGE.code)]
     TooLarge {
-        /// Its length.
         bytes: usize,
-        /// What it may have.
         bytes_max: usize,
     },
-    /// Everything that was agreed on is near what a node can keep, and this would add to it; nothing
-    /// changed.
+    /// The cluster state is near the size that a node can store, and the command would grow it.
+    /// Nothing changed.
     #[error("{}: what was agreed on has {bytes} bytes, and nothing is added from {bytes_max} on", codes::cluster::STATE_FULL.code)]
     StateFull {
-        /// Its encoded length.
+        /// Encoded size of the cluster state.
         bytes: usize,
-        /// What it may have.
         bytes_max: usize,
     },
-    /// The store could not keep it; nothing changed.
+    /// The store failed to persist the change. Nothing changed.
     #[error("the state cannot be kept: {reason}")]
     Store {
-        /// What the store said, with a code.
+        /// The store's error message, including its error code.
         reason: String,
     },
 }
 
 impl ProposeError {
-    /// Returns what it means.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         match self {
@@ -119,7 +117,7 @@ impl ProposeError {
         }
     }
 
-    /// Returns what happened without the code, for whoever shows that by itself.
+    /// Returns the message without its error code, for callers that show the code separately.
     #[must_use]
     pub fn text(&self) -> String {
         let text = match self {

@@ -1,9 +1,9 @@
-//! The initial copy of a replica that follows its source: schema, rows, indexes, and the position from which on
-//! an applier goes on.
+//! Initial copy of a logical replica: schema, rows, indexes, and the position from which the
+//! applier continues.
 //!
-//! Takes no lock that stops the application, leaves no window without changes, and keeps no WAL on the source: the
-//! changes since the snapshot are in the source's log, which the caller holds before it begins. A copy that was cut
-//! off keeps the pieces that have not changed since.
+//! The copy takes no lock that blocks the application, misses no changes, and retains no WAL on the
+//! source. Changes after the snapshot are in the source's change log, which the caller must retain
+//! before the copy starts. An interrupted copy keeps the pieces that have not changed since.
 
 use std::{
     sync::{
@@ -29,34 +29,31 @@ use crate::postgres::{
     copy::{Archive, Plan, Programs, Snapshot, Stream, Target},
 };
 
-/// Pieces under way at once, when nothing else is said: each is a session on both sides, and reads as much as a
-/// disk and a core give.
+/// Default number of pieces copied concurrently. Each piece uses one session on each side, and
+/// reads as fast as one disk and one core allow.
 pub const STREAMS_MAX: u32 = 4;
 
-/// What is copied, and where to.
 #[derive(Clone, Debug)]
 pub struct CopyOptions {
-    /// The source.
     pub source: Config,
-    /// The replica.
+    /// The logical replica.
     pub target: Config,
-    /// What of the source.
+    /// The part of the source to copy.
     pub scope: Scope,
-    /// Name of the source's log in the replica: `pgcapture.sources.id`.
+    /// Name of the source's change log in the replica: `pgcapture.sources.id`.
     pub id: String,
-    /// Pieces under way at once.
+    /// Maximum number of pieces copied concurrently.
     pub streams_max: u32,
-    /// Size of a piece.
     pub piece_bytes: u64,
 }
 
-/// Copies, and returns where the source's log must go on: its first transaction that commits at this LSN of the
-/// server or later is the first that the copy lacks. `position` says what that LSN is called in the log, and is
-/// asked before a row is copied. A copy that is there already is not made again.
+/// Runs the initial copy and returns the position from which to apply the change log. Does nothing
+/// if a completed copy already exists.
 ///
-/// # Errors
+/// The copy lacks exactly the transactions that commit at or after the snapshot's LSN. `position`
+/// converts that server LSN to a change log position, and is called before any row is copied.
 ///
-/// [`CopyError`]; the next call goes on with what is still right.
+/// After an error, the next call resumes and keeps the work that is still valid.
 pub async fn copy(
     options: &CopyOptions,
     progress: &watch::Sender<CopyProgress>,
@@ -87,7 +84,7 @@ pub async fn copy(
     target.adapt(&mut source, &mut plan).await?;
     let archive = Archive::read(programs, &options.source, &snapshot, &plan).await?;
     let tables = archive.section("pre-data").await?;
-    // Pieces of another size are other pieces.
+    // Include the piece size, because pieces cut at a different size cannot be reused.
     let tables = format!("-- {}\n{tables}", options.piece_bytes);
     let (id, moment) = (&options.id, (&snapshot, at));
     let sizes = match target.take_over(id, moment, &plan, &tables).await? {
@@ -120,10 +117,10 @@ fn set_step(progress: &watch::Sender<CopyProgress>, step: CopyStep) {
     progress.send_modify(|progress| progress.step = step);
 }
 
-/// What is still to be brought.
+/// The pieces that remain to be copied.
 struct Queue {
     pieces: Mutex<vec::IntoIter<Piece>>,
-    /// Pieces of each table that are not there yet.
+    /// Number of pieces not yet copied, per table.
     left: Vec<AtomicU64>,
 }
 
@@ -144,14 +141,15 @@ impl Queue {
         pieces.unwrap_or_else(PoisonError::into_inner).next()
     }
 
-    /// Notes that a piece is there; tells whether its table is whole.
+    /// Marks a piece as copied. Returns whether its table is now complete.
     fn done(&self, piece: &Piece) -> bool {
         let left = self.left.get(piece.table);
         left.is_some_and(|left| left.fetch_sub(1, Ordering::Relaxed) == 1)
     }
 }
 
-/// Brings those of all pieces that are missing, some at a time; each stream takes the next one when it has room.
+/// Copies the missing pieces concurrently. Each stream takes the next piece when it finishes the
+/// previous one.
 async fn bring_rows(
     options: &CopyOptions,
     snapshot: &Snapshot,

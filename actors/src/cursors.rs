@@ -1,8 +1,9 @@
-//! Durable cursors of subscriptions: the seam between the gateway and what keeps its state.
+//! Durable subscription cursors (committed positions): the interface between the gateway and their
+//! storage.
 //!
-//! The nodes agree on them (`node/agreed/src/raft/propose.rs`), so that a session goes on anywhere. An
-//! acknowledgement counts once [`CursorStore::save`] has returned. In a cluster the least cursor
-//! (`node/agreed/src/floors.rs`) then lets the slot move (`agent/confirmer.rs`).
+//! Cursors are committed through Raft, so that a session can resume on any node. An acknowledgement
+//! is durable once [`CursorStore::save`] has returned. In a cluster, the minimum of the cursors is
+//! the low watermark up to which the agent may then advance the slot.
 
 use std::{fmt::Debug, time::Duration};
 
@@ -13,69 +14,61 @@ use pgcapture_engine::{
     codes::{self, Explanation},
 };
 
-/// Cursors that moved are made durable together at this pace: ten small writes a second, and after
-/// a crash at most this much is delivered again.
+/// Interval at which changed cursors are saved together. It costs ten small writes per second, and
+/// a crash redelivers at most this interval's worth of messages.
 pub const CURSOR_SAVE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Keeps cursors durably.
+/// Durable storage for cursors.
 #[async_trait]
 pub trait CursorStore: Debug + Send + Sync {
-    /// Returns a subscription's cursor, `None` when there is none.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
+    /// Returns a subscription's cursor, or `None` if it has none.
     async fn load(&self, id: &SubscriptionId) -> Result<Option<Cursor>, CursorError>;
 
-    /// Makes cursors durable, and returns the subscriptions whose cursor was refused: another node
-    /// keeps them, or has moved them further, or their stream is gone. What was acknowledged of those
-    /// does not count.
+    /// Saves cursors durably and returns the subscriptions whose cursor was rejected.
+    ///
+    /// A cursor is rejected if another node owns the subscription or has advanced it further, or if
+    /// its stream no longer exists. The acknowledgements of those subscriptions are not committed.
     ///
     /// # Errors
     ///
-    /// When the store cannot be written; none counts then, though some may be durable.
+    /// Fails if the store cannot be written. The caller must then treat every cursor as unsaved,
+    /// although some may be durable.
     async fn save(
         &self,
         cursors: Vec<(SubscriptionId, Cursor)>,
     ) -> Result<Vec<SubscriptionId>, CursorError>;
 
-    /// Moves a cursor, back as well, durably; tells whether it was not refused.
+    /// Durably moves a cursor forwards or backwards. Returns `false` if the move was rejected.
     ///
     /// # Errors
     ///
-    /// When the store cannot be written; it may have moved all the same.
+    /// Fails if the store cannot be written. The cursor may still have moved.
     async fn seek(&self, id: &SubscriptionId, cursor: Cursor) -> Result<bool, CursorError> {
         let refused = self.save(vec![(id.clone(), cursor)]).await?;
         Ok(refused.is_empty())
     }
 
-    /// Forgets a subscription. The second call does nothing.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be written.
+    /// Removes a subscription. Idempotent.
     async fn remove(&self, id: &SubscriptionId) -> Result<(), CursorError>;
 
-    /// Returns how long to wait between two saves that nobody waits for: every save costs all nodes
-    /// a write.
+    /// Returns the interval between background saves, which no caller waits for. Each save costs a
+    /// write on every node.
     fn pace(&self) -> Duration {
         CURSOR_SAVE_INTERVAL
     }
 
     /// Returns all subscriptions with their cursors.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     async fn list(&self) -> Result<Vec<(SubscriptionId, Cursor)>, CursorError>;
 
-    /// Returns where all subscriptions stand as far as this node has heard; asks no other.
+    /// Returns the committed position of every subscription from this node's local view, without
+    /// contacting other nodes.
     fn heard(&self) -> Vec<(SubscriptionId, Checkpoint)> {
         Vec::new()
     }
 }
 
-/// Keeps nothing, for a gateway whose consumers never come back: tests, and measurements of it alone.
+/// A cursor store that saves nothing. For tests and gateway-only benchmarks, whose consumers never
+/// reconnect.
 #[derive(Debug)]
 pub struct NoCursors;
 
@@ -101,18 +94,17 @@ impl CursorStore for NoCursors {
     }
 }
 
-/// The store failed, or nobody agreed.
+/// The store failed, or no quorum was reached.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("cannot keep cursors: {reason}")]
 pub struct CursorError {
-    /// What it means.
     pub explanation: &'static Explanation,
-    /// What was said.
+    /// The underlying error message.
     pub reason: String,
 }
 
 impl CursorError {
-    /// The disk did not take it.
+    /// Creates the error for a failed disk write.
     #[must_use]
     pub const fn of_store(reason: String) -> Self {
         Self {

@@ -1,10 +1,12 @@
-//! Decoder: the actor that owns the reading of one slot.
+//! The decoder actor, which owns the task that reads one replication slot.
 //!
-//! Its owned task ([`slot_reader`]) reads pgoutput messages, follows the slot by walsender,
-//! catches up by COPY or reads the write-ahead log itself, has [`pgcapture_engine::decoder`] decode
-//! them, and publishes batches. The actor itself is
-//! mailbox, role and lifetime: it is told what may be confirmed to PostgreSQL, which comes from what
-//! became durable and nothing else, and is asked to drain. It never touches the log.
+//! The task ([`slot_reader`]) gets pgoutput messages by streaming from a walsender, catching up
+//! with COPY, or reading the WAL directly. It decodes them with [`pgcapture_engine::decoder`] and
+//! publishes batches.
+//!
+//! The actor provides only the mailbox and controls the task's lifetime. It is notified of the LSN
+//! that may be confirmed to PostgreSQL, which is derived only from durable data, and it is asked to
+//! drain. It never accesses the change log.
 
 mod follow;
 
@@ -47,37 +49,36 @@ use crate::{
     supervise::Task,
 };
 
-/// Positions are told at most 50 times a second and an order comes once: a handful is plenty.
+/// A small mailbox is enough: positions arrive at most 50 times per second, and a stop request
+/// arrives once.
 const MAILBOX_CAPACITY: usize = 4;
 
-/// The actor.
 pub(crate) struct Decoder {
-    /// Taken when the actor starts: the wait for its end.
+    /// The slot reader task. Taken when the actor starts, which then waits for the task to finish.
     reader: Option<Task<Result<(), AgentError>>>,
-    /// What may be confirmed; the reader's streams report it to PostgreSQL.
+    /// The LSN that may be confirmed. The reader's streams report it to PostgreSQL.
     confirmable: watch::Sender<Lsn>,
-    /// Takes the reader's result; dropped without one when the actor panicked.
+    /// Carries the reader's result. Dropped without a result if the actor panics.
     ended: Option<oneshot::Sender<Result<(), AgentError>>>,
 }
 
-/// Event: everything up to here may be confirmed.
+/// Event: everything up to this LSN may be confirmed.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct Confirmable(Lsn);
 
-/// Order: end now, and the reader with you.
+/// Command: stop the actor and its reader immediately.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct Stop;
 
-/// The door to a decoder.
 #[derive(Clone, Debug)]
 pub(crate) struct DecoderHandle {
     addr: Addr<Decoder>,
 }
 
 impl DecoderHandle {
-    /// Tells what may be confirmed to PostgreSQL.
+    /// Notifies the decoder of the LSN that may be confirmed to PostgreSQL.
     pub(crate) async fn confirmable(&self, lsn: Lsn) -> Result<(), AgentError> {
         self.addr
             .send(Confirmable(lsn))
@@ -85,7 +86,7 @@ impl DecoderHandle {
             .map_err(|_| AgentError::ActorGone("decoder"))
     }
 
-    /// Ends the actor and its reader where they are, if they still live.
+    /// Stops the actor and its reader immediately, if they are still running.
     pub(crate) async fn stop(&self) {
         if self.addr.send(Stop).await.is_err() {
             debug!("the decoder had ended before it was stopped");
@@ -94,8 +95,8 @@ impl DecoderHandle {
 }
 
 impl Decoder {
-    /// Starts a decoder on an arbiter around its running reader. The receiver gets the reader's
-    /// result, or an error when the actor itself panicked.
+    /// Starts the actor on `arbiter` for an already running reader. The receiver gets the reader's
+    /// result, or an error if the actor panicked.
     pub(crate) fn start(
         arbiter: &ArbiterHandle,
         reader: Task<Result<(), AgentError>>,
@@ -116,7 +117,8 @@ impl SlotReader {
     ///
     /// # Errors
     ///
-    /// Whatever ends the pipeline; what was decoded but is not in the log is read again.
+    /// Any error ends the pipeline. Changes that were decoded but are not in the change log are
+    /// read again after the restart.
     pub(crate) async fn run(mut self) -> Result<(), AgentError> {
         self.show_reader(false, self.why_slot());
         loop {
@@ -138,14 +140,14 @@ impl SlotReader {
     }
 }
 
-/// Goes on where the server could not send a change in the form that was asked for.
+/// Recovery when the server cannot send a change in the requested format.
 ///
-/// The stream ends there, in the middle of a transaction perhaps. It is begun anew at the same place in
-/// another form ([`pgcapture_engine::asked_form`]), or from a copy of the slot
-/// ([`pgcapture_engine::two_phase`]); what the log has already is dropped, as after a lost connection. The
-/// pipeline stays up.
+/// The stream ends at that change, possibly in the middle of a transaction. The reader restarts it
+/// at the same position, either in another format ([`pgcapture_engine::asked_form`]) or from a copy
+/// of the slot ([`pgcapture_engine::two_phase`]). Changes that are already in the change log are
+/// dropped, as after a lost connection. The pipeline keeps running.
 impl SlotReader {
-    /// Asks in another form if that helps against `error`, which is returned otherwise.
+    /// Restarts the stream in another format if that avoids `error`. Otherwise returns `error`.
     async fn ask_otherwise(&mut self, error: AgentError) -> Result<Ended, AgentError> {
         if let AgentError::NewType(UnknownType(oid)) = error {
             debug!(source = %self.spec.source, oid, "asking for the types again");
@@ -160,7 +162,8 @@ impl SlotReader {
         }
         let sqlstate = error.sqlstate().unwrap_or_default();
         let refused = self.form.refused(sqlstate);
-        // A session that takes texts as they are stored takes this name so, too.
+        // A session that reads text without encoding conversion does not convert the publication
+        // name either, so the name must be ASCII.
         let refused =
             refused.filter(|_| self.form.is_converted || self.spec.publication.is_ascii());
         match refused {
@@ -182,14 +185,15 @@ impl SlotReader {
         Ok(self.begin_again())
     }
 
-    /// Has the next stream begin where the last one did: what stopped it may lie before the place up to
-    /// which the log takes everything for read.
+    /// Makes the next stream start where the previous one started. The change that ended the stream
+    /// may be before the position up to which the change log considers everything read.
     const fn begin_again(&mut self) -> Ended {
         self.first_start = Some(self.started_at);
         Ended::SwitchMode
     }
 
-    /// Asks what types there are. One that is gone since can only be taken for one without text.
+    /// Reloads the source's types. If `wanted` has been dropped since, it can only be treated as an
+    /// opaque type that contains no text.
     async fn learn_types(&mut self, wanted: Option<u32>) -> Result<(), AgentError> {
         let mut control = Connection::connect(&self.config, Replication::Off).await?;
         self.transcoder = control.transcoder(self.form).await?;
@@ -213,7 +217,7 @@ impl Actor for Decoder {
             let result =
                 result.unwrap_or_else(|end| Err(AgentError::TaskEnded("slot reader", end)));
             if let Some(ended) = actor.ended.take() {
-                // The pipeline that waits may have been dropped; then nobody is left to tell.
+                // The waiting pipeline may have been dropped. Then no receiver needs the result.
                 drop(ended.send(result));
             }
             ctx.stop();

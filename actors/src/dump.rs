@@ -1,10 +1,13 @@
-//! Dumps: existing rows of tables, read from replicas and handed to sessions.
+//! Dumps (backfills): reads the existing rows of tables from dump sources and delivers them to
+//! sessions.
 //!
-//! [`RangeSource`] is the seam to the gateway: a subscription that has a session pulls ranges, opens
-//! them at a position that it has not passed yet, and says how each ended. A range that is given up
-//! is handed out again; a range is finished once its last row was acknowledged. [`RangeReader`] is the
-//! seam between nodes: the controller of the one that leads says which node reads a range, and that
-//! one reads it for whoever holds the ticket.
+//! [`RangeSource`] is the interface to the gateway. A subscription with a session pulls a range,
+//! opens it at a position that the subscription has not passed yet, and reports how the range
+//! ended. A range that is given up is assigned again. A range is finished once its last row has
+//! been acknowledged.
+//!
+//! [`RangeReader`] is the interface between nodes. The leader's controller chooses the node that
+//! reads a range, and that node reads it for the holder of the ticket.
 
 mod handle;
 
@@ -56,38 +59,31 @@ pub use self::{
 };
 use crate::cursors::SubscriptionId;
 
-/// Batches of rows between a dumper and a session. One is delivered while the next is read; more
-/// would only hold memory.
+/// Maximum number of row batches queued between a dumper and a session. One batch is delivered
+/// while the next is read, so a longer queue would only use memory.
 pub const ROW_BATCHES_WAITING_MAX: usize = 4;
 
-/// Where a gateway gets ranges from.
+/// Supplies dump ranges to a gateway.
 #[async_trait]
 pub trait RangeSource: Debug + Send + Sync {
-    /// Watches a number that changes whenever there may be something to pull; closed when there
-    /// never will be.
+    /// Watches a counter that changes whenever a range may be available to pull. The channel is
+    /// closed if no range will ever be available.
     fn changes(&self) -> watch::Receiver<u64>;
 
-    /// Returns a source for one subscription, to be used in place of this one. The gateway drops it when the last
-    /// session of the subscription has left and all ranges were given back.
+    /// Returns a source dedicated to one subscription, to be used instead of this one. The gateway
+    /// drops it after the subscription's last session has left and all ranges have been returned.
     fn for_subscription(&self, _id: &SubscriptionId) -> Option<Arc<dyn RangeSource>> {
         None
     }
 
-    /// Takes the next range that is due for a subscription; `None` when nothing is due now: wait
-    /// for [`Self::changes`]. What was taken must be given back by [`Self::finish`] or
-    /// [`Self::give_up`].
+    /// Takes the next range that is due for a subscription. If this returns `None`, wait for
+    /// [`Self::changes`].
     ///
-    /// # Errors
-    ///
-    /// [`DumpError`].
+    /// The caller must return every range through [`Self::finish`] or [`Self::give_up`].
     async fn pull(&self, id: &SubscriptionId) -> Result<Option<RangeTicket>, DumpError>;
 
-    /// The same for a session on another node, by name: it reads the range itself where it can. A name
-    /// that no node has asks for none.
-    ///
-    /// # Errors
-    ///
-    /// [`DumpError`].
+    /// Like `pull`, for a session on the named node. That node reads the range itself if it can. A
+    /// name that matches no node expresses no preference.
     async fn pull_for(
         &self,
         id: &SubscriptionId,
@@ -96,51 +92,48 @@ pub trait RangeSource: Debug + Send + Sync {
         self.pull(id).await
     }
 
-    /// Takes note that the server has said that a range has no more rows; they are on their way. Whoever
-    /// opens a range by [`Self::open`] need not tell.
+    /// Reports that the server has returned the last row of a range. The rows may still be in
+    /// transit. A caller that opened the range with [`Self::open`] need not call this.
     async fn was_read(&self, _ticket: &RangeTicket) {}
 
     /// Opens a range in a snapshot that contains every transaction that commits before `at_least`.
-    /// Waits for a replica that is behind, within its limits. Dropping the answer cancels the reading.
+    /// Waits a limited time for a lagging dump source. Dropping the result cancels the read.
     ///
-    /// # Errors
-    ///
-    /// [`DumpError`]; give the range up then.
+    /// After an error, the caller must give up the range.
     async fn open(&self, ticket: &RangeTicket, at_least: Lsn) -> Result<OpenedRange, DumpError>;
 
-    /// Records durably that every row of the range was acknowledged. Idempotent.
+    /// Durably records that every row of the range was acknowledged. Idempotent.
     ///
     /// # Errors
     ///
-    /// [`DumpError`] when it could not be recorded: the range may be handed out again.
+    /// Fails if the result could not be recorded. The range may then be assigned again.
     async fn finish(&self, ticket: RangeTicket, delivered: Delivered) -> Result<(), DumpError>;
 
-    /// Gives a range back that was not wholly acknowledged; it is handed out again after a pause.
+    /// Returns a range that was not fully acknowledged. It is assigned again after a back-off.
     async fn give_up(&self, ticket: RangeTicket, reason: GivenUp);
 }
 
-/// Reads ranges on this node, whoever handed them out.
+/// Reads ranges on this node, regardless of which node assigned them.
 #[async_trait]
 pub trait RangeReader: Debug + Send + Sync {
-    /// Opens a range in a snapshot that contains every transaction that commits before the positions of
-    /// the order and its ticket. Waits for a replica that is behind, within its limits. Dropping the
-    /// answer cancels the reading.
+    /// Opens a range in a snapshot that contains every transaction that commits before the
+    /// `at_least` of both the request and its ticket. Waits a limited time for a lagging dump
+    /// source. Dropping the result cancels the read.
     ///
     /// # Errors
     ///
-    /// [`DumpError`]; with [`RangeRemedy::Elsewhere`] when this node is at fault.
+    /// The error has [`RangeRemedy::Elsewhere`] if this node is the cause.
     async fn read(&self, order: ReadOrder) -> Result<OpenedRange, DumpError>;
 }
 
-/// An order to read a range.
+/// A request to read a range.
 pub struct ReadOrder {
-    /// Which.
     pub ticket: RangeTicket,
-    /// Every transaction that commits before this position must be in.
+    /// The snapshot must contain every transaction that commits before this position.
     pub at_least: Lsn,
-    /// Ends the reading before its end: nobody may have the rows any more.
+    /// Cancels the read when the rows may no longer be delivered.
     pub stop: CancellationToken,
-    /// Is run once the server has said that there are no more rows; they may still be on their way.
+    /// Runs once the server has returned the last row. The rows may still be in transit.
     pub on_read: BoxFuture<'static, ()>,
 }
 
@@ -154,14 +147,14 @@ impl fmt::Debug for ReadOrder {
     }
 }
 
-/// There is never a range: for a gateway without dumps.
+/// A range source that never has a range, for a gateway without dumps.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoRanges;
 
 #[async_trait]
 impl RangeSource for NoRanges {
     fn changes(&self) -> watch::Receiver<u64> {
-        // Closed from the beginning: nobody need wait.
+        // The channel is already closed, so callers do not wait.
         watch::channel(0).1
     }
 
@@ -184,115 +177,110 @@ impl RangeSource for NoRanges {
     async fn give_up(&self, _: RangeTicket, _: GivenUp) {}
 }
 
-/// The right to run one range once.
+/// Permission to run one range once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeTicket {
-    /// Unique in the life of the controller; an answer under an old number is ignored.
+    /// Unique for the lifetime of the controller. A report with an outdated number is ignored.
     pub number: u64,
-    /// The dump.
     pub dump: DumpId,
-    /// The source whose log the rows are spliced into.
+    /// The source into whose change stream the rows are merged.
     pub source: String,
-    /// Which heap.
     pub heap: Heap,
-    /// Which of its rows.
+    /// The part of the heap to read.
     pub extent: Extent,
-    /// Only the rows with these keys; a sweep takes all.
+    /// Restricts the read to rows with these keys. A sweep reads all keys.
     pub keys: Option<KeyRange>,
-    /// From which replica.
+    /// Name of the dump source to read from.
     pub replica: String,
-    /// The node that shall read it; empty for the one that is asked, which is alone.
+    /// The node that reads the range. Empty on a single node, which reads the range itself.
     pub node: String,
-    /// Where that node is reached; empty when nobody has agreed on one.
+    /// The address of that node. Empty if the cluster state has none.
     pub address: String,
-    /// Every transaction that commits before this position must be in, whatever was delivered.
+    /// The snapshot must contain every transaction that commits before this position, regardless of
+    /// how far the session has delivered.
     pub at_least: Lsn,
-    /// Bytes that may be read a second, at most.
+    /// Read rate limit. `None` means unlimited.
     pub rate_bytes_per_second: Option<u64>,
-    /// Ranges of the dump that are read at once, at most.
+    /// Maximum number of the dump's ranges that are read concurrently.
     pub parallel: u32,
-    /// Rows that move while the table is read come as updates alone: whoever leaves updates out would
-    /// miss them.
+    /// Rows that move while the table is read are delivered only as updates. A consumer that
+    /// filters out updates would miss them.
     pub needs_updates: bool,
 }
 
 /// A range that is being read.
 #[derive(Debug)]
 pub struct OpenedRange {
-    /// The rows are those after every transaction that commits before this position and before every
-    /// one that commits at or after it.
+    /// The snapshot's position. The rows reflect every transaction that commits before it, and none
+    /// that commits at or after it.
     pub at: Lsn,
-    /// The rows, ending with [`RowEvent::End`]. A channel that closes without it means that the
-    /// reader died.
+    /// The rows, followed by [`RowEvent::End`]. If the channel closes without that event, the
+    /// reader has crashed.
     pub rows: mpsc::Receiver<RowEvent>,
 }
 
-/// What a reader of rows says.
+/// An event from the reader of a range.
 #[derive(Debug)]
 pub enum RowEvent {
-    /// Rows.
     Rows(RowBatch),
-    /// The server has said that there are no more.
+    /// The server has returned the last row.
     End,
-    /// The range failed; the rows before are right, but not all.
+    /// The read failed. The preceding rows are valid but incomplete.
     Failed(DumpError),
 }
 
-/// Rows of one table in one piece of memory.
+/// Rows of one table in a single buffer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RowBatch {
-    /// Encoded `pgcapture.Message`s, one after another.
+    /// Concatenated encoded `pgcapture.Message`s.
     pub bytes: Bytes,
-    /// Offset and length of each in `bytes`.
+    /// Offset and length of each message in `bytes`.
     pub rows: Vec<(u32, u32)>,
 }
 
-/// What was delivered of a finished range.
+/// Delivery totals of a finished range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delivered {
-    /// Rows.
     pub row_count: u64,
-    /// Encoded bytes.
+    /// Encoded size of the rows.
     pub bytes: u64,
 }
 
-/// Why a range was given back.
+/// The reason why a range was returned unfinished.
 #[derive(Debug)]
 pub enum GivenUp {
-    /// The consumer went away: hand it out again at once.
+    /// The consumer disconnected. The range is assigned again immediately.
     Disconnected,
-    /// The consumer sent a row back, with its reason.
+    /// The consumer requeued a row. Holds the consumer's reason.
     Requeued(String),
-    /// The consumer took or acknowledged nothing for too long.
+    /// The consumer did not receive or acknowledge anything for too long.
     Stalled,
-    /// The snapshot was older than what the session had delivered already.
+    /// The snapshot was older than the position that the session had already delivered.
     TooOld,
-    /// It could not be read.
+    /// The range could not be read.
     Failed(DumpError),
 }
 
-/// Why dumps do not go on.
+/// An error from a dump operation.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]
 pub struct DumpError {
-    /// Its meaning.
     pub explanation: &'static Explanation,
-    /// What happened, the chain of causes joined; never a secret, never a row.
+    /// The error message with its chain of causes. Never contains a secret or row data.
     pub what: String,
-    /// What to do with the range.
     pub remedy: RangeRemedy,
 }
 
-/// What to do with a range that could not be read.
+/// Retry policy for a range that could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RangeRemedy {
-    /// Try it again after a pause: the replica was away, cancelled us, or was behind.
+    /// Retry after a back-off. The dump source was unreachable, cancelled the query, or lagged.
     Retry,
-    /// Try it again at once, on another node: the one that read it is away, or took no more.
+    /// Retry immediately on another node. The reading node is unreachable or at capacity.
     Elsewhere,
-    /// The table was rewritten: plan it anew.
+    /// The table was rewritten and must be planned again.
     Replan,
-    /// It will not get better by itself: the table fails, with this error.
+    /// The error is permanent. The table fails with this error.
     Fail,
 }
 

@@ -1,13 +1,15 @@
-//! Places at which a test can stop a node, to kill it there or to wake it much later. Release builds have none.
+//! Failpoints at which a test can suspend a node, in order to kill it there or resume it much
+//! later. Disabled in release builds.
 //!
-//! `PGCAPTURE_FAILPOINTS` names a folder. A file in it with the name of a place is the order for the first process that
-//! comes there: it renames the file to its process id, and stops itself with SIGSTOP.
+//! `PGCAPTURE_FAILPOINTS` names a directory. A file in it that is named after a failpoint arms that
+//! failpoint. The first process to reach the failpoint renames the file to its process id and
+//! suspends itself with SIGSTOP.
 
 use std::{env, fs, path::PathBuf, process};
 
 use rustix::process::{Signal, getpid, kill_process};
 
-/// Stops this process if a test has asked for that here.
+/// Suspends this process if a test has armed the failpoint.
 pub(crate) fn reach(place: &str) {
     if !cfg!(debug_assertions) {
         return;

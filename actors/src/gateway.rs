@@ -1,21 +1,24 @@
-//! Serves consumers: sessions, their subscriptions, the acknowledgements.
+//! The gateway: serves consumer sessions, their subscriptions and their acknowledgements.
 //!
-//! [`GatewayHandle`] is the door. Behind it one `Gateway` actor a node takes orders (join, end,
-//! drain) and starts one `GatewaySession` actor for each Capture stream. A session *pulls* batches
-//! from its subscription while its consumer has room: a consumer that is slow or stuck has nothing
-//! queued, holds up nobody and costs no memory. Nothing here knows gRPC: requests come in through
-//! [`RequestSource`], framed messages go out through [`Deliveries`].
-//! An acknowledgement goes from `session` into the engine's `ledger`, and `hub` saves it in [`crate::cursors`].
+//! [`GatewayHandle`] is the entry point. One `Gateway` actor per node handles commands (join, end,
+//! drain) and starts one `GatewaySession` actor per Capture stream.
 //!
-//! The modules stand in the order in which they build on one another: each uses those above it only.
+//! A session *pulls* batches from its subscription while its consumer has capacity. A slow or stuck
+//! consumer therefore has nothing queued, blocks no other consumer and uses no extra memory.
+//!
+//! This module is independent of gRPC: requests arrive through [`RequestSource`], and framed
+//! messages leave through [`Deliveries`]. An acknowledgement goes from `session` to the engine's
+//! `ledger`, and `hub` saves it in [`crate::cursors`].
+//!
+//! The modules are listed in dependency order. Each uses only those above it.
 //!
 //! # Invariants
 //!
-//! - Rows of dumps join the stream at their exact position: after every change before it, before
-//!   every change from it on ([`pgcapture_engine::subscription`]).
-//! - An acknowledgement counts once its cursor is durable; cursors are saved together, every
+//! - Dump rows are merged into the stream at their exact position: after every earlier change, and
+//!   before every change at or after that position ([`pgcapture_engine::subscription`]).
+//! - An acknowledgement is committed once its cursor is durable. Cursors are saved together, every
 //!   [`CURSOR_SAVE_INTERVAL`] and when a session ends.
-//! - A position that retention has removed is an error, never a silent later start.
+//! - A position that retention has removed is an error. A session never silently starts later.
 
 mod limits;
 
@@ -73,7 +76,7 @@ use crate::{
     dump::RangeSource,
 };
 
-/// The door to the gateway of a node. Cheap to clone.
+/// A handle to the gateway of a node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct GatewayHandle {
     hub: Arc<Hub>,
@@ -81,11 +84,11 @@ pub struct GatewayHandle {
 }
 
 impl GatewayHandle {
-    /// Starts the gateway; it runs until [`Self::drain`] has returned.
+    /// Starts the gateway. It runs until [`Self::drain`] returns.
     ///
     /// # Panics
     ///
-    /// Outside an actix `System` on a tokio runtime.
+    /// Panics if called outside an actix `System` on a tokio runtime.
     #[must_use]
     pub fn start(
         resolver: Arc<dyn UriResolver>,
@@ -98,13 +101,13 @@ impl GatewayHandle {
         Self { hub, door }
     }
 
-    /// Opens a session; what it delivers, and why it ended, comes out of the answer. Dropping the
-    /// answer ends the session.
+    /// Opens a session. The returned `Deliveries` yields the session's messages and the reason why
+    /// it ended. Dropping it ends the session.
     ///
     /// # Errors
     ///
-    /// [`CaptureError`] when the node takes no more sessions. Everything that is wrong with the
-    /// requests themselves comes out of the answer.
+    /// [`CaptureError`] if the node accepts no more sessions. Errors in the requests themselves are
+    /// reported through `Deliveries`.
     pub async fn capture(
         &self,
         requests: Box<dyn RequestSource>,
@@ -114,30 +117,32 @@ impl GatewayHandle {
         Ok(deliveries)
     }
 
-    /// Returns every subscription, connected or not, in the order of their names.
+    /// Returns every subscription, connected or not, ordered by name.
     ///
     /// # Errors
     ///
-    /// [`GatewayError::Cursors`] when the store cannot be read.
+    /// [`GatewayError::Cursors`] if the store cannot be read.
     pub async fn subscriptions(&self) -> Result<Vec<SubscriptionStatus>, GatewayError> {
         report::all(&self.hub).await
     }
 
-    /// Sets the gauges of subscriptions that nobody uses, those of connected ones being set all the time.
+    /// Updates the gauges of subscriptions without sessions. The gauges of connected subscriptions
+    /// are updated continuously.
     pub fn report_metrics(&self) {
         report::left(&self.hub);
     }
 
-    /// Moves a subscription: it goes on at `start`, durable on return. Connected sessions are ended
-    /// with ABORTED first, so that no acknowledgement of the old position mixes with the new one;
-    /// consumers that reconnect continue at the new position. Creates the subscription if there
-    /// is none.
+    /// Moves a subscription to `start`, creating the subscription if necessary. The new position is
+    /// durable on return.
+    ///
+    /// Connected sessions are first ended with ABORTED, so that acknowledgements for the old
+    /// position cannot affect the new one. Consumers that reconnect continue at the new position.
     ///
     /// # Errors
     ///
-    /// [`GatewayError`] when the stream is unknown, the position is not in the log, or another node keeps
-    /// the subscription: nothing has moved then. With [`GatewayError::Cursors`] it may have moved; the
-    /// same order again is safe.
+    /// [`GatewayError`] if the stream is unknown, the position is not in the change log, or another
+    /// node owns the subscription. The subscription has not moved in these cases. After
+    /// [`GatewayError::Cursors`] it may have moved, and retrying is safe.
     pub async fn seek(&self, id: &SubscriptionId, start: StartAt) -> Result<(), GatewayError> {
         let resolved = self.hub.resolve_id(id).await?;
         let position = feed::find_position(&resolved.log, start).await?;
@@ -145,23 +150,25 @@ impl GatewayHandle {
         self.hub.seek(id, position).await
     }
 
-    /// Forgets a subscription and its cursor. Connected sessions are ended with ABORTED; a consumer
-    /// that reconnects begins a new one. The second call does nothing.
+    /// Removes a subscription and its cursor. Idempotent. Connected sessions are ended with
+    /// ABORTED, and a consumer that reconnects starts a new subscription.
     ///
     /// # Errors
     ///
-    /// [`GatewayError::Cursors`] when the store cannot be written.
+    /// [`GatewayError::Cursors`] if the store cannot be written.
     pub async fn remove(&self, id: &SubscriptionId) -> Result<(), GatewayError> {
         self.end_sessions(Some(id), EndReason::Removed).await?;
         self.hub.forget(id).await
     }
 
-    /// Waits until subscriptions have no session, saves their cursors together and lets them go: another
-    /// node may load them then. A session that comes meanwhile must be kept away by the caller.
+    /// Waits until the subscriptions have no sessions, saves their cursors together and releases
+    /// them, so that another node may load them. The caller must reject new sessions in the
+    /// meantime.
     ///
     /// # Errors
     ///
-    /// [`GatewayError::Cursors`] when the cursors cannot be saved; the subscriptions stay here.
+    /// [`GatewayError::Cursors`] if the cursors cannot be saved. The subscriptions then stay on
+    /// this node.
     pub async fn release(&self, ids: &BTreeSet<SubscriptionId>) -> Result<(), GatewayError> {
         let is_one = |id: Option<&SubscriptionId>| id.is_some_and(|id| ids.contains(id));
         self.hub.wait_until_left(is_one).await;
@@ -172,12 +179,12 @@ impl GatewayHandle {
         Ok(())
     }
 
-    /// Gives up a subscription that another node has taken over: its cursor is not saved any more,
-    /// and its sessions end with UNAVAILABLE.
+    /// Abandons a subscription that another node has taken over. Its cursor is no longer saved, and
+    /// its sessions end with UNAVAILABLE.
     ///
     /// # Errors
     ///
-    /// [`GatewayError::Stopped`] when the gateway has stopped.
+    /// [`GatewayError::Stopped`] if the gateway has stopped.
     pub async fn give_up(&self, id: &SubscriptionId) -> Result<(), GatewayError> {
         self.hub.disown(id);
         self.end_sessions(Some(id), EndReason::Elsewhere).await?;
@@ -185,20 +192,23 @@ impl GatewayHandle {
         Ok(())
     }
 
-    /// To be called once this node has become the home of subscriptions, which another one may have been
-    /// meanwhile: books that are in memory are given up unless they go on from what is saved, and
-    /// sessions that use them end with UNAVAILABLE.
+    /// Call this when this node becomes the owner of subscriptions that another node may have owned
+    /// in the meantime.
+    ///
+    /// In-memory state that does not continue from the saved cursor is discarded, and the sessions
+    /// that use it end with UNAVAILABLE.
     pub async fn renew(&self, ids: &[SubscriptionId]) {
         self.hub.renew(ids).await;
     }
 
-    /// Takes no more sessions, lets the connected ones finish what they acknowledged, ends them with
-    /// UNAVAILABLE and saves every cursor. The second call waits for the same end.
+    /// Shuts down gracefully: rejects new sessions, lets connected sessions finish processing their
+    /// acknowledgements, ends them with UNAVAILABLE and saves every cursor. A second call waits for
+    /// the same shutdown.
     ///
     /// # Errors
     ///
-    /// [`GatewayError::Cursors`] when the last cursors cannot be saved: what they stood for is
-    /// delivered again.
+    /// [`GatewayError::Cursors`] if the final cursors cannot be saved. The messages that they cover
+    /// are then delivered again.
     pub async fn drain(&self) -> Result<(), GatewayError> {
         self.hub.refuse_sessions();
         self.end_sessions(None, EndReason::Draining).await?;

@@ -1,8 +1,8 @@
-//! The shells of pgcapture: actors, sockets, files. Every decision they take lies in
+//! The I/O layer of pgcapture: actors, sockets and files. All decision logic is in
 //! `pgcapture-engine`.
 //!
-//! The modules stand in the order of the data: PostgreSQL, the agent that reads a slot, the log, the applier that
-//! carries it into another database, the gateway that serves consumers.
+//! The modules are listed in data flow order: PostgreSQL, the agent that reads a slot, the change
+//! log, the applier that writes it to another database, and the gateway that serves consumers.
 
 pub mod supervise;
 

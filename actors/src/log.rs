@@ -1,13 +1,16 @@
-//! The ordered change log of one source, whatever keeps it.
+//! The change log: the ordered, durable changes of one source, independent of the storage backend.
 //!
-//! Three traits are the seam between the publisher and the gateway: [`ChangeLog`], and the
-//! [`LogWriter`] and [`LogReader`] that it opens. `node/agreed/src/logs.rs` chooses the backend.
-//! Every backend passes the same contract test (`actors/tests/log/contract.rs`). A batch that
-//! was *accepted* may be lost by a crash; a batch that is *durable* may not. Readers see durable batches only.
+//! Three traits form the interface between the publisher and the gateway: [`ChangeLog`], and the
+//! [`LogWriter`] and [`LogReader`] that it opens. The node chooses the backend. Every backend
+//! passes the same contract test (`tests/log/contract.rs`).
 //!
-//! The backends are [`embedded`], [`pulsar`] and, for tests, [`memory`]; [`routed`], [`selected`] and [`gate`] wrap a log. Another
-//! kind also needs a variant of [`pgcapture_engine::log_place::LogPlace`], one in `node/agreed/src/logs/open.rs`, and a look at
-//! who calls the former's `topic`.
+//! A crash may lose a batch that is only *accepted*, but never one that is *durable*. Readers see
+//! only durable batches.
+//!
+//! The backends are [`embedded`], [`pulsar`] and, for tests, [`memory`]. [`routed`], [`selected`]
+//! and [`gate`] wrap another change log. To add a backend, also add a variant to
+//! [`pgcapture_engine::log_place::LogPlace`] and one to the node's `logs/open.rs`, and review the
+//! callers of `LogPlace::topic`.
 
 pub mod embedded;
 pub mod memory;
@@ -43,145 +46,158 @@ use tokio::sync::watch;
 
 use self::pulsar::PulsarError;
 
-/// The ordered log of one source. Cheap to clone behind an `Arc`.
+/// The ordered change log of one source. Shared through an `Arc`.
 #[async_trait]
 pub trait ChangeLog: Debug + Send + Sync {
-    /// Takes the right to write under `epoch`. Every writer of an older epoch is refused from then
-    /// on, as is an `epoch` older than the newest one in the log. The same epoch may be opened
-    /// again; the earlier writer is then refused as well.
+    /// Opens the writer for `epoch` and fences all earlier writers. The same epoch may be opened
+    /// again, which also fences its previous writer.
     ///
     /// # Errors
     ///
-    /// [`LogError::Fenced`], or what the storage says.
+    /// [`LogError::Fenced`] if `epoch` is older than the newest epoch in the change log. Storage
+    /// errors are passed on.
     async fn open_writer(&self, epoch: Epoch) -> Result<Box<dyn LogWriter>, LogError>;
 
-    /// Opens a reader. Any number of readers may be open; none holds up another or the writer.
+    /// Opens a reader. Any number of readers may be open. A reader never blocks other readers or
+    /// the writer.
     ///
     /// # Errors
     ///
-    /// [`LogError::Removed`] when retention has removed what `start` asks for.
+    /// [`LogError::Removed`] if retention has removed the `start` position.
     async fn open_reader(&self, start: Start) -> Result<Box<dyn LogReader>, LogError>;
 
-    /// Watches the durable end of the log.
+    /// Watches the durable end of the change log.
     fn tail(&self) -> watch::Receiver<Tail>;
 
-    /// Watches whether the log takes writes.
+    /// Watches whether the change log accepts writes.
     fn health(&self) -> watch::Receiver<LogHealth>;
 
-    /// Returns what the log holds now.
+    /// Returns the current bounds and size of the change log.
     fn extent(&self) -> LogExtent;
 
-    /// Asks whoever writes the log to make known soon that nothing is missing up to `at`: a reader
-    /// waits at the tail for that, and an idle source tells it once a second only. A wish: a log
-    /// that is written elsewhere may ignore it.
+    /// Asks the writer to record soon that nothing is missing up to `at`. A reader at the tail is
+    /// waiting for that, and an idle source records progress only once per second.
+    ///
+    /// This is a hint. A change log that is written on another node may ignore it.
     fn ask_progress(&self, at: Lsn) {
         let _ = at;
     }
 
-    /// Watches the furthest position that was asked for; `None` when the log hears of none.
+    /// Watches the highest position passed to `ask_progress`. `None` if this change log does not
+    /// forward progress requests.
     fn asked_progress(&self) -> Option<watch::Receiver<Lsn>> {
         None
     }
 }
 
-/// The one writer of a log.
+/// The single writer of a change log.
 #[async_trait]
 pub trait LogWriter: Send {
-    /// Accepts a batch and returns before it is durable; waits while the queue is full. Batches
-    /// become durable in the order of acceptance; [`ChangeLog::tail`] tells when. A batch without
-    /// entries makes its `resume_lsn` durable.
+    /// Accepts a batch and returns before it is durable. Waits while the queue is full.
+    ///
+    /// Batches become durable in the order in which they were accepted, as reported by
+    /// [`ChangeLog::tail`]. A batch without entries makes its `resume_lsn` durable.
     ///
     /// # Errors
     ///
-    /// [`LogError::OutOfOrder`] when the batch does not follow the last accepted one,
-    /// [`LogError::Fenced`] when a newer writer was opened. After an error the writer is dead:
-    /// what was accepted may or may not be durable; open a new one and read the tail.
+    /// [`LogError::OutOfOrder`] if the batch does not follow the last accepted batch.
+    /// [`LogError::Fenced`] if a newer writer was opened.
+    ///
+    /// After any error the writer is unusable, and the accepted batches may or may not be durable.
+    /// Open a new writer and read the tail.
     async fn append(&mut self, batch: Batch) -> Result<(), LogError>;
 
-    /// Waits until everything accepted is durable and returns the tail.
+    /// Waits until every accepted batch is durable and returns the tail.
     ///
     /// # Errors
     ///
-    /// As for [`Self::append`].
+    /// See [`Self::append`].
     async fn flush(&mut self) -> Result<Tail, LogError>;
 
-    /// Waits as [`Self::flush`] does, then starts the log anew: everything in it is removed, and it
-    /// goes on after `origin`, durably. A reader that has not passed everything before gets
-    /// [`LogError::Removed`], as after retention; none goes on in silence. A crash leaves the log as
-    /// it was or anew, nothing between.
+    /// Waits like [`Self::flush`], then durably resets the change log: removes all entries and
+    /// continues after `origin`.
+    ///
+    /// A reader that has not read all removed entries gets [`LogError::Removed`], as after
+    /// retention. No reader skips entries silently. The reset is atomic with respect to crashes.
     ///
     /// # Errors
     ///
-    /// As for [`Self::append`]; [`LogError::OutOfOrder`] when `origin` lies before the log's end.
+    /// See [`Self::append`]. Also [`LogError::OutOfOrder`] if `origin` is before the end of the
+    /// change log.
     async fn reset(&mut self, origin: Origin) -> Result<Tail, LogError>;
 
-    /// Completes when the writer has died between calls. Accepted batches may then never become durable, and a caller
-    /// that only watches the tail would wait forever.
+    /// Completes when the writer has failed between calls. Accepted batches may then never become
+    /// durable, and a caller that only watches the tail would wait forever.
     fn failure(&self) -> BoxFuture<'static, LogError> {
         Box::pin(pending())
     }
 }
 
-/// A position in a log that moves forward.
+/// A sequential reader of a change log.
 #[async_trait]
 pub trait LogReader: Send {
-    /// Returns the next durable batch; waits at the tail. Cancellation-safe: a dropped call loses
-    /// nothing. Batches need not be the ones that were appended, but entries come in the same
-    /// order and each once. Batches without entries may be skipped.
+    /// Returns the next durable batch, waiting at the tail. Cancellation-safe: a dropped call loses
+    /// nothing.
+    ///
+    /// Batch boundaries may differ from those that were appended, but each entry is returned once
+    /// and in order. Batches without entries may be skipped.
     ///
     /// # Errors
     ///
-    /// [`LogError::Removed`] when retention has overtaken the reader, [`LogError::Corrupt`] when a
-    /// checksum does not match: no byte of a damaged block is ever returned.
+    /// [`LogError::Removed`] if retention has overtaken the reader. [`LogError::Corrupt`] on a
+    /// checksum mismatch. No part of a corrupt block is ever returned.
     async fn next(&mut self) -> Result<Batch, LogError>;
 
-    /// Returns the next batch if one is durable already, else `None`, without waiting for more.
+    /// Returns the next batch if it is already durable, and `None` otherwise. Does not wait for new
+    /// batches.
     ///
     /// # Errors
     ///
-    /// As for [`Self::next`].
+    /// See [`Self::next`].
     async fn try_next(&mut self) -> Result<Option<Batch>, LogError>;
 }
 
 /// Where a reader starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// At the oldest entry that retention has left.
+    /// At the oldest retained entry.
     Earliest,
-    /// At the durable tail: only what comes.
+    /// At the durable tail, so that only new entries are read.
     Latest,
     /// After this entry.
     After(Checkpoint),
     /// At the first transaction that commits at or after this LSN.
     AtLsn(Lsn),
-    /// At the first transaction that committed at or after this moment.
+    /// At the first transaction that committed at or after this time.
     AtTime(PgTime),
 }
 
-/// The durable end of a log.
+/// The durable end of a change log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tail {
-    /// Newest epoch that may write.
+    /// The newest epoch that may write.
     pub epoch: Epoch,
-    /// Last durable entry; `None` in a log that never had one.
+    /// The last durable entry. `None` if the change log never had an entry.
     pub last: Option<Checkpoint>,
-    /// Where replication resumes; see [`Batch::resume_lsn`]. Zero in an empty log.
+    /// The position at which replication resumes. See [`Batch::resume_lsn`]. Zero in an empty
+    /// change log.
     pub resume_lsn: Lsn,
-    /// Commit time of the newest transaction; zero when unknown.
+    /// Commit time of the newest transaction. Zero if unknown.
     pub commit_time: PgTime,
-    /// Bytes ever appended, those removed by retention included: distances between two tails. Zero behind what
-    /// the Go program has written, which does not count them.
+    /// Total bytes ever appended, including those removed by retention. Used to measure the
+    /// distance between two tails. Zero after entries written by the Go implementation, which does
+    /// not count bytes.
     pub offset: u64,
 }
 
 impl Tail {
-    /// Tells whether the Go program has written the last entry.
+    /// Returns whether the Go implementation wrote the last entry.
     #[must_use]
     pub const fn is_of_go_program(&self) -> bool {
         self.last.is_some() && self.offset == 0
     }
 
-    /// Returns the end as a place where a log may begin.
+    /// Returns this end as the origin for a change log that continues from it.
     #[must_use]
     pub const fn origin(&self) -> Origin {
         Origin {
@@ -191,32 +207,32 @@ impl Tail {
     }
 }
 
-/// Whether the log takes writes.
+/// Whether the change log accepts writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LogHealth {
-    /// It does.
     #[default]
     Writable,
-    /// It cannot write now (disk full) and tries again by itself; nothing is lost, the source
-    /// waits.
+    /// Writes are temporarily impossible (disk full) and are retried automatically. Nothing is
+    /// lost, and the source waits.
     Blocked {
-        /// What the operator should know, with a code: `PGC-L01: no space left …`.
+        /// Message for the operator, with an error code: `PGC-L01: no space left …`.
         reason: String,
     },
-    /// It failed for good (an fsync that failed once cannot be trusted again); reopen it.
+    /// The change log failed permanently and must be reopened. For example, fsync cannot be trusted
+    /// again after it has failed once.
     Failed {
-        /// What the operator should know.
+        /// Message for the operator.
         reason: String,
     },
 }
 
-/// What a log holds.
+/// The bounds and size of a change log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogExtent {
-    /// First entry that retention has left; where the first one will be in a log that was started
-    /// anew and has none yet.
+    /// The oldest retained entry. In a change log that was reset and is still empty, the position
+    /// of its future first entry.
     pub earliest: Option<Checkpoint>,
-    /// Commit time of that entry's transaction; zero when unknown.
+    /// Commit time of that entry's transaction. Zero if unknown.
     pub earliest_time: PgTime,
     /// The durable end.
     pub tail: Tail,
@@ -226,29 +242,29 @@ pub struct LogExtent {
     pub segments: u64,
 }
 
-/// Why a log could not do what was asked.
+/// An error from a change log operation.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// A newer epoch holds the log.
+    /// A newer epoch owns the change log.
     #[error("epoch {asked} may not write: the log belongs to epoch {held}")]
     Fenced {
-        /// The epoch that was refused.
+        /// The epoch that was rejected.
         asked: Epoch,
-        /// The epoch that holds the log.
+        /// The epoch that owns the change log.
         held: Epoch,
     },
     /// Retention has removed the position.
     #[error("position {asked} is no longer in the log; the earliest one is {earliest}")]
     Removed {
-        /// What was asked for, as text.
+        /// The requested position, as text.
         asked: String,
         /// The first position that can be read.
         earliest: Checkpoint,
     },
-    /// The batch does not follow the last one.
+    /// The batch does not follow the previous batch.
     #[error("a batch that starts at {first} does not follow {last}")]
     OutOfOrder {
-        /// First checkpoint of the refused batch.
+        /// First checkpoint of the rejected batch.
         first: Checkpoint,
         /// Last accepted checkpoint.
         last: Checkpoint,
@@ -256,61 +272,55 @@ pub enum LogError {
     /// Stored bytes do not match their checksum.
     #[error("{} is damaged at byte {offset}: {what}", file.display())]
     Corrupt {
-        /// The damaged file.
         file: PathBuf,
-        /// Where in the file.
+        /// Byte offset in the file.
         offset: u64,
-        /// What is wrong there.
+        /// Description of the corruption.
         what: String,
     },
-    /// Files of a newer version of pgcapture.
+    /// A file was written by a newer version of pgcapture.
     #[error("{} has format version {found}; this pgcapture reads up to {supported}", file.display())]
     NewerVersion {
-        /// The file.
         file: PathBuf,
-        /// Its version.
+        /// The file's format version.
         found: u32,
-        /// The newest version this program reads.
+        /// The newest format version that this binary reads.
         supported: u32,
     },
-    /// Another process has the log open.
+    /// Another process has the change log open.
     #[error("{} is in use by another process", directory.display())]
     InUse {
-        /// The locked directory.
         directory: PathBuf,
     },
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("cannot {action} {}", path.display())]
     Io {
-        /// What was tried: `write`, `read`, `create` …
+        /// The failed operation, such as `write`, `read` or `create`.
         action: &'static str,
-        /// On which file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
-    /// The node that has the log cannot be reached, or runs the source no more.
+    /// The node that has the change log is unreachable, or no longer runs the source.
     #[error("{node} does not deliver the log: {reason}")]
     Away {
-        /// The node, or its address.
+        /// The node's name or address.
         node: String,
-        /// What it said, or the connection to it.
+        /// The error from the node or from the connection to it.
         reason: String,
     },
-    /// The topic of the log cannot be used.
+    /// The change log's Pulsar topic cannot be used.
     #[error(transparent)]
     Pulsar(#[from] PulsarError),
-    /// The log was closed or its writer died of an earlier error.
+    /// The change log was closed, or its writer stopped after an earlier error.
     #[error("the log is closed: {reason}")]
     Closed {
-        /// Why.
         reason: String,
     },
 }
 
 impl LogError {
-    /// Returns the stable code that explains the error, if it is one for an operator.
+    /// Returns the stable error code, or `None` if the error is not meant for operators.
     #[must_use]
     pub const fn explanation(&self) -> Option<&'static Explanation> {
         match self {
@@ -327,7 +337,7 @@ impl LogError {
     }
 }
 
-/// Raises the position that readers ask for.
+/// Raises the position up to which readers have requested progress.
 fn ask(asked: &watch::Sender<Lsn>, at: Lsn) {
     asked.send_if_modified(|furthest| {
         let is_further = *furthest < at;
@@ -336,7 +346,7 @@ fn ask(asked: &watch::Sender<Lsn>, at: Lsn) {
     });
 }
 
-/// Refuses to start a log anew before its end.
+/// Rejects a reset to an origin before the end of the change log.
 fn check_origin(origin: Origin, tail: &Tail) -> Result<(), LogError> {
     if origin.previous >= tail.last && origin.resume_lsn >= tail.resume_lsn {
         return Ok(());
@@ -350,7 +360,7 @@ fn check_origin(origin: Origin, tail: &Tail) -> Result<(), LogError> {
     })
 }
 
-/// Refuses a batch whose first entry does not come after `last`.
+/// Rejects a batch whose first entry is not after `last`.
 fn check_order(batch: &Batch, last: Option<Checkpoint>) -> Result<(), LogError> {
     let Some((first, _)) = batch.span else {
         return Ok(());
@@ -361,10 +371,10 @@ fn check_order(batch: &Batch, last: Option<Checkpoint>) -> Result<(), LogError> 
     }
 }
 
-/// Tells whether retention has removed something that `start` asks for. `floor` is the last entry
-/// that was removed and `floor_time` the newest commit time among the removed ones.
+/// Returns an error if retention has removed an entry that `start` requires. `floor` is the last
+/// removed entry, and `floor_time` is the newest commit time among the removed entries.
 ///
-/// A position exactly at the floor lacks nothing: what comes after it is all there.
+/// Starting after exactly `floor` is allowed, because every later entry is still present.
 fn removed(
     start: Start,
     floor: Checkpoint,

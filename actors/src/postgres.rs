@@ -1,11 +1,19 @@
-//! PostgreSQL as a source and as a target: connect, look, read a slot in two ways, apply.
+//! PostgreSQL as a source and as a target: connections, catalog queries, two ways of reading a
+//! slot, and applying changes.
 //!
-//! The modules stand in the order of use. [`Config`] says where; [`Connection`] speaks the
-//! protocol; [`ReplicationStream`] follows a slot by walsender, [`SlotCopy`] drains a backlog by
-//! COPY, [`wal`] reads the log itself; [`catalog`] looks and manages by SQL; [`ddl`] has the statements recorded that change the schema;
-//! [`dump`] reads existing rows; [`copy`] brings them all to another database and [`apply`] writes the changes of
-//! a log there; [`upgrade`] has two databases change places. Decides nothing about
-//! positions: what is confirmed is the caller's word.
+//! The main parts, in order of use:
+//!
+//! - [`Config`] holds the connection settings, and [`Connection`] implements the wire protocol.
+//! - [`ReplicationStream`] streams a slot from a walsender, [`SlotCopy`] drains a backlog with
+//!   COPY, and [`wal`] reads the WAL directly.
+//! - [`catalog`] inspects and manages the server with SQL, and [`ddl`] sets up the recording of
+//!   schema changes.
+//! - [`dump`] reads the existing rows of tables, and [`copy`] copies all of them to another
+//!   database.
+//! - [`apply`] writes a change log to that database, and [`upgrade`] swaps the roles of two
+//!   databases.
+//!
+//! This module makes no decisions about positions. The caller decides which LSN is confirmed.
 
 pub mod apply;
 pub mod catalog;

@@ -1,4 +1,5 @@
-//! Change by change: slower, and sure what does not fit.
+//! Row-by-row mode: applies one change at a time. It is slower than batching, but identifies the
+//! change that conflicts.
 
 use pgcapture_engine::{
     apply::{
@@ -18,21 +19,22 @@ use super::{
 };
 use crate::postgres::{ServerError, apply::Fault};
 
-/// Remembers how things are before something that may fail.
+/// Sets a savepoint before a statement that may fail.
 pub(super) const MARK: &str = "SAVEPOINT one";
-/// Forgets it.
+/// Releases the savepoint.
 pub(super) const KEEP: &str = "RELEASE one";
 
-/// `text`: what enums and most types of extensions look like.
+/// OID of `text`. Values of enums and of most extension types have the same representation.
 const TEXT_OID: u32 = 25;
-/// The server's functions that read values of types which change without a lock on the tables that use them. A transaction
-/// that commits after such a change may have values in the earlier form, so their table is copied again.
+/// Server receive functions for types that can be altered without locking the tables that use them.
+/// A transaction that commits after such a change may contain values in the old format, so the
+/// affected table is copied again.
 const TYPE_READERS: [&str; 2] = ["enum_recv", "record_recv"];
-/// Characters of a key that are shown.
+/// Maximum number of characters shown for each key value.
 const KEY_SHOWN_MAX: usize = 100;
 
 impl Writer<'_> {
-    /// Writes one change, or does what the policy says about it.
+    /// Applies one change. If it conflicts, follows the conflict policy.
     pub(super) async fn apply_one(
         &mut self,
         at: Checkpoint,
@@ -60,7 +62,7 @@ impl Writer<'_> {
         match answer {
             Answer::Halt => return halt(conflict),
             Answer::Leave => {}
-            // Older nodes do not name the columns that the log lacks.
+            // Older nodes do not list the columns that are missing from the change log.
             Answer::Insert if !self.is_whole(change) => return halt(conflict),
             Answer::Insert => {
                 if let Some(found) = self.try_one(&insert).await? {
@@ -74,7 +76,7 @@ impl Writer<'_> {
                     new: Vec::new(),
                     ..change.clone()
                 };
-                // Another unique column may be what is taken; then there is no row with this key.
+                // The violation may be on another unique column. In that case no row has this key.
                 if !delete.old.is_empty() {
                     self.try_one(&delete).await?;
                 }
@@ -86,7 +88,8 @@ impl Writer<'_> {
         self.record(conflict).await
     }
 
-    /// Tells whether the table of a change is to be copied again: then it is no wonder that it does not fit.
+    /// Returns whether the change's table is waiting to be copied again. Conflicts on such a table
+    /// are expected.
     async fn is_stale(&mut self, change: &Change<'_>) -> Result<bool, Ended> {
         if self.options.upstream.is_none() {
             return Ok(false);
@@ -101,8 +104,8 @@ impl Writer<'_> {
         Ok(is_stale)
     }
 
-    /// Like [`Self::try_one`], but a `NOT VALID` constraint of a domain does not count. The source checks only the values
-    /// that a statement sets, while the applier sends the whole row.
+    /// Like [`Self::try_one`], but ignores `NOT VALID` domain constraints. The source checks only
+    /// the values that a statement sets, while the applier sends the whole row.
     async fn try_with_lax_domains(&mut self, change: &Change<'_>) -> Result<Option<Found>, Ended> {
         let found = self.try_one(change).await?;
         if !matches!(found, Some(Found::Refused { .. })) {
@@ -125,7 +128,8 @@ impl Writer<'_> {
         Ok(found)
     }
 
-    /// Writes one change; says what was found when it does not fit, and leaves nothing of it.
+    /// Applies one change inside a savepoint. On a conflict, rolls the change back and returns the
+    /// cause.
     async fn try_one(&mut self, change: &Change<'_>) -> Result<Option<Found>, Ended> {
         if self.planner.table(change.schema, change.table).is_none() {
             self.learn(change.schema, change.table).await?;
@@ -168,13 +172,13 @@ impl Writer<'_> {
         Ok(Some(found))
     }
 
-    /// Takes back what was done since the mark.
+    /// Rolls back to the savepoint and releases it.
     pub(super) fn take_back(&mut self) {
         self.session.run("ROLLBACK TO one");
         self.session.run(KEEP);
     }
 
-    /// Names the row of a change by its key.
+    /// Builds the conflict record for a change, identifying the row by its key.
     pub(super) async fn conflict(
         &mut self,
         at: Checkpoint,
@@ -197,7 +201,7 @@ impl Writer<'_> {
         table.map_or(&[], |table| &table.key)
     }
 
-    /// Tells whether a change has a value for every column of its table.
+    /// Returns whether a change has a value for every non-generated column of its table.
     fn is_whole(&mut self, change: &Change<'_>) -> bool {
         let table = self.planner.table(change.schema, change.table).flatten();
         let has = |name: &str| change.new.iter().any(|field| field.name == name);
@@ -248,8 +252,9 @@ impl Writer<'_> {
     }
 }
 
-/// Returns what may be shown of an error: messages about constraints and objects name them only, others may have
-/// values in them.
+/// Returns an error text that does not leak row data. Messages about constraints and objects
+/// contain only names and are kept. Other messages may contain values and are reduced to their
+/// SQLSTATE.
 pub(super) fn shown(error: &ServerError) -> String {
     let ServerError {
         sqlstate, message, ..

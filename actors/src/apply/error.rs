@@ -1,4 +1,4 @@
-//! Everything that can end an attempt to apply, and the one answer to it.
+//! Applier errors and the retry policy for each.
 
 use pgcapture_engine::{
     apply::conflict::Conflict,
@@ -13,53 +13,52 @@ use crate::{
     postgres::{PgError, Remedy, apply::position::PositionError, copy::CopyError},
 };
 
-/// Why nothing more is applied.
+/// An error that ends an apply attempt.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// The database, or the way to it.
+    /// The target database or the connection to it failed.
     #[error(transparent)]
     Postgres(#[from] PgError),
-    /// The lock and the table of positions.
+    /// Taking the applier's lock or accessing the position table failed.
     #[error(transparent)]
     Position(PositionError),
-    /// The log.
+    /// Reading the change log failed.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// A stale table was not copied.
+    /// Copying a stale table failed.
     #[error(transparent)]
     Copy(#[from] CopyError),
-    /// The position is none of this log.
+    /// The position stored in the target does not belong to this change log.
     #[error("the database is at {position}, which the log, newer than that, has not reached")]
     ForeignPosition {
-        /// What the database says.
+        /// The position stored in the target.
         position: Checkpoint,
     },
-    /// Nothing says where to begin.
+    /// The target has no stored position, and no start position was given.
     #[error("database \"{database}\" has no position in log \"{id}\"")]
     NoPosition {
-        /// The database.
         database: String,
-        /// Name of the log.
+        /// Name of the change log.
         id: String,
     },
-    /// The log says that it lacks changes.
+    /// The change log reports a gap.
     #[error("the log lacks changes after {after}: {reason}")]
     Gap {
         /// The last transaction that was applied.
         after: Checkpoint,
-        /// What the log says.
+        /// The reason recorded in the change log.
         reason: String,
     },
-    /// The log is not made of whole transactions.
+    /// The change log contains an incomplete transaction.
     #[error("the log does not go on with a whole transaction after {after}")]
     BrokenLog {
         /// The last transaction that was applied.
         after: Checkpoint,
     },
-    /// A change does not fit the database.
+    /// A change conflicts with the target database.
     #[error("{0}")]
     Conflict(Box<Conflict>),
-    /// An entry of the log is no message.
+    /// A change log entry cannot be decoded.
     #[error(transparent)]
     Malformed(#[from] MalformedBatch),
 }
@@ -74,7 +73,6 @@ impl From<PositionError> for ApplyError {
 }
 
 impl ApplyError {
-    /// Returns what the error means.
     #[must_use]
     pub fn explanation(&self) -> &'static Explanation {
         match self {
@@ -91,19 +89,21 @@ impl ApplyError {
         }
     }
 
-    /// Tells whether a stale table has refused the source's rows.
+    /// Returns whether a stale table rejected the rows copied from the source.
     pub(super) fn is_recopy_refused(&self) -> bool {
         matches!(self, Self::Copy(error) if error.is_table_different())
     }
 
-    /// Returns what the applier does about it: `Halt` ends it, all else is tried again.
+    /// Returns the retry policy. `Halt` stops the applier. Every other policy leads to another
+    /// attempt.
     #[must_use]
     pub fn remedy(&self) -> Remedy {
         match self {
-            // No position is lost with a server that is applied to.
+            // An error on the target server never loses the position, so it does not halt the
+            // applier.
             Self::Postgres(error) if error.remedy() == Remedy::Halt => Remedy::AskOperator,
             Self::Postgres(error) => error.remedy(),
-            // A session that was killed may hold the lock for a moment.
+            // A terminated session may briefly keep holding the lock.
             Self::Position(_) => Remedy::Retry,
             Self::Copy(_) => Remedy::Rebuild,
             Self::Log(error) => match error {
@@ -128,7 +128,7 @@ impl ApplyError {
         }
     }
 
-    /// Returns the error as an operator reads it: the whole chain of causes, and what to do.
+    /// Returns the diagnostic for operators: the full chain of causes and the suggested fix.
     #[must_use]
     pub fn trouble(&self) -> Trouble {
         Trouble::of(self, self.explanation())

@@ -1,4 +1,4 @@
-//! What an applier is told when it starts.
+//! Applier start-up options.
 
 use std::{fmt::Debug, sync::Arc};
 
@@ -9,52 +9,51 @@ use crate::{
     postgres::{Config, Connection, PgError, Replication, apply::position::Position},
 };
 
-/// The source of a log, for the rows that the log does not have.
+/// The source database of a change log. Provides the rows that the change log does not contain.
 pub trait Upstream: Debug + Send + Sync {
-    /// Returns where it is now.
+    /// Returns the current connection settings of the source.
     ///
     /// # Errors
     ///
-    /// When that is not known.
+    /// Fails if the source's current address is unknown.
     fn config(&self) -> Result<Config, PgError>;
 
-    /// Returns the name of what it captures.
+    /// Returns the name of the source's publication.
     fn publication(&self) -> &str;
 
-    /// Returns what an LSN of its server is called in the log.
+    /// Converts an LSN of the source server to a change log position.
     fn position(&self, at: Lsn) -> Lsn;
 }
 
 impl dyn Upstream {
-    /// Opens a session on the source.
     pub(super) async fn connect(&self) -> Result<Connection, PgError> {
         Box::pin(Connection::connect(&self.config()?, Replication::Off)).await
     }
 }
 
-/// What an applier is told.
 #[derive(Clone, Debug)]
 pub struct ApplyOptions {
-    /// What is applied.
+    /// The change log to apply.
     pub log: Arc<dyn ChangeLog>,
-    /// Where to.
+    /// Connection settings of the target database.
     pub target: Config,
-    /// Name of the log in the database: `pgcapture.sources.id`.
+    /// Name of the change log in the target database: `pgcapture.sources.id`.
     pub id: String,
-    /// Where to begin when the database has no position in the log; without it that is an error.
+    /// Start position if the target has no stored position for this change log. With `None`, a
+    /// missing position is an error.
     pub start: Option<Position>,
-    /// What happens to a change that does not fit the database.
     pub on_conflict: OnConflict,
-    /// Transactions of the source that are committed together, at most.
+    /// Maximum number of source transactions per target transaction.
     pub transactions_max: u32,
-    /// The database has the source's owners: a statement is run by the role that ran it there.
+    /// The target mirrors the source's object owners, so each DDL statement runs as the role that
+    /// ran it on the source.
     pub has_owners: bool,
-    /// Where stale tables are copied from; without it they are only logged.
+    /// The source from which stale tables are copied. With `None`, stale tables are only logged.
     pub upstream: Option<Arc<dyn Upstream>>,
 }
 
 impl ApplyOptions {
-    /// Makes the usual ones.
+    /// Creates options with default values.
     #[must_use]
     pub fn new(log: Arc<dyn ChangeLog>, target: Config, id: impl Into<String>) -> Self {
         Self {
@@ -69,7 +68,7 @@ impl ApplyOptions {
         }
     }
 
-    /// Tells whether the database was copied from the source with its whole schema.
+    /// Returns whether the target was copied from the source with the complete schema.
     pub(super) const fn is_whole(&self) -> bool {
         self.has_owners && self.upstream.is_some()
     }

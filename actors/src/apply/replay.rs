@@ -1,7 +1,9 @@
-//! Replays one statement of the source, and checks its outcome against what it did there.
+//! Replays one DDL statement of the source and verifies that it has the same outcome as on the
+//! source.
 //!
-//! The statement may drop only what the source dropped, and its objects must match the source's fingerprint. Tables
-//! whose rows it changes, or fills with other values, are copied again.
+//! The statement may drop only objects that the source dropped, and its objects must match the
+//! source's fingerprint. A table is copied again if the statement changes its rows or fills them
+//! with different values.
 
 use pgcapture_engine::{
     apply::{
@@ -26,20 +28,20 @@ use crate::postgres::{
     ddl::is_superuser,
 };
 
-/// Objects or facts that a conflict names at most.
+/// Maximum number of objects or facts listed in a conflict.
 const NAMED_MAX: usize = 5;
 
-/// A statement that the source's event triggers have recorded.
+/// A statement recorded by the source's event triggers.
 pub(super) struct Statement<'a> {
     pub(super) at: Checkpoint,
     pub(super) tag: &'a str,
     pub(super) sql: &'a str,
     pub(super) context: &'a Context,
-    /// `None` when the event triggers of an earlier release have recorded it.
+    /// `None` if the statement was recorded by the event triggers of an earlier release.
     pub(super) effects: Option<&'a Effects>,
-    /// What the source's transaction has dropped so far, each as the parts of its name.
+    /// Objects that the source transaction has dropped so far, each as the parts of its name.
     pub(super) dropped: &'a [Vec<String>],
-    /// Statements that drop by name what this one has dropped.
+    /// Explicit `DROP` statements for the objects that this statement dropped.
     pub(super) drops: Option<&'a str>,
 }
 
@@ -50,14 +52,14 @@ impl Statement<'_> {
     }
 }
 
-/// The way in which a statement is tried.
+/// Parameters of one attempt to run a statement.
 #[derive(Clone, Debug, Default)]
 struct Attempt {
     sql: String,
     context: Context,
-    /// Whether the stale tables are emptied first.
+    /// Whether to empty the stale tables before the statement runs.
     empties_stale: bool,
-    /// Tables that become stale first.
+    /// Tables to mark as stale before the statement runs.
     gives_up: Vec<TableName>,
 }
 
@@ -68,7 +70,7 @@ fn listed(items: impl ExactSizeIterator<Item = String>) -> String {
 }
 
 impl Writer<'_> {
-    /// Returns what decides about the fallbacks of a statement with this tag.
+    /// Returns the inputs that select the fallbacks for a statement with this command tag.
     pub(super) fn circumstances<'t>(&self, tag: &'t str) -> Circumstances<'t> {
         Circumstances {
             tag,
@@ -79,7 +81,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Replays a statement, or does what the policy for conflicts says. Returns the rows that it has written.
+    /// Replays a statement. If that fails, follows the conflict policy. Returns the rows that the
+    /// statement wrote.
     pub(super) async fn replay(
         &mut self,
         statement: &Statement<'_>,
@@ -87,7 +90,8 @@ impl Writer<'_> {
         let Statement { at, tag, .. } = *statement;
         let circumstances = Circumstances {
             is_of_superuser: statement.effects.is_some_and(|it| it.superuser)
-                // Earlier releases do not say. A script of an extension is no code of the author.
+                // Earlier releases do not record this flag. An extension script is not code of the
+                // statement's author.
                 || statement.effects.is_none() && tag.ends_with(" EXTENSION"),
             names_drops: statement.drops.is_some(),
             ..self.circumstances(tag)
@@ -150,14 +154,15 @@ impl Writer<'_> {
         self.check(statement, replayed).await
     }
 
-    /// Adds the partitions that may have caused `error` to the tables that `attempt` empties. Tells whether any is new.
+    /// Adds the partitions that may have caused `error` to the tables that `attempt` empties.
+    /// Returns whether any was added.
     async fn give_up_partitions(
         &mut self,
         statement: &Statement<'_>,
         error: &ServerError,
         attempt: &mut Attempt,
     ) -> Result<bool, Ended> {
-        // A failed cast names no table.
+        // The error for a failed cast does not name a table.
         let suspects = if error.table.is_empty() {
             statement.relations()
         } else {
@@ -175,7 +180,8 @@ impl Writer<'_> {
         Ok(attempt.gives_up.len() > known)
     }
 
-    /// Runs a message of the Go program's extension. Returns the rows that it has written.
+    /// Runs a DDL message recorded by the Go implementation's extension. Returns the rows that it
+    /// wrote.
     pub(super) async fn replay_message(
         &mut self,
         at: Checkpoint,
@@ -207,8 +213,9 @@ impl Writer<'_> {
         }
     }
 
-    /// Returns the context that limits a message to the rights of its login; `None` when it runs as the replica's role.
-    /// Without an upstream that is what the Go program does.
+    /// Returns the context that restricts a message to the privileges of its login role. `None`
+    /// means that the message runs as the replica's role. Without an upstream that is always the
+    /// case, as in the Go implementation.
     async fn context_of_message(&self, login: Option<String>) -> Result<Option<Context>, Ended> {
         let upstream = self.options.upstream.as_ref();
         let can_limit = self.options.has_owners || self.session.is_superuser();
@@ -225,7 +232,7 @@ impl Writer<'_> {
         }))
     }
 
-    /// Follows `REASSIGN OWNED`.
+    /// Replays `REASSIGN OWNED`.
     pub(super) async fn reassign(
         &mut self,
         at: Checkpoint,
@@ -247,7 +254,7 @@ impl Writer<'_> {
         self.refuse(at, "DDL", String::new(), found).await
     }
 
-    /// Writes the changes that were gathered, and restores the hooks that were disabled for them.
+    /// Flushes the buffered changes and restores the hooks that were disabled for them.
     async fn begin_ddl(&mut self) -> Result<(), Ended> {
         self.open();
         self.settle().await?;
@@ -260,7 +267,7 @@ impl Writer<'_> {
         self.settle().await
     }
 
-    /// Keeps what was done since the mark.
+    /// Releases the savepoint, keeping its changes.
     async fn keep(&mut self) -> Result<(), Ended> {
         self.session.run(KEEP);
         self.settle().await?;
@@ -269,7 +276,8 @@ impl Writer<'_> {
         Ok(self.session.remember_new_hooks().await?)
     }
 
-    /// Undoes what was done since the mark. Prepared statements outlive a rollback, and may have been replaced.
+    /// Rolls back to the savepoint. Also discards the prepared statements, which survive a rollback
+    /// and may have been replaced.
     async fn undo(&mut self) -> Result<(), Ended> {
         self.take_back();
         self.settle().await?;
@@ -277,7 +285,8 @@ impl Writer<'_> {
         Ok(self.session.forget_prepared().await?)
     }
 
-    /// Separates the errors that speak against a statement, which is then undone, from those that pass.
+    /// Classifies the result of a statement. A permanent server error rolls the statement back and
+    /// becomes the inner error. A transient error becomes the outer error.
     async fn refusal<T>(
         &mut self,
         result: Result<T, PgError>,
@@ -292,7 +301,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Runs a statement after a mark, which stays when it succeeds.
+    /// Sets a savepoint and runs a statement. On success the savepoint stays open.
     async fn try_ddl(
         &mut self,
         attempt: &Attempt,
@@ -309,7 +318,8 @@ impl Writer<'_> {
         self.refusal(result).await
     }
 
-    /// Compares the outcome of a statement with the source's, and keeps or undoes it.
+    /// Compares the outcome of a statement with the source's outcome, then keeps the statement or
+    /// rolls it back.
     async fn check(
         &mut self,
         statement: &Statement<'_>,
@@ -317,7 +327,8 @@ impl Writer<'_> {
     ) -> Result<Vec<RowsMade>, Ended> {
         let Statement { at, tag, .. } = *statement;
         let Replayed { mut dropped, rows } = replayed;
-        // Earlier releases do not record what was dropped. Only DROP OWNED does not say it in its text.
+        // Earlier releases do not record dropped objects. `DROP OWNED` is checked anyway, because
+        // it is the only statement whose text does not name the objects that it drops.
         let is_checked = statement.effects.is_some() || tag == "DROP OWNED";
         dropped.retain(|it| is_checked && !statement.dropped.contains(&it.names));
         // An update script drops members of its extension, which the source does not record.
@@ -338,7 +349,7 @@ impl Writer<'_> {
         for table in &differences.stale {
             self.mark_stale(table).await?;
         }
-        // Without a first copy the tables were made by hand, and may differ on purpose.
+        // Without an initial copy the tables were created manually and may differ on purpose.
         if !differences.lacking.is_empty() && self.options.upstream.is_some() {
             let facts = listed(differences.lacking.into_iter());
             let what = format!("after {tag} the replica lacks what the source has: {facts}");
@@ -347,7 +358,8 @@ impl Writer<'_> {
         Ok(rows)
     }
 
-    /// Gives the stand-in the tables that the source has now, and these.
+    /// Makes the stand-in role the owner of `relations` and of the tables that the source currently
+    /// publishes.
     async fn hand_over(&mut self, mut relations: Vec<TableName>) -> Result<(), Ended> {
         if let Some(upstream) = &self.options.upstream {
             let mut source = upstream.connect().await?;
@@ -361,7 +373,7 @@ impl Writer<'_> {
 }
 
 fn first_attempt(statement: &Statement<'_>, circumstances: &Circumstances<'_>) -> Attempt {
-    // The replica's objects do not belong to the role that it names.
+    // The role named in the statement does not own the replica's objects.
     if statement.tag == "DROP OWNED" && !circumstances.has_owners {
         return drop_by_name(statement);
     }
@@ -386,7 +398,8 @@ fn first_attempt(statement: &Statement<'_>, circumstances: &Circumstances<'_>) -
     }
 }
 
-/// The event triggers have written these statements, and a DROP runs no code of the author.
+/// Runs the explicit `DROP` statements instead of the original. They need not run as the author:
+/// the event triggers generated them, and a `DROP` runs none of the author's code.
 fn drop_by_name(statement: &Statement<'_>) -> Attempt {
     Attempt {
         sql: statement.drops.unwrap_or_default().to_owned(),

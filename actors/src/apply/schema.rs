@@ -1,4 +1,5 @@
-//! The rows of `pgcapture.ddl_logs` in one source transaction, and the rows that their statements make on their own.
+//! Applies the `pgcapture.ddl_logs` rows of one source transaction, and tracks the rows that the
+//! replayed statements write themselves.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -26,21 +27,23 @@ use super::{
 use crate::postgres::ddl::CREATE_EXTENSION;
 use crate::postgres::{apply::Fault, quote_ident};
 
-/// What the statements of one source transaction have done so far.
+/// DDL state of the current source transaction.
 #[derive(Debug, Default)]
 pub(super) struct Schema {
     reader: DdlReader,
-    /// Tables that a replayed statement has filled. The log has these rows as well.
+    /// Tables filled by a replayed statement. The change log contains the same rows.
     made: HashMap<(String, String), Made>,
-    /// `CREATE TABLE AS` statements whose table the source has not described yet. Their rows come before that.
+    /// Number of `CREATE TABLE AS` statements whose table the source has not described yet. The
+    /// rows of such a table arrive before its description.
     open_queries: u32,
-    /// Tables whose rows have come while the replica did not have them yet.
+    /// Tables whose rows were skipped because the table did not exist on the replica yet.
     passed_over: BTreeSet<TableName>,
-    /// What the source has dropped, each as the parts of its name.
+    /// Objects that the source has dropped, each as the parts of its name.
     dropped: Vec<Vec<String>>,
-    /// Statements that drop by name what the next statement has dropped.
+    /// Explicit `DROP` statements for the objects that the next statement dropped.
     drops: Option<String>,
-    /// The files that the replica's partitions had before the first statement that can create or rewrite one.
+    /// The data files of the replica's partitions before the first statement that can create or
+    /// rewrite a partition.
     partition_files: Option<Vec<String>>,
     /// The transaction has changed default privileges.
     pub(super) has_changed_defaults: bool,
@@ -48,23 +51,24 @@ pub(super) struct Schema {
     pub(super) has_changed: bool,
 }
 
-/// What to do with the rows of a table that the log brings.
+/// How to handle change log rows for a table that a replayed statement has already filled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Made {
-    /// They take the place of those that are there: `CREATE TABLE AS` has made the table, perhaps from other rows than
-    /// on the source. A source that does not capture the new table sends none, and those that are there stay.
+    /// The change log rows replace the existing rows. `CREATE TABLE AS` created the table, and its
+    /// query may have returned different rows than on the source. If the source does not capture
+    /// the new table, no rows arrive and the existing rows stay.
     Replaced,
-    /// So many are there already.
+    /// This many rows are already in the table and are skipped.
     Already(u64),
 }
 
 impl Schema {
-    /// Begins another source transaction.
+    /// Resets the state for the next source transaction.
     pub(super) fn reset(&mut self) {
         *self = Self::default();
     }
 
-    /// Tells whether a change is still to be written.
+    /// Returns whether a change must be written. Otherwise the caller skips it.
     pub(super) async fn takes(
         &mut self,
         writer: &mut Writer<'_>,
@@ -103,7 +107,7 @@ impl Schema {
         }
     }
 
-    /// Runs what a row of `pgcapture.ddl_logs` says.
+    /// Replays a row of `pgcapture.ddl_logs`.
     pub(super) async fn run(
         &mut self,
         writer: &mut Writer<'_>,
@@ -118,7 +122,8 @@ impl Schema {
                 let what = format!("{tag}: the source could not record the statement");
                 writer.refuse_ddl(at, Found::Ddl { what }).await
             }
-            // The Go program runs this at every start. Here it would collide with our `pgcapture.sources`.
+            // The Go implementation runs this statement at every start. On the replica it would
+            // collide with our `pgcapture.sources`.
             (Replay::Message(sql), _) if sql.trim().trim_end_matches(';') == CREATE_EXTENSION => {
                 Ok(())
             }
@@ -171,7 +176,8 @@ impl Schema {
             matches!(statement.tag, "ALTER DEFAULT PRIVILEGES" | "DROP OWNED");
         let has_query = matches!(statement.tag, "CREATE TABLE AS" | "SELECT INTO");
         if has_query && statement.effects.is_some() && writer.options.upstream.is_some() {
-            // The query would return other rows here. The source goes on to describe the table.
+            // The query would return different rows on the replica. Wait for the source's
+            // description of the table, which follows.
             self.open_queries += 1;
             return Ok(());
         }
@@ -187,7 +193,8 @@ impl Schema {
             if has_query && writer.session.is_new(&made.schema, &made.table).await? {
                 self.made.insert((made.schema, made.table), Made::Replaced);
             } else if !statement.tag.ends_with(" EXTENSION") {
-                // A function that the statement has called wrote these rows, on the source as well.
+                // A function called by the statement wrote these rows, and it also wrote rows on
+                // the source.
                 let (schema, table) = (made.schema, made.table);
                 writer.mark_stale(&TableName { schema, table }).await?;
             }
@@ -237,19 +244,21 @@ impl Schema {
         if self.passed_over.remove(name) {
             writer.mark_stale(name).await?;
         } else if *has_rows {
-            // It is not captured. The source says when that changes.
+            // The table is not captured. The source sends a notice when that changes.
             writer.session.mark_stale(name, false).await?;
         }
         Ok(())
     }
 
-    /// Ends the transaction: rows may have been passed over only for tables that have been described since.
+    /// Finishes the source transaction. Skipped rows are a conflict unless their table has been
+    /// described since.
     pub(super) async fn end(
         &mut self,
         writer: &mut Writer<'_>,
         at: Checkpoint,
     ) -> Result<(), Ended> {
-        // The transaction that gives a partition its file can truncate it in place, which the source cannot notice.
+        // The transaction that creates a partition's data file can truncate it in place, which the
+        // source cannot detect.
         if let Some(known) = self.partition_files.take() {
             writer.settle().await?;
             for partition in writer.session.filled_partitions(&known).await? {
@@ -266,7 +275,7 @@ impl Schema {
     }
 }
 
-/// Empties tables as the source has.
+/// Replays a `TRUNCATE`.
 pub(super) async fn empty(
     writer: &mut Writer<'_>,
     at: Checkpoint,
@@ -307,8 +316,9 @@ pub(super) async fn empty(
         .collect();
     let tables: Vec<_> = tables.iter().collect();
     writer.session.run(MARK);
-    // The source has emptied every table that refers to these, and names only those that it publishes. Only of a
-    // whole copy is it known that such tables are the source's.
+    // The source truncated every table that references these tables, but lists only the published
+    // ones. Use `CASCADE` only on a complete copy, where the referencing tables are known to come
+    // from the source.
     let cascade = if writer.options.is_whole() {
         " CASCADE"
     } else {

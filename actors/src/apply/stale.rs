@@ -1,8 +1,11 @@
-//! Tables whose rows the log cannot bring: one that joins the publication with rows, or gets a column whose values
-//! only the source knows.
+//! Stale tables: replica tables that must be copied again because the change log cannot supply
+//! their rows.
 //!
-//! The source's event triggers name such a table. Its changes are applied as far as they fit. Once the applier has caught
-//! up it takes a snapshot of the source, applies what commits before that, and replaces the table's rows.
+//! A table becomes stale when it joins the publication with existing rows, or gains a column whose
+//! values only the source knows. The source's event triggers report such a table. Its changes are
+//! still applied unless they conflict. Once the applier has caught up, it takes a snapshot of the
+//! source, applies the transactions that committed before the snapshot, and replaces the table's
+//! rows.
 
 use pgcapture_engine::{
     apply::{
@@ -25,10 +28,12 @@ use crate::postgres::{
     ddl::{may_have_truncated, notices_since, unwatched_membership},
 };
 
-/// Memberships in the publication that are remembered. Forgetting them costs another copy at worst.
+/// Maximum number of publication memberships to remember. Forgetting a membership costs at most one
+/// extra copy.
 const MEMBERSHIPS_MAX: usize = 100_000;
 
-/// Tells whether a change finds a partition's row by all its columns, one of which is NULL.
+/// Returns whether a change identifies a partitioned table's row by all its columns, and one of
+/// them is NULL.
 fn may_lack_default(table: &Table, change: &Change<'_>) -> bool {
     let values = change.old.iter().filter(|field| field.value != Value::Null);
     let columns = table.columns.iter().filter(|column| !column.is_generated);
@@ -36,7 +41,7 @@ fn may_lack_default(table: &Table, change: &Change<'_>) -> bool {
 }
 
 impl Writer<'_> {
-    /// Has a table copied again, if the replica has it.
+    /// Schedules a table to be copied again, if it exists on the replica.
     pub(super) async fn mark_stale(&mut self, table: &TableName) -> Result<(), Ended> {
         if self.options.upstream.is_none() {
             warn!(log = self.options.id, %table, "a table may have rows on the source that the log lacks: copy it again");
@@ -48,8 +53,9 @@ impl Writer<'_> {
         Ok(self.session.mark_stale(table, true).await?)
     }
 
-    /// Has a partition in which a key is taken copied again, if the source may have truncated it. The source notices that
-    /// only after some seconds, and the application may have used the key again by then.
+    /// Handles a duplicate key in a partition: marks the partition as stale if the source may have
+    /// truncated it. The source detects such a truncation only after a few seconds, and the
+    /// application may have reused the key by then.
     pub(super) async fn suspect_truncate(
         &mut self,
         change: &Change<'_>,
@@ -76,8 +82,9 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Has a partitioned table copied again if a row is not found because PostgreSQL 14 may have sent NULL in place of a
-    /// column's default. The slot reader cannot restore the default once the table has been rewritten.
+    /// Handles a missing row in a partitioned table: marks the table as stale if PostgreSQL 14 may
+    /// have sent NULL instead of a column's default. The slot reader cannot restore the default
+    /// once the table has been rewritten.
     pub(super) async fn suspect_lost_default(&mut self, change: &Change<'_>) -> Result<(), Ended> {
         let table = self.planner.table(change.schema, change.table).flatten();
         let is_suspect = table.is_some_and(|table| may_lack_default(table, change));
@@ -99,7 +106,8 @@ impl Writer<'_> {
         stale.publication.is_empty() || upstream.all(|it| it.publication() == stale.publication)
     }
 
-    /// Takes a notice of the source's event triggers. A table that joins the publication must exist on the replica.
+    /// Handles a stale-table notice from the source's event triggers. A table that joins the
+    /// publication must exist on the replica.
     pub(super) async fn take_stale_notice(
         &mut self,
         at: Checkpoint,
@@ -120,9 +128,11 @@ impl Writer<'_> {
         self.mark_stale(name).await
     }
 
-    /// Takes a logical message, which any role may have sent. It counts only where there are no notices: before the
-    /// event triggers were updated, and for a source that has none. There the node sends it when it publishes a table,
-    /// so it counts once for each time that a table has joined the publication.
+    /// Handles a stale-table logical message, which any role may have sent.
+    ///
+    /// The message is honoured only where notices are unavailable: before the event triggers were
+    /// updated, and on a source without event triggers. On such a source the node sends the message
+    /// when it publishes a table, so it is honoured once each time the table joins the publication.
     pub(super) async fn take_stale_message(
         &mut self,
         at: Checkpoint,
@@ -155,7 +165,8 @@ impl Writer<'_> {
         self.mark_stale(&stale.name).await
     }
 
-    /// Looks whether an operator has asked for a table to be copied again. No transaction may be open.
+    /// Checks whether an operator has requested that a table be copied again. No transaction may be
+    /// open.
     pub(super) async fn poll_stale(&mut self) -> Result<(), Ended> {
         if self.options.upstream.is_some() && !self.has_stale {
             self.has_stale = self.session.has_stale().await?;
@@ -167,7 +178,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Takes a snapshot if a table waits for one, and returns it with its position in the log.
+    /// Takes a source snapshot if any table is stale. Returns the snapshot and its change log
+    /// position.
     pub(super) async fn snapshot(&mut self) -> Result<Option<(Lsn, Refill)>, Ended> {
         let Some(upstream) = self.options.upstream.as_ref().filter(|_| self.has_stale) else {
             return Ok(None);

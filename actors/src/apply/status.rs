@@ -1,4 +1,4 @@
-//! What an applier is doing, as operators see it.
+//! Applier status, as shown to operators.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -6,55 +6,53 @@ use pgcapture_engine::{apply::conflict::Conflict, checkpoint::Checkpoint, lsn::P
 
 use crate::agent::Trouble;
 
-/// Conflicts that are remembered; `pgcapture.conflicts` has more.
+/// Maximum number of conflicts kept in memory. `pgcapture.conflicts` holds more.
 pub(super) const CONFLICTS_KEPT_MAX: usize = 16;
 
-/// What an applier is doing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApplyStatus {
-    /// Where it stands in its life.
     pub state: ApplyState,
-    /// End of the last transaction that the database has; `None` until that is known.
+    /// End of the last transaction applied to the target. `None` until it is known.
     pub applied: Option<Checkpoint>,
-    /// What a crash of the database does not take back: whatever lies before may be forgotten elsewhere. It follows
-    /// `applied` within a second.
+    /// The position that survives a crash of the target, so that earlier changes may be discarded
+    /// elsewhere. Trails `applied` by up to one second.
     pub durable: Option<Checkpoint>,
-    /// When the last applied transaction was committed on the source; zero when unknown.
+    /// Source commit time of the last applied transaction. Zero if unknown.
     pub commit_time: PgTime,
-    /// Time between its commit on the source and here.
+    /// Time between that transaction's commit on the source and its commit on the target.
     pub lag: Duration,
-    /// Transactions of the source that were applied since the start.
+    /// Source transactions applied since the applier started.
     pub transaction_count: u64,
-    /// Changes in them.
+    /// Changes applied since the applier started.
     pub change_count: u64,
-    /// Changes that did not fit and did not end the applier, since the start.
+    /// Conflicts that did not halt the applier, since it started.
     pub conflict_count: u64,
-    /// The last ones.
+    /// The most recent conflicts.
     pub conflicts: VecDeque<Conflict>,
-    /// At `applied` some table waits to be copied again.
+    /// As of `applied`, at least one table is waiting to be copied again.
     pub has_stale_tables: bool,
-    /// The last trouble, kept until the next success.
+    /// The most recent error. Cleared by the next success.
     pub trouble: Option<Trouble>,
 }
 
-/// Where an applier stands.
+/// Lifecycle state of an applier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ApplyState {
-    /// Connecting, taking the lock, reading the position.
+    /// Connecting, taking the lock and reading the stored position.
     #[default]
     Starting,
-    /// Applying what comes.
+    /// Applying changes as they arrive.
     Applying,
     /// Waiting before the next attempt.
     Retrying,
-    /// Ended by an error: a human must act; see `trouble`.
+    /// Stopped by an error that needs an operator. See `trouble`.
     Halted,
-    /// Ended as asked.
+    /// Stopped on request.
     Stopped,
 }
 
 impl ApplyState {
-    /// Returns the stable lower-case word for output and labels.
+    /// Returns the stable lower-case name used in output and metric labels.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

@@ -1,4 +1,4 @@
-//! What one life of an applier holds: the session, and what was gathered for it.
+//! The applier's writer: holds the target session and the buffered changes for one attempt.
 
 use std::{
     collections::HashSet,
@@ -29,16 +29,15 @@ use crate::{
     },
 };
 
-/// What is gathered before it is sent. The server works on one piece while the next is gathered.
+/// Bytes to buffer before sending. The server processes one chunk while the next is buffered.
 const PIECE_BYTES: usize = 512 << 10;
-/// How often the server is asked at most what it has on disk.
+/// Minimum interval between queries for the target's flushed WAL position.
 const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(200);
 
-/// Why what is in the open transaction will not be committed.
+/// The reason why the open transaction will not be committed.
 pub(super) enum Ended {
-    /// Something does not fit: change by change, from the last position, will show what.
+    /// Some change conflicts. Replay from the last position in row-by-row mode to find it.
     Misfit,
-    /// An error.
     Error(ApplyError),
 }
 
@@ -48,40 +47,45 @@ impl<E: Into<ApplyError>> From<E> for Ended {
     }
 }
 
-/// Writes into one database.
+/// Writes to one target database.
 pub(super) struct Writer<'a> {
     pub(super) options: &'a ApplyOptions,
     pub(super) status: &'a watch::Sender<ApplyStatus>,
     pub(super) session: Session,
     pub(super) planner: Planner,
-    /// The end of what is committed.
+    /// End of the last committed transaction.
     pub(super) position: Position,
-    /// Changes go one by one, and each transaction of the source is committed alone.
+    /// Row-by-row mode: changes are sent one at a time, and each source transaction is committed
+    /// separately.
     pub(super) is_careful: bool,
-    /// A transaction is open on the server.
+    /// A transaction is open on the target.
     is_open: bool,
-    /// Changes in it.
+    /// Number of changes in the open transaction.
     change_count: u64,
-    /// Conflicts in it, and the last of them: they count once it is committed.
+    /// Number of conflicts in the open transaction, and the most recent ones. They are added to the
+    /// status on commit.
     conflicts: (u64, Vec<Conflict>),
-    /// Some table may wait to be copied again.
+    /// At least one table may be waiting to be copied again.
     pub(super) has_stale: bool,
-    /// Entries of the log whose conflict an operator has accepted.
+    /// Change log entries whose conflict an operator has chosen to skip.
     pub(super) skips: Vec<Checkpoint>,
-    /// The role that replays DDL in place of its authors owns the followed tables.
+    /// The stand-in role, which replays DDL instead of the original authors, owns the replicated
+    /// tables.
     pub(super) has_handed_over: bool,
-    /// From this position on the source's event triggers write notices, and logical messages count for nothing.
+    /// From this position on, the source's event triggers write notices and stale-table logical
+    /// messages are ignored.
     pub(super) notices_since: Option<Lsn>,
-    /// Memberships in the publication for which a logical message has had a table copied.
+    /// Publication memberships for which a logical message has already triggered a copy.
     pub(super) memberships: HashSet<String>,
     pub(super) owner_notices: OwnerNotices,
-    /// The source's `server_version_num`, once it was needed.
+    /// The source's `server_version_num`, fetched on first use.
     pub(super) source_version: Option<u32>,
     /// Default privileges have not changed on the source after this commit time.
     pub(super) defaults_changed_at: PgTime,
-    /// Number of the first statement that the session has.
+    /// Number of the first prepared statement that the session still holds.
     first_statement: u32,
-    /// What the server may still lose: the end of its WAL when that was committed.
+    /// A committed checkpoint that the target may still lose in a crash, with the end of the
+    /// target's WAL at that commit.
     unsafe_until: Option<(Lsn, Checkpoint)>,
     looked_at_disk: Instant,
 }
@@ -125,7 +129,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Gathers a change.
+    /// Buffers a change.
     pub(super) async fn add(&mut self, change: &Change<'_>) -> Result<(), Ended> {
         self.open();
         loop {
@@ -144,30 +148,30 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Counts a change that was written in another way.
+    /// Counts a change that was written without `add`.
     pub(super) const fn count(&mut self) {
         self.change_count += 1;
     }
 
-    /// Sends what is gathered, without waiting for the outcome.
+    /// Sends the buffered changes without waiting for the result.
     async fn flush(&mut self) -> Result<(), Ended> {
         self.planner.drain(self.session.statements());
         self.session.send().await?;
         Ok(())
     }
 
-    /// Sends what is gathered and waits for the outcome.
+    /// Sends the buffered changes and waits for the result.
     pub(super) async fn settle(&mut self) -> Result<(), Ended> {
         self.planner.drain(self.session.statements());
         self.session.settle().await.map_err(ended)
     }
 
-    /// Asks what a table is.
+    /// Loads a table's definition from the target.
     pub(super) async fn learn(&mut self, schema: &str, name: &str) -> Result<(), Ended> {
         self.describe(schema, name, false).await
     }
 
-    /// Describes the table of a change again, now that its defaults are used.
+    /// Reloads the definition of a change's table, now that its column defaults are used.
     pub(super) async fn learn_guarded(&mut self, change: &Change<'_>) -> Result<(), Ended> {
         self.describe(change.schema, change.table, true).await
     }
@@ -191,13 +195,14 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Forgets what is known of tables, and the statements for them: the session has none any more.
+    /// Clears the cached table definitions and their statements. Call this when the session's
+    /// prepared statements are gone.
     pub(super) fn forget_tables(&mut self) {
         self.planner.forget();
         self.first_statement = self.planner.statement_count();
     }
 
-    /// Commits what is open, with the position after it.
+    /// Commits the open transaction together with `position`, the position after it.
     pub(super) async fn commit(
         &mut self,
         position: Position,
@@ -236,7 +241,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Finds out which position outlives a crash of the server. The session must be settled.
+    /// Updates the durable position, which survives a crash of the target. The session must have no
+    /// pending results.
     pub(super) async fn look_at_disk(&mut self) -> Result<(), Ended> {
         let (end, on_disk) = self.session.wal().await?;
         self.looked_at_disk = Instant::now();
@@ -251,21 +257,21 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Tells whether everything that is committed outlives a crash of the server.
+    /// Returns whether every committed transaction survives a crash of the target.
     pub(super) fn is_durable(&self) -> bool {
         self.status.borrow().durable == Some(self.position.checkpoint)
     }
 
-    /// Notes that what was wrong before is mended.
+    /// Clears the last error from the status.
     pub(super) fn is_well(&self) {
         self.status
             .send_if_modified(|status| status.trouble.take().is_some());
     }
 
-    /// Throws away what is open.
+    /// Rolls back the open transaction and discards the buffered changes.
     pub(super) async fn roll_back(&mut self) -> Result<(), PgError> {
         self.planner.discard();
-        // What was learnt of tables may be rolled back too.
+        // The rollback may also invalidate the cached table definitions.
         self.forget_tables();
         self.conflicts = Default::default();
         self.is_open = false;
@@ -276,7 +282,7 @@ impl<'a> Writer<'a> {
         self.session.load_hooks().await
     }
 
-    /// Returns what happens to a conflict at an entry of the log.
+    /// Returns the conflict policy for a change log entry.
     pub(super) fn policy(&self, at: Checkpoint) -> OnConflict {
         match self.skips.contains(&at) {
             true => OnConflict::Skip,
@@ -284,7 +290,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Goes on without something other than a row that does not fit, if the policy allows it.
+    /// Handles a conflict that is not about a single row. Skips the operation if the policy allows
+    /// it, and fails otherwise.
     pub(super) async fn refuse(
         &mut self,
         at: Checkpoint,
@@ -301,7 +308,7 @@ impl<'a> Writer<'a> {
         };
         match self.policy(at) {
             OnConflict::Skip => self.record(conflict).await,
-            // The transactions before this one are to be committed first.
+            // Retry in row-by-row mode, so that the earlier transactions are committed first.
             OnConflict::Halt | OnConflict::Overwrite if !self.is_careful => Err(Ended::Misfit),
             OnConflict::Halt | OnConflict::Overwrite => {
                 Err(ApplyError::Conflict(Box::new(conflict)).into())
@@ -309,7 +316,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Keeps a record of a conflict that does not end the applier.
+    /// Records a conflict that does not halt the applier.
     pub(super) async fn record(&mut self, conflict: Conflict) -> Result<(), Ended> {
         let (log, code) = (self.options.id.as_str(), conflict.explanation().code);
         warn!(log, code, conflict = %conflict, "a change does not fit");
@@ -326,7 +333,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Tells what a fault means for everything that was sent together.
+/// Converts a fault into the outcome for all statements that were sent together.
 fn ended(fault: Fault) -> Ended {
     match fault {
         Fault::Lost(error) => error.into(),
@@ -338,7 +345,8 @@ fn ended(fault: Fault) -> Ended {
     }
 }
 
-/// Tells apart what a server refuses because of the data, and what passes or is for an operator.
+/// Returns `Ok` if the server rejected the data itself, and `Err` if the error is transient or
+/// needs an operator.
 pub(super) fn about_data(error: Box<ServerError>) -> Result<Box<ServerError>, PgError> {
     if error.explanation().code == source::REFUSED.code {
         return Ok(error);

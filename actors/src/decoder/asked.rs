@@ -1,8 +1,10 @@
-//! What readers of the log wait to hear, and when the server should be asked about it.
+//! Progress requests from change log readers, and the schedule for polling the server to satisfy
+//! them.
 //!
-//! A reader that must know that nothing is missing up to a position has to wait, on an idle source,
-//! for a progress record, and those come once a second. It asks through the log; then the server is
-//! asked where it stands until it has got there. Never asks about anything else.
+//! A reader that must know that no change is missing up to a position waits for a progress record.
+//! An idle source produces only one per second. The reader can therefore request the position
+//! through the change log, and the server is then polled for its position until it gets there. The
+//! server is polled for no other reason.
 
 use std::time::Duration;
 
@@ -12,25 +14,26 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// Pause before the server is asked again: its walsender is behind its WAL for less than this,
-/// and a question a hundred times a second is nothing beside a dump.
+/// Interval between polls. The walsender lags the WAL by less than this, and 100 polls per second
+/// are negligible compared with a dump.
 const ASK_AGAIN: Duration = Duration::from_millis(10);
 
-/// After this long the position will not come soon; the usual keepalives bring it.
+/// Polling stops after this time, because the position will not be reached soon. The regular
+/// keepalives then report it.
 const ASK_FOR: Duration = Duration::from_secs(1);
 
-/// Wishes of readers.
+/// The pending progress requests of readers.
 pub(crate) struct Asked {
-    /// `None` when the log hears of none.
+    /// `None` if the change log does not forward progress requests.
     positions: Option<watch::Receiver<Lsn>>,
-    /// When to ask again, and until when.
+    /// Time of the next poll, and the deadline for polling.
     again: Option<(Instant, Instant)>,
 }
 
 impl Asked {
     pub(crate) fn new(mut positions: Option<watch::Receiver<Lsn>>) -> Self {
         if let Some(positions) = &mut positions {
-            // What was asked of an earlier life of the pipeline is asked of this one.
+            // A request made before the pipeline restarted still applies.
             positions.mark_changed();
         }
         Self {
@@ -39,7 +42,8 @@ impl Asked {
         }
     }
 
-    /// Waits until the server should be asked, and returns for which position. Cancellation-safe.
+    /// Waits until the server should be polled and returns the requested position.
+    /// Cancellation-safe.
     pub(crate) async fn due(&mut self) -> Lsn {
         let Some(positions) = &mut self.positions else {
             return std::future::pending().await;
@@ -60,7 +64,7 @@ impl Asked {
         *positions.borrow_and_update()
     }
 
-    /// The log says it; no need to ask again.
+    /// Stops polling, because the change log has reported the requested position.
     pub(crate) fn answered(&mut self) {
         self.again = None;
     }

@@ -1,4 +1,4 @@
-//! Finds out how far a walsender is behind: it tells only where it stands itself, never where the WAL ends.
+//! Measures a walsender's lag. A walsender reports only its own position, never the end of the WAL.
 
 use std::time::Duration;
 
@@ -11,16 +11,17 @@ use crate::{
     postgres::{Config, Connection, Replication, catalog},
 };
 
-/// The server is asked when commits are this old on arrival and so much WAL has passed, at most once in this time. A clock
-/// that is wrong makes that earlier or later, nothing else.
+/// The server is probed when commits arrive at least `LATE_SECS` old and `PASSED_BYTES_MIN` of WAL
+/// has been read, at most once per `ASK_EVERY`. Clock skew only makes the probe happen earlier or
+/// later.
 const LATE_SECS: f64 = 0.25;
 const PASSED_BYTES_MIN: u64 = 4 << 20;
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// Changes do not wait longer for the answer.
+/// Timeout for a probe, which delays changes while it runs.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// When and where the server was asked last.
+/// Holds the time and the reader position of the last probe.
 pub(super) struct BacklogProbe {
     when: Instant,
     at: Lsn,
@@ -36,7 +37,8 @@ impl BacklogProbe {
         }
     }
 
-    /// Tells whether to ask, for a reader that has come to a transaction of this time.
+    /// Returns whether to probe now, given the reader's position and the commit time of its current
+    /// transaction.
     pub(super) fn is_due(&mut self, at: Lsn, commit_time: PgTime) -> bool {
         if self.when.elapsed() < ASK_EVERY {
             return false;
@@ -47,7 +49,7 @@ impl BacklogProbe {
         is_due
     }
 
-    /// Returns the end of the server's WAL; zero when it does not say.
+    /// Returns the end of the server's WAL, or zero if the probe fails.
     pub(super) async fn ask(&mut self, config: &Config, at: Lsn) -> Lsn {
         let ask = async {
             let mut session = match self.session.take() {

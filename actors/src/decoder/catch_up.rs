@@ -1,11 +1,14 @@
-//! Catches up with a backlog by COPY from the slot's SQL functions.
+//! Catches up on a backlog with COPY from the slot's SQL functions.
 //!
-//! Reads chunk after chunk from temporary copies of the slot, through the same decoder and with
-//! the same checkpoints as a walsender would bring; the server collects a chunk while we read the
-//! one before. The real slot stays the durable truth: beside the chunks it is advanced to what the
-//! log holds durably, never further. Where a copy is not to be had the slot is followed instead;
-//! the backlog is then only slower. A copy does not wait for the standbys that the user has PostgreSQL
-//! wait for: we read only what they have.
+//! Reads chunks from temporary copies of the slot. The decoder and the checkpoints are the same as
+//! for a walsender. The server prepares the next chunk while we read the current one.
+//!
+//! The real slot remains the durable position. It is advanced concurrently, and never past the
+//! position that is durable in the change log. If the slot cannot be copied, the backlog is
+//! streamed instead, which is only slower.
+//!
+//! Unlike a walsender, a copy of the slot does not wait for the standbys in
+//! `synchronized_standby_slots`. We therefore read only WAL that those standbys already have.
 
 use std::time::Duration;
 
@@ -28,34 +31,37 @@ use crate::{
     },
 };
 
-/// Distance (bytes of WAL) that the real slot stays behind the log before it is moved. Moving it
-/// makes the server read this WAL once more, from a restart position that may lie tens of MiB
-/// before it, so it pays to do it rarely. The source keeps so much WAL longer than it must.
+/// How far the real slot may trail the change log, in bytes of WAL, before it is advanced.
+/// Advancing makes the server read that WAL again, from a restart LSN that may be tens of MiB
+/// earlier, so it should be rare. The cost is that the source retains this much extra WAL.
 const ADVANCE_EVERY: u64 = 512 << 20;
 
-/// Under load the server is to note its running transactions after so much WAL: each call decodes again from such a note.
+/// Under load, ask the server to log a running-transactions record after this many bytes of WAL.
+/// Every slot function call restarts decoding from such a record.
 const NOTE_EVERY: u64 = 16 << 20;
 
-/// A record that crosses the end of a chunk is read whole. None is longer than this, but those that commit
-/// hundreds of thousands of subtransactions.
+/// A WAL record that crosses the end of a chunk is read completely. Only the commit record of a
+/// transaction with hundreds of thousands of subtransactions is longer than this.
 const RECORD_BYTES_MAX: u64 = 1 << 20;
 
-/// The real slot has no walsender during a catch-up, and a chunk can take any time.
+/// Interval at which the real slot is kept active. It has no walsender during a catch-up, and a
+/// chunk can take arbitrarily long.
 const KEEP_ACTIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns where a chunk must end so that nothing behind `safe` is read.
+/// Returns the LSN at which a chunk must end so that nothing after `safe` is read.
 const fn before_records_that_cross(safe: Lsn) -> Lsn {
     Lsn(safe.0.saturating_sub(RECORD_BYTES_MAX))
 }
 
-/// Awaits `work`. Meanwhile it advances the real slot if that is due, and keeps the slot active.
+/// Awaits `work`. Meanwhile advances the real slot to `advance_to`, if set, and keeps the slot
+/// active.
 async fn tending_slot<T>(
     control: &mut Connection,
     slot: &str,
     advance_to: Option<Lsn>,
     work: impl Future<Output = Result<T, AgentError>>,
 ) -> Result<T, AgentError> {
-    // A query is never dropped halfway after a success: the session is used again.
+    // On success, let a running query finish instead of dropping it, because the session is reused.
     let is_done = CancellationToken::new();
     let tend = async {
         if let Some(to) = advance_to {
@@ -79,7 +85,7 @@ async fn tending_slot<T>(
 }
 
 impl SlotReader {
-    /// Catches up until drained or until the rest is better followed.
+    /// Catches up until the reader is drained or the rest of the backlog is better streamed.
     pub(super) async fn catch_up(&mut self) -> Result<Ended, AgentError> {
         let mut control = Connection::connect(&self.config, Replication::Off).await?;
         control.end_with_us().await?;
@@ -93,7 +99,8 @@ impl SlotReader {
         };
         let mut opened = SlotCopies::open(&self.config, options.clone()).await;
         if matches!(opened, Err(SlotCopyError::Locked { .. })) {
-            // An older agent that came back is ended; anybody else is named and left alone.
+            // Terminate an older agent that has reconnected. Any other client is reported and left
+            // running.
             free_slot(&mut control, &self.name, &spec.slot).await?;
             opened = SlotCopies::open(&self.config, options).await;
         }
@@ -114,7 +121,8 @@ impl SlotReader {
             Err(AgentError::Postgres(PgError::Server(_)) | AgentError::StaleCache(_))
         );
         if may_begin_again || matches!(ended, Ok(Ended::Drained)) {
-            // Whoever drains may drop the slot next, or start another agent; and we may begin again.
+            // End the sessions now. After a drain the caller may drop the slot or start another
+            // agent, and after an error we may restart.
             let moving = [control.backend_pid()];
             if let Err(error) = copies.end(&self.config, &moving).await {
                 warn!(source = %self.spec.source, %error, "the sessions of a catch-up end by themselves");
@@ -123,7 +131,7 @@ impl SlotReader {
         ended.or_else(|error| self.follow_instead(error))
     }
 
-    /// Follows the backlog when the error is about catching up only.
+    /// Falls back to streaming if `error` affects only catch-up mode.
     fn follow_instead(&mut self, error: AgentError) -> Result<Ended, AgentError> {
         if !error.sqlstate().is_some_and(is_about_catching_up) {
             return Err(error);
@@ -131,7 +139,7 @@ impl SlotReader {
         self.not_by_copy(&error.to_string(), error.code())
     }
 
-    /// Follows the backlog, and tries to catch up again only after a while.
+    /// Streams the backlog instead, and retries catch-up only after a back-off.
     fn not_by_copy(&mut self, reason: &str, why: &'static str) -> Result<Ended, AgentError> {
         let source = self.spec.source.as_str();
         let code = codes::CATCH_UP_UNAVAILABLE.code;
@@ -167,7 +175,8 @@ impl SlotReader {
                 catalog::log_running_transactions(control).await?;
             }
             let safe = catalog::safe_on_standbys(control, &self.spec.slot).await?;
-            // What the walsender has told of, it has waited for.
+            // The walsender has already waited for the standbys to reach `owed`, a position that it
+            // reported.
             let read_end = safe.map_or(server_end, before_records_that_cross);
             let read_end = read_end.max(self.owed);
             if !copies.is_requested() {
@@ -176,7 +185,7 @@ impl SlotReader {
                     return Ok(Ended::SwitchMode);
                 }
                 let Some(upto) = self.mode.next_chunk(copies.position(), read_end) else {
-                    // The walsender waits for the standbys by itself.
+                    // Stream instead: a walsender waits for the standbys automatically.
                     self.mode.catch_up_failed(self.started.elapsed());
                     return Ok(Ended::SwitchMode);
                 };
@@ -194,7 +203,7 @@ impl SlotReader {
                 .begin_session(control.server_version(), copies.position());
             let chunk = Box::pin(self.copy_chunk(copies, read_end));
             let read = tending_slot(control, &slot, due.then_some(confirmable), chunk);
-            // A drained chunk is dropped, and so is a move of the slot: either may take long.
+            // A drain cancels both the chunk and the slot advance, because either may take long.
             tokio::select! {
                 biased;
                 () = drain.cancelled() => return Ok(Ended::Drained),
@@ -204,8 +213,8 @@ impl SlotReader {
         }
     }
 
-    /// Reads one chunk. It ends at the end of a transaction: the server's functions return whole
-    /// ones only.
+    /// Reads one chunk. A chunk ends at a transaction boundary, because the server's functions
+    /// return only complete transactions.
     async fn copy_chunk(
         &mut self,
         copies: &mut SlotCopies,
@@ -237,7 +246,8 @@ impl SlotReader {
         Ok(())
     }
 
-    /// Has the server collect the next chunk while we read this one, if it is worth a chunk.
+    /// Asks the server to prepare the next chunk while we read the current one, if enough backlog
+    /// remains.
     async fn request_next(&self, mut next: NextChunk<'_>, read_end: Lsn) -> Result<(), AgentError> {
         let Some(position) = next.place().await? else {
             return Ok(());
@@ -248,7 +258,8 @@ impl SlotReader {
         Ok(())
     }
 
-    /// Makes everything durable and moves the real slot there, so that following starts at once.
+    /// Waits until everything is durable and advances the real slot to that position, so that
+    /// streaming starts without delay.
     async fn settle(&mut self, control: &mut Connection) -> Result<(), AgentError> {
         let slot = self.spec.slot.clone();
         let durable =

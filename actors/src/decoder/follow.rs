@@ -1,11 +1,14 @@
-//! Follows a slot by walsender.
+//! Streams a replication slot from a walsender.
 //!
-//! Decodes every complete frame that a read brought, publishes full batches as they fill and the
-//! rest at the end of the read, so that one row does not wait for a thousand. While data flows fast
-//! the rest is held for a moment instead: on a unix socket a read may bring a single message, and
-//! a batch of one costs two changes of thread. Status updates are the stream's own task; the
-//! positions that it reports come from `confirmable`. Never reads while a batch waits for the log:
-//! that is the back-pressure.
+//! Decodes every complete frame of each socket read. Full batches are published immediately, and
+//! the remainder is published at the end of the read, so that a single row never waits for a batch
+//! to fill.
+//!
+//! At a high data rate the remainder is held briefly instead. On a Unix socket a read may return a
+//! single message, and every batch costs two thread switches.
+//!
+//! The stream sends status updates from its own task, with the positions from `confirmable`. The
+//! socket is not read while a batch waits for the change log, which provides back-pressure.
 
 #[cfg(test)]
 mod tests;
@@ -35,29 +38,29 @@ use crate::{
     supervise::{TaskKind, spawn},
 };
 
-/// How long a batch that is not full waits for more while data flows fast: some hundred messages,
-/// and a part of what the reader's naps cost on TCP.
+/// How long a partial batch waits for more data at a high data rate. This collects a few hundred
+/// messages, and is a fraction of the latency that the reader's read delays add on TCP.
 const HOLD_MAX: Duration = Duration::from_millis(2);
 
-/// A slot whose position we do not report is moved by SQL, for which the stream has to end: from so many
-/// bytes of WAL on, a tenth of a second of the server's work.
+/// While we report no flush position, the slot must be advanced with SQL, which requires ending the
+/// stream. Advance it after this many bytes of WAL, about 0.1 s of work for the server.
 const MOVE_BYTES: u64 = 128 << 20;
 
-/// Or from this part of the WAL on that the source may keep.
+/// Advance the slot earlier if it retains the source's WAL limit divided by this value.
 const MOVE_PART: u64 = 8;
 
-/// Or after this time, once it is worth it: the slot holds up the clean-up of catalogs too.
+/// Also advance the slot after this time, because it holds back catalog clean-up too.
 const MOVE_EVERY: Duration = Duration::from_secs(60);
 
-/// What is worth it.
+/// Minimum retained WAL for an advance triggered by `MOVE_EVERY`.
 const MOVE_BYTES_MIN: u64 = 1 << 20;
 
-/// Attempts to start a stream of a slot that somebody takes again and again: an agent that was
-/// replaced comes back once, after a tenth of a second, and finds us.
+/// Maximum attempts to start streaming from a slot that another client keeps taking. A replaced
+/// agent reconnects once, after 0.1 s, and then detects this agent.
 const START_ATTEMPTS_MAX: u32 = 10;
 
 impl SlotReader {
-    /// Follows until drained or until the backlog is better read in another way.
+    /// Streams until the reader is drained or another mode would read the backlog better.
     pub(super) async fn follow(&mut self) -> Result<Ended, AgentError> {
         let mut stream = self.start_stream().await?;
         crate::failpoint::reach("stream-started");
@@ -65,7 +68,7 @@ impl SlotReader {
         let ways = (self.confirmable.clone(), self.sync.clone());
         let confirmer = confirm(ways, stream.status(), history);
         let began = (Instant::now(), *self.confirmable.borrow());
-        // Held until we leave: dropping it ends it.
+        // Held until this function returns. Dropping the handle ends the task.
         let _confirmer = spawn(TaskKind::StatusUpdates, &self.spec.source, confirmer);
         let status = stream.status();
         self.set_state(AgentState::Following);
@@ -76,8 +79,9 @@ impl SlotReader {
         loop {
             stream.set_backlog(self.standing().backlog)?;
             let is_fast = stream.is_fast();
-            // Only the wait may be dropped: a batch that was taken from the decoder and then
-            // forgotten would be a hole in the log.
+            // Only waiting may be cancelled, so publishing happens outside the `select!`. A batch
+            // that was taken from the decoder and then dropped would be missing from the change
+            // log.
             let step = tokio::select! {
                 biased;
                 () = self.drain.cancelled() => Step::Drained,
@@ -113,7 +117,7 @@ impl SlotReader {
             }
             is_leaving =
                 is_leaving || self.is_session_stale() || self.is_other_way_due(&mut probe).await;
-            // Without another mode the next stream begins at once.
+            // If the mode does not change, the next stream starts immediately.
             if (is_leaving && !self.decoder.is_in_transaction()) || self.is_move_due(began) {
                 if self.is_session_stale() {
                     self.first_start = Some(self.standing().reached);
@@ -125,7 +129,7 @@ impl SlotReader {
         }
     }
 
-    /// Tells whether to leave at the end of the open transaction.
+    /// Returns whether to switch modes at the end of the open transaction.
     async fn is_other_way_due(&mut self, probe: &mut BacklogProbe) -> bool {
         let reached = self.standing().reached;
         if probe.is_due(reached, self.decoder.commit_time()) {
@@ -137,14 +141,15 @@ impl SlotReader {
         self.mode.may_catch_up(at.backlog, at.now) || self.takes_log()
     }
 
-    /// Tells whether the stream has to end so that the slot can be moved: nothing else does while we
-    /// abstain.
+    /// Returns whether the stream must end so that the slot can be advanced. Nothing else advances
+    /// the slot in `SyncPart::Abstain` mode.
     fn is_move_due(&self, (since, from): (Instant, Lsn)) -> bool {
         if *self.sync.borrow() != SyncPart::Abstain || self.decoder.is_in_transaction() {
             return false;
         }
         let kept = self.confirmable.borrow().bytes_since(from);
-        // A slot that we hold back must never be what reaches the limit of kept WAL.
+        // The WAL that we hold back must never be the reason why the slot reaches the retained WAL
+        // limit.
         let most = match self.status.borrow().wal_outlook.limit_bytes {
             0 => MOVE_BYTES,
             limit => MOVE_BYTES.min(limit / MOVE_PART),
@@ -152,8 +157,8 @@ impl SlotReader {
         kept >= most || (kept >= MOVE_BYTES_MIN && since.elapsed() >= MOVE_EVERY)
     }
 
-    /// Begins to stream. An older agent that comes back in between is ended again: whoever has the
-    /// slot is judged each time.
+    /// Starts streaming. If an older agent reconnects in the meantime, it is terminated again. The
+    /// slot's holder is checked on every attempt.
     async fn start_stream(&mut self) -> Result<ReplicationStream, AgentError> {
         self.decoder.restart_stream();
         self.is_prepared = false;
@@ -193,7 +198,8 @@ impl SlotReader {
         }
     }
 
-    /// Lets readers of the log know that nothing is missing up to a position, or asks the server.
+    /// Publishes a progress record, which tells change log readers that nothing is missing up to
+    /// `asked`. If the stream has not got that far, requests a keepalive from the server instead.
     async fn tell_progress(&mut self, asked: Lsn, status: &StatusHandle) -> Result<(), AgentError> {
         if !self.progress.want(asked) {
             self.asked.answered();
@@ -209,8 +215,10 @@ impl SlotReader {
         }
     }
 
-    /// Deals with everything that one read of the socket brought; leaves a batch that is not full
-    /// in the decoder. Who is leaving stops behind a transaction: under load hardly any read ends there.
+    /// Processes the events of one socket read. A partial batch stays in the decoder.
+    ///
+    /// With `is_leaving`, stops at the next transaction boundary, because under load a read rarely
+    /// ends at one.
     async fn take_in(
         &mut self,
         received: Received<'_>,
@@ -244,14 +252,15 @@ impl SlotReader {
                     self.hear_tail();
                     let keepalive = Keepalive {
                         server_end: end,
-                        // A commit without a change for us waits as well.
+                        // As the synchronous standby, always reply: even a commit with no captured
+                        // change waits for us.
                         is_reply_requested: reply_requested
                             || *self.sync.borrow() == SyncPart::Answer,
                     };
                     self.probe.is_due |= reply_requested && *self.confirmable.borrow() < end;
                     let is_quiet = self.decoder.is_quiet();
                     let now = self.started.elapsed();
-                    // At once: one read may bring several keepalives.
+                    // Publish immediately, because one read may contain several keepalives.
                     if let Some(progress) = self.progress.keepalive(keepalive, is_quiet, now) {
                         self.publish(progress).await?;
                     }
@@ -262,9 +271,11 @@ impl SlotReader {
         Ok(())
     }
 
-    /// Ends a stream in order: what was decoded becomes durable, is confirmed, and the server is
-    /// told that we leave. In the middle of a transaction it would send all of it first: then the
-    /// connection is just closed, nothing is left to confirm.
+    /// Closes a stream gracefully: waits until the decoded changes are durable, confirms them, and
+    /// ends replication.
+    ///
+    /// In the middle of a transaction the server would first send the rest of it. In that case the
+    /// connection is simply closed, since there is nothing left to confirm.
     async fn let_go(&mut self, stream: ReplicationStream) -> Result<(), AgentError> {
         self.publish_decoded().await?;
         let durable = self.wait_until_durable().await?;
@@ -281,7 +292,7 @@ impl SlotReader {
     }
 }
 
-/// What following waits for.
+/// An event that wakes the streaming loop.
 enum Step<'a> {
     Received(Received<'a>),
     HeldLong,
@@ -289,14 +300,16 @@ enum Step<'a> {
     Drained,
 }
 
-/// Forwards what may be confirmed, and how; ends with the reader.
+/// Forwards the confirmable LSN and the synchronous-standby mode to the stream. Ends when the
+/// reader ends.
 async fn confirm(
     (mut confirmable, mut sync): (watch::Receiver<Lsn>, watch::Receiver<SyncPart>),
     status: StatusHandle,
     history: History,
 ) {
     loop {
-        // First: what is reported once counts.
+        // Set the synchronous-standby mode before confirming: a reported flush LSN cannot be
+        // withdrawn.
         status.take_part(*sync.borrow_and_update());
         status.confirm(history.lsn(*confirmable.borrow_and_update()));
         let changed = tokio::select! {

@@ -1,11 +1,10 @@
-//! Counts what was decoded, once a batch, into the metrics of the data path.
+//! Records decoder metrics, once per batch.
 
 use metrics::{Counter, Histogram, counter, histogram};
 use pgcapture_engine::{batch::Batch, decoder::DecoderCounters};
 
 use crate::clock;
 
-/// The metrics of one source's decoder.
 pub(crate) struct DecodeMeter {
     before: DecoderCounters,
     inserts: Counter,
@@ -20,7 +19,7 @@ pub(crate) struct DecodeMeter {
 }
 
 impl DecodeMeter {
-    /// Names the metrics of a source; `before` is what its decoder has counted already.
+    /// Registers the metrics of a source. `before` holds the decoder's current counters.
     pub(crate) fn new(source: &str, before: DecoderCounters) -> Self {
         let label = || source.to_owned();
         let rows = |op: &'static str| counter!("pgcapture_decode_rows_total", "source" => label(), "op" => op);
@@ -38,7 +37,7 @@ impl DecodeMeter {
         }
     }
 
-    /// Counts what was decoded since the last batch.
+    /// Records the counter increments since the previous batch.
     pub(super) fn batch(&mut self, batch: &Batch, now: &DecoderCounters) {
         let before = std::mem::replace(&mut self.before, *now);
         self.inserts

@@ -15,41 +15,41 @@ use crate::postgres::{
     old_rows::{OldRowCursor, partition_defaults},
 };
 
-/// Each cursor makes the server decode from the slot's restart position. The next one waits this many times as long as
-/// the last one took, up to a limit.
+/// Each cursor makes the server decode from the slot's restart LSN. Before opening another cursor,
+/// wait this many times as long as the previous one took to open, up to `PAUSE_MAX`.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// After the server has refused, old rows pass unchanged for this long.
+/// After a server error, old rows pass through unchanged for this long.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// The wait for a committed transaction to become visible, and the pause between two checks.
+/// Timeout and poll interval for a committed transaction to become visible.
 const VISIBLE_MAX: Duration = Duration::from_secs(5);
 const VISIBLE_POLL: Duration = Duration::from_millis(5);
 
-/// Where the rows come from.
+/// The source from which old rows are completed.
 pub(super) struct Source<'a> {
     pub(super) config: &'a Config,
     pub(super) slot: &'a str,
     pub(super) form: AskedForm,
-    /// Commits wait for this reader as their synchronous standby, so it must not wait for them.
+    /// This reader is the synchronous standby. Commits wait for it, so it must not wait for them.
     pub(super) is_awaited: bool,
     pub(super) guard: &'a CacheGuard,
 }
 
-/// What has become of a row.
+/// The result of trying to complete an old row.
 pub(super) enum Completion {
     Unchanged,
     Completed(Vec<u8>),
-    /// It may lack defaults, for this reason.
+    /// The row may lack default values. Holds the reason.
     Unknown(String),
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct OldRows {
     defaults: BTreeMap<u32, Defaults>,
-    /// The defaults hold for commits before this position, and for later ones until a partition is described again.
+    /// `defaults` is valid for commits before this position. For later commits it is valid until a
+    /// partition is described again.
     read_at: Lsn,
     description_count: u64,
     cursor: Option<OldRowCursor>,
@@ -67,7 +67,8 @@ impl OldRows {
         self.cursor.is_some()
     }
 
-    /// Keeps the cursor in step with the stream, so that it reaches its end.
+    /// Skips a transaction to keep the cursor in step with the stream, so that the cursor reaches
+    /// its end.
     pub(super) async fn skip_transaction(&mut self, xid: u32) -> Result<(), PgError> {
         if let Some(cursor) = &mut self.cursor {
             cursor.find(xid, None).await?;
@@ -75,7 +76,8 @@ impl OldRows {
         Ok(())
     }
 
-    /// Completes the change at `lsn`. Fails only when the connection does: the change is then read again.
+    /// Completes the change at `lsn`. Fails only on a connection error, after which the change is
+    /// read again.
     pub(super) async fn complete(
         &mut self,
         source: &Source<'_>,
@@ -146,14 +148,16 @@ impl OldRows {
     }
 }
 
-/// Tells whether a SQLSTATE means a lost connection, a refused login or too many sessions.
+/// Returns whether a SQLSTATE means a lost connection, a rejected login or too many sessions.
 fn is_connection_error(sqlstate: &str) -> bool {
     ["08", "28", "533", "57"]
         .iter()
         .any(|it| sqlstate.starts_with(it))
 }
 
-/// The transaction may have added the column itself, and is sent before other sessions see it.
+/// Reads the partitions' column defaults, after waiting for transaction `xid` to become visible.
+/// That transaction may have added the column itself, and the slot sends it before other sessions
+/// can see it.
 async fn read_defaults(
     source: &Source<'_>,
     xid: u32,

@@ -1,7 +1,7 @@
-//! Reads a slot of `pglogical_output`: asks the catalog for what the plugin does not say.
+//! Reads a `pglogical_output` slot, querying the catalog for the information that the plugin omits.
 //!
-//! The rewriting is the engine's ([`pgcapture_engine::pglogical`]). Owns one session, which is asked once for each
-//! description of a relation and each TRUNCATE, never for a row.
+//! The engine translates the messages ([`pgcapture_engine::pglogical`]). This module owns one
+//! session, which it queries once per relation message and once per TRUNCATE, never per row.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,13 +20,13 @@ use crate::{
     },
 };
 
-/// How long a committed transaction may take to become visible. It may be waiting for us, as its synchronous standby.
+/// Timeout for a committed transaction to become visible. The commit may be waiting for us as its
+/// synchronous standby.
 const VISIBLE_MAX: Duration = Duration::from_secs(5);
 
-/// How often it is looked for meanwhile.
+/// Poll interval while waiting for visibility.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// See the module.
 pub(crate) struct Pglogical {
     spec: Arc<AgentSpec>,
     config: Config,
@@ -38,7 +38,7 @@ pub(crate) struct Pglogical {
 }
 
 impl Pglogical {
-    /// `None` when the slot is of another plugin by now: one that was lost is made again with pgoutput.
+    /// Returns `None` if the slot now uses another plugin. A lost slot is recreated with pgoutput.
     pub(crate) async fn open(
         spec: &Arc<AgentSpec>,
         config: &Config,
@@ -59,7 +59,7 @@ impl Pglogical {
         })))
     }
 
-    /// Rewrites a message as those of pgoutput.
+    /// Translates a message into pgoutput messages.
     pub(super) async fn translate(
         &mut self,
         message: &[u8],
@@ -85,7 +85,7 @@ impl Pglogical {
         Ok(())
     }
 
-    /// Waits until the catalog shows what the open transaction has done to it.
+    /// Waits until the current transaction's catalog changes are visible.
     async fn wait_until_visible(&mut self) -> Result<(), PgError> {
         let xid = self.translator.xid();
         if self.awaited.replace(xid) == Some(xid) {

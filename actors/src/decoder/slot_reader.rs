@@ -1,10 +1,11 @@
-//! What reads one slot: the state that all ways of reading share.
+//! The slot reader: state shared by all modes of reading a slot.
 //!
-//! Owns the engine's decoder and the door to the publisher. Switches between following and
-//! catching up at transaction boundaries as the engine decides. Never confirms anything by itself:
-//! it forwards what `confirmable` holds.
+//! Owns the engine's decoder and the publisher handle. Switches between streaming and catch-up at
+//! transaction boundaries, as the engine decides. It never decides what to confirm; it forwards the
+//! value of `confirmable`.
 //!
-//! Here the server's positions become those of the log, and back: see [`pgcapture_engine::history`].
+//! Server LSNs are converted to change log positions and back here. See
+//! [`pgcapture_engine::history`].
 
 use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 
@@ -42,19 +43,19 @@ use crate::{
     publisher::PublisherHandle,
 };
 
-/// How often a blocked reader asks whether the server wants to shut down: a shutdown is delayed by
-/// this and one connection attempt, well below two seconds.
+/// How often a blocked reader checks whether the server is shutting down. A shutdown is delayed by
+/// this interval plus one connection attempt, well below two seconds in total.
 const BLOCKED_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Changes do not wait longer for the name of a key.
+/// Timeout for looking up a table's key, which delays changes while it runs.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
-/// How a way of reading ended without an error.
+/// The reason why a read mode returned without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ended {
-    /// The engine wants the other way; we stand at a transaction boundary.
+    /// The engine chose another mode. The reader is at a transaction boundary.
     SwitchMode,
-    /// We were asked to stop.
+    /// The reader was asked to stop.
     Drained,
 }
 
@@ -63,72 +64,77 @@ pub(crate) struct SlotReader {
     pub(crate) spec: Arc<AgentSpec>,
     pub(crate) host: Arc<dyn AgentHost>,
     pub(crate) config: Config,
-    /// How values are asked for.
+    /// The format in which values are requested from the server.
     pub(crate) form: AskedForm,
-    /// Brings values into the usual form that cannot be asked for in it; hardly any source needs it.
+    /// Converts values to the usual format when the server cannot send them in it. Few sources need
+    /// this.
     pub(crate) transcoder: Option<Transcoder>,
-    /// Rewrites what a slot of `pglogical_output` sends.
+    /// Translates the messages of a `pglogical_output` slot.
     pub(crate) pglogical: Option<Box<Pglogical>>,
-    /// Where it writes to.
+    /// Output buffer for `pglogical`.
     pub(crate) translated: Translated,
-    /// Whether what comes now belongs to a transaction that is only prepared ([`two_phase`]).
+    /// Whether the current messages belong to a transaction that is prepared but not committed
+    /// ([`two_phase`]).
     pub(crate) is_prepared: bool,
-    /// Up to here the slot must be read by a copy of it; zero when it need not.
+    /// Up to this LSN, changes must be read from a copy of the slot. Zero if that is not required.
     pub(crate) owed: Lsn,
     pub(crate) decoder: PgoutputDecoder,
-    /// Keys that the server's descriptions leave out.
+    /// Keys that the server's relation messages omit.
     pub(crate) keys: Keys,
     pub(crate) guard: CacheGuard,
     pub(crate) old_rows: OldRows,
-    /// A walsender that started before this position of the server must be replaced once it has passed it.
+    /// A walsender that started before this server LSN must be replaced once it has passed that
+    /// LSN.
     pub(crate) stale_before: watch::Receiver<Lsn>,
     pub(crate) progress: Progress,
     pub(crate) mode: SlotModeSwitch,
     pub(crate) choice: ReaderChoice,
     pub(crate) publisher: PublisherHandle,
-    /// The durable end of the log.
+    /// The durable end of the change log.
     pub(crate) tail: watch::Receiver<Tail>,
-    /// What may be confirmed to PostgreSQL.
+    /// The position that may be confirmed to PostgreSQL.
     pub(crate) confirmable: watch::Receiver<Lsn>,
-    /// Whether commits would wait for that.
+    /// The synchronous-standby mode: whether commits would wait for our confirmations.
     pub(crate) sync: watch::Receiver<SyncPart>,
     pub(crate) status: Arc<watch::Sender<AgentStatus>>,
     pub(crate) drain: CancellationToken,
     pub(crate) started: Instant,
-    /// End of the server's WAL as last heard.
+    /// The last known end of the server's WAL.
     pub(crate) server_end: Lsn,
     pub(crate) meter: DecodeMeter,
-    /// What readers of the log wait for.
+    /// Progress requests from change log readers.
     pub(crate) asked: Asked,
-    /// Who we are to PostgreSQL.
+    /// The name by which this agent identifies itself to PostgreSQL.
     pub(crate) name: Arc<AgentName>,
-    /// What the server's positions mean.
+    /// Maps server LSNs to change log positions.
     pub(crate) history: History,
-    /// Where the slot stood at the take-over.
+    /// The slot's confirmed position when this agent took it over.
     pub(crate) found_at: Lsn,
-    /// Where the first stream begins, as a position.
+    /// The change log position at which the first stream starts.
     pub(crate) first_start: Option<Lsn>,
-    /// Where the last stream began: one that must be begun anew in another form begins there again.
+    /// Start position of the last stream. A stream that is restarted in another format starts there
+    /// again.
     pub(crate) started_at: Lsn,
-    /// Open already, for the first stream.
+    /// An already open connection for the first stream.
     pub(crate) walsender: Option<Connection>,
     /// Whether the server may be waiting for a position that we cannot confirm.
     pub(crate) probe: Probe,
 }
 
-/// Keys of tables whose replica identity is the whole row, as the catalog said last.
+/// Cached primary keys of tables with `REPLICA IDENTITY FULL`.
 ///
-/// The server flags all their columns, so the primary key is asked of the catalog when such a table is
-/// described. That is today's key: one that the table had when an old change was made is not known any more,
-/// and a key with a column that the change does not have is none.
+/// The server flags every column of such a table as part of the key, so the primary key is looked
+/// up in the catalog when the table's relation message arrives. The lookup returns the current key.
+/// The key that the table had at the time of an older change is unknown. A key is ignored if the
+/// change lacks one of its columns.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
-    /// Up to here it speaks for what was committed.
+    /// The cache is valid for transactions that committed up to this position.
     until: Lsn,
     columns: HashMap<u32, Vec<String>>,
 }
 
-/// Questions whether the server wants to shut down; see [`SlotReader::leave_a_server_that_ends`].
+/// State of the probe for a server shutdown. See [`SlotReader::leave_a_server_that_ends`].
 #[derive(Debug, Default)]
 pub(crate) struct Probe {
     pub(super) is_due: bool,
@@ -136,7 +142,7 @@ pub(crate) struct Probe {
 }
 
 impl SlotReader {
-    /// Publishes what the decoder holds, if anything.
+    /// Publishes the decoder's pending batch, if any.
     pub(super) async fn publish_decoded(&mut self) -> Result<(), AgentError> {
         match self.decoder.take() {
             Some(batch) => self.publish(batch).await,
@@ -144,7 +150,7 @@ impl SlotReader {
         }
     }
 
-    /// Publishes a batch and waits until the log has accepted it.
+    /// Publishes a batch and waits until the change log has accepted it.
     pub(super) async fn publish(&mut self, batch: Batch) -> Result<(), AgentError> {
         self.progress.emitted(&batch, self.started.elapsed());
         self.meter.batch(&batch, self.decoder.counters());
@@ -162,7 +168,8 @@ impl SlotReader {
                     }
                     return Ok(published?);
                 }
-                // What a drain publishes last is taken within the probe's pause, or not at all.
+                // During a drain, give up on the last batch if it is not accepted within one probe
+                // interval.
                 () = self.drain.cancelled(), if is_blocked => {
                     return Err(AgentError::DrainedWhileBlocked);
                 }
@@ -174,10 +181,13 @@ impl SlotReader {
         }
     }
 
-    /// Shows that the log holds us up; every wait for it calls this by the clock.
+    /// Reports that the reader is blocked by the change log. Every wait for the change log calls
+    /// this periodically.
     ///
-    /// The walsender stays attached meanwhile, so that nothing has to be sent twice; its status updates go on by
-    /// themselves. But a server that shuts down waits for its walsenders: so ask, and let go as soon as it does.
+    /// The walsender stays connected meanwhile, so that nothing must be sent twice, and status
+    /// updates continue in the background. However, a server that is shutting down waits for its
+    /// walsenders. This function therefore probes for a shutdown and fails as soon as it detects
+    /// one, which closes the connection.
     async fn stand_blocked(&self) -> Result<(), AgentError> {
         self.set_state(AgentState::Blocked);
         if is_shutting_down(&self.config).await {
@@ -186,7 +196,7 @@ impl SlotReader {
         Ok(())
     }
 
-    /// Tells what rows have shown of changes that nobody records.
+    /// Reports schema changes inferred from rows, if nothing records DDL for this source.
     fn tell_schema_changes(&mut self) {
         for text in self.decoder.take_schema_changes() {
             let recorder = self.status.borrow().tables.as_ref().map(|it| it.ddl);
@@ -205,8 +215,10 @@ impl SlotReader {
         });
     }
 
-    /// Waits until everything published is durable and returns the position that may be confirmed:
-    /// all of it, or what the consumers let go where the slot is the truth.
+    /// Waits until everything published is durable, and returns the position that may be confirmed.
+    ///
+    /// With `Durability::Log` that covers everything published. With `Durability::Slot` it is
+    /// limited by the consumers' low watermark.
     pub(super) async fn wait_until_durable(&mut self) -> Result<Lsn, AgentError> {
         let resumed_state = self.status.borrow().state;
         self.hear_tail();
@@ -229,9 +241,11 @@ impl SlotReader {
         })
     }
 
-    /// Lets a server go that shuts down and waits for a position that consumers hold back: it would
-    /// wait for the whole of its `wal_sender_timeout`. It asks for answers then, so ask whether it
-    /// still takes sessions.
+    /// Disconnects from a server that is shutting down and waits for a position that consumers hold
+    /// back. Otherwise the server would wait for its full `wal_sender_timeout`.
+    ///
+    /// Such a server sends keepalives that request a reply. They trigger this check of whether it
+    /// still accepts connections.
     pub(super) async fn leave_a_server_that_ends(&mut self) -> Result<(), AgentError> {
         let is_early = |last: Instant| last.elapsed() < BLOCKED_PROBE_INTERVAL;
         if !self.probe.is_due || self.probe.last.is_some_and(is_early) {
@@ -245,13 +259,14 @@ impl SlotReader {
         Ok(())
     }
 
-    /// Takes note of what the log has made durable.
+    /// Records the change log's durable end in `progress`.
     pub(super) fn hear_tail(&mut self) {
         let tail = *self.tail.borrow_and_update();
         self.progress.durable(tail.last, tail.resume_lsn);
     }
 
-    /// Takes note, between transactions, that everything before a place of the server was read.
+    /// Records that everything before the server LSN `on_server` has been read. Call only between
+    /// transactions.
     pub(super) async fn pass(&mut self, on_server: Lsn) -> Result<(), AgentError> {
         let reached = self.history.position_of_end(on_server);
         self.first_start = self.first_start.map(|first| first.max(reached));
@@ -274,12 +289,13 @@ impl SlotReader {
         }
     }
 
-    /// Asks the engine whether the log reader is to go on.
+    /// Returns whether the WAL reader should take over.
     pub(super) fn takes_log(&mut self) -> bool {
         self.choice.takes_log(self.standing()) && self.log_is_barred().is_none()
     }
 
-    /// Says what rules the log reader out, as far as that is known without a try.
+    /// Returns the reason why the WAL reader cannot be used, as far as that is known without trying
+    /// it.
     pub(super) fn log_is_barred(&self) -> Option<&'static str> {
         let has_differed = self
             .status
@@ -331,7 +347,7 @@ impl SlotReader {
         });
     }
 
-    /// Asks the engine how to go on, at the present backlog.
+    /// Asks the engine which mode to use for the current backlog.
     pub(super) fn decide_mode(&mut self) -> SlotMode {
         let backlog = self.standing().backlog;
         if self.owed > Lsn::ZERO {
@@ -342,7 +358,8 @@ impl SlotReader {
             .decide(backlog, is_at_boundary, self.started.elapsed())
     }
 
-    /// Shows where we stand; `server_end` may be zero when it is not known anew.
+    /// Updates the status with the reader's position. Pass zero for `server_end` if there is no new
+    /// value.
     pub(super) fn report(&mut self, server_end: Lsn) {
         self.server_end = self.server_end.max(server_end);
         let counters = self.decoder.counters();
@@ -361,18 +378,18 @@ impl SlotReader {
         });
     }
 
-    /// Returns the options of the slot's plugin, unless that is pgoutput.
+    /// Returns the options for the slot's output plugin, or `None` for pgoutput.
     pub(super) fn plugin_options(&self) -> Option<Vec<(&'static str, String)>> {
         let pglogical = self.pglogical.as_ref()?;
         Some(pglogical.selection.options(self.form.is_binary))
     }
 
-    /// Decodes one message of the slot, and finds the key of the relation that it describes where the server does
-    /// not tell it.
+    /// Decodes one message of the slot. If it is a relation message that does not identify the key,
+    /// looks up the key.
     #[inline]
     pub(super) async fn take(&mut self, message: &[u8]) -> Result<(), AgentError> {
         if self.pglogical.is_some() {
-            // Boxed, so that this future is no larger for it.
+            // Boxed, so that this rare path does not enlarge the future.
             return Box::pin(self.take_translated(message)).await;
         }
         self.decode(message)?;
@@ -409,7 +426,7 @@ impl SlotReader {
         }
     }
 
-    /// Asks for all of them at once: the next table's is among them.
+    /// Fetches the keys of all such tables at once, so that the next table needs no query.
     async fn ask_keys(&mut self, relation: u32) {
         let ask = async {
             let mut control = Connection::connect(&self.config, Replication::Off).await?;
@@ -430,7 +447,7 @@ impl SlotReader {
             Ok((until, columns)) => {
                 let until = self.history.position_of_end(until);
                 self.keys = Keys { until, columns };
-                // A table without a key is not asked for again.
+                // Cache an empty entry, so that a table without a key is not queried again.
                 self.keys.columns.entry(relation).or_default();
             }
             Err(error) => {
@@ -456,7 +473,7 @@ impl SlotReader {
         }
     }
 
-    /// Deals with a message that the decoder does not know.
+    /// Handles a message that the decoder rejected, which may be a two-phase commit message.
     #[cold]
     fn two_phase(&mut self, message: &[u8], source: DecodeError) -> Result<(), AgentError> {
         match TwoPhase::read(message) {
@@ -472,7 +489,8 @@ impl SlotReader {
     }
 }
 
-/// Tells whether the server wants to end: it refuses new sessions then, or is gone already.
+/// Returns whether the server is shutting down, which is the case if it rejects new sessions for
+/// that reason or is unreachable.
 pub(super) async fn is_shutting_down(config: &Config) -> bool {
     match Connection::connect(config, Replication::Off).await {
         Ok(_) => false,

@@ -1,7 +1,9 @@
-//! Reads the write-ahead log itself, through the same decoder and with the same checkpoints as the slot would bring.
+//! Drives the WAL reader, which reads the WAL directly. The decoder and the checkpoints are the
+//! same as for the slot.
 //!
-//! Whatever stops it, the slot goes on from the same place, in the middle of a transaction too: what the log has already
-//! is dropped, as after a lost connection. Beside it the [`keeper`] moves the slot.
+//! Whenever the WAL reader stops, the slot continues from the same position, even in the middle of
+//! a transaction. Changes that are already in the change log are dropped, as after a lost
+//! connection. The [`keeper`] task advances the slot concurrently.
 
 mod keeper;
 mod sampler;
@@ -35,23 +37,24 @@ use crate::{
     supervise::{Task, TaskKind, spawn},
 };
 
-/// An idle stream is looked at so often: progress that had to wait is due then.
+/// Poll interval for an idle stream, so that deferred progress records get published.
 const TICK: Duration = Duration::from_millis(250);
 
-/// A drain waits no longer for the slot to be moved: the next agent moves it as well.
+/// How long a drain waits for the slot to be advanced. If that times out, the next agent advances
+/// the slot.
 const LAST_MOVE_MAX: Duration = Duration::from_secs(2);
 
-/// The parts of a log reader at work.
+/// The components of a running WAL reader.
 struct Reading {
     stream: WalStream,
     sampler: Sampler,
     leash: watch::Sender<Leash>,
-    /// `None` once it has ended.
+    /// `None` once the task has ended.
     keeper: Option<Task<Result<(), Stop>>>,
 }
 
 impl SlotReader {
-    /// Reads the log until drained or until the slot is to go on.
+    /// Reads the WAL until the reader is drained or the slot must take over.
     pub(super) async fn read_wal(&mut self) -> Result<Ended, AgentError> {
         let mut control = Connection::connect(&self.config, Replication::Off).await?;
         let (stop, furthest) = match self.begin_wal(&mut control).await {
@@ -80,7 +83,7 @@ impl SlotReader {
                 Trouble::of(&error, &codes::WAL_UNAVAILABLE).text,
             ),
         };
-        // A question to the catalog may have left its transaction open.
+        // A catalog query may have left its transaction open.
         if why == Handover::Unavailable {
             control.query("ROLLBACK").await?;
         }
@@ -89,7 +92,8 @@ impl SlotReader {
         info!(source, reason, "the slot decodes");
         counter!("pgcapture_reader_handovers_total", "source" => source, "reason" => why.as_str())
             .increment(1);
-        // In this order: whoever sees the count is not shown the reader that has just ended.
+        // Update the reader before the count, so that an observer of the new count never sees the
+        // previous reader.
         self.show_reader(false, &reason);
         self.status
             .send_modify(|status| status.reader.handover_count += 1);
@@ -100,8 +104,8 @@ impl SlotReader {
         Ok(Ended::SwitchMode)
     }
 
-    /// Checks at each handover that server and slot are those that were taken over. If not, the next life of the pipeline
-    /// finds out what that has cost.
+    /// Checks at each handover that the server and the slot are still the ones that this agent took
+    /// over. If they are not, the pipeline restarts and then determines whether changes were lost.
     async fn check_source(&self, control: &mut Connection) -> Result<(), AgentError> {
         let (found, known) = (identity(control).await?, &self.history.server);
         if found != (Some(known.system_identifier), Some(known.timeline)) {
@@ -130,7 +134,7 @@ impl SlotReader {
             start,
             buffer_bytes_max: spec.limits.reorder_bytes_max,
         };
-        // It counts against max_wal_senders.
+        // Close the walsender connection, because it counts against `max_wal_senders`.
         self.walsender = None;
         let stream = WalStream::open(&self.config, control, options).await?;
         let mut taken = HeldSlot::take(&self.config, &spec.slot).await;
@@ -215,7 +219,7 @@ impl SlotReader {
         }
     }
 
-    /// Tells everybody how far the log was read.
+    /// Reports the read position to the status, the change log, the sampler and the keeper.
     async fn after_read(&mut self, reading: &mut Reading) -> Result<(), Stop> {
         let stream = &mut reading.stream;
         self.report(self.history.position_of_end(stream.server_end()));
@@ -234,7 +238,7 @@ impl SlotReader {
         };
         self.pass(passed).await?;
         let limit = reading.sampler.at_boundary(passed, &mut stream.reader);
-        // Without waking the keeper, which looks by the clock.
+        // Do not wake the keeper. It polls on a timer.
         reading.leash.send_if_modified(|leash| {
             (leash.limit, leash.is_behind) = (limit, is_behind);
             false
@@ -247,7 +251,8 @@ impl SlotReader {
             .map_or(Ok(()), |why| Err(Stop::Chosen(why)))
     }
 
-    /// Makes everything durable, moves the slot there and frees it. Returns what has stopped the reader after all.
+    /// Waits until everything is durable, advances the slot to that position and releases it.
+    /// Returns the final stop reason, which may differ from `stop`.
     async fn end_wal(&mut self, reading: Reading, stop: Stop) -> Result<Stop, AgentError> {
         let Reading {
             stream,
@@ -255,7 +260,7 @@ impl SlotReader {
             mut keeper,
             ..
         } = reading;
-        // A server that shuts down waits for it.
+        // Close the stream first, because a server that is shutting down waits for it.
         drop(stream);
         if matches!(stop, Stop::Failed(_)) {
             return Ok(stop);
@@ -275,7 +280,7 @@ impl SlotReader {
         Ok(Stop::Drained)
     }
 
-    /// Raises the warning that keeps the log reader away for as long as this agent lives.
+    /// Raises the warning that disables the WAL reader for the lifetime of this agent.
     fn tell_difference(&self, from: Lsn, to: Lsn) -> String {
         let (code, next) = (
             codes::READER_DIFFERS.code,
@@ -298,12 +303,13 @@ fn other_server() -> AgentError {
     begin_anew("the address leads to another server or timeline than before")
 }
 
-/// Returns an error after which the pipeline is built again at once.
+/// Returns an error that restarts the pipeline immediately.
 fn begin_anew(why: &str) -> AgentError {
     PgError::check(&codes::CONNECTION_LOST, why).into()
 }
 
-/// Waits for the end of the keeper; for ever when that is past. Cancellation-safe.
+/// Waits for the keeper task to end. Never returns if the task has already been joined.
+/// Cancellation-safe.
 async fn join(keeper: &mut Option<Task<Result<(), Stop>>>) -> Result<(), Stop> {
     let Some(task) = keeper else {
         return std::future::pending().await;

@@ -1,5 +1,5 @@
-//! Applies the workarounds for pgoutput's faults to the messages of a slot: [`pgcapture_engine::cache_guard`] and
-//! [`pgcapture_engine::old_row`].
+//! Applies the workarounds for pgoutput bugs to a slot's messages:
+//! [`pgcapture_engine::cache_guard`] and [`pgcapture_engine::old_row`].
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ use crate::{
     postgres::{Connection, Replication, catalog},
 };
 
-/// The wait for a closed walsender to release the slot, and the pause between two checks. After it, the walsender is
-/// terminated.
+/// Timeout and poll interval for a closed walsender to release the slot. After the timeout the
+/// walsender is terminated.
 const RELEASE_MAX: Duration = Duration::from_secs(2);
 const RELEASE_POLL: Duration = Duration::from_millis(5);
 
 impl SlotReader {
-    /// Decodes one message of the slot; `lsn` is the position that came with it.
+    /// Decodes one message of the slot. `lsn` is the position that the server sent with it.
     #[inline]
     pub(super) async fn take_from_slot(
         &mut self,
@@ -59,7 +59,8 @@ impl SlotReader {
         lsn: Lsn,
         message: &[u8],
     ) -> Result<(), AgentError> {
-        // The change log has an earlier transaction already, and the slot may have moved past it.
+        // Skip transactions before the resume position. The change log already has them, and the
+        // slot may have advanced past them.
         let is_new =
             |(commit, _): (Lsn, u32)| self.history.position(commit) >= self.decoder.resume_lsn();
         if !self.guard.transaction().is_some_and(is_new) {
@@ -97,7 +98,8 @@ impl SlotReader {
         self.take(message).await
     }
 
-    /// Has the next session start at a position of the server. The stale session's connection is closed already.
+    /// Makes the next session start at the server LSN `at`. The stale session's connection is
+    /// already closed.
     pub(super) async fn replace_session(&mut self, at: Lsn) -> Result<Ended, AgentError> {
         info!(source = self.spec.source, %at, "reconnecting because DDL has left pgoutput's cache stale");
         for table in self.guard.take_misnamed() {
@@ -113,7 +115,8 @@ impl SlotReader {
             false => self.history.position_of_end(at),
         });
         if self.mode.mode() == SlotMode::CatchUp {
-            // More such statements may follow, and each would discard a whole chunk.
+            // Leave catch-up mode: more such DDL statements may follow, and each would discard a
+            // whole chunk.
             self.mode.catch_up_failed(self.started.elapsed());
         }
         let mut control = Connection::connect(&self.config, Replication::Off).await?;
@@ -128,7 +131,7 @@ impl SlotReader {
         Ok(Ended::SwitchMode)
     }
 
-    /// Tells whether the walsender has passed DDL that was found by polling the catalog.
+    /// Returns whether the walsender has passed DDL that was detected by polling the catalog.
     pub(super) fn is_session_stale(&self) -> bool {
         let stale_before = *self.stale_before.borrow();
         self.history.lsn(self.started_at) < stale_before

@@ -1,4 +1,5 @@
-//! Reads ranges of pages from the database that `pulsar2pg` writes, which no source or replica describes.
+//! Reads page ranges from the database that `pulsar2pg` writes, which is not registered as a source
+//! or a replica.
 
 use std::{sync::Arc, time::Duration};
 
@@ -55,11 +56,11 @@ impl AppliedDatabase {
         &self.id
     }
 
-    /// Opens pages of a table in a snapshot that contains every commit before `at_least`.
+    /// Opens a page range of a table in a snapshot that contains every commit before `at_least`.
     ///
     /// # Errors
     ///
-    /// [`DumpError`] when the database is unreachable or lags, or the table cannot be dumped.
+    /// [`DumpError`] if the database is unreachable or lags, or the table cannot be dumped.
     pub async fn open(
         &self,
         table: &TableName,
@@ -69,7 +70,8 @@ impl AppliedDatabase {
         let name = table_pattern::literal(&table.schema, &table.table);
         let mut plan = self.replica.plan(&[name]).await?;
         if let Some(problem) = plan.problems.pop() {
-            // A gateway skips the ranges of a missing table, but its CREATE TABLE may not be applied yet.
+            // Report lag instead of a missing table. A gateway skips the ranges of a missing table,
+            // but its CREATE TABLE may not have been applied yet.
             if matches!(problem.error, ReadError::Missing { .. }) && plan.position.at < at_least {
                 let behind = ReadError::Behind {
                     replayed: plan.position.at,

@@ -1,8 +1,10 @@
-//! The actor `DumpController`: owns the schedule of this node and tells the agreed state what ended.
+//! The `DumpController` actor: owns this node's dump schedule and records finished ranges in the
+//! cluster state.
 //!
-//! Built from the agreed state alone, also after a panic. It hands out tickets, takes them back, and
-//! records ends in groups: while one proposal is on its way the next ends gather. It runs errands of
-//! the schedule (plan a table anew, fail it) beside its mailbox. It never reads a row.
+//! The controller is built only from the cluster state, including after a panic. It issues tickets
+//! and takes them back. It records finished ranges in batches: while one proposal is in flight, the
+//! next batch accumulates. It runs the schedule's effects (replanning or failing a table) in the
+//! background. It never reads rows.
 
 mod chronicle;
 mod errands;
@@ -37,19 +39,20 @@ use crate::{
     supervise::{Alive, Task, TaskKind, spawn, supervise},
 };
 
-/// Orders that may wait: every session of a node may ask at the same moment; more wait their turn.
+/// Mailbox capacity. Every session of a node may send a request at the same time. Further senders
+/// wait.
 const CONTROLLER_MAILBOX: usize = 256;
 
-/// Pause before a controller that panicked is built anew.
+/// Delay before restarting a controller that panicked.
 const REBUILD_PAUSE: Duration = Duration::from_millis(100);
 
-/// Ends of ranges in one proposal; beyond it they wait for the next.
+/// Maximum number of finished ranges per proposal. The rest wait for the next proposal.
 const RECORDS_MAX: usize = 1_000;
 
-/// Progress is told to watchers, and metrics are set, this often: smooth for a human eye.
+/// Interval for notifying watchers of progress and updating metrics. Short enough for a smooth
+/// progress display.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Starts the controller of a node.
 pub(super) fn start(hub: &Arc<Hub>) -> Door {
     let shared = Arc::clone(hub);
     let build = move |alive| DumpController::new(Arc::clone(&shared), alive);
@@ -59,14 +62,14 @@ pub(super) fn start(hub: &Arc<Hub>) -> Door {
     }
 }
 
-/// The way to the controller, whichever life of it.
+/// A handle to the controller that stays valid across restarts.
 #[derive(Clone, Debug)]
 pub(super) struct Door {
     addr: watch::Receiver<Option<Addr<DumpController>>>,
 }
 
 impl Door {
-    /// Sends an order, waiting while the controller is being built.
+    /// Sends a message. Waits if the controller is restarting.
     pub(super) async fn send<M>(&self, order: M) -> Result<M::Result, DumpError>
     where
         M: Message + Send + 'static,
@@ -83,18 +86,20 @@ impl Door {
     }
 }
 
-/// Decides who reads what.
+/// Assigns ranges to nodes and dump sources.
 pub(super) struct DumpController {
     hub: Arc<Hub>,
     state: watch::Receiver<Arc<State>>,
     others: watch::Receiver<OtherNodes>,
     schedule: Schedule,
-    /// Ends that wait for their proposal. Bounded by the ranges that may run.
+    /// Finished ranges that have not been proposed yet. Bounded by the number of ranges that may
+    /// run.
     ended: Vec<Ended>,
     is_recording: bool,
-    /// Whoever waits for the last end to be recorded; no tickets are handed out then.
+    /// Callers waiting for the last finished range to be recorded. No tickets are issued while this
+    /// is `Some`.
     draining: Option<Vec<oneshot::Sender<()>>>,
-    /// What replicas said last.
+    /// The latest health probe result of each dump source.
     facts: BTreeMap<String, ReplicaFacts>,
     watchers: BTreeMap<DumpId, watch::Sender<Arc<DumpStatus>>>,
     alarm: Option<(Duration, SpawnHandle)>,
@@ -103,7 +108,7 @@ pub(super) struct DumpController {
     _alive: Alive,
 }
 
-/// A range that ended well, and who waits for its record.
+/// A successfully finished range, and the caller waiting for it to be recorded.
 struct Ended {
     ticket: u64,
     range: FinishedRange,
@@ -133,7 +138,8 @@ impl DumpController {
         }
     }
 
-    /// Takes over what changed meanwhile; before anything is decided.
+    /// Applies pending changes from the cluster state, other nodes and lost tickets. Call before
+    /// making any decision.
     fn look(&mut self) {
         let now = self.hub.now();
         if self.state.has_changed().unwrap_or(false) {
@@ -161,8 +167,8 @@ impl DumpController {
         }
     }
 
-    /// Does what follows from a change: errands, the alarm for what is due later, and a wake-up of
-    /// everybody who may pull.
+    /// Reacts to a change: runs effects, sets the timer for the next deadline, and wakes all
+    /// subscriptions that may pull.
     fn follow_up(&mut self, ctx: &mut Context<Self>) {
         self.run_errands(ctx);
         self.set_alarm(ctx);
@@ -211,7 +217,7 @@ impl DumpController {
             ctx.cancel_future(alarm);
         }
         self.alarm = due.map(|due| {
-            // A little late rather than a little early: the moment must have come.
+            // Round up, so that the deadline has passed when the timer fires.
             let wait = (due - now) + Duration::from_millis(1);
             let alarm = ctx.run_later(wait, |controller, ctx| {
                 controller.alarm = None;
@@ -222,7 +228,7 @@ impl DumpController {
         });
     }
 
-    /// Proposes what ended, unless a proposal is on its way.
+    /// Proposes the finished ranges, unless a proposal is already in flight.
     fn record(&mut self, ctx: &mut Context<Self>) {
         if self.is_recording || self.ended.is_empty() {
             return;
@@ -328,7 +334,8 @@ impl DumpController {
         Ok(self.schedule.status(dump, self.hub.now()))
     }
 
-    /// Tells watchers what is new, and sets the gauges. A dump that is over is told a last time.
+    /// Notifies watchers of changes and updates the gauges. The watchers of a dump that has ended
+    /// get one final update.
     fn tick(&mut self) {
         self.look();
         let now = self.hub.now();
@@ -375,8 +382,8 @@ impl Actor for DumpController {
     }
 }
 
-/// Tells the controller that something changed that it decides by: the agreed state, or what other nodes can
-/// read.
+/// Notifies the controller when one of its inputs changes: the cluster state, or the dump sources
+/// that other nodes can read.
 async fn tell_changes(
     mut state: watch::Receiver<Arc<State>>,
     mut others: watch::Receiver<OtherNodes>,
@@ -398,7 +405,7 @@ async fn tell_changes(
     }
 }
 
-/// Event: the agreed state is another one, or other nodes can read something else.
+/// Event: the cluster state or the dump sources that other nodes can read have changed.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct Changed;
@@ -412,16 +419,17 @@ impl Handler<Changed> for DumpController {
     }
 }
 
-/// Order: hand out the next range of a subscription.
+/// Command: assign the next range of a subscription.
 #[derive(Message)]
 #[rtype(result = "Option<Pulled>")]
 pub(super) struct Pull {
     pub(super) id: SubscriptionId,
-    /// The node of the session.
+    /// The node that serves the session.
     pub(super) node: String,
 }
 
-/// A ticket on its way: goes back by itself when its asker is gone before it arrives.
+/// A ticket in transit to its requester. If it is dropped before the requester takes it, it is
+/// returned automatically.
 pub(super) struct Pulled {
     ticket: Option<RangeTicket>,
     hub: Arc<Hub>,
@@ -463,15 +471,15 @@ impl Handler<Pull> for DumpController {
     }
 }
 
-/// Tells the controller that the server is done with a range: it may have the next one read while the
-/// rows are still on their way.
+/// Notifies the controller that the server has finished reading a range. The next range can then
+/// start while the rows are still in transit.
 pub(super) async fn was_read(controller: &Door, ticket: u64) {
     if let Err(error) = controller.send(Read(ticket)).await {
         tracing::debug!(ticket, %error, "a range was read for a controller that is gone");
     }
 }
 
-/// Event: a range was read to its end; its rows are on their way.
+/// Event: a range has been read completely, and its rows are in transit.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct Read(u64);
@@ -487,7 +495,8 @@ impl Handler<Read> for DumpController {
     }
 }
 
-/// Order: record the end of a range. Accepted once handled, whoever still waits for the answer.
+/// Command: record a finished range. Once handled, it takes effect even if the sender no longer
+/// waits for the response.
 #[derive(Message)]
 #[rtype(result = "Result<(), DumpError>")]
 pub(super) struct Finish {
@@ -520,7 +529,7 @@ impl Handler<Finish> for DumpController {
     }
 }
 
-/// Makes the error of a ticket that is not running.
+/// Returns the error for a ticket that is not running.
 fn stale() -> DumpError {
     DumpError {
         what: "the range was handed out by an earlier life of the controller; it is read again"
@@ -529,7 +538,7 @@ fn stale() -> DumpError {
     }
 }
 
-/// Order: take a range back.
+/// Command: take back an unfinished range.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct GiveUp {
@@ -551,7 +560,7 @@ impl Handler<GiveUp> for DumpController {
     }
 }
 
-/// Order: hand out nothing more; answered once what ended is recorded.
+/// Command: stop assigning ranges. Responds once all finished ranges are recorded.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct Drain;
@@ -564,13 +573,13 @@ impl Handler<Drain> for DumpController {
         self.draining.get_or_insert_default().push(drained_tx);
         self.answer_drain();
         Box::pin(async move {
-            // A controller that died has nothing left to record.
+            // A controller that has crashed has nothing left to record.
             drop(drained.await);
         })
     }
 }
 
-/// Order: die, for tests.
+/// Command: panic, for tests.
 #[cfg(test)]
 #[derive(Message)]
 #[rtype(result = "()")]
@@ -585,7 +594,7 @@ impl Handler<Panic> for DumpController {
     }
 }
 
-/// Event: a worker has looked at a replica.
+/// Event: a worker has probed a dump source.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct ReplicaSeen {
@@ -612,7 +621,8 @@ impl Handler<ReplicaSeen> for DumpController {
                 }
             }
         };
-        // The lag of one that follows is told by the node that writes it.
+        // The lag of a logical replica that follows its source is reported by the node that writes
+        // to it.
         if let Some(lag) = health.lag()
             && self.state.borrow().replicas.contains_key(&event.replica)
         {
@@ -631,7 +641,7 @@ impl Handler<ReplicaSeen> for DumpController {
     }
 }
 
-/// Query: how is a dump?
+/// Query: the status of one dump.
 #[derive(Message)]
 #[rtype(result = "Result<DumpStatus, DumpError>")]
 pub(super) struct Status(pub(super) DumpId);
@@ -645,7 +655,7 @@ impl Handler<Status> for DumpController {
     }
 }
 
-/// Query: how are all dumps?
+/// Query: the status of all dumps.
 #[derive(Message)]
 #[rtype(result = "Vec<DumpStatus>")]
 pub(super) struct Statuses;
@@ -665,7 +675,7 @@ impl Handler<Statuses> for DumpController {
     }
 }
 
-/// Query: how are the replicas?
+/// Query: the status of all dump sources.
 #[derive(Message)]
 #[rtype(result = "Vec<ReplicaStatus>")]
 pub(super) struct ReplicaStatuses;
@@ -679,7 +689,7 @@ impl Handler<ReplicaStatuses> for DumpController {
     }
 }
 
-/// Query: tell how a dump is, again and again.
+/// Query: subscribe to the status of one dump.
 #[derive(Message)]
 #[rtype(result = "Result<watch::Receiver<Arc<DumpStatus>>, DumpError>")]
 pub(super) struct Watch(pub(super) DumpId);

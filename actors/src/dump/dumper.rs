@@ -1,8 +1,8 @@
-//! The actor `Dumper`: reads one range, from opening its snapshot to its last row.
+//! The `Dumper` actor: reads one range, from opening its snapshot to its last row.
 //!
-//! It owns the task that reads, and ends with it. Rows go into a bounded channel, so that a slow
-//! consumer slows the reading and nothing piles up. Whoever drops the other end of the channel, or
-//! stops waiting for the range to open, ends the reading.
+//! The actor owns the reading task and ends with it. Rows go into a bounded channel, so a slow
+//! consumer slows the read and nothing accumulates. The read is cancelled if the receiver is
+//! dropped or the caller stops waiting for the range to open.
 
 use std::sync::{
     Arc,
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::supervise::{TaskKind, spawn};
 
-/// Where the range goes once it is open.
+/// Returns the opened range to the caller.
 pub(super) type Answer = oneshot::Sender<Result<OpenedRange, DumpError>>;
 
 /// Reads one range.
@@ -34,7 +34,7 @@ pub(super) struct Dumper {
     setup: Option<(Reading, Seat)>,
 }
 
-/// The place of one dumper; given back when dropped.
+/// A permit for one running dumper. Released on drop.
 #[derive(Debug)]
 pub(super) struct Seat(Arc<AtomicU32>);
 
@@ -53,17 +53,17 @@ impl Drop for Seat {
     }
 }
 
-/// What the task does.
+/// The inputs of the reading task.
 pub(super) struct Reading {
     pub(super) reader: Arc<dyn RowReader>,
     pub(super) target: ReadTarget,
     pub(super) order: RangeOrder,
     pub(super) answer: Answer,
-    /// Is run when the range was read.
+    /// Runs once the range has been read.
     pub(super) on_read: BoxFuture<'static, ()>,
-    /// Nobody may have the rows any more.
+    /// Cancelled when the rows may no longer be delivered.
     pub(super) stop: CancellationToken,
-    /// The node stops.
+    /// Cancelled when the node shuts down.
     pub(super) stopping: CancellationToken,
 }
 
@@ -84,7 +84,7 @@ impl Actor for Dumper {
         };
         let name = format!("{} {}", reading.order.heap.name, reading.order.extent);
         let mut task = spawn(TaskKind::Dumper, &name, reading.run());
-        // The future owns the task and the seat: whichever way the actor ends, both go.
+        // The future owns the task and the permit, so both are released however the actor ends.
         let ended = async move {
             let _seat = seat;
             task.join().await
@@ -128,7 +128,7 @@ impl Reading {
                 source
             }
             Err(error) => {
-                // Nobody waits any more: nothing is lost with the error.
+                // If the caller no longer waits, the error can be dropped.
                 drop(answer.send(Err(error)));
                 return;
             }
@@ -137,7 +137,7 @@ impl Reading {
             biased;
             () = rows_tx.closed() => false,
             () = stopping.cancelled() => {
-                // The session ends too, or finds the channel closed.
+                // If this send fails, the session is shutting down too or sees the closed channel.
                 drop(rows_tx.try_send(RowEvent::Failed(away())));
                 false
             }
@@ -145,14 +145,15 @@ impl Reading {
             is_read = pass_on(source, pace, &rows_tx, &target.replica.name) => is_read,
         };
         if is_read {
-            // Neither waits for the other: the consumer may be slow or gone, the controller away.
+            // Run both concurrently: the consumer may be slow or disconnected, and the controller
+            // may be unavailable.
             let (told, ()) = tokio::join!(rows_tx.send(RowEvent::End), on_read);
             drop(told);
         }
     }
 }
 
-/// A range that this node is reading, for the metrics.
+/// Counts a range in this node's gauge of running reads until dropped.
 struct Counted(metrics::Gauge);
 
 impl Counted {
@@ -169,7 +170,7 @@ impl Drop for Counted {
     }
 }
 
-/// Passes rows on; tells whether the server has said that there are no more.
+/// Forwards rows to the channel. Returns whether the server has returned the last row.
 async fn pass_on(
     mut source: Box<dyn RowSource>,
     mut pace: RowPace,

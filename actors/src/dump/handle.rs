@@ -1,4 +1,5 @@
-//! The door to dumps: for the gateway a [`RangeSource`], for people orders and queries.
+//! The handle to dumps: a [`RangeSource`] for the gateway, plus the commands and queries for
+//! operators.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -27,7 +28,7 @@ use super::{
 };
 use crate::{clock, consensus::Consensus, cursors::SubscriptionId};
 
-/// The door to the dumps of a node. Cheap to clone.
+/// A handle to the dumps of a node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct DumpControllerHandle {
     hub: Arc<Hub>,
@@ -36,22 +37,22 @@ pub struct DumpControllerHandle {
 }
 
 impl DumpControllerHandle {
-    /// Starts controller and worker of a node that is alone; they run until [`Self::drain`] has
-    /// returned.
+    /// Starts the controller and the worker for a single node. They run until [`Self::drain`]
+    /// returns.
     ///
     /// # Panics
     ///
-    /// Outside an actix `System` or a `LocalSet` on a tokio runtime.
+    /// Panics if called outside an actix `System` or a `LocalSet` on a tokio runtime.
     #[must_use]
     pub fn start(consensus: Arc<dyn Consensus>, reader: Arc<dyn RowReader>) -> Self {
         Self::start_on(ReaderNode::alone(), consensus, reader)
     }
 
-    /// The same on a node of a cluster.
+    /// Starts the controller and the worker on a cluster node.
     ///
     /// # Panics
     ///
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     #[must_use]
     pub fn start_on(
         node: ReaderNode,
@@ -68,12 +69,12 @@ impl DumpControllerHandle {
         }
     }
 
-    /// Plans and creates a dump. Refused while the subscription has a dump that is not over with one of
-    /// the tables. When the call is dropped, the dump may exist.
+    /// Plans and creates a dump. Rejected if an unfinished dump of the subscription includes one of
+    /// the tables. If the call is dropped, the dump may still have been created.
     ///
     /// # Errors
     ///
-    /// [`DumpError`] with the code of the first thing that is wrong; nothing was created then.
+    /// [`DumpError`] with the code of the first problem found. No dump is created in that case.
     pub async fn create(&self, request: DumpRequest) -> Result<DumpId, DumpError> {
         let patterns = request.tables.iter().map(|table| table.pattern.clone());
         let names: Vec<_> = patterns.collect();
@@ -86,12 +87,12 @@ impl DumpControllerHandle {
             .await
     }
 
-    /// Creates a dump of page ranges as existing schedulers give them: each is handed out exactly so.
-    /// Refused while the subscription has any dump that is not over.
+    /// Creates a dump from the page ranges of an existing external scheduler. Each range is
+    /// assigned exactly as given. Rejected if the subscription has any unfinished dump.
     ///
     /// # Errors
     ///
-    /// As for [`Self::create`].
+    /// See [`Self::create`].
     pub async fn schedule(
         &self,
         uri: &str,
@@ -104,11 +105,8 @@ impl DumpControllerHandle {
         self.propose_new(dump, DumpRule::Idle).await
     }
 
-    /// Cancels every dump of a subscription that is not over; running ranges end. Returns how many.
-    ///
-    /// # Errors
-    ///
-    /// [`DumpError`] when that cannot be recorded.
+    /// Cancels every unfinished dump of a subscription, including its running ranges. Returns the
+    /// number of cancelled dumps.
     pub async fn stop(&self, subscription: &SubscriptionId) -> Result<usize, DumpError> {
         let state = self.hub.state();
         let is_of = |dump: &&Arc<pgcapture_engine::cluster::Dump>| {
@@ -120,7 +118,7 @@ impl DumpControllerHandle {
         for dump in state.dumps.values().filter(is_of) {
             match self.act(dump.id, DumpAction::Cancel).await {
                 Ok(()) => count += 1,
-                // It was over before the order came.
+                // The dump ended before the cancellation arrived.
                 Err(error) if error.explanation.code == codes::dump::WRONG_STATE.code => {}
                 Err(error) => return Err(error),
             }
@@ -132,29 +130,29 @@ impl DumpControllerHandle {
     ///
     /// # Errors
     ///
-    /// [`DumpError`] when there is no such dump, or it is in no state for that.
+    /// [`DumpError`] if the dump does not exist or its state does not allow the action.
     pub async fn act(&self, id: DumpId, action: DumpAction) -> Result<(), DumpError> {
         let at = clock::now();
         self.propose(DumpCommand::Act { id, action, at }).await?;
         Ok(())
     }
 
-    /// Forgets a dump that is over.
+    /// Removes a dump that has ended.
     ///
     /// # Errors
     ///
-    /// [`DumpError`] when there is no such dump, or it is not over.
+    /// [`DumpError`] if the dump does not exist or has not ended.
     pub async fn remove(&self, id: DumpId) -> Result<(), DumpError> {
         self.propose(DumpCommand::Remove { id }).await?;
         Ok(())
     }
 
-    /// Sets the pause after each range of a subscription's dumps; zero takes it away. It stays over
-    /// restarts, and ends with the dumps that run.
+    /// Sets the delay after each range of a subscription's dumps. Zero removes the delay. The
+    /// setting survives restarts and expires with the currently running dumps.
     ///
     /// # Errors
     ///
-    /// [`DumpError`] when it is too long or cannot be recorded.
+    /// [`DumpError`] if the delay is too long or cannot be recorded.
     pub async fn set_cool_down(
         &self,
         subscription: &SubscriptionId,
@@ -169,52 +167,39 @@ impl DumpControllerHandle {
         Ok(())
     }
 
-    /// Tells how a dump is.
-    ///
-    /// # Errors
-    ///
-    /// [`DumpError`] when there is no such dump.
+    /// Returns the status of a dump. Fails if the dump does not exist.
     pub async fn status(&self, id: DumpId) -> Result<DumpStatus, DumpError> {
         self.controller.send(Status(id)).await?
     }
 
-    /// Tells how every dump is, by number.
-    ///
-    /// # Errors
-    ///
-    /// [`DumpError`] when the controller is away.
+    /// Returns the status of every dump, ordered by id. Fails if the controller is unavailable.
     pub async fn list(&self) -> Result<Vec<DumpStatus>, DumpError> {
         self.controller.send(Statuses).await
     }
 
-    /// Tells how a dump is, now and whenever it changes, a few times a second at most. The last value
-    /// is that of a dump that is over; then the channel closes. It closes early when the dump was
-    /// removed or the controller died: ask again.
+    /// Watches the status of a dump, with at most a few updates per second. Fails if the dump does
+    /// not exist.
     ///
-    /// # Errors
-    ///
-    /// [`DumpError`] when there is no such dump.
+    /// The channel closes after it has delivered the dump's final status. It closes early if the
+    /// dump is removed or the controller crashes. In that case, call this again.
     pub async fn watch(&self, id: DumpId) -> Result<watch::Receiver<Arc<DumpStatus>>, DumpError> {
         self.controller.send(Watch(id)).await?
     }
 
-    /// Tells how every replica is, by name.
-    ///
-    /// # Errors
-    ///
-    /// [`DumpError`] when the controller is away.
+    /// Returns the status of every dump source, ordered by name. Fails if the controller is
+    /// unavailable.
     pub async fn replicas(&self) -> Result<Vec<ReplicaStatus>, DumpError> {
         self.controller.send(ReplicaStatuses).await
     }
 
-    /// Watches the replicas that this node reaches and may read from now.
+    /// Watches the set of dump sources that this node can reach and may currently read from.
     #[must_use]
     pub fn readable(&self) -> watch::Receiver<Arc<BTreeSet<String>>> {
         self.hub.readable()
     }
 
-    /// Hands out no ranges any more, waits until every end that was reported is recorded, and stops.
-    /// End the sessions first. The second call returns at once.
+    /// Stops assigning ranges, waits until every reported finished range is recorded, and shuts
+    /// down. End the sessions before calling this. A second call returns immediately.
     pub async fn drain(&self) {
         if self.controller.send(Drain).await.is_err() {
             tracing::debug!("the dump controller had stopped already");
@@ -222,7 +207,7 @@ impl DumpControllerHandle {
         self.hub.stopping().cancel();
     }
 
-    /// Finds the source of a subscription and what names lead to on one of its replicas.
+    /// Finds a subscription's source and resolves table names on one of its dump sources.
     async fn look(
         &self,
         subscription: &SubscriptionId,
@@ -236,7 +221,8 @@ impl DumpControllerHandle {
         Ok((source.clone(), found, spread))
     }
 
-    /// A pause was meant for the dumps that ran when it was set.
+    /// Clears a leftover cool-down, which applies only to the dumps that were running when it was
+    /// set.
     async fn end_cool_down(&self, dump: &NewDump) -> Result<(), DumpError> {
         let state = self.hub.state();
         let is_of = |other: &Arc<pgcapture_engine::cluster::Dump>| {
@@ -272,12 +258,12 @@ impl DumpControllerHandle {
 
 #[cfg(test)]
 impl DumpControllerHandle {
-    /// Ends everything without a word, as a killed process does.
+    /// Stops everything without draining, to simulate a killed process.
     pub(super) fn kill(&self) {
         self.hub.stopping().cancel();
     }
 
-    /// Lets the controller panic, and waits until it is gone.
+    /// Makes the controller panic and waits until it has stopped.
     pub(super) async fn panic_controller(&self) {
         let panicked = self.controller.send(controller::Panic).await;
         assert!(panicked.is_err(), "it is gone");
@@ -328,7 +314,7 @@ impl RangeSource for DumpControllerHandle {
         id: &SubscriptionId,
         node: &str,
     ) -> Result<Option<RangeTicket>, DumpError> {
-        // Most subscriptions have no dump: they cost the controller nothing.
+        // Most subscriptions have no dump. Avoid sending their requests to the controller.
         if !self.hub.is_asking(id) {
             return Ok(None);
         }
@@ -360,7 +346,7 @@ impl RangeSource for DumpControllerHandle {
     async fn give_up(&self, ticket: RangeTicket, reason: GivenUp) {
         let number = ticket.number;
         if let Err(error) = self.controller.send(GiveUp { ticket, reason }).await {
-            // The next controller begins without tickets: the range is handed out again anyway.
+            // The next controller starts without tickets, so the range is assigned again anyway.
             tracing::debug!(number, %error, "a dump range was given back to nobody");
         }
     }
@@ -376,7 +362,7 @@ impl RangeReader for DumpControllerHandle {
             on_read,
         } = order;
         let state = self.hub.state();
-        // What was agreed on lately may not be known on every node yet.
+        // A recently committed change may not have reached this node yet.
         let unknown = |what: String| DumpError {
             explanation: &codes::dump::UNKNOWN_REPLICA,
             what,

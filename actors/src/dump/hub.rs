@@ -1,4 +1,4 @@
-//! What all lives of the controller, the worker and their doors share.
+//! State shared by the dump controller, the worker and their handles. It survives actor restarts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,48 +23,48 @@ use crate::{
     cursors::SubscriptionId,
 };
 
-/// What other nodes can read, by name.
+/// The dump sources that each other node can read, by node name.
 pub type OtherNodes = Arc<BTreeMap<String, NodeReach>>;
 
-/// What a node is for dumps.
+/// A node's identity and capacity for reading dumps.
 #[derive(Clone, Debug)]
 pub struct ReaderNode {
-    /// Its name; empty when it is alone.
+    /// The node's name. Empty on a single node.
     pub name: String,
-    /// Ranges that it reads at once, at most.
+    /// Maximum number of ranges that the node reads concurrently.
     pub seats: u32,
-    /// What other nodes can read, as long as this one leads.
+    /// The dump sources that other nodes can read. Maintained while this node is the leader.
     pub others: watch::Receiver<OtherNodes>,
 }
 
 impl ReaderNode {
-    /// Returns a node that has no others.
+    /// Returns the configuration for a single node.
     #[must_use]
     pub fn alone() -> Self {
         Self {
             name: String::new(),
             seats: NODE_SEATS_MAX,
-            // Closed from the beginning: nobody need wait.
+            // The channel is already closed, so callers do not wait.
             others: watch::channel(OtherNodes::default()).1,
         }
     }
 }
 
-/// Shared by everything about dumps on a node.
 #[derive(Debug)]
 pub(super) struct Hub {
     pub(super) node: ReaderNode,
     pub(super) consensus: Arc<dyn Consensus>,
     pub(super) reader: Arc<dyn RowReader>,
-    /// Changes whenever there may be something to pull.
+    /// Changes whenever a range may be available to pull.
     changes: watch::Sender<u64>,
-    /// Subscriptions with an active dump: all others need not ask the controller.
+    /// Subscriptions with an active dump. Other subscriptions need not query the controller.
     asking: watch::Sender<Arc<BTreeSet<SubscriptionId>>>,
-    /// Replicas that this node may read from now.
+    /// Dump sources that this node may currently read from.
     readable: watch::Sender<Arc<BTreeSet<String>>>,
-    /// The newest ticket of all lives of the controller.
+    /// The highest ticket number issued, across controller restarts.
     last_ticket: AtomicU64,
-    /// Tickets whose asker was gone before the answer came. Bounded by the ranges that may run.
+    /// Tickets whose requester left before the response arrived. Bounded by the number of ranges
+    /// that may run.
     lost: Mutex<Vec<u64>>,
     began: Instant,
     stopping: CancellationToken,
@@ -90,7 +90,7 @@ impl Hub {
         }
     }
 
-    /// Returns the time since the node began with dumps; what the schedule counts by.
+    /// Returns the time since the hub was created, which is the schedule's clock.
     pub(super) fn now(&self) -> Duration {
         self.began.elapsed()
     }
@@ -107,7 +107,7 @@ impl Hub {
         self.changes.subscribe()
     }
 
-    /// Tells everybody that there may be something to pull.
+    /// Notifies all watchers that a range may be available to pull.
     pub(super) fn wake(&self) {
         self.changes.send_modify(|number| *number += 1);
     }
@@ -130,7 +130,7 @@ impl Hub {
         self.readable.subscribe()
     }
 
-    /// Takes note of whether this node may read from a replica.
+    /// Records whether this node may read from a dump source.
     pub(super) fn set_readable(&self, replica: &str, may_read: bool) {
         self.readable.send_if_modified(|known| {
             let is_new = known.contains(replica) != may_read;
@@ -143,7 +143,7 @@ impl Hub {
         });
     }
 
-    /// Forgets replicas that are not known any more.
+    /// Removes dump sources that are no longer in the cluster state.
     pub(super) fn forget_replicas(&self, state: &State) {
         self.readable.send_if_modified(|known| {
             let is_known = |name: &String| state.readable(name).is_some();
@@ -163,7 +163,7 @@ impl Hub {
         self.last_ticket.fetch_max(number, Ordering::Relaxed);
     }
 
-    /// Takes back a ticket that never reached its asker.
+    /// Takes back a ticket that never reached its requester.
     pub(super) fn lose(&self, number: u64) {
         let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
         lost.push(number);
@@ -177,7 +177,7 @@ impl Hub {
     }
 }
 
-/// Makes the error of a door that nobody opens.
+/// Returns the error for an unavailable controller.
 pub(super) fn away() -> DumpError {
     DumpError {
         explanation: &codes::dump::CONTROLLER_AWAY,
@@ -227,7 +227,7 @@ impl From<ProposeError> for DumpError {
 }
 
 impl GivenUp {
-    /// Returns the stable lower-case word.
+    /// Returns the stable lower-case name.
     pub(crate) const fn as_str(&self) -> &'static str {
         match self {
             Self::Disconnected => "disconnected",
@@ -263,7 +263,8 @@ impl From<GivenUp> for Setback {
     }
 }
 
-/// Tells whether the replica has no snapshot that is new enough, whichever range it is for.
+/// Returns whether the error means that the dump source has no recent enough snapshot. That affects
+/// every range, not just this one.
 fn is_late(error: &DumpError) -> bool {
     let late = [
         &codes::existing_rows::REPLICA_BEHIND,

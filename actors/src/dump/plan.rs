@@ -1,7 +1,7 @@
-//! Makes the tables of a dump from what was asked for and what a replica has.
+//! Plans the tables of a dump from the request and a dump source's catalog.
 //!
-//! Names and patterns may meet at the same heap; it is dumped once. Whatever is wrong with one table
-//! is wrong with the dump: nobody wants half of what they asked for without being told.
+//! A heap that matches several names or patterns is dumped once. A problem with any table rejects
+//! the whole request, so that a user never silently gets a partial dump.
 
 use std::collections::BTreeMap;
 
@@ -14,42 +14,37 @@ use pgcapture_engine::{
 use super::{DumpError, FoundTable, RangeRemedy, TablesFound};
 use crate::cursors::SubscriptionId;
 
-/// A dump that someone wants.
+/// A request to create a dump.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DumpRequest {
-    /// Who asks, as they wrote it.
+    /// The URI exactly as the requester wrote it.
     pub uri: String,
-    /// What the uri stands for.
+    /// The subscription that the URI resolves to.
     pub subscription: SubscriptionId,
-    /// Which tables.
     pub tables: Vec<TableRequest>,
-    /// How to go about it.
     pub options: DumpOptions,
 }
 
-/// Tables that someone wants.
+/// A table or table pattern in a dump request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableRequest {
     /// A name such as `public.orders`, or a pattern such as `public.*`.
     pub pattern: String,
-    /// Which pages; the whole table when empty. Only for a name that leads to one heap.
+    /// The pages to dump, or empty for the whole table. Allowed only if the name resolves to a
+    /// single heap.
     pub pages: Vec<PageRange>,
 }
 
-/// A range of a schedule, as existing schedulers give them.
+/// A range in the form that existing external schedulers submit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScheduledRange {
-    /// Of which table.
     pub table: TableName,
-    /// Which pages. Behind the end of the table there are no rows, and that is no error.
+    /// Pages beyond the end of the table contain no rows and are not an error.
     pub pages: PageRange,
 }
 
-/// Plans tables by names and patterns, some with page ranges.
-///
-/// # Errors
-///
-/// [`DumpError`] about the first table that cannot be dumped so.
+/// Plans tables given by names and patterns, optionally with page ranges. Fails with the error of
+/// the first table that cannot be dumped as requested.
 pub(super) fn tables(
     requests: &[TableRequest],
     found: TablesFound,
@@ -67,12 +62,9 @@ pub(super) fn tables(
     Ok(planned)
 }
 
-/// Plans tables by their page ranges alone, as existing schedulers give them: behind the end of a table
-/// there are no rows, and that is no error.
-///
-/// # Errors
-///
-/// [`DumpError`] about the first table that cannot be dumped so.
+/// Plans tables from the page ranges of an existing external scheduler. Pages beyond the end of a
+/// table contain no rows and are not an error. Fails with the error of the first table that cannot
+/// be dumped as requested.
 pub(super) fn scheduled(
     ranges: &[ScheduledRange],
     found: TablesFound,
@@ -94,7 +86,7 @@ pub(super) fn scheduled(
     Ok(planned)
 }
 
-/// Names each table of a schedule once, in the order they come.
+/// Returns the distinct table names of a schedule, in order of first appearance.
 pub(super) fn names(ranges: &[ScheduledRange]) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
     let mut known = std::collections::BTreeSet::new();
@@ -122,7 +114,7 @@ fn without_problems(found: TablesFound) -> Result<Vec<FoundTable>, DumpError> {
     Err(first)
 }
 
-/// Takes the ranges of each table out of `by_hand`.
+/// Plans each table, removing its page ranges from `by_hand`.
 fn plan(
     tables: Vec<FoundTable>,
     by_hand: &mut BTreeMap<String, Vec<PageRange>>,
@@ -162,7 +154,7 @@ fn check(table: &TableName, ranges: &[PageRange], end: Option<u32>) -> Result<()
             );
             return Err(refused(&codes::dump::PAGES_BACKWARDS, what));
         }
-        // The first page of an empty table may be asked for: it is about to have one.
+        // Allow the first page of an empty table, which is about to get one.
         if let Some(end) = end.filter(|end| pages.first >= (*end).max(1)) {
             let what = format!("pages {pages} of {table}: it has {end} pages, counted from 0");
             return Err(refused(&codes::dump::PAGES_BEYOND_END, what));

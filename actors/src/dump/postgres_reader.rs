@@ -1,6 +1,6 @@
-//! Reads rows from PostgreSQL: the seam [`RowReader`] over [`crate::postgres::dump`].
+//! Implements [`RowReader`] for PostgreSQL on top of [`crate::postgres::dump`].
 //!
-//! Keeps one pool of connections a replica, for as long as its definition stays the same.
+//! Keeps one connection pool per dump source for as long as its definition is unchanged.
 
 use std::{
     collections::BTreeMap,
@@ -25,19 +25,20 @@ use crate::postgres::{
     dump::{self as postgres, Applied, RangeReader, RangeRequest, ReadLimits, ReplicaOptions},
 };
 
-/// Finds out how to connect to a replica: reads the secret that its definition names.
+/// Resolves the connection settings of a dump source, including the secret that its definition
+/// refers to.
 pub trait ReplicaConfigs: Debug + Send + Sync {
-    /// Returns the configuration with the password in it.
+    /// Returns the connection settings, including the password.
     ///
     /// # Errors
     ///
-    /// What is wrong with the url or the secret; never the secret.
+    /// A description of the problem with the URL or the secret. It never contains the secret.
     fn config(&self, replica: &cluster::Replica) -> Result<Config, String>;
 
-    /// Returns the history that a source is read from: what the positions of its stream mean.
+    /// Returns the source's history, which maps server LSNs to change log positions.
     fn history(&self, source: &str) -> History;
 
-    /// Returns how a logical replica stands to its source.
+    /// Returns how a logical replica relates to its source.
     fn applied(&self, target: &ReadTarget) -> Applied;
 }
 
@@ -46,7 +47,7 @@ pub trait ReplicaConfigs: Debug + Send + Sync {
 pub struct PostgresReader {
     configs: Arc<dyn ReplicaConfigs>,
     limits: ReadLimits,
-    /// By name; at most as many as there are replicas.
+    /// Connection pools by dump source name, at most one per dump source.
     known: Mutex<BTreeMap<String, Known>>,
 }
 
@@ -58,7 +59,7 @@ struct Known {
 }
 
 impl PostgresReader {
-    /// Makes a reader that connects when it is asked.
+    /// Creates a reader that connects on first use.
     #[must_use]
     pub fn new(configs: Arc<dyn ReplicaConfigs>, limits: ReadLimits) -> Self {
         Self {
@@ -68,7 +69,8 @@ impl PostgresReader {
         }
     }
 
-    /// Returns what a replica's positions mean; those of a logical one are the log's already.
+    /// Returns the mapping from a dump source's LSNs to change log positions. A logical replica
+    /// already reports change log positions.
     fn history(&self, target: &ReadTarget) -> History {
         match target.replica.is_logical() {
             true => History::default(),
@@ -128,7 +130,8 @@ impl PostgresReader {
         Ok(replica)
     }
 
-    /// Forgets a replica that cannot be reached, so that a new secret is read the next time.
+    /// Drops the pool of an unreachable dump source, so that the next attempt reads the secret
+    /// again.
     fn forget(&self, target: &ReadTarget, error: &DumpError) {
         if error.explanation.code == codes::existing_rows::REPLICA_UNREACHABLE.code {
             self.release(&target.replica.name);
@@ -136,7 +139,8 @@ impl PostgresReader {
     }
 }
 
-/// Epoch, pauses and the like of a source do not matter here.
+/// Compares only the fields that affect the pool. The source's epoch, pause state and similar
+/// fields are ignored.
 fn is_same(known: &ReadTarget, target: &ReadTarget) -> bool {
     known.replica == target.replica && known.source.publication == target.source.publication
 }

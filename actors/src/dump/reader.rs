@@ -1,8 +1,8 @@
-//! The seam to what reads rows: PostgreSQL in the product, a script in tests.
+//! The `RowReader` trait, implemented by PostgreSQL in production and by a script in tests.
 //!
-//! A reader answers three questions about one replica: how its tables lie, which rows a range has, how
-//! it is. It knows nothing of dumps, schedules and sessions, and keeps nothing between two calls but
-//! connections.
+//! A reader offers three operations on a dump source: looking up table layouts, reading the rows of
+//! a range, and probing health. It knows nothing about dumps, schedules or sessions, and keeps only
+//! connections between calls.
 
 use std::fmt::Debug;
 
@@ -16,103 +16,98 @@ use pgcapture_engine::{
 use super::{DumpError, RowBatch};
 use crate::postgres::dump::Sharing;
 
-/// Reads rows and catalogs of replicas.
+/// Reads rows and catalogs from dump sources.
 #[async_trait]
 pub trait RowReader: Debug + Send + Sync {
-    /// Finds what names (`public.orders`) and patterns (`public.*`) lead to. A partitioned table leads
-    /// to its leaves.
+    /// Resolves names (`public.orders`) and patterns (`public.*`) to tables. A partitioned table
+    /// resolves to its leaf partitions.
     ///
     /// # Errors
     ///
-    /// [`DumpError`] when the replica cannot be asked, or is none of this source. What is wrong with
-    /// single tables stands in the answer.
+    /// [`DumpError`] if the dump source cannot be queried or is not a replica of this source.
+    /// Problems with individual tables are listed in the result instead.
     async fn look(&self, target: &ReadTarget, tables: &[String]) -> Result<TablesFound, DumpError>;
 
-    /// Opens a snapshot and a range of it. Waits, within the reader's limits, for a replica that is behind. Cancellation-safe: dropping
-    /// the call or the answer ends the query on the server.
+    /// Takes a snapshot and opens a range in it. Waits for a lagging dump source, up to the
+    /// reader's limits. Cancellation-safe: dropping the future or the result cancels the query on
+    /// the server.
     ///
     /// # Errors
     ///
-    /// [`DumpError`], whose remedy says what to do with the range.
+    /// [`DumpError`], whose `remedy` is the retry policy for the range.
     async fn open(&self, target: &ReadTarget, order: &RangeOrder) -> Result<OpenedRows, DumpError>;
 
-    /// Asks a replica how it is.
+    /// Probes the health of a dump source.
     ///
     /// # Errors
     ///
-    /// [`DumpError`] when it cannot be asked, or is none of this source.
+    /// [`DumpError`] if the dump source cannot be queried or is not a replica of this source.
     async fn health(&self, target: &ReadTarget) -> Result<ReplicaFacts, DumpError>;
 
-    /// Closes what is kept for a replica that was removed.
+    /// Closes the connections to a dump source that was removed.
     fn release(&self, _replica: &str) {}
 }
 
-/// Which replica to read, and what it is a replica of.
+/// A dump source and the source that it replicates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadTarget {
-    /// Where to read.
     pub replica: Replica,
-    /// Whose rows: its publication gives labels and columns, its server the identity to compare.
+    /// The source's publication determines the table labels and columns. Its server identity is
+    /// compared with the dump source's.
     pub source: Source,
 }
 
-/// What names and patterns led to.
+/// The result of resolving table names and patterns.
 #[derive(Debug, Default)]
 pub struct TablesFound {
-    /// Heaps that can be read, by label and name.
+    /// Readable heaps, ordered by label and name.
     pub tables: Vec<FoundTable>,
-    /// What was asked for, or found, and cannot be dumped: missing, a view, not published, no right.
+    /// Requested or matched relations that cannot be dumped: missing, a view, not published, or
+    /// lacking privileges.
     pub problems: Vec<DumpError>,
 }
 
 /// A heap that can be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundTable {
-    /// Which.
     pub heap: Heap,
-    /// How it lies.
     pub layout: TableLayout,
-    /// Whether changes of its rows may leave values out, because they lie in TOAST.
+    /// Whether changes to its rows may omit values because they are TOASTed.
     pub has_toast: bool,
-    /// By what it is shared among logical replicas.
+    /// Determines whether, and by which key, logical replicas can split the read of this heap.
     pub sharing: Sharing,
 }
 
-/// What to read.
+/// The parameters for reading one range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeOrder {
-    /// For which dump.
     pub dump: DumpId,
-    /// Which heap.
     pub heap: Heap,
-    /// Which of its rows.
+    /// The part of the heap to read.
     pub extent: Extent,
-    /// Only the rows with these keys; a sweep takes all.
+    /// Restricts the read to rows with these keys. A sweep reads all keys.
     pub keys: Option<KeyRange>,
-    /// Every transaction that commits before this position must be in.
+    /// The snapshot must contain every transaction that commits before this position.
     pub at_least: Lsn,
-    /// At what rate (bytes/s of encoded rows) they are taken; `None` as fast as they come.
+    /// Rate limit in bytes of encoded rows per second. `None` means unlimited.
     pub bytes_per_second: Option<u64>,
 }
 
 /// A range that is being read.
 #[derive(Debug)]
 pub struct OpenedRows {
-    /// The rows are those after every transaction that commits before this position and before every
-    /// one that commits at or after it.
+    /// The snapshot's position. The rows reflect every transaction that commits before it, and none
+    /// that commits at or after it.
     pub at: Lsn,
-    /// The rows.
     pub rows: Box<dyn RowSource>,
 }
 
-/// Rows, batch by batch.
+/// A stream of row batches.
 #[async_trait]
 pub trait RowSource: Debug + Send {
-    /// Returns the next rows; `None` once the server has said that there are no more and that the
-    /// table still lies where it lay.
+    /// Returns the next batch. Returns `None` once the server has returned the last row and
+    /// confirmed that the table was not rewritten.
     ///
-    /// # Errors
-    ///
-    /// [`DumpError`]; the rows before are right, but not all.
+    /// After an error, the preceding rows are valid but incomplete.
     async fn next(&mut self) -> Result<Option<RowBatch>, DumpError>;
 }

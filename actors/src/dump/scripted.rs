@@ -1,7 +1,7 @@
-//! A source of ranges whose every answer a test gives, for tests of whoever pulls.
+//! A scripted `RangeSource` for testing code that pulls ranges.
 //!
-//! Owns no rows: the test schedules ranges, is told when one is opened, answers with a position, sends
-//! rows as it likes and hears how the range ended.
+//! It holds no rows. The test schedules ranges, is notified when one is opened, responds with a
+//! position, sends any rows it likes, and observes how the range ended.
 
 use std::{
     collections::VecDeque,
@@ -26,56 +26,51 @@ use crate::{
     supervise::{Task, TaskKind, spawn},
 };
 
-/// Events that a test may leave unread.
+/// Maximum number of events that a test may leave unread.
 const EVENTS_WAITING_MAX: usize = 64;
 
-/// The source.
 #[derive(Debug)]
 pub struct ScriptedRanges {
     changes: watch::Sender<u64>,
     due: Mutex<VecDeque<(SubscriptionId, RangeTicket)>>,
     opens: mpsc::Sender<Opening>,
     ends: mpsc::Sender<Ended>,
-    /// What passes rows on; ends with the rows.
+    /// Tasks that forward rows. Each ends when its rows end.
     passing: Mutex<Vec<Task<()>>>,
 }
 
-/// What the test holds.
+/// The test's side of a scripted range source.
 #[derive(Debug)]
 pub struct Script {
-    /// The source.
     pub ranges: Arc<ScriptedRanges>,
     opens: mpsc::Receiver<Opening>,
     ends: mpsc::Receiver<Ended>,
     last: u64,
-    /// Ranges that the dump of those that are scheduled wants to be read at once.
+    /// The `parallel` value for the tickets of scheduled ranges.
     pub parallel: u32,
-    /// Whether rows of their tables that move come as updates alone.
+    /// The `needs_updates` value for the tickets of scheduled ranges.
     pub needs_updates: bool,
 }
 
-/// A range that is to be opened.
+/// A pending request to open a range.
 #[derive(Debug)]
 pub struct Opening {
-    /// Its ticket.
     pub ticket: RangeTicket,
-    /// What its snapshot must contain.
+    /// The snapshot must contain every transaction that commits before this position.
     pub at_least: Lsn,
     answer: oneshot::Sender<Result<OpenedRange, DumpError>>,
 }
 
-/// How a range ended.
+/// How a range ended. The `u64` is the ticket number.
 #[derive(Debug)]
 pub enum Ended {
-    /// Finished, under this ticket.
     Finished(u64, Delivered),
-    /// Given up, under this ticket.
     GivenUp(u64, GivenUp),
-    /// Read to its end, under this ticket; told only by whoever reads elsewhere.
+    /// Read completely. Reported only by callers that read the range on another node.
     Read(u64),
 }
 
-/// Makes a source and what a test needs to drive it.
+/// Creates a range source and the script that drives it.
 #[must_use]
 pub fn script() -> Script {
     let (opens_tx, opens) = mpsc::channel(EVENTS_WAITING_MAX);
@@ -98,12 +93,12 @@ pub fn script() -> Script {
 }
 
 impl Script {
-    /// Makes a range due for a subscription and returns the number of its ticket.
+    /// Schedules a range for a subscription and returns its ticket number.
     pub fn schedule(&mut self, id: &SubscriptionId) -> u64 {
         self.schedule_on(id, "", "")
     }
 
-    /// The same for a range that shall be read on a node at an address.
+    /// Like `schedule`, for a range that the node at `address` must read.
     pub fn schedule_on(&mut self, id: &SubscriptionId, node: &str, address: &str) -> u64 {
         self.last += 1;
         let name = TableName {
@@ -135,7 +130,7 @@ impl Script {
         self.last
     }
 
-    /// Waits until a range is to be opened.
+    /// Waits for the next request to open a range.
     pub async fn opening(&mut self) -> Option<Opening> {
         self.opens.recv().await
     }
@@ -147,27 +142,27 @@ impl Script {
 }
 
 impl Opening {
-    /// Opens the range; rows go into the answer.
+    /// Opens the range at position `at`. Returns the sender for its rows.
     #[must_use]
     pub fn at(self, at: Lsn) -> mpsc::Sender<RowEvent> {
         let (sender, rows) = mpsc::channel(ROW_BATCHES_WAITING_MAX);
-        // Whoever asked may have gone; the sender then says so.
+        // The requester may have left. The returned sender then reports a closed channel.
         drop(self.answer.send(Ok(OpenedRange { at, rows })));
         sender
     }
 
-    /// Refuses to open the range.
+    /// Fails the request to open the range.
     pub fn fail(self, what: &str) {
         drop(self.answer.send(Err(failure(what))));
     }
 
-    /// Waits until nobody waits for the answer any more.
+    /// Waits until the requester stops waiting for the response.
     pub async fn cancelled(&mut self) {
         self.answer.closed().await;
     }
 }
 
-/// A failure that is worth another try.
+/// Returns a retryable error.
 #[must_use]
 pub fn failure(what: &str) -> DumpError {
     DumpError {
@@ -214,12 +209,12 @@ impl RangeSource for ScriptedRanges {
     }
 
     async fn was_read(&self, ticket: &RangeTicket) {
-        // A test that has ended does not care.
+        // The send fails only if the test has already ended.
         drop(self.ends.send(Ended::Read(ticket.number)).await);
     }
 
     async fn give_up(&self, ticket: RangeTicket, reason: GivenUp) {
-        // A test that has ended does not care.
+        // The send fails only if the test has already ended.
         drop(self.ends.send(Ended::GivenUp(ticket.number, reason)).await);
     }
 }

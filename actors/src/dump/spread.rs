@@ -1,11 +1,13 @@
-//! Which replicas a dump is planned on, and which of them reads what.
+//! Chooses the dump sources on which a dump is planned, and distributes its tables among them.
 //!
-//! Physical standbys come first, then logical replicas, then the source itself. A logical replica has pages of its
-//! own, so a table is pinned to the one it was planned on; a large one is planned on several, each for a range of keys.
+//! Physical standbys are preferred, then logical replicas, then the source itself. A logical
+//! replica has its own page layout, so a table is pinned to the replica on which it was planned. A
+//! large table is planned on several replicas, each of which reads one key range (a share).
 //!
-//! A row whose key changes may leave a range that is not read yet for one that is finished. So every share is swept
-//! over *all* keys, and none is read before the position at which the last one was planned: whatever a share's pages
-//! lack was changed since its plan, and its sweep finds it.
+//! A row whose key changes may move from an unread range to a finished range. Therefore the sweep
+//! of every share covers *all* keys, and no share is read before the position at which the last
+//! share was planned. Any row that is missing from a share's pages has then changed since the share
+//! was planned, and its sweep finds the row.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,23 +20,27 @@ use tokio::time::timeout;
 
 use super::{DumpError, FoundTable, ReadTarget, TablesFound, hub::Hub, targets};
 
-/// A logical replica that does not say how it is for so long holds up no plan that others can serve.
+/// Timeout for a logical replica's health probe, so that an unresponsive replica does not delay a
+/// plan that others can serve.
 const HEALTH_MAX: Duration = Duration::from_secs(5);
 
-/// The logical replicas that have everything that was asked for, the one that was planned on first; none when the
-/// plan is for the source's own pages.
+/// The logical replicas that have all requested tables, starting with the one used for planning.
+/// Empty if the plan uses the source's own page layout.
 #[derive(Debug, Default)]
 pub(super) struct Spread(Vec<Holder>);
 
 #[derive(Debug)]
 struct Holder {
     replica: String,
-    /// By label, then by name.
+    /// Keyed by label, then by name.
     tables: BTreeMap<TableName, BTreeMap<TableName, FoundTable>>,
 }
 
-/// Finds what names lead to. Page numbers that are given `by_hand` must always mean the same: those of the source
-/// where a replica has them, else those of the first logical replica.
+/// Resolves table names.
+///
+/// Page numbers given by the user (`by_hand`) must always mean the same pages. They refer to the
+/// source's pages if a dump source has that layout, and otherwise to the pages of the first logical
+/// replica.
 pub(super) async fn look(
     hub: &Hub,
     all: Vec<ReadTarget>,
@@ -55,7 +61,7 @@ pub(super) async fn look(
         fit.extend(is_fit.then_some(target));
     }
     if fit.is_empty() && physical.is_empty() {
-        // The dump waits for them, or says what is wrong.
+        // Use the unhealthy replicas. The dump either waits for them or reports the problem.
         fit.extend(&logical);
     }
     let ask = |target| targets::look(hub, std::slice::from_ref(target), names);
@@ -106,12 +112,13 @@ impl Holder {
 }
 
 impl Spread {
-    /// Returns the logical replica that was planned on.
+    /// Returns the logical replica that was used for planning.
     pub(super) fn first(&self) -> Option<&str> {
         self.0.first().map(|holder| holder.replica.as_str())
     }
 
-    /// Pins tables to replicas: a large one in shares, the others in turn.
+    /// Pins tables to replicas. A large table is split into shares, and other tables are assigned
+    /// round-robin.
     pub(super) fn pin(&self, tables: Vec<PlannedTable>) -> Vec<PlannedTable> {
         let mut room = DUMP_TABLES_MAX.saturating_sub(tables.len());
         let mut pinned = Vec::new();
@@ -147,7 +154,8 @@ impl Spread {
                     planned_at: planned_at.unwrap_or_default(),
                     ..found.layout
                 },
-                // With or without TOAST: a repair, or a new copy of the table, moves rows without any change.
+                // Sweep even without TOAST: a repair or a new copy of the table moves rows without
+                // producing any change.
                 needs_sweep: true,
             }));
         }

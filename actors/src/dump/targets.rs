@@ -1,4 +1,4 @@
-//! Which replicas of a source may be asked, and asking them one after another.
+//! Lists the dump sources of a source and queries them in turn.
 
 use pgcapture_engine::{
     cluster::{Replica, State},
@@ -7,12 +7,12 @@ use pgcapture_engine::{
 
 use super::{DumpError, RangeRemedy, ReadTarget, TablesFound, hub::Hub};
 
-/// Why there is nobody to ask.
+/// The reason why there is no dump source to query.
 #[derive(Debug)]
 pub(super) enum TargetError {
-    /// The source is gone.
+    /// The source no longer exists.
     NoSource(DumpError),
-    /// The source has no replica.
+    /// The source has no dump source.
     NoReplica(DumpError),
 }
 
@@ -24,7 +24,7 @@ impl From<TargetError> for DumpError {
     }
 }
 
-/// Returns the replicas of a source, `first` first.
+/// Returns the dump sources of a source, starting with `first`.
 pub(super) fn of_source(
     state: &State,
     source: &str,
@@ -54,7 +54,8 @@ pub(super) fn of_source(
     Ok(targets)
 }
 
-/// Asks the first replica that answers; the last error when none does.
+/// Resolves table names on the first dump source that responds. Returns the last error if none
+/// does.
 pub(super) async fn look(
     hub: &Hub,
     targets: &[ReadTarget],

@@ -1,5 +1,7 @@
-//! Dumps from the request to the last record, over a scripted reader and an agreed state in memory.
-//! Time is paused: whatever waits is due at once, in its order.
+//! Dump tests from the request to the last recorded range, with a scripted reader and an in-memory
+//! cluster state.
+//!
+//! The clock is paused, so timers fire immediately and in order.
 
 mod faults;
 mod nodes;
@@ -18,7 +20,7 @@ use tokio::task::LocalSet;
 use self::script::{Agreed, Fault, Script};
 use super::*;
 
-/// A node with dumps: the door, the script behind the reader, and the agreed state.
+/// A test node: the dump handle, the reader's script and the cluster state.
 struct Node {
     dumps: DumpControllerHandle,
     script: Arc<Script>,
@@ -26,7 +28,8 @@ struct Node {
 }
 
 impl Node {
-    /// Source `shop` with table `orders` of so many pages, and the named replicas.
+    /// Starts a node with source `shop`, a table `orders` of `pages_end` pages, and the named dump
+    /// sources.
     async fn start(pages_end: u32, replicas: &[&str]) -> Self {
         let script = Arc::new(Script::new(pages_end));
         let agreed = Arc::new(Agreed::new(replicas));
@@ -45,7 +48,7 @@ impl Node {
         }
     }
 
-    /// Dies without a word, and starts again on what was agreed on.
+    /// Kills the node and restarts it from the cluster state.
     async fn kill(self) -> Self {
         self.dumps.kill();
         let node = Self::on(&self.script, &self.agreed);
@@ -83,7 +86,7 @@ impl Node {
         }
     }
 
-    /// Reads a range to its end; the number of rows.
+    /// Reads a range to its end and returns the number of rows.
     async fn read(&self, ticket: &RangeTicket) -> Result<u64, DumpError> {
         let mut opened = self.dumps.open(ticket, Lsn(1)).await?;
         let mut row_count = 0;
@@ -103,7 +106,7 @@ impl Node {
         self.dumps.finish(ticket, delivered).await
     }
 
-    /// Serves ranges as a session does, until the dump is over; the extents that were finished.
+    /// Serves ranges like a session until the dump ends. Returns the finished extents.
     async fn serve(&self, id: DumpId) -> Vec<Extent> {
         let mut extents = Vec::new();
         let mut state = self.agreed.state();
@@ -144,7 +147,7 @@ fn shop() -> SubscriptionId {
     }
 }
 
-/// Ranges of eight pages, two at once.
+/// Options for ranges of eight pages, two at a time.
 fn small() -> DumpOptions {
     DumpOptions {
         range_bytes: 64 << 10,
@@ -233,7 +236,7 @@ async fn only_the_asking_subscription_is_served_and_others_cost_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn whenever_the_node_dies_what_was_recorded_never_runs_again() {
-    // The number of steps that a life takes before the node is killed.
+    // `step` is the number of steps that the node runs before it is killed.
     for step in 0..40 {
         on_local_set(async {
             let mut node = Node::start(20, &["r1"]).await;
@@ -241,7 +244,7 @@ async fn whenever_the_node_dies_what_was_recorded_never_runs_again() {
             let mut recorded: Vec<Extent> = Vec::new();
             while !node.dump(id).is_over() {
                 let mut steps_left = step;
-                // Each life may at least finish one range, or nothing would ever end.
+                // Each run must be able to finish at least one range, or the dump would never end.
                 while !node.dump(id).is_over() {
                     let ticket = node.pull().await;
                     let extent = ticket.extent;
@@ -262,7 +265,7 @@ async fn whenever_the_node_dies_what_was_recorded_never_runs_again() {
                     break;
                 }
                 node = node.kill().await;
-                // The next life lives one step longer.
+                // After the restart, finish one more range.
                 let ticket = node.pull().await;
                 let extent = ticket.extent;
                 assert!(!recorded.contains(&extent), "{extent} ran again");
@@ -294,7 +297,7 @@ async fn ten_thousand_ranges_given_by_hand_come_each_once() {
         let mut count = 0;
         let begun = node.agreed.proposal_count();
         while !node.dump(id).is_over() {
-            // Nothing to pull is answered at once; others must run meanwhile.
+            // An empty pull returns immediately, so yield to let other tasks run.
             tokio::task::yield_now().await;
             let tickets = [
                 node.dumps.pull(&shop()).await,

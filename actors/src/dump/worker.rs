@@ -1,7 +1,8 @@
-//! The actor `DumpWorker`: runs ranges on this node, and looks after the replicas it reads from.
+//! The `DumpWorker` actor: reads ranges on this node and monitors the dump sources.
 //!
-//! For each range it starts a `Dumper`; for each replica it keeps a task that asks how it is and tells
-//! the controller. Which range is read from where is not its decision: it only holds a bound of its own.
+//! It starts a `Dumper` for each range. For each dump source it runs a task that probes health and
+//! reports to the controller. The worker does not decide which range is read from which dump
+//! source. It only enforces its own concurrency limit.
 
 use std::{
     collections::BTreeMap,
@@ -30,25 +31,25 @@ use super::{
 };
 use crate::supervise::{Alive, Task, TaskKind, spawn, supervise};
 
-/// Orders that may wait.
+/// Mailbox capacity.
 const WORKER_MAILBOX: usize = 256;
 
-/// Pause before a worker that panicked is built anew.
+/// Delay before restarting a worker that panicked.
 const REBUILD_PAUSE: Duration = Duration::from_millis(100);
 
-/// How often a replica is asked how it is, while dumps read from it.
+/// Interval between health probes of a dump source while dumps read from it.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Looks between two questions while no dump reads from it: often enough for people who look.
+/// Number of `HEALTH_INTERVAL`s between probes while no dump reads from the dump source. Frequent
+/// enough for status output.
 const IDLE_LOOKS: u32 = 10;
 
-/// A replica that does not say how it is for so long is not asked for rows.
+/// A dump source that does not respond to a health probe within this time is not used for reads.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often it is checked which replicas there are.
+/// How often to check for added and removed dump sources.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Starts the worker of a node.
 pub(super) fn start(hub: &Arc<Hub>, controller: &controller::Door) -> Door {
     let (shared, controller) = (Arc::clone(hub), controller.clone());
     let dumper_count = Arc::new(AtomicU32::new(0));
@@ -65,15 +66,15 @@ pub(super) fn start(hub: &Arc<Hub>, controller: &controller::Door) -> Door {
     }
 }
 
-/// The way to the worker, whichever life of it.
+/// A handle to the worker that stays valid across restarts.
 #[derive(Clone, Debug)]
 pub(super) struct Door {
     addr: watch::Receiver<Option<Addr<DumpWorker>>>,
 }
 
 impl Door {
-    /// Starts the reading of a range and waits until it is open. Dropping the call, or the answer, ends
-    /// the reading.
+    /// Starts reading a range and waits until it is open. Dropping the future or the result cancels
+    /// the read.
     pub(super) async fn open(
         &self,
         target: ReadTarget,
@@ -99,7 +100,7 @@ impl Door {
     }
 }
 
-/// Makes the error of a reader that ended without a word.
+/// Returns the error for a reader that ended without a result.
 pub(super) fn died() -> DumpError {
     DumpError {
         explanation: &codes::dump::READER_DIED,
@@ -108,13 +109,12 @@ pub(super) fn died() -> DumpError {
     }
 }
 
-/// Runs ranges.
 pub(super) struct DumpWorker {
     hub: Arc<Hub>,
     controller: controller::Door,
-    /// Dumpers of all lives of the worker.
+    /// Number of running dumpers. Shared across worker restarts.
     dumper_count: Arc<AtomicU32>,
-    /// One task a replica, with the definition it was started for.
+    /// One probe task per dump source, with the definition that it was started for.
     watches: BTreeMap<String, (Replica, Task<()>)>,
     _alive: Alive,
 }
@@ -135,7 +135,8 @@ impl Actor for DumpWorker {
     }
 }
 
-/// Order: read a range. Answered once it is accepted; the range itself comes through `answer`.
+/// Command: read a range. Responds once the request is accepted. The opened range is returned
+/// through `answer`.
 #[derive(Message)]
 #[rtype(result = "Result<(), DumpError>")]
 struct OpenRange {
@@ -170,7 +171,7 @@ impl Handler<OpenRange> for DumpWorker {
 }
 
 impl DumpWorker {
-    /// Starts and ends the tasks that ask replicas, as the agreed state wants.
+    /// Starts and stops health probe tasks to match the dump sources in the cluster state.
     fn watch_replicas(&mut self) {
         let state = self.hub.state();
         self.watches.retain(|name, (definition, task)| {
@@ -196,7 +197,7 @@ impl DumpWorker {
     }
 }
 
-/// Asks a replica how it is, for ever.
+/// Probes the health of a dump source in a loop.
 async fn ask(hub: Arc<Hub>, controller: controller::Door, replica: Replica) {
     let stopping = hub.stopping();
     loop {
@@ -214,7 +215,7 @@ async fn ask(hub: Arc<Hub>, controller: controller::Door, replica: Replica) {
             lag_max: replica.lag_max,
             seen: asked.unwrap_or_else(|_| Err(silent())),
         };
-        // A controller that is being built anew hears of it the next time.
+        // A controller that is restarting gets the result of the next probe.
         drop(controller.send(event).await);
         for _ in 0..IDLE_LOOKS {
             tokio::select! {

@@ -1,8 +1,9 @@
-//! The actors `Gateway` and `GatewaySession`: mailbox, role and lifetime of what the sessions do.
+//! The `Gateway` and `GatewaySession` actors, which provide the mailboxes and control the lifetime
+//! of sessions.
 //!
-//! `Gateway` takes the orders for the whole node and is built anew after a panic; what it needs for
-//! that lives in the hub. A `GatewaySession` owns the task that serves one consumer: it ends with
-//! the task, the task ends with it, and a panic in one session is nobody else's.
+//! `Gateway` handles the commands for the whole node. It is restarted after a panic, from the state
+//! kept in the hub. A `GatewaySession` owns the task that serves one consumer, and each of the two
+//! ends when the other does. A panic in one session does not affect other sessions.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,19 +24,19 @@ use crate::{
     supervise::{Alive, Task, TaskKind, spawn, supervise},
 };
 
-/// Orders to the gateway that may wait: as many consumers may open streams at the same moment.
+/// Mailbox capacity of the gateway. This many consumers may open streams at the same time.
 const GATEWAY_MAILBOX: usize = 256;
 
-/// Orders to a session: only its end.
+/// Mailbox capacity of a session, whose only message is the command to end.
 const SESSION_MAILBOX: usize = 2;
 
-/// Pause before a gateway that panicked is built anew.
+/// Delay before restarting a gateway that panicked.
 const REBUILD_PAUSE: Duration = Duration::from_millis(100);
 
-/// Gauges follow at this pace: finer than any scrape, and cheap with 10,000 subscriptions.
+/// Interval for updating gauges. Shorter than any scrape interval, and still cheap with 10,000
+/// subscriptions.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Starts the gateway of a node.
 pub(super) fn start(hub: &Arc<Hub>) -> Door {
     let shared = Arc::clone(hub);
     let build = move |alive| Gateway {
@@ -48,14 +49,14 @@ pub(super) fn start(hub: &Arc<Hub>) -> Door {
     }
 }
 
-/// The way to the gateway, whichever life of it.
+/// A handle to the gateway actor that stays valid across restarts.
 #[derive(Clone, Debug)]
 pub(super) struct Door {
     addr: watch::Receiver<Option<Addr<Gateway>>>,
 }
 
 impl Door {
-    /// Sends an order, waiting while the gateway is being built.
+    /// Sends a message. Waits if the gateway is restarting.
     pub(super) async fn send<M>(&self, order: M) -> Result<M::Result, CaptureError>
     where
         M: Message + Send + 'static,
@@ -80,7 +81,7 @@ impl Door {
     }
 }
 
-/// Takes the orders of a node.
+/// Handles the gateway commands of a node.
 pub(super) struct Gateway {
     hub: Arc<Hub>,
     saver: Option<Task<()>>,
@@ -97,7 +98,7 @@ impl Actor for Gateway {
     }
 }
 
-/// Saves cursors and sets gauges until the gateway stops: the body of an owned task.
+/// Task that saves cursors and updates gauges until the gateway stops.
 async fn keep_saving(hub: Arc<Hub>) {
     let mut reported = Duration::ZERO;
     loop {
@@ -111,13 +112,13 @@ async fn keep_saving(hub: Arc<Hub>) {
         if let Err(error) = hub.save_cursors().await {
             tracing::error!(%error, "acknowledgements do not count until cursors can be saved");
             metrics::counter!("pgcapture_cursor_save_errors_total").increment(1);
-            // A store that fails is not asked again at once.
+            // Back off before retrying a failing store.
             tokio::time::sleep(CURSOR_SAVE_INTERVAL).await;
         }
     }
 }
 
-/// Order: serve this consumer.
+/// Command: serve this consumer.
 #[derive(Message)]
 #[rtype(result = "Result<(), CaptureError>")]
 pub(super) struct StartSession(pub(super) Session);
@@ -140,7 +141,8 @@ impl Handler<StartSession> for Gateway {
     }
 }
 
-/// Order: end the sessions of a subscription, or all. Answered once all were told.
+/// Command: end the sessions of one subscription, or of all if `id` is `None`. Responds once all
+/// sessions have been notified.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct EndSessions {
@@ -198,7 +200,7 @@ impl Actor for GatewaySession {
             self.order.subscribe(),
         );
         let mut task = spawn(TaskKind::Session, "capture", serving);
-        // The future owns the task and the seat: whichever way the actor ends, both go.
+        // The future owns the task and the permit, so both are released however the actor ends.
         let ended = async move {
             let _seat = seat;
             task.join().await

@@ -1,8 +1,11 @@
-//! The rows of one range on their way to one session.
+//! Delivers the rows of one dump range to one session.
 //!
-//! Owns the channel from the reader; its drop ends the reading. All rows of a range are of one table, so
-//! the session's filter is asked once a batch. Keeps one row back, the newest, until it is known whether
-//! another one follows: the last row of a range is marked. Holds one batch of the reader at most, and what was sent no longer.
+//! Owns the channel from the reader, and dropping it cancels the read. All rows of a range belong
+//! to one table, so the session's filter is evaluated once per batch.
+//!
+//! The last row of a range is marked, so the newest row is held back until it is known whether
+//! another follows. At most one of the reader's batches is held, and it is released once it has
+//! been sent.
 
 use std::{ops::Range, sync::Arc};
 
@@ -19,33 +22,33 @@ use tokio_util::sync::CancellationToken;
 
 use crate::dump::{DumpError, RangeRemedy, RowBatch, RowEvent};
 
-/// A range that a session is being sent.
+/// A range that is being sent to a session.
 #[derive(Debug)]
 pub(super) struct Delivery {
     pub(super) number: RangeNumber,
     rows: mpsc::Receiver<RowEvent>,
     batch: Arc<RowBatch>,
-    /// Rows of the batch that were looked at.
+    /// Number of rows of `batch` that have been processed.
     seen: usize,
     held: Option<Bytes>,
     is_ended: bool,
-    /// Rows handed out.
+    /// Number of rows returned so far.
     place: u32,
     /// Cancelled when the range has ended.
     stop: CancellationToken,
 }
 
-/// Rows that go out together.
+/// Rows that are sent together.
 #[derive(Debug)]
 pub(super) struct DumpRows {
     pub(super) number: RangeNumber,
-    /// Rows of the range that went out before.
+    /// Number of the range's rows that were sent before these.
     pub(super) place_before: u32,
-    /// Whether the last one here is the last of the range; there may be none.
+    /// Whether these rows complete the range. If so, there may be zero rows.
     pub(super) is_last: bool,
     head: Option<Bytes>,
     batch: Arc<RowBatch>,
-    /// Which rows of the batch follow the head.
+    /// The rows of `batch` that follow `head`.
     picked: Range<usize>,
     bytes: usize,
 }
@@ -98,14 +101,14 @@ impl Delivery {
         self.stop.cancelled().await;
     }
 
-    /// Returns the next rows, at most what fits, waiting for the reader. The last answer has
-    /// `is_last`; after it there is nothing to call for.
+    /// Waits for the reader and returns as many rows as fit in `room`. The final result has
+    /// `is_last` set. Do not call this again after that.
     ///
     /// Cancellation-safe: a dropped call loses nothing.
     ///
     /// # Errors
     ///
-    /// [`DumpError`] when the range could not be read to its end.
+    /// [`DumpError`] if the range could not be read to its end.
     pub(super) async fn next(
         &mut self,
         filter: &mut Filter,
@@ -145,7 +148,7 @@ impl Delivery {
             bytes: 0,
             batch: Arc::clone(&batch),
         };
-        // The newest row of this batch; what was held before goes out as the head.
+        // The newest row of this batch. The row that was held back earlier is sent as the head.
         let mut newest: Option<(u32, u32)> = None;
         for place in batch.rows.iter().skip(self.seen) {
             if rows.len() >= room.messages || rows.bytes >= room.bytes {
@@ -180,7 +183,7 @@ impl Delivery {
     }
 }
 
-/// Tells whether the session gets the rows of a batch, by the first one.
+/// Returns whether the session's filter accepts a batch, based on its first row.
 fn is_wanted(filter: &mut Filter, batch: &RowBatch) -> Result<bool, MalformedBatch> {
     match batch.rows.first() {
         Some(first) => filter.wants_row(payload(batch, *first).ok_or(MalformedBatch)?),
@@ -245,7 +248,7 @@ mod tests {
         })
     }
 
-    /// Counts of rows and marks of the last one, until the end.
+    /// Delivers a whole range. Returns the row count and the `is_last` flag of each result.
     async fn deliver(
         events: Vec<RowEvent>,
         room: Room,

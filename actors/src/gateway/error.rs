@@ -1,4 +1,4 @@
-//! Why a session ends and why an order fails, with the stable codes of the family G.
+//! Errors of sessions and gateway commands, with their stable error codes (family G).
 
 use std::time::Duration;
 
@@ -18,54 +18,52 @@ use crate::{
 /// Why a Capture stream ended.
 #[derive(Debug, thiserror::Error)]
 pub enum CaptureError {
-    /// The uri stands for nothing, or for something that cannot be read.
+    /// The URI is unknown, or its stream cannot be read.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
-    /// The first message was not init.
+    /// The first message was not `init`.
     #[error("the first message of a Capture stream must be init, with the uri of a stream")]
     NoInit,
-    /// No message came in time.
+    /// No message arrived before the timeout.
     #[error("no init came within {0:?}")]
     InitTooLate(Duration),
-    /// Init came twice.
+    /// `init` was sent twice.
     #[error("init came a second time; open another stream for another uri")]
     SecondInit,
-    /// A parameter cannot be used.
+    /// A parameter is invalid.
     #[error(transparent)]
     Parameter(#[from] OptionError),
-    /// An acknowledgement names what was never delivered.
+    /// An acknowledgement refers to a message that was never delivered.
     #[error(transparent)]
     UnknownCheckpoint(#[from] UnknownCheckpoint),
-    /// What came is no request.
+    /// A request could not be read.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The log cannot deliver the position.
+    /// The change log cannot be read at the position.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// The subscription is used in the other mode.
+    /// The subscription is already in use in the other mode.
     #[error(transparent)]
     ModeDiffers(#[from] ModeDiffers),
     /// The cursor cannot be read or saved.
     #[error(transparent)]
     Cursors(#[from] CursorError),
-    /// A limit of the node is reached.
+    /// A limit of the node has been reached.
     #[error("the node has {count} {what}, as many as it may")]
     TooMany {
-        /// Of what.
+        /// The limited resource.
         what: &'static str,
-        /// How many.
         count: usize,
     },
     /// The gateway ended the session.
     #[error("{}", .0.text())]
     Ended(EndReason),
-    /// A defect ended the session; the others go on.
+    /// A bug ended the session. Other sessions continue.
     #[error("the session failed inside the gateway")]
     Failed,
 }
 
 impl CaptureError {
-    /// Returns what the error's code means.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         match self {
@@ -104,7 +102,7 @@ impl CaptureError {
         }
     }
 
-    /// Tells whether the consumer went away by itself: nobody reads the status then.
+    /// Returns whether the consumer disconnected, in which case it will not read the status.
     #[must_use]
     pub const fn is_disconnect(&self) -> bool {
         matches!(self, Self::Request(RequestError::Disconnected { .. }))
@@ -114,13 +112,13 @@ impl CaptureError {
 /// Why the gateway ended a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndReason {
-    /// The node stops.
+    /// The node is shutting down.
     Draining,
     /// An operator moved the subscription.
     Moved,
     /// An operator removed the subscription.
     Removed,
-    /// Another node keeps the subscription now.
+    /// Another node now owns the subscription.
     Elsewhere,
 }
 
@@ -138,41 +136,39 @@ impl EndReason {
 /// A request could not be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// It is larger than allowed.
+    /// The request exceeds the size limit.
     #[error("a request of {length} bytes is larger than the limit of {most}")]
     TooLarge {
-        /// Its length.
         length: usize,
-        /// The limit.
+        /// The size limit in bytes.
         most: usize,
     },
-    /// It is not a `CaptureRequest`.
+    /// The request is not a valid `CaptureRequest`.
     #[error("malformed request: {reason}")]
     Malformed {
-        /// What is wrong.
         reason: String,
     },
     /// The connection ended.
     #[error("the consumer disconnected: {reason}")]
     Disconnected {
-        /// What the transport said.
+        /// The transport's error message.
         reason: String,
     },
 }
 
-/// Why an order to the gateway failed.
+/// The reason why a gateway command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
     /// The stream is unknown or cannot be read.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
-    /// The position is not in the log.
+    /// The position is not in the change log.
     #[error(transparent)]
     Log(#[from] LogError),
     /// The cursor cannot be read or saved.
     #[error(transparent)]
     Cursors(#[from] CursorError),
-    /// The subscription is being used again already.
+    /// A consumer has already reconnected to the subscription.
     #[error("a consumer reconnected meanwhile; try again")]
     Busy,
     /// The gateway has stopped.
@@ -181,7 +177,6 @@ pub enum GatewayError {
 }
 
 impl GatewayError {
-    /// Returns what the error's code means.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         match self {

@@ -1,11 +1,18 @@
-//! Reads the log for sessions: finds the position that a consumer asked for, and cuts what follows into
-//! parts: what the filter lets through, as much as fits.
+//! Reads the change log for sessions.
 //!
-//! Everything goes through *after this checkpoint*, so that the position that is saved and the position
-//! that is read are the same one. Owns the reader of one subscription, or of one peek. Rows are not
-//! copied: a part shares the memory of the batch, unless the filter took so little of it that keeping the
-//! batch would be waste. It stops before a limit when there is one, and knows when nothing before the limit
-//! can come any more: the next entry lies behind it, or the log's durable end does and all of it was read.
+//! Resolves the start position that a consumer requested, and splits the following entries into
+//! parts. A part contains the entries that pass the filter, up to the consumer's free capacity. A
+//! feed owns the reader of one subscription or one peek.
+//!
+//! Every position is expressed as *after this checkpoint*, so that saving and reading use the same
+//! position.
+//!
+//! Rows are not copied: a part shares its batch's memory, unless the filter accepted so little that
+//! keeping the batch would waste memory.
+//!
+//! A feed can be given a limit, before which it stops. It detects that nothing more can arrive
+//! before the limit when the next entry is past the limit, or when the change log's durable end is
+//! past the limit and has been read.
 
 use std::sync::Arc;
 
@@ -25,31 +32,29 @@ use crate::{
     log::{ChangeLog, LogError, LogReader, Start, pulsar::SubscriptionLease},
 };
 
-/// No limit.
 pub(super) const NO_LIMIT: Lsn = Lsn(u64::MAX);
 
-/// A part keeps the memory of its batch when at least one of this many bytes is delivered.
+/// A part shares its batch's memory if at least one in this many bytes is delivered.
 const KEEP_ONE_IN: usize = 2;
 
-/// What the feed has next.
+/// The next item of a feed.
 #[derive(Debug)]
 pub(super) enum Fed {
-    /// A part of the log.
     Part(Part),
-    /// Everything before the limit was handed out.
+    /// Everything before the limit has been returned.
     Reached,
 }
 
-/// A reader and what is left of its last batch.
+/// A change log reader and the unread rest of its last batch.
 pub(super) struct Feed {
     log: Arc<dyn ChangeLog>,
     reader: Box<dyn LogReader>,
     rest: Batch,
-    /// Entries that an earlier life of the subscription had acknowledged; runs in order.
+    /// Ordered runs of entries that were acknowledged before the subscription was last loaded.
     done: Vec<(Checkpoint, Checkpoint)>,
-    /// The transaction that is being read, and when it committed.
+    /// Commit LSN and commit time of the transaction being read.
     transaction: (Lsn, PgTime),
-    /// Keeps other gateways away from the subscription while it is read here.
+    /// Locks other gateways out of the subscription while this gateway reads it.
     pub(super) lease: Option<SubscriptionLease>,
 }
 
@@ -60,7 +65,7 @@ impl std::fmt::Debug for Feed {
 }
 
 impl Feed {
-    /// Reads what `cursor` leaves open.
+    /// Opens a feed of the entries that `cursor` has not acknowledged.
     pub(super) async fn open(log: Arc<dyn ChangeLog>, cursor: &Cursor) -> Result<Self, LogError> {
         Ok(Self {
             reader: open_after(&log, cursor.floor).await?,
@@ -72,8 +77,8 @@ impl Feed {
         })
     }
 
-    /// Returns the next part of the log before `limit`, waiting at the tail. The part may have
-    /// nothing to deliver.
+    /// Returns the next part of the change log before `limit`, waiting at the tail. The part may
+    /// contain nothing to deliver.
     ///
     /// Cancellation-safe: a dropped call loses nothing.
     pub(super) async fn next(
@@ -93,11 +98,13 @@ impl Feed {
             .map_err(|error| damaged(&error))
     }
 
-    /// Reads the next batch; tells whether there is one, or the durable end lies at the limit.
+    /// Reads the next batch. Returns `false` if there is none and the durable end has reached
+    /// `limit`.
     async fn fill_before(&mut self, limit: Lsn) -> Result<bool, LogError> {
         let mut tail = self.log.tail();
         loop {
-            // First the end, then the look: what is not there then comes after the end.
+            // Read the durable end before trying to read a batch. If there is no batch, any future
+            // batch is after that end.
             let durable = *tail.borrow_and_update();
             if let Some(batch) = self.reader.try_next().await? {
                 self.rest = batch;
@@ -108,7 +115,7 @@ impl Feed {
             }
             self.log.ask_progress(limit);
             if tail.changed().await.is_err() {
-                // The log is closed; the reader knows why.
+                // The change log is closed. The reader returns the reason.
                 self.rest = self.reader.next().await?;
                 return Ok(true);
             }
@@ -160,7 +167,7 @@ impl Feed {
         }))
     }
 
-    /// Tells whether an earlier life had the entry acknowledged.
+    /// Returns whether the entry was acknowledged before the subscription was last loaded.
     fn is_done(&mut self, checkpoint: Checkpoint) -> bool {
         while let Some((first, last)) = self.done.first() {
             if checkpoint > *last {
@@ -172,8 +179,8 @@ impl Feed {
         false
     }
 
-    /// Finds the commit time of the entry's transaction: from its Begin, or, when reading started
-    /// behind that, from its Commit or from the batch.
+    /// Returns the commit time of the entry's transaction. It comes from the Begin entry or, if
+    /// reading started after that, from the Commit entry or the batch.
     fn commit_time(&mut self, entry: &Entry<'_>) -> PgTime {
         if let Some(time) = begin_commit_time(entry) {
             self.transaction = (entry.checkpoint.lsn, time);
@@ -200,7 +207,7 @@ impl Feed {
     }
 }
 
-/// Keeps the batch's memory, or copies the little that is delivered of it.
+/// Shares the batch's memory, or copies the delivered entries if they are only a small part of it.
 fn body(bytes: Bytes, slots: Vec<Slot>, kept: usize) -> ParcelBody {
     let whole = ParcelBody { bytes, slots };
     if kept * KEEP_ONE_IN >= whole.bytes.len() {
@@ -216,8 +223,8 @@ fn damaged(error: &MalformedBatch) -> LogError {
     }
 }
 
-/// Finds the last checkpoint before what `start` names. A moment after the newest transaction means
-/// the tail.
+/// Returns the cursor just before the position that `start` names. A time after the newest
+/// transaction resolves to the tail.
 pub(super) async fn find_position(
     log: &Arc<dyn ChangeLog>,
     start: StartAt,
@@ -260,7 +267,7 @@ async fn find_time(log: &Arc<dyn ChangeLog>, time: PgTime) -> Result<Checkpoint,
     Ok(at_tail)
 }
 
-/// Returns the last durable entry of the log, and the commit time there.
+/// Returns the checkpoint and the commit time of the last durable entry in the change log.
 pub(super) fn end_of(log: &Arc<dyn ChangeLog>) -> (Checkpoint, PgTime) {
     let tail = *log.tail().borrow();
     (tail.last.unwrap_or_default(), tail.commit_time)
@@ -268,8 +275,9 @@ pub(super) fn end_of(log: &Arc<dyn ChangeLog>) -> (Checkpoint, PgTime) {
 
 /// Opens a reader after `floor`.
 ///
-/// A floor just before the earliest entry loses nothing, though the log itself cannot know what
-/// lay there before retention came.
+/// If `floor` is immediately before the earliest entry, nothing is lost. The change log still
+/// reports it as removed, because it cannot know which entries retention deleted, so this function
+/// starts at the earliest entry instead.
 async fn open_after(
     log: &Arc<dyn ChangeLog>,
     floor: Checkpoint,
@@ -277,7 +285,7 @@ async fn open_after(
     match log.open_reader(Start::After(floor)).await {
         Err(LogError::Removed { asked, earliest }) if before(earliest) <= floor => {
             let reader = log.open_reader(Start::Earliest).await?;
-            // Retention may have gone on between the two calls.
+            // Retention may have removed more entries between the two calls.
             match log.extent().earliest {
                 Some(earliest) if before(earliest) > floor => {
                     Err(LogError::Removed { asked, earliest })

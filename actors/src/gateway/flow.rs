@@ -1,14 +1,15 @@
-//! What listening to a consumer tells delivering to it: credit, and that there may be room.
+//! Flow control shared by a session's request and delivery halves: the consumer's credit, and a
+//! wake-up signal.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 
-/// How much the consumer of a session takes.
+/// Tracks how many messages a session's consumer accepts.
 #[derive(Debug)]
 pub(super) struct Flow {
     credit: Option<AtomicU64>,
-    /// Room or credit may have come.
+    /// Notified when capacity or credit may have become available.
     pub(super) wake: Notify,
 }
 
@@ -20,7 +21,7 @@ impl Flow {
         }
     }
 
-    /// How many messages the consumer allows now.
+    /// Returns how many more messages the consumer currently allows.
     pub(super) fn credit(&self) -> usize {
         self.credit.as_ref().map_or(usize::MAX, |credit| {
             usize::try_from(credit.load(Ordering::Acquire)).unwrap_or(usize::MAX)

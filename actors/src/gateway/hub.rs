@@ -1,7 +1,7 @@
-//! What all sessions of a node share: the subscriptions, the limits, the saving of cursors.
+//! State shared by all sessions of a node: subscriptions, limits and cursor saving.
 //!
-//! Owns no task and no actor; it outlives a `Gateway` actor that had to be built anew. A cursor is
-//! saved with all others that moved, in one write.
+//! The hub owns no task or actor, and survives a restart of the `Gateway` actor. All changed
+//! cursors are saved together in one write.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -33,8 +33,8 @@ use crate::{
     dump::RangeSource,
 };
 
-/// Books that were refused are looked up side by side, this many at once: those that ask a leader together
-/// share its answer.
+/// Maximum number of concurrent cursor loads when checking subscriptions for staleness, for example
+/// after a rejected save. Concurrent loads share one response from the leader.
 const LOOKS_TOGETHER_MAX: usize = 256;
 
 /// The shared state of a gateway.
@@ -43,39 +43,41 @@ pub(super) struct Hub {
     pub(super) resolver: Arc<dyn UriResolver>,
     pub(super) cursors: Arc<dyn CursorStore>,
     pub(super) ranges: Arc<dyn RangeSource>,
-    /// Whether there will ever be any.
+    /// Whether the range source can ever supply a range.
     pub(super) has_ranges: bool,
     pub(super) limits: GatewayLimits,
     pub(super) too_long: TooLong,
     started: Instant,
     subscriptions: Mutex<BTreeMap<SubscriptionId, Arc<SharedSubscription>>>,
-    /// Those without a session whose gauges were set last.
+    /// Subscriptions without a session whose gauges were set in the last report.
     pub(super) told: Mutex<BTreeSet<SubscriptionId>>,
     sessions: Mutex<HashMap<u64, Seated>>,
     session_count: AtomicUsize,
     session_number: AtomicUsize,
     is_refusing: AtomicBool,
-    /// A session has left.
+    /// Notified when a session leaves.
     left: Notify,
     saves_asked: AtomicU64,
     saving: tokio::sync::Mutex<Saves>,
     save_soon: Notify,
     stopped: CancellationToken,
-    /// Cursors in the store.
+    /// Number of cursors in the store.
     cursor_count: OnceCell<AtomicUsize>,
 }
 
-/// Order to a session: end the stream for this reason.
+/// Command to a session: end the stream for this reason.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct EndSession(pub(super) EndReason);
 
-/// How far saving has come; held while cursors are written.
+/// Progress of cursor saving. Locked while cursors are written.
 #[derive(Debug)]
 struct Saves {
-    /// Everything that moved before this many saves were asked for has been tried.
+    /// Save requests up to this number have been attempted, covering every cursor that changed
+    /// before them.
     tried: u64,
-    /// How the last try went. One that succeeds saves what earlier ones could not.
+    /// Result of the last attempt. A successful attempt also saves the cursors that earlier
+    /// attempts failed to save.
     outcome: Result<(), CursorError>,
 }
 
@@ -118,12 +120,12 @@ impl Hub {
         }
     }
 
-    /// Time since the gateway started: the clock of the subscriptions.
+    /// Returns the time since the gateway started, which is the subscriptions' clock.
     pub(super) fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Waits until `due` by that clock; for ever when there is no such time.
+    /// Waits until `due` on the clock of `now`. Waits forever if `due` is `None`.
     pub(super) async fn sleep_until(&self, due: Option<Duration>) {
         match due {
             Some(due) => tokio::time::sleep_until(self.started + due).await,
@@ -140,7 +142,7 @@ impl Hub {
         Ok(self.resolver.resolve(&uri).await?)
     }
 
-    /// Returns the subscription, making it known to this node.
+    /// Returns the subscription, registering it on this node if necessary.
     pub(super) fn subscription(&self, resolved: Resolved) -> Arc<SharedSubscription> {
         let Resolved { subscription, log } = resolved;
         let mut all = lock(&self.subscriptions);
@@ -157,7 +159,8 @@ impl Hub {
         lock(&self.subscriptions).values().map(Arc::clone).collect()
     }
 
-    /// Counts a subscription whose cursor is not in the store yet.
+    /// Counts a subscription whose cursor is not in the store yet. Fails if the subscription limit
+    /// is reached.
     pub(super) async fn count_new_subscription(&self) -> Result<(), CaptureError> {
         let cursors = &self.cursors;
         let count = self
@@ -180,14 +183,16 @@ impl Hub {
         }
     }
 
-    /// Moves a subscription, back as well, while no session uses it; durable on return.
+    /// Moves a subscription that has no sessions forwards or backwards. The new position is durable
+    /// on return.
     pub(super) async fn seek(
         &self,
         id: &SubscriptionId,
         cursor: Cursor,
     ) -> Result<(), GatewayError> {
         let subscription = self.subscription(self.resolve_id(id).await?);
-        // No session joins meanwhile, and no older cursor is on its way.
+        // These locks keep sessions from joining, and ensure that no save of an older cursor is in
+        // flight.
         let _opening = subscription.opening.lock().await;
         let _saves = self.saving.lock().await;
         if subscription.with(|state| state.books.is_open()) {
@@ -198,14 +203,15 @@ impl Hub {
             subscription.with(|state| state.books.move_to(cursor, true));
             return Ok(());
         }
-        // With an error it may have moved: the next session finds out.
+        // After an error the cursor may have moved. Discard the in-memory state, so that the next
+        // session reloads it.
         self.abandon(&subscription);
         moved?;
         Err(GatewayError::Busy)
     }
 
-    /// Gives up what the memory holds of subscriptions, unless it is what the store has: this node has
-    /// just become their home, and another one may have been it meanwhile.
+    /// Discards the in-memory state of subscriptions unless it matches the store. This node has
+    /// just become their owner, and another node may have owned them in the meantime.
     pub(super) async fn renew(&self, ids: &[SubscriptionId]) {
         let known: Vec<_> = {
             let all = lock(&self.subscriptions);
@@ -222,13 +228,14 @@ impl Hub {
         }
     }
 
-    /// Tells whether the store may have something else than this node has saved last.
+    /// Returns whether the stored cursor may differ from the one that this node last saved.
     async fn is_stale(&self, subscription: &SharedSubscription) -> bool {
         let kept = self.cursors.load(&subscription.id).await;
         !kept.is_ok_and(|kept| subscription.with(|state| state.books.goes_on_from(kept.as_ref())))
     }
 
-    /// Returns those of which the store may have something else than this node has saved last.
+    /// Returns the subscriptions whose stored cursor may differ from the one that this node last
+    /// saved.
     async fn stale_of(
         &self,
         subscriptions: Vec<Arc<SharedSubscription>>,
@@ -241,8 +248,8 @@ impl Hub {
         looks.filter_map(std::future::ready).collect().await
     }
 
-    /// Ends the sessions of a subscription and forgets its books, which are not the ones that count.
-    /// Who comes from now on loads it.
+    /// Ends a subscription's sessions and discards its in-memory state, which is no longer
+    /// authoritative. The next session reloads the subscription.
     pub(super) fn abandon(&self, subscription: &Arc<SharedSubscription>) {
         let id = &subscription.id;
         tracing::info!(subscription = %id.consumer, "the books of a subscription are given up");
@@ -256,33 +263,34 @@ impl Hub {
         }
         drop(all);
         for session in self.session_addrs(Some(id)) {
-            // One that is full has such an order already; one that is closed has ended.
+            // A full mailbox already holds this command. A closed mailbox means that the session
+            // has ended.
             if let Err(error) = session.try_send(EndSession(EndReason::Elsewhere)) {
                 tracing::debug!(%error, "a session did not need to be told");
             }
         }
     }
 
-    /// Lets a subscription go from memory; it is loaded anew when a session comes.
+    /// Evicts a subscription from memory. The next session reloads it.
     pub(super) fn let_go(&self, id: &SubscriptionId) {
         lock(&self.subscriptions).remove(id);
     }
 
-    /// Does not save the cursor of a subscription any more: it is another node's.
+    /// Stops saving a subscription's cursor, because another node owns the subscription.
     pub(super) fn disown(&self, id: &SubscriptionId) {
         if let Some(subscription) = lock(&self.subscriptions).get(id) {
             subscription.with(|state| state.books.disown());
         }
     }
 
-    /// Forgets a subscription.
+    /// Removes a subscription and its stored cursor.
     pub(super) async fn forget(&self, id: &SubscriptionId) -> Result<(), GatewayError> {
-        // No cursor is saved in between: it would come back.
+        // Block saves meanwhile, because a save would recreate the cursor.
         let saving = self.saving.lock().await;
         self.cursors.remove(id).await?;
         let known = lock(&self.subscriptions).get(id).map(Arc::clone);
         if let Some(subscription) = known {
-            // A session that came meanwhile has the old books.
+            // A session that joined in the meantime is using the old state.
             self.abandon(&subscription);
         }
         if let Some(count) = self.cursor_count.get() {
@@ -294,9 +302,10 @@ impl Hub {
         Ok(())
     }
 
-    /// Makes durable every cursor that moved before the call. Those who ask while one write is under
-    /// way share the next: ten thousand subscriptions that open, or sessions that end, at the same
-    /// moment cost a few writes.
+    /// Durably saves every cursor that changed before the call.
+    ///
+    /// Callers that arrive during a write share the next write. Ten thousand subscriptions that
+    /// open at once, or sessions that end at once, therefore cost only a few writes.
     pub(super) async fn save_cursors(&self) -> Result<(), CursorError> {
         let ticket = self.saves_asked.fetch_add(1, Ordering::SeqCst) + 1;
         let mut saves = self.saving.lock().await;
@@ -308,7 +317,7 @@ impl Hub {
         saves.outcome.clone()
     }
 
-    /// Writes every cursor that moved, and lets go of subscriptions that nobody uses.
+    /// Writes every changed cursor and evicts unused subscriptions from memory.
     async fn write_cursors(&self) -> Result<(), CursorError> {
         let mut moved = Vec::new();
         let mut cursors = Vec::new();
@@ -330,14 +339,15 @@ impl Hub {
                     subscription.with(|state| state.books.saved(version, cursor));
                 }
             }
-            // With sessions, this node may be about to become the home.
+            // If a subscription has sessions, this node may be about to become its owner, so
+            // abandon it only if it is stale.
             let is_used = |it: &Arc<SharedSubscription>| it.with(|state| state.books.is_open());
             let (used, left): (Vec<_>, Vec<_>) = unkept.into_iter().partition(is_used);
             for subscription in left.into_iter().chain(self.stale_of(used).await) {
                 self.abandon(&subscription);
             }
         }
-        // The map's own reference is the only one: no session is about to join.
+        // If the map holds the only reference, no session is about to join.
         lock(&self.subscriptions).retain(|_, subscription| {
             Arc::strong_count(subscription) > 1 || !subscription.with(|state| state.books.is_idle())
         });
@@ -348,7 +358,7 @@ impl Hub {
         self.save_soon.notify_one();
     }
 
-    /// Waits until cursors are to be saved again; tells whether the gateway goes on.
+    /// Waits until the next save is due. Returns `false` if the gateway has stopped.
     pub(super) async fn save_is_due(&self) -> bool {
         tokio::select! {
             () = tokio::time::sleep(self.cursors.pace()) => true,
@@ -365,7 +375,7 @@ impl Hub {
         self.is_refusing.load(Ordering::SeqCst)
     }
 
-    /// Waits until every range was given back. Sessions have left.
+    /// Waits until every dump range has been returned. Call this after all sessions have left.
     pub(super) async fn wait_for_intakes(&self) {
         for subscription in self.subscriptions() {
             if let Some(mut intake) = subscription.with(|state| state.intake.take())
@@ -388,7 +398,7 @@ impl Hub {
         self.stopped.clone()
     }
 
-    /// Tells whether another session may come, and under which number.
+    /// Checks that another session is allowed and returns its key.
     pub(super) fn admit_session(&self) -> Result<u64, CaptureError> {
         if self.is_refusing() {
             return Err(CaptureError::Ended(EndReason::Draining));
@@ -403,7 +413,7 @@ impl Hub {
         Ok(self.session_number.fetch_add(1, Ordering::Relaxed) as u64)
     }
 
-    /// Seats a session that has started.
+    /// Registers a session that has started.
     pub(super) fn seat(self: &Arc<Self>, key: u64, addr: Recipient<EndSession>) -> Seat {
         let seated = Seated {
             addr,
@@ -425,13 +435,13 @@ impl Hub {
         }
     }
 
-    /// Returns the subscription that a session has found.
+    /// Returns the subscription that a session uses, once it has been resolved.
     pub(super) fn named(&self, key: u64) -> Option<Arc<SharedSubscription>> {
         let sessions = lock(&self.sessions);
         sessions.get(&key)?.subscription.as_ref().map(Arc::clone)
     }
 
-    /// Returns the sessions of a subscription, or all.
+    /// Returns the sessions of one subscription, or all sessions if `id` is `None`.
     pub(super) fn session_addrs(&self, id: Option<&SubscriptionId>) -> Vec<Recipient<EndSession>> {
         lock(&self.sessions)
             .values()
@@ -443,8 +453,8 @@ impl Hub {
             .collect()
     }
 
-    /// Waits until no session is left whose subscription is meant; `None` stands for one that has not found
-    /// its own yet.
+    /// Waits until no session remains whose subscription matches `is_meant`. The predicate gets
+    /// `None` for a session that has not resolved its subscription yet.
     pub(super) async fn wait_until_left(&self, is_meant: impl Fn(Option<&SubscriptionId>) -> bool) {
         let is_one = |seated: &Seated| {
             let subscription = seated.subscription.as_ref();
@@ -461,7 +471,7 @@ impl Hub {
     }
 }
 
-/// A session's place on the node. Its drop gives the place back.
+/// A session's registration on the node. Released on drop.
 #[derive(Debug)]
 pub(super) struct Seat {
     hub: Arc<Hub>,
@@ -480,7 +490,8 @@ impl Drop for Seat {
     }
 }
 
-/// The maps are changed by single calls: a panic elsewhere leaves them whole.
+/// Ignores poisoning: each map is changed by single calls, so a panic elsewhere leaves it
+/// consistent.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

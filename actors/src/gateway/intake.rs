@@ -1,15 +1,15 @@
-//! Brings ranges of dumps to one subscription and reports how they ended: an owned task that runs
-//! while the subscription has a session.
+//! Range intake: a task that fetches dump ranges for one subscription and reports how they ended.
+//! It runs while the subscription has a session.
 //!
-//! Pulls what is due from the [`RangeSource`], opens it at the position that the splice names, and
-//! hands the reader to the session that delivers it. What ends goes back: finished once the cursors are
-//! durable, given up otherwise. It ends when the last session has left and everything was given
-//! back. Never touches a row.
+//! The task pulls due ranges from the [`RangeSource`], opens each at the position that the splice
+//! requests, and passes the reader to the session that delivers the range. A completed range is
+//! reported as finished once the cursors are durable. Any other range is given up. The task ends
+//! when the last session has left and every range has been returned. It never handles rows.
 //!
 //! # Invariants
 //!
-//! - What was pulled is finished or given up, exactly once.
-//! - A range is finished only after the cursors that stood when its last row was acknowledged are
+//! - Every pulled range is either finished or given up, exactly once.
+//! - A range is finished only after the cursors, as of the acknowledgement of its last row, are
 //!   durable.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -33,39 +33,39 @@ use crate::{
     dump::{Delivered, DumpError, GivenUp, OpenedRange, RangeRemedy, RangeSource, RangeTicket},
 };
 
-/// A consumer that is further behind gets changes first: a range would wait for them, and its
-/// reader would hold a snapshot on the replica meanwhile.
+/// No range is pulled for a consumer that lags by more than this many bytes of WAL. The range would
+/// have to wait for the earlier changes, while its reader holds a snapshot on the dump source.
 const RANGE_LAG_MAX: u64 = 64 << 20;
 
-/// Pause before looking again whether the consumer has caught up.
+/// Interval for checking whether the consumer has caught up.
 const LAG_LOOK: Duration = Duration::from_millis(100);
 
-/// Pause after a pull that failed: whoever hands out ranges is away.
+/// Back-off after a failed pull, which means that the range source is unavailable.
 const PULL_RETRY: Duration = Duration::from_secs(1);
 
 type Pulling = BoxFuture<'static, Result<Option<RangeTicket>, DumpError>>;
 type Opening = BoxFuture<'static, (RangeNumber, Option<Opened>)>;
 type Opened = Result<(Lsn, Delivery), DumpError>;
 
-/// The ranges of one subscription, as the outside knows them.
+/// Tracks one subscription's ranges on behalf of the range source.
 struct Intake {
     subscription: Arc<SharedSubscription>,
     hub: Arc<Hub>,
     source: Arc<dyn RangeSource>,
     changes: watch::Receiver<u64>,
-    /// There may be something to pull that the pull under way does not see.
+    /// A range may be available that the pull in progress, if any, does not see.
     is_due: bool,
-    /// Nothing is pulled before this.
+    /// No range is pulled before this time.
     pause_until: Option<Duration>,
     pulling: Option<Pulling>,
     opening: FuturesUnordered<Opening>,
-    /// What was pulled and has not ended, each with what ends its reading.
+    /// Pulled ranges that have not ended, each with the guard that cancels its read.
     tickets: BTreeMap<RangeNumber, (RangeTicket, DropGuard)>,
     concluding: FuturesUnordered<BoxFuture<'static, ()>>,
     is_over: bool,
 }
 
-/// Runs until the last session has left: the body of an owned task.
+/// The body of the intake task. Runs until the last session has left.
 pub(super) async fn run(subscription: Arc<SharedSubscription>, hub: Arc<Hub>) {
     let source = hub.ranges.for_subscription(&subscription.id);
     let source = source.unwrap_or_else(|| Arc::clone(&hub.ranges));
@@ -93,7 +93,7 @@ pub(super) async fn run(subscription: Arc<SharedSubscription>, hub: Arc<Hub>) {
 }
 
 impl Drop for Intake {
-    /// After a panic nothing may stay behind that holds up changes.
+    /// Gives up all ranges after a panic, so that none remains to block changes.
     fn drop(&mut self) {
         let now = self.hub.now();
         if !self.is_over {
@@ -107,7 +107,7 @@ impl Drop for Intake {
 }
 
 impl Intake {
-    /// Waits for the next thing to happen and deals with it.
+    /// Waits for the next event and handles it.
     async fn step(&mut self) {
         let deadline = self
             .subscription
@@ -124,7 +124,7 @@ impl Intake {
             }
             changed = self.changes.changed() => match changed {
                 Ok(()) => self.is_due = true,
-                // There will never be more; wait for the end of what there is.
+                // No more ranges will arrive. Wait for the current ones to end.
                 Err(_) => self.subscription.intake_wake.notified().await,
             },
             () = self.hub.sleep_until(due) => self.time_passed(),
@@ -138,7 +138,7 @@ impl Intake {
             .with(|state| state.books.give_up_overdue(now));
     }
 
-    /// Tells whether nobody is left and everything was given back.
+    /// Returns whether all sessions have left and all ranges have been returned.
     fn is_over(&mut self) -> bool {
         let is_idle =
             self.tickets.is_empty() && self.pulling.is_none() && self.concluding.is_empty();
@@ -150,7 +150,7 @@ impl Intake {
         self.is_over
     }
 
-    /// Begins to pull when there may be something and room for it.
+    /// Starts a pull if a range may be available and there is capacity for it.
     fn pull(&mut self) {
         let now = self.hub.now();
         let is_paused = self.pause_until.is_some_and(|until| until > now);
@@ -170,14 +170,15 @@ impl Intake {
             self.pause_until = Some(now + LAG_LOOK);
             return;
         }
-        // What is told from now on may come too late for this one.
+        // Clear the flag before pulling, because this pull may miss any later notification.
         self.is_due = false;
         let source = Arc::clone(&self.source);
         let id = self.subscription.id.clone();
         self.pulling = Some(Box::pin(async move { source.pull(&id).await }));
     }
 
-    /// Ranges that may have a reader: one is delivered while the others are opened and read ahead.
+    /// Returns the maximum number of open ranges. One is delivered while the others are opened and
+    /// read ahead.
     fn open_max(&self) -> usize {
         let tickets = self.tickets.values();
         let wanted: BTreeMap<_, _> = tickets
@@ -202,14 +203,15 @@ impl Intake {
         }
     }
 
-    /// Names the position at which the range must be, and opens it there or later.
+    /// Determines the minimum snapshot position for a range, and opens the range at or after that
+    /// position.
     async fn begin(&mut self, ticket: RangeTicket) {
         let subscription = Arc::clone(&self.subscription);
         if ticket.needs_updates && subscription.with(|state| state.books.misses_updates()) {
             let error = updates_left_out(&ticket);
             return self.give_up(ticket, GivenUp::Failed(error));
         }
-        // Whoever waits for the log lets go of the feed.
+        // Make any session that is waiting for the change log release the feed.
         subscription.with(|state| state.books.halt(true));
         let feed = subscription.feed.lock().await;
         let now = self.hub.now();
@@ -252,7 +254,7 @@ impl Intake {
         });
     }
 
-    /// Reports what has ended.
+    /// Reports the ranges that have ended.
     fn conclude(&mut self) {
         let ended = self.subscription.with(State::take_ended);
         for (number, end, error) in ended {
@@ -293,7 +295,7 @@ impl Intake {
     }
 }
 
-/// Makes the cursors durable, then says that the range is finished.
+/// Saves the cursors durably, then reports the range as finished.
 async fn finish(
     subscription: Arc<SharedSubscription>,
     hub: Arc<Hub>,
@@ -310,7 +312,8 @@ async fn finish(
         tokio::time::sleep(CURSOR_SAVE_INTERVAL).await;
     }
     if subscription.check_kept().is_err() {
-        // What was acknowledged does not count: its changes and rows are delivered again elsewhere.
+        // The acknowledgements were not committed. Another node delivers the changes and rows
+        // again.
         source.give_up(ticket, GivenUp::Disconnected).await;
         return;
     }

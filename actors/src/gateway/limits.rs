@@ -1,42 +1,44 @@
-//! The limits of a gateway, each with the reason for its number.
+//! Gateway limits, with the reason for each value.
 
 use std::time::Duration;
 
-/// Least share of the in-flight memory that a session gets however many there are: a burst of small
-/// rows passes without a pause.
+/// Minimum share of the in-flight memory per session, regardless of the session count. It lets a
+/// burst of small rows through without a pause.
 const SHARE_BYTES_MIN: usize = 64 * 1024;
 
-/// Most that one session gets: beyond this more in flight makes nothing faster.
+/// Maximum share per session. More in-flight data does not increase throughput.
 const SHARE_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes that all sessions together copy from the log for their connections, if all of them send at once.
+/// Total bytes that sessions copy from the change log for their connections if all of them send at
+/// once.
 const SENDING_BYTES_MAX: usize = 32 << 20;
 
-/// Copies of one session at the same time: one is made, two wait, and the connection has two.
+/// Copies that one session holds at a time: one being built, two queued, and two in the connection.
 const COPIES: usize = 5;
 
-/// Least length of a copy, unless there is no more to send: below it messages cost more than their bytes.
+/// Minimum size of a copy, unless there is less to send. Below it, the per-message overhead
+/// outweighs the cost of the bytes.
 const COPY_BYTES_MIN: usize = 4 * 1024;
 
-/// What the gateway of a node allows.
+/// Limits of a node's gateway.
 #[derive(Clone, Debug)]
 pub struct GatewayLimits {
-    /// Sessions at once. Each costs some 15 KiB while it idles.
+    /// Maximum number of concurrent sessions. An idle session uses about 15 KiB.
     pub sessions_max: usize,
-    /// Subscriptions, connected or not: each is a cursor in the node's store.
+    /// Maximum number of subscriptions, connected or not. Each has a cursor in the node's store.
     pub subscriptions_max: usize,
-    /// Messages that a session may leave unacknowledged. 5,000 is what the consumers of the Go
-    /// gateway had in their receiver queue.
+    /// Maximum number of unacknowledged messages per session. The default of 5,000 matches the
+    /// receiver queue size of the Go gateway's consumers.
     pub unacked_max: u32,
-    /// Bytes of rows that all sessions together hold unacknowledged; a session gets an equal
-    /// share of it, at least 64 KiB.
+    /// Maximum bytes of unacknowledged rows across all sessions. Each session gets an equal share,
+    /// and at least 64 KiB.
     pub in_flight_bytes_max: usize,
-    /// A consumer must send its init within this time.
+    /// A consumer must send its `init` message within this time.
     pub init_deadline: Duration,
-    /// Time-out of acknowledgements for sessions that ask for none. `None`: old consumers may take
-    /// as long as they like.
+    /// Acknowledgement timeout for sessions that do not request one. `None` means no timeout, so
+    /// that old consumers may take as long as they need.
     pub ack_timeout: Option<Duration>,
-    /// A draining session waits this long for the acknowledgements of what it delivered.
+    /// How long a draining session waits for the acknowledgements of delivered messages.
     pub drain_grace: Duration,
 }
 
@@ -61,7 +63,8 @@ impl GatewayLimits {
         (self.in_flight_bytes_max / session_count.max(1)).clamp(SHARE_BYTES_MIN, SHARE_BYTES_MAX)
     }
 
-    /// Returns the bytes that each of `session_count` sessions copies at once; the last row may exceed it.
+    /// Returns the bytes that each of `session_count` sessions copies at a time. The last row may
+    /// exceed this limit.
     #[must_use]
     pub fn copied_at_once(&self, session_count: usize) -> usize {
         let each = SENDING_BYTES_MAX / COPIES / session_count.max(1);

@@ -1,7 +1,8 @@
-//! One session of a subscription: how it comes in, what it fetches for its consumer, what it leaves behind.
+//! A session's membership in a subscription: joining, fetching messages for the consumer, and
+//! leaving.
 //!
-//! The subscription says what is next; here it is fetched: from the log, or from the reader of a range.
-//! Its drop gives back everything that it held.
+//! The subscription decides what to deliver next. This module fetches it from the change log or
+//! from a range's reader. Dropping a membership releases everything that the session held.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -31,14 +32,16 @@ use crate::{
     supervise::{TaskKind, spawn},
 };
 
-/// A session that opens waits this long for a log that is nowhere, which is several times what it takes
-/// another node to take a source over; then its client comes again, perhaps to a node that knows more.
+/// How long an opening session waits for a change log that is unavailable. This is several times
+/// longer than another node needs to take over a source. After the timeout the client reconnects,
+/// possibly to a node with newer information.
 const OPEN_MAX: Duration = Duration::from_secs(10);
 
-/// A session that waits for its reader says so this often.
+/// How often a session reports that it is waiting for a range's reader.
 const READER_LOOK: Duration = Duration::from_secs(STALL_MAX.as_secs() / 3);
 
-/// A session's place in its subscription. Its drop releases what the session held.
+/// A session's membership in its subscription. Dropping it releases everything that the session
+/// held.
 #[derive(Debug)]
 pub(super) struct Membership {
     pub(super) subscription: Arc<SharedSubscription>,
@@ -46,22 +49,22 @@ pub(super) struct Membership {
     session: SessionId,
 }
 
-/// What a session pulls with.
+/// A session's state for pulling messages.
 pub(super) struct Puller {
     pub(super) filter: Filter,
-    /// The range that it is being sent.
+    /// The range that is being sent to the session.
     pub(super) delivery: Option<Delivery>,
 }
 
-/// What a session gets at once.
+/// The result of one pull.
 pub(super) struct Pulled {
     pub(super) rows: Rows,
-    /// Commit time of the newest transaction in it; zero when unknown or delivered again.
+    /// Commit time of the newest transaction in `rows`. Zero if unknown, or for a redelivery.
     pub(super) commit_time: PgTime,
 }
 
 impl Membership {
-    /// Takes a session in, bringing the subscription to memory with the first one.
+    /// Adds a session to a subscription. The first session loads the subscription into memory.
     pub(super) async fn join(
         subscription: &Arc<SharedSubscription>,
         hub: &Arc<Hub>,
@@ -69,13 +72,14 @@ impl Membership {
         terms: Terms,
     ) -> Result<Self, CaptureError> {
         let mut deadline = Instant::now() + OPEN_MAX;
-        // Others may be waiting for the same log: one after the other would take as many times as long.
+        // Other sessions may be waiting for the same change log. Include the lock in the deadline,
+        // so that their timeouts do not add up.
         let opening = async { Ok(subscription.opening.lock().await) };
         let _opening = in_time(deadline, opening).await?;
         if let Some(membership) = Self::enter(subscription, hub, options, terms, None)? {
             return Ok(membership);
         }
-        // Nobody leaves it and nobody else opens it meanwhile.
+        // Meanwhile, no session can leave the subscription and no other session can open it.
         let known = subscription.with(|state| state.books.left_at().cloned());
         let mut cursor = match known {
             Some(cursor) => cursor,
@@ -94,12 +98,14 @@ impl Membership {
         let (end, _) = end_of(&log);
         *subscription.feed.lock().await = Some(feed);
         let entered = Self::enter(subscription, hub, options, terms, Some((cursor, end)))?;
-        // Its ledger leaves with its last session, and there was none yet.
+        // `None` should be impossible: the ledger is dropped only when the last session leaves, and
+        // none had joined yet.
         entered.ok_or(CaptureError::Failed)
     }
 
-    /// Takes a session in that finds the subscription in memory, or has `opened` it after a cursor, in a
-    /// log with that end; `None` when it must do so first.
+    /// Adds a session to a subscription that is in memory or has just been opened. `opened` holds
+    /// the cursor that it was opened at and the end of the change log. Returns `None` if the
+    /// subscription must be opened first.
     fn enter(
         subscription: &Arc<SharedSubscription>,
         hub: &Arc<Hub>,
@@ -128,17 +134,18 @@ impl Membership {
         }))
     }
 
-    /// Returns what the session gets next, at most as much as `flow` allows; waits while there is nothing
-    /// or no room.
+    /// Returns the session's next messages, up to the limit that `flow` allows. Waits while there
+    /// are no messages or no capacity.
     ///
-    /// Cancellation-safe: what was taken is returned in the same poll.
+    /// Cancellation-safe: messages are returned in the same poll in which they are taken.
     pub(super) async fn pull(
         &self,
         puller: &mut Puller,
         flow: &Flow,
     ) -> Result<Pulled, CaptureError> {
         loop {
-            // Armed before the look, so that no change is missed between the two.
+            // Register for notifications before checking the state, so that no change is missed in
+            // between.
             let mut changed = std::pin::pin!(self.subscription.changed.notified());
             changed.as_mut().enable();
             let (next, due) = self.next(puller, flow.credit());
@@ -160,7 +167,7 @@ impl Membership {
         }
     }
 
-    /// Decides what to do now, and when to look again.
+    /// Returns the next action and the time at which to check again.
     fn next(&self, puller: &mut Puller, credit: usize) -> (Next, Option<Duration>) {
         let now = self.hub.now();
         let (limits, session_count) = (&self.hub.limits, self.hub.session_count());
@@ -171,7 +178,7 @@ impl Membership {
         };
         self.subscription.with(|state| {
             let next = state.books.next(self.session, share, most, now);
-            // It may have a range now, or its range may have ended or stopped.
+            // The session may have been assigned a range, or its range may have ended or stopped.
             let range = state.books.ranges().delivering(self.session);
             if puller.delivery.as_ref().map(|delivery| delivery.number) != range {
                 puller.delivery = range.and_then(|number| state.rows.remove(&number));
@@ -180,7 +187,7 @@ impl Membership {
         })
     }
 
-    /// Fetches what is next; `None` when there is nothing of it to deliver.
+    /// Fetches the messages for `next`. Returns `None` if there is nothing to deliver.
     async fn fetch(&self, puller: &mut Puller, next: Next) -> Result<Option<Pulled>, CaptureError> {
         match next {
             Next::Changes(room) => self.changes(&mut puller.filter, room).await,
@@ -189,8 +196,8 @@ impl Membership {
         }
     }
 
-    /// Reads the next part of the log; `None` when the filter left nothing of it, or when it
-    /// stopped at the limit.
+    /// Reads the next part of the change log. Returns `None` if the filter rejected all of it, or
+    /// if the feed reached the limit.
     async fn changes(
         &self,
         filter: &mut Filter,
@@ -201,7 +208,7 @@ impl Membership {
         let Some(feed) = feed.as_mut() else {
             return pending().await;
         };
-        // Nobody lowers it while the feed is ours.
+        // The limit cannot decrease while we hold the feed.
         let limit = subscription.with(|state| state.books.ranges().limit());
         let limit = limit.unwrap_or(NO_LIMIT);
         let Fed::Part(part) = feed.next(filter, room, limit).await? else {
@@ -217,7 +224,7 @@ impl Membership {
         }))
     }
 
-    /// Delivers the next rows of the range that the session has; `None` when it has ended.
+    /// Returns the next rows of the session's range, or `None` if the range has ended.
     async fn rows(&self, puller: &mut Puller, room: Room) -> Option<Pulled> {
         let Puller { filter, delivery } = puller;
         let delivering = delivery.as_mut()?;
@@ -253,20 +260,20 @@ impl Membership {
         })
     }
 
-    /// Applies acknowledgements that came together.
+    /// Applies a batch of acknowledgements.
     pub(super) fn apply(&self, acks: &[Ack]) -> Result<(), UnknownCheckpoint> {
         let applied = self.decide(|books, now| books.apply(self.session, acks, now))?;
         self.subscription.meters.applied(&applied);
         Ok(())
     }
 
-    /// Takes note that the consumer sent a row back: its range is read again, later.
+    /// Records that the consumer requeued a dump row. Its range is read again later.
     pub(super) fn refuse_row(&self, range: u32, reason: &str) -> Result<(), UnknownCheckpoint> {
         let number = RangeNumber(range);
         self.decide(|books, now| books.refuse_row(self.session, number, reason, now))
     }
 
-    /// Queues what the session has left unanswered for too long.
+    /// Requeues the session's messages that have been unacknowledged for longer than `timeout`.
     pub(super) fn expire(&self, timeout: Duration) {
         let expired = self.decide(|books, now| books.expire(self.session, timeout, now));
         if expired > 0 {
@@ -274,12 +281,12 @@ impl Membership {
         }
     }
 
-    /// Messages that the session has not answered.
+    /// Returns the session's number of unacknowledged messages.
     pub(super) fn unacked(&self) -> usize {
         self.decide(|books, _| books.unacked(self.session))
     }
 
-    /// Gives up every range that is not wholly delivered: the node stops.
+    /// Gives up every range that is not fully delivered. Called when the node shuts down.
     pub(super) fn withdraw_ranges(&self) {
         self.decide(Subscription::withdraw);
     }
@@ -298,7 +305,7 @@ impl Drop for Membership {
         self.hub.too_long.left(&subscription.id, first_open);
         let released = subscription.with(|state| {
             let released = state.books.leave(self.session, now);
-            // Who has the feed now is about to be dropped, and reads no more.
+            // If the feed is locked, its holder is about to be dropped and reads no more.
             if !state.books.is_open()
                 && let Ok(mut feed) = subscription.feed.try_lock()
             {
@@ -313,7 +320,7 @@ impl Drop for Membership {
     }
 }
 
-/// Loads the cursor, or creates it, durable before anything is delivered.
+/// Loads the cursor or creates it. A new cursor is durable before anything is delivered.
 async fn load(
     subscription: &SharedSubscription,
     hub: &Hub,
@@ -332,7 +339,8 @@ async fn load(
             in_time(*deadline, find_position(&log, options.start)).await?
         }
     };
-    // A session that is ended while it opens is dropped at an await: it is counted and kept, or neither.
+    // A session that is ended while opening is dropped at an await point. In this order, the
+    // subscription is either both counted and stored, or neither.
     off_the_clock(deadline, hub.count_new_subscription()).await?;
     subscription.with(|state| state.books.move_to(cursor.clone(), false));
     off_the_clock(deadline, hub.save_cursors()).await?;
@@ -340,8 +348,9 @@ async fn load(
     Ok(cursor)
 }
 
-/// Waits for the store of cursors, which has limits of its own, and moves the log's deadline by that time: where
-/// thousands open at once, most of it passes here.
+/// Awaits a cursor store operation, which has its own timeouts, and extends the change log's
+/// deadline by the time it took. When thousands of sessions open at once, most of their time is
+/// spent here.
 async fn off_the_clock<T>(deadline: &mut Instant, asked: impl Future<Output = T>) -> T {
     let began = Instant::now();
     let answer = asked.await;
@@ -349,7 +358,7 @@ async fn off_the_clock<T>(deadline: &mut Instant, asked: impl Future<Output = T>
     answer
 }
 
-/// Waits for the log of a session that opens.
+/// Awaits a change log operation for an opening session, failing at `deadline`.
 async fn in_time<T>(
     deadline: Instant,
     opened: impl Future<Output = Result<T, LogError>>,

@@ -1,4 +1,5 @@
-//! The gateway's metrics, resolved once a subscription: counting costs an addition a batch.
+//! Gateway metrics. The handles are resolved once per subscription, so counting costs one addition
+//! per batch.
 
 use std::time::Duration;
 
@@ -9,7 +10,6 @@ use pgcapture_engine::{
 
 use crate::{clock::now, cursors::SubscriptionId, dump::GivenUp};
 
-/// The metrics of one subscription.
 #[derive(Debug)]
 pub(super) struct Meters {
     id: SubscriptionId,
@@ -23,7 +23,7 @@ pub(super) struct Meters {
     pub(super) standing: Standing,
 }
 
-/// The gauges that say where a subscription stands.
+/// The gauges for a subscription's lag and unacknowledged messages.
 #[derive(Debug)]
 pub(super) struct Standing {
     unacked: Gauge,
@@ -41,7 +41,8 @@ impl Standing {
         }
     }
 
-    /// Seconds that are not known are no number, so that nobody takes them for none.
+    /// Updates the gauges. An unknown lag in seconds is reported as NaN, so that it is not mistaken
+    /// for zero lag.
     #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
     pub(super) fn show(&self, status: &SubscriptionStatus) {
         self.unacked.set(status.unacked as f64);
@@ -50,7 +51,7 @@ impl Standing {
         self.lag_seconds.set(seconds);
     }
 
-    /// This node has nothing more to say of it.
+    /// Resets the gauges when this node stops reporting on the subscription.
     pub(super) fn clear(&self) {
         for gauge in [&self.unacked, &self.lag_bytes, &self.lag_seconds] {
             gauge.set(0.0);
@@ -80,7 +81,7 @@ impl Meters {
         }
     }
 
-    /// Records messages that were handed to the transport, and how old the newest one is.
+    /// Records messages passed to the transport, and the age of the newest one.
     pub(super) fn delivered(&self, events: usize, bytes: usize, commit_time: PgTime) {
         self.delivered_events.increment(events as u64);
         self.delivered_bytes.increment(bytes as u64);
@@ -89,7 +90,7 @@ impl Meters {
         }
     }
 
-    /// Records rows of a dump that were handed to the transport.
+    /// Records dump rows passed to the transport.
     pub(super) fn rows_delivered(&self, rows: RowsSent) {
         self.dump_rows.increment(rows.row_count);
         self.dump_bytes.increment(rows.bytes);
@@ -129,12 +130,12 @@ fn labels(id: &SubscriptionId) -> [(&'static str, String); 2] {
     ]
 }
 
-/// Records how a stream opened: `ok` or the code of the error.
+/// Records the result of opening a stream: `ok` or the error code.
 pub(super) fn opened(result: &'static str) {
     counter!("pgcapture_session_opens_total", "result" => result).increment(1);
 }
 
-/// Records how many sessions are served, and how many stand by for an ordered one.
+/// Records the number of active sessions, and of sessions on standby for an ordered subscription.
 #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
 pub(super) fn sessions(active: usize, standby: usize) {
     gauge!("pgcapture_sessions", "state" => "active").set(active as f64);

@@ -1,6 +1,6 @@
-//! A read-only look at a stream: no subscription, no cursor, nothing to acknowledge.
+//! Peek: reads a stream without a subscription, a cursor or acknowledgements.
 //!
-//! Owns a reader of its own; consumers of the stream do not notice it.
+//! A peek has its own reader and does not affect the stream's consumers.
 
 use std::sync::Arc;
 
@@ -20,13 +20,13 @@ use super::{
 };
 use crate::log::ChangeLog;
 
-/// Most that a peek takes at once.
+/// Maximum amount that a peek reads at a time.
 const ROOM: Room = Room {
     messages: 1_024,
     bytes: 256 * 1024,
 };
 
-/// Delivers until the end that was asked for, or for ever.
+/// Delivers messages up to the requested end, or indefinitely if there is none.
 pub(super) async fn deliver(
     log: &Arc<dyn ChangeLog>,
     options: &CaptureOptions,

@@ -1,4 +1,4 @@
-//! What is told of all subscriptions, connected or not: to an operator, and as gauges.
+//! Reports the status of all subscriptions, connected or not, to operators and as gauges.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,11 +18,11 @@ use super::{
 };
 use crate::cursors::SubscriptionId;
 
-/// The end of a log that is not read here must be known within this time, for all logs together: it is
-/// in memory here, or one step away. A list must not wait for a log that cannot be read.
+/// Overall timeout for finding the ends of change logs that this node is not reading. Each end is
+/// either in memory or one hop away. A listing must not wait for an unreadable change log.
 const ENDS_MAX: Duration = Duration::from_millis(250);
 
-/// Returns all subscriptions in the order of their names.
+/// Returns all subscriptions, ordered by name.
 pub(super) async fn all(hub: &Hub) -> Result<Vec<SubscriptionStatus>, GatewayError> {
     let in_memory = hub.subscriptions().into_iter();
     let in_memory = in_memory.filter_map(|subscription| subscription.status());
@@ -38,7 +38,8 @@ pub(super) async fn all(hub: &Hub) -> Result<Vec<SubscriptionStatus>, GatewayErr
     Ok(found.into_values().collect())
 }
 
-/// Returns the ends of the logs of streams, side by side; what is not known soon is left out.
+/// Looks up the ends of the streams' change logs concurrently. Streams whose lookup fails or times
+/// out are omitted.
 async fn ends(hub: &Hub, streams: BTreeSet<String>) -> BTreeMap<String, (Checkpoint, PgTime)> {
     let looks = streams.into_iter().map(|stream| async {
         let id = SubscriptionId {
@@ -51,7 +52,7 @@ async fn ends(hub: &Hub, streams: BTreeSet<String>) -> BTreeMap<String, (Checkpo
     join_all(looks).await.into_iter().flatten().collect()
 }
 
-/// Sets the gauges of subscriptions in memory.
+/// Updates the gauges of the subscriptions that are in memory.
 pub(super) fn in_memory(hub: &Hub) {
     let (mut active, mut standby) = (0, 0);
     for subscription in hub.subscriptions() {
@@ -69,8 +70,9 @@ pub(super) fn in_memory(hub: &Hub) {
     meters::sessions(active, standby);
 }
 
-/// Sets the gauges of subscriptions that are not in memory here, where their log is: one whose consumer
-/// has died must be seen to fall behind. What is told of here no more goes back to zero.
+/// Updates the gauges of subscriptions that are not in memory, but whose change log is on this
+/// node. This makes the growing lag of a dead consumer visible. Gauges that this node no longer
+/// reports are reset to zero.
 pub(super) fn left(hub: &Hub) {
     let in_memory = hub.subscriptions();
     let in_memory: BTreeSet<_> = in_memory.iter().map(|it| &it.id).collect();
@@ -110,7 +112,7 @@ mod tests {
         log::memory::{MemoryLog, MemoryLogOptions},
     };
 
-    /// Knows where `shop` ends, and never learns it of other streams.
+    /// Resolves `shop`, and hangs for every other stream.
     #[derive(Debug)]
     struct Half {
         shop: Arc<MemoryLog>,
@@ -130,7 +132,7 @@ mod tests {
         }
     }
 
-    /// Two consumers of each of three streams.
+    /// A store with two consumers for each of three streams.
     #[derive(Debug)]
     struct Stored;
 

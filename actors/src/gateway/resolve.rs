@@ -1,4 +1,4 @@
-//! What a consumer's uri stands for.
+//! Resolves a consumer's URI to a subscription and a change log.
 
 use std::{fmt::Debug, sync::Arc};
 
@@ -9,74 +9,68 @@ use crate::{
     log::{ChangeLog, LogError, pulsar::SubscriptionLease},
 };
 
-/// Finds the subscription and the change log of a uri in the form `stream[/consumer]`.
+/// Finds the subscription and the change log for a URI of the form `stream[/consumer]`.
 #[async_trait]
 pub trait UriResolver: Debug + Send + Sync {
-    /// Resolves a uri.
-    ///
-    /// # Errors
-    ///
-    /// [`ResolveError`] with the reason; an unknown uri names those that exist.
+    /// Resolves a URI. The error for an unknown URI lists the existing streams.
     async fn resolve(&self, uri: &str) -> Result<Resolved, ResolveError>;
 
-    /// Returns where another program has left a subscription that is new here; `None` when it is new everywhere.
+    /// Returns the cursor at which another program left a subscription that is new to this gateway.
+    /// Returns `None` if no other program has the subscription.
     ///
     /// # Errors
     ///
-    /// When that cannot be known now.
+    /// Fails if that cannot be determined at the moment.
     async fn taken_over(&self, id: &SubscriptionId) -> Result<Option<Cursor>, LogError> {
         let _ = id;
         Ok(None)
     }
 
-    /// Reserves a subscription that other gateways may serve too. Called before its first session opens.
+    /// Reserves a subscription that other gateways may also serve. Called before its first session
+    /// opens.
     ///
     /// # Errors
     ///
-    /// While another gateway serves the subscription, or if that cannot be determined.
+    /// Fails while another gateway serves the subscription, or if that cannot be determined.
     async fn lease(&self, id: &SubscriptionId) -> Result<Option<SubscriptionLease>, LogError> {
         let _ = id;
         Ok(None)
     }
 
-    /// Tells whoever else keeps subscriptions that one was removed.
+    /// Notifies any other system that stores subscriptions that this one was removed.
     async fn removed(&self, id: &SubscriptionId) {
         let _ = id;
     }
 
-    /// Returns the log of a stream when it is written on this node.
+    /// Returns a stream's change log if this node writes it.
     fn own_log(&self, stream: &str) -> Option<Arc<dyn ChangeLog>> {
         let _ = stream;
         None
     }
 }
 
-/// What a uri stands for.
+/// The result of resolving a URI.
 #[derive(Clone, Debug)]
 pub struct Resolved {
-    /// The subscription that all sessions of the uri share.
+    /// The subscription that all sessions of the URI share.
     pub subscription: SubscriptionId,
-    /// The log it reads.
     pub log: Arc<dyn ChangeLog>,
 }
 
-/// A uri could not be resolved.
+/// A URI could not be resolved.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResolveError {
     /// There is no such stream.
     #[error("unknown uri \"{uri}\"; known streams: {known}")]
     Unknown {
-        /// What was asked for.
         uri: String,
-        /// The streams that exist, joined by commas, or "none yet".
+        /// Comma-separated names of the existing streams, or "none yet".
         known: String,
     },
-    /// The stream exists but its log cannot be read here now.
+    /// The stream exists, but this node cannot currently read its change log.
     #[error("stream \"{stream}\" cannot be read now: {reason}")]
     Unavailable {
-        /// The stream.
         stream: String,
-        /// Why.
         reason: String,
     },
 }

@@ -1,8 +1,10 @@
-//! Serves one Capture stream: listens to the consumer and delivers to it, side by side.
+//! Serves one Capture stream: receives the consumer's requests and delivers messages, concurrently.
 //!
-//! Owns the two ends of the stream and the membership in the subscription; all three go when the
-//! task ends, however it ends. Listening never waits for delivering: a consumer that does not read can
-//! still acknowledge, and one that only acknowledges is not slowed by what it reads.
+//! The task owns both ends of the stream and the subscription membership. All three are released
+//! however the task ends.
+//!
+//! Receiving never waits for delivery. A consumer that does not read can still acknowledge, and
+//! reading does not slow down its acknowledgements.
 
 use std::{
     future::poll_fn,
@@ -33,57 +35,54 @@ use super::{
 };
 use crate::log::{ChangeLog, LogError, LogHealth};
 
-/// Chunks between a session and its transport. One is sent while the next is made; a consumer that
-/// reads nothing has at most these.
+/// Maximum number of chunks queued between a session and its transport. One is sent while the next
+/// is built. A consumer that does not read has at most this many queued.
 const CHUNKS_WAITING_MAX: usize = 2;
 
-/// Acknowledgements applied under one lock at most, so that a flood of them delays no delivery.
+/// Maximum number of acknowledgements applied per lock acquisition, so that a flood of them does
+/// not delay deliveries.
 const ACKS_TOGETHER_MAX: usize = 4_096;
 
-/// Room for acknowledgements that an idle session keeps.
+/// Capacity of the acknowledgement buffer that an idle session keeps.
 const IDLE_ACKS: usize = 16;
 
-/// Overdue messages are looked for this many times within the time-out.
+/// Number of checks for overdue messages per acknowledgement timeout.
 const EXPIRY_CHECKS: u32 = 4;
 
 /// Requests of one consumer, in order.
 #[async_trait]
 pub trait RequestSource: Send {
-    /// Waits for requests. Acknowledgements that have arrived are appended to `acks`; they
-    /// come before what the answer names. Cancellation-safe.
-    ///
-    /// # Errors
-    ///
-    /// [`RequestError`]; the session ends with it.
+    /// Waits for requests. Received acknowledgements are appended to `acks` and precede the
+    /// returned request. An error ends the session. Cancellation-safe.
     async fn next(&mut self, acks: &mut Vec<Ack>) -> Result<Requested, RequestError>;
 }
 
-/// What a consumer requested.
+/// A request from a consumer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Requested {
     /// Open the stream.
     Init(CaptureInit),
-    /// Only acknowledgements.
+    /// Only acknowledgements were received.
     Acks,
-    /// Deliver the rows of this range of a dump again, later.
+    /// Redeliver the rows of this dump range later.
     RefuseRow {
-        /// The range: `seq` of the row.
+        /// The range number, which is the row's `seq`.
         range: u32,
-        /// Why.
         reason: String,
     },
-    /// Deliver this many more messages.
+    /// Allow this many more messages to be delivered.
     Credit(u32),
-    /// Nothing more will come.
+    /// The consumer will send no more requests.
     End,
 }
 
-/// What a session delivers. Ends with `None` when the consumer ended it, with an error otherwise.
-/// Dropping it ends the session.
+/// The stream of a session's deliveries. It ends with `None` if the consumer ended the session, and
+/// with an error otherwise. Dropping it ends the session.
 #[derive(Debug)]
 pub struct Deliveries {
     outbound: mpsc::Receiver<Chunk>,
-    /// Why it ended; beside the queue, so that a consumer that does not read cannot hold it up.
+    /// The session's result. It bypasses the queue, so that a consumer that does not read cannot
+    /// block it.
     end: oneshot::Receiver<Result<(), CaptureError>>,
     is_ended: bool,
 }
@@ -100,7 +99,7 @@ impl Stream for Deliveries {
         }
         let item = match self.end.try_recv() {
             Ok(end) => end.err().map(Err),
-            // The task went away without a word: it panicked.
+            // The task ended without a result, so it panicked.
             Err(_) => Some(Err(CaptureError::Failed)),
         };
         self.is_ended = true;
@@ -108,14 +107,14 @@ impl Stream for Deliveries {
     }
 }
 
-/// A session before it is started.
+/// A session that has not been started yet.
 pub(super) struct Session {
     requests: Box<dyn RequestSource>,
     outbound: mpsc::Sender<Chunk>,
     end: oneshot::Sender<Result<(), CaptureError>>,
 }
 
-/// Makes a session and the end that its transport keeps.
+/// Creates a session and the `Deliveries` for its transport.
 pub(super) fn pair(requests: Box<dyn RequestSource>) -> (Session, Deliveries) {
     let (outbound_tx, outbound) = mpsc::channel(CHUNKS_WAITING_MAX);
     let (end_tx, end) = oneshot::channel();
@@ -132,7 +131,7 @@ pub(super) fn pair(requests: Box<dyn RequestSource>) -> (Session, Deliveries) {
     (session, deliveries)
 }
 
-/// Serves the consumer to the end and tells it why it ended: the body of the session's task.
+/// The body of the session's task: serves the consumer, then reports why the session ended.
 pub(super) async fn serve(
     session: Session,
     key: u64,
@@ -148,7 +147,8 @@ pub(super) async fn serve(
     if outbound.is_closed() {
         return;
     }
-    // Whoever is told the end may rely on what was acknowledged before it.
+    // Save the cursors first, so that a consumer that sees the end can rely on its earlier
+    // acknowledgements.
     if let Some(subscription) = hub.named(key) {
         let saved = hub.save_cursors().await.map_err(CaptureError::from);
         end = end.and_then(|()| saved.and_then(|()| subscription.check_kept()));
@@ -167,12 +167,12 @@ pub(super) async fn serve(
 async fn ordered(order: &mut watch::Receiver<Option<EndReason>>) -> EndReason {
     match order.wait_for(Option::is_some).await.map(|reason| *reason) {
         Ok(Some(reason)) => reason,
-        // The actor is gone without an order; its task is about to be dropped.
+        // The actor stopped without sending a command. This task is about to be dropped.
         Ok(None) | Err(_) => std::future::pending().await,
     }
 }
 
-/// Waits until nobody takes what is delivered any more.
+/// Waits until the `Deliveries` are dropped.
 async fn left(outbound: &mpsc::Sender<Chunk>) -> CaptureError {
     outbound.closed().await;
     let reason = "it gave the stream up".to_owned();
@@ -186,7 +186,8 @@ async fn run(
     key: u64,
     mut order: watch::Receiver<Option<EndReason>>,
 ) -> Result<(), CaptureError> {
-    // Nothing was delivered: an order ends it at once, whatever it waits for.
+    // Nothing has been delivered yet, so an end command takes effect immediately, whatever the
+    // session is waiting for.
     let opened = tokio::select! {
         opened = Box::pin(open(requests, key, hub)) => opened,
         reason = ordered(&mut order) => Err(CaptureError::Ended(reason)),
@@ -226,7 +227,7 @@ enum Opened {
     Member(Membership),
 }
 
-/// Reads init and joins the subscription.
+/// Reads the `init` message and joins the subscription.
 async fn open(
     requests: &mut dyn RequestSource,
     key: u64,
@@ -289,7 +290,8 @@ impl Serving<'_> {
         if reason == EndReason::Draining {
             self.membership.withdraw_ranges();
             let grace = self.membership.hub.limits.drain_grace;
-            // Acknowledgements under way count; without them it is delivered again.
+            // Wait for in-flight acknowledgements, which would otherwise be lost and cause
+            // redeliveries.
             let finished = tokio::time::timeout(grace, listener.listen_until_answered()).await;
             if let Ok(end) = finished {
                 end?;
@@ -307,18 +309,20 @@ impl Serving<'_> {
         let mut writer = FrameWriter::new(self.options);
         let meters = &self.membership.subscription.meters;
         loop {
-            // First the place, then the rows: nothing is taken that cannot be sent.
+            // Reserve channel capacity before pulling, so that no rows are taken that cannot be
+            // sent.
             let permit = tokio::select! {
                 biased;
                 permit = outbound.reserve() => permit,
-                // Its reader must not wait for a consumer that does not read.
+                // Drop an ended range, so that its reader does not wait for a consumer that does
+                // not read.
                 () = ended(puller.delivery.as_ref()) => {
                     puller.delivery = None;
                     continue;
                 }
             };
             let Ok(permit) = permit else {
-                // The consumer has left, which is seen to beside this.
+                // The consumer has left. The `select!` in `run` handles that.
                 return std::future::pending().await;
             };
             let mut pull = pin!(self.membership.pull(&mut puller, self.flow));
@@ -351,7 +355,7 @@ impl Serving<'_> {
     }
 }
 
-/// Waits until the range that is being delivered has ended otherwise.
+/// Waits until the range that is being delivered is ended from outside.
 async fn ended(delivery: Option<&Delivery>) {
     match delivery {
         Some(delivery) => delivery.ended().await,
@@ -359,7 +363,8 @@ async fn ended(delivery: Option<&Delivery>) {
     }
 }
 
-/// Waits until the log is of no more use: the consumer comes again and finds the one opened anew.
+/// Waits until the change log has failed or closed. The consumer then reconnects and gets the
+/// reopened change log.
 async fn log_failed(log: &Arc<dyn ChangeLog>) -> LogError {
     let mut health = log.health();
     let failed = health.wait_for(|health| matches!(health, LogHealth::Failed { .. }));
@@ -373,7 +378,7 @@ async fn log_failed(log: &Arc<dyn ChangeLog>) -> LogError {
 struct Listener<'a> {
     requests: &'a mut dyn RequestSource,
     flow: &'a Flow,
-    /// `None` when there is nothing to acknowledge.
+    /// `None` for a peek, which has nothing to acknowledge.
     membership: Option<&'a Membership>,
     acks: Vec<Ack>,
 }
@@ -392,13 +397,13 @@ impl<'a> Listener<'a> {
         }
     }
 
-    /// Listens until the consumer ends the stream or makes a mistake.
+    /// Processes requests until the consumer ends the stream or sends an invalid request.
     async fn listen(&mut self) -> Result<(), CaptureError> {
         while self.step().await? {}
         Ok(())
     }
 
-    /// Listens until nothing is left unanswered.
+    /// Processes requests until no message is unacknowledged.
     async fn listen_until_answered(&mut self) -> Result<(), CaptureError> {
         let is_answered = |membership: Option<&Membership>| {
             membership.is_none_or(|membership| membership.unacked() == 0)
@@ -407,20 +412,21 @@ impl<'a> Listener<'a> {
         Ok(())
     }
 
-    /// Takes in what had come when the consumer left: it may leave right after its last acknowledgements.
+    /// Processes the requests that had already arrived when the consumer left. It may leave right
+    /// after its last acknowledgements.
     fn take_in_rest(&mut self) -> Result<(), CaptureError> {
         while let Some(true) = self.step().now_or_never().transpose()? {}
         Ok(())
     }
 
-    /// Takes in what came; tells whether more may come.
+    /// Processes the next requests. Returns whether more may follow.
     async fn step(&mut self) -> Result<bool, CaptureError> {
-        // A session that has become idle keeps little room for acknowledgements.
+        // Shrink the acknowledgement buffer of a session that has become idle.
         if self.acks.len() < IDLE_ACKS {
             self.acks.shrink_to(IDLE_ACKS);
         }
         self.acks.clear();
-        // What came before an error counts.
+        // Apply the acknowledgements that arrived before an error, too.
         let requested = self.requests.next(&mut self.acks).await;
         if let Some(membership) = self.membership {
             for acks in self.acks.chunks(ACKS_TOGETHER_MAX) {
@@ -430,7 +436,7 @@ impl<'a> Listener<'a> {
         match requested? {
             Requested::Init(_) => return Err(CaptureError::SecondInit),
             Requested::End if self.membership.is_some() => return Ok(false),
-            // A peek goes on though its consumer has nothing more to say.
+            // A peek continues after its consumer has closed the request stream.
             Requested::End => std::future::pending::<()>().await,
             Requested::Credit(messages) => self.flow.grant(messages),
             Requested::Acks => self.flow.wake.notify_one(),

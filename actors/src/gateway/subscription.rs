@@ -1,9 +1,11 @@
-//! What the sessions of a subscription share on this node: its decisions, its reader of the log, and
-//! the rows that wait for one of them.
+//! State shared by a subscription's sessions on this node: the delivery state, the change log
+//! reader, and dump rows waiting for a session.
 //!
-//! The decisions sit behind a mutex that is held for a batch of work, never across an await; the
-//! reader behind an asynchronous one that the session at the front holds while it waits for the log.
-//! Lives in memory while a session is connected; in between only its cursor is kept.
+//! The delivery state is behind a mutex that is held for one batch of work and never across an
+//! await. The reader is behind an async mutex, which the first session in line holds while it waits
+//! for the change log.
+//!
+//! A subscription is in memory while a session is connected. Otherwise only its cursor is kept.
 
 use std::{
     collections::BTreeMap,
@@ -32,25 +34,25 @@ pub(super) struct SharedSubscription {
     pub(super) id: SubscriptionId,
     pub(super) meters: Meters,
     state: Mutex<State>,
-    /// Held while the subscription is brought to memory, or moved.
+    /// Held while the subscription is being loaded or moved.
     pub(super) opening: tokio::sync::Mutex<()>,
     pub(super) feed: tokio::sync::Mutex<Option<Feed>>,
-    /// Sessions that wait shall look again.
+    /// Wakes waiting sessions to check the state again.
     pub(super) changed: Notify,
-    /// Whoever brings ranges shall look again.
+    /// Wakes the range intake task to check the state again.
     pub(super) intake_wake: Notify,
 }
 
-/// What is behind the lock.
+/// The state protected by the mutex.
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) books: Subscription,
     log: Arc<dyn ChangeLog>,
     /// Rows of ranges that no session has taken yet.
     pub(super) rows: BTreeMap<RangeNumber, Delivery>,
-    /// Why ranges failed that have not been given back.
+    /// Errors of failed ranges that have not been returned yet.
     errors: BTreeMap<RangeNumber, DumpError>,
-    /// Whether somebody brings ranges.
+    /// Whether a range intake task is running.
     pub(super) has_intake: bool,
     pub(super) intake: Option<Task<()>>,
 }
@@ -75,10 +77,10 @@ impl SharedSubscription {
         }
     }
 
-    /// Works on the state, and wakes those whom that concerns.
+    /// Runs `work` on the state, then wakes the affected tasks.
     ///
-    /// One that panicked meanwhile left the books between two calls at worst: every call keeps them in
-    /// step before it returns.
+    /// Poisoning is ignored. At worst, a panic happened between two calls on `books`, and every
+    /// call leaves it consistent.
     pub(super) fn with<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let done = work(&mut state);
@@ -93,7 +95,8 @@ impl SharedSubscription {
         if news.for_ranges {
             self.intake_wake.notify_one();
         }
-        // Whoever names a consumer has said that its sessions belong together.
+        // Warn only for the default consumer name. An explicit name declares that its sessions
+        // belong together.
         if let Some(strangers) = news.strangers
             && self.id.consumer == self.id.stream
         {
@@ -102,13 +105,12 @@ impl SharedSubscription {
         done
     }
 
-    /// The log that is read.
     pub(super) fn log(&self) -> Arc<dyn ChangeLog> {
         self.with(|state| Arc::clone(&state.log))
     }
 
-    /// Reads from `log` from now on, unless sessions read from another one already: theirs ends
-    /// with it, and then a log that was opened anew is found here.
+    /// Switches to `log`, unless sessions are already reading another change log. Those sessions
+    /// end when their change log ends, and the next session then installs the reopened one.
     pub(super) fn use_log(&self, log: Arc<dyn ChangeLog>) {
         self.with(|state| {
             if !state.books.is_open() {
@@ -117,12 +119,13 @@ impl SharedSubscription {
         });
     }
 
-    /// Returns where it stands; `None` until it was loaded.
+    /// Returns the status, or `None` if the subscription has not been loaded.
     pub(super) fn status(&self) -> Option<SubscriptionStatus> {
         self.with(|state| state.books.status(&self.id, end_of(&state.log)))
     }
 
-    /// WAL between what was handed out and the end of the log; `None` while nobody is connected.
+    /// Returns the bytes of WAL between the last delivered position and the end of the change log.
+    /// `None` while no session is connected.
     pub(super) fn lag(&self) -> Option<u64> {
         self.with(|state| {
             let (last, _) = end_of(&state.log);
@@ -130,12 +133,12 @@ impl SharedSubscription {
         })
     }
 
-    /// Checks that what is acknowledged here counts once it is saved.
+    /// Checks that acknowledgements on this node will be committed when they are saved.
     ///
     /// # Errors
     ///
-    /// [`EndReason::Elsewhere`] when the books of another node count, or those that this node has not
-    /// loaded yet.
+    /// [`EndReason::Elsewhere`] if the authoritative state is on another node, or is a state that
+    /// this node has not loaded yet.
     pub(super) fn check_kept(&self) -> Result<(), CaptureError> {
         self.with(|state| state.check_kept())
     }
@@ -155,7 +158,7 @@ impl State {
         self.books.failed(number, now);
     }
 
-    /// Takes the ranges that have ended, each with its error when it failed.
+    /// Takes the ranges that have ended, each with its error if it failed.
     pub(super) fn take_ended(&mut self) -> Vec<(RangeNumber, RangeEnd, Option<DumpError>)> {
         let ended = self.books.take_ended().into_iter();
         ended
@@ -167,7 +170,7 @@ impl State {
     }
 }
 
-/// Warns of programs that take each other's changes.
+/// Warns that two different programs share a subscription, so that each misses the other's changes.
 fn tell_shared(stream: &str, strangers: &[String; 2]) {
     let [one, other] = strangers.each_ref().map(|name| match name.as_str() {
         "" => "a program without a name".to_owned(),

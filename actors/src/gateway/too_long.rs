@@ -1,7 +1,8 @@
-//! Notices a consumer that leaves at the same long message again and again.
+//! Detects a consumer that repeatedly disconnects at the same large message.
 //!
-//! Its library refuses what is longer than it was told to take, ends the stream, and the program comes again: to the
-//! same message. Neither side knows more than its half, so that nobody would be told.
+//! The consumer's gRPC library rejects messages above its configured size limit and ends the
+//! stream. The program then reconnects and gets the same message. Neither side sees the whole
+//! picture, so the problem would otherwise go unreported.
 
 use std::{
     collections::BTreeMap,
@@ -12,22 +13,23 @@ use pgcapture_engine::{checkpoint::Checkpoint, codes::gateway as codes};
 
 use crate::cursors::SubscriptionId;
 
-/// Libraries of gRPC take this much unless they are told otherwise.
+/// The default receive limit of gRPC libraries.
 const USUAL_BYTES_MAX: usize = 4 << 20;
 
-/// A consumer may leave for other reasons; not so many times at the same place.
+/// Number of consecutive disconnects at the same message that triggers the warning. Fewer may have
+/// other causes.
 const TIMES: u32 = 3;
 
-/// Consumers that are remembered. Who is stuck comes again soon.
+/// Maximum number of tracked consumers. A stuck consumer reconnects soon and is tracked again.
 const CONSUMERS_MAX: usize = 1_000;
 
-/// See the module.
+/// Per subscription: the message at which its consumer last disconnected, and how often in a row.
 #[derive(Debug, Default)]
 pub(super) struct TooLong(Mutex<BTreeMap<SubscriptionId, (Checkpoint, u32)>>);
 
 impl TooLong {
-    /// Takes note of the first message that a consumer has not acknowledged when it leaves, and of its length; warns
-    /// when it cannot get past it.
+    /// Records the position and size of a disconnecting consumer's first unacknowledged message.
+    /// Warns if the consumer is stuck on that message.
     pub(super) fn left(&self, id: &SubscriptionId, first_open: Option<(Checkpoint, usize)>) {
         let Some((at, bytes)) = first_open.filter(|(_, bytes)| *bytes >= USUAL_BYTES_MAX) else {
             self.lock().remove(id);
@@ -49,12 +51,12 @@ impl TooLong {
         );
     }
 
-    /// The map is changed by single calls: a panic leaves it whole.
+    /// Ignores poisoning: the map is changed by single calls, so a panic leaves it consistent.
     fn lock(&self) -> MutexGuard<'_, BTreeMap<SubscriptionId, (Checkpoint, u32)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns how many times in a row it has left there.
+    /// Counts a disconnect at `at`. Returns the number of consecutive disconnects there.
     fn count(&self, id: &SubscriptionId, at: Checkpoint) -> u32 {
         let mut all = self.lock();
         if all.len() >= CONSUMERS_MAX && !all.contains_key(id) {

@@ -1,6 +1,6 @@
-//! Turns rows into the frames that a consumer asked for: one by one, or many in a message.
+//! Encodes rows into the frames that a consumer requested: one row per message, or batches of rows.
 //!
-//! Owns one buffer that chunks are split from; the rows themselves are copied once, untouched.
+//! Chunks are split off a single buffer. The encoded rows are copied once, unmodified.
 
 use std::sync::Arc;
 
@@ -15,29 +15,27 @@ use pgcapture_engine::{
 
 use super::delivery::DumpRows;
 
-/// Bytes that a row of a dump has before its fields, mostly: room for them is made at once.
+/// Typical number of bytes that precede a dump row's fields. Used to reserve buffer space up front.
 const DUMP_LEAD_BYTES: usize = 16;
 
-/// Messages for the transport: whole gRPC frames of `CaptureMessage`.
+/// Messages for the transport: complete gRPC frames of `CaptureMessage`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {
-    /// The frames.
     pub bytes: Bytes,
-    /// How many messages they deliver.
+    /// Number of messages in the frames.
     pub message_count: usize,
 }
 
-/// Rows of one body, or picked from several.
+/// Rows to send, from one body or picked from several.
 pub(super) enum Rows {
-    /// All slots of a part of the log.
+    /// All slots of one part of the change log.
     Part(Arc<ParcelBody>),
-    /// What is delivered again.
+    /// Redelivered rows.
     Again(Vec<(Arc<ParcelBody>, Slot)>),
-    /// Rows of a dump.
     Dump(DumpRows),
 }
 
-/// Writes rows as the consumer wants them.
+/// Writes rows in the format that the consumer requested.
 pub(super) struct FrameWriter {
     buffer: BytesMut,
     batch_size: usize,
@@ -53,7 +51,7 @@ impl FrameWriter {
         }
     }
 
-    /// Gives the room for the next chunk back: a session that waits keeps none.
+    /// Frees the buffer, so that a waiting session holds no memory for its next chunk.
     pub(super) fn rest(&mut self) {
         self.buffer = BytesMut::new();
     }
@@ -73,7 +71,8 @@ impl FrameWriter {
         }
     }
 
-    /// Rows of a dump: position 0, the range's number, and the last one marked.
+    /// Writes dump rows. Their checkpoint is LSN 0 with the range number, and the range's last row
+    /// is marked.
     fn write_dump(&mut self, rows: &DumpRows) -> usize {
         let count = rows.len();
         self.buffer.reserve(rows.bytes() + count * DUMP_LEAD_BYTES);
@@ -97,7 +96,8 @@ impl FrameWriter {
         count
     }
 
-    /// Rows of a dump as messages of their own, which have no places.
+    /// Writes each dump row as its own message. These messages do not carry the row's index in the
+    /// range.
     fn write_each(&mut self, rows: &DumpRows, payloads: &[&[u8]]) {
         let checkpoint = Checkpoint::new(Lsn::ZERO, rows.number.0);
         for (payload, nth) in payloads.iter().zip(1..) {

@@ -1,22 +1,22 @@
-//! The newest durable batches, kept in memory for the readers that follow the tail.
+//! Tail cache: keeps the newest durable batches in memory for readers at the tail.
 //!
-//! The bytes are those that the decoder wrote: a batch is shared, never copied. Bounded in bytes;
-//! a reader that falls behind reads from where the log is kept. Places are offsets, or whatever a backend
-//! orders its batches by.
+//! Batches share the decoder's buffers and are never copied. The cache is bounded in bytes. A
+//! reader that falls behind it reads from the backend's storage. A position `P` is a byte offset,
+//! or any other key by which a backend orders its batches.
 
 use std::collections::VecDeque;
 
 use pgcapture_engine::batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch};
 
-/// What an entry costs beside its bytes; keeps batches without entries from being free.
+/// Overhead per cache entry, so that batches without entries also count against the limit.
 const ENTRY_OVERHEAD_BYTES: usize = size_of::<(u64, Batch)>() + 64;
 
 /// Consecutive blocks that end at the durable tail.
 #[derive(Debug)]
 pub(super) struct TailCache<P> {
-    /// The place after the block, and the block.
+    /// Each block, with the position after it.
     blocks: VecDeque<(P, Batch)>,
-    /// The place of the first block.
+    /// The position of the first block.
     start: P,
     bytes: usize,
     bytes_max: usize,
@@ -32,12 +32,13 @@ impl<P: Copy + Ord> TailCache<P> {
         }
     }
 
-    /// Forgets everything; the next block begins at `start`.
+    /// Clears the cache. The next block starts at `start`.
     pub(super) fn restart(&mut self, start: P) {
         *self = Self::new(start, self.bytes_max);
     }
 
-    /// Adds the block that ends at `end`. A block that alone exceeds the bound empties the cache.
+    /// Adds the block that ends at `end`. A block that exceeds the limit on its own empties the
+    /// cache.
     pub(super) fn push(&mut self, end: P, batch: Batch) {
         self.bytes += batch.entries.len() + ENTRY_OVERHEAD_BYTES;
         self.blocks.push_back((end, batch));
@@ -50,8 +51,8 @@ impl<P: Copy + Ord> TailCache<P> {
         }
     }
 
-    /// Returns the blocks from `place` on, about as many as make a full batch, and the place
-    /// after them; `None` when the block at `place` is not here.
+    /// Returns about one full batch's worth of blocks starting at `place`, and the position after
+    /// them. Returns `None` if the block at `place` is not cached.
     pub(super) fn read(&self, place: P) -> Option<(Vec<Batch>, P)> {
         if place < self.start {
             return None;

@@ -1,14 +1,15 @@
-//! The embedded log: checksummed segment files in one directory, no broker.
+//! The embedded change log: checksummed segment files in one directory, with no broker.
 //!
-//! One owned thread writes (`writer`): it takes everything that was accepted, writes and syncs
-//! once, and publishes the tail. Readers follow the tail from memory and read files behind it.
-//! The format and the decisions lie in `pgcapture_engine::segment`.
+//! A dedicated thread (`writer`) does group commit: it takes all accepted batches, writes and syncs
+//! them once, and publishes the new tail. Readers at the tail read from memory, and lagging readers
+//! read the files. The file format and the decision logic are in `pgcapture_engine::segment`.
 //!
 //! # Invariants
 //!
-//! - What a reader or the tail shows was synced to the device.
-//! - One process at a time has the directory open.
-//! - Memory is bounded by the queue and the tail cache, whatever is written and whoever reads.
+//! - Readers and the tail expose only data that has been synced to the device.
+//! - Only one process at a time has the directory open.
+//! - Memory use is bounded by the queue and the tail cache, regardless of the write volume and the
+//!   readers.
 
 mod queue;
 
@@ -74,34 +75,37 @@ use super::{
 };
 use crate::clock::now;
 
-/// How a log behaves; [`Default`] suits a source of a busy database.
+/// Options of an embedded change log. [`Default`] suits a busy source database.
 #[derive(Clone, Debug)]
 pub struct EmbeddedLogOptions {
-    /// Name of the source, the label of the metrics.
+    /// Name of the source, used as the metrics label.
     pub source: String,
-    /// Length of a segment file. 64 MiB: recovery reads one segment at most, in some 20 ms, and
-    /// retention removes in these units. The first ones of a log are smaller, from 1 MiB on: a source
-    /// that is idle takes little space. A larger batch makes a larger segment.
+    /// Size of a segment file. Retention removes whole segments, and recovery reads at most one,
+    /// which takes about 20 ms at the default of 64 MiB.
+    ///
+    /// The first segments of a change log are smaller, starting at 1 MiB, so that an idle source
+    /// uses little space. A batch that exceeds this size gets a larger segment.
     pub segment_bytes: u64,
-    /// Bytes kept; the oldest segments are removed beyond it. 16 GiB: a day or more of most
-    /// sources, and the disk of a small machine holds it. `None` keeps everything.
+    /// Size limit, above which the oldest segments are removed. `None` keeps everything. The
+    /// default of 16 GiB holds a day or more of most sources and fits on a small machine's disk.
     pub retention_bytes: Option<u64>,
-    /// How long a closed segment is kept. 7 days: a consumer that broke on a Friday is repaired
-    /// on a Monday. `None` keeps everything.
+    /// How long a closed segment is kept. `None` keeps everything. The default of 7 days allows a
+    /// consumer that broke on a Friday to be repaired on Monday.
     pub retention_time: Option<Duration>,
-    /// Percentage of the disk that the log leaves free, while it holds anything that all consumers have
-    /// done with. 5: room for the node's other files, and time to notice.
+    /// Percentage of the disk to keep free, as long as the change log contains data that all
+    /// consumers have finished with. The default of 5 leaves space for the node's other files, and
+    /// time to notice the shortage.
     pub keep_free_percent: u8,
-    /// Who knows what consumers have done with.
+    /// Reports the position up to which all consumers have finished.
     pub consumers: Arc<dyn Consumers>,
-    /// Bytes accepted and not durable. 32 MiB: at 400 MB/s of disk some 80 ms of writes, enough
-    /// that group commit is never short of work; also the most that a crash makes PostgreSQL send
-    /// again.
+    /// Maximum bytes that are accepted but not yet durable. This is also the most that PostgreSQL
+    /// must resend after a crash. The default of 32 MiB is about 80 ms of writes at 400 MB/s,
+    /// enough to keep group commit busy.
     pub queue_bytes_max: usize,
-    /// Bytes of the newest batches kept in memory for readers at the tail. 16 MiB: readers that
-    /// are up to some 50,000 changes behind cost no disk access.
+    /// Bytes of the newest batches kept in memory for readers at the tail. With the default of 16
+    /// MiB, a reader that lags by up to about 50,000 changes needs no disk access.
     pub tail_cache_bytes: usize,
-    /// How bytes become durable.
+    /// The implementation of disk syncs.
     pub disk: Arc<dyn Disk>,
 }
 
@@ -121,11 +125,11 @@ impl Default for EmbeddedLogOptions {
     }
 }
 
-/// Least length of a segment: below it files and syncs cost more than the data.
+/// Minimum segment size. Below it, files and syncs cost more than the data.
 const SEGMENT_BYTES_MIN: u64 = 64 * 1024;
 
-/// An ordered log in a directory. Dropping it finishes what was accepted and gives up the
-/// directory; see [`Self::close`].
+/// A change log stored in a directory. Dropping it writes out the accepted batches and unlocks the
+/// directory. See [`Self::close`].
 #[derive(Debug)]
 pub struct EmbeddedLog {
     shared: Arc<Shared>,
@@ -133,13 +137,13 @@ pub struct EmbeddedLog {
 }
 
 impl EmbeddedLog {
-    /// Opens the log in `directory`, or makes one. Repairs what a crash left. Blocks the thread
-    /// for some milliseconds: reads the headers of all segments and the last segment.
+    /// Opens or creates the change log in `directory`, recovering from a crash if necessary. Blocks
+    /// the thread for a few milliseconds to read all segment headers and the last segment.
     ///
     /// # Errors
     ///
-    /// [`LogError::InUse`], [`LogError::NewerVersion`], [`LogError::Corrupt`] when something that
-    /// was durable is damaged or missing in the last segment, or [`LogError::Io`].
+    /// [`LogError::Corrupt`] if durable data in the last segment is damaged or missing. Also
+    /// [`LogError::InUse`], [`LogError::NewerVersion`] and [`LogError::Io`].
     pub fn open(
         directory: impl AsRef<Path>,
         options: EmbeddedLogOptions,
@@ -174,7 +178,8 @@ impl EmbeddedLog {
         });
         match index::first_entry(tail.offset, &shared.segments()) {
             Ok(first) => *shared.earliest() = first,
-            // A reader that gets there is told; the rest of the log can be used.
+            // A reader that reaches the damage gets an error. The rest of the change log is still
+            // usable.
             Err(error) => tracing::error!(%error, "the first entry of the log cannot be read"),
         }
         let micros = |time: Duration| i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
@@ -206,9 +211,11 @@ impl EmbeddedLog {
         }))
     }
 
-    /// Finishes what was accepted, ends the writer thread and gives up the directory. Readers
-    /// read on to the tail and then get [`LogError::Closed`]. What waits for space on a full disk
-    /// is dropped: it was never durable. A second call does nothing.
+    /// Writes out the accepted batches, stops the writer thread and unlocks the directory.
+    /// Idempotent.
+    ///
+    /// Readers continue to the tail and then get [`LogError::Closed`]. Batches that are waiting for
+    /// space on a full disk are dropped; they were never durable.
     pub async fn close(&self) {
         let Some(thread) = self.signal_close() else {
             return;
@@ -219,7 +226,8 @@ impl EmbeddedLog {
         }
     }
 
-    /// Tells whether the disk runs short: the log lets go of what it may before its time.
+    /// Returns whether disk space is low, in which case removable segments are deleted before they
+    /// expire.
     #[must_use]
     pub fn is_short(&self) -> bool {
         self.shared.is_short.load(Ordering::Relaxed)
@@ -231,12 +239,12 @@ impl EmbeddedLog {
         thread.take()
     }
 
-    /// Returns where a reader of `start` begins.
+    /// Resolves `start` to a reader position.
     async fn position(&self, start: Start) -> Result<Position, LogError> {
         let oldest = self.shared.oldest();
         if let Some(floor) = oldest.previous {
             let earliest = self.extent().earliest.unwrap_or(floor);
-            // Of what was before a log that was started anew only this is known: it was earlier.
+            // After a reset, the removed entries are only known to be older than the reset.
             let floor_time = if oldest.starts_anew {
                 oldest.created
             } else {
@@ -293,7 +301,8 @@ impl Drop for EmbeddedLog {
     }
 }
 
-/// Makes the first segment of a new log: allocated, not zeroed, so that opening does not wait.
+/// Creates the first segment of a new change log. It is allocated but not zeroed, so that opening
+/// is fast.
 fn first_segment(directory: &Path, spare: &mut Spare) -> Result<Recovered, LogError> {
     let header = SegmentHeader {
         number: 1,
@@ -359,7 +368,7 @@ impl ChangeLog for EmbeddedLog {
     }
 }
 
-/// One writer of the log; the queue decides whether it still is.
+/// A writer of the change log. The queue checks whether it has been fenced.
 #[derive(Debug)]
 struct EmbeddedWriter {
     shared: Arc<Shared>,

@@ -1,6 +1,7 @@
-//! Stops the readers of a log before a position, always between two transactions.
+//! A gate that pauses change log readers before a position, always between two transactions.
 //!
-//! To a reader the log just ends there for a while: an applier commits what it has and waits, as at the tail.
+//! To a reader, the change log appears to end there temporarily. An applier commits its work and
+//! waits, as it does at the tail.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
 use super::{ChangeLog, LogError, LogReader, view::View};
 
-/// A gate; open unless its one keeper closes it. Clones are the same gate.
+/// A gate that is open unless its single `Keeper` closes it. Clones share the same gate.
 #[derive(Clone, Debug, Default)]
 pub struct Gate {
     limit: watch::Sender<Option<Lsn>>,
@@ -21,7 +22,7 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// Returns the log as it is read through this gate.
+    /// Wraps `log` so that its readers go through this gate.
     #[must_use]
     pub fn before(&self, log: Arc<dyn ChangeLog>) -> Arc<dyn ChangeLog> {
         Arc::new(View {
@@ -37,7 +38,7 @@ impl Gate {
         })
     }
 
-    /// Takes the right to close it; `None` while somebody else has that.
+    /// Acquires the exclusive right to close the gate. Returns `None` if another caller holds it.
     #[must_use]
     pub fn keeper(&self) -> Option<Keeper> {
         Some(Keeper {
@@ -47,7 +48,7 @@ impl Gate {
     }
 }
 
-/// The right to close a gate. Its drop opens it.
+/// The exclusive right to close a gate. Dropping it opens the gate.
 #[derive(Debug)]
 pub struct Keeper {
     limit: watch::Sender<Option<Lsn>>,
@@ -55,12 +56,11 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Lets no transaction begin that commits at or after `limit`.
+    /// Blocks every transaction that commits at or after `limit`, before its first entry.
     pub fn close_at(&self, limit: Lsn) {
         self.limit.send_replace(Some(limit));
     }
 
-    /// Lets everything through.
     pub fn open(&self) {
         self.limit.send_replace(None);
     }
@@ -75,17 +75,17 @@ impl Drop for Keeper {
 struct GatedReader {
     reader: Box<dyn LogReader>,
     limit: watch::Receiver<Option<Lsn>>,
-    /// What was read and may not pass yet.
+    /// Entries that have been read but may not pass yet.
     held: Option<Batch>,
 }
 
 impl GatedReader {
-    /// Returns what may pass of a batch, and holds the rest.
+    /// Returns the part of a batch that may pass, and holds back the rest.
     fn pass(&mut self, batch: Batch) -> Result<Option<Batch>, LogError> {
         let Some(limit) = *self.limit.borrow_and_update() else {
             return Ok(Some(batch));
         };
-        // A malformed entry is for the reader to find.
+        // Leave it to the reader to report a malformed entry.
         let entries = batch.iter().map_while(Result::ok);
         let begins = entries.filter(|entry| entry.kind == EntryKind::Begin);
         let stop = begins.map(|it| it.checkpoint).find(|at| at.lsn >= limit);

@@ -1,13 +1,13 @@
-//! A change log in memory, for tests: the semantics of a real one, without a disk.
+//! An in-memory change log for tests, with the same semantics as a real one.
 //!
-//! Bounded by [`MemoryLogOptions`]: the oldest batches are removed as retention would. A test may
-//! [`MemoryLog::hold`] durability to see what happens to what is accepted only, and may make the
+//! It is bounded by [`MemoryLogOptions`], and removes the oldest batches as retention would. A test
+//! can call [`MemoryLog::hold`] to keep batches accepted but not durable, and can make the change
 //! log block or fail.
 //!
 //! # Invariants
 //!
-//! - What is held or blocked is not readable and not part of the tail.
-//! - Batches become durable in the order of acceptance.
+//! - Held or blocked batches are not readable and are not part of the tail.
+//! - Batches become durable in the order in which they were accepted.
 
 use std::{
     collections::VecDeque,
@@ -32,14 +32,14 @@ use crate::clock::now;
 /// Bounds of a [`MemoryLog`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryLogOptions {
-    /// Batches kept; the oldest are removed beyond it.
+    /// Maximum number of retained batches. The oldest are removed beyond it.
     pub batches_max: usize,
-    /// Batches accepted and not durable; `append` waits beyond it.
+    /// Maximum number of batches that are accepted but not durable. `append` waits at this limit.
     pub queue_batches_max: usize,
 }
 
-/// A test that holds some hundred MiB is a mistake in the test: 65,536 batches of usual size.
-/// A queue of 64 is met by any test that wants to see back-pressure.
+/// 65,536 batches of typical size are a few hundred MiB, and a test that needs more has a bug. Any
+/// test of back-pressure can fill a queue of 64.
 impl Default for MemoryLogOptions {
     fn default() -> Self {
         Self {
@@ -49,7 +49,6 @@ impl Default for MemoryLogOptions {
     }
 }
 
-/// An ordered log in memory.
 #[derive(Debug)]
 pub struct MemoryLog {
     shared: Arc<Shared>,
@@ -62,31 +61,30 @@ struct Shared {
     tail: watch::Sender<Tail>,
     health: watch::Sender<LogHealth>,
     asked: watch::Sender<Lsn>,
-    /// Wakes appenders and flushers: room, fence, release or failure.
+    /// Wakes callers of `append` and `flush` on free capacity, fencing, release or failure.
     changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     epoch: Epoch,
-    /// Counts `open_writer`; only the newest writer may append.
+    /// Incremented by `open_writer`. Only the newest writer may append.
     generation: u64,
     accepted: VecDeque<(Epoch, Batch)>,
     last_accepted: Option<Checkpoint>,
     durable: VecDeque<Batch>,
-    /// Number of batches removed by retention: index of `durable.front()`.
+    /// Number of batches removed by retention, which is also the index of `durable.front()`.
     removed: u64,
     bytes: u64,
     /// Last entry and newest commit time that retention removed.
     floor: Option<(Checkpoint, PgTime)>,
-    /// Where the log was started anew, while it has no entry since.
+    /// The position of the last reset. Used only while there is no entry after it.
     anew: Option<Lsn>,
     held: bool,
     failed: Option<String>,
 }
 
 impl MemoryLog {
-    /// Makes an empty log.
     #[must_use]
     pub fn new(options: MemoryLogOptions) -> Arc<Self> {
         let shared = Shared {
@@ -102,12 +100,12 @@ impl MemoryLog {
         })
     }
 
-    /// From now on batches are accepted and stay so; nothing becomes durable.
+    /// From now on, batches are accepted but do not become durable.
     pub fn hold(&self) {
         self.shared.lock().held = true;
     }
 
-    /// Makes durable what is accepted, and what comes; ends [`Self::hold`] and [`Self::block`].
+    /// Ends [`Self::hold`] and [`Self::block`]. Accepted and future batches become durable.
     pub fn release(&self) {
         let mut state = self.shared.lock();
         state.held = false;
@@ -115,7 +113,7 @@ impl MemoryLog {
         self.shared.commit(&mut state);
     }
 
-    /// As [`Self::hold`], and the log reports itself blocked: a full disk.
+    /// Like [`Self::hold`], and also reports the change log as blocked, to simulate a full disk.
     pub fn block(&self, reason: &str) {
         self.shared.lock().held = true;
         let reason = reason.to_owned();
@@ -124,7 +122,7 @@ impl MemoryLog {
             .send_replace(LogHealth::Blocked { reason });
     }
 
-    /// Fails the log for good. What was accepted and not durable is lost.
+    /// Fails the change log permanently. Batches that are accepted but not durable are lost.
     pub fn fail(&self, reason: &str) {
         let mut state = self.shared.lock();
         state.failed = Some(reason.to_owned());
@@ -238,7 +236,7 @@ impl Shared {
         self.state.lock().expect("no code panics under this lock")
     }
 
-    /// Makes everything accepted durable, unless that is held.
+    /// Makes all accepted batches durable, unless the change log is held.
     fn commit(&self, state: &mut State) {
         if state.held || state.failed.is_some() {
             return;
@@ -348,7 +346,7 @@ impl LogWriter for MemoryWriter {
         check_origin(origin, &self.flush().await?)?;
         let mut state = self.shared.lock();
         state.check_writer(self)?;
-        // One more than there are: every reader has to look where it stands.
+        // Skip one index, so that every reader must check whether it has missed entries.
         state.removed += state.durable.len() as u64 + 1;
         state.durable.clear();
         state.bytes = 0;
@@ -368,15 +366,15 @@ impl LogWriter for MemoryWriter {
 struct MemoryReader {
     shared: Arc<Shared>,
     tail: watch::Receiver<Tail>,
-    /// Number of the next batch, counted from the first one ever.
+    /// Index of the next batch, counted from the first batch ever appended.
     next: u64,
-    /// Nothing at or before this entry is missed if it is removed.
+    /// Retention can remove entries up to and including this one without the reader missing any.
     passed: Option<Checkpoint>,
     skip: Skip,
 }
 
 impl MemoryReader {
-    /// Returns the next batch and whether the tail was reached without one.
+    /// Returns the next batch, or `None` at the tail.
     fn take(&mut self) -> Result<Option<Batch>, LogError> {
         loop {
             let batch = {

@@ -1,28 +1,30 @@
-//! Joins small batches into larger ones for readers.
+//! Merges small batches into larger ones for readers.
 //!
-//! A transaction of one row is one block in the log; handing each on alone would cost a message
-//! between threads a row. Small ones are copied together up to the limits of a batch, large ones
-//! pass as they are.
+//! A single-row transaction is one block in the change log. Passing each block on separately would
+//! cost one cross-thread message per row. Small batches are therefore copied together, up to the
+//! batch size limits. Large batches are passed on unchanged.
 
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
 use pgcapture_engine::batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch};
 
-/// From here on a batch is passed on as it is: copying it would cost more than a message.
+/// A batch of at least this size is passed on unchanged, because copying it would cost more than a
+/// message.
 const COPY_BYTES_MAX: usize = 64 * 1024;
 
-/// Collects batches in order; see the module.
+/// Collects batches in order and merges the small ones.
 #[derive(Debug, Default)]
 pub(super) struct Merger {
     ready: VecDeque<Batch>,
-    /// What is being joined; its bytes stand in `buffer` unless it is a single batch.
+    /// The batch being built. Its bytes are in `buffer`, unless it consists of a single input
+    /// batch.
     open: Option<Batch>,
     buffer: BytesMut,
 }
 
 impl Merger {
-    /// Adds the next batch in log order.
+    /// Adds the next batch in change log order.
     pub(super) fn push(&mut self, batch: Batch) {
         let Some(open) = &mut self.open else {
             self.open = Some(batch);
@@ -54,7 +56,7 @@ impl Merger {
         open.commit_time = batch.commit_time;
     }
 
-    /// Returns everything that was added.
+    /// Returns the merged batches.
     pub(super) fn finish(mut self) -> VecDeque<Batch> {
         self.close();
         self.ready

@@ -1,16 +1,21 @@
-//! The change log of a source in an Apache Pulsar topic.
+//! The change log of a source, stored in an Apache Pulsar topic.
 //!
-//! The topic has the format that the Go program writes and reads (`entry`). Progress while no captured table
-//! changes is kept in a second topic (`state_topic`). The producer and the consumers are our own, because those of
-//! the `pulsar` crate resend automatically: a fenced writer would continue, and a message with an unknown outcome
-//! would be stored twice. Here a writer that fails is dead, and the next writer reads the end of the topic.
+//! The topic uses the format that the Go implementation writes and reads (`entry`). While no
+//! captured table changes, progress is recorded in a second topic (`state_topic`).
 //!
-//! A topic has one writer at a time: an exclusive producer, fenced by the broker and by the epoch in every entry.
-//! Readers at the end are served from memory. A lagging reader reads the topic over its own connection.
+//! We implement our own producer and consumers, because those of the `pulsar` crate resend
+//! automatically. With automatic resends, a fenced writer would continue, and a message with an
+//! unknown outcome would be stored twice. Here a writer that fails is never reused, and the next
+//! writer reads the end of the topic.
+//!
+//! A topic has one writer at a time: an exclusive producer, fenced by the broker and by the epoch
+//! in every entry. Readers at the tail are served from memory. A lagging reader reads the topic
+//! over its own connection.
 //!
 //! # Invariants
 //!
-//! - No entry is sent before the previous one is stored, so a refused entry leaves no hole (`sender`).
+//! - No entry is sent before the previous one is stored, so a rejected entry never leaves a missing
+//!   entry between stored ones (`sender`).
 //! - Each of our entries names its predecessor, so a reader detects every removal.
 //! - A writer confirms the end of the topic before it appends to it (`takeover`).
 
@@ -86,11 +91,12 @@ use super::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Sta
 /// How long closing waits for the broker.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Retries of opening a topic that is moving to another broker: 6 to 12 seconds in all.
+/// Retries for opening a topic that is moving to another broker. They take 6 to 12 seconds in
+/// total.
 const OPEN_RETRIES_MAX: u32 = 9;
 const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
-/// Reads where the topic begins and ends. Returns the place of its last entry.
+/// Reads the start and the end of the topic. Returns the id of its last entry.
 async fn read_extent(shared: &Shared) -> Result<Option<Place>, PulsarError> {
     let mut backoff = OPEN_BACKOFF;
     loop {
@@ -110,24 +116,25 @@ async fn read_extent(shared: &Shared) -> Result<Option<Place>, PulsarError> {
     }
 }
 
-/// See the module.
+/// A change log stored in a Pulsar topic.
 #[derive(Debug)]
 pub struct PulsarLog {
     shared: Arc<Shared>,
     holder: Arc<Mutex<Holder>>,
-    /// What keeps the subscriptions of the consumers. Not the writer's: a quota that holds it up is made room in by them.
+    /// The task that maintains the consumers' subscriptions. It is independent of the writer,
+    /// because a backlog quota that blocks the writer is freed by advancing those subscriptions.
     _holding: Task<()>,
-    /// What reads the end of a topic that somebody else writes.
+    /// The task that follows the end of a topic that another process writes.
     _following: Option<Task<()>>,
 }
 
 impl PulsarLog {
-    /// Connects and reads where the log begins and ends. Writes nothing; makes the topic if there is none and the
-    /// broker allows it.
+    /// Connects and reads the start and the end of the change log. Writes nothing, but creates a
+    /// missing topic if the broker allows it.
     ///
     /// # Errors
     ///
-    /// [`LogError::Pulsar`], which says what to mend.
+    /// [`LogError::Pulsar`], which describes how to fix the problem.
     pub async fn open(options: PulsarLogOptions) -> Result<Arc<Self>, LogError> {
         let service = Service {
             makes_topic: true,
@@ -162,25 +169,23 @@ impl PulsarLog {
         self.shared.warnings()
     }
 
-    /// Reserves the subscription of a consumer for this gateway.
+    /// Reserves a consumer's subscription for this gateway.
     ///
     /// # Errors
     ///
-    /// [`PulsarError::Read`] while another gateway serves it, or the reason why the broker cannot be asked.
+    /// [`PulsarError::Read`] while another gateway serves the subscription. Also fails if the
+    /// broker cannot be queried.
     pub async fn lease(&self, name: &str) -> Result<SubscriptionLease, PulsarError> {
         self.holder.lock().await.lease(&self.shared, name).await
     }
 
-    /// Ends the lease of a subscription at once, so that the subscription can be removed.
-    ///
-    /// # Errors
-    ///
-    /// The reason why the broker cannot be asked.
+    /// Ends the lease on a subscription immediately, so that the subscription can be removed.
     pub async fn release(&self, name: &str) -> Result<(), PulsarError> {
         self.holder.lock().await.release(name).await
     }
 
-    /// Moves the subscriptions to the committed positions a last time, so that another gateway repeats nothing.
+    /// Advances the subscriptions to the committed positions one last time, so that another gateway
+    /// redelivers nothing.
     pub async fn close(&self) {
         let close = async { self.holder.lock().await.close(&self.shared).await };
         let closed = timeout(CLOSE_TIMEOUT, close).await;
@@ -190,13 +195,11 @@ impl PulsarLog {
         }
     }
 
-    /// Releases the topic of a source that was removed or moved. The messages and the consumers' subscriptions stay.
-    ///
-    /// # Errors
-    ///
-    /// [`LogError::Pulsar`].
+    /// Releases the topic of a source that was removed or moved. The messages and the consumers'
+    /// subscriptions are kept.
     pub async fn let_go(&self) -> Result<(), LogError> {
-        // The holder stops only on success: after a failure the source may be added again and use this log.
+        // Stop the holder only on success. After a failure, the source may be added again and use
+        // this change log.
         let mut holder = self.holder.lock().await;
         if !self.shared.options.is_followed {
             let service = &self.shared.service;

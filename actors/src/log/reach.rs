@@ -1,18 +1,15 @@
-//! Up to where a replica lacks nothing of a log.
+//! Determines the position up to which a logical replica contains every change of a change log.
 //!
-//! A replica's position is that of its last transaction. On a quiet source that may be hours of WAL ago, and only
-//! the log knows that nothing has come since.
+//! A replica's position is that of its last transaction. On a quiet source that may be hours of WAL
+//! in the past, and only the change log shows that no transaction has followed.
 
 use pgcapture_engine::{batch::EntryKind, checkpoint::Checkpoint, lsn::Lsn};
 
 use super::{ChangeLog, LogError, Start};
 
-/// Returns the furthest position before which every commit is in a replica whose last transaction ends at `applied`:
-/// that of the log's next transaction, or the log's end.
-///
-/// # Errors
-///
-/// When the log cannot be read from there.
+/// Returns the highest position such that a replica whose last transaction ends at `applied`
+/// contains every earlier commit. That is the position of the change log's next transaction, or the
+/// end of the change log.
 pub async fn complete_before(log: &dyn ChangeLog, applied: Checkpoint) -> Result<Lsn, LogError> {
     let own = Lsn(applied.lsn.0.saturating_add(1));
     let tail = *log.tail().borrow();
@@ -29,7 +26,7 @@ pub async fn complete_before(log: &dyn ChangeLog, applied: Checkpoint) -> Result
                     _ if seen.lsn < own => {}
                     EntryKind::KeepAlive | EntryKind::Logical => {}
                     EntryKind::Begin => return Ok(seen.lsn),
-                    // Something is missing before it, nobody knows from where on.
+                    // Changes are missing before this entry, starting at an unknown position.
                     EntryKind::Gap
                     | EntryKind::Change
                     | EntryKind::Truncate

@@ -1,16 +1,19 @@
-//! The log of a source wherever its agent runs: here, on another node, or nowhere for a moment.
+//! A routed change log: reads a source's change log wherever its agent runs, whether on this node,
+//! on another node, or temporarily on none.
 //!
-//! A subscription holds a [`RoutedLog`]; its readers change from place to place underneath and go on
-//! after the last entry that they have returned, so that a session notices a pause at most. Owns the
-//! task that shows the end and the health of whatever log is read now. Does not decide where that
-//! is: whoever makes it tells by [`Place`].
+//! A subscription holds a [`RoutedLog`]. Its readers switch locations transparently and resume
+//! after the last entry that they returned, so a session notices at most a pause.
+//!
+//! The routed log owns the task that republishes the tail and the health of the current underlying
+//! change log. It does not decide the location. Its creator supplies that as a [`Place`].
 //!
 //! # Invariants
 //!
-//! - The end that is shown never goes back while the source exists. A log that is decoded again ends earlier for a moment; what
-//!   was shown is committed, and comes again with the same checkpoints.
-//! - An entry comes once, in order, and none is left out; else the reader fails with
-//!   [`LogError::Removed`]. What the log lacks comes from whoever has it (`whole`).
+//! - The published tail never moves backwards while the source exists. A change log that is being
+//!   decoded again temporarily ends earlier, but the published entries are committed and reappear
+//!   with the same checkpoints.
+//! - Each entry is returned once and in order, and none is skipped. Otherwise the reader fails with
+//!   [`LogError::Removed`]. Missing ranges are read from the nodes that have them (`whole`).
 
 mod reader;
 mod whole;
@@ -37,32 +40,33 @@ pub use self::{
 use super::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail, ask};
 use crate::supervise::{Task, TaskKind, spawn};
 
-/// The log of one source, for reading.
+/// A read-only view of one source's change log.
 #[derive(Debug)]
 pub struct RoutedLog {
     place: watch::Receiver<Place>,
     shown: Arc<Shown>,
-    /// Who may have what the log lacks.
+    /// The nodes that may have the change log's missing ranges.
     holders: Option<Arc<dyn Holders>>,
-    /// What keeps `place` up to date, and what shows the end of the log; both end with it.
+    /// The task that updates `place`, and the task that republishes the tail. Both end when this
+    /// value is dropped.
     _tasks: [Task<()>; 2],
 }
 
-/// What is known of the log.
+/// The published state of a routed change log.
 #[derive(Debug, Default)]
 struct Shown {
     tail: watch::Sender<Tail>,
     health: watch::Sender<LogHealth>,
     asked: watch::Sender<Lsn>,
-    /// While the log is nowhere.
+    /// The last known extent, returned while the change log is unavailable.
     extent: Mutex<LogExtent>,
-    /// A place was found once, so that the end is known.
+    /// Whether the change log has been located at least once, so that its tail is known.
     is_known: watch::Sender<bool>,
 }
 
 impl RoutedLog {
-    /// Begins to follow `place`, which `keeper` keeps up to date: it lives as long as the log. What the log
-    /// lacks is read from `holders`.
+    /// Starts following `place`. The `keeper` task updates `place` and lives as long as the routed
+    /// log. Missing ranges are read from `holders`.
     #[must_use]
     pub fn start(
         source: &str,
@@ -81,11 +85,8 @@ impl RoutedLog {
         })
     }
 
-    /// Waits until the end of the log is known, at most so long.
-    ///
-    /// # Errors
-    ///
-    /// Why it is not, for operators.
+    /// Waits up to `most` until the tail of the change log is known. On a timeout, returns the
+    /// reason as a message for operators.
     pub async fn ready(&self, most: Duration) -> Result<(), String> {
         let mut known = self.shown.is_known.subscribe();
         let waited = tokio::time::timeout(most, known.wait_for(|is_known| *is_known));
@@ -106,10 +107,10 @@ impl RoutedLog {
         }
     }
 
-    /// Returns the entry after which a reader of `start` begins, where that is known.
+    /// Returns the checkpoint after which a reader with `start` begins, if that is known.
     fn position(&self, start: Start) -> Option<Checkpoint> {
         match start {
-            // What was shown as the end must come at any place.
+            // Use the published tail, so that the start position is the same at every location.
             Start::Latest => Some(self.shown.tail.borrow().last.unwrap_or_default()),
             Start::After(checkpoint) => Some(checkpoint),
             Start::AtLsn(lsn) => Some(before(Checkpoint::new(lsn, 0))),
@@ -120,7 +121,7 @@ impl RoutedLog {
 
 #[async_trait]
 impl ChangeLog for RoutedLog {
-    /// Refused: a log is written where it lies.
+    /// Always fails: a change log is written only on the node that stores it.
     async fn open_writer(&self, _: Epoch) -> Result<Box<dyn LogWriter>, LogError> {
         Err(LogError::Closed {
             reason: "a log is written on the node that has it".to_owned(),
@@ -129,7 +130,7 @@ impl ChangeLog for RoutedLog {
 
     async fn open_reader(&self, start: Start) -> Result<Box<dyn LogReader>, LogError> {
         if start == Start::Latest {
-            // The end is where a reader begins, so it must be known.
+            // The reader starts at the tail, so wait until the tail is known.
             let mut known = self.shown.is_known.subscribe();
             let waited = known.wait_for(|is_known| *is_known).await;
             waited.map_err(|_| reader::dropped())?;
@@ -180,7 +181,7 @@ impl Shown {
             is_later
         });
         let health = match health {
-            // The node that has it opens it anew; sessions elsewhere wait for that.
+            // The node that has the change log reopens it. Sessions on other nodes wait for that.
             LogHealth::Failed { reason } if !site.is_here => LogHealth::Blocked {
                 reason: reason.clone(),
             },
@@ -203,7 +204,8 @@ impl Shown {
         });
     }
 
-    /// Nothing of it will be seen again: a source of that name is another one.
+    /// Clears the state of a removed source. A later source with the same name is a different
+    /// source.
     fn forget(&self) {
         self.is_known.send_replace(false);
         self.tail.send_replace(Tail::default());
@@ -219,18 +221,18 @@ impl Shown {
         extent
     }
 
-    /// A panic under the lock leaves an older value: go on.
+    /// Ignores poisoning: a panic under the lock only leaves an older value.
     fn remembered(&self) -> std::sync::MutexGuard<'_, LogExtent> {
         self.extent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Tells whether a log that ends at `tail` has everything that one that ends at `shown` has.
+/// Returns whether a change log that ends at `tail` contains everything up to `shown`.
 fn is_at_least(tail: &Tail, shown: &Tail) -> bool {
     tail.last >= shown.last && tail.resume_lsn >= shown.resume_lsn
 }
 
-/// Shows the end and the health of the log at its place: the body of a task.
+/// Task that republishes the tail and the health of the change log at its current location.
 async fn show(mut place: watch::Receiver<Place>, shown: Arc<Shown>) {
     loop {
         let now = place.borrow_and_update().clone();
@@ -248,7 +250,7 @@ async fn show(mut place: watch::Receiver<Place>, shown: Arc<Shown>) {
     }
 }
 
-/// Returns when the place has changed, or the log there ended.
+/// Republishes the state of one location. Returns when the location changes or its change log ends.
 async fn show_site(site: &Site, place: &mut watch::Receiver<Place>, shown: &Shown) {
     let (mut tail, mut health) = (site.log.tail(), site.log.health());
     let asked = *shown.asked.borrow();

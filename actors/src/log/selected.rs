@@ -1,7 +1,7 @@
-//! A log of which only some tables are read.
+//! A view of a change log that contains only selected tables.
 //!
-//! Transactions stay whole: they begin and end, if with nothing between. What concerns no single table, but for
-//! gaps, is left out.
+//! Every transaction keeps its Begin and Commit, even if no change remains between them. Entries
+//! that do not belong to a table are omitted, except gaps.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use prost::Message as _;
 
 use super::{ChangeLog, LogError, LogReader, view::View};
 
-/// Returns a log of which only tables are read that one of the patterns matches.
+/// Returns a view of `log` that contains only the tables matching one of the patterns.
 #[must_use]
 pub fn selected(log: Arc<dyn ChangeLog>, tables: Vec<TablePattern>) -> Arc<dyn ChangeLog> {
     Arc::new(View {
@@ -70,7 +70,7 @@ impl SelectedReader {
         Ok(selected.finish(batch.resume_lsn, batch.commit_time))
     }
 
-    /// Takes the tables out of a TRUNCATE that are not read.
+    /// Removes the unselected tables from a TRUNCATE.
     fn wanted_of(&self, truncate: &[u8]) -> Result<Vec<u8>, MalformedBatch> {
         let mut truncate = Truncate::decode(truncate).map_err(|_| MalformedBatch)?;
         truncate.relations.retain(|relation| {

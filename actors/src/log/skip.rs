@@ -1,7 +1,8 @@
-//! What a reader still leaves out before its first entry.
+//! Skips the entries before a reader's start position.
 //!
-//! A reader begins at a block at or before the place that was asked for, and [`Skip`] trims what
-//! lies before that place. Pure; shared by the backends, so that they agree on every edge.
+//! A reader begins at a block at or before the requested position, and [`Skip`] trims the entries
+//! before that position. It does no I/O. All backends share it, so that they handle edge cases
+//! identically.
 
 use pgcapture_engine::{
     batch::{Batch, EntryKind, MalformedBatch},
@@ -11,19 +12,18 @@ use pgcapture_engine::{
 use pgcapture_proto::pgcapture::Begin;
 use prost::Message as _;
 
-/// What lies before the first entry that the reader delivers.
+/// The entries to skip before the first one that the reader returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Skip {
-    /// Nothing: deliver everything.
     Nothing,
     /// Every entry at or before this one.
     Through(Checkpoint),
-    /// Every transaction that committed before this moment.
+    /// Every transaction that committed before this time.
     Before(PgTime),
 }
 
 impl Skip {
-    /// Leaves out every transaction whose commit lies before `lsn`.
+    /// Skips every transaction whose commit LSN is before `lsn`.
     pub(super) const fn before_lsn(lsn: Lsn) -> Self {
         match lsn.0.checked_sub(1) {
             Some(before) => Self::Through(Checkpoint::new(Lsn(before), u32::MAX)),
@@ -31,11 +31,11 @@ impl Skip {
         }
     }
 
-    /// Trims the next batch in log order; `None` when nothing of it is left.
+    /// Trims the next batch in change log order. Returns `None` if no entry remains.
     ///
     /// # Errors
     ///
-    /// [`MalformedBatch`] when the entries cannot be walked.
+    /// [`MalformedBatch`] if the entries cannot be parsed.
     pub(super) fn apply(&mut self, batch: Batch) -> Result<Option<Batch>, MalformedBatch> {
         let Some((_, last)) = batch.span else {
             return Ok(None);
@@ -63,9 +63,12 @@ impl Skip {
     }
 }
 
-/// Finds the entry before the first transaction that begins in `batch` and committed at or after
-/// `time`. `None`: nothing can be left out, as no such transaction begins here (then the batch
-/// lies inside one that began earlier) or as it is the first entry.
+/// Finds the entry just before the first transaction that begins in `batch` and committed at or
+/// after `time`.
+///
+/// Returns `None` if nothing can be skipped. Either that transaction starts at the first entry, or
+/// no such transaction begins in this batch, which is then part of a transaction that began
+/// earlier.
 fn last_entry_before(batch: &Batch, time: PgTime) -> Result<Option<Checkpoint>, MalformedBatch> {
     let mut previous = None;
     for entry in batch {

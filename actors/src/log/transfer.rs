@@ -1,11 +1,13 @@
-//! Copies a log into another one, of any kind, entry for entry: checkpoints, and so cursors, hold in both.
+//! Copies a change log into another one of any backend, entry for entry. Checkpoints, and therefore
+//! cursors, are valid in both.
 //!
-//! Keeps nothing but what the target says of its own end, so a copy that broke off is gone on with. Where the source no
-//! longer has what follows that end, the target is started anew at the next place that it has.
+//! The only state is the target's own tail, so an interrupted copy can be resumed. If the source no
+//! longer has the entries after that tail, the target is reset to the next position that the source
+//! has.
 //!
 //! # Invariants
 //!
-//! - The target never lacks an entry between its beginning and its end.
+//! - The target never lacks an entry between its start and its end.
 
 use std::{collections::BTreeSet, future::Future, time::Duration};
 
@@ -14,14 +16,11 @@ use tokio::time::timeout;
 
 use super::{ChangeLog, LogError, LogWriter, Start, Tail};
 
-/// A log that gives or takes nothing for so long ends the copy: a full disk and a broker's quota wait for ever.
+/// The copy fails if either change log makes no progress for this long. Otherwise a full disk or a
+/// broker quota would block it forever.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// Waits for one step of a copy.
-///
-/// # Errors
-///
-/// That of the step; [`LogError::Closed`] when it does not end in time.
+/// Awaits one step of a copy. Fails with [`LogError::Closed`] if the step times out.
 pub async fn step<T>(work: impl Future<Output = Result<T, LogError>>) -> Result<T, LogError> {
     timeout(STALL_MAX, work).await.unwrap_or_else(|_| {
         let reason = format!("it did not answer for {} s", STALL_MAX.as_secs());
@@ -29,12 +28,8 @@ pub async fn step<T>(work: impl Future<Output = Result<T, LogError>>) -> Result<
     })
 }
 
-/// Appends what `source` has up to `end` at least, durably, and returns the target's end. `cursors` are the places
-/// after which consumers go on.
-///
-/// # Errors
-///
-/// What either log says.
+/// Durably appends the entries of `source` up to at least `end`, and returns the target's tail.
+/// `cursors` are the consumers' committed positions.
 pub async fn copy(
     source: &dyn ChangeLog,
     target: &mut dyn LogWriter,
@@ -43,7 +38,8 @@ pub async fn copy(
 ) -> Result<Tail, LogError> {
     let mut after = step(target.flush()).await?.last.unwrap_or_default();
     let last = end.last.unwrap_or_default();
-    // A log that is read elsewhere shows its end a moment later, and is read up to what it shows.
+    // A remote change log publishes its tail with a short delay, and is read only up to the
+    // published tail. Wait until that reaches `end`.
     let mut shown = source.tail();
     step(async {
         let is_shown = shown.wait_for(|shown| shown.last >= end.last).await;
@@ -55,7 +51,8 @@ pub async fn copy(
     while after < last {
         match copy_after(source, target, &mut after, last).await {
             Err(LogError::Removed { earliest, .. }) => {
-                // A cursor may stand right at what was removed, and lack nothing.
+                // A cursor may be exactly at the last removed entry, in which case it has missed
+                // nothing.
                 let places = cursors.iter().copied().chain([before(earliest)]);
                 after = places
                     .filter(|place| *place > after)
@@ -72,7 +69,7 @@ pub async fn copy(
     step(target.flush()).await
 }
 
-/// Copies from behind `after`, which moves along, through `last`.
+/// Copies the entries after `after`, up to and including `last`. Advances `after` as it goes.
 async fn copy_after(
     source: &dyn ChangeLog,
     target: &mut dyn LogWriter,
@@ -80,7 +77,8 @@ async fn copy_after(
     last: Checkpoint,
 ) -> Result<(), LogError> {
     let mut reader = step(source.open_reader(Start::After(*after))).await?;
-    // Not before the source is known to have what follows.
+    // Read first, so that the target is reset only once the source is known to have the following
+    // entries.
     let mut next = step(reader.try_next()).await?;
     go_on_after(target, *after).await?;
     while let Some(batch) = next {
@@ -91,11 +89,12 @@ async fn copy_after(
         }
         next = step(reader.try_next()).await?;
     }
-    // The last entry stands for a hole, and is not passed on: nothing is missing before it.
+    // The last entry is the placeholder for a missing range, and the reader does not return it.
+    // Nothing is missing before it.
     Ok(())
 }
 
-/// Starts the target anew unless it ends at `after`.
+/// Resets the target to continue after `after`, unless it already extends that far.
 async fn go_on_after(target: &mut dyn LogWriter, after: Checkpoint) -> Result<Tail, LogError> {
     let tail = step(target.flush()).await?;
     if tail.last.unwrap_or_default() >= after {
@@ -108,11 +107,8 @@ async fn go_on_after(target: &mut dyn LogWriter, after: Checkpoint) -> Result<Ta
     step(target.reset(origin)).await
 }
 
-/// Returns a cursor from which `source` can be read and `target` cannot, whatever is appended to it.
-///
-/// # Errors
-///
-/// What either log says.
+/// Returns a cursor at which `source` can be read but `target` cannot, regardless of what is
+/// appended to `target`.
 pub async fn left_behind(
     source: &dyn ChangeLog,
     target: &dyn ChangeLog,

@@ -1,4 +1,5 @@
-//! A log whose readers see it in another way; everything else is the log's own.
+//! A wrapper that transforms a change log's readers and delegates everything else to the change
+//! log.
 
 use std::{fmt::Debug, sync::Arc};
 
@@ -8,11 +9,10 @@ use tokio::sync::watch;
 
 use super::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail};
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct View<T> {
     pub(super) log: Arc<dyn ChangeLog>,
-    /// What each reader is made with.
+    /// The argument passed to `wrap` for each reader.
     pub(super) with: T,
     pub(super) wrap: fn(Box<dyn LogReader>, T) -> Box<dyn LogReader>,
 }

@@ -1,7 +1,8 @@
-//! PostgreSQL as a target: what an applier does to the database that it writes to.
+//! PostgreSQL as a target: the applier's operations on the database that it writes to.
 //!
-//! [`position`] keeps how far the database is, and who may write; a [`Session`] carries statements to it and compares
-//! the answers with what was expected. Which statements is decided in [`pgcapture_engine::apply`].
+//! [`position`] stores the database's applied position and controls which applier may write. A
+//! [`Session`] sends statements and compares the responses with the expected results.
+//! [`pgcapture_engine::apply`] decides which statements to send.
 
 mod outbox;
 

@@ -1,7 +1,7 @@
-//! Following a scripted walsender over a real socket.
+//! Tests of streaming from a scripted walsender over a real socket.
 //!
-//! The clock stands still and moves only when a test says so: what "at once" and "for a moment" mean
-//! is then a fact.
+//! The clock is paused and advances only when a test advances it, so that delays can be asserted
+//! exactly.
 
 use std::sync::Arc;
 
@@ -36,17 +36,18 @@ use crate::{
 
 const MILLI: Duration = Duration::from_millis(1);
 
-/// More in four milliseconds than from where a stream is fast.
+/// More than enough bytes per 4 ms for a stream to count as fast.
 const FAST_BYTES: usize = 64 << 10;
 
-/// Runs a test on one thread with actors, where time moves by [`advance`] alone.
+/// Runs a test on a single-threaded actor system in which only [`advance`] moves the clock.
 fn without_time(test: impl Future<Output = ()>) {
     let system = actix_rt::System::with_tokio_rt(|| {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_all().start_paused(true).build().unwrap()
     });
     system.block_on(async {
-        // A paused clock jumps when everything waits, for a socket as well: not while this runs.
+        // A paused clock auto-advances when all tasks are idle, even if they wait for a socket. A
+        // running blocking task prevents that.
         let (release, held) = std::sync::mpsc::channel::<()>();
         let hold = tokio::task::spawn_blocking(move || held.recv().is_err());
         test.await;
@@ -55,7 +56,7 @@ fn without_time(test: impl Future<Output = ()>) {
     });
 }
 
-/// A walsender, its follower and the log between.
+/// Test harness: a scripted walsender, a slot reader that streams from it, and the change log.
 struct World {
     walsender: Walsender,
     log: Arc<MemoryLog>,
@@ -78,7 +79,7 @@ impl World {
             row_bytes_max: 1 << 20,
         };
         let decoder = PgoutputDecoder::new(options, None, Lsn::ZERO);
-        // Nothing is held back by consumers: nobody asks whether the server wants to end.
+        // Consumers hold nothing back, so the reader never probes for a server shutdown.
         let (_confirm, confirmable) = watch::channel(Lsn(1 << 40));
         let (status_tx, status) = watch::channel(AgentStatus::default());
         let drain = CancellationToken::new();
@@ -133,7 +134,7 @@ impl World {
         }
     }
 
-    /// Sends a transaction and waits until it was decoded.
+    /// Sends a transaction and waits until it has been decoded.
     async fn commit(&mut self, lsn: Lsn, bytes: usize) {
         let count = self.status.borrow().transaction_count;
         self.walsender.send(&[transaction(lsn, bytes)]).await;
@@ -141,12 +142,13 @@ impl World {
         self.status.wait_for(is_seen).await.unwrap();
     }
 
-    /// Makes the stream fast, by transactions up to 3.
+    /// Makes the stream count as fast by sending transactions at LSNs 1 to 3.
     async fn hurry(&mut self) {
         self.commit(Lsn(1), 1).await;
-        // A slow stream waits for nothing: the clock stands.
+        // A slow stream is not held: the batch arrives although the clock is paused.
         assert_eq!(commits(&self.batch().await), [1]);
-        // The rate is taken at the first read of a window, which may be a small part.
+        // The rate is computed at the first read of a window, which may contain only a small part
+        // of the data.
         for lsn in [2, 3] {
             advance(4 * MILLI).await;
             self.commit(Lsn(lsn), FAST_BYTES).await;
@@ -156,14 +158,14 @@ impl World {
         self.reader = self.log.open_reader(Start::Latest).await.unwrap();
     }
 
-    /// Waits until the log tells of a later position than `before`, and returns it.
+    /// Waits until the change log reports a position after `before`, and returns that position.
     async fn told_after(&self, before: Lsn) -> Lsn {
         let mut tail = self.log.tail();
         let told = tail.wait_for(|tail| tail.resume_lsn > before).await;
         told.unwrap().resume_lsn
     }
 
-    /// The next batch of the log; waits for it.
+    /// Waits for the next batch of the change log.
     async fn batch(&mut self) -> Batch {
         self.reader.next().await.unwrap()
     }
@@ -174,7 +176,7 @@ impl World {
     }
 }
 
-/// Commits of the transactions in a batch.
+/// Returns the commit LSNs of the transactions in a batch.
 fn commits(batch: &Batch) -> Vec<u64> {
     let mut lsns: Vec<_> = batch
         .iter()
@@ -191,11 +193,11 @@ fn of_several_keepalives_in_one_read_none_keeps_the_others_from_the_log() {
         let both = [keepalive(Lsn(1_000), false), keepalive(Lsn(2_000), false)];
         world.walsender.send(&both).await;
         assert_eq!(world.told_after(Lsn::ZERO).await, Lsn(1_000));
-        // The other is held back by the interval, and by nothing else.
+        // The second keepalive is delayed only by the progress interval.
         advance(pgcapture_engine::progress::PROGRESS_INTERVAL).await;
         world.walsender.send(&[keepalive(Lsn(2_000), false)]).await;
         assert_eq!(world.told_after(Lsn(1_000)).await, Lsn(2_000));
-        // A server that waits is not kept waiting.
+        // A keepalive that requests a reply is not delayed.
         let both = [keepalive(Lsn(3_000), true), keepalive(Lsn(4_000), true)];
         world.walsender.send(&both).await;
         assert_eq!(world.told_after(Lsn(3_000)).await, Lsn(4_000));
@@ -212,7 +214,7 @@ fn a_fast_stream_is_held_for_a_moment_and_comes_in_one_batch() {
         advance(HOLD_MAX - MILLI).await;
         world.commit(Lsn(20), 1).await;
         assert_eq!(world.log.tail().borrow().resume_lsn, Lsn(4), "held");
-        // The second does not begin the moment anew.
+        // The second transaction does not restart the hold timer.
         advance(MILLI).await;
         assert_eq!(commits(&world.batch().await), [10, 20]);
         // A full batch does not wait.
@@ -245,7 +247,7 @@ fn a_stream_that_is_slow_again_is_held_no_more() {
         let mut world = World::new().await;
         world.hurry().await;
         advance(100 * MILLI).await;
-        // Fast streams are measured over a while: the read that ends it is held yet.
+        // The rate is measured over a window, so the read that ends the window is still held.
         world.commit(Lsn(10), 1).await;
         advance(HOLD_MAX).await;
         assert_eq!(commits(&world.batch().await), [10]);

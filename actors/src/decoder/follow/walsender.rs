@@ -1,5 +1,7 @@
-//! A scripted walsender: logs anybody in, takes one `START_REPLICATION`, and then sends what the test
-//! says, each time in one write. It answers the end of a stream and reads everything else away.
+//! A scripted walsender for tests.
+//!
+//! Accepts any login and one `START_REPLICATION`, then sends the events that the test supplies, one
+//! write per call. It responds to the end of the stream and discards all other client messages.
 
 use std::path::Path;
 
@@ -18,23 +20,23 @@ use crate::{
     supervise::{Task, TaskKind, spawn},
 };
 
-/// Part of the socket's name.
+/// Used only in the name of the Unix socket.
 const PORT: u16 = 5_432;
 
-/// Writes that may wait for the socket.
+/// Maximum number of queued writes.
 const WRITES_MAX: usize = 4;
 
-/// From now on both sides copy.
+/// The `CopyBothResponse` message.
 const COPY_BOTH: &[u8] = b"W\0\0\0\x07\0\0\0";
 
-/// A socket on which the server listens.
+/// A listening server socket.
 #[derive(Debug)]
 pub(super) struct Listening {
     listener: UnixListener,
     pub(super) config: Config,
 }
 
-/// A stream under way.
+/// An established replication stream.
 #[derive(Debug)]
 pub(super) struct Walsender {
     writes: mpsc::Sender<Vec<u8>>,
@@ -50,7 +52,7 @@ impl Listening {
         }
     }
 
-    /// Waits for a client and brings it to the stream.
+    /// Accepts a client and runs the protocol up to the start of streaming.
     pub(super) async fn accept(&self) -> Walsender {
         let (client, _) = self.listener.accept().await.unwrap();
         let (mut from_client, mut to_client) = client.into_split();
@@ -92,7 +94,7 @@ impl Walsender {
     }
 }
 
-/// "Everything before `end` was sent."
+/// Builds a keepalive, which states that everything before `end` has been sent.
 pub(super) fn keepalive(end: Lsn, is_reply_requested: bool) -> Vec<u8> {
     let body = [
         &b"k"[..],
@@ -103,7 +105,8 @@ pub(super) fn keepalive(end: Lsn, is_reply_requested: bool) -> Vec<u8> {
     frame(b'd', body.concat())
 }
 
-/// A transaction of one message (not one of a table) of so many bytes, which commits at `lsn`.
+/// Builds a transaction that commits at `lsn` and contains one logical message (not a row change)
+/// with `bytes` bytes of content.
 pub(super) fn transaction(lsn: Lsn, bytes: usize) -> Vec<u8> {
     let (at, end) = (lsn.0.to_be_bytes(), (lsn.0 + 1).to_be_bytes());
     let length = u32::try_from(bytes).unwrap().to_be_bytes();
@@ -124,7 +127,7 @@ fn frame(tag: u8, body: impl AsRef<[u8]>) -> Vec<u8> {
     [&[tag], &length.to_be_bytes()[..], body].concat()
 }
 
-/// Reads the rest of a message, from its length on.
+/// Reads a message's length and body, and returns the body.
 async fn rest(client: &mut OwnedReadHalf) -> Vec<u8> {
     let length = client.read_u32().await.unwrap();
     let mut body = vec![0; length as usize - 4];
@@ -132,7 +135,7 @@ async fn rest(client: &mut OwnedReadHalf) -> Vec<u8> {
     body
 }
 
-/// Reads what the client says, and ends the stream when it does, until it has gone.
+/// Reads client messages until the client disconnects. Ends the stream when the client ends it.
 async fn listen(mut client: OwnedReadHalf, writes: mpsc::Sender<Vec<u8>>) {
     while let Ok(tag) = client.read_u8().await {
         rest(&mut client).await;

@@ -1,7 +1,8 @@
-//! Moves the slot behind the log reader, and compares samples with what pgoutput makes of them.
+//! The slot keeper: advances the slot while the WAL reader runs, and compares the reader's samples
+//! with pgoutput's output.
 //!
-//! A move makes the server read the WAL from the slot's restart position once more, so the next one waits in proportion
-//! to what the last has cost.
+//! Advancing makes the server read the WAL again from the slot's restart LSN. The delay before the
+//! next advance is therefore proportional to the duration of the previous one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,21 +26,21 @@ use crate::{
     },
 };
 
-/// So often it looks whether the slot is still ours, and whether it is to be moved.
+/// How often to check that we still hold the slot, and whether to advance it.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// A smart shutdown waits for our sessions and does not tell them: so often it is looked for.
+/// How often to probe for a smart shutdown, which waits for our sessions without notifying them.
 const PROBE_EVERY: Duration = Duration::from_secs(5);
 
-/// What ends the reading of the log.
+/// The reason why the WAL reader stops.
 #[derive(Debug)]
 pub(super) enum Stop {
     Drained,
     Chosen(Handover),
-    /// pgoutput has something else between these positions.
+    /// pgoutput produces different output between these positions.
     Differs(Lsn, Lsn),
     Wal(WalError),
-    /// The pipeline ends.
+    /// An error that ends the pipeline.
     Failed(AgentError),
 }
 
@@ -55,17 +56,16 @@ impl From<AgentError> for Stop {
     }
 }
 
-/// What the reader tells the keeper, which is woken only for the end.
+/// State that the reader passes to the keeper. Only the final update wakes the keeper.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Leash {
-    /// The slot must keep the WAL from this place of the server on, whatever is durable.
+    /// The slot must retain the WAL from this server LSN on, even if later changes are durable.
     pub(super) limit: Lsn,
     pub(super) is_behind: bool,
-    /// What may be confirmed at the end.
+    /// The final position to confirm, set when the reader stops.
     pub(super) last: Option<Lsn>,
 }
 
-/// See the module.
 pub(super) struct Keeper {
     pub(super) config: Config,
     pub(super) slot: HeldSlot,
@@ -89,7 +89,8 @@ impl Keeper {
                     return Err(AgentError::ServerShutsDown.into());
                 }
             }
-            // In this order: a sample is sent before the limit passes its beginning.
+            // Read the limit before checking for a sample. The reader sends a sample before it
+            // moves the limit past the sample's start.
             let leash = *self.leash.borrow();
             sample = sample.or_else(|| self.samples.try_recv().ok());
             let limit = sample

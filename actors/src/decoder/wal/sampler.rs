@@ -1,4 +1,4 @@
-//! Takes samples of what the log reader has really sent, for `agent.verify_reader`.
+//! Samples the WAL reader's actual output, for `agent.verify_reader`.
 
 use std::time::Duration;
 
@@ -8,14 +8,16 @@ use pgcapture_engine::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-/// A sample ends between two transactions, after this time or this much WAL.
+/// A sample ends at the first transaction boundary after this time or after `SAMPLE_WAL_BYTES` of
+/// WAL.
 const SAMPLE_FOR: Duration = Duration::from_secs(1);
 const SAMPLE_WAL_BYTES: u64 = 1 << 20;
 
-/// One that a large transaction has brought beyond this is given up: the server's answer is held in memory.
+/// A sample is discarded if a large transaction grows it beyond this size, because the server's
+/// output for it is held in memory.
 const SAMPLE_BYTES_MAX: usize = 8 << 20;
 
-/// The messages of the transactions that commit between two places of the server.
+/// The messages of the transactions that commit between two server LSNs.
 #[derive(Debug)]
 pub(super) struct Sample {
     pub(super) from: Lsn,
@@ -23,7 +25,6 @@ pub(super) struct Sample {
     pub(super) digest: Digest,
 }
 
-/// See the module.
 pub(super) struct Sampler {
     every: Option<Duration>,
     began: Option<Instant>,
@@ -57,7 +58,8 @@ impl Sampler {
         }
     }
 
-    /// Ends or begins a sample between two transactions; returns how far the slot may be moved.
+    /// Ends or starts a sample at a transaction boundary. Returns the LSN up to which the slot may
+    /// be advanced.
     pub(super) fn at_boundary(&mut self, at: Lsn, reader: &mut WalReader) -> Lsn {
         let count = reader.incomparable_count();
         if std::mem::replace(&mut self.incomparable_count, count) != count {

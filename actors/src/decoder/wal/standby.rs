@@ -1,6 +1,8 @@
-//! Has a standby send the log while it keeps up, for `agent.read_log_from_standby`. Slot and catalog stay the primary's.
+//! Streams the WAL from a standby as long as it keeps up, for `agent.read_log_from_standby`. The
+//! slot and the catalog are always the primary's.
 //!
-//! Both have the same bytes, so the sender changes at any place, and the reader does not notice.
+//! Primary and standby have identical WAL bytes, so the sender can be switched at any position
+//! without affecting the reader.
 
 use std::time::Duration;
 
@@ -16,11 +18,12 @@ use crate::{
     },
 };
 
-/// Changes wait no longer for a standby to let us in.
+/// Timeout for connecting to a standby, which delays changes while it runs.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 
 impl SlotReader {
-    /// Changes the sender where that is due, once all that was received is read; `lost` is what has ended a standby's stream.
+    /// Switches the sender if necessary. Call only after all received WAL has been processed.
+    /// `lost` is the error that ended a standby's stream.
     pub(super) async fn choose_sender(
         &self,
         (stream, watch): (&mut WalStream, &mut StandbyWatch),
@@ -60,7 +63,7 @@ impl SlotReader {
         Ok(())
     }
 
-    /// Returns the name of the one whose turn it is, or why it does not send.
+    /// Tries the next standby in rotation. Returns its name, or the reason why it cannot be used.
     async fn try_standby(&self, stream: &mut WalStream, turn: usize) -> Result<String, String> {
         let mut all = self.host.standbys();
         let at = turn.checked_rem(all.len());

@@ -1,4 +1,4 @@
-//! Events and metrics of dumps: what became of them, told once.
+//! Log events and metrics for dumps. Each state change is reported once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,20 +16,21 @@ use pgcapture_engine::{
 
 use crate::dump::{GivenUp, RangeRemedy, RangeTicket};
 
-/// What was told already.
+/// Tracks the states that have already been reported.
 #[derive(Debug, Default)]
 pub(super) struct Chronicle {
-    /// `None` before the first look: what was there before this life is not news.
+    /// `None` until the first update. States that existed before this controller started are not
+    /// reported.
     dumps: Option<BTreeMap<DumpId, DumpState>>,
     replicas: BTreeMap<String, &'static str>,
-    /// Nodes whose work is shown.
+    /// Nodes whose range gauge is set.
     nodes: BTreeSet<String>,
-    /// Subscriptions whose progress is shown.
+    /// Subscriptions whose progress gauge is set.
     shown: BTreeSet<(String, String)>,
 }
 
 impl Chronicle {
-    /// Tells what became of dumps.
+    /// Reports dump state changes.
     pub(super) fn state_changed(&mut self, state: &State) {
         let dumps = state.dumps.iter();
         let new: BTreeMap<_, _> = dumps.map(|(id, dump)| (*id, dump.state)).collect();
@@ -38,7 +39,8 @@ impl Chronicle {
             for (id, _) in new.iter().filter(is_news) {
                 if let Some(dump) = state.dumps.get(id) {
                     tell(dump, known.contains_key(id));
-                    // A dump that ends before the next tick is shown too.
+                    // Create the gauge now, so that it also covers a dump that ends before the next
+                    // tick.
                     let key = (dump.stream.clone(), dump.consumer.clone());
                     if self.shown.insert(key.clone()) {
                         progress_gauge(&key).set(0.0);
@@ -115,7 +117,7 @@ impl Chronicle {
         }
     }
 
-    /// Tells how a replica is; returns whether that is another word than before.
+    /// Logs a dump source's health if its state has changed. Returns whether it has.
     pub(super) fn replica_seen(&mut self, replica: &str, health: &ReplicaHealth) -> bool {
         let word = health.as_str();
         let before = self.replicas.insert(replica.to_owned(), word);
@@ -149,7 +151,7 @@ impl Chronicle {
         true
     }
 
-    /// Sets the gauges that follow from the schedule.
+    /// Updates the gauges that are derived from the schedule.
     pub(super) fn tick(&mut self, state: &State, schedule: &Schedule) {
         for replica in schedule.replica_statuses() {
             let busy = f64::from(replica.running_count) / f64::from(replica.ranges_max.max(1));
@@ -182,7 +184,8 @@ impl Chronicle {
 }
 
 impl Chronicle {
-    /// Shows how many ranges each node reads; a node that reads none any more once more.
+    /// Updates the number of ranges that each node is reading. Resets the gauge of a node that has
+    /// stopped reading to zero.
     fn tick_nodes(&mut self, schedule: &Schedule) {
         let reading = schedule.reading_by_node();
         let gauge = |node: &str| gauge!("pgcapture_dump_node_ranges", "node" => node.to_owned());

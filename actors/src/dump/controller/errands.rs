@@ -1,4 +1,5 @@
-//! Errands of the schedule, run beside the mailbox: plan a rewritten table anew, fail one for good.
+//! Effects of the dump schedule, run in the background: replanning a rewritten table, and failing a
+//! table permanently.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::{
     },
 };
 
-/// Does an errand. What it is about may be gone meanwhile; then there is nothing to do.
+/// Runs an effect. Does nothing if its dump or table no longer exists.
 pub(super) async fn run(
     hub: Arc<Hub>,
     errand: Errand,
@@ -49,7 +50,8 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Finds the same table again, and the logical replica that has it so.
+/// Looks up the table again. Also returns the logical replica, if any, on which that layout was
+/// found.
 async fn look_again(
     hub: &Hub,
     state: &State,
@@ -60,7 +62,7 @@ async fn look_again(
     let (name, pin) = (&table.heap.name, table.wanted.pin());
     let mut targets: Vec<ReadTarget> = targets::of_source(state, &dump.source, first.as_deref())
         .map_err(|error| match error {
-            // It may be added again; the dump waits.
+            // A dump source may be added again, so the dump waits.
             TargetError::NoReplica(error) => DumpError {
                 remedy: RangeRemedy::Retry,
                 ..error

@@ -1,4 +1,4 @@
-//! What goes wrong with readers, replicas, consumers, the store and the controller itself.
+//! Tests for failures of readers, dump sources, consumers, the store and the controller itself.
 
 use futures_util::FutureExt as _;
 use pgcapture_engine::{
@@ -25,7 +25,8 @@ fn rewritten() -> DumpError {
     error(&existing_rows::TABLE_REWRITTEN, RangeRemedy::Replan)
 }
 
-/// Serves a dump with these faults on its first ranges; the node and the dump at its end.
+/// Serves a dump whose first ranges hit `faults`. Returns the node and the dump's id after the dump
+/// has ended.
 async fn served_with(faults: Vec<Fault>) -> (Node, DumpId) {
     let node = Node::start(24, &["r1"]).await;
     for fault in faults {
@@ -207,7 +208,8 @@ async fn who_stops_waiting_or_reading_ends_the_reading() {
         drop(opened);
         node.script.until_nothing_is_read().await;
 
-        // More rows than the channel takes: the reading waits for its consumer, then ends with it.
+        // The range has more rows than the channel holds. The read waits for its consumer and ends
+        // when the consumer is dropped.
         let opened = node.dumps.open(&ticket, Lsn(1)).await.unwrap();
         tokio::time::sleep(second).await;
         drop(opened);
@@ -247,7 +249,7 @@ async fn a_ticket_that_never_reached_its_asker_comes_back() {
         let first = node.pull().await;
         let id = shop();
         let mut lost = Box::pin(node.dumps.pull(&id));
-        // Sent, and not answered yet.
+        // The request is sent, but has no response yet.
         assert!((&mut lost).now_or_never().is_none());
         node.dumps.replicas().await.unwrap();
         drop(lost);

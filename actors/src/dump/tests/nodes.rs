@@ -1,4 +1,4 @@
-//! The controller of a node that leads others: who reads stands on the ticket.
+//! Tests for the leader's controller, whose tickets name the node that reads each range.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use pgcapture_engine::{
 
 use super::*;
 
-/// What others say that reach replica `r1`.
+/// Returns the reports of other nodes that can reach dump source `r1`.
 fn others(names: &[&str]) -> OtherNodes {
     let reach = NodeReach {
         seats: 4,
@@ -21,7 +21,8 @@ fn others(names: &[&str]) -> OtherNodes {
 }
 
 impl Node {
-    /// Node `n1`, which leads and reads so many ranges at once, and the way to tell it of others.
+    /// Starts leader `n1`, which reads up to `seats` ranges concurrently. Also returns the sender
+    /// that notifies it of other nodes.
     async fn leading(seats: u32) -> (Self, watch::Sender<OtherNodes>) {
         let (tell, known) = watch::channel(OtherNodes::default());
         let script = Arc::new(Script::new(24));
@@ -111,7 +112,7 @@ async fn a_range_is_read_where_its_session_is() {
         for ticket in [first, second] {
             node.dumps.give_up(ticket, GivenUp::Disconnected).await;
         }
-        // It would be the turn of `n1`.
+        // In round-robin order, `n1` would be next.
         let pulled = node.dumps.pull_for(&shop(), "n2").await;
         assert_eq!(at(&pulled.unwrap().unwrap()).0, "n2");
         assert_eq!(at(&node.pull().await).0, "n1");

@@ -1,4 +1,4 @@
-//! What people may order, and what is refused.
+//! Tests for operator commands on dumps, and for their rejections.
 
 use pgcapture_engine::codes::existing_rows;
 

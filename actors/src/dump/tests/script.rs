@@ -1,4 +1,4 @@
-//! A reader that reads what a script says, and an agreed state in memory.
+//! Test doubles: a scripted row reader and an in-memory cluster state.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,35 +24,35 @@ use super::super::{
 };
 use crate::consensus::{Consensus, Leadership, ProposeError};
 
-/// What happens to the next range that is opened.
+/// A fault to inject into the next range that is opened.
 #[derive(Debug)]
 pub(super) enum Fault {
-    /// It cannot be opened.
+    /// Opening fails.
     Open(DumpError),
-    /// It fails after its first row.
+    /// The read fails after the first row.
     Midway(DumpError),
-    /// The reader panics while it opens.
+    /// The reader panics while opening.
     PanicOpening,
     /// The reader panics after the first row.
     PanicMidway,
-    /// It never opens.
+    /// Opening never completes.
     Hang,
-    /// It opens and never says anything.
+    /// The range opens but never produces an event.
     Silence,
 }
 
-/// A replica with one table, `public.orders`, of one row a page.
+/// A scripted dump source with one table, `public.orders`, that has one row per page.
 #[derive(Debug)]
 pub(super) struct Script {
     pub(super) found: Mutex<Vec<FoundTable>>,
     pub(super) problems: Mutex<Vec<DumpError>>,
     pub(super) faults: Mutex<VecDeque<Fault>>,
-    /// Errors of looking at tables, by replica.
+    /// Errors to return from table lookups, by dump source.
     pub(super) away: Mutex<BTreeMap<String, DumpError>>,
-    /// What is said of the health of every replica.
+    /// The health probe result for every dump source.
     pub(super) health: Mutex<Result<ReplicaFacts, DumpError>>,
     orders: Mutex<Vec<RangeOrder>>,
-    /// Readings under way.
+    /// Number of reads in progress.
     reading: Arc<AtomicUsize>,
     ended: Arc<Notify>,
 }
@@ -115,7 +115,7 @@ impl Script {
         self.orders.lock().unwrap().clone()
     }
 
-    /// Waits until nothing is being read.
+    /// Waits until no read is in progress.
     pub(super) async fn until_nothing_is_read(&self) {
         loop {
             let ended = self.ended.notified();
@@ -127,7 +127,7 @@ impl Script {
     }
 }
 
-/// Counts a reading for as long as it lives.
+/// Counts a read as in progress until dropped.
 #[derive(Debug)]
 struct Reading(Arc<AtomicUsize>, Arc<Notify>);
 
@@ -220,11 +220,11 @@ impl RowSource for ScriptedRows {
     }
 }
 
-/// An agreed state in memory.
+/// An in-memory cluster state.
 #[derive(Debug)]
 pub(super) struct Agreed {
     state: watch::Sender<Arc<State>>,
-    /// What the disk says, instead of keeping anything.
+    /// If set, every proposal fails with this store error.
     pub(super) broken: Mutex<Option<String>>,
     proposals: AtomicUsize,
 }
@@ -294,7 +294,7 @@ pub(super) fn replica(name: &str) -> Replica {
 impl Consensus for Agreed {
     async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
         self.proposals.fetch_add(1, Ordering::SeqCst);
-        // As on a disk, others run meanwhile.
+        // Yield like a real disk write, so that other tasks run meanwhile.
         tokio::task::yield_now().await;
         if let Some(reason) = self.broken.lock().unwrap().clone() {
             return Err(ProposeError::Store { reason });

@@ -1,4 +1,5 @@
-//! One who comes as another leaves, many that are looked up, a slow store, and a range that is told of too early.
+//! Membership tests: joining while another session leaves, many concurrent cursor loads, a slow
+//! store, and a range announced during a pull.
 
 use async_trait::async_trait;
 use pgcapture_engine::lsn::Lsn;
@@ -12,11 +13,12 @@ use crate::{
     log::memory::{MemoryLog, MemoryLogOptions},
 };
 
-/// How often one leaves as another comes: when the two were not one step each, some ten thousand were
-/// enough to leave one without a ledger or a reader.
+/// Number of rounds in which one session leaves while another joins. If joining and leaving are not
+/// atomic, some tens of thousands of rounds are enough to leave a session without a ledger or a
+/// reader.
 const ROUNDS: usize = 30_000;
 
-/// No subscription has a cursor, which takes this long to find out.
+/// A store without cursors, in which each load takes `load_takes`.
 #[derive(Debug, Default)]
 struct Nothing {
     load_takes: Duration,
@@ -28,7 +30,7 @@ impl UriResolver for Nothing {
         std::future::pending().await
     }
 
-    /// Not at once, as a real log.
+    /// Takes a moment, like a real change log.
     async fn taken_over(&self, _: &SubscriptionId) -> Result<Option<Cursor>, LogError> {
         tokio::time::sleep(Duration::from_millis(1)).await;
         Ok(None)
@@ -86,7 +88,7 @@ fn hub_with(load_takes: Duration, ranges: Arc<dyn RangeSource>) -> Arc<Hub> {
     ))
 }
 
-/// Tells of a range while a pull is under way that was too early for it.
+/// Announces a range during a pull that started too early to see it.
 #[derive(Debug, Default)]
 struct Early {
     changes: watch::Sender<u64>,
@@ -104,7 +106,7 @@ impl RangeSource for Early {
         if *self.pulls.borrow() == 1 {
             self.changes.send_modify(|changes| *changes += 1);
         }
-        // By then everybody has heard of it.
+        // Wait long enough for every watcher to see the notification.
         tokio::time::sleep(Duration::from_secs(1)).await;
         Ok(None)
     }

@@ -1,4 +1,4 @@
-//! A consumer that leaves right after its last acknowledgement.
+//! Tests for a consumer that leaves right after its last acknowledgement.
 
 use std::future::pending;
 
@@ -20,7 +20,7 @@ use crate::{
     log::memory::{MemoryLog, MemoryLogOptions},
 };
 
-/// The one change that the log has.
+/// The only change in the change log.
 const CHANGE: Checkpoint = Checkpoint {
     lsn: Lsn(10),
     seq: 1,
@@ -29,9 +29,9 @@ const CHANGE: Checkpoint = Checkpoint {
 /// How the consumer leaves.
 #[derive(Clone, Copy, Debug)]
 enum Goodbye {
-    /// The transport reports it together with the acknowledgement.
+    /// The transport reports the disconnect together with the acknowledgement.
     Reported,
-    /// The deliveries are dropped while the acknowledgement waits.
+    /// The `Deliveries` are dropped while the acknowledgement is pending.
     Dropped,
 }
 
@@ -52,7 +52,7 @@ impl UriResolver for Shop {
     }
 }
 
-/// Says init, and once the change has come an acknowledgement and goodbye.
+/// Sends `init`. Once the change has been delivered, sends an acknowledgement and disconnects.
 struct Requests {
     init: Option<CaptureInit>,
     has_change: Arc<Notify>,
@@ -100,7 +100,7 @@ async fn log() -> Arc<MemoryLog> {
     log
 }
 
-/// Returns up to where the change of a consumer that leaves so is acknowledged.
+/// Returns the committed position after a consumer has disconnected in the given way.
 async fn floor_after(goodbye: Goodbye) -> Option<Checkpoint> {
     let resolver = Arc::new(Shop(log().await));
     let limits = GatewayLimits::default();
@@ -140,7 +140,7 @@ async fn floor_after(goodbye: Goodbye) -> Option<Checkpoint> {
 #[tokio::test]
 async fn the_last_acknowledgements_count_however_the_consumer_leaves() {
     assert_eq!(floor_after(Goodbye::Reported).await, Some(CHANGE));
-    // What is looked at first is left to chance.
+    // `select!` polls its branches in random order, so repeat the test.
     for _ in 0..50 {
         assert_eq!(floor_after(Goodbye::Dropped).await, Some(CHANGE));
     }

@@ -1,7 +1,7 @@
-//! Reads blocks from a segment file, in large pieces.
+//! Reads blocks from a segment file in large chunks.
 //!
-//! Everything that looks at stored blocks goes through here: readers, the index and recovery. It
-//! blocks its thread; the callers see to that this is not a thread of the runtime.
+//! Readers, the index and recovery all access stored blocks through this module. Its I/O is
+//! blocking, so callers must not run it on a runtime thread.
 
 use std::{fs::File, io};
 
@@ -9,31 +9,31 @@ use bytes::Bytes;
 use pgcapture_engine::segment::{BLOCK_HEADER_BYTES, BadBlock, BlockHeader, HEADER_PAGE_BYTES};
 use rustix::{buffer::spare_capacity, io::pread};
 
-/// Read at once: the device and the kernel's read-ahead are at full speed with 1 MiB, and a
-/// reader holds no more than that.
+/// Size of one read. At 1 MiB the device and the kernel's read-ahead reach full speed. A reader
+/// holds no more than this.
 pub(super) const CHUNK_BYTES: u64 = 1 << 20;
 
-/// A piece of a segment.
+/// A contiguous part of a segment.
 #[derive(Debug)]
 pub(super) struct Chunk {
     bytes: Bytes,
-    /// Offset in the log of the first byte that was not walked over yet.
+    /// Change log offset of the first unconsumed byte.
     offset: u64,
 }
 
-/// Why a walk over a chunk ends.
+/// The reason why iteration over a chunk stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    /// The chunk ends inside a block that is this long.
+    /// The chunk ends inside a block of this length.
     Partial(u64),
-    /// The chunk is used up, or ends inside a header.
+    /// The chunk is exhausted, or ends inside a header.
     End,
-    /// The bytes are not a block.
+    /// The bytes are not a valid block.
     Bad(BadBlock),
 }
 
 impl Chunk {
-    /// Reads `length` bytes at `offset` of the log, fewer at the end of the file.
+    /// Reads `length` bytes at change log offset `offset`, or fewer at the end of the file.
     pub(super) fn read(file: &File, base: u64, offset: u64, length: u64) -> io::Result<Self> {
         let length = usize::try_from(length).map_err(io::Error::other)?;
         let mut bytes = Vec::with_capacity(length.max(1));
@@ -55,12 +55,12 @@ impl Chunk {
         })
     }
 
-    /// Returns what was not walked over yet.
+    /// Returns the unconsumed bytes.
     pub(super) fn rest(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Walks over the next block and checks its payload. Does not move when it stops.
+    /// Consumes the next block and verifies its payload. Consumes nothing on error.
     pub(super) fn step(&mut self) -> Result<(BlockHeader, Bytes), Stop> {
         let header = self.header()?;
         let length = header.block_length();
@@ -75,7 +75,7 @@ impl Chunk {
         Ok((header, payload))
     }
 
-    /// Walks over the next block without looking at its payload, which may lie beyond the chunk.
+    /// Consumes the next block without reading its payload, which may extend beyond the chunk.
     pub(super) fn step_header(&mut self) -> Result<BlockHeader, Stop> {
         let header = self.header()?;
         let length = usize::try_from(header.block_length()).unwrap_or(usize::MAX);

@@ -1,13 +1,13 @@
-//! The directory of a log: names, lock, creation and the syncs that make names durable.
+//! The change log directory: file names, locking, file creation and directory syncs.
 //!
 //! ```text
-//! lock                      held by the process that has the log open
-//! 0000000000000001.segment  segments, numbered without a hole
-//! next.spare                the segment being prepared; worthless after a crash
+//! lock                      held by the process that has the change log open
+//! 0000000000000001.segment  segments, numbered consecutively
+//! next.spare                the segment being prepared; discarded after a crash
 //! ```
 //!
-//! A name is durable only once its directory was synced: every create, rename and unlink that
-//! matters is followed by [`sync_directory`].
+//! A file name is durable only after its directory has been synced. Every create, rename and unlink
+//! that must survive a crash is therefore followed by [`sync_directory`].
 
 use std::{
     fmt::Debug,
@@ -25,20 +25,13 @@ use rustix::{
 
 use crate::log::LogError;
 
-/// How written bytes reach the device: the seam at which a test lets a disk fail.
+/// Disk operations, abstracted so that tests can inject failures.
 pub trait Disk: Debug + Send + Sync {
-    /// Makes everything that was written to the file durable, as `fdatasync` does.
-    ///
-    /// # Errors
-    ///
-    /// What the system says. Nothing is known of the bytes then.
+    /// Makes all data written to the file durable, like `fdatasync`. After an error, the state of
+    /// that data is unknown.
     fn sync(&self, file: &File) -> io::Result<()>;
 
-    /// Returns how much room the disk has under a directory.
-    ///
-    /// # Errors
-    ///
-    /// What the system says.
+    /// Returns the size and free space of the filesystem that contains `directory`.
     fn space(&self, directory: &Path) -> io::Result<Space> {
         let disk = statvfs(directory)?;
         Ok(Space {
@@ -48,16 +41,15 @@ pub trait Disk: Debug + Send + Sync {
     }
 }
 
-/// The room of a disk.
+/// Size and free space of a filesystem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// All of it.
+    /// Total size.
     pub bytes: u64,
-    /// What this process may still take.
+    /// Bytes available to this process.
     pub free: u64,
 }
 
-/// The disk of this machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
@@ -67,11 +59,11 @@ impl Disk for RealDisk {
     }
 }
 
-/// Zeros are written in pieces of this size: large enough for the device, small enough that a
-/// writer that closes does not wait for the rest.
+/// Zeros are written in chunks of this size. It is large enough for device throughput, and small
+/// enough that closing the writer can interrupt zeroing promptly.
 const ZEROS: &[u8] = &[0; 1 << 20];
 
-/// Makes an error of the operating system one of the log.
+/// Returns a function that converts an I/O error to a `LogError`.
 pub(super) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> LogError {
     let path = path.to_owned();
     move |source| LogError::Io {
@@ -81,7 +73,8 @@ pub(super) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Err
     }
 }
 
-/// Tells whether an error says that there is no space left, which passes, unlike the others.
+/// Returns whether an error means that the disk is full. Unlike other I/O errors, that is
+/// transient.
 pub(super) fn is_full(error: &LogError) -> bool {
     let LogError::Io { source, .. } = error else {
         return false;
@@ -100,12 +93,13 @@ pub(super) fn spare_path(directory: &Path) -> PathBuf {
     directory.join("next.spare")
 }
 
-/// The lock of a directory.
+/// An exclusive lock on a directory.
 #[derive(Debug)]
 pub(super) struct Lock(File);
 
 impl Drop for Lock {
-    /// Closing is not enough: a child that is being started has every file open until its `exec`.
+    /// Unlocks explicitly. Closing the file is not enough, because a child process that is starting
+    /// has every file open until its `exec`.
     fn drop(&mut self) {
         if let Err(error) = flock(&self.0, FlockOperation::Unlock) {
             tracing::warn!(%error, "the lock of a log ends with its file only");
@@ -113,7 +107,7 @@ impl Drop for Lock {
     }
 }
 
-/// Creates the directory if it is not there and locks it for this process.
+/// Creates the directory if necessary and locks it for this process.
 pub(super) fn lock_directory(directory: &Path) -> Result<Lock, LogError> {
     create_directory(directory)?;
     let path = directory.join("lock");
@@ -132,7 +126,7 @@ pub(super) fn lock_directory(directory: &Path) -> Result<Lock, LogError> {
     }
 }
 
-/// Creates a directory and what is missing above it; their names are durable then.
+/// Durably creates a directory and its missing parents.
 fn create_directory(directory: &Path) -> Result<(), LogError> {
     if directory.is_dir() {
         return Ok(());
@@ -188,7 +182,7 @@ pub(super) fn read_header(path: &Path, number: u64) -> Result<SegmentHeader, Log
     }
 }
 
-/// Reads until `buffer` is full or the file ends; returns the number of bytes.
+/// Reads until `buffer` is full or the file ends. Returns the number of bytes read.
 pub(super) fn read_at_most(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut filled = 0;
     while let Some(rest) = buffer.get_mut(filled..).filter(|rest| !rest.is_empty()) {
@@ -202,8 +196,8 @@ pub(super) fn read_at_most(file: &File, buffer: &mut [u8], offset: u64) -> io::R
     Ok(filled)
 }
 
-/// Creates a file of `length` allocated bytes, all zero. With `zeroing` the zeros are written and
-/// synced too, until it tells that nobody wants the file any more.
+/// Creates a file of `length` allocated bytes that read as zeros. With `zeroing`, also writes and
+/// syncs the zeros, stopping early if the callback returns `true`.
 pub(super) fn create_allocated(
     path: &Path,
     length: u64,
@@ -237,8 +231,8 @@ pub(super) fn create_allocated(
     Ok(file)
 }
 
-/// Makes `file` at least `length` bytes long, the space reserved. On a filesystem that cannot
-/// reserve, the file grows as it is written.
+/// Extends `file` to at least `length` bytes and reserves the space. On a filesystem without
+/// preallocation, the file grows as it is written.
 pub(super) fn allocate(file: &File, path: &Path, length: u64) -> Result<(), LogError> {
     match fallocate(file, FallocateFlags::empty(), 0, length) {
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),

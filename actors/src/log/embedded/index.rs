@@ -1,8 +1,8 @@
-//! The segments of the log, and the block in them where a reader has to start.
+//! Segments and their sparse indexes, used to find the block at which a reader starts.
 //!
-//! The headers of the segments tell which segment; inside one, an entry for about every MiB tells
-//! where to begin to read. The entries are made by hopping over block headers when somebody first
-//! seeks in a segment, and extended while it grows: a log that nobody seeks in costs nothing.
+//! The segment headers identify the segment. Within a segment, an index entry for about every MiB
+//! identifies where to start reading. The index is built by scanning block headers on the first
+//! seek in a segment, and is extended as the segment grows. It costs nothing until a reader seeks.
 
 use std::{
     fs::File,
@@ -23,10 +23,10 @@ use super::{
 };
 use crate::log::{LogError, skip::Skip};
 
-/// Distance of index entries: what a reader reads at once anyway.
+/// Distance between index entries, equal to the size of one read.
 const INDEX_EVERY_BYTES: u64 = CHUNK_BYTES;
 
-/// A segment that is part of the log.
+/// A segment of the change log.
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) header: SegmentHeader,
@@ -47,17 +47,17 @@ impl Segment {
     }
 }
 
-/// What is known about one segment.
+/// The sparse index of one segment.
 #[derive(Debug)]
 pub(super) struct SegmentIndex {
     places: Vec<Place>,
-    /// The place up to which the segment was walked.
+    /// The point up to which the segment has been scanned.
     walked: Place,
     /// First entry and its block's commit time.
     first: Option<(Checkpoint, PgTime)>,
 }
 
-/// The state of the log before a block.
+/// The state of the change log just before a block.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     offset: u64,
@@ -66,7 +66,7 @@ struct Place {
 }
 
 impl Place {
-    /// Tells whether everything that `skip` wants lies at this place or after it.
+    /// Returns whether every entry that `skip` keeps is at or after this point.
     fn is_before(&self, skip: Skip) -> bool {
         match skip {
             Skip::Nothing => false,
@@ -89,7 +89,8 @@ impl SegmentIndex {
         }
     }
 
-    /// Walks the block headers up to `end`, or until the first entry is known.
+    /// Scans block headers up to `end`. With `first_only`, stops as soon as the first entry is
+    /// known.
     fn walk(&mut self, segment: &Segment, end: u64, first_only: bool) -> Result<(), LogError> {
         if self.walked.offset >= end {
             return Ok(());
@@ -141,8 +142,9 @@ pub(super) fn damaged(segment: &Segment, offset: u64, bad: BadBlock) -> LogError
     }
 }
 
-/// Returns the offset of a block at or before the first entry that `skip` leaves. Blocks. The log was durable
-/// up to `durable` before `segments` were looked up.
+/// Returns the offset of a block at or before the first entry that `skip` keeps. Does blocking I/O.
+///
+/// The caller must read the durable offset `durable` before it looks up `segments`.
 pub(super) fn seek(durable: u64, segments: &[Arc<Segment>], skip: Skip) -> Result<u64, LogError> {
     let starts = |segment: &SegmentHeader| Place {
         offset: segment.base_offset,
@@ -161,7 +163,8 @@ pub(super) fn seek(durable: u64, segments: &[Arc<Segment>], skip: Skip) -> Resul
     let index = segment.index.lock();
     let mut index = index.expect("no code panics under this lock");
     match index.walk(segment, end.min(durable), false) {
-        // Retention has removed it since; the reader finds out whether anything is missed.
+        // Retention has removed the segment in the meantime. The reader detects whether it has
+        // missed any entries.
         Err(LogError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
         walked => walked?,
     }
@@ -170,7 +173,7 @@ pub(super) fn seek(durable: u64, segments: &[Arc<Segment>], skip: Skip) -> Resul
     Ok(place.map_or(segment.header.base_offset, |place| place.offset))
 }
 
-/// Returns the first entry of the log and its block's commit time. Blocks.
+/// Returns the first entry of the change log and its block's commit time. Does blocking I/O.
 pub(super) fn first_entry(
     durable: u64,
     segments: &[Arc<Segment>],

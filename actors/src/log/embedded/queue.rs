@@ -1,8 +1,9 @@
-//! What is accepted and not durable yet: between the writers' tasks and the writer thread.
+//! The write queue between writer tasks and the writer thread. Holds batches that are accepted but
+//! not yet durable.
 //!
-//! Decides who may append: only the writer of the newest generation, and only what follows. The
-//! bound is in bytes; its permits return when a batch is durable, so that it bounds everything
-//! that a crash can lose, not only what waits.
+//! The queue accepts appends only from the newest writer generation, and only in order. It is
+//! bounded in bytes. A batch's permits are released when it becomes durable, so the bound covers
+//! everything that a crash can lose, not just the waiting batches.
 
 use std::{
     collections::VecDeque,
@@ -19,47 +20,45 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::log::{LogError, Tail, check_order};
 
-/// Permits count in these units, and a batch takes at least one: a queue of 32 MiB holds no more
-/// than 32,768 batches, however small.
+/// Bytes per permit. A batch takes at least one permit, so a 32 MiB queue holds at most 32,768
+/// batches, however small they are.
 const UNIT_BYTES: usize = 1_024;
 
-/// What the writer thread has to do, in this order.
+/// A command for the writer thread. Commands run in queue order.
 #[derive(Debug)]
 pub(super) enum Order {
     /// Write this batch.
     Append(Accepted),
-    /// Make the epoch durable, then answer.
+    /// Make the epoch durable, then reply.
     Fence {
         epoch: Epoch,
         reply: oneshot::Sender<Tail>,
     },
-    /// Remove everything and begin anew, then answer.
+    /// Remove all entries and continue after `origin`, then reply.
     Reset {
         origin: Origin,
         reply: oneshot::Sender<Tail>,
     },
 }
 
-/// A batch that was accepted.
 #[derive(Debug)]
 pub(super) struct Accepted {
     pub(super) batch: Batch,
     pub(super) epoch: Epoch,
-    /// Counts accepted batches from 1.
+    /// Sequence number of the accepted batch, starting at 1.
     pub(super) number: u64,
     pub(super) since: Instant,
-    /// Room in the queue until the batch is durable.
+    /// Holds the batch's queue capacity until it is durable.
     _room: OwnedSemaphorePermit,
 }
 
-/// The right to append: that of one `open_writer`.
+/// Permission to append, granted by one `open_writer` call.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Right {
     pub(super) epoch: Epoch,
     generation: u64,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Queue {
     state: Mutex<State>,
@@ -77,7 +76,7 @@ struct State {
     last: Option<Checkpoint>,
     accepted: u64,
     closing: bool,
-    /// Why nothing is accepted any more.
+    /// If set, the reason why no more batches are accepted.
     closed: Option<String>,
 }
 
@@ -101,7 +100,8 @@ impl Queue {
         }
     }
 
-    /// Takes the right to write; what is answered must be awaited before it is used.
+    /// Fences earlier writers and grants permission to append. Await the returned receiver before
+    /// using the permission.
     pub(super) fn fence(&self, epoch: Epoch) -> Result<(Right, oneshot::Receiver<Tail>), LogError> {
         let mut state = self.lock();
         state.check_open()?;
@@ -120,7 +120,7 @@ impl Queue {
         Ok((Right { epoch, generation }, answer))
     }
 
-    /// Accepts a batch; waits while there is no room. Cancellation-safe: a dropped call has
+    /// Accepts a batch, waiting while the queue is full. Cancellation-safe: a dropped call has
     /// accepted nothing.
     pub(super) async fn append(&self, right: Right, batch: Batch) -> Result<(), LogError> {
         self.lock().check(right)?;
@@ -145,7 +145,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Starts the log anew after everything that was accepted; what is answered must be awaited.
+    /// Queues a reset after all accepted batches. The caller must await the returned receiver.
     pub(super) fn reset(
         &self,
         right: Right,
@@ -166,12 +166,13 @@ impl Queue {
         state.check(right).map(|()| state.accepted)
     }
 
-    /// Tells whether `right` may still append.
+    /// Checks that `right` may still append.
     pub(super) fn check(&self, right: Right) -> Result<(), LogError> {
         self.lock().check(right)
     }
 
-    /// Waits for orders, no longer than `timeout`; returns them all, and whether the log closes.
+    /// Waits up to `timeout` for commands. Returns all queued commands, and whether the change log
+    /// is closing.
     pub(super) fn take(&self, timeout: Duration) -> (VecDeque<Order>, bool) {
         let idle = |state: &mut State| state.orders.is_empty() && !state.closing;
         let waited = self.wake.wait_timeout_while(self.lock(), timeout, idle);
@@ -179,7 +180,7 @@ impl Queue {
         (std::mem::take(&mut state.orders), state.closing)
     }
 
-    /// Waits until the log closes, no longer than `timeout`; tells whether it does.
+    /// Waits up to `timeout` for the change log to start closing. Returns whether it is closing.
     pub(super) fn wait_for_close(&self, timeout: Duration) -> bool {
         let open = |state: &mut State| !state.closing;
         let waited = self.wake.wait_timeout_while(self.lock(), timeout, open);
@@ -187,7 +188,7 @@ impl Queue {
         state.closing
     }
 
-    /// Asks the writer thread to finish what was accepted and to end.
+    /// Asks the writer thread to write out the accepted batches and exit.
     pub(super) fn close(&self) {
         let mut state = self.lock();
         state.closing = true;
@@ -198,7 +199,7 @@ impl Queue {
         self.room.close();
     }
 
-    /// Accepts nothing any more and drops what waits: the writer thread has ended.
+    /// Rejects further batches and drops the queued ones. Called when the writer thread has exited.
     pub(super) fn fail(&self, reason: &str) {
         let mut state = self.lock();
         state.closed.get_or_insert_with(|| reason.to_owned());
@@ -206,7 +207,7 @@ impl Queue {
         self.room.close();
     }
 
-    /// Returns the error that says why nothing is accepted any more.
+    /// Returns the error that explains why the queue is closed.
     pub(super) fn why_closed(&self) -> LogError {
         self.lock().why_closed()
     }

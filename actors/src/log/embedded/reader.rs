@@ -1,13 +1,14 @@
-//! A reader of the embedded log: from memory at the tail, from the files behind it.
+//! The embedded change log's reader. Reads from the tail cache if possible, and from the segment
+//! files otherwise.
 //!
-//! Files are read on the runtime's blocking threads, a chunk at a time, opened for that chunk: an
-//! idle reader holds a position and a watch, nothing else, so that thousands of them are cheap.
+//! Files are read one chunk at a time on the runtime's blocking threads, and are opened for each
+//! chunk. An idle reader holds only a position and a watch, so thousands of readers are cheap.
 //!
 //! # Invariants
 //!
-//! - Only what lies before the durable tail is looked at.
-//! - The position moves only together with `ready`, never across an await: a dropped call loses
-//!   nothing, and the read that it began is taken up by the next call.
+//! - Only data before the durable tail is read.
+//! - The position is updated only together with `ready`, never across an await. A dropped call
+//!   therefore loses nothing, and the next call resumes the read that it started.
 
 use std::{collections::VecDeque, fs::File, io, sync::Arc};
 
@@ -27,14 +28,14 @@ use super::{
 };
 use crate::log::{LogError, LogReader, Tail, merge::Merger, skip::Skip};
 
-/// Bytes that the readers of one log's files read at once, together: a chunk stays in memory until the last
-/// of its rows is acknowledged. Each reads a whole block at least.
+/// Total bytes per read, shared among all file readers of one change log. It is bounded because a
+/// chunk stays in memory until its last row is acknowledged. Each reader still reads at least one
+/// whole block.
 const READING_BYTES_MAX: u64 = 32 << 20;
 
-/// Least length of a chunk: below it opening the file costs more than reading.
+/// Minimum chunk size. Below it, opening the file costs more than reading.
 const CHUNK_BYTES_MIN: u64 = 64 * 1024;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct EmbeddedReader {
     shared: Arc<Shared>,
@@ -42,21 +43,21 @@ pub(super) struct EmbeddedReader {
     position: Position,
     ready: VecDeque<Batch>,
     reading: Option<JoinHandle<Result<Piece, LogError>>>,
-    /// [`Shared::behind`], while it reads from the files.
+    /// A clone of [`Shared::behind`], held while this reader reads from the files.
     behind: Option<Arc<()>>,
 }
 
-/// Where a reader stands.
+/// A reader's position.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
     /// Offset of the next block.
     pub(super) offset: u64,
-    /// Nothing at or before this entry is missed if it is removed.
+    /// Retention can remove entries up to and including this one without the reader missing any.
     pub(super) passed: Option<Checkpoint>,
     pub(super) skip: Skip,
 }
 
-/// What was read, and where the reader stands after it.
+/// The batches that were read, and the reader's position after them.
 #[derive(Debug)]
 struct Piece {
     batches: VecDeque<Batch>,
@@ -122,7 +123,8 @@ impl EmbeddedReader {
         }
     }
 
-    /// The batch was appended malformed: its checksum is right, its entries are not.
+    /// Returns the error for a batch that was already malformed when it was appended: its checksum
+    /// is valid, but its entries are not.
     fn malformed(&self, error: MalformedBatch) -> LogError {
         LogError::Corrupt {
             file: self.shared.directory.clone(),
@@ -151,7 +153,7 @@ impl LogReader for EmbeddedReader {
 }
 
 impl Position {
-    /// Moves over `batches`, which end at `next`.
+    /// Advances over `batches`, which end at offset `next`.
     fn take_cached(mut self, batches: Vec<Batch>, next: u64) -> Result<Piece, MalformedBatch> {
         let mut merger = Merger::default();
         for batch in batches {
@@ -189,7 +191,8 @@ fn read_piece(shared: &Shared, mut position: Position, durable: u64) -> Result<P
         };
         let file = match File::open(&segment.path) {
             Ok(file) => file,
-            // Retention has removed it since; it is no longer located then.
+            // Retention has removed the segment in the meantime. Retry, because `locate` no longer
+            // returns it.
             Err(error)
                 if error.kind() == io::ErrorKind::NotFound
                     && shared.oldest().number > segment.header.number =>
@@ -205,7 +208,8 @@ fn read_piece(shared: &Shared, mut position: Position, durable: u64) -> Result<P
     }
 }
 
-/// Goes on at the oldest segment when nothing was missed, else tells what was.
+/// Continues at the oldest segment if the reader has missed no entries. Otherwise returns
+/// `LogError::Removed`.
 fn after_removal(shared: &Shared, position: Position) -> Result<Position, LogError> {
     let oldest = shared.oldest();
     let floor = oldest.previous;
@@ -251,11 +255,11 @@ fn read_chunk(
             }
         };
         if position.offset > before {
-            // What is good is delivered first; the next call meets what is not.
+            // Return the valid blocks first. The next call reports any corrupt block.
             break;
         }
         match stop {
-            // The first block is longer than a chunk: read it whole.
+            // The first block is longer than the chunk. Read all of it.
             Stop::Partial(block) if block > length && block <= rest => length = block,
             Stop::Bad(bad) => return Err(damaged(segment, before, bad)),
             Stop::Partial(_) | Stop::End => {

@@ -1,14 +1,16 @@
-//! Opens what a process left behind, however it ended.
+//! Crash recovery for the embedded change log.
 //!
-//! Only the last segment is read, so that the time does not grow with the log: a segment is begun
-//! only after everything before it was synced, and its header says where that ends. In the last
-//! segment blocks are walked to the first one that is not good. What follows is cut if nobody can
-//! have been told that it is durable, else the log refuses to open
-//! ([`judge_damage`] has the argument).
+//! Only the last segment is read, so recovery time does not grow with the change log. That is safe
+//! because a segment is created only after all earlier data has been synced, and its header records
+//! where that data ends.
 //!
-//! What was found good is written again where its sync is not attested, and synced, before it is
-//! called durable: after `kill -9` it may lie in the page cache only, and after a failed fsync the
-//! cache holds pages that look clean and are not on disk.
+//! The last segment is scanned up to the first invalid block. The remainder is truncated if it
+//! cannot have been reported as durable. Otherwise the change log fails to open. [`judge_damage`]
+//! explains the reasoning.
+//!
+//! Valid blocks that are not known to have been synced are rewritten and synced before they count
+//! as durable. After `kill -9` they may exist only in the page cache. After a failed fsync, the
+//! cache holds pages that look clean but are not on disk.
 
 use std::{
     collections::VecDeque,
@@ -35,7 +37,7 @@ use super::{
 };
 use crate::log::{LogError, Tail};
 
-/// A log as it was found, made clean.
+/// A change log after recovery.
 #[derive(Debug)]
 pub(super) struct Recovered {
     pub(super) segments: VecDeque<Arc<Segment>>,
@@ -44,17 +46,17 @@ pub(super) struct Recovered {
     pub(super) file: File,
 }
 
-/// What the walk over the last segment has found.
+/// The result of scanning the last segment.
 #[derive(Debug)]
 struct Walk {
     tail: Tail,
     /// Everything before this offset is known to have been synced.
     attested: u64,
-    /// Why the walk ended.
+    /// The reason why the scan stopped.
     bad: BadBlock,
 }
 
-/// Recovers the log in `directory`; `None` when there is none yet.
+/// Recovers the change log in `directory`. Returns `None` if there is none yet.
 pub(super) fn recover(directory: &Path) -> Result<Option<Recovered>, LogError> {
     let mut headers = Vec::new();
     for number in list_segments(directory)? {
@@ -81,7 +83,7 @@ pub(super) fn recover(directory: &Path) -> Result<Option<Recovered>, LogError> {
     }))
 }
 
-/// Removes what a crash left of the log that was there before it was started anew.
+/// Removes segments from before the last reset, which a crash may have left behind.
 fn remove_before_anew(
     directory: &Path,
     headers: &mut Vec<(SegmentHeader, PathBuf)>,
@@ -97,7 +99,7 @@ fn remove_before_anew(
     sync_directory(directory)
 }
 
-/// Checks that `next` goes on where a segment ends and that nothing of it is missing.
+/// Checks that `next` directly follows a segment, and that the segment's file is complete.
 fn check_neighbours(
     header: &SegmentHeader,
     length: u64,
@@ -147,7 +149,7 @@ fn recover_last(segment: &Segment) -> Result<(Tail, File), LogError> {
         );
         let place = HEADER_PAGE_BYTES + (end - segment.header.base_offset);
         file.set_len(place).map_err(io_error("truncate", path))?;
-        // Space that is short now is told by the writer, which waits for it.
+        // If disk space is short, the writer reports it and waits for space.
         if allocate(&file, path, length).is_err() {
             tracing::warn!(file = %path.display(), "cannot allocate the rest of a segment");
         }
@@ -162,7 +164,7 @@ fn recover_last(segment: &Segment) -> Result<(Tail, File), LogError> {
     Ok((walk.tail, file))
 }
 
-/// Walks the blocks up to the first that is not good.
+/// Scans blocks up to the first invalid one.
 fn walk(segment: &Segment, file: &File, length: u64) -> Result<Walk, LogError> {
     let header = &segment.header;
     let mut mark = [0; MARK_BYTES];
@@ -218,7 +220,8 @@ fn walk(segment: &Segment, file: &File, length: u64) -> Result<Walk, LogError> {
     }
 }
 
-/// Both checksums match, so that what is wrong here was written wrong.
+/// Checks that a block follows the tail. Both of its checksums match, so a violation means that it
+/// was written incorrectly.
 fn check_order(segment: &Segment, tail: &Tail, block: &BlockHeader) -> Result<(), LogError> {
     let follows = block.span.is_none_or(|(first, _)| Some(first) > tail.last);
     if follows && block.epoch >= tail.epoch {
@@ -231,7 +234,7 @@ fn check_order(segment: &Segment, tail: &Tail, block: &BlockHeader) -> Result<()
     })
 }
 
-/// Moves the tail over a block.
+/// Advances the tail over a block.
 pub(super) fn advance(tail: &mut Tail, block: &BlockHeader) {
     let last: Option<Checkpoint> = block.span.map(|(_, last)| last);
     tail.epoch = Epoch::max(tail.epoch, block.epoch);
@@ -241,17 +244,17 @@ pub(super) fn advance(tail: &mut Tail, block: &BlockHeader) {
     tail.offset = block.end();
 }
 
-/// What lies beyond the last good block.
+/// A summary of the data after the last valid block.
 #[derive(Debug, Default)]
 struct Beyond {
-    /// Greatest durable offset that a block there attests.
+    /// The highest durable offset recorded by a block header in that data.
     attested: u64,
-    /// Something other than zeros is there.
+    /// Whether that data contains non-zero bytes.
     is_dirty: bool,
 }
 
-/// Looks for blocks beyond a place that is not one. Their payloads do not matter: a good header
-/// proves what was durable when it was written.
+/// Searches for block headers after the first invalid position. Payloads are ignored, because a
+/// valid header alone proves which offset was durable when it was written.
 fn look_beyond(segment: &Segment, file: &File, from: u64) -> Result<Beyond, LogError> {
     let base = segment.header.base_offset;
     let overlap = pgcapture_engine::segment::BLOCK_HEADER_BYTES as u64;
@@ -274,7 +277,8 @@ fn look_beyond(segment: &Segment, file: &File, from: u64) -> Result<Beyond, LogE
         if (bytes.len() as u64) < CHUNK_BYTES {
             return Ok(beyond);
         }
-        // A header that spans two chunks is whole in the next one.
+        // Overlap the chunks, so that a header that spans the boundary is complete in the next
+        // chunk.
         at += CHUNK_BYTES - overlap;
     }
 }

@@ -1,4 +1,5 @@
-//! The files that the writer thread works on: the segment being written and the one after it.
+//! The files that the writer thread works on: the active segment and the spare segment that follows
+//! it.
 
 use std::{
     collections::VecDeque,
@@ -33,14 +34,13 @@ use crate::{
     log::{LogError, Tail},
 };
 
-/// Slices of one vectored write; the kernel takes no more (`IOV_MAX`).
+/// Maximum number of slices per vectored write (the kernel's `IOV_MAX`).
 const SLICES_MAX: usize = 1_024;
 
-/// The next segment is prepared once this part of the current one is used: late enough to know
-/// how fast the log fills, early enough to be done in time.
+/// The next segment is prepared once the active one is 1/N full, where N is this value. That is
+/// late enough to know the write rate, and early enough to finish in time.
 const PREPARE_AT_PART: u64 = 4;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Segments {
     directory: PathBuf,
@@ -56,9 +56,9 @@ pub(super) struct Active {
     file: File,
     /// Offset after the last durable block.
     end: u64,
-    /// Offset up to which a mark says that the log is durable.
+    /// The offset that the segment's durability mark records.
     marked: u64,
-    /// Since when the segment is written.
+    /// The time at which this segment became active.
     began: Instant,
 }
 
@@ -71,7 +71,8 @@ pub(super) struct Group {
 }
 
 impl Group {
-    /// Returns the size of the block that needs another segment, when none fits into this one.
+    /// If no block fits into the active segment, returns the size of the block that needs a new
+    /// one.
     pub(super) fn blocked_by(&self) -> Option<u64> {
         self.blocks.is_empty().then_some(self.needed)
     }
@@ -110,7 +111,7 @@ impl Segments {
         self.active.write(group, self.disk.as_ref())
     }
 
-    /// Prepares the next segment when it is time to.
+    /// Starts preparing the next segment once the active one is full enough.
     pub(super) fn prepare_next(&mut self) {
         let capacity = self.active.segment.bytes.load(Ordering::Relaxed);
         let used = self.active.end - self.active.segment.header.base_offset;
@@ -121,13 +122,16 @@ impl Segments {
         self.spare.prepare(preparation(used, micros));
     }
 
-    /// Removes what was prepared: space is short.
+    /// Removes the spare segment to free disk space.
     pub(super) fn give_back(&mut self) {
         self.spare.discard();
     }
 
-    /// Begins a new segment; returns the one before and the new one. It is larger when the one before was
-    /// full: `needed` is what had no room. A new epoch alone says nothing of how fast the log fills.
+    /// Starts a new segment. Returns the previous segment and the new one.
+    ///
+    /// `needed` is the size of the block that did not fit, or 0 if only the epoch changed. The
+    /// segment size grows only if the previous segment was full, because a new epoch says nothing
+    /// about the write rate.
     pub(super) fn rotate(
         &mut self,
         tail: &Tail,
@@ -140,14 +144,15 @@ impl Segments {
         self.begin(tail, needed, false)
     }
 
-    /// Begins the log anew with a segment at `tail`, durably; what was before is still there.
+    /// Durably resets the change log with a new segment at `tail`. The old segments are not removed
+    /// yet.
     pub(super) fn begin_anew(&mut self, tail: &Tail) -> Result<Arc<Segment>, LogError> {
         self.spare.start_small();
         self.begin(tail, 0, true).map(|(_, segment)| segment)
     }
 
-    /// Removes segments that are no longer part of the log. What cannot be removed is removed when
-    /// the log is opened the next time.
+    /// Removes segments that are no longer part of the change log. A segment that cannot be removed
+    /// now is removed the next time the change log is opened.
     pub(super) fn remove(&self, segments: VecDeque<Arc<Segment>>) {
         for segment in segments {
             if let Err(error) = fs::remove_file(&segment.path) {
@@ -189,13 +194,14 @@ impl Segments {
         Ok((closed.segment, segment))
     }
 
-    /// Returns how much room the disk has, and how much of it the next segments take.
+    /// Returns the disk's size and free space, and the bytes that the next segments will need.
     pub(super) fn space(&self) -> std::io::Result<(Space, u64)> {
-        // The one after the active segment, and the one that is prepared then.
+        // Two segments: the one after the active segment, and the spare that is prepared after
+        // that.
         Ok((self.disk.space(&self.directory)?, 2 * self.spare.bytes()))
     }
 
-    /// Removes expired segments. What cannot be removed now is tried again at the next call.
+    /// Removes expired segments. A failed removal is retried on the next call.
     pub(super) fn retain(
         &self,
         shared: &Shared,
@@ -228,7 +234,7 @@ impl Segments {
     }
 }
 
-/// Makes the file of `header` durable, name included.
+/// Creates the segment file for `header`. Both its content and its name are durable on return.
 pub(super) fn begin(
     directory: &std::path::Path,
     spare: &mut Spare,
@@ -249,7 +255,7 @@ pub(super) fn begin(
 }
 
 impl Active {
-    /// Makes blocks of the batches that fit into the segment.
+    /// Encodes as many batches into blocks as fit into the segment.
     pub(super) fn frame<'a>(
         &self,
         batches: impl Iterator<Item = (&'a Batch, Epoch)>,
@@ -303,7 +309,8 @@ impl Active {
             IoSlice::advance_slices(&mut rest, written);
             at += written as u64;
         }
-        // Not `is_full` even if the system says so: after a failed sync nothing is known.
+        // Wrap the error so that `is_full` never matches it. After a failed sync, the state of the
+        // data is unknown.
         disk.sync(&self.file).map_err(|error| LogError::Io {
             action: "sync",
             path: path.clone(),
@@ -315,13 +322,13 @@ impl Active {
         Ok(())
     }
 
-    /// Tells whether the segment says that its last group is durable.
+    /// Returns whether the segment's mark records its last group as durable.
     pub(super) const fn is_marked(&self) -> bool {
         self.marked >= self.end
     }
 
-    /// Says in the segment that its last group is durable. Needs no sync of its own: it only adds
-    /// to what is known.
+    /// Records in the segment's mark that its last group is durable. The mark needs no sync,
+    /// because it only adds information.
     pub(super) fn mark(&mut self) -> Result<(), LogError> {
         if !self.is_marked() {
             let written = self.file.write_all_at(&encode_mark(self.end), MARK_AT);
@@ -331,7 +338,7 @@ impl Active {
         Ok(())
     }
 
-    /// Gives back the space that a closed segment did not use.
+    /// Frees the unused space of a closed segment.
     pub(super) fn trim(closed: &Segment, end: u64) {
         let trim = || {
             let file = File::options().write(true).open(&closed.path)?;

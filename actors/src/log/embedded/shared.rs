@@ -1,8 +1,7 @@
-//! What the log, its writer thread and its readers share.
+//! State shared by the embedded change log, its writer thread and its readers.
 //!
-//! The writer thread alone adds and removes segments and publishes the tail; everybody else reads.
-//! No lock is held across an await or a disk access, but for [`Segment::index`], which only
-//! blocking threads take.
+//! Only the writer thread adds or removes segments and publishes the tail. No lock is held across
+//! an await or a disk access, except [`Segment::index`], which only blocking threads take.
 
 use std::{
     collections::VecDeque,
@@ -24,33 +23,34 @@ use tokio::sync::watch;
 use super::{index::Segment, queue::Queue};
 use crate::log::{LogError, LogHealth, Tail, cache::TailCache};
 
-/// The segment that holds a position, and where it ends.
+/// The segment that contains an offset, and its end.
 #[derive(Debug)]
 pub(super) struct Located {
     pub(super) segment: Arc<Segment>,
-    /// Offset where the next segment begins; `None` for the one being written.
+    /// Offset at which the next segment starts. `None` for the active segment.
     pub(super) end: Option<u64>,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) directory: PathBuf,
     pub(super) queue: Queue,
     pub(super) tail: watch::Receiver<Tail>,
     pub(super) health: watch::Sender<LogHealth>,
-    /// Position that readers ask the writer to make known soon.
+    /// The position up to which readers have requested a progress record.
     pub(super) asked: watch::Sender<Lsn>,
-    /// Number of the last durable batch, as [`Queue`] counts; closed when the writer has ended.
+    /// The [`Queue`] sequence number of the last durable batch. Closed when the writer thread has
+    /// exited.
     pub(super) committed: watch::Receiver<u64>,
     pub(super) segments: RwLock<VecDeque<Arc<Segment>>>,
-    /// First entry of the log and its commit time.
+    /// First entry of the change log and its commit time.
     pub(super) earliest: Mutex<Option<(Checkpoint, PgTime)>>,
     pub(super) cache: Mutex<TailCache<u64>>,
     pub(super) metrics: LogMetrics,
-    /// Whether the disk has less room than it should.
+    /// Whether free disk space is below the target.
     pub(super) is_short: AtomicBool,
-    /// Held by each reader that reads from the files, to count them.
+    /// Each reader that is reading from the files holds a clone, so the reference count gives their
+    /// number.
     pub(super) behind: Arc<()>,
 }
 
@@ -62,7 +62,8 @@ impl Shared {
         segments.iter().map(Arc::clone).collect()
     }
 
-    /// Finds the segment that holds the block at `offset`; `None` when retention removed it.
+    /// Finds the segment that contains the block at `offset`. Returns `None` if retention has
+    /// removed it.
     pub(super) fn locate(&self, offset: u64) -> Option<Located> {
         let segments = self.segments.read();
         let segments = segments.expect("no code panics under this lock");
@@ -74,7 +75,7 @@ impl Shared {
         })
     }
 
-    /// Returns the header of the oldest segment: what is removed ends where it begins.
+    /// Returns the header of the oldest segment. The removed data ends where this segment begins.
     pub(super) fn oldest(&self) -> SegmentHeader {
         let segments = self.segments.read();
         let segments = segments.expect("no code panics under this lock");
@@ -104,7 +105,7 @@ impl Shared {
     }
 }
 
-/// The metrics of one log, label `source`.
+/// The metrics of one change log, labelled with `source`.
 #[derive(Clone)]
 pub(super) struct LogMetrics {
     pub(super) append_seconds: Histogram,
@@ -141,7 +142,7 @@ impl std::fmt::Debug for LogMetrics {
 }
 
 impl LogMetrics {
-    /// Counts `error` if a writer was refused for its epoch.
+    /// Counts `error` if it reports a fenced writer.
     pub(super) fn count_fenced(&self, error: &LogError) {
         if matches!(error, LogError::Fenced { .. }) {
             self.fenced.increment(1);

@@ -1,8 +1,8 @@
-//! The segment after the one being written, prepared off the hot path.
+//! The spare segment: the next segment file, prepared off the hot path.
 //!
-//! A segment that is allocated and zeroed before it is used needs no metadata at an fdatasync. A
-//! short-lived named thread prepares it; the writer thread takes it when it needs it, and joins
-//! the thread when it ends.
+//! If a segment is allocated and zeroed in advance, fdatasync has no metadata to write. A
+//! short-lived named thread prepares the file. The writer thread takes the file when it needs it,
+//! and joins the preparing thread before exiting.
 
 use std::{
     fs::{self, File},
@@ -20,7 +20,6 @@ use pgcapture_engine::segment::{Preparation, next_segment_bytes};
 use super::files::{allocate, create_allocated, io_error, spare_path};
 use crate::log::LogError;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Spare {
     path: PathBuf,
@@ -32,7 +31,8 @@ pub(super) struct Spare {
 }
 
 impl Spare {
-    /// Makes an empty place for segment files of up to `bytes_max`; removes what a crash left there.
+    /// Creates an empty spare for segment files of up to `bytes_max`. Removes any spare file left
+    /// by a crash.
     pub(super) fn new(directory: &Path, bytes_max: u64) -> Result<Self, LogError> {
         let path = spare_path(directory);
         match fs::remove_file(&path) {
@@ -55,25 +55,26 @@ impl Spare {
         self.bytes
     }
 
-    /// Takes note of the length of the segment that is written now.
+    /// Derives the next segment's size from the size of the active segment.
     pub(super) fn follow(&mut self, segment_bytes: u64) {
         self.bytes = next_segment_bytes(segment_bytes, self.bytes_max);
     }
 
-    /// Has the next segment be as long as the one that is written now, unless a larger one is prepared.
+    /// Limits the next segment to the size of the active one, unless a spare is already being
+    /// prepared.
     pub(super) fn stay(&mut self, segment_bytes: u64) {
         if self.preparing.is_none() {
             self.bytes = self.bytes.min(segment_bytes);
         }
     }
 
-    /// Begins with small segments again; what was prepared goes.
+    /// Discards the prepared file and returns to the smallest segment size.
     pub(super) fn start_small(&mut self) {
         self.discard();
         self.follow(0);
     }
 
-    /// Begins to prepare a file unless one is there or being prepared.
+    /// Starts preparing a file, unless one is ready or in preparation.
     pub(super) fn prepare(&mut self, preparation: Preparation) {
         if self.preparing.is_some() {
             return;
@@ -94,7 +95,8 @@ impl Spare {
         }
     }
 
-    /// Returns a file of at least `bytes`, all zero: the prepared one, else a new one.
+    /// Returns a zero-filled file of at least `bytes`: the prepared file if there is one, otherwise
+    /// a new file.
     pub(super) fn take(&mut self, bytes: u64) -> Result<(File, u64), LogError> {
         let prepared = self.preparing.take().map(JoinHandle::join);
         let bytes = bytes.max(self.bytes);
@@ -104,19 +106,20 @@ impl Spare {
                 allocate(&file, &self.path, bytes)?;
                 file
             }
-            // Whatever went wrong there, a full disk above all, is met again and told here.
+            // If the preparation failed, most likely on a full disk, this attempt hits the same
+            // error and reports it.
             None | Some(Ok(Err(_)) | Err(_)) => create_allocated(&self.path, bytes, None)?,
         };
         self.follow(bytes);
         Ok((file, bytes))
     }
 
-    /// Returns where the file lies that [`Self::take`] returned.
+    /// Returns the path of the file that [`Self::take`] returned.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Gives the space of a prepared file back.
+    /// Removes the prepared file to free its space.
     pub(super) fn discard(&mut self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
         if let Some(Err(_)) = self.preparing.take().map(JoinHandle::join) {

@@ -1,15 +1,15 @@
-//! The one thread that writes a log: group commit, rotation, epochs, retention.
+//! The embedded change log's writer thread: group commit, segment rotation, epochs and retention.
 //!
-//! It takes everything that was accepted, writes it with one vectored write from the bytes that
-//! the decoder made, syncs once, and publishes the tail. Nothing becomes visible before its sync.
+//! The thread takes all accepted batches, writes the decoder's buffers with one vectored write,
+//! syncs once, and publishes the tail. Nothing becomes visible before it is synced.
 //!
 //! # Invariants
 //!
-//! - A failed fsync ends the log: the kernel may have dropped the pages and called them clean, so
-//!   that trying again would succeed and lie.
-//! - Without space nothing is dropped: the group stays in memory, its room in the queue stays
-//!   taken, and the same bytes are written to the same place when there is space again.
-//! - A segment is used only after everything before it was synced.
+//! - A failed fsync permanently fails the change log. The kernel may have dropped the pages and
+//!   marked them clean, so a retry would falsely succeed.
+//! - A full disk loses nothing. The group stays in memory and keeps its queue capacity. Once space
+//!   is available, the same bytes are written to the same offset.
+//! - A segment is used only after all earlier data has been synced.
 
 use std::{
     collections::VecDeque,
@@ -39,14 +39,15 @@ use crate::{
     log::{LogError, LogHealth, Tail},
 };
 
-/// After this much rest the writer notes in the segment that the last group is durable: long
-/// enough not to happen between the groups of a busy log, where the next group attests it.
+/// Idle time after which the writer marks the last group as durable in the segment. It is longer
+/// than the pause between the groups of a busy change log, where each group records that the
+/// previous one is durable.
 const MARK_AFTER: Duration = Duration::from_millis(100);
 
-/// How often an idle writer looks whether retention has something to remove.
+/// How often an idle writer checks for expired segments.
 const RETENTION_EVERY: Duration = Duration::from_secs(2);
 
-/// How often a blocked writer looks whether there is space again.
+/// How often a writer that is blocked by a full disk retries.
 const RETRY_FULL_EVERY: Duration = Duration::from_millis(250);
 
 /// State of the writer thread.
@@ -62,21 +63,22 @@ pub(super) struct Writer {
     pub(super) _lock: Lock,
 }
 
-/// What the consumers of logs have done with: a disk that runs short takes no more than that.
+/// Reports the progress of a change log's consumers. When disk space is low, only data that all
+/// consumers have finished with is removed early.
 pub trait Consumers: Debug + Send + Sync {
-    /// Returns the last entry of a source's log that no consumer needs any more; `None` when that is not
-    /// known. Called on the log's own thread; must not wait.
+    /// Returns the last entry of a source's change log that no consumer needs any more, or `None`
+    /// if unknown. Called on the writer thread, so it must not block.
     fn done_with(&self, source: &str) -> Option<Checkpoint>;
 
-    /// Returns what each consumer of a source has done with, by its name; `None` when that is not known. Must not
-    /// wait.
+    /// Returns the name and cursor of each consumer of a source, or `None` if unknown. Must not
+    /// block.
     fn cursors(&self, source: &str) -> Option<Vec<(String, Arc<Cursor>)>> {
         let _ = source;
         Some(Vec::new())
     }
 }
 
-/// Of whom nothing is known: everything is kept for them.
+/// A `Consumers` implementation with no information, so nothing is removed early.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UnknownConsumers;
 
@@ -86,7 +88,7 @@ impl Consumers for UnknownConsumers {
     }
 }
 
-/// What the log leaves of its disk, and for whose sake it does not.
+/// The free disk space target, and the consumers whose unread data takes priority over it.
 #[derive(Debug)]
 pub(super) struct Room {
     pub(super) source: String,
@@ -95,7 +97,7 @@ pub(super) struct Room {
 }
 
 impl Writer {
-    /// Writes until the log is closed or fails.
+    /// Writes until the change log is closed or fails.
     pub(super) fn run(mut self) {
         let mut looked = Instant::now();
         loop {
@@ -130,13 +132,14 @@ impl Writer {
         }
     }
 
-    /// Carries out all `orders`; waits while there is no space. Gives up only when the log closes.
+    /// Executes all commands, waiting while the disk is full. Stops waiting only if the change log
+    /// is closed.
     fn write(&mut self, orders: &mut VecDeque<Order>) -> Result<(), LogError> {
         while let Err(error) = self.try_write(orders) {
             if !is_full(&error) {
                 return Err(error);
             }
-            // What was prepared for later is space that can be used now.
+            // Free the spare segment's space for use now.
             self.segments.give_back();
             if self.retain(true) {
                 continue;
@@ -154,7 +157,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Carries out orders from the front; those that are left were not carried out.
+    /// Executes commands from the front of the queue. Commands that remain in the queue were not
+    /// executed.
     fn try_write(&mut self, orders: &mut VecDeque<Order>) -> Result<(), LogError> {
         while let Some(order) = orders.front() {
             match order {
@@ -173,7 +177,7 @@ impl Writer {
                         self.tail.send_replace(tail);
                     }
                     if let Some(Order::Fence { reply, .. }) = orders.pop_front() {
-                        // Whoever asked may have gone; the epoch is taken all the same.
+                        // The requester may have left. The epoch takes effect anyway.
                         reply.send(tail).ok();
                     }
                 }
@@ -182,7 +186,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes the batches at the front durable: as many as fit into the segment.
+    /// Durably writes as many batches from the front of the queue as fit into the segment.
     fn write_group(&mut self, orders: &mut VecDeque<Order>) -> Result<(), LogError> {
         let mut tail = *self.tail.borrow();
         let batches = orders.iter().map_while(|order| match order {
@@ -201,7 +205,8 @@ impl Writer {
         self.rotate(&tail, needed)
     }
 
-    /// Shows what is durable now: first to the cache, then to the readers and the flushers.
+    /// Publishes the newly durable batches: first to the cache, then to readers and to callers of
+    /// `flush`.
     fn publish(&mut self, ends: Vec<u64>, orders: &mut VecDeque<Order>, tail: &mut Tail) {
         let (mut number, mut oldest, mut first) = (0, None, None);
         {
@@ -236,7 +241,7 @@ impl Writer {
         }
     }
 
-    /// Begins a segment under the epoch of `tail`, with room for a block of `needed` bytes.
+    /// Starts a segment with the epoch of `tail` and space for a block of `needed` bytes.
     fn rotate(&mut self, tail: &Tail, needed: u64) -> Result<(), LogError> {
         let (closed, segment) = self.segments.rotate(tail, needed)?;
         {
@@ -249,13 +254,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Starts the log anew after `origin`. The first segment there, once its name is durable, is what
-    /// decides after a crash; the older ones are removed behind it.
+    /// Resets the change log to continue after `origin`. The reset is committed once the new
+    /// segment's name is durable. The older segments are removed afterwards.
     fn begin_anew(&mut self, origin: Origin) -> Result<Tail, LogError> {
         let mut tail = *self.tail.borrow();
         tail.last = origin.previous;
         tail.resume_lsn = origin.resume_lsn;
-        // One further than any reader can stand: each of them has to look where it is.
+        // Skip one byte, so that no reader is at the new offset and each must check whether it has
+        // missed entries.
         tail.offset += 1;
         let segment = self.segments.begin_anew(&tail)?;
         let removed = {
@@ -274,8 +280,8 @@ impl Writer {
         Ok(tail)
     }
 
-    /// Returns what the disk lacks; at least room for the next segments when it `is_full`, whatever it
-    /// says of itself: a quota may be meant.
+    /// Returns how much disk space must be freed. With `is_full`, that is at least the size of the
+    /// next segments, regardless of the reported free space, because the cause may be a quota.
     fn shortage(&self, is_full: bool) -> Shortage {
         let (space, next) = match self.segments.space() {
             Ok(found) => found,
@@ -284,14 +290,15 @@ impl Writer {
                 return Shortage::default();
             }
         };
-        // Of a very large disk not more than the log could ever fill.
+        // On a very large disk, cap the target at the most that the change log could ever use.
         let share = space.bytes / 100 * u64::from(self.room.keep_free_percent);
         let wanted = next.max(share.min(self.retention.bytes.unwrap_or(u64::MAX)));
         let missing = wanted.saturating_sub(space.free);
         let bytes = if is_full { missing.max(next) } else { missing };
         let is_short = bytes > 0;
         let was_short = self.shared.is_short.load(Ordering::Relaxed);
-        // Each segment that goes makes some room: that is no end of it.
+        // Hysteresis: each removed segment frees some space, but that does not mean that the
+        // shortage is over.
         if is_short || space.free > 2 * wanted {
             self.shared.is_short.store(is_short, Ordering::Relaxed);
         }
@@ -312,8 +319,8 @@ impl Writer {
         }
     }
 
-    /// Removes the segments that have expired, and others when the disk lacks space; tells whether any
-    /// went.
+    /// Removes expired segments, and further segments if disk space is low. Returns whether any was
+    /// removed.
     fn retain(&mut self, is_full: bool) -> bool {
         let shortage = self.shortage(is_full);
         let removed = self.segments.retain(&self.shared, self.retention, shortage);
@@ -356,14 +363,14 @@ impl Writer {
     }
 }
 
-/// However the thread ends, by a panic too: nobody waits for it any more.
+/// Fails the queue however the thread ends, including by a panic, so that no caller keeps waiting.
 impl Drop for Writer {
     fn drop(&mut self) {
         self.shared.queue.fail("its writer thread has ended");
     }
 }
 
-/// Writes code, title and the whole chain of causes.
+/// Formats the error code, its title and the full chain of causes.
 fn reason(code: &codes::Explanation, error: &LogError) -> String {
     format!("{}: {}: {}", code.code, code.title, with_causes(error))
 }

@@ -1,4 +1,5 @@
-//! How a node proves itself to brokers, and by what it knows them.
+//! Pulsar authentication and TLS: the credentials that a node presents, and the CAs with which it
+//! verifies brokers.
 
 use std::{
     fmt,
@@ -14,18 +15,15 @@ use rustls::{
 
 use super::error::PulsarError;
 
-/// What a node's configuration says of Pulsar. Asked again for every connection, so that a token that was
-/// renewed counts.
+/// Provides the Pulsar access settings from a node's configuration. Queried for every connection,
+/// so that a renewed token is picked up.
 pub trait AccessSource: fmt::Debug + Send + Sync {
-    /// Reads it.
-    ///
-    /// # Errors
-    ///
-    /// What cannot be read, without the secret.
+    /// Reads the current settings. The error names the setting that cannot be read, and never
+    /// contains the secret.
     fn access(&self) -> Result<Access, String>;
 }
 
-/// Logs in nowhere and trusts the system's authorities: what a broker without authentication needs.
+/// Uses no credentials and trusts the system CAs. For brokers without authentication.
 #[derive(Clone, Copy, Debug)]
 pub struct Anonymous;
 
@@ -35,46 +33,41 @@ impl AccessSource for Anonymous {
     }
 }
 
-/// The means of one connection.
+/// The authentication and TLS settings for one connection.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// How to log in.
     pub login: Login,
-    /// Certificates of the authorities to trust; those of the system without it.
+    /// File with the CA certificates to trust. `None` uses the system CAs.
     pub authority: Option<PathBuf>,
-    /// Our own certificate and its key.
+    /// Files with the client certificate and its key.
     pub certificate: Option<(PathBuf, PathBuf)>,
-    /// Where the REST API of administration is: `http://HOST:PORT`.
+    /// Address of the admin REST API: `http://HOST:PORT`.
     pub admin: Option<String>,
 }
 
-/// How to log in. Its `Debug` shows no secret.
+/// The authentication method. `Debug` does not show secrets.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum Login {
-    /// Not at all, or by the certificate.
+    /// No authentication, or authentication with the client certificate.
     #[default]
     Nothing,
-    /// With a token (JWT).
+    /// A token (JWT).
     Token(String),
-    /// With a name and a password.
+    /// A user name and a password.
     Basic {
-        /// Name.
         user: String,
-        /// Password.
         password: String,
     },
-    /// With an access token from an OAuth2 issuer.
+    /// An access token from an OAuth2 issuer.
     OAuth2(OAuth2Client),
 }
 
 /// The settings of the OAuth2 client credentials grant. `Debug` does not show the secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct OAuth2Client {
-    /// The URL below which the issuer serves `.well-known/openid-configuration`.
+    /// The base URL under which the issuer serves `.well-known/openid-configuration`.
     pub issuer: String,
-    /// The client id.
     pub id: String,
-    /// The client secret.
     pub secret: String,
     /// The `audience` parameter of the token request.
     pub audience: Option<String>,
@@ -103,12 +96,13 @@ impl fmt::Debug for Login {
 }
 
 impl Access {
-    /// Returns the TLS settings for an OAuth2 issuer, which often has a public CA while the brokers have a private one.
+    /// Returns the TLS settings for an OAuth2 issuer, which often has a public CA while the brokers
+    /// have a private one.
     pub(super) fn issuer_tls(&self) -> Result<Arc<ClientConfig>, PulsarError> {
         Ok(Arc::new(self.trust(true)?.with_no_client_auth()))
     }
 
-    /// Returns the TLS settings for brokers and proxies. Reads the files.
+    /// Returns the TLS settings for brokers and proxies. Reads the certificate files.
     pub(super) fn tls(&self) -> Result<Arc<ClientConfig>, PulsarError> {
         let wrong = |what: String| PulsarError::Access { what };
         let config = self.trust(self.authority.is_none())?;

@@ -1,4 +1,5 @@
-//! Asks the REST API of administration what brokers may remove from a topic: the protocol does not tell.
+//! Queries the admin REST API for the policies that let brokers remove entries from a topic. The
+//! binary protocol does not expose them.
 
 use std::time::Duration;
 
@@ -8,10 +9,11 @@ use serde_json::Value;
 
 use super::{credentials::Authenticator, error::PulsarError, rest};
 
-/// What removes entries that a consumer lacks.
+/// The backlog quota policy that removes entries before a consumer has read them.
 const EVICTION: &str = "consumer_backlog_eviction";
 
-/// Returns what applies to a topic; for one that is not there yet, what its namespace says.
+/// Returns the effective policy of a topic. If the topic does not exist yet, returns its
+/// namespace's policy.
 pub(super) async fn policy(
     api: &str,
     topic: &PulsarTopic,
@@ -64,7 +66,7 @@ pub(super) async fn policy(
     })
 }
 
-/// Returns `None` for status 404.
+/// Sends a GET request. Returns `None` for status 404.
 async fn ask(
     api: &str,
     path: &str,

@@ -1,21 +1,23 @@
-//! The first entry of a writer without a state topic: a progress record that names the end that the writer saw.
+//! Claims: a writer without a state topic starts with a claim, a progress record that names the end
+//! of the topic as the writer saw it.
 //!
-//! Entries of the previous writer may still be stored after that end (see `takeover`). A reader that finds a claim
-//! at the end of a topic therefore also reads the entries between the named end and the claim.
+//! Entries of the previous writer may still be stored after that end (see `takeover`). A reader
+//! that finds a claim at the end of a topic therefore also reads the entries between the named end
+//! and the claim.
 
 use pulsar::proto::{KeyValue, MessageMetadata};
 
 const BEHIND: &str = "pgcapture.behind";
 
-/// See the module.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
-    /// Ledger and number of the last entry that the writer saw; `None` in a topic that seemed empty.
+    /// Ledger id and entry id of the last entry that the writer saw. `None` if the topic appeared
+    /// empty.
     pub(super) behind: Option<(u64, u64)>,
 }
 
 impl Claim {
-    /// Reads it; `None` when the entry is no claim.
+    /// Parses the claim from an entry's metadata. Returns `None` if the entry is not a claim.
     pub(super) fn of(metadata: &MessageMetadata) -> Option<Self> {
         let property = metadata.properties.iter().find(|it| it.key == BEHIND)?;
         let numbers = property.value.split_once(':');
@@ -34,7 +36,8 @@ impl Claim {
         }
     }
 
-    /// Tells whether its own place proves that nothing came between.
+    /// Returns whether the claim's own id, `place`, proves that no entry was stored between the
+    /// named end and the claim.
     pub(super) fn is_proven_at(self, place: (u64, u64)) -> bool {
         self.behind
             .is_some_and(|(ledger, entry)| (ledger, entry.saturating_add(1)) == place)

@@ -10,7 +10,7 @@ use super::{
     issuer::TokenCache,
 };
 
-/// Has no `Debug`, so that it cannot reach a log.
+/// Does not implement `Debug`, so that it cannot be logged.
 pub(super) enum Credentials {
     None,
     /// The client certificate of the TLS connection.
@@ -50,13 +50,13 @@ pub(super) struct Authenticator {
 }
 
 impl Authenticator {
-    /// Reads the configuration and its secrets again.
+    /// Reloads the configuration and its secrets.
     pub(super) fn access(&self) -> Result<Access, PulsarError> {
         let access = self.source.access();
         access.map_err(|what| PulsarError::Access { what })
     }
 
-    /// May send a request to the OAuth2 issuer.
+    /// Returns the credentials for `access`. May send a request to the OAuth2 issuer.
     pub(super) async fn credentials(&self, access: &Access) -> Result<Credentials, PulsarError> {
         Ok(match &access.login {
             Login::Nothing if access.certificate.is_some() => Credentials::Certificate,

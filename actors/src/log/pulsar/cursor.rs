@@ -1,4 +1,5 @@
-//! Reads a topic from some place on, entry by entry. Leaves nothing behind at the broker.
+//! Reads a Pulsar topic entry by entry from a given position, without leaving any state on the
+//! broker.
 
 use std::{mem, time::Duration};
 
@@ -12,19 +13,20 @@ use tokio::time::{Instant, timeout};
 
 use super::{error::PulsarError, frame::RawMessage, link::Link, service::Service};
 
-/// Messages that a broker may send ahead. What waits in memory is bounded by the socket, which is not read
-/// further than the reader wants.
+/// Number of messages that the broker may send ahead. Memory use is still bounded, because the
+/// socket is read only as fast as the reader consumes.
 const PERMITS: u32 = 10_000;
 
-/// A link has one consumer.
+/// The consumer id. Each link has exactly one consumer.
 const CONSUMER: u64 = 1;
 
-/// After this long without a message, the broker is asked whether it has any left. The delay then doubles.
+/// After this long without a message, the broker is polled for remaining messages. The delay then
+/// doubles, up to `POLL_MAX`.
 const POLL_FIRST: Duration = Duration::from_millis(20);
 
 const POLL_MAX: Duration = Duration::from_secs(2);
 
-/// The deadline for a message that the broker says it has.
+/// Timeout for receiving a message that the broker reports as available.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Request ids of polls start here, far above those that the link assigns.
@@ -33,17 +35,17 @@ const POLL_REQUESTS: u64 = 1 << 48;
 /// The ledger id and the entry id of an entry.
 pub(super) type Place = (u64, u64);
 
-/// The place after the last message, as Pulsar writes it.
+/// Pulsar's id for the position after the last message.
 const LATEST: Place = (i64::MAX.unsigned_abs(), i64::MAX.unsigned_abs());
 
-/// Where to begin.
+/// The position at which a cursor starts.
 #[derive(Clone, Debug)]
 pub(super) enum From {
-    /// At the first message that is kept.
+    /// At the oldest retained message.
     Earliest,
     /// At this entry.
     Entry(Place),
-    /// At what was published so many seconds ago.
+    /// At the messages published this many seconds ago.
     Ago(u64),
 }
 
@@ -53,7 +55,8 @@ pub(super) struct Found {
     pub(super) id: MessageIdData,
     pub(super) metadata: MessageMetadata,
     pub(super) payload: Bytes,
-    /// One bit for each message of a batch, set while it is unacknowledged. Empty if none is acknowledged.
+    /// One bit for each message of a batch, set while it is unacknowledged. Empty if none is
+    /// acknowledged.
     pub(super) unacknowledged: Vec<i64>,
 }
 
@@ -63,26 +66,26 @@ enum Received {
     LastId(Box<CommandGetLastMessageIdResponse>),
 }
 
-/// What a subscription has open, to be read without taking it away from anybody.
+/// The backlog of a durable subscription, opened for reading without consuming it.
 pub(super) struct Backlog {
     pub(super) cursor: Cursor,
-    /// Everything up to this entry is done.
+    /// All entries up to this one are acknowledged.
     pub(super) done: Option<Place>,
-    /// About how many entries are open.
+    /// Approximate number of unacknowledged entries.
     pub(super) entries: u64,
 }
 
-/// What a broker says of a name that a durable subscription has.
+/// Text of the broker's error when a durable subscription already has the requested name.
 const IS_DURABLE: &str = "Durable subscription with the same name";
 
-/// A place in a topic that moves forward. See the module.
+/// A sequential reader of a topic.
 pub(super) struct Cursor {
     link: Link,
-    /// Messages taken since the broker was told.
+    /// Messages received since permits were last granted to the broker.
     taken: u32,
-    /// A message of which some chunks are here.
+    /// A partially received chunked message.
     chunks: Option<Chunks>,
-    /// Read, and not returned yet.
+    /// An entry that has been read but not returned yet.
     peeked: Option<Found>,
     /// The last entry that was received.
     received: Option<Place>,
@@ -98,11 +101,10 @@ struct Chunks {
 }
 
 impl Cursor {
-    /// Opens one.
     pub(super) async fn open(service: &Service, from: &From) -> Result<Self, PulsarError> {
         let (start, ago) = match from {
             From::Earliest => (message_id((u64::MAX, u64::MAX)), None),
-            // The broker begins at the entry itself, whatever the place in its batch.
+            // The broker starts at the beginning of the entry, regardless of the batch index.
             From::Entry(place) => (message_id(*place), None),
             From::Ago(seconds) => (message_id(LATEST), Some(*seconds)),
         };
@@ -122,7 +124,8 @@ impl Cursor {
         Ok(cursor)
     }
 
-    /// Tells whether a durable subscription has this name: a reader that leaves nothing behind cannot have it then.
+    /// Returns whether a durable subscription with this name exists. If so, the broker rejects a
+    /// non-durable subscription with the same name.
     pub(super) async fn is_subscription(
         service: &Service,
         name: &str,
@@ -143,7 +146,8 @@ impl Cursor {
         }
     }
 
-    /// Opens one on what a durable subscription has open. Refused while somebody else reads it.
+    /// Opens a cursor on the backlog of a durable subscription. Rejected while another consumer
+    /// reads the subscription.
     pub(super) async fn of_subscription(
         service: &Service,
         name: &str,
@@ -172,7 +176,7 @@ impl Cursor {
         })
     }
 
-    /// Subscribes as the only consumer; nothing comes before it is permitted.
+    /// Subscribes as the exclusive consumer. No message arrives until permits are granted.
     async fn subscribe(service: &Service, about: CommandSubscribe) -> Result<Self, PulsarError> {
         let mut link = service.connect().await?;
         let topic = service.topic.full_name();
@@ -213,7 +217,7 @@ impl Cursor {
         Ok((entry_of(&answer.last_message_id), done.and_then(entry_of)))
     }
 
-    /// Returns the next whole message, and waits at the end of the topic. Cancellation-safe.
+    /// Returns the next complete message, waiting at the end of the topic. Cancellation-safe.
     pub(super) async fn next(&mut self) -> Result<Found, PulsarError> {
         loop {
             let found = self.next_or_chunk().await?;
@@ -223,7 +227,7 @@ impl Cursor {
         }
     }
 
-    /// Returns the next whole message, or `None` at the end of the topic. Cancellation-safe.
+    /// Returns the next complete message, or `None` at the end of the topic. Cancellation-safe.
     pub(super) async fn next_stored(&mut self) -> Result<Option<Found>, PulsarError> {
         if let Some(peeked) = self.peeked.take() {
             return Ok(Some(peeked));
@@ -242,10 +246,12 @@ impl Cursor {
         Ok(self.peeked.as_ref())
     }
 
-    /// Returns the next entry or chunk, or `None` once there is none through `end`. Cancellation-safe.
+    /// Returns the next entry or chunk, or `None` if there is none left up to and including `end`.
+    /// Cancellation-safe.
     ///
-    /// Silence proves nothing, because a bookie may be slow. The cursor therefore acknowledges the entries that it
-    /// has received, and asks how far its subscription is. The broker itself passes markers and removed entries.
+    /// Receiving nothing does not prove that the end is reached, because a bookie may be slow. The
+    /// cursor therefore acknowledges the entries that it has received and polls its subscription's
+    /// position. The broker advances that position over markers and removed entries.
     pub(super) async fn next_through(&mut self, end: Place) -> Result<Option<Found>, PulsarError> {
         let (deadline, older_polls) = (Instant::now() + READ_TIMEOUT, self.poll);
         let mut delay = POLL_FIRST;
@@ -269,7 +275,8 @@ impl Cursor {
         Ok(None)
     }
 
-    /// Tells whether a poll's answer shows that no entry through `end` is left to deliver.
+    /// Returns whether a poll response shows that no entry up to and including `end` is left to
+    /// deliver.
     fn is_through(&self, answer: &CommandGetLastMessageIdResponse, end: Place) -> bool {
         let Some(last) = entry_of(&answer.last_message_id) else {
             return true;
@@ -298,7 +305,7 @@ impl Cursor {
         self.link.put(get_last_id_of(CONSUMER, self.poll));
     }
 
-    /// Returns the next entry or chunk, and waits at the end of the topic. Acknowledges nothing.
+    /// Returns the next entry or chunk, waiting at the end of the topic. Acknowledges nothing.
     pub(super) async fn next_or_chunk(&mut self) -> Result<Found, PulsarError> {
         loop {
             if let Received::Entry(found) = self.receive().await? {
@@ -344,7 +351,8 @@ impl Cursor {
         Some(found)
     }
 
-    /// Returns the payload once all of its chunks are there. Chunks without an end are of a writer that died.
+    /// Reassembles a chunked message. Returns the payload once all chunks have arrived. An
+    /// incomplete sequence of chunks comes from a crashed writer and is dropped.
     fn join(&mut self, metadata: &MessageMetadata, payload: Bytes) -> Option<Bytes> {
         let count = metadata.num_chunks_from_msg.unwrap_or(1);
         if count <= 1 {
@@ -393,7 +401,7 @@ pub(super) const fn place_of(id: &MessageIdData) -> Place {
     (id.ledger_id, id.entry_id)
 }
 
-/// Returns the place of an id, unless one of its parts is -1, which stands for no entry.
+/// Converts a message id. Returns `None` if either part is -1, which means no entry.
 fn entry_of(id: &MessageIdData) -> Option<Place> {
     (id.ledger_id != u64::MAX && id.entry_id != u64::MAX).then_some(place_of(id))
 }

@@ -1,4 +1,5 @@
-//! Finds the end of the change log: the last message of the topic, combined with the end that was saved outside it.
+//! Finds the end of the change log: the last message of the topic, combined with the end that was
+//! saved outside it.
 
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
@@ -15,20 +16,21 @@ use super::{
 };
 use crate::log::Tail;
 
-/// Entries to go back when the last one is a marker, before the whole topic is read.
+/// If the last entry is a marker, look back this many entries before falling back to reading the
+/// whole topic.
 const LOOK_BACK_ENTRIES: u64 = 256;
 
 /// The end of a change log in a topic.
 #[derive(Clone, Debug, Default)]
 pub(super) struct End {
     pub(super) tail: Tail,
-    /// The last entry that is no longer valid, and the time of that.
+    /// The last entry that is no longer valid, and the time at which it was invalidated.
     pub(super) floor: Option<(Checkpoint, PgTime)>,
     /// The last entry of the data topic.
     pub(super) place: Option<Place>,
-    /// That entry is a chunk of a row.
+    /// Whether that entry is a chunk of a row.
     pub(super) is_chunk: bool,
-    /// The last entry with changes, and its ledger.
+    /// The ledger id and the summary of the last entry that contains changes.
     pub(super) summary: Option<(u64, EntrySummary)>,
     pub(super) published: PgTime,
 }
@@ -76,7 +78,8 @@ impl End {
 
 /// Reads the last entry of a topic.
 ///
-/// The epoch counts only if the writer belonged to `owner`, because other clusters count their own epochs.
+/// An entry's epoch is used only if its writer belonged to `owner`, because each cluster numbers
+/// its epochs independently.
 pub(super) async fn read_end(service: &Service, owner: &str) -> Result<End, PulsarError> {
     let Some(place) = Cursor::last(service).await? else {
         return Ok(End::default());
@@ -105,9 +108,10 @@ pub(super) async fn read_end(service: &Service, owner: &str) -> Result<End, Puls
     Ok(end)
 }
 
-/// Returns the last entry through `place` that the broker delivers.
+/// Returns the last entry at or before `place` that the broker delivers.
 ///
-/// Brokers before 3.0.5 report a marker as the last message, although no reader receives markers.
+/// Brokers before 3.0.5 report a marker as the last message, although readers never receive
+/// markers.
 async fn last_visible(service: &Service, place: Place) -> Result<Option<Found>, PulsarError> {
     let nearby = (place.0, place.1.saturating_sub(LOOK_BACK_ENTRIES));
     for from in [From::Entry(place), From::Entry(nearby), From::Earliest] {
@@ -123,7 +127,7 @@ async fn last_visible(service: &Service, place: Place) -> Result<Option<Found>, 
     Ok(None)
 }
 
-/// Tells whether the topic has a message after `seen` and before the marker at `barrier`.
+/// Returns whether the topic has a message after `seen` and before the marker at `barrier`.
 pub(super) async fn has_grown(
     service: &Service,
     seen: Option<Place>,
@@ -171,7 +175,8 @@ fn decode_end(found: Found) -> Result<End, PulsarError> {
     Ok(end)
 }
 
-/// The last entry is a chunk of a row. The row counts only if this is its last chunk.
+/// Returns the end when the last entry is a chunk of a row. The row is part of the change log only
+/// if this is its last chunk.
 fn end_at_chunk(found: &Found) -> Result<End, PulsarError> {
     let metadata = &found.metadata;
     let foreign = PulsarError::Foreign("a chunk of a message has no position");

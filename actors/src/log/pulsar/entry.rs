@@ -1,9 +1,12 @@
-//! How the changes of a source lie in a topic: a batch of ours and an entry of Pulsar, in both directions.
+//! The topic format: converts between our batches and Pulsar entries.
 //!
-//! One message a log entry, with the encoded `pgcapture.Message` as payload and the checkpoint as key, as the Go
-//! program writes and reads them. An entry of the topic that we write says more in its properties
-//! ([`Label`]): what came before it, so that a missing one is noticed, and where replication resumes. A [`mark`]
-//! carries only that: it is a progress record, with a `KeepAlive` as payload.
+//! Each change log entry is one Pulsar message, with the encoded `pgcapture.Message` as its payload
+//! and the checkpoint as its key. The Go implementation writes and reads the same format.
+//!
+//! Pulsar entries that we write also have a [`Label`] in their properties. It names the preceding
+//! change log entry, so that a missing entry is detected, and the position at which replication
+//! resumes. A [`mark`] is a progress record that carries only a label, with a `KeepAlive` as its
+//! payload.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use pgcapture_engine::{
@@ -20,10 +23,11 @@ use zstd::bulk::{Compressor, Decompressor};
 
 use super::{error::PulsarError, frame::take_part};
 
-/// The fastest level: the entries of a table repeat its names, which any level finds.
+/// The fastest level is enough: a table's entries repeat its names, and every level compresses
+/// those repetitions.
 const ZSTD_LEVEL: i32 = 1;
 
-/// A row of PostgreSQL ends at 1 GiB.
+/// Maximum uncompressed size. A PostgreSQL row is limited to 1 GiB.
 const PLAIN_BYTES_MAX: usize = (1 << 30) + (16 << 20);
 
 /// An encoded `Message` with an empty `KeepAlive`.
@@ -36,47 +40,51 @@ const TIME: &str = "pgcapture.time";
 const OFFSET: &str = "pgcapture.offset";
 const FLOOR: &str = "pgcapture.floor";
 
-/// What an entry of ours says beside its messages.
+/// The metadata that we attach to each Pulsar entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Label {
-    /// Of the writer.
+    /// The writer's epoch.
     pub(super) epoch: Epoch,
-    /// The last log entry before these.
+    /// The last change log entry before this Pulsar entry.
     pub(super) after: Option<Checkpoint>,
-    /// Where replication resumes after them.
+    /// The position at which replication resumes after this Pulsar entry.
     pub(super) resume_lsn: Lsn,
-    /// Of the newest transaction.
+    /// Commit time of the newest transaction.
     pub(super) commit_time: PgTime,
-    /// Bytes of all entries up to the end of these.
+    /// Total bytes of all change log entries up to the end of this Pulsar entry.
     pub(super) offset: u64,
-    /// The log was started anew after this entry, at this moment: nothing before it counts.
+    /// The entry after which the change log was reset, and the time of the reset. Everything before
+    /// the reset is invalid.
     pub(super) floor: Option<(Checkpoint, PgTime)>,
 }
 
-/// What an entry of the topic holds.
+/// A decoded Pulsar entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Stored {
-    /// The log entries; none in a mark.
+    /// The change log entries. Empty for a progress record.
     pub(super) batch: Batch,
-    /// `None`: another program has written it.
+    /// `None` if another program wrote the entry.
     pub(super) label: Option<Label>,
-    /// Describes the whole entry, including messages that `batch` omits. `None` for a progress record.
+    /// Describes the whole entry, including messages that `batch` omits. `None` for a progress
+    /// record.
     pub(super) summary: Option<EntrySummary>,
 }
 
-/// Makes the messages of batches; keeps what stays the same from one to the next.
+/// Encodes batches as Pulsar messages, reusing its buffers and properties between calls.
 pub(super) struct Encoder {
     compressor: Compressor<'static>,
     plain: BytesMut,
-    /// Schema, table and operation of the last change, and the properties that name them.
+    /// Encoded table name and operation of the last change. `properties` holds their encoded
+    /// properties.
     named: (Vec<u8>, u32),
     properties: Vec<u8>,
 }
 
-/// Reads them.
+/// Decodes Pulsar entries into batches.
 pub(super) struct Decoder {
     decompressor: Decompressor<'static>,
-    /// Of the transaction that was read last; what others write says it only at its ends.
+    /// Commit time of the transaction read last. Entries from other programs carry it only in Begin
+    /// and Commit.
     commit_time: PgTime,
 }
 
@@ -90,7 +98,7 @@ impl Encoder {
         })
     }
 
-    /// Encodes a batch with entries as one entry of the topic.
+    /// Encodes a non-empty batch as one Pulsar entry.
     pub(super) fn batch(
         &mut self,
         batch: &Batch,
@@ -113,7 +121,7 @@ impl Encoder {
         self.compressed(metadata)
     }
 
-    /// Encodes the only entry of a batch as a message of its own, which may be sent in chunks.
+    /// Encodes the only entry of a batch as an unbatched message, which may be sent in chunks.
     pub(super) fn single(
         &mut self,
         batch: &Batch,
@@ -140,7 +148,8 @@ impl Encoder {
         Ok((metadata, compressed.map_err(PulsarError::Zstd)?))
     }
 
-    /// Prepares the properties of a message; they stay while the table does.
+    /// Prepares the properties of a message. They are reused while the table and the operation stay
+    /// the same.
     fn name(&mut self, entry: &Entry<'_>) -> Result<(), PulsarError> {
         if entry.kind != EntryKind::Change {
             return Ok(());
@@ -162,7 +171,7 @@ impl Encoder {
         Ok(())
     }
 
-    /// Appends a message of a batch: its `SingleMessageMetadata`, then the payload.
+    /// Appends one message of a batch: its `SingleMessageMetadata`, then the payload.
     fn put(&mut self, entry: &Entry<'_>, key: &[u8]) {
         let properties: &[u8] = if entry.kind == EntryKind::Change {
             &self.properties
@@ -182,7 +191,7 @@ impl Encoder {
     }
 }
 
-/// Makes a message that says only how far the log has come.
+/// Builds a progress record, a message that carries only the change log's position.
 pub(super) fn mark(at: Checkpoint, label: &Label) -> (MessageMetadata, Vec<u8>) {
     let metadata = MessageMetadata {
         properties: label.properties(),
@@ -192,8 +201,8 @@ pub(super) fn mark(at: Checkpoint, label: &Label) -> (MessageMetadata, Vec<u8>) 
     (metadata, KEEP_ALIVE.to_vec())
 }
 
-/// A field `properties`: a `KeyValue`. Names of tables are shorter than 128 bytes, those of both parts together
-/// may not be.
+/// Appends a `KeyValue` as a `properties` field. The lengths are varints: a table name is shorter
+/// than 128 bytes, but schema and table together may not be.
 fn put_property(output: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     let value_length = value.len() as u64;
     let length = 2 + key.len() + 1 + varint_bytes(value_length) + value.len();
@@ -211,7 +220,8 @@ fn varint_bytes(value: u64) -> usize {
     prost::encoding::encoded_len_varint(value)
 }
 
-/// The text of checkpoints, of which only the end changes inside a transaction.
+/// Formats checkpoints as message keys. The LSN prefix is reused, because only the suffix changes
+/// within a transaction.
 #[derive(Default)]
 struct Key {
     lsn: Option<Lsn>,
@@ -260,7 +270,8 @@ impl Label {
         all
     }
 
-    /// Reads what [`Self::properties`] says; `None` when the entry is not ours.
+    /// Parses the properties written by [`Self::properties`]. Returns `None` if we did not write
+    /// the entry.
     pub(super) fn of(metadata: &MessageMetadata) -> Option<Self> {
         let find = |key| {
             let mut properties = metadata.properties.iter();
@@ -289,7 +300,8 @@ impl Decoder {
         })
     }
 
-    /// Decodes an entry of the topic; leaves out what does not come after `passed`, as it may stand there twice.
+    /// Decodes a Pulsar entry. Omits messages at or before `passed`, because the topic may contain
+    /// duplicates.
     pub(super) fn decode(
         &mut self,
         metadata: &MessageMetadata,
@@ -323,7 +335,8 @@ impl Decoder {
         }
         self.commit_time = label.map_or(end.commit_time, |label| label.commit_time);
         let resume_lsn = label.map_or(end.resume_lsn, |label| label.resume_lsn);
-        // Our sequence ids also count markers and refused entries, so they are no evidence.
+        // Our sequence ids also count markers and rejected entries, so they cannot prove
+        // continuity.
         let (sequence_id, messages) = match label {
             Some(_) => (0, 0),
             None => (
@@ -362,7 +375,7 @@ impl Decoder {
     }
 }
 
-/// Where the entries that were decoded end.
+/// Tracks the end of the entries decoded so far.
 struct End {
     last: Option<Checkpoint>,
     resume_lsn: Lsn,
@@ -417,12 +430,12 @@ fn time(micros: u64) -> PgTime {
     PgTime(i64::try_from(micros).unwrap_or(i64::MAX))
 }
 
-/// Reads the position that an entry of the topic has as its key.
+/// Parses the checkpoint from a Pulsar entry's key.
 pub(super) fn key_of(metadata: &MessageMetadata) -> Option<Checkpoint> {
     metadata.partition_key.as_deref()?.parse().ok()
 }
 
-/// Reads key and size out of a `SingleMessageMetadata`.
+/// Extracts the key and the payload size from a `SingleMessageMetadata`.
 fn single_metadata(metadata: &Bytes) -> Result<(Bytes, usize), PulsarError> {
     let cut = |_| PulsarError::Foreign("the metadata of a message are malformed");
     let (mut rest, mut key, mut size) = (metadata.clone(), Bytes::new(), 0);

@@ -1,4 +1,4 @@
-//! What can go wrong with a topic, in the words of whoever has to mend it.
+//! Pulsar errors, worded for the operator who has to fix them.
 
 use std::io;
 
@@ -8,41 +8,35 @@ use pgcapture_engine::{
 };
 use pulsar::proto::ServerError;
 
-/// Why a topic of Pulsar could not be used.
+/// The reason why a Pulsar topic could not be used.
 #[derive(Debug, thiserror::Error)]
 pub enum PulsarError {
-    /// No broker answers.
+    /// No broker is reachable.
     #[error("no broker of Pulsar answers at {address}: {source}")]
     Unreachable {
-        /// Who was asked.
         address: String,
-        /// What the connection said.
         source: io::Error,
     },
-    /// A broker fell silent.
+    /// A broker stopped responding.
     #[error("the broker {address} has fallen silent")]
     Silent {
-        /// Which one.
         address: String,
     },
-    /// One of the two does not take the other's certificate, or the broker speaks no TLS there.
+    /// One side rejected the other's certificate, or the broker does not use TLS at this address.
     #[error("no TLS with the broker {address}: {what}")]
     Tls {
-        /// Which one.
         address: String,
-        /// What is wrong.
         what: String,
     },
-    /// It refuses the login.
+    /// The broker rejected the login.
     #[error("the broker refuses the login: {message}")]
     Login {
-        /// What it said.
+        /// The broker's error message.
         message: String,
     },
-    /// A file or a secret of the configuration cannot be used.
+    /// A file or a secret named in the configuration cannot be used.
     #[error("the access to Pulsar is not configured right: {what}")]
     Access {
-        /// What is wrong with it.
         what: String,
     },
     /// The OAuth2 issuer is unreachable or rejects the client.
@@ -50,70 +44,65 @@ pub enum PulsarError {
     OAuth2 {
         /// The issuer's URL.
         issuer: String,
-        /// The cause.
         what: String,
-        /// Whether a retry can succeed without a change of the configuration.
+        /// Whether a retry can succeed without a configuration change.
         is_temporary: bool,
     },
-    /// The topic has partitions, so that it has no order.
+    /// The topic is partitioned, so it has no total order.
     #[error("the topic {topic} has {partitions} partitions, and a log needs one order")]
     Partitioned {
-        /// Its name.
         topic: String,
-        /// How many.
         partitions: u32,
     },
-    /// Somebody else writes the topic.
+    /// Another producer is writing to the topic.
     #[error("another producer writes the topic: {message}")]
     Held {
-        /// What the broker says of it.
+        /// The broker's error message.
         message: String,
     },
-    /// Somebody else reads a subscription.
+    /// Another consumer is reading the subscription.
     #[error("another program reads the subscription {subscription} of the topic")]
     Read {
-        /// Its name.
         subscription: String,
     },
-    /// The broker has a message and does not deliver it.
+    /// The broker did not deliver a stored message in time.
     #[error("the broker has not delivered a stored message in time")]
     ReadTimeout,
-    /// The broker has neither stored nor refused a message.
+    /// The broker neither stored nor rejected a message in time.
     #[error("the broker has not confirmed a message in time")]
     WriteTimeout,
     /// Entries of the previous writer were stored after this writer had read the end of the topic.
     #[error("entries of the previous writer have arrived late; the topic's end is read again")]
     Grown,
-    /// The topic moves to another broker, or this writer was replaced.
+    /// The topic is moving to another broker, or this writer was replaced.
     #[error("the broker has closed the {what}")]
     Closed {
-        /// Producer or consumer.
+        /// The resource that was closed, such as the producer or the reader.
         what: &'static str,
     },
-    /// The broker refuses a request.
+    /// The broker rejected a request.
     #[error("the broker refuses: {message} ({error:?})")]
     Refused {
-        /// Its word.
+        /// The broker's error code.
         error: ServerError,
-        /// What it said.
+        /// The broker's error message.
         message: String,
     },
-    /// The topic holds something that is no log of a source.
+    /// The topic contains data that is not a change log.
     #[error("the topic holds something else: {0}")]
     Foreign(&'static str),
-    /// The bytes are none of Pulsar's protocol.
+    /// The received bytes violate the Pulsar protocol.
     #[error("the answer of the broker cannot be read: {what}")]
     Protocol {
-        /// What is wrong.
         what: &'static str,
     },
-    /// Compression or its opposite has failed.
+    /// Compression or decompression failed.
     #[error("an entry cannot be compressed or read")]
     Zstd(#[source] io::Error),
 }
 
 impl PulsarError {
-    /// Tells whether it may be over by itself: then one tries again.
+    /// Returns whether the error may be transient, in which case the operation is retried.
     #[must_use]
     pub const fn is_temporary(&self) -> bool {
         match self {
@@ -145,7 +134,7 @@ impl PulsarError {
         }
     }
 
-    /// Tells whether the broker is unloading or loading the topic.
+    /// Returns whether the broker is unloading or loading the topic.
     pub(super) const fn is_moving(&self) -> bool {
         matches!(
             self,
@@ -157,7 +146,7 @@ impl PulsarError {
         )
     }
 
-    /// Tells whether there is no such topic.
+    /// Returns whether the topic does not exist.
     pub(super) const fn is_missing(&self) -> bool {
         matches!(
             self,
@@ -168,7 +157,7 @@ impl PulsarError {
         )
     }
 
-    /// Tells whether a backlog quota blocks producers.
+    /// Returns whether a backlog quota blocks producers.
     pub(super) const fn is_quota(&self) -> bool {
         matches!(
             self,
@@ -180,7 +169,7 @@ impl PulsarError {
         )
     }
 
-    /// Tells whether a policy forbids the request. A message that was refused in this way is not stored.
+    /// Returns whether a policy forbids the request. A message rejected in this way was not stored.
     pub(super) const fn is_not_allowed(&self) -> bool {
         matches!(
             self,
@@ -191,7 +180,6 @@ impl PulsarError {
         )
     }
 
-    /// Returns the stable code that explains it.
     #[must_use]
     pub const fn explanation(&self) -> &'static Explanation {
         match self {
@@ -213,7 +201,7 @@ impl PulsarError {
         }
     }
 
-    /// Makes an error of what a broker answers.
+    /// Converts a broker's error response.
     pub(super) fn refused(error: i32, message: String) -> Self {
         let error = ServerError::try_from(error).unwrap_or(ServerError::UnknownError);
         let is_login = matches!(

@@ -1,4 +1,5 @@
-//! Follows a topic that another program writes, so that local readers at the end are served from memory.
+//! Follows a topic that another program writes, so that local readers at the end are served from
+//! memory.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -15,12 +16,14 @@ use super::{
 };
 use crate::log::{LogHealth, Tail};
 
-/// The first retry delay. A topic that moves to another broker is back within milliseconds.
+/// The first retry delay. A topic that moves to another broker is available again within
+/// milliseconds.
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 
 const RETRY_MAX: Duration = Duration::from_secs(5);
 
-/// The longest delay between looks for a state topic. A topic that the Go program writes has none.
+/// Maximum delay between checks for a state topic. A topic that the Go implementation writes has
+/// none.
 const STATE_RETRY_MAX: Duration = Duration::from_secs(15);
 
 struct Follower {
@@ -86,7 +89,8 @@ impl Follower {
         }
         let after = label.and_then(|label| label.after);
         if let Some(label) = label.filter(|_| after > before.last) {
-            // The writer has reset the change log, or the broker has removed entries before they were read.
+            // The writer has reset the change log, or the broker has removed entries before they
+            // were read.
             shared.skip_to(label.after, label.floor);
         } else if let (None, Some(summary), Some(position)) = (after, &summary, before.last)
             && previous.is_none_or(|(ledger, _)| ledger != place.0)

@@ -1,7 +1,8 @@
-//! Frames of Pulsar's binary protocol: a command, and for messages their metadata and payload.
+//! Encodes and decodes frames of Pulsar's binary protocol. A frame holds a command and, for
+//! messages, their metadata and payload.
 //!
-//! Pure: bytes in, values out. The format is that of `PulsarApi.proto` and of the page "Binary protocol" in
-//! Pulsar's documentation.
+//! This module does no I/O. The format is defined by `PulsarApi.proto` and by the "Binary protocol"
+//! page of Pulsar's documentation.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use pulsar::proto::{BaseCommand, CommandSend, MessageMetadata, base_command::Type};
@@ -9,26 +10,27 @@ use pulsar_prost::Message as _;
 
 use super::error::PulsarError;
 
-/// Begins the checksum of a message, in either direction.
+/// The magic number that precedes a message's checksum, in both directions.
 const MAGIC_CHECKSUM: u16 = 0x0e01;
 
-/// Length of the number before each part.
+/// Size of the length prefix of each part.
 const LENGTH_BYTES: usize = 4;
 
-/// No broker sends more in one frame: its own limit for a message is 5 MiB unless it was raised.
+/// Maximum frame size. No broker sends more: its message size limit is 5 MiB unless it has been
+/// raised.
 const FRAME_BYTES_MAX: usize = 256 << 20;
 
-/// What arrives in one piece.
+/// A decoded frame.
 #[derive(Debug)]
 pub(super) struct Frame {
     pub(super) command: BaseCommand,
-    /// Includes the fields that `BaseCommand` does not know.
+    /// The raw command, including fields that `BaseCommand` does not define.
     pub(super) encoded_command: Bytes,
-    /// What belongs to a command `Message`.
+    /// The entry that accompanies a `Message` command.
     pub(super) message: Option<RawMessage>,
 }
 
-/// An entry of a topic as it lies there: one message, or a batch of them.
+/// A topic entry as stored: one message, or a batch of messages.
 #[derive(Debug)]
 pub(super) struct RawMessage {
     pub(super) metadata: MessageMetadata,
@@ -51,7 +53,7 @@ pub(super) fn put_encoded_command(command: &[u8], output: &mut BytesMut) {
     output.put_slice(command);
 }
 
-/// Appends a message of a producer.
+/// Appends a producer's `Send` command with its message.
 pub(super) fn put_message(
     send: CommandSend,
     metadata: &MessageMetadata,
@@ -67,7 +69,8 @@ pub(super) fn put_message(
     let metadata_length = as_u32(metadata.len()).to_be_bytes();
     let parts = [&metadata_length, metadata.as_slice(), payload];
     let checked: usize = parts.iter().map(|part| part.len()).sum();
-    // The magic number and the checksum stand between the command and what is checked.
+    // The magic number (2 bytes) and the checksum (4 bytes) come between the command and the
+    // checksummed data.
     let total = LENGTH_BYTES + command_bytes + 2 + 4 + checked;
     output.reserve(LENGTH_BYTES + total);
     output.put_u32(as_u32(total));
@@ -81,11 +84,11 @@ pub(super) fn put_message(
     }
 }
 
-/// Takes the next whole frame out of `input`; `None` while it is not all there.
+/// Takes the next complete frame from `input`. Returns `None` if the frame is incomplete.
 ///
 /// # Errors
 ///
-/// [`PulsarError::Protocol`] when these are no bytes of a broker, or damaged ones.
+/// [`PulsarError::Protocol`] if the bytes are corrupt or do not come from a Pulsar broker.
 pub(super) fn take_frame(input: &mut BytesMut) -> Result<Option<Frame>, PulsarError> {
     let Some(length) = input.first_chunk::<LENGTH_BYTES>() else {
         return Ok(None);
@@ -132,7 +135,7 @@ fn take_message(mut rest: Bytes) -> Result<RawMessage, PulsarError> {
     })
 }
 
-/// Takes a part that its length precedes.
+/// Takes a length-prefixed part.
 pub(super) fn take_part(rest: &mut Bytes) -> Result<Bytes, PulsarError> {
     let length = rest.try_get_u32().map_err(|_| broken("a frame is cut"))? as usize;
     if length > rest.len() {
@@ -145,7 +148,7 @@ fn broken(what: &'static str) -> PulsarError {
     PulsarError::Protocol { what }
 }
 
-/// Lengths are bounded long before: by the broker's limit for a message.
+/// Cannot fail, because the broker's message size limit keeps lengths far below 4 GiB.
 fn as_u32(length: usize) -> u32 {
     u32::try_from(length).expect("a frame is shorter than 4 GiB")
 }
@@ -164,7 +167,7 @@ mod tests {
         }
     }
 
-    /// A message as a broker passes it on: the producer's, under another command.
+    /// Builds a message as a broker delivers it: the producer's bytes under a `Message` command.
     fn delivered(payload: &[u8]) -> BytesMut {
         let metadata = MessageMetadata {
             producer_name: "p".to_owned(),

@@ -1,10 +1,13 @@
-//! Maintains durable subscriptions, so that the broker retains exactly the messages that are still needed.
+//! Maintains durable subscriptions, so that the broker retains exactly the messages that are still
+//! needed.
 //!
-//! Committed positions are stored in the cluster state and copied to the broker some seconds later. Each consumer
-//! has a subscription of its name, whose lag Pulsar's tools show. A subscription never passes an entry that is only
-//! partly acknowledged: a Go gateway that continues from it may repeat messages, but misses none.
+//! Committed positions are stored in the cluster state and copied to the broker a few seconds
+//! later. Each consumer has a subscription with its name, so Pulsar's tools show its lag. A
+//! subscription never advances past a partly acknowledged entry. A Go gateway that continues from
+//! the subscription may therefore repeat messages, but misses none.
 //!
-//! The writer has one more subscription, which retains the entries that the state topic does not cover yet.
+//! The writer has one additional subscription, which retains the entries that the state topic does
+//! not cover yet.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -21,20 +24,22 @@ use super::{
 /// The broker removes whole ledgers, which span minutes, so a shorter interval would gain nothing.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 
-/// An unchanged subscription is visited this often. Brokers can expire it after one idle minute.
+/// How often an unchanged subscription is refreshed. Brokers can expire a subscription after one
+/// idle minute.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Unchanged subscriptions that one round visits at most.
+/// Maximum number of unchanged subscriptions refreshed per round.
 const KEEP_ALIVE_MAX: usize = 1_000;
 
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// Consecutive connection failures that raise a warning. A topic that moves to another broker causes one.
+/// Consecutive connection failures tolerated before a warning is raised. A topic that moves to
+/// another broker causes one failure.
 const FAILURES_TOLERATED: u32 = 2;
 
-/// The subscriptions as this node has last left them.
+/// The state of the subscriptions after this node's last update.
 #[derive(Debug, Default)]
 pub(super) struct Holder {
     connection: Option<Subscriptions>,
@@ -69,7 +74,8 @@ pub(super) async fn hold(shared: Arc<Shared>, holder: Arc<tokio::sync::Mutex<Hol
 }
 
 impl Holder {
-    /// Moves the subscriptions a last time, and removes the writer's own if the state topic covers the whole topic.
+    /// Advances the subscriptions one last time. Removes the writer's own subscription if the state
+    /// topic covers the whole topic.
     pub(super) async fn close(&mut self, shared: &Shared) -> Result<(), PulsarError> {
         if std::mem::replace(&mut self.is_closed, true) {
             return Ok(());
@@ -85,7 +91,7 @@ impl Holder {
         Ok(())
     }
 
-    /// Stops all updates, because the source was removed or has left the topic.
+    /// Stops all updates, because the source was removed or no longer uses the topic.
     pub(super) fn abandon(&mut self) {
         self.is_closed = true;
         self.connection = None;
@@ -99,7 +105,8 @@ impl Holder {
         if self.is_closed {
             return Err(PulsarError::Closed { what: "topic" });
         }
-        // The connection is dropped if this call is, because it may then hold an unknown consumer.
+        // If this call is dropped, the connection is dropped too, because it may then have a
+        // consumer that we do not track.
         let mut connection = self.take_connection(shared).await?;
         let lease = self.leases.acquire(shared, &mut connection, name).await;
         if matches!(lease, Ok(_) | Err(PulsarError::Read { .. })) {
@@ -108,7 +115,7 @@ impl Holder {
         lease
     }
 
-    /// Ends the lease of a subscription at once, so that the subscription can be removed.
+    /// Ends the lease on a subscription immediately, so that the subscription can be removed.
     pub(super) async fn release(&mut self, name: &str) -> Result<(), PulsarError> {
         self.leases.forget(name);
         match &mut self.connection {
@@ -124,9 +131,10 @@ impl Holder {
         }
     }
 
-    /// Brings the subscriptions to the committed positions. Stays disconnected while there are none.
+    /// Advances the subscriptions to the committed positions. Stays disconnected while there are no
+    /// subscriptions.
     async fn sync(&mut self, shared: &Shared) -> Result<(), PulsarError> {
-        // The source was removed. The subscriptions of its consumers stay as they are.
+        // The source was removed. Leave its consumers' subscriptions unchanged.
         let Some(wanted) = wanted(shared) else {
             return Ok(());
         };
@@ -140,7 +148,8 @@ impl Holder {
         let held = self.held.keys().cloned();
         let gone: Vec<String> = held.filter(|name| !wanted.contains_key(name)).collect();
         for name in gone {
-            // The consumers of a followed topic may return after their source is added again.
+            // Keep the subscriptions of a followed topic: their consumers may return if the source
+            // is added again.
             if !shared.options.is_followed {
                 connection.remove(&name).await?;
             }
@@ -166,7 +175,8 @@ impl Holder {
         Ok(())
     }
 
-    /// Returns the subscriptions that are new or have moved, and then those that were idle longest.
+    /// Returns the subscriptions to update: new and advanced ones first, then those that have been
+    /// idle longest.
     fn due(
         &self,
         wanted: BTreeMap<String, Standing>,
@@ -176,7 +186,8 @@ impl Holder {
         for (name, standing) in wanted {
             match self.held.get(&name) {
                 Some((held, visited)) if *held == standing => {
-                    // On a followed topic each visit also shows whether another gateway is connected.
+                    // On a followed topic, each refresh also detects whether another gateway is
+                    // connected.
                     if is_followed || visited.elapsed() >= KEEP_ALIVE_INTERVAL {
                         idle.push((*visited, (name, standing)));
                     }
@@ -190,7 +201,7 @@ impl Holder {
     }
 }
 
-/// Returns where each subscription should be. `None` if the source is unknown.
+/// Returns the desired position of each subscription, or `None` if the source is unknown.
 fn wanted(shared: &Shared) -> Option<BTreeMap<String, Standing>> {
     let options = &shared.options;
     let standing = |(name, cursor): (String, Arc<Cursor>)| {

@@ -16,13 +16,14 @@ use tokio::time::timeout;
 use super::{error::PulsarError, transport};
 use crate::supervise::{TaskKind, spawn};
 
-/// A lookup may have to assign the topic to a broker first.
+/// The timeout is long because a lookup may first have to assign the topic to a broker.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Responses are small JSON documents.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// Sends a request with an absolute URL. Does not follow redirects. `tls` is called only for `https://`.
+/// Sends a request with an absolute URL. Does not follow redirects. `tls` is called only for
+/// `https://`.
 pub(super) async fn send(
     request: Request<Vec<u8>>,
     tls: impl FnOnce() -> Result<Arc<ClientConfig>, PulsarError>,
@@ -41,7 +42,7 @@ pub(super) async fn send(
     let address = format!("{}:{port}", authority.host());
     let host = HeaderValue::from_str(authority.as_str()).map_err(|_| invalid())?;
     head.headers.insert(header::HOST, host);
-    // hyper sends the URI as it is, and servers other than proxies expect only the path.
+    // hyper sends the URI unchanged, and servers other than proxies expect only the path.
     let path = head.uri.path_and_query().cloned();
     head.uri = path.map_or_else(Uri::default, Uri::from);
     let request = Request::from_parts(head, Full::new(Bytes::from(body)));

@@ -36,7 +36,7 @@ type Client = oauth2::Client<
     BasicRevocationErrorResponse,
 >;
 
-/// Covers discovery and the token request.
+/// Total timeout for discovery and the token request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// For this long after a failure, callers get the same error without a new request.
@@ -46,7 +46,7 @@ const FAILURE_BACKOFF: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct TokenCache {
     created: Instant,
-    /// Locked during a request, so that concurrent connections cause only one.
+    /// Locked during a token request, so that concurrent connections cause only one request.
     state: Mutex<State>,
 }
 
@@ -191,7 +191,7 @@ struct Discovery {
 }
 
 impl Discovery {
-    /// Prefers the request body, as Pulsar's own clients do.
+    /// Prefers sending the client credentials in the request body, as Pulsar's own clients do.
     fn auth_type(&self) -> AuthType {
         let methods = self.token_endpoint_auth_methods_supported.as_deref();
         let supports = |method: &str| methods.unwrap_or_default().iter().any(|it| it == method);
@@ -221,7 +221,8 @@ async fn discover(issuer: &str, http: &IssuerHttp) -> Result<Discovery, Failure>
     Ok(discovery)
 }
 
-/// The HTTP client for the `oauth2` crate. It follows no redirect, which would forward the client secret.
+/// The HTTP client for the `oauth2` crate. It does not follow redirects, which would forward the
+/// client secret.
 struct IssuerHttp(Access);
 
 impl<'c> AsyncHttpClient<'c> for IssuerHttp {
@@ -241,7 +242,7 @@ impl<'c> AsyncHttpClient<'c> for IssuerHttp {
     }
 }
 
-/// Rewords errors whose text names a broker.
+/// Converts a transport error, rewording messages that would wrongly refer to a broker.
 fn transport_failure(error: PulsarError) -> Failure {
     if let PulsarError::Unreachable { address, source } = &error {
         Failure::temporary(format!("cannot reach {address}: {source}"))

@@ -1,10 +1,13 @@
-//! Lets independent gateways share the subscriptions of a followed topic, one gateway at a time.
+//! Subscription leases: independent gateways share the subscriptions of a followed topic, one
+//! gateway at a time.
 //!
-//! A gateway that serves a consumer stays connected to its subscription as the exclusive consumer. Other gateways,
-//! including those of the Go program, are refused until it has advanced the subscription and disconnected.
+//! A gateway that serves a consumer stays connected to its subscription as the exclusive consumer.
+//! Other gateways, including those of the Go implementation, are rejected until it has advanced the
+//! subscription and disconnected.
 //!
-//! A TTL or a quota advances a subscription too, and continuing from there would hide the loss. A gateway therefore
-//! prefers the broker's position to its own only after it has seen another gateway connected.
+//! A TTL or a quota also advances a subscription, and continuing from there would hide the loss. A
+//! gateway therefore prefers the broker's position to its own only after it has seen another
+//! gateway connected.
 
 use std::{
     collections::BTreeMap,
@@ -19,17 +22,19 @@ use super::{
     error::PulsarError, shared::Shared, subscription::Subscriptions, taken_over::taken_over,
 };
 
-/// An idle gateway visits a subscription for a few milliseconds, so a first refusal proves nothing.
+/// Delay before the one retry. An idle gateway connects to a subscription for a few milliseconds at
+/// a time, so a single rejection proves nothing.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Rounds of the holder that a lease outlives its last session. The committed position is saved during this time,
-/// and every other gateway notices the lease.
+/// Number of `Holder` rounds for which a lease is kept after its last session. During this time the
+/// committed position is saved, and every other gateway notices the lease.
 const IDLE_ROUNDS_MAX: u32 = 1;
 
-/// Reserves a subscription for this gateway, until some seconds after it is dropped.
+/// Reserves a subscription for this gateway. The reservation ends a few seconds after this value is
+/// dropped.
 #[derive(Debug)]
 pub struct SubscriptionLease {
-    /// The position at which another gateway has left the subscription.
+    /// The position at which another gateway left the subscription.
     pub handed_over: Option<Cursor>,
     _user: Arc<()>,
 }
@@ -75,7 +80,8 @@ impl Leases {
         })
     }
 
-    /// Releases idle leases, and restores the others after a reconnect. Returns one that another gateway has taken.
+    /// Releases idle leases and restores the others after a reconnect. Returns the name of a
+    /// subscription that another gateway has taken, if any.
     pub(super) async fn maintain(
         &mut self,
         connection: &mut Subscriptions,
@@ -96,7 +102,7 @@ impl Leases {
         Ok(lost)
     }
 
-    /// Forgets the lease of a subscription that is removed.
+    /// Drops the lease of a subscription that is being removed.
     pub(super) fn forget(&mut self, name: &str) {
         self.0.remove(name);
     }

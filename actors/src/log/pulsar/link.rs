@@ -1,11 +1,13 @@
-//! One connection to a broker: sends commands, takes frames, answers what the broker asks by itself.
+//! One connection to a Pulsar broker. Sends commands, receives frames, and automatically responds
+//! to the broker's pings and authentication challenges.
 //!
-//! A link has no I/O task. Its owner drives it, so unread bytes stay in the socket and apply back-pressure to the
-//! broker. A link that is not driven for a minute is closed by the broker.
+//! A link has no I/O task. Its owner drives it, so unread bytes stay in the socket and apply
+//! back-pressure to the broker. The broker closes a link that is not driven for a minute.
 //!
 //! # Invariants
 //!
-//! - Every call may be dropped and made again: what was read and what has to be written stays here.
+//! - Every call may be dropped and retried, because the input and output buffers are kept in the
+//!   link.
 
 use std::{
     future::{pending, poll_fn},
@@ -35,19 +37,20 @@ use super::{
 };
 use crate::supervise::{Task, TaskKind, spawn};
 
-/// A broker answers within milliseconds, but for a topic that it has to load.
+/// Request timeout. A broker responds within milliseconds, unless it has to load the topic.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
-/// After so long without a word we ask for one; after twice that the broker is gone.
+/// After this long without input we send a ping. After twice as long, the broker is considered
+/// down.
 const PING_AFTER: Duration = Duration::from_secs(10);
 
-/// The version of the protocol that we speak: the newest that is documented.
+/// The protocol version that we implement, which is the newest documented one.
 const PROTOCOL_VERSION: i32 = 19;
 
-/// Room for what is read at once: a few entries.
+/// Read buffer size, enough for a few entries.
 const READ_BYTES: usize = 256 << 10;
 
-/// What a broker takes in one message unless it says otherwise.
+/// Default message size limit, used if the broker does not report one.
 const MESSAGE_BYTES_MAX: usize = 5 << 20;
 
 /// The first Pulsar version with the access mode `ExclusiveWithFencing`.
@@ -56,15 +59,16 @@ const FENCING_SINCE: (u32, u32) = (2, 11);
 /// The features that the broker reported when the connection was opened.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ServerFeatures {
-    /// It reports the partitions of a topic without creating the topic.
+    /// The broker can report a topic's partitions without creating the topic.
     pub(super) supports_pip344: bool,
-    /// It knows the access mode `ExclusiveWithFencing`. An older broker treats that mode as `Shared`.
+    /// The broker supports the access mode `ExclusiveWithFencing`. An older broker treats that mode
+    /// as `Shared`.
     pub(super) supports_fencing: bool,
 }
 
 type CredentialsTask = Task<Result<Credentials, PulsarError>>;
 
-/// Whom to connect to.
+/// The address of a broker, possibly behind a proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Broker {
     pub(super) is_tls: bool,
@@ -74,21 +78,21 @@ pub(super) struct Broker {
     pub(super) behind: Option<String>,
 }
 
-/// See the module.
+/// A connection to a broker.
 pub(super) struct Link {
     stream: Box<dyn Duplex>,
     address: String,
     authenticator: Authenticator,
-    /// Gets credentials for an authentication challenge. A task, so that cancelling [`Self::next`] does not restart a
-    /// request to the OAuth2 issuer.
+    /// Fetches credentials for an authentication challenge. It is a task, so that cancelling
+    /// [`Self::next`] does not restart a request to the OAuth2 issuer.
     challenge: Option<CredentialsTask>,
     input: BytesMut,
-    /// What has to be written; bounded by whoever appends to it.
+    /// Pending output. Callers that append to it must bound its size.
     pub(super) output: BytesMut,
     next_request: u64,
-    /// The broker was asked for a word and has said none since.
+    /// A ping has been sent, and nothing has been received since.
     is_asked: bool,
-    /// The longest message that the broker takes, metadata included.
+    /// The largest message that the broker accepts, including metadata.
     pub(super) message_bytes_max: usize,
     pub(super) server: ServerFeatures,
 }
@@ -149,13 +153,13 @@ impl Link {
         Ok(link)
     }
 
-    /// Queues a command; it goes out with the next call that waits.
+    /// Queues a command. It is sent during the next call that waits for input.
     pub(super) fn put(&mut self, command: BaseCommand) {
         put_command(&command, &mut self.output);
     }
 
-    /// Sends a request under a new number and waits for its answer. Frames that come before it are of no
-    /// interest yet.
+    /// Sends a request with a new id and waits for its response. Frames that arrive before the
+    /// response are discarded.
     pub(super) async fn request(
         &mut self,
         build: impl FnOnce(u64) -> BaseCommand,
@@ -237,7 +241,8 @@ impl Link {
         }
     }
 
-    /// Answers what the broker asks of every client; tells whether it was that.
+    /// Handles connection-level commands: ping, pong and authentication challenge. Returns whether
+    /// `command` was one of them.
     fn take_care(&mut self, command: &BaseCommand) -> bool {
         if command.ping.is_some() {
             self.put(BaseCommand {
@@ -263,7 +268,7 @@ impl Link {
     }
 }
 
-/// Writes pending output, and returns once something was read.
+/// Writes pending output, and returns once some input has been read.
 async fn drive(
     stream: &mut Box<dyn Duplex>,
     input: &mut BytesMut,
@@ -304,8 +309,8 @@ async fn finish(challenge: &mut Option<CredentialsTask>) -> Result<Credentials, 
     })?
 }
 
-/// No feature flag exists for fencing, so this reads a version such as `Pulsar Server2.10.5`. A server that reports
-/// another form is assumed to be recent.
+/// There is no feature flag for fencing, so this parses a version such as `Pulsar Server2.10.5`. A
+/// server that reports another format is assumed to be recent.
 fn supports_fencing(server_version: &str) -> bool {
     let Some(version) = server_version.strip_prefix("Pulsar Server") else {
         return true;
@@ -332,7 +337,7 @@ fn auth_response(credentials: &Credentials) -> BaseCommand {
     }
 }
 
-/// Returns the number of the request that a command answers.
+/// Returns the id of the request that a command responds to.
 fn answered(command: &BaseCommand) -> Option<u64> {
     let success = command.success.as_ref().map(|it| it.request_id);
     let producer = command.producer_success.as_ref().map(|it| it.request_id);

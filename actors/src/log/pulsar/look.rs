@@ -1,4 +1,5 @@
-//! Looks whether a topic can be the log of a source; makes and changes nothing.
+//! Checks whether a topic can serve as a source's change log, without creating or changing
+//! anything.
 
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
@@ -15,14 +16,13 @@ use super::{
     state_topic,
 };
 
-/// What was found.
+/// The result of inspecting a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicLook {
-    /// Its last log entry; `None` for one that is empty or not there yet.
+    /// The last change log entry. `None` if the topic is empty or does not exist yet.
     pub last: Option<Checkpoint>,
-    /// The epoch of that entry; zero when another owner has written it.
+    /// The epoch of that entry. Zero if another owner wrote it.
     pub epoch: Epoch,
-    /// Whether it is there.
     pub exists: bool,
     /// The topic's policies. `None` if no admin API is configured, or if it denied the request.
     pub policy: Option<TopicPolicy>,
@@ -30,14 +30,16 @@ pub struct TopicLook {
     pub policy_denial: Option<String>,
 }
 
-/// See the module.
+/// Inspects a topic.
 ///
 /// # Errors
 ///
-/// What stands against it, with what to do: no broker, a wrong login, partitions, something else in the topic.
+/// The problem and its fix: no reachable broker, a rejected login, a partitioned topic, or foreign
+/// data in the topic.
 pub async fn look(options: &PulsarLogOptions) -> Result<TopicLook, PulsarError> {
     let service = Service::new(options);
-    // What is missing beside the topic, its namespace for one, has the same word later.
+    // Connect first. In the later calls, a missing namespace or similar would give the same error
+    // as a missing topic.
     drop(service.connect().await?);
     let (exists, end) = match read_end(&service, &options.owner).await {
         Err(error) if error.is_missing() => (false, End::default()),
@@ -49,8 +51,8 @@ pub async fn look(options: &PulsarLogOptions) -> Result<TopicLook, PulsarError> 
     let (policy, policy_denial) = match &authenticator.access()?.admin {
         None => (None, None),
         Some(api) => match Box::pin(admin::policy(api, &options.topic, authenticator)).await {
-            // The broker accepted the same login above. The role only lacks admin permissions, which capture does
-            // not need.
+            // The broker accepted the same login above. The role only lacks admin permissions,
+            // which capture does not need.
             Err(PulsarError::Login { message }) => (None, Some(message)),
             policy => (Some(policy?), None),
         },
@@ -64,11 +66,11 @@ pub async fn look(options: &PulsarLogOptions) -> Result<TopicLook, PulsarError> 
     })
 }
 
-/// Finds out whether a topic that is there would take our producer now; writes nothing.
+/// Checks whether an existing topic would currently accept our producer. Writes nothing.
 ///
 /// # Errors
 ///
-/// Why not: another producer, no permission, a quota that is used up.
+/// Fails if another producer holds the topic, permission is missing, or a quota is exhausted.
 pub async fn may_write(options: &PulsarLogOptions) -> Result<(), PulsarError> {
     try_out(&Service::new(options), &options.owner).await
 }

@@ -1,4 +1,5 @@
-//! Topic lookup: finds the broker that owns a topic and connects to it, directly or through a proxy.
+//! Topic lookup: finds the broker that owns a topic and connects to it, directly or through a
+//! proxy.
 
 use pgcapture_engine::log_place::PulsarTopic;
 use pulsar::proto::{
@@ -107,7 +108,8 @@ impl Lookup<'_> {
         self.broker_address(plain, tls)
     }
 
-    /// Returns `host:port` from the URL that matches the service URL's use of TLS. A proxy accepts no other form.
+    /// Returns `host:port` from the plain or the TLS URL, whichever matches the service URL's
+    /// scheme. A proxy accepts only this form.
     fn broker_address(self, plain: &str, tls: &str) -> Result<String, PulsarError> {
         let (url, what) = if self.topic.scheme.is_tls() {
             (tls, "the broker of the topic advertises no TLS address")

@@ -1,7 +1,9 @@
-//! A file in the data directory that records what this node has seen in a topic.
+//! Topic notes: a file in the data directory that records which entries this node has seen in a
+//! topic.
 //!
-//! The notes outlive messages that the broker removes, so they show after a restart whether a reader has missed
-//! any. They are evidence only: a file that is missing, old or unreadable never stops the node.
+//! The notes outlive messages that the broker removes, so after a restart they show whether a
+//! reader has missed any. They are only advisory: a missing, outdated or unreadable file never
+//! stops the node.
 
 use std::{
     collections::BTreeSet,
@@ -46,7 +48,7 @@ impl Notes {
         }
     }
 
-    /// Returns the end of the change log at the time of the notes.
+    /// Returns the end of the change log at the time when the notes were saved.
     pub(super) fn end(&self) -> End {
         let tail = Tail {
             last: self.last,
@@ -99,7 +101,8 @@ impl NotesFile {
 
     pub(super) async fn save(&self, notes: &Notes) -> io::Result<()> {
         let (path, bytes) = (self.0.clone(), serde_json::to_vec(notes)?);
-        // Two logs of one node may follow the same topic.
+        // Use a random temporary name, because two change logs on one node may follow the same
+        // topic.
         let draft = path.with_extension(format!("{:08x}", rand::random::<u32>()));
         let write = move || {
             std::fs::create_dir_all(path.parent().unwrap_or(&path))?;

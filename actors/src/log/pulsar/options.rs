@@ -1,4 +1,4 @@
-//! What a log in a topic is made with.
+//! Options of a change log in a Pulsar topic.
 
 use std::{fmt::Debug, path::PathBuf, sync::Arc};
 
@@ -10,9 +10,11 @@ use super::{
 };
 use crate::log::embedded::{Consumers, EmbeddedLogOptions, UnknownConsumers};
 
-/// Tells whether a writer may keep its progress in the state topic, which nodes of release 0.2 do not read.
+/// Decides whether a writer may store its progress in the state topic, which nodes of release 0.2
+/// do not read.
 pub trait StateTopicGate: Debug + Send + Sync {
-    /// Returns `true` once every node that could take over the source reads the state topic. Must not block.
+    /// Returns `true` once every node that could take over the source reads the state topic. Must
+    /// not block.
     fn is_allowed(&self) -> bool;
 }
 
@@ -22,39 +24,38 @@ impl StateTopicGate for bool {
     }
 }
 
-/// What a log in a topic is made with.
 #[derive(Clone, Debug)]
 pub struct PulsarLogOptions {
-    /// The topic.
     pub topic: PulsarTopic,
-    /// How to log in.
+    /// Provides the authentication and TLS settings.
     pub access: Arc<dyn AccessSource>,
-    /// Shared by all logs of a node, so that they use one OAuth2 token.
+    /// Shared by all change logs of a node, so that they use one OAuth2 token.
     pub tokens: Arc<TokenCache>,
     /// Selects one of the brokers' `advertisedListeners`.
     pub listener_name: Option<String>,
-    /// Starts the name of each subscription that pgcapture names itself.
+    /// Prefix for each subscription name that pgcapture chooses itself.
     pub subscription_prefix: Option<String>,
-    /// By this beginning of their names a cluster knows its own producers: it may throw out those only.
+    /// The name prefix by which a cluster recognizes its own producers. It may fence only those.
     pub owner: String,
-    /// The source.
+    /// Name of the source.
     pub source: String,
-    /// Who reads the log: the broker keeps it for them.
+    /// The consumers for which the broker must retain entries.
     pub consumers: Arc<dyn Consumers>,
-    /// Somebody else writes the topic: it is followed, and never written here.
+    /// Another process writes the topic. This change log only follows it and never writes.
     pub is_followed: bool,
-    /// Bytes accepted and not durable; `append` waits beyond it.
+    /// Maximum bytes that are accepted but not yet durable. `append` waits at this limit.
     pub queue_bytes_max: usize,
-    /// Bytes of the newest entries in memory, for readers at the end.
+    /// Bytes of the newest entries kept in memory for readers at the tail.
     pub tail_cache_bytes: usize,
-    /// Whether progress is kept in the state topic.
+    /// Whether progress is stored in the state topic.
     pub state_topic: Arc<dyn StateTopicGate>,
-    /// The directory for notes about the topic. Without it, a restart forgets which entries were seen.
+    /// The directory for notes about the topic. Without it, a restart forgets which entries were
+    /// seen.
     pub notes_directory: Option<PathBuf>,
 }
 
 impl PulsarLogOptions {
-    /// The usual bounds, those of the embedded log.
+    /// Creates options with the same default limits as the embedded change log.
     #[must_use]
     pub fn new(topic: PulsarTopic, owner: &str) -> Self {
         let usual = EmbeddedLogOptions::default();

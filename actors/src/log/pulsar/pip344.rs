@@ -1,6 +1,7 @@
-//! The protocol fields of PIP-344, which asks for the partitions of a topic without creating the topic.
+//! The protocol fields of PIP-344, which queries a topic's partitions without creating the topic.
 //!
-//! The `pulsar` crate's copy of `PulsarApi.proto` predates them. Each message declares only the fields that we use.
+//! The `pulsar` crate's copy of `PulsarApi.proto` predates them. Each message declares only the
+//! fields that we use.
 
 use prost::Message;
 use pulsar::proto::base_command::Type;

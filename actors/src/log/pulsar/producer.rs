@@ -24,26 +24,27 @@ use super::{
 };
 use crate::{clock::now, log::Tail};
 
-/// A link has one producer.
+/// The producer id. Each link has exactly one producer.
 const PRODUCER: u64 = 1;
 
-/// The deadline for a receipt. A broker gives up on a bookie sooner, so only a stuck broker reaches it.
+/// Timeout for a receipt. A broker gives up on a bookie sooner, so only a stuck broker causes this
+/// timeout.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// `UNKNOWN_MARKER` in Pulsar's `MarkerType`. Brokers store such an entry and deliver it to no consumer.
+/// `UNKNOWN_MARKER` in Pulsar's `MarkerType`. Brokers store such an entry but never deliver it to a
+/// consumer.
 const MARKER_TYPE: i32 = 0;
 
-/// What a broker says to a producer that names an earlier epoch of the topic.
+/// Text of the broker's error for a producer that specifies an outdated topic epoch.
 const EPOCH_IS_OVER: &str = "epoch has already moved";
 
 const UNEXPECTED_RECEIPT: PulsarError = PulsarError::Protocol {
     what: "a receipt belongs to no message in flight",
 };
 
-/// See the module.
 pub(super) struct Producer {
     pub(super) link: Link,
-    /// It has thrown out another one.
+    /// Whether this producer fenced another one when it was opened.
     pub(super) has_fenced: bool,
     name: String,
     next: u64,
@@ -52,13 +53,14 @@ pub(super) struct Producer {
 /// How a message is sent.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Form {
-    /// Whole; a batch of messages or one.
+    /// Unchunked: a single message or a batch.
     Whole,
-    /// As a part of a message.
+    /// As one chunk of a message.
     Chunk,
 }
 
-/// Names a producer: everybody sees whose it is, and no broker takes it for an earlier one.
+/// Returns a producer name that shows its owner. The random suffix keeps a broker from mistaking it
+/// for an earlier producer.
 pub(super) fn producer_name(owner: &str, epoch: Epoch) -> String {
     format!("{owner}/{epoch}/{:08x}", rand::random::<u32>())
 }
@@ -87,12 +89,14 @@ fn command(
 
 /// Tests whether the broker would accept our producer, without creating one.
 ///
-/// The request names an epoch that every broker rejects. The broker checks the epoch last, after permissions, quota
-/// and other producers, so that rejection means that nothing else stands in the way.
+/// The request specifies an epoch that every broker rejects. The broker checks the epoch last,
+/// after permissions, quota and other producers. A rejection of the epoch therefore means that all
+/// other checks passed.
 pub(super) async fn try_out(service: &Service, owner: &str) -> Result<(), PulsarError> {
-    /// The broker reads this as -2. A topic that never had an exclusive producer has the epoch -1.
+    /// The broker reads this as -2. A topic that never had an exclusive producer has epoch -1.
     const REJECTED_EPOCH: u64 = u64::MAX - 1;
-    /// For such a topic the broker fails while it formats the rejection, and returns this text instead.
+    /// For a topic without an epoch, the broker fails while formatting the rejection and returns
+    /// this text instead.
     const NO_EPOCH: &str = "No value present";
     let mut link = service.connect().await?;
     // A producer request would create a missing topic.
@@ -118,7 +122,8 @@ pub(super) async fn try_out(service: &Service, owner: &str) -> Result<(), Pulsar
 }
 
 impl Producer {
-    /// Makes the producer. One of the same owner is thrown out; another one is left in peace.
+    /// Creates the producer. An existing producer of the same owner is fenced. A producer of
+    /// another owner is left running.
     pub(super) async fn open(
         service: &Service,
         owner: &str,
@@ -151,12 +156,13 @@ impl Producer {
         }
     }
 
-    /// Queues a message and returns its number, which its receipt will name.
+    /// Queues a message and returns its sequence id, which its receipt will contain.
     fn put(&mut self, metadata: MessageMetadata, payload: &[u8], form: Form) -> u64 {
         let sequence_id = self.next;
         let count = metadata.num_messages_in_batch;
         let highest = sequence_id + u64::from(count.unwrap_or(1).unsigned_abs()) - 1;
-        // Each chunk has its own id: with deduplication, Pulsar 2.10 drops a chunk that repeats the previous one's.
+        // Each chunk has its own id: with deduplication, Pulsar 2.10 drops a chunk that repeats the
+        // previous one's.
         self.next = highest + 1;
         let publish_time = now().unix_micros() / 1_000;
         let metadata = MessageMetadata {
@@ -179,7 +185,8 @@ impl Producer {
         sequence_id
     }
 
-    /// Returns the number of the next message that is durable, and its place in the topic.
+    /// Waits for the next receipt. Returns the sequence id of the now durable message and its id in
+    /// the topic.
     async fn receipt(&mut self) -> Result<(u64, Place), PulsarError> {
         loop {
             let command = self.link.next().await?.command;
@@ -195,7 +202,7 @@ impl Producer {
             let Some(receipt) = command.send_receipt else {
                 continue;
             };
-            // A broker that takes a message for a repeated one drops it and says so in this way alone.
+            // This ledger id is the only sign that the broker has dropped a message as a duplicate.
             let id = receipt.message_id.unwrap_or_default();
             if id.ledger_id == u64::MAX {
                 return Err(PulsarError::Protocol {
@@ -206,7 +213,7 @@ impl Producer {
         }
     }
 
-    /// Stores a message durably and returns its place.
+    /// Stores a message durably and returns its id in the topic.
     pub(super) async fn store(
         &mut self,
         metadata: MessageMetadata,
@@ -226,7 +233,7 @@ impl Producer {
         self.receipt().await.err().unwrap_or(UNEXPECTED_RECEIPT)
     }
 
-    /// Stores a record that the change log ends at `tail`.
+    /// Stores a progress record stating that the change log ends at `tail`.
     pub(super) async fn store_progress(
         &mut self,
         tail: &Tail,
@@ -236,18 +243,20 @@ impl Producer {
         self.store(metadata, &payload, Form::Whole).await
     }
 
-    /// Stores an entry that no reader receives. Afterwards every earlier entry of the topic is stored too.
+    /// Stores an entry that no reader receives. Once it is stored, every earlier entry of the topic
+    /// is stored too.
     pub(super) async fn store_marker(&mut self) -> Result<Place, PulsarError> {
         let metadata = MessageMetadata {
             marker_type: Some(MARKER_TYPE),
-            // A marker concerns this cluster only.
+            // Do not replicate the marker to other Pulsar clusters.
             replicate_to: vec!["__local__".to_owned()],
             ..MessageMetadata::default()
         };
         self.store(metadata, &[], Form::Whole).await
     }
 
-    /// Stores a claim, whose epoch refuses older writers. Tells whether it certainly follows `end` directly.
+    /// Stores a claim, whose epoch fences older writers. Returns whether the claim is proven to
+    /// follow `end` directly.
     pub(super) async fn claim(&mut self, end: &End) -> Result<bool, PulsarError> {
         let claim = Claim { behind: end.place };
         let label = label(&end.tail, end.tail.last, end.floor);
@@ -257,7 +266,7 @@ impl Producer {
         Ok(claim.is_proven_at(place))
     }
 
-    /// Ends it; the topic is free for the next one then.
+    /// Closes the producer, which frees the topic for the next one.
     pub(super) async fn close(self) -> Result<(), PulsarError> {
         close(self.link).await
     }
@@ -275,7 +284,7 @@ async fn close(mut link: Link) -> Result<(), PulsarError> {
     closed.await.map(drop)
 }
 
-/// Says what an entry says that ends at `tail`.
+/// Returns the label of an entry that ends at `tail`.
 pub(super) const fn label(
     tail: &Tail,
     after: Option<Checkpoint>,
@@ -291,8 +300,8 @@ pub(super) const fn label(
     }
 }
 
-/// Returns the key of a mark: whoever goes on after it, the Go program too, reads from the right place on and drops
-/// nothing that is new.
+/// Returns the key for a progress record. Any writer that resumes from this key, including the Go
+/// implementation, restarts at the right position and drops no new change.
 fn place(tail: &Tail) -> Checkpoint {
     let before = Checkpoint::new(Lsn(tail.resume_lsn.0.saturating_sub(1)), 0);
     tail.last.unwrap_or_default().max(before)

@@ -1,7 +1,8 @@
-//! A reader of a log in a topic: from memory at the end, from the topic behind it.
+//! The Pulsar change log's reader. Reads from the tail cache if possible, and from the topic
+//! otherwise.
 //!
-//! An idle reader at the end holds a position and a watch, nothing else. One that is behind has a cursor in the
-//! topic, over a connection of its own, until it has caught up.
+//! An idle reader at the tail holds only a position and a watch. A lagging reader has a cursor in
+//! the topic, on its own connection, until it has caught up.
 
 use std::{collections::VecDeque, future::Future, pin::Pin, sync::Arc};
 
@@ -23,18 +24,18 @@ use crate::{
     log::{LogError, LogReader, Start, Tail, merge::Merger, skip::Skip},
 };
 
-/// A broker knows when something was published, which is later than the commit unless the clocks differ.
+/// Allowance for clock skew when seeking by time. The broker knows only the publish time, which is
+/// later than the commit time unless the clocks differ.
 const CLOCKS_DIFFER_SECS: f64 = 120.0;
 
 type Opening = Pin<Box<dyn Future<Output = Result<Cursor, PulsarError>> + Send>>;
 
-/// See the module.
 pub(super) struct TopicReader {
     shared: Arc<Shared>,
     tail: watch::Receiver<Tail>,
-    /// Nothing at or before this entry is missed if it is removed.
+    /// Entries up to and including this one can be removed without the reader missing any.
     passed: Option<Checkpoint>,
-    /// Whatever comes first is right: the place was not asked for by an entry.
+    /// Any first entry is acceptable, because the start position did not refer to a specific entry.
     is_anywhere: bool,
     skip: Skip,
     start: Start,
@@ -44,7 +45,7 @@ pub(super) struct TopicReader {
     ledger: Option<u64>,
 }
 
-/// Where a reader has its entries from.
+/// The current origin of a reader's entries.
 enum Source {
     Memory,
     Opening(Opening),
@@ -60,7 +61,8 @@ impl TopicReader {
         let (passed, skip) = match start {
             Start::Earliest => (floor, Skip::Nothing),
             Start::Latest => (end.last, Skip::Nothing),
-            // A broker would wait for the next message, though it may not be asked for one.
+            // The time is after the newest entry, so start at the tail. A seek on the broker would
+            // wait for the next message, even if the caller does not want to wait.
             Start::AtTime(time) if end.commit_time < time => (end.last, Skip::Before(time)),
             Start::After(checkpoint) => (Some(checkpoint), Skip::Through(checkpoint)),
             Start::AtLsn(lsn) => {
@@ -115,7 +117,7 @@ impl TopicReader {
                         self.take(stored, place_of(&found.id))?;
                     }
                     Ok(None) if self.is_anywhere => self.passed = tail.last,
-                    // The change log has more entries, and the topic has none.
+                    // The change log has more entries, but the topic no longer contains them.
                     Ok(None) => {
                         let last = tail.last.unwrap_or_default();
                         self.shared.note_removed(last, tail.commit_time);
@@ -152,7 +154,7 @@ impl TopicReader {
         })
     }
 
-    /// Takes an entry of the topic, unless something is missing before it.
+    /// Accepts a topic entry. Fails if entries are missing before it.
     fn take(&mut self, stored: Stored, place: Place) -> Result<(), LogError> {
         let Stored {
             batch,
@@ -165,7 +167,8 @@ impl TopicReader {
             _ if self.is_anywhere => false,
             (Some(after), _) => after > position,
             (None, Some(summary)) if self.ledger != Some(place.0) => {
-                // Our first entry says that it is the first. Only a reader that has seen an earlier one doubts that.
+                // A label without a predecessor marks our first entry. Trust it unless the reader
+                // has seen an earlier entry.
                 let is_first = label.is_some() && position.seq == u32::MAX;
                 let is_expected = self.ledger.is_some() || is_first;
                 self.shared.judge(position, place.0, summary, is_expected) == Continuity::Lost
@@ -173,7 +176,7 @@ impl TopicReader {
             (None, _) => false,
         };
         if is_lost {
-            // The position after the hole lets a consumer seek past it.
+            // Report the position after the missing range, so that a consumer can seek past it.
             let next = after.map(ledger::after).unwrap_or_default();
             let earliest = summary.map_or(next, |summary| summary.first);
             let asked = position.to_string();
@@ -214,7 +217,7 @@ impl LogReader for TopicReader {
             if let Some(batch) = self.fill().await? {
                 return Ok(batch);
             }
-            // The log holds the other end.
+            // The change log holds the sender, so this fails only if the change log was dropped.
             if self.tail.changed().await.is_err() {
                 let reason = "it was dropped".to_owned();
                 return Err(LogError::Closed { reason });

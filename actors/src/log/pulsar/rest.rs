@@ -1,4 +1,5 @@
-//! Sends GET requests to Pulsar's REST API and follows its redirects to the broker that owns a topic.
+//! Sends GET requests to Pulsar's REST API and follows its redirects to the broker that owns a
+//! topic.
 
 use hyper::{Request, Response, StatusCode, header};
 use pgcapture_engine::log_place::PulsarTopic;
@@ -11,7 +12,7 @@ use super::{credentials::Authenticator, error::PulsarError, http};
 /// The owner of a topic may change while a request is redirected.
 const REDIRECTS_MAX: usize = 5;
 
-/// Limits the broker's text in an error, which may contain a stack trace.
+/// Maximum length of the broker's text in an error. The text may contain a stack trace.
 const REASON_CHARS_MAX: usize = 200;
 
 /// Encodes a path segment or a query value.
@@ -27,8 +28,8 @@ pub(super) fn topic_path(topic: &PulsarTopic) -> String {
 
 /// Returns the JSON response, or null for an empty one.
 ///
-/// Status 404 becomes an error for which [`PulsarError::is_missing`] is true. Status 401 and 403 become
-/// [`PulsarError::Login`].
+/// Status 404 becomes an error for which [`PulsarError::is_missing`] is true. Status 401 and 403
+/// become [`PulsarError::Login`].
 pub(super) async fn get(url: &str, authenticator: &Authenticator) -> Result<Value, PulsarError> {
     let access = authenticator.access()?;
     let credentials = authenticator.credentials(&access).await?;
@@ -58,7 +59,8 @@ pub(super) async fn get(url: &str, authenticator: &Authenticator) -> Result<Valu
     })
 }
 
-/// Never goes from TLS to plain text, because the credentials are sent to the target too.
+/// Returns the redirect target. Never redirects from TLS to plain text, because the credentials are
+/// also sent to the target.
 fn redirect_target(from: &str, response: &Response<Vec<u8>>) -> Option<String> {
     let target = response.headers().get(header::LOCATION)?.to_str().ok()?;
     let is_allowed = target.starts_with("https://")

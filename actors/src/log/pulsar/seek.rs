@@ -1,8 +1,8 @@
-//! Finds the place in a topic that an entry of the log has.
+//! Finds the position of a change log entry in a topic.
 //!
-//! A broker finds messages by the time they were published, not by their key: so the place is searched in time,
-//! first backwards in growing steps, then between the last two. What is found begins at or before the entry; the
-//! reader leaves out the rest.
+//! A broker can seek by publish time, but not by key. The search therefore goes back in time in
+//! doubling steps, then bisects between the last two steps. The resulting cursor starts at or
+//! before the entry, and the reader skips the earlier entries.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use super::{
 };
 use crate::clock::now;
 
-/// Opens a cursor that begins at or before the entry after `wanted`. `idle` is how long ago the last entry was
-/// published.
+/// Opens a cursor that starts at or before the entry after `wanted`. `idle` is the time since the
+/// last entry was published.
 pub(super) async fn seek(
     service: &Service,
     wanted: Checkpoint,
@@ -28,7 +28,8 @@ pub(super) async fn seek(
     if !is_before(&mut earliest, wanted).await? {
         return Ok(earliest);
     }
-    // The clocks of nodes and brokers differ by less than that, or one more step is taken.
+    // Allow 2 s of clock skew between nodes and brokers. A larger skew only makes the search take
+    // another step.
     let idle = idle.as_secs() + 2;
     let first = earliest.peek().await?;
     let published = first.map_or(0, |first| first.metadata.publish_time / 1_000);
@@ -53,7 +54,7 @@ pub(super) async fn seek(
     Ok(found)
 }
 
-/// Returns a cursor at what was published so many seconds ago, if that is not behind `wanted`.
+/// Returns a cursor at the messages published `seconds` ago, unless they start after `wanted`.
 async fn probe(
     service: &Service,
     seconds: u64,
@@ -65,13 +66,13 @@ async fn probe(
         if next.is_some_and(|next| Claim::of(&next.metadata).is_none()) {
             return Ok(Some(cursor));
         }
-        // The key of a claim may be older than the entries before it: the next one tells.
+        // A claim's key may be older than the entries before it, so check the next entry instead.
         cursor.next_stored().await?;
     }
     Ok(None)
 }
 
-/// Tells whether the next entry of the topic begins at or before `wanted`.
+/// Returns whether the next topic entry starts at or before `wanted`.
 async fn is_before(cursor: &mut Cursor, wanted: Checkpoint) -> Result<bool, PulsarError> {
     let key = cursor.peek().await?.and_then(|next| key_of(&next.metadata));
     Ok(key.is_some_and(|key| key <= wanted))

@@ -1,7 +1,9 @@
-//! The writer's task: merges queued batches, stores them in the topic, and publishes the durable end.
+//! The Pulsar writer's task: merges queued batches, stores them in the topic, and publishes the
+//! durable end.
 //!
-//! Only one entry is in flight. A broker may refuse an entry and still store the entries sent after it, and Go
-//! readers could neither detect such a hole nor skip its repair.
+//! Only one entry is in flight at a time. A broker may reject an entry and still store the entries
+//! sent after it. Go readers could neither detect the missing entry nor skip the entries that
+//! repair it.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -33,8 +35,9 @@ use crate::{
     log::{LogHealth, Tail, merge::Merger},
 };
 
-/// Pause after the queue was emptied. Broker and bookie work per entry, so thousands of small transactions a second
-/// become about 200 entries. A change that arrives after an idle moment does not wait.
+/// Delay after the queue has been emptied. Broker and bookie costs are per entry, and this delay
+/// merges thousands of small transactions per second into about 200 entries. A change that arrives
+/// after an idle period is not delayed.
 const LINGER: Duration = Duration::from_millis(4);
 
 /// Work that the writer has accepted.
@@ -46,7 +49,7 @@ pub(super) struct Order {
 
 pub(super) enum Work {
     Append(Batch),
-    /// Restart the change log at this origin.
+    /// Reset the change log to this origin.
     Reset(Origin),
     /// Record the end of the change log in the state topic.
     Sync,
@@ -55,9 +58,9 @@ pub(super) enum Work {
 /// The task's progress.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Done {
-    /// Orders that are durable.
+    /// Number of commands that are durable.
     pub(super) count: u64,
-    /// Why the task ended.
+    /// The reason why the task ended.
     pub(super) ended: Option<String>,
 }
 
@@ -138,7 +141,7 @@ impl Sender {
         }
     }
 
-    /// Carries out `first` and the orders queued after it, up to one full batch.
+    /// Executes `first` and the commands queued after it, up to one full batch.
     async fn take_queued(&mut self, first: Order) -> Result<(), PulsarError> {
         let (mut merger, mut rooms) = (Merger::default(), Vec::new());
         let (mut entries, mut bytes, mut next) = (0, 0, Some(first));
@@ -201,7 +204,7 @@ impl Sender {
         Ok(())
     }
 
-    /// Stores a batch that ends at `tail`. Returns `false` if it has to be sent again in smaller pieces.
+    /// Stores a batch that ends at `tail`. Returns `false` if it must be resent in smaller pieces.
     async fn store(&mut self, batch: &Batch, tail: &Tail) -> Result<bool, PulsarError> {
         self.producers.pass_barrier().await?;
         let label = label(tail, self.tail.last, self.floor);
@@ -235,7 +238,7 @@ impl Sender {
         }
     }
 
-    /// Stores one message in as many chunks as it needs, and returns the place of the last chunk.
+    /// Stores one message in as many chunks as it needs, and returns the id of the last chunk.
     async fn store_chunks(
         &mut self,
         metadata: &MessageMetadata,

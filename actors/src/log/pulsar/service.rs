@@ -1,4 +1,5 @@
-//! Connects to the broker of a log's topic, and refuses a partitioned topic. Connecting never creates a topic.
+//! Connects to the broker that owns a change log's topic, and rejects partitioned topics.
+//! Connecting never creates a topic.
 
 use std::sync::{
     Arc,
@@ -16,7 +17,8 @@ use super::{
     options::PulsarLogOptions, pip344,
 };
 
-/// The consumer id of [`Service::exists`]. The later users of the connection count from zero.
+/// The consumer id used by [`Service::exists`]. It is far above the ids of later consumers on the
+/// connection, which start at zero.
 const PROBE_CONSUMER: u64 = 1 << 62;
 
 /// A topic and the settings to reach its brokers.
@@ -48,9 +50,10 @@ impl Service {
         }
     }
 
-    /// Returns the full name of a subscription that pgcapture names itself.
+    /// Returns the full name of a subscription whose name pgcapture chooses.
     ///
-    /// With `subscriptionAuthMode=Prefix`, a broker accepts only names that start with the client's role.
+    /// With `subscriptionAuthMode=Prefix`, a broker accepts only names that start with the client's
+    /// role.
     pub(super) fn subscription_name(&self, name: &str) -> String {
         match &self.subscription_prefix {
             Some(prefix) => format!("{prefix}-{name}"),
@@ -58,7 +61,7 @@ impl Service {
         }
     }
 
-    /// Connects to the broker that owns the topic now.
+    /// Connects to the broker that currently owns the topic.
     pub(super) async fn connect(&self) -> Result<Link, PulsarError> {
         // Boxed, because the future is large and every caller would contain it.
         let mut link = Box::pin(self.connect_to_owner(&self.topic)).await?;
@@ -94,7 +97,8 @@ impl Service {
         }))
     }
 
-    /// A broker would accept a non-partitioned topic beside a partitioned one of the same name.
+    /// Fails if the topic is partitioned. Without this check, a broker would accept a
+    /// non-partitioned topic alongside a partitioned one of the same name.
     async fn check_partitions(&self, link: &mut Link) -> Result<(), PulsarError> {
         let topic = self.topic.full_name();
         let build = |request_id| pip344::partitions_request(topic.clone(), request_id);
@@ -114,8 +118,8 @@ impl Service {
         }
     }
 
-    /// Such a broker may create a partitioned topic when it is asked about a missing one. So the request is sent only
-    /// if the topic or its first partition exists.
+    /// A broker without PIP-344 may create a partitioned topic when it is queried about a missing
+    /// one. The query is therefore sent only if the topic or its first partition exists.
     async fn check_partitions_without_pip344(&self, link: &mut Link) -> Result<(), PulsarError> {
         if self.exists(link).await? {
             self.check_partitions(link).await?;
@@ -133,7 +137,8 @@ impl Service {
         Ok(())
     }
 
-    /// Tests for a topic with a non-durable subscription, the only request that no broker version lets create one.
+    /// Tests whether a topic exists by opening a non-durable subscription. That is the only request
+    /// that does not create the topic on any broker version.
     async fn probe(&self, link: &mut Link, topic: &PulsarTopic) -> Result<bool, PulsarError> {
         let name = format!("pgcapture-probe-{:016x}", rand::random::<u64>());
         let subscribed = link.request(|request_id| BaseCommand {

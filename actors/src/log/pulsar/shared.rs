@@ -1,4 +1,5 @@
-//! What the writer and the readers of a topic share on this node: its beginning, its end, its newest entries.
+//! State shared by a topic's writer and readers on this node: its start, its end and its newest
+//! entries.
 
 use std::{
     cmp::Reverse,
@@ -33,16 +34,16 @@ use crate::{
     log::{LogError, LogExtent, LogHealth, Start, Tail, cache::TailCache, removed},
 };
 
-/// Entries without a valid change that are skipped in search of the first change.
+/// Maximum number of entries without a valid change to skip when searching for the first change.
 const MARKS_MAX: usize = 1_000;
 
-/// Places that are remembered; beyond it every second one is forgotten, and the subscriptions move in longer steps.
+/// Maximum number of remembered entry ids. Beyond it, every second id is dropped, so subscriptions
+/// advance in larger steps.
 const PLACES_MAX: usize = 8_192;
 
-/// So many entries are read sooner than a place is searched.
+/// Reading up to this many entries is faster than searching for a position.
 const NEAR_ENTRIES_MAX: u64 = 256;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) service: Service,
@@ -54,29 +55,30 @@ pub(super) struct Shared {
     state: Mutex<State>,
 }
 
-/// What changes under a lock that nobody holds while waiting.
+/// Mutable state. Its lock is never held across an await.
 #[derive(Debug)]
 pub(super) struct State {
-    /// The newest epoch that has a writer here.
+    /// The newest epoch that has a writer on this node.
     pub(super) epoch: Epoch,
-    /// Counts writers; only the newest may write.
+    /// Incremented for each new writer. Only the newest writer may write.
     pub(super) generation: u64,
-    /// The newest batches by their last entry.
+    /// The newest batches, keyed by their last entry.
     pub(super) cache: TailCache<Option<Checkpoint>>,
     /// The first entry and the commit time of its transaction.
     earliest: Option<(Checkpoint, PgTime)>,
-    /// The last entry that counts no more, and when that began: retention has removed it, or the log was started
-    /// anew behind it.
+    /// The last entry that is no longer valid, and the time at which it was invalidated. Either
+    /// retention removed it, or the change log was reset after it.
     pub(super) floor: Option<(Checkpoint, PgTime)>,
-    /// When the last entry was published.
+    /// Publish time of the last entry.
     published: PgTime,
-    /// Ledger and entry by the last log entry there.
+    /// Pulsar entry ids, keyed by the last change log entry that each contains.
     places: BTreeMap<Checkpoint, Place>,
     /// The last entry that the state topic covers. `None` without a state topic.
     pub(super) recorded: Option<Checkpoint>,
-    /// The last entry that the state topic named when it was read. The Go program may have written more since.
+    /// The last entry according to the state topic when it was read. The Go implementation may have
+    /// written more since.
     saved_last: Option<Checkpoint>,
-    /// The Go program has written messages before this time that the broker has removed.
+    /// The broker has removed messages that the Go implementation wrote before this time.
     removed_before: Option<PgTime>,
     ledgers: LedgerEnds,
     /// Subscriptions that another gateway has served since this one last did.
@@ -122,12 +124,12 @@ impl Shared {
         }
     }
 
-    /// A panic under the lock leaves what it guards as it was: go on.
+    /// Ignores poisoning: a panic under the lock leaves the state consistent.
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns what [`State::floor`] is now.
+    /// Returns the current [`State::floor`].
     pub(super) fn floor(&self) -> Option<(Checkpoint, PgTime)> {
         self.lock().floor
     }
@@ -135,7 +137,8 @@ impl Shared {
     /// Reads the end of the change log from the data topic, the state topic, the notes and memory.
     pub(super) async fn read_end(&self) -> Result<End, PulsarError> {
         let (service, owner) = (&self.service, &self.options.owner);
-        // In this order: a record that is newer than the topic's end would look like a removal.
+        // Read the state topic before the data topic. A record that is newer than the data topic's
+        // end would look like a removal.
         let saved = state_topic::read(service, owner).await?;
         self.lock().saved_last = saved.tail.last;
         let noted = self.lock().notes.end();
@@ -145,13 +148,14 @@ impl Shared {
             ..End::default()
         };
         let end = read_end(service, owner).await?;
-        // The newest first, because an older end cannot replace it afterwards.
+        // Combine the newest end first, because an older end cannot replace it afterwards.
         let mut others = [saved, known, noted];
         others.sort_by_key(|other| Reverse(other.tail.last));
         Ok(others.iter().fold(end, End::with_saved))
     }
 
-    /// Continues from an end that was read. The cache may not reach up to it, so it is emptied.
+    /// Continues from an end that was read from the topic. Clears the cache, which may not extend
+    /// to that end.
     pub(super) fn take_end(&self, end: End) {
         let mut state = self.lock();
         state.cache.restart(end.tail.last);
@@ -159,7 +163,8 @@ impl Shared {
         state.published = end.published;
         state.epoch = end.tail.epoch.max(state.epoch);
         drop(state);
-        // Acknowledging a chunk would take a part of the row away from other readers.
+        // Do not record the id of a chunk: acknowledging it would remove part of the row for other
+        // readers.
         if let (Some(last), Some(place), false) = (end.tail.last, end.place, end.is_chunk) {
             self.note_place(last, place);
         }
@@ -169,19 +174,20 @@ impl Shared {
         self.tail.send_replace(end.tail);
     }
 
-    /// Continues after entries that were not seen. Readers that need them read the topic, which reports the loss.
+    /// Continues after entries that this node has not seen. Readers that need those entries fall
+    /// back to the topic, where the loss is detected.
     pub(super) fn skip_to(&self, after: Option<Checkpoint>, floor: Option<(Checkpoint, PgTime)>) {
         let mut state = self.lock();
         state.cache.restart(after);
         state.raise_floor(floor);
     }
 
-    /// Records that the broker has removed every entry through `last`.
+    /// Records that the broker has removed every entry up to and including `last`.
     pub(super) fn note_removed(&self, last: Checkpoint, commit_time: PgTime) {
         self.lock().raise_floor(Some((last, commit_time)));
     }
 
-    /// Reads the first entry that is left.
+    /// Reads the oldest retained entry.
     pub(super) async fn look_at_beginning(&self) -> Result<(), PulsarError> {
         if self.tail.borrow().last <= self.floor().map(|(floor, _)| floor) {
             return Ok(());
@@ -206,7 +212,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Refuses a start before the retained entries.
+    /// Rejects a start position before the retained entries.
     pub(super) fn check_start(&self, start: Start) -> Result<(), LogError> {
         let (floor, earliest) = (self.floor(), self.extent().earliest);
         let by_time = self.lock().removed_before;
@@ -224,10 +230,11 @@ impl Shared {
         }
     }
 
-    /// Judges the first entry of `ledger`, which names no predecessor, for a reader at `position`.
+    /// Checks continuity for a reader at `position` that reaches the first entry of `ledger`, when
+    /// that entry names no predecessor.
     ///
-    /// Warns if there is no evidence either way, unless the entry `is_expected`, for example because the reader has
-    /// just read the previous ledger.
+    /// Warns if there is no evidence either way. The warning is suppressed if the entry
+    /// `is_expected`, for example because the reader has just read the previous ledger.
     pub(super) fn judge(
         &self,
         position: Checkpoint,
@@ -283,7 +290,7 @@ impl Shared {
         self.lock().warnings.values().cloned().collect()
     }
 
-    /// Refuses a reader that has not passed everything before a new beginning.
+    /// Fails if entries after `passed` have been removed by retention or by a reset.
     pub(super) fn check_passed(&self, passed: Option<Checkpoint>) -> Result<(), LogError> {
         let floor = self.floor().map(|(floor, _)| floor);
         if floor <= passed {
@@ -299,7 +306,7 @@ impl Shared {
         }
     }
 
-    /// Remembers where in the topic a log entry is the last one.
+    /// Records the id of the Pulsar entry whose last change log entry is `last`.
     pub(super) fn note_place(&self, last: Checkpoint, place: Place) {
         let mut state = self.lock();
         state.places.insert(last, place);
@@ -312,27 +319,27 @@ impl Shared {
         }
     }
 
-    /// Returns the newest known place of which everything is done.
+    /// Returns the newest known Pulsar entry that contains nothing after `done`.
     pub(super) fn place_of(&self, done: Checkpoint) -> Option<Place> {
         let state = self.lock();
         let mut before = state.places.range(..=done);
         before.next_back().map(|(_, place)| *place)
     }
 
-    /// Tells whether what follows a log entry is known to be among the first entries of the topic.
+    /// Returns whether the entry after `done` is known to be among the first entries of the topic.
     pub(super) fn is_near_beginning(&self, done: Checkpoint) -> bool {
         let state = self.lock();
         state.floor.is_none() && state.earliest.is_some_and(|(first, _)| done <= first)
     }
 
-    /// Returns a known place shortly before what follows a log entry.
+    /// Returns a known Pulsar entry shortly before the change log entry that follows `done`.
     pub(super) fn place_near(&self, done: Checkpoint) -> Option<Place> {
         let before = self.place_of(done)?;
         let (ledger, entry) = *self.lock().places.range(done..).next()?.1;
         (ledger == before.0 && entry.abs_diff(before.1) <= NEAR_ENTRIES_MAX).then_some(before)
     }
 
-    /// Returns the known places of entries of the topic that lie wholly in a run of log entries.
+    /// Returns the known Pulsar entries that are entirely within a run of change log entries.
     pub(super) fn places_in(&self, (first, last): (Checkpoint, Checkpoint)) -> Vec<Place> {
         if first > last {
             return Vec::new();
@@ -341,7 +348,8 @@ impl Shared {
         let mut before = state.places.range(..first).next_back().map(|(at, _)| *at);
         let mut places = Vec::new();
         for (at, place) in state.places.range(first..=last) {
-            // It holds what comes after the one before it, or less.
+            // A Pulsar entry contains at most the change log entries after the previous known
+            // Pulsar entry.
             if before >= Some(ledger::before(first)) {
                 places.push(*place);
             }
@@ -350,21 +358,23 @@ impl Shared {
         places
     }
 
-    /// Returns how far the writer's own subscription may advance when all readers are through `done`.
+    /// Returns how far the writer's own subscription may advance when all readers have finished
+    /// with `done`.
     pub(super) fn place_to_release(&self, done: Checkpoint) -> Option<Place> {
         let last = self.tail.borrow().last?;
-        // Without a state topic, only the last entry tells where the change log ends.
+        // Without a state topic, keep the last entry. It is the only record of where the change log
+        // ends.
         let limit = self.lock().recorded.unwrap_or(ledger::before(last));
         self.place_of(done.min(limit))
     }
 
-    /// Tells whether the state topic preserves the current end of the change log.
+    /// Returns whether the state topic records the current end of the change log.
     pub(super) fn is_end_recorded(&self) -> bool {
         let last = self.tail.borrow().last;
         !self.options.is_followed && self.lock().recorded == last
     }
 
-    /// Makes known what has become durable.
+    /// Publishes a batch that has become durable.
     pub(super) fn commit(&self, batch: Batch, tail: Tail) {
         let mut state = self.lock();
         state.published = now();
@@ -376,7 +386,7 @@ impl Shared {
         self.tail.send_replace(tail);
     }
 
-    /// Makes known that the log was started anew, durably.
+    /// Publishes a reset of the change log that has become durable.
     pub(super) fn start_anew(&self, origin: Origin, tail: Tail) {
         let mut state = self.lock();
         state.published = now();
@@ -396,13 +406,13 @@ impl Shared {
             earliest: state.earliest.map(|(first, _)| first).or(next),
             earliest_time: state.earliest.map_or(PgTime::default(), |(_, time)| time),
             tail,
-            // Brokers have them, and say nothing of it to clients.
+            // The data is stored by the brokers, which do not report its size to clients.
             bytes: 0,
             segments: 0,
         }
     }
 
-    /// How long nothing was published.
+    /// Returns the time since the last entry was published.
     pub(super) fn idle(&self) -> Duration {
         let micros = now().0.saturating_sub(self.lock().published.0).max(0);
         Duration::from_micros(micros.unsigned_abs())
@@ -416,9 +426,10 @@ impl State {
         self.earliest = self.earliest.filter(|(first, _)| Some(*first) > floor);
     }
 
-    /// Learns from the topic's first entry, in `ledger`, which entries the broker has certainly removed.
+    /// Uses the topic's first entry, which is in `ledger`, to infer which entries the broker has
+    /// certainly removed.
     fn take_first(&mut self, ledger: u64, first: &Stored) {
-        // Every removed transaction committed earlier.
+        // Every removed transaction committed before this entry's transaction.
         let time = PgTime(first.batch.commit_time.0.saturating_sub(1));
         let mut removed = first.label.and_then(|label| label.after);
         if let (None, Some(summary)) = (first.label, &first.summary) {

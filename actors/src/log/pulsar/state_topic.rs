@@ -1,8 +1,10 @@
-//! The state topic, `TOPIC-pgcapture-state`: holds the writer's epoch and how far the source has been read.
+//! The state topic, `TOPIC-pgcapture-state`: stores the writer's epoch and how far the source has
+//! been read.
 //!
-//! The slot may only advance as far as the change log can prove, also while no captured table changes. That proof
-//! is a progress record. Go readers fail on such records, so they are kept beside the data topic. The newest record
-//! also preserves the end of the change log after the broker has removed every message.
+//! The slot may advance only as far as the change log records, even while no captured table
+//! changes. Progress records provide that record. Go readers fail on them, so they are stored
+//! outside the data topic. The newest record also preserves the end of the change log after the
+//! broker has removed every message.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,10 +26,12 @@ use crate::log::Tail;
 
 const SUFFIX: &str = "-pgcapture-state";
 
-/// The newest record is rewritten this often, so that neither a message TTL nor a backlog quota by age reaches it.
+/// How often the newest record is rewritten, so that neither a message TTL nor an age-based backlog
+/// quota affects it.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the service of the state topic that belongs to the topic of `data`. It does not create the topic.
+/// Returns the service for the state topic that belongs to `data`'s topic. The service does not
+/// create the topic.
 pub(super) fn service_of(data: &Service) -> Service {
     let mut service = data.clone();
     service.topic.name.push_str(SUFFIX);
@@ -36,7 +40,8 @@ pub(super) fn service_of(data: &Service) -> Service {
     service
 }
 
-/// Tells whether the state topic is missing or closed to this client, which only an operator can change.
+/// Returns whether the state topic is missing or inaccessible to this client. Only an operator can
+/// change that.
 pub(super) const fn is_unavailable(error: &PulsarError) -> bool {
     matches!(
         error,
@@ -49,7 +54,7 @@ pub(super) const fn is_unavailable(error: &PulsarError) -> bool {
     )
 }
 
-/// Reads the newest record. A state topic that is unavailable counts as empty.
+/// Reads the newest record. An unavailable state topic is treated as empty.
 pub(super) async fn read(data: &Service, owner: &str) -> Result<End, PulsarError> {
     match read_end(&service_of(data), owner).await {
         Err(error) if is_unavailable(&error) => Ok(End::default()),
@@ -94,7 +99,8 @@ impl StateWriter {
         subscriptions.advance(&subscription, &standing).await?;
         let open = async || Producer::open(&service, owner, producer_name(owner, epoch)).await;
         let producer = match open().await {
-            // After a long stop the retained record exceeds a backlog quota by age. The caller has read it already.
+            // After a long downtime, the retained record exceeds an age-based backlog quota. The
+            // caller has already read that record, so acknowledge it.
             Err(error) if error.is_quota() => {
                 standing.done = read_end(&service, owner).await?.place;
                 subscriptions.advance(&subscription, &standing).await?;

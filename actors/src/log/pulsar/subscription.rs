@@ -1,7 +1,7 @@
 //! Creates, advances, reserves and removes the durable subscriptions of a topic.
 //!
-//! A subscription is connected only for the duration of a call, unless it is reserved. A subscription that another
-//! program reads is never changed.
+//! A subscription is connected only for the duration of a call, unless it is reserved. A
+//! subscription that another program is reading is never changed.
 
 use std::collections::BTreeMap;
 
@@ -25,22 +25,22 @@ pub(super) fn own_name(service: &Service) -> String {
     service.subscription_name("pgcapture:log")
 }
 
-/// How far a subscription is.
+/// The acknowledgement state of a subscription.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Standing {
-    /// Everything up to this entry is done; `None` when that is not known.
+    /// All entries up to this one are acknowledged. `None` if unknown.
     pub(super) done: Option<Place>,
-    /// Entries behind it that are done.
+    /// Individually acknowledged entries after `done`.
     pub(super) single: Vec<Place>,
 }
 
-/// A connection to the broker of a topic, for its subscriptions.
+/// A connection to a topic's broker for managing subscriptions.
 pub(super) struct Subscriptions {
     link: Link,
     topic: String,
     makes_topic: bool,
     consumers: u64,
-    /// The exclusive consumers of reserved subscriptions.
+    /// The exclusive consumer id of each reserved subscription.
     reserved: BTreeMap<String, u64>,
 }
 
@@ -61,14 +61,15 @@ impl Subscriptions {
         })
     }
 
-    /// Creates a missing subscription at the earliest entry, and moves it forward. Returns `false` while another
-    /// program reads it.
+    /// Advances a subscription, first creating it at the earliest entry if it is missing. Returns
+    /// `false` while another program is reading it.
     pub(super) async fn advance(
         &mut self,
         name: &str,
         standing: &Standing,
     ) -> Result<bool, PulsarError> {
-        // Failover can be acknowledged cumulatively, and admits the same call from another node.
+        // The Failover type allows cumulative acknowledgements, and lets another node make the same
+        // call concurrently.
         let Some(consumer_id) = self.subscribe(name, SubType::Failover).await? else {
             return Ok(false);
         };
@@ -89,7 +90,8 @@ impl Subscriptions {
         Ok(true)
     }
 
-    /// Stays connected to a subscription as its only consumer. Returns `false` while another program reads it.
+    /// Stays connected to a subscription as its exclusive consumer. Returns `false` while another
+    /// program is reading it.
     pub(super) async fn reserve(&mut self, name: &str) -> Result<bool, PulsarError> {
         let consumer_id = self.subscribe(name, SubType::Exclusive).await?;
         self.reserved
@@ -97,7 +99,8 @@ impl Subscriptions {
         Ok(consumer_id.is_some())
     }
 
-    /// Answers the broker's pings and login challenges between calls, and returns when the connection has failed.
+    /// Responds to the broker's pings and authentication challenges between calls. Returns when the
+    /// connection has failed.
     pub(super) async fn failure(&mut self) -> PulsarError {
         loop {
             match self.link.next().await.map(|frame| frame.command.error) {
@@ -145,7 +148,7 @@ impl Subscriptions {
         });
     }
 
-    /// Removes a subscription, unless somebody else reads it.
+    /// Removes a subscription, unless another program is reading it.
     pub(super) async fn remove(&mut self, name: &str) -> Result<(), PulsarError> {
         let Some(consumer_id) = self.subscribe(name, SubType::Failover).await? else {
             return Ok(());
@@ -162,7 +165,8 @@ impl Subscriptions {
         removed.await.map(drop)
     }
 
-    /// Connects to a subscription; `None` when somebody else reads it.
+    /// Connects to a subscription and returns the consumer id. Returns `None` if another program is
+    /// reading it.
     async fn subscribe(&mut self, name: &str, kind: SubType) -> Result<Option<u64>, PulsarError> {
         if let Some(consumer_id) = self.reserved.get(name) {
             return Ok(Some(*consumer_id));

@@ -1,14 +1,19 @@
-//! Finds where another program has left a subscription, so that a consumer of its name goes on there.
+//! Finds the position at which another program left a subscription, so that a consumer of the same
+//! name can resume there.
 //!
-//! A gateway of the Go program acknowledges entries of the topic one by one: behind the first open one some are done.
-//! No command of the protocol tells which. So the subscription is read, by its only consumer, which acknowledges
-//! nothing: the broker sends what is open, and leaves out what is done. That needs no address but the topic's; the
-//! REST API of administration, which would tell, is not open to every client.
+//! A gateway of the Go implementation acknowledges topic entries individually, so some entries
+//! after the first unacknowledged one may be acknowledged. No protocol command lists them. We
+//! therefore read the subscription as its exclusive consumer without acknowledging anything, and
+//! the broker sends only the unacknowledged entries.
+//!
+//! This needs only the topic's address. The admin REST API has the information too, but not every
+//! client may access it.
 //!
 //! # Invariants
 //!
-//! - A subscription that somebody reads is not touched.
-//! - What was not seen to be done counts as open: it comes again rather than never.
+//! - A subscription that another program is reading is not touched.
+//! - An entry that was not seen to be acknowledged is treated as unacknowledged. It may be
+//!   redelivered, but is never lost.
 
 use std::time::Duration;
 
@@ -30,18 +35,20 @@ use super::{
     subscription::Subscriptions,
 };
 
-/// A broker that has something sends it within milliseconds.
+/// Timeout for the next backlog entry. A broker that has an entry sends it within milliseconds.
 const NOTHING_AFTER: Duration = Duration::from_secs(2);
 
-/// A broker lets the consumers of a subscription have at most this many messages that are not acknowledged, unless it
-/// is told otherwise (`maxUnackedMessagesPerSubscription`): nothing is done behind as many open ones.
+/// The broker's default limit on unacknowledged messages per subscription
+/// (`maxUnackedMessagesPerSubscription`). No message can be acknowledged after this many
+/// unacknowledged ones.
 const OPEN_MAX: u64 = 200_000;
 
-/// Returns where a subscription of this name stands; `None` when there is none.
+/// Returns the position of the subscription with this name, or `None` if it does not exist.
 ///
 /// # Errors
 ///
-/// [`PulsarError::Read`] while somebody reads it, and what else stands against reading the topic.
+/// [`PulsarError::Read`] while another program is reading the subscription. Also fails if the topic
+/// cannot be read.
 pub async fn taken_over(
     options: &PulsarLogOptions,
     name: &str,
@@ -76,11 +83,7 @@ pub async fn taken_over(
     Ok(Some(taken.cursor(end.tail.last.filter(|_| is_complete))))
 }
 
-/// Removes a subscription, unless somebody else reads it.
-///
-/// # Errors
-///
-/// What stands against it.
+/// Removes a subscription, unless another program is reading it.
 pub async fn remove_subscription(
     options: &PulsarLogOptions,
     name: &str,
@@ -94,7 +97,8 @@ pub async fn remove_subscription(
     }
 }
 
-/// Takes what is open up to the entry `last`; tells whether everything behind it up to there is known to be done.
+/// Reads the unacknowledged entries up to `last` into `taken`. Returns whether all remaining
+/// entries up to `last` are known to be acknowledged.
 async fn read_open(
     backlog: &mut Backlog,
     last: Place,
@@ -105,7 +109,8 @@ async fn read_open(
     let (mut before, mut has_done): (Option<Place>, _) = (None, false);
     while messages <= OPEN_MAX && !taken.is_full() {
         let Ok(found) = timeout(NOTHING_AFTER, backlog.cursor.next_or_chunk()).await else {
-            // Two witnesses: a broker that is slow is not one that has nothing.
+            // A timeout alone may only mean that the broker is slow, so also check its backlog
+            // count.
             return Ok(entries >= backlog.entries);
         };
         let found = found?;
@@ -131,18 +136,19 @@ async fn read_open(
     Ok(false)
 }
 
-/// Returns the checkpoints in an entry of the topic, each with whether it is unacknowledged.
+/// Returns the checkpoints in a topic entry, each with a flag that is `true` if it is
+/// unacknowledged.
 fn messages_of(
     decoder: &mut Decoder,
     found: Found,
 ) -> Result<Vec<(Checkpoint, bool)>, PulsarError> {
-    // A chunk cannot be decoded alone. Its key names the row.
+    // A chunk cannot be decoded on its own, but its key identifies the row.
     if found.metadata.num_chunks_from_msg() > 1 {
         return Ok(Vec::from_iter(key_of(&found.metadata).zip(Some(true))));
     }
     let batch = decoder.decode(&found.metadata, found.payload, None)?.batch;
     let bits = found.unacknowledged;
-    // The bits count messages, so they apply only if the decoder has omitted none.
+    // The bits are indexed by message, so they apply only if the decoder has omitted no message.
     let count = found.metadata.num_messages_in_batch().unsigned_abs();
     let has_bits = !bits.is_empty() && batch.entry_count == count;
     let is_set = |index: usize| {

@@ -1,12 +1,13 @@
-//! Takes a topic over from the previous writer, and decides where progress records are written.
+//! Takes over a topic from the previous writer, and decides where progress records are written.
 //!
-//! A broker admits a new producer while entries of the previous one are still on their way to the bookies, so the
-//! end that a new writer reads may be outdated. The broker keeps the order, though: once a marker of the new writer
-//! is stored, so is every earlier entry. Readers never receive markers. The marker is delayed until there is a
-//! change to write, because old brokers would report it as the topic's last message.
+//! A broker admits a new producer while the previous producer's entries are still in flight to the
+//! bookies, so the end that a new writer reads may be outdated. However, the broker preserves
+//! order: once a marker of the new writer is stored, every earlier entry is stored too. Readers
+//! never receive markers. The marker is delayed until there is a change to write, because old
+//! brokers would report it as the topic's last message.
 //!
-//! Without a state topic, progress records go into the data topic as `KeepAlive` messages, and a claim takes the
-//! marker's place. Nodes of release 0.2 read only that form.
+//! Without a state topic, progress records are written to the data topic as `KeepAlive` messages,
+//! and a claim replaces the marker. Nodes of release 0.2 read only that format.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +31,8 @@ use crate::{
     log::{LogError, Tail},
 };
 
-/// Producers that a writer opens before it gives up. The second succeeds unless another writer competes.
+/// Maximum number of producers that a writer opens before it gives up. The second attempt succeeds
+/// unless another writer competes.
 const ATTEMPTS_MAX: usize = 3;
 
 /// How long to wait before trying an unavailable state topic again.
@@ -44,14 +46,14 @@ pub(super) struct Producers {
     state: Option<StateWriter>,
     state_retry_at: Instant,
     barrier: Barrier,
-    /// The end in the newest progress record.
+    /// The end stored in the newest progress record.
     recorded: Tail,
     shared: Arc<Shared>,
 }
 
 #[derive(Clone, Copy)]
 enum Barrier {
-    /// The topic appeared to end at this entry, which is not confirmed yet.
+    /// The topic appeared to end at this entry, but that is not confirmed yet.
     Pending(Option<Place>),
     Passed,
 }
@@ -60,14 +62,15 @@ impl Producers {
     /// Fences every other writer of the same owner, and returns the end of the change log.
     pub(super) async fn open(shared: &Arc<Shared>, epoch: Epoch) -> Result<(Self, End), LogError> {
         let (service, owner) = (&shared.service, &shared.options.owner);
-        // A writer with an old epoch must not fence the current one.
+        // Check the epoch first: a writer with an old epoch must not fence the current writer.
         let seen = end_for(shared, epoch).await?;
         failpoint::reach("epoch-checked");
         let mut state = open_state(shared, epoch).await?;
         for _ in 0..ATTEMPTS_MAX {
             let opened = Producer::open(service, owner, producer_name(owner, epoch)).await;
             let mut data = match (opened, &mut state) {
-                // Our subscription may hold the backlog. It advances only as far as the state topic has recorded.
+                // Our own subscription may be the cause of the backlog. It advances only as far as
+                // the state topic has recorded, so record the end.
                 (Err(error), Some(state)) if error.is_quota() => {
                     let end = end_for(shared, epoch).await?.with_saved(&seen);
                     state.record(&end.tail, end.floor).await?;
@@ -103,8 +106,9 @@ impl Producers {
                 };
                 return Ok((producers, end));
             }
-            // A broker removes a fenced producer once its last entry is stored, and then forgets that the topic has
-            // an exclusive one. Wait for that entry, and open a producer again.
+            // A broker removes a fenced producer once its last entry is stored, and then forgets
+            // that the topic has an exclusive producer. Wait for that entry, then open a new
+            // producer.
             if matches!(barrier, Barrier::Pending(_)) {
                 data.store_marker().await?;
             }
@@ -126,7 +130,8 @@ impl Producers {
         }
     }
 
-    /// Confirms the end that was read at the takeover. Must precede every message to the data topic.
+    /// Confirms the end that was read during the takeover. Must be called before any message is
+    /// sent to the data topic.
     pub(super) async fn pass_barrier(&mut self) -> Result<(), PulsarError> {
         if let Barrier::Pending(seen) = self.barrier {
             let marker = self.data.store_marker().await?;
@@ -153,7 +158,7 @@ impl Producers {
         Ok(())
     }
 
-    /// Brings the state topic up to `tail`.
+    /// Records `tail` in the state topic, unless it is already recorded.
     pub(super) async fn sync(&mut self, tail: &Tail, floor: Floor) -> Result<(), PulsarError> {
         if self.state.is_none() || self.recorded == *tail {
             return Ok(());
@@ -161,7 +166,7 @@ impl Producers {
         self.record(tail, floor).await
     }
 
-    /// Rewrites the newest record, and starts to use the state topic once that is possible.
+    /// Rewrites the newest record, and switches to the state topic once that is possible.
     pub(super) async fn refresh(&mut self, tail: &Tail, floor: Floor) -> Result<(), PulsarError> {
         let is_allowed = self.shared.options.state_topic.is_allowed();
         if self.state.is_none() && is_allowed && Instant::now() >= self.state_retry_at {
@@ -198,7 +203,8 @@ async fn open_state(shared: &Shared, epoch: Epoch) -> Result<Option<StateWriter>
     }
 }
 
-/// Reads the end of the change log for a writer of `epoch`. Refuses a writer that was replaced.
+/// Reads the end of the change log for a writer with `epoch`. Fails if a newer epoch has fenced
+/// that writer.
 async fn end_for(shared: &Shared, epoch: Epoch) -> Result<End, LogError> {
     let mut end = shared.read_end().await?;
     let held = end.tail.epoch.max(shared.lock().epoch);

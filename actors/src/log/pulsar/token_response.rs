@@ -1,7 +1,8 @@
-//! The response of an OAuth2 token endpoint, as issuers really send it.
+//! Parses the response of an OAuth2 token endpoint, tolerating the variations that real issuers
+//! send.
 //!
-//! The `oauth2` crate's own type accepts `expires_in` only as an integer. Some issuers send a string, and some leave it
-//! out.
+//! The `oauth2` crate's own type accepts `expires_in` only as an integer. Some issuers send a
+//! string, and some omit the field.
 
 use std::time::Duration;
 

@@ -12,7 +12,7 @@ use tokio_rustls::TlsConnector;
 
 use super::error::PulsarError;
 
-/// Covers name resolution, the TCP handshake and the TLS handshake.
+/// Total timeout for name resolution, the TCP handshake and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection, encrypted or not.

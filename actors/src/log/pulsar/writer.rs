@@ -1,7 +1,7 @@
-//! The writer of a topic: a bounded queue of batches, and the task that stores them.
+//! The Pulsar change log's writer: a bounded queue of batches, and the task that stores them.
 //!
-//! A writer whose connection or producer ends is dead. Its last entry may or may not be in the topic, and the next
-//! writer finds out by reading the end.
+//! A writer cannot be used after its connection or producer has ended. Its last entry may or may
+//! not be in the topic. The next writer finds out by reading the end of the topic.
 
 use std::sync::Arc;
 
@@ -24,20 +24,19 @@ use crate::{
     supervise::{Task, TaskKind, spawn},
 };
 
-/// Orders that wait for the task. Their bytes are bounded by the options.
+/// Maximum number of queued commands. Their total size is bounded by `queue_bytes_max`.
 const ORDERS_MAX: usize = 1_024;
 
-/// What an order costs beside its bytes, so that empty ones are not free.
+/// Overhead per command, so that empty commands also count against the limit.
 const ORDER_BYTES: usize = 256;
 
-/// See the module.
 pub(super) struct TopicWriter {
     shared: Arc<Shared>,
     epoch: Epoch,
     generation: u64,
     last_accepted: Option<Checkpoint>,
     orders: mpsc::Sender<Order>,
-    /// Bytes that may still be accepted.
+    /// Remaining queue capacity in bytes.
     room: Arc<Semaphore>,
     accepted: u64,
     done: watch::Receiver<Done>,
@@ -45,7 +44,7 @@ pub(super) struct TopicWriter {
 }
 
 impl TopicWriter {
-    /// Fences every other writer, then reads where the topic ends.
+    /// Fences every other writer, then reads the end of the topic.
     pub(super) async fn open(shared: Arc<Shared>, epoch: Epoch) -> Result<Self, LogError> {
         let (producers, end) = Producers::open(&shared, epoch).await?;
         let tail = end.tail;
@@ -100,7 +99,7 @@ impl TopicWriter {
         Ok(())
     }
 
-    /// Waits for room; one batch that is larger than all of it has all of it.
+    /// Waits for queue capacity. A batch that is larger than the whole queue reserves all of it.
     async fn reserve(&mut self, bytes: usize) -> Result<OwnedSemaphorePermit, LogError> {
         let bytes = (bytes + ORDER_BYTES).min(self.shared.options.queue_bytes_max);
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);

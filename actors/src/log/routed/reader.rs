@@ -1,11 +1,11 @@
-//! A reader that changes from place to place and goes on where it was.
+//! A reader that follows a change log between locations and resumes at its previous position.
 //!
-//! While the log stays where it is every call is the inner reader's. What to do when that breaks off is
-//! decided by [`Follow`]; nothing here moves but by it.
+//! While the location is unchanged, every call is forwarded to the inner reader. [`Follow`] decides
+//! what to do when the inner reader fails, and is the only component that advances the position.
 //!
 //! # Invariants
 //!
-//! - A dropped call loses nothing: what is being opened stays in the reader.
+//! - A dropped call loses nothing, because a pending open is stored in the reader.
 
 use std::{fmt, pin::Pin, sync::Arc};
 
@@ -20,28 +20,28 @@ use tokio::{sync::watch, time::Sleep};
 
 use crate::log::{ChangeLog, LogError, LogReader, Start, Tail};
 
-/// Where the log of a source can be read.
+/// The location at which a source's change log can be read.
 #[derive(Clone)]
 pub enum Place {
-    /// Behind this log.
+    /// Readable through this site.
     At(Site),
-    /// Nowhere now: no node runs the source, or the one that does cannot be reached.
+    /// Currently unavailable: no node runs the source, or the node that does is unreachable.
     Nowhere {
-        /// Why, for operators.
+        /// The reason, for operators.
         reason: String,
     },
-    /// Never again: the source was removed.
+    /// Permanently unavailable: the source was removed.
     Gone,
 }
 
-/// A log that can be read.
+/// A readable change log on a particular node.
 #[derive(Clone)]
 pub struct Site {
-    /// The log; its end is known.
+    /// The change log. Its tail is known.
     pub log: Arc<dyn ChangeLog>,
-    /// The epoch under which the source was assigned to the node that has it.
+    /// The epoch under which the source was assigned to that node.
     pub epoch: Epoch,
-    /// Whether that is this node.
+    /// Whether that node is the local node.
     pub is_here: bool,
 }
 
@@ -58,22 +58,21 @@ impl fmt::Debug for Place {
 
 type Opening = BoxFuture<'static, Result<Box<dyn LogReader>, LogError>>;
 
-/// See the module.
 pub(super) struct RoutedReader {
     place: watch::Receiver<Place>,
-    /// What was shown as the end of the log.
+    /// The published tail of the routed log.
     shown: watch::Receiver<Tail>,
-    /// What was asked for; counts until the position is known.
+    /// The requested start. Used until the position is known.
     start: Start,
     follow: Follow,
-    /// The next opening begins at the earliest entry.
+    /// Whether the next inner reader starts at the earliest entry.
     from_earliest: bool,
     site: Option<Site>,
     inner: Inner,
 }
 
 enum Inner {
-    /// Nothing is open.
+    /// No inner reader is open.
     Closed,
     Pausing(Pin<Box<Sleep>>),
     Opening(Opening),
@@ -97,7 +96,7 @@ impl RoutedReader {
         }
     }
 
-    /// Opens the log where it is now; waits while it is nowhere.
+    /// Opens the change log at its current location. Waits while it is unavailable.
     pub(super) async fn open(&mut self) -> Result<(), LogError> {
         loop {
             let opened = match &mut self.inner {
@@ -128,7 +127,7 @@ impl RoutedReader {
         }
     }
 
-    /// Begins to open the log at its place.
+    /// Starts opening the change log at its current location.
     async fn begin(&mut self) -> Result<(), LogError> {
         let place = self.place.borrow_and_update().clone();
         let site = match place {
@@ -161,7 +160,7 @@ impl RoutedReader {
         self.inner = Inner::Closed;
     }
 
-    /// Does what a failure asks for; returns the error when it is the reader's.
+    /// Handles a failure of the inner reader. Returns the error if it must be passed to the caller.
     fn on_error(&mut self, error: LogError) -> Result<(), LogError> {
         self.inner = Inner::Closed;
         let Some(site) = &self.site else {
@@ -186,7 +185,7 @@ impl RoutedReader {
         Ok(())
     }
 
-    /// Goes on after a read; `None` when it brought nothing new.
+    /// Handles the result of a read. Returns `None` if it produced no new entries.
     fn take(&mut self, read: Read) -> Result<Option<Batch>, LogError> {
         match read {
             Read::Batch(Ok(batch)) => return self.accept(batch),
@@ -198,7 +197,7 @@ impl RoutedReader {
         Ok(None)
     }
 
-    /// Takes what the inner reader returned; `None` when nothing of it is new.
+    /// Accepts a batch from the inner reader. Returns `None` if it contains no new entries.
     fn accept(&mut self, batch: Batch) -> Result<Option<Batch>, LogError> {
         let Some((first, last)) = batch.span else {
             return Ok(None);
@@ -220,19 +219,19 @@ impl RoutedReader {
     }
 }
 
-/// What ended a wait.
+/// The event that ended a wait in `open`.
 enum Change {
     Opened(Result<Box<dyn LogReader>, LogError>),
-    /// The pause is over.
+    /// The back-off has elapsed.
     Again,
-    /// The log has another place; `false` when nobody tells its place any more.
+    /// The location changed. `false` means that the location channel was closed.
     Moved(bool),
 }
 
-/// What ended a read.
+/// The event that ended a read.
 enum Read {
     Batch(Result<Batch, LogError>),
-    /// The end of the log moved, and nothing came.
+    /// The tail advanced, but no batch arrived.
     Nothing,
     Moved(bool),
 }
@@ -245,7 +244,7 @@ impl LogReader for RoutedReader {
                 self.open().await?;
                 continue;
             };
-            // First the reader: what it has is right, though its node runs the source no more.
+            // Poll the reader first. Its data is valid even if its node no longer runs the source.
             let read = tokio::select! {
                 biased;
                 batch = reader.next() => Read::Batch(batch),
@@ -257,7 +256,8 @@ impl LogReader for RoutedReader {
         }
     }
 
-    /// Everything that was shown as durable comes before `None`, though it may have to be decoded again.
+    /// Returns `None` only after every entry up to the published tail, even if those entries must
+    /// first be decoded again.
     async fn try_next(&mut self) -> Result<Option<Batch>, LogError> {
         let wanted = self.shown.borrow().last;
         loop {
@@ -266,7 +266,7 @@ impl LogReader for RoutedReader {
                 continue;
             };
             let mut tail = site.log.tail();
-            // First the end, then the look.
+            // Read the tail before trying to read a batch.
             let has_all = tail.borrow_and_update().last >= wanted;
             let read = match reader.try_next().await {
                 Ok(None) if has_all || self.follow.position() >= wanted => return Ok(None),

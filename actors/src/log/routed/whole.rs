@@ -1,13 +1,19 @@
-//! Reads over the holes of a log: what it lacks comes from the nodes that have it.
+//! Fills the missing ranges of a change log from the other nodes that have them.
 //!
-//! The log of a source's owner may have a gap in place of what only an earlier owner holds (see
-//! [`pgcapture_engine::cluster::Hole`]). A reader that comes to it asks every node, reads there up to the gap and
-//! goes on behind it. While a node that may have more is away it waits, and then says for whom; when nobody has
-//! it the gap is what comes. Owns the order of the entries; where logs are is told by [`Holders`].
+//! The change log of a source's owner may contain a gap entry in place of changes that only an
+//! earlier owner has (see [`pgcapture_engine::cluster::Hole`]). A reader that reaches such an entry
+//! queries every node, reads the missing range from there, and resumes after the gap entry.
+//!
+//! If a node that may have more is unreachable, the reader waits, and then reports which node it is
+//! waiting for. If no node has the changes, the reader returns the gap entry.
+//!
+//! This module is responsible for the order of entries. [`Holders`] supplies the locations of the
+//! change logs.
 //!
 //! # Invariants
 //!
-//! - A dropped call loses nothing: what is being looked for, and what was read, stays in the reader.
+//! - A dropped call loses nothing, because the pending search and the entries already read are
+//!   stored in the reader.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -24,48 +30,51 @@ use tokio::time::{Instant, Sleep, sleep};
 use super::reader::RoutedReader;
 use crate::log::{ChangeLog, LogError, LogReader, Start};
 
-/// How long a reader waits for a node that is away before it says so: a restart takes less.
+/// How long a reader waits for an unreachable node before reporting it. A restart takes less time.
 const AWAY_MAX: Duration = Duration::from_secs(10);
 
-/// How often it looks meanwhile.
+/// Poll interval while waiting for an unreachable node.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// The nodes that may hold what the log of a source lacks.
+/// The nodes that may have the missing ranges of a source's change log.
 #[async_trait]
 pub trait Holders: std::fmt::Debug + Send + Sync {
-    /// Returns the first hole behind `after` and up to `last`: of one node's log, or of any.
+    /// Returns the first missing range after `after` and up to `last`. Searches the change log of
+    /// `node`, or of all nodes if it is `None`.
     fn first_hole(&self, node: Option<u64>, after: Checkpoint, last: Checkpoint) -> Option<Hole>;
 
-    /// Returns the logs of all nodes of the cluster, as they are found now.
+    /// Returns the change logs of all cluster nodes, in their current state.
     async fn logs(&self) -> Vec<Held>;
 
-    /// Hears that nobody has what lies between `after` and the end of a hole.
+    /// Reports that no node has the changes between `after` and the end of `hole`.
     async fn lost(&self, after: Checkpoint, hole: &Hole);
 }
 
-/// The log of one node.
+/// The change log of one node.
 #[derive(Debug)]
 pub struct Held {
-    /// Its number.
+    /// The node's id.
     pub node: u64,
-    /// Its log; [`LogError::Removed`]: it has none, anything else: it may have one.
+    /// The node's change log. [`LogError::Removed`] means that it has none. After any other error
+    /// it may have one.
     pub log: Result<Arc<dyn ChangeLog>, LogError>,
 }
 
-/// See the module.
+/// A reader that fills missing ranges from other nodes.
 pub(super) struct WholeReader {
     owner: RoutedReader,
     holders: Arc<dyn Holders>,
-    /// The last entry that was returned or is known not to be, or after which reading began.
+    /// The last entry that was returned or deliberately skipped, or the entry after which reading
+    /// started.
     position: Option<Checkpoint>,
-    /// What the owner's log has from a hole on.
+    /// The owner's entries from the missing range onwards, held until that range has been read.
     waiting: Option<Batch>,
     detour: Option<Detour>,
-    /// The gap that is to come, as nobody has what it stands for.
+    /// The gap entry that will be returned, because no node has the changes that it replaces.
     lost: Option<Checkpoint>,
 }
 
-/// On the way to what a hole stands for.
+/// The state of reading one missing range from other nodes.
 struct Detour {
     hole: Hole,
     since: Instant,
@@ -78,27 +87,27 @@ enum Step {
     Pausing(Pin<Box<Sleep>>),
 }
 
-/// What a look at all nodes has found.
+/// The result of searching all nodes.
 enum Found {
     Stretch(Stretch, Batch),
-    /// Nothing lies between.
+    /// No entries are missing between the position and the end of the range.
     Whole,
     Nowhere,
 }
 
-/// What the log of one node has of a hole.
+/// The part of a missing range that one node's change log has.
 struct Stretch {
     log: Arc<dyn ChangeLog>,
     reader: Box<dyn LogReader>,
-    /// Its first entry that is not wanted.
+    /// The first entry of that change log that is not wanted.
     end: Checkpoint,
-    /// Whether it lacks something itself.
+    /// Whether that change log has a missing range of its own here.
     has_hole: bool,
     is_past: bool,
 }
 
 impl Stretch {
-    /// Returns the next entries; `None` when there are no more.
+    /// Returns the next entries, or `None` if there are no more.
     async fn next(&mut self) -> Result<Option<Batch>, LogError> {
         while !self.is_past {
             let Some(batch) = self.reader.try_next().await? else {
@@ -113,14 +122,15 @@ impl Stretch {
         Ok(None)
     }
 
-    /// Tells whether nothing is missing up to the end of the hole, once there is nothing more.
+    /// Returns whether this part extends to the end of `hole` with nothing missing. Call only after
+    /// `next` has returned `None`.
     fn is_whole(&self, hole: &Hole) -> bool {
         let reaches = self.log.tail().borrow().resume_lsn >= hole.end();
         !self.has_hole && (self.is_past || reaches)
     }
 }
 
-/// Asks all nodes for what comes after a position in a hole.
+/// Searches all nodes for the entries that follow `after` within a missing range.
 async fn look(holders: Arc<dyn Holders>, after: Checkpoint, hole: Hole) -> Result<Found, LogError> {
     let mut away = None;
     for Held { node, log } in holders.logs().await {
@@ -184,7 +194,8 @@ impl WholeReader {
         batch
     }
 
-    /// Takes what the owner's log has next, up to the first hole; `None` when it begins with one.
+    /// Accepts the owner's next batch up to the first missing range. Returns `None` if the batch
+    /// starts with one.
     fn take(&mut self, batch: Batch) -> Result<Option<Batch>, LogError> {
         let Some((first, last)) = batch.span else {
             return Ok(None);
@@ -196,7 +207,8 @@ impl WholeReader {
         while let Some(hole) = self.holders.first_hole(None, after, last) {
             let parts = batch.clone().split(hole.until);
             let (whole, rest) = parts.map_err(|error| damaged(&error))?;
-            // This log may have what another one lacks, and an entry of that place by chance alone.
+            // The range may be missing only from another node's change log. This change log then
+            // has an entry at exactly that position only by coincidence.
             if rest.span.is_none_or(|(first, _)| first != hole.until) {
                 after = hole.until;
                 continue;
@@ -205,7 +217,7 @@ impl WholeReader {
             if whole.span.is_some() {
                 return Ok(Some(self.returned(whole)));
             }
-            // Who begins right before it lacks nothing.
+            // A reader that starts immediately before the gap entry misses nothing.
             if after >= before(hole.until) {
                 self.pass(&hole)?;
                 return Ok(None);
@@ -231,7 +243,7 @@ impl WholeReader {
         )))
     }
 
-    /// Goes on behind a hole, of which nothing is missing.
+    /// Continues after a missing range that has been filled completely.
     fn pass(&mut self, hole: &Hole) -> Result<(), LogError> {
         self.position = Some(hole.until);
         if let Some(rest) = self.waiting.take() {
@@ -241,7 +253,8 @@ impl WholeReader {
         Ok(())
     }
 
-    /// Returns what comes on a detour; `None` when there is none any more.
+    /// Returns the next batch of the missing range being read from other nodes. Returns `None` if
+    /// no such read is in progress any more.
     async fn go_round(&mut self) -> Result<Option<Batch>, LogError> {
         while let Some(detour) = &mut self.detour {
             let hole = detour.hole.clone();
@@ -253,7 +266,8 @@ impl WholeReader {
                 Step::Reading(stretch) => match stretch.next().await {
                     Ok(Some(batch)) => return Ok(Some(self.returned(batch))),
                     Ok(None) if stretch.is_whole(&hole) => Some(Found::Whole),
-                    // Another node may have more, or this one when it is back.
+                    // Search again: another node may have more, or this node may once it is
+                    // reachable again.
                     Ok(None) | Err(_) => None,
                 },
                 Step::Looking(found) => match found.await {
@@ -302,7 +316,7 @@ impl WholeReader {
     }
 }
 
-/// Says which changes are waited for, and what can be done.
+/// Adds to the error which changes the reader is waiting for, and what the operator can do.
 fn missing(hole: &Hole, error: LogError) -> LogError {
     let LogError::Away { node, reason } = error else {
         return error;

@@ -1,7 +1,9 @@
-//! Finds the source's triggers, rules and event triggers that would fire in the applier's session.
+//! Hooks: finds the triggers, rules and event triggers that came from the source and would fire in
+//! the applier's session.
 //!
-//! Those that the replica's administrator has made are meant to fire. `pgcapture.hooks` tells the two kinds apart; it
-//! exists only on a replica that has any. [`pgcapture_engine::apply::muting`] decides when they are disabled.
+//! Hooks created by the replica's administrator are meant to fire. The table `pgcapture.hooks`
+//! distinguishes the two kinds, and exists only on a replica that has hooks.
+//! [`pgcapture_engine::apply::muting`] decides when the source's hooks are disabled.
 
 use pgcapture_engine::{
     apply::muting::{Hook, Muting},
@@ -15,8 +17,9 @@ use crate::postgres::{
     row::{first_column, first_flag, owned, text},
 };
 
-/// The hooks that fire with `session_replication_role = replica`. `root` is the trigger on a partitioned table from
-/// which a partition has its own, and otherwise the hook itself.
+/// Selects the hooks that fire with `session_replication_role = replica`. For a trigger that a
+/// partition inherits, `root` is the trigger on the partitioned table. Otherwise it is the hook
+/// itself.
 const FIRING: &str = "SELECT tableoid AS classid, oid AS objid, xmin AS written, tgrelid AS relid, 'TRIGGER' AS kind, \
       tgname AS name, tgenabled AS state, (WITH RECURSIVE up (id, parent, depth) AS (SELECT g.oid, g.tgparentid, 0 \
        UNION ALL SELECT oid, tgparentid, depth + 1 FROM up JOIN pg_trigger ON oid = parent WHERE tgenabled IN ('A', 'R')) \
@@ -33,7 +36,8 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.hooks \
 
 const IDENTITY: &str = "kind || ' ' || (pg_identify_object(classid, objid, 0)).identity";
 
-/// Returns a statement which notes that the hooks that the open transaction has made or enabled are the source's.
+/// Returns a statement that records the hooks created or enabled by the open transaction as the
+/// source's.
 pub(in crate::postgres) fn remember_new_hooks_sql() -> String {
     let new = format!(
         "FROM ({FIRING}) h WHERE root = objid AND age(written) <= 0 AND age(written) > -10000000"
@@ -45,13 +49,13 @@ pub(in crate::postgres) fn remember_new_hooks_sql() -> String {
     )
 }
 
-/// Names the hooks that a source has now.
+/// Returns the names of a source's current hooks.
 pub(crate) async fn hooks_of_source(source: &mut Connection) -> Result<Vec<String>, PgError> {
     let sql = format!("SELECT {IDENTITY} FROM ({FIRING}) h");
     Ok(first_column(&source.query(&sql).await?))
 }
 
-/// Reads the source's hooks on a replica. None may be disabled.
+/// Reads the source's hooks on a replica. Call only while no hook is muted.
 pub(in crate::postgres) async fn read_hooks(wire: &mut Wire) -> Result<Muting, PgError> {
     let has_any = "SELECT to_regclass('pgcapture.hooks') IS NOT NULL";
     if !first_flag(&wire.query(has_any).await?, 0) {
@@ -83,10 +87,10 @@ pub(in crate::postgres) async fn read_hooks(wire: &mut Wire) -> Result<Muting, P
     Ok(Muting::new(hooks.collect::<Result<_, PgError>>()?))
 }
 
-/// The session must be settled for those that return a future.
+/// The async methods require that the session has no pending results.
 impl Session {
-    /// Tells whether there are hooks of which it is not known whose they are: the replica is older than
-    /// `pgcapture.hooks`, was the source before a switchover, or has got a hook of its own.
+    /// Returns whether there are hooks of unknown origin. That happens if the replica predates
+    /// `pgcapture.hooks`, was the source before a switchover, or has been given a hook of its own.
     pub(crate) async fn has_unknown_hooks(&mut self) -> Result<bool, PgError> {
         let mut sql = format!("SELECT 1 FROM ({FIRING}) h WHERE root = objid");
         if self.has_table("pgcapture.hooks").await? {
@@ -97,7 +101,8 @@ impl Session {
         Ok(!self.wire.query(&sql).await?.is_empty())
     }
 
-    /// Takes the unknown hooks for the source's if it has hooks of the same names, and for the replica's otherwise.
+    /// Classifies each unknown hook as the source's if the source has a hook of the same name, and
+    /// as the replica's otherwise.
     pub(crate) async fn classify_hooks(&mut self, of_source: &[String]) -> Result<(), PgError> {
         let sql = format!(
             "{TABLE}; INSERT INTO pgcapture.hooks SELECT classid, objid, {IDENTITY} = ANY ({}) FROM ({FIRING}) h \
@@ -107,33 +112,34 @@ impl Session {
         self.wire.query(&sql).await.map(drop)
     }
 
-    /// Notes the hooks that a replayed statement has made, and reads all of them again.
+    /// Records the hooks that a replayed statement has created, and reloads all hooks.
     pub(crate) async fn remember_new_hooks(&mut self) -> Result<(), PgError> {
         self.wire.query(&remember_new_hooks_sql()).await?;
         self.load_hooks().await
     }
 
-    /// Reads the source's hooks. None may be disabled.
+    /// Loads the source's hooks. Call only while no hook is muted.
     pub(crate) async fn load_hooks(&mut self) -> Result<(), PgError> {
         self.muting = read_hooks(&mut self.wire).await?;
         Ok(())
     }
 
-    /// Puts the statements that keep the source's hooks on a table from firing until [`Self::unmute`] or the commit.
+    /// Queues the statements that disable the source's hooks on a table until [`Self::unmute`] or
+    /// the commit.
     pub(crate) fn mute(&mut self, schema: &str, table: &str) {
         for statement in self.muting.before_write(schema, table) {
             self.run(&statement);
         }
     }
 
-    /// Puts the statements that enable all hooks again.
+    /// Queues the statements that enable all hooks again.
     pub(crate) fn unmute(&mut self) {
         for statement in self.muting.restore() {
             self.run(&statement);
         }
     }
 
-    /// Runs DDL of our own without the source's event triggers.
+    /// Runs our own DDL without firing the source's event triggers.
     pub(super) async fn run_own_ddl(&mut self, statements: Vec<String>) -> Result<(), PgError> {
         if statements.is_empty() {
             return Ok(());

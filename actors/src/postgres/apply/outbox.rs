@@ -1,56 +1,57 @@
-//! Messages that wait to be sent, and the answers that will come to them.
+//! Buffers outgoing protocol messages and tracks the responses that they will produce.
 
 use std::collections::{HashSet, VecDeque};
 
 use pgcapture_engine::apply::{Statement, planner::Statements};
 
-/// How a binary COPY begins: its signature, no flags and no extension of the head.
+/// Header of a binary COPY: the signature, no flags and no header extension.
 const COPY_HEAD: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
-/// How it ends.
+/// Trailer of a binary COPY.
 const COPY_END: &[u8] = &[0xff, 0xff];
 
-/// An answer that is waited for.
+/// An expected response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Expected {
-    /// A statement that touches so many rows.
+    /// The completion of a statement that must affect this many rows.
     Rows(u64),
-    /// A statement of which only the success matters.
+    /// The completion of a statement for which only success matters.
     Done,
-    /// A COMMIT: the server answers with ROLLBACK when the transaction had failed.
+    /// The completion of a COMMIT. The server responds with ROLLBACK if the transaction had failed.
     Commit,
-    /// The server is ready for more.
+    /// `ReadyForQuery`.
     Ready,
 }
 
-/// What is to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     pub(super) bytes: Vec<u8>,
     pub(super) expected: VecDeque<Expected>,
-    /// Statements that the session has.
+    /// Ids of the statements prepared in the session.
     prepared: HashSet<u32>,
 }
 
 impl Outbox {
-    /// Adds a simple query whose statements give these answers.
+    /// Adds a simple query whose statements produce the responses in `answers`.
     pub(super) fn query(&mut self, sql: &str, answers: &[Expected]) {
         self.message(b'Q', |bytes| put_text(sql, bytes));
         self.expected.extend(answers);
         self.expected.push_back(Expected::Ready);
     }
 
-    /// Asks the server to answer everything so far.
+    /// Adds a `Sync` message, which makes the server respond to everything sent so far.
     pub(super) fn sync(&mut self) {
         self.message(b'S', |_| {});
         self.expected.push_back(Expected::Ready);
     }
 
-    /// Forgets what the session has prepared; it must forget as well.
+    /// Clears the record of prepared statements. The caller must also deallocate them in the
+    /// session.
     pub(super) fn forget_prepared(&mut self) {
         self.prepared.clear();
     }
 
-    /// Asks for the text of values of these types, each with its length before it.
+    /// Adds a query for the text form of values of the given types. Each value in `values` is
+    /// prefixed with its length.
     pub(super) fn ask_texts(&mut self, types: &[u32], values: &[u8]) {
         let columns: Vec<_> = (1..=types.len()).map(|at| format!("${at}::text")).collect();
         self.parse("", &format!("SELECT {}", columns.join(", ")), types);
@@ -77,13 +78,13 @@ impl Outbox {
         });
     }
 
-    /// Binds and executes.
+    /// Adds a `Bind` and an `Execute` message.
     fn bind(&mut self, name: &str, count: usize, texts: &[usize], values: &[u8]) {
         self.message(b'B', |bytes| {
             put_text("", bytes);
             put_text(name, bytes);
             if texts.is_empty() {
-                // One format for all of them: binary.
+                // A single format code for all parameters: binary.
                 bytes.extend_from_slice(&[0, 1, 0, 1]);
             } else {
                 put_count(count, bytes);
@@ -103,7 +104,7 @@ impl Outbox {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(&[0; 4]);
         write(&mut self.bytes);
-        // The server refuses what is longer.
+        // Saturating is safe, because the server rejects a message of that length.
         let length = u32::try_from(self.bytes.len() - start).unwrap_or(u32::MAX);
         if let Some(place) = self.bytes.get_mut(start..start + 4) {
             place.copy_from_slice(&length.to_be_bytes());
@@ -131,13 +132,15 @@ impl Statements for Outbox {
     }
 }
 
-/// A text ends with a zero; PostgreSQL has none inside.
+/// Writes a NUL-terminated string. Embedded NUL bytes are dropped, because PostgreSQL text cannot
+/// contain them.
 fn put_text(text: &str, bytes: &mut Vec<u8>) {
     bytes.extend(text.bytes().filter(|byte| *byte != 0));
     bytes.push(0);
 }
 
-/// A statement has up to 65,535 parameters, a table up to 1,600 columns.
+/// Writes a 16-bit count. That is enough: a statement has at most 65,535 parameters, and a table at
+/// most 1,600 columns.
 fn put_count(count: usize, bytes: &mut Vec<u8>) {
     let count = u16::try_from(count).unwrap_or(u16::MAX);
     bytes.extend_from_slice(&count.to_be_bytes());

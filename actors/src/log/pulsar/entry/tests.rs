@@ -1,11 +1,11 @@
-//! Entries in both directions, ours and those of the Go program.
+//! Tests for encoding and decoding Pulsar entries, both ours and those of the Go implementation.
 
 use pgcapture_proto::pgcapture::{Change, Message, message};
 use proptest::prelude::*;
 
 use super::*;
 
-/// A transaction with a row for each table and operation.
+/// Builds a transaction with one row for each pair of table and operation.
 fn transaction(lsn: u64, rows: &[(&str, i32)]) -> Batch {
     let mut builder = BatchBuilder::default();
     let mut seq = 0;
@@ -68,7 +68,7 @@ fn an_entry_says_what_was_written() {
     assert_eq!(stored.batch.resume_lsn, Lsn(500), "what the label says");
 }
 
-/// The Go program writes the same messages, and nothing beside them.
+/// The Go implementation writes the same messages, but no label.
 #[test]
 fn an_entry_of_another_program_says_where_it_ends() {
     let batch = transaction(100, &[("a", 0)]);
