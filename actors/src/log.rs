@@ -246,7 +246,7 @@ pub struct LogExtent {
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// A newer epoch owns the change log.
-    #[error("epoch {asked} may not write: the log belongs to epoch {held}")]
+    #[error("epoch {asked} may not write: the change log belongs to epoch {held}")]
     Fenced {
         /// The epoch that was rejected.
         asked: Epoch,
@@ -254,7 +254,7 @@ pub enum LogError {
         held: Epoch,
     },
     /// Retention has removed the position.
-    #[error("position {asked} is no longer in the log; the earliest one is {earliest}")]
+    #[error("position {asked} is no longer in the change log; the earliest position is {earliest}")]
     Removed {
         /// The requested position, as text.
         asked: String,
@@ -270,7 +270,7 @@ pub enum LogError {
         last: Checkpoint,
     },
     /// Stored bytes do not match their checksum.
-    #[error("{} is damaged at byte {offset}: {what}", file.display())]
+    #[error("{} is corrupt at byte {offset}: {what}", file.display())]
     Corrupt {
         file: PathBuf,
         /// Byte offset in the file.
@@ -279,7 +279,7 @@ pub enum LogError {
         what: String,
     },
     /// A file was written by a newer version of pgcapture.
-    #[error("{} has format version {found}; this pgcapture reads up to {supported}", file.display())]
+    #[error("{} has format version {found}; this pgcapture reads versions up to {supported}", file.display())]
     NewerVersion {
         file: PathBuf,
         /// The file's format version.
@@ -302,7 +302,7 @@ pub enum LogError {
         source: io::Error,
     },
     /// The node that has the change log is unreachable, or no longer runs the source.
-    #[error("{node} does not deliver the log: {reason}")]
+    #[error("cannot read the change log from {node}: {reason}")]
     Away {
         /// The node's name or address.
         node: String,
@@ -313,7 +313,7 @@ pub enum LogError {
     #[error(transparent)]
     Pulsar(#[from] PulsarError),
     /// The change log was closed, or its writer stopped after an earlier error.
-    #[error("the log is closed: {reason}")]
+    #[error("the change log is closed: {reason}")]
     Closed {
         reason: String,
     },

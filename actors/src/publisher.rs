@@ -48,10 +48,10 @@ struct StartAnew(Origin);
 /// change log.
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
-    #[error("the log did not take a batch")]
+    #[error("cannot write a batch to the change log")]
     Log(#[from] LogError),
     /// The publisher has stopped, after a panic or because the pipeline is shutting down.
-    #[error("the publisher is gone")]
+    #[error("the publisher has stopped")]
     Gone,
 }
 
@@ -116,7 +116,7 @@ impl Handler<DecodedBatch> for Publisher {
         let lease = self.lease.clone();
         self.with_writer(async move |writer| {
             if !lease.is_held() {
-                let reason = "the node cannot prove its right to write it".to_owned();
+                let reason = "the node does not hold the lease to write it".to_owned();
                 return Err(LogError::Closed { reason });
             }
             writer.append(batch).await
@@ -152,7 +152,7 @@ impl Publisher {
             let result = match &mut writer {
                 Some(writer) => work(writer.as_mut()).await,
                 None => Err(LogError::Closed {
-                    reason: "its writer is gone".to_owned(),
+                    reason: "its writer is no longer available".to_owned(),
                 }),
             };
             (writer, result)

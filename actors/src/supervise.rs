@@ -231,7 +231,7 @@ where
             addr_tx.send_replace(Some(build(alive).start()));
             tokio::select! {
                 _ = gone => {
-                    tracing::error!(actor = name, "actor ended unexpectedly; starting a new one");
+                    tracing::error!(actor = name, "actor stopped unexpectedly; restarting it");
                     metrics::counter!("pgcapture_actor_restarts_total", "actor" => name).increment(1);
                 }
                 () = shutdown.cancelled() => break,

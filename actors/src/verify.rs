@@ -165,8 +165,8 @@ impl Verifier<'_> {
         let names: Vec<_> = names.chain(uncaptured.iter().map(|it| &it.name)).collect();
         let mut wanted = self.options.tables.iter();
         let what = match wanted.find(|it| !names.iter().any(|name| matches(it, name))) {
-            Some(pattern) => format!("the replica follows no table {pattern}"),
-            None if names.is_empty() => "the replica follows no table".to_owned(),
+            Some(pattern) => format!("the replica replicates no table that matches {pattern}"),
+            None if names.is_empty() => "the replica replicates no tables".to_owned(),
             None => return Ok((tables, uncaptured)),
         };
         Err(refused(&codes::NO_TABLE, what))

@@ -118,13 +118,14 @@ impl Site for Cluster {
         let fault = Fault::draw(number, rng);
         let mut not_moved = None;
         if fault.with_source {
-            let what = format!("the source to go to n{}", fault.victim + 1);
+            let what = format!("the source to move to n{}", fault.victim + 1);
             let moved = self.move_source(READER, fault.victim);
             not_moved = trouble_of(MOVED_WITHIN, &what, moved).await;
         }
         let mut strike = Strike::showing("liveness/not_moved", not_moved);
         let name = fault.name(self.owner_now().await? == Some(fault.victim));
-        let victim = self.nodes.get_mut(fault.victim).context("one of three")?;
+        let victim = self.nodes.get_mut(fault.victim).context("the fault's target must be one of the three \
+             nodes")?;
         if let Some(what) = fault.kind.strike(victim, fault.lasts_ms).await? {
             strike.troubles.push(("node/ended_badly", what));
         }

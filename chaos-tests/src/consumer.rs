@@ -130,7 +130,7 @@ impl<M: Manner> Consumer<M> {
     /// Fails if the consumer failed, which invalidates the run.
     pub async fn stop(mut self) -> Result<(M, Progress)> {
         self.leave.send_replace(true);
-        let ended = self.task.join_next().await.context("the consumer runs")?;
+        let ended = self.task.join_next().await.context("the consumer task is not running")?;
         let manner = ended?.context("the consumer failed")?;
         Ok((manner, self.progress.borrow().clone()))
     }
@@ -189,7 +189,7 @@ pub(crate) async fn open(address: &str, uri: &str, wishes: &[(&str, Value)]) -> 
 pub(crate) async fn send(stream: &Capture, answer: CaptureAck) -> Option<String> {
     match timeout(ACK_WITHIN, stream.send(Type::Ack(answer))).await {
         Ok(sent) => sent.err().map(|error| format!("{error:#}")),
-        Err(_) => Some("the node takes no acks".to_owned()),
+        Err(_) => Some("timed out sending an ack to the node".to_owned()),
     }
 }
 

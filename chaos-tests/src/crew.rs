@@ -43,8 +43,8 @@ impl Crew {
         tokio::select! {
             done = other => done,
             Some(ended) = self.tasks.join_next() => {
-                ended?.context("a task of the harness failed")?;
-                bail!("a task of the harness ended by itself")
+                ended?.context("a harness task failed")?;
+                bail!("a harness task exited unexpectedly")
             }
         }
     }
@@ -53,7 +53,7 @@ impl Crew {
     pub(crate) async fn stop(&mut self) -> Result<()> {
         self.shift.turn_to(Phase::Stop);
         while let Some(ended) = self.tasks.join_next().await {
-            ended?.context("a task of the harness failed")?;
+            ended?.context("a harness task failed")?;
         }
         Ok(())
     }

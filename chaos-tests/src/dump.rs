@@ -216,7 +216,7 @@ impl Options {
         }
         if struck.total() < self.kills {
             findings.add("sound/too_few_faults", || {
-                format!("{struck:?}: the dump was over before")
+                format!("{struck:?}: the dump finished before enough faults were injected")
             });
         }
     }

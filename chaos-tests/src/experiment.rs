@@ -80,7 +80,7 @@ impl<E: Experiment> Call<E> {
             .context("create a directory for the run")?;
         // PostgreSQL's OS user must be able to traverse the directory.
         let open = Permissions::from_mode(0o755);
-        std::fs::set_permissions(&dir, open).context("open it to others")?;
+        std::fs::set_permissions(&dir, open).context("make the run's directory accessible to other users")?;
         let stage = Stage {
             seed,
             dir: dir.path().to_owned(),
@@ -117,7 +117,7 @@ fn find_node(given: Option<&Path>) -> Result<PathBuf> {
     let folders = own.ancestors().skip(1).take(2);
     let places: Vec<_> = folders.map(|folder| folder.join("pgcapture")).collect();
     let found = places.iter().find(|place| place.is_file()).cloned();
-    found.with_context(|| format!("there is none of {places:?}; use --binary"))
+    found.with_context(|| format!("none of {places:?} exists; use --binary"))
 }
 
 /// The environment of a run: its seed, directory and binaries.

@@ -98,7 +98,7 @@ async fn kill_walsender(server: &Server) -> Result<Strike> {
     let first = "SELECT min(pid) FROM pg_stat_replication";
     let walsender = server.value(first).await?.parse().ok();
     if let Some(walsender) = walsender {
-        let walsender = Pid::from_raw(walsender).context("a process id")?;
+        let walsender = Pid::from_raw(walsender).context("invalid process id")?;
         kill_process(walsender, Signal::KILL).context("kill a walsender")?;
     }
     Ok(Strike {
@@ -151,7 +151,7 @@ impl Kind {
                 if ended.is_none() {
                     node.kill().await?;
                 }
-                trouble = ended.map(|status| format!("it ended with {status} while starting"));
+                trouble = ended.map(|status| format!("the process exited with {status} during startup"));
             }
             Self::Restart => trouble = end_politely(node).await,
             Self::Freeze => {
@@ -169,7 +169,7 @@ impl Kind {
 /// Stops a node gracefully and kills it if it does not exit. Returns a description if the shutdown
 /// was not clean.
 pub(crate) async fn end_politely(node: &mut Node) -> Option<String> {
-    trouble_of(END_WITHIN, "an end after SIGTERM", node.stop()).await
+    trouble_of(END_WITHIN, "the node to exit after SIGTERM", node.stop()).await
 }
 
 /// Awaits an operation that the product must complete. Returns a description if it fails or times
@@ -181,7 +181,7 @@ pub(crate) async fn trouble_of<T>(
 ) -> Option<String> {
     match timeout(within, done).await {
         Ok(done) => done.err().map(|error| format!("{error:#}")),
-        Err(_) => Some(format!("waited {within:?} for {what}")),
+        Err(_) => Some(format!("timed out after {within:?} waiting for {what}")),
     }
 }
 
@@ -192,5 +192,5 @@ pub(crate) fn revive(node: &mut Node) -> Result<Option<String>> {
         return Ok(None);
     };
     node.launch()?;
-    Ok(Some(format!("it ended with {status} by itself")))
+    Ok(Some(format!("the process exited unexpectedly with {status}")))
 }

@@ -74,7 +74,7 @@ impl Experiment for Options {
             }
             let log = format!("node-{}.log", report.findings.len());
             let kept = fs::copy(at.world.node.log_file(), stage.dir.join(log));
-            kept.context("keep the node's log")?;
+            kept.context("save the node's log")?;
         }
         Ok(())
     }

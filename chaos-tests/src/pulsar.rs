@@ -188,7 +188,7 @@ impl AroundTopic {
         let pulsar = Pulsar::setup().within(&stage.dir).start();
         let (server, pulsar) = tokio::try_join!(stage.server().start(), pulsar)?;
         let pulsar =
-            pulsar.context("there is no Apache Pulsar: deploy/quickstart install --test")?;
+            pulsar.context("Apache Pulsar is not installed; run: deploy/quickstart install --test")?;
         let archive = Archive::create(&pulsar).await?;
         server.sql(CREATE).await?;
         let (url, service) = (server.url("postgres"), pulsar.url());

@@ -103,7 +103,7 @@ impl Experiment for Options {
         for in_copy in faults.iter().cycle() {
             let played = Box::pin(run.round(*in_copy, faults.to_vec())).await;
             fs::copy(run.site.world.node.log_file(), stage.dir.join("node.log"))
-                .context("keep the node's log")?;
+                .context("save the node's log")?;
             played?;
             if run.report.has_findings() || Instant::now() >= deadline {
                 break;
@@ -179,7 +179,7 @@ impl Run<'_> {
             let mut commits = self.commits.subscribe();
             let wanted = *commits.borrow() + BETWEEN;
             let written = timeout(PATIENCE, commits.wait_for(|count| *count >= wanted));
-            written.await.map(drop).context("nothing is written")?;
+            written.await.map(drop).context("timed out waiting for the writers to commit")?;
             if !self.gets_on().await? {
                 break;
             }

@@ -77,7 +77,7 @@ impl FromStr for Pause {
         let to_ms = |seconds: &str| {
             let seconds: f64 = seconds
                 .parse()
-                .map_err(|_| format!("\"{text}\" is not seconds such as 0.1-2.5"))?;
+                .map_err(|_| format!("\"{text}\" is not a number or range of seconds such as 0.1-2.5"))?;
             let is_sensible = (0.0..=3600.0).contains(&seconds);
             is_sensible
                 .then_some((seconds * 1000.0) as u64)
@@ -85,7 +85,7 @@ impl FromStr for Pause {
         };
         let (shortest_ms, longest_ms) = (to_ms(shortest)?, to_ms(longest)?);
         if shortest_ms > longest_ms {
-            return Err(format!("\"{text}\": the shorter one comes first"));
+            return Err(format!("\"{text}\": the shorter pause must come first"));
         }
         Ok(Self {
             shortest_ms,

@@ -218,7 +218,7 @@ impl ClientBuilder {
         }
         if addresses.is_empty() {
             return Err(Error::Config(
-                "no endpoint; write for example http://n1:7700".to_owned(),
+                "no endpoint; specify one, for example http://n1:7700".to_owned(),
             ));
         }
         let learned = self.learned.get().map_or(&[][..], Vec::as_slice);
@@ -235,7 +235,7 @@ impl ClientBuilder {
     pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>, Error> {
         let tls = self.tls()?;
         let build = |address: String| {
-            let bad = |_| Error::Config(format!("{address} is no address such as http://n1:7700"));
+            let bad = |_| Error::Config(format!("{address} is not a valid address such as http://n1:7700"));
             let secure = address.starts_with("https://");
             let mut endpoint = Endpoint::from_shared(address.clone())
                 .map_err(bad)?
@@ -280,7 +280,7 @@ impl ClientBuilder {
             None => self.token.clone(),
         };
         let Some(token) = token else { return Ok(None) };
-        let bad = |_| Error::Config("the token is no header value".to_owned());
+        let bad = |_| Error::Config("the token is not a valid header value".to_owned());
         let mut value = MetadataValue::try_from(format!("Bearer {token}")).map_err(bad)?;
         value.set_sensitive(true);
         Ok(Some(value))

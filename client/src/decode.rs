@@ -35,7 +35,7 @@ pub enum ValueError {
     #[error("it is NULL; make the field an Option or a Field")]
     Null,
     /// The Rust type does not accept this PostgreSQL type.
-    #[error("the Rust type does not take this PostgreSQL type")]
+    #[error("the Rust type does not accept this PostgreSQL type")]
     Mismatch,
     /// An array element is NULL, but the Rust element type is not optional.
     #[error("one of its elements is NULL; make the field {fitting}")]
@@ -45,13 +45,13 @@ pub enum ValueError {
     },
     /// The text is not valid UTF-8.
     #[error(
-        "it is not UTF-8, as happens in a database with the encoding SQL_ASCII; read it as bytes \
-         (Vec<u8>), or mend the row"
+        "it is not UTF-8, which can happen in a database with the encoding SQL_ASCII; read it as bytes \
+         (Vec<u8>), or fix the row"
     )]
     NotUtf8,
     /// The bytes are not a valid value of the type. The cause may quote the value, so error
     /// messages omit it.
-    #[error("its bytes are no value of the type")]
+    #[error("its bytes are not a valid value of the type")]
     Invalid(#[source] BoxError),
 }
 
@@ -60,7 +60,7 @@ pub enum ValueError {
 #[non_exhaustive]
 pub enum DecodeErrorKind {
     /// The change does not contain the column.
-    #[error("it is not part of the change; a column that PostgreSQL may leave out needs Field")]
+    #[error("it is not part of the change; use Field for a column that PostgreSQL may omit")]
     Missing,
     /// The value cannot be decoded as the field's type.
     #[error(transparent)]

@@ -107,7 +107,7 @@ impl StartDump {
     /// before starting it again.
     pub async fn start(mut self) -> Result<DumpHandle, Error> {
         if self.stream.is_empty() || self.consumer.as_deref() == Some("") {
-            let what = "a stream and a consumer have names";
+            let what = "stream and consumer names must not be empty";
             return Err(Error::Config(what.to_owned()));
         }
         if self.request.tables.is_empty() {

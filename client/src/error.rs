@@ -31,7 +31,7 @@ pub struct Gap {
 #[non_exhaustive]
 pub enum Error {
     /// An option is invalid. Nothing was sent.
-    #[error("bad option: {0}")]
+    #[error("invalid option: {0}")]
     Config(String),
     /// A file named in the options cannot be read.
     #[error("cannot read {path}")]
@@ -53,9 +53,9 @@ pub enum Error {
     },
     /// The node rejected this client's certificate, or the client rejected the node's.
     #[error(
-        "{endpoint} and this client do not trust each other: {reason}; next: trust the authority that \
-         made the node's certificate (ca_file), and show one of the authority that its [tls] client_ca \
-         names (identity_files); `pgcapture cert issue NAME --client` makes one"
+        "certificate verification between {endpoint} and this client failed: {reason}; next: trust the CA \
+         that issued the node's certificate (ca_file), and present a client certificate from the CA in the \
+         node's [tls] client_ca (identity_files); `pgcapture cert issue NAME --client` creates one"
     )]
     Untrusted {
         /// The node's address.
@@ -64,7 +64,7 @@ pub enum Error {
         reason: String,
     },
     /// The gateway returned a gRPC error status.
-    #[error("the gateway answered {code:?}: {message}")]
+    #[error("the gateway returned {code:?}: {message}")]
     Status {
         /// The gRPC status code.
         code: Code,
@@ -72,7 +72,7 @@ pub enum Error {
         message: String,
     },
     /// The gateway sent a malformed message. Retrying would not help.
-    #[error("the gateway sent a message that cannot be read: {0}")]
+    #[error("the gateway sent a malformed message: {0}")]
     Protocol(&'static str),
     /// A row cannot be decoded into its Rust type.
     ///
@@ -91,7 +91,7 @@ pub enum Error {
     #[error("the stream is closed")]
     Closed,
     /// An operation timed out.
-    #[error("{what} took longer than {after:?}")]
+    #[error("timed out after {after:?} waiting for {what}")]
     Timeout {
         /// The operation that timed out.
         what: &'static str,

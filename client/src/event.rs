@@ -170,7 +170,7 @@ impl Unanswered {
                 ticket.nack(reason.as_ref()).await
             }
             Answer::Group(group) => {
-                tracing::debug!(reason = reason.as_ref(), "debounced change comes back");
+                tracing::debug!(reason = reason.as_ref(), "requeued a debounced change");
                 drop(group);
                 Ok(())
             }

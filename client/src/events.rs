@@ -77,7 +77,7 @@ impl Hooks {
         };
         let skipped = self.skipped.fetch_add(1, Ordering::Relaxed) + 1;
         if skipped.is_power_of_two() {
-            tracing::warn!(%error, skipped, "a row was acknowledged undecoded");
+            tracing::warn!(%error, skipped, "acknowledged a row that could not be decoded");
         }
         see(&error);
         Ok(())

@@ -74,12 +74,12 @@ impl Options {
     pub(crate) fn init(&self, program: &str) -> Result<proto::CaptureInit, Error> {
         if self.stream.is_empty() || self.consumer.as_deref() == Some("") {
             return Err(Error::Config(
-                "a stream and a consumer have names".to_owned(),
+                "stream and consumer names must not be empty".to_owned(),
             ));
         }
         if [self.batch_size, self.credits, self.max_in_flight].contains(&Some(0)) {
             return Err(Error::Config(
-                "batch, credits and max_in_flight are at least 1".to_owned(),
+                "batch, credits and max_in_flight must be at least 1".to_owned(),
             ));
         }
         let mut fields = BTreeMap::new();

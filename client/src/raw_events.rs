@@ -270,7 +270,8 @@ impl RawEvents {
         // stream.
         match self.plan.client.settings().endpoints() {
             Ok(endpoints) => self.endpoints = endpoints,
-            Err(error) => tracing::warn!(%error, "going on with the certificates read before"),
+            Err(error) => tracing::warn!(%error, "cannot reload the certificates; continuing with the \
+                 previous ones"),
         }
         let endpoint = self
             .endpoints
@@ -385,7 +386,7 @@ impl RawEvents {
     }
 }
 
-const UNREADABLE: Error = Error::Protocol("a message does not parse");
+const UNREADABLE: Error = Error::Protocol("a message cannot be parsed");
 
 /// Decodes the message kinds that need no fast path. Returns `None` for kinds added by a later
 /// version.

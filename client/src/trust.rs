@@ -18,8 +18,8 @@ use crate::error::Error;
 const DISTRUST: [&str; 2] = ["invalid peer certificate", "received fatal alert"];
 
 /// Hint that is appended if a TLS connection broke without a reason.
-const PERHAPS: &str = "a node that does not take this client's certificate ends the connection so; if its \
-                       [tls] client_ca is set, name a certificate of that authority with identity_files";
+const PERHAPS: &str = "a node closes the connection this way when it rejects this client's certificate; if \
+                       its [tls] client_ca is set, pass a certificate from that CA with identity_files";
 
 /// Describes the certificate rejection that caused a call to fail, if any.
 ///
@@ -43,7 +43,7 @@ fn said_by(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     }
     let said = innermost?;
     Some(match said.strip_prefix("received fatal alert: ") {
-        Some(alert) => format!("the node does not take this client's certificate ({alert})"),
+        Some(alert) => format!("the node rejected this client's certificate ({alert})"),
         None => said.replacen("peer certificate", "certificate of the node", 1),
     })
 }

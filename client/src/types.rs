@@ -22,7 +22,7 @@ struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
     fn take(&mut self, count: usize) -> Result<&'a [u8], BoxError> {
-        let (taken, rest) = self.0.split_at_checked(count).ok_or("it ends too early")?;
+        let (taken, rest) = self.0.split_at_checked(count).ok_or("it is truncated")?;
         self.0 = rest;
         Ok(taken)
     }
@@ -42,7 +42,7 @@ impl<'a> Reader<'a> {
         if self.0.is_empty() {
             Ok(())
         } else {
-            Err("it goes on behind its end".into())
+            Err("it has trailing bytes".into())
         }
     }
 }
@@ -98,7 +98,7 @@ impl<'a> FromSql<'a> for Inet {
         let address = match length {
             4 => IpAddr::from(reader.bytes::<4>()?),
             16 => IpAddr::from(reader.bytes::<16>()?),
-            _ => return Err("an address has 4 or 16 bytes".into()),
+            _ => return Err("an address must have 4 or 16 bytes".into()),
         };
         reader.end()?;
         Ok(Self { address, prefix })
@@ -127,7 +127,7 @@ impl<'a, T: FromSql<'a>> FromSql<'a> for Range<T> {
         const LOWER_OPEN: u8 = 8;
         const UPPER_OPEN: u8 = 16;
         let Kind::Range(member) = ty.kind() else {
-            return Err("it is no range".into());
+            return Err("it is not a range".into());
         };
         let mut reader = Reader(raw);
         let [flags] = reader.bytes()?;
@@ -169,7 +169,7 @@ pub struct Array<T> {
 impl<'a, T: FromSql<'a>> FromSql<'a> for Array<T> {
     fn from_sql(ty: &Type, raw: &'a [u8]) -> Result<Self, BoxError> {
         let Kind::Array(member) = ty.kind() else {
-            return Err("it is no array".into());
+            return Err("it is not an array".into());
         };
         let mut reader = Reader(raw);
         let count = i32::from_be_bytes(reader.bytes()?);
@@ -185,7 +185,7 @@ impl<'a, T: FromSql<'a>> FromSql<'a> for Array<T> {
         }
         let expected = dimensions.iter().copied().reduce(usize::saturating_mul);
         if values.len() != expected.unwrap_or(0) {
-            return Err("it has another number of elements than its dimensions say".into());
+            return Err("its element count does not match its dimensions".into());
         }
         Ok(Self { dimensions, values })
     }
@@ -232,7 +232,7 @@ impl<'a> FromSql<'a> for Numeric {
             0xC000 => Ok(Self("NaN".to_owned())),
             0xD000 => Ok(Self("Infinity".to_owned())),
             0xF000 => Ok(Self("-Infinity".to_owned())),
-            _ => Err("its sign is none that PostgreSQL has".into()),
+            _ => Err("its sign is invalid".into()),
         }
     }
 

@@ -36,8 +36,8 @@ pub(crate) enum Body {
     Unknown,
 }
 
-const TRUNCATED: Error = Error::Protocol("a message ends too early");
-const VARINT: Error = Error::Protocol("a number is too long");
+const TRUNCATED: Error = Error::Protocol("a message is truncated");
+const VARINT: Error = Error::Protocol("a varint is too long");
 const WIRE_TYPE: Error = Error::Protocol("a field has an unknown wire type");
 const UTF8: Error = Error::Protocol("a name is not UTF-8");
 const TOO_LARGE: Error = Error::Protocol("a message is larger than 4 GiB");

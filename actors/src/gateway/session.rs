@@ -160,7 +160,7 @@ pub(super) async fn serve(
         tracing::info!(code, %error, "ended a session");
     }
     if end_tx.send(end).is_err() {
-        tracing::debug!("the consumer went away before it was told why");
+        tracing::debug!("the consumer disconnected before it received the reason");
     }
 }
 
@@ -175,7 +175,7 @@ async fn ordered(order: &mut watch::Receiver<Option<EndReason>>) -> EndReason {
 /// Waits until the `Deliveries` are dropped.
 async fn left(outbound: &mpsc::Sender<Chunk>) -> CaptureError {
     outbound.closed().await;
-    let reason = "it gave the stream up".to_owned();
+    let reason = "it cancelled the stream".to_owned();
     RequestError::Disconnected { reason }.into()
 }
 

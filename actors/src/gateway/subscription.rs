@@ -173,13 +173,13 @@ impl State {
 /// Warns that two different programs share a subscription, so that each misses the other's changes.
 fn tell_shared(stream: &str, strangers: &[String; 2]) {
     let [one, other] = strangers.each_ref().map(|name| match name.as_str() {
-        "" => "a program without a name".to_owned(),
+        "" => "an unnamed program".to_owned(),
         name => format!("{name:?}"),
     });
     tracing::warn!(
         code = codes::SHARED_BY_CHANCE.code,
         stream,
-        "{one} and {other} share the changes of {stream:?}: each misses what the other gets; next: open {stream}/NAME \
-         with a name of its own for each",
+        "{one} and {other} share the changes of {stream:?}: each misses the changes that the other receives; \
+         next: open {stream}/NAME with a different name in each program",
     );
 }

@@ -158,7 +158,7 @@ impl EmbeddedLog {
         };
         let tail = recovered.tail;
         let active = recovered.segments.back().map(Arc::clone);
-        let active = active.expect("a recovered log has a segment");
+        let active = active.expect("a recovered change log has a segment");
         spare.follow(active.bytes.load(Ordering::Relaxed));
         let (tail_sender, tail_receiver) = watch::channel(tail);
         let (committed_sender, committed_receiver) = watch::channel(0);
@@ -180,7 +180,7 @@ impl EmbeddedLog {
             Ok(first) => *shared.earliest() = first,
             // A reader that reaches the damage gets an error. The rest of the change log is still
             // usable.
-            Err(error) => tracing::error!(%error, "the first entry of the log cannot be read"),
+            Err(error) => tracing::error!(%error, "cannot read the first entry of the change log"),
         }
         let micros = |time: Duration| i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
         let ways = (spare, Arc::clone(&options.disk));
@@ -222,7 +222,7 @@ impl EmbeddedLog {
         };
         let joined = tokio::task::spawn_blocking(move || thread.join()).await;
         if !matches!(joined, Ok(Ok(()))) {
-            tracing::error!("the writer thread of a log panicked");
+            tracing::error!("the change log's writer thread panicked");
         }
     }
 
@@ -282,7 +282,7 @@ impl EmbeddedLog {
             };
             let sought = tokio::task::spawn_blocking(seek).await;
             sought.map_err(|error| LogError::Closed {
-                reason: format!("a read ended with {error}"),
+                reason: format!("a read task failed: {error}"),
             })??
         };
         Ok(Position {
@@ -296,7 +296,7 @@ impl EmbeddedLog {
 impl Drop for EmbeddedLog {
     fn drop(&mut self) {
         if let Some(Err(_)) = self.signal_close().map(JoinHandle::join) {
-            tracing::error!("the writer thread of a log panicked");
+            tracing::error!("the change log's writer thread panicked");
         }
     }
 }

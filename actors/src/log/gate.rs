@@ -113,7 +113,7 @@ impl LogReader for GatedReader {
                 return Ok(passed);
             }
             self.limit.changed().await.map_err(|_| LogError::Closed {
-                reason: "its gate is gone".to_owned(),
+                reason: "its gate was dropped".to_owned(),
             })?;
         }
     }

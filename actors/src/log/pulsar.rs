@@ -191,7 +191,8 @@ impl PulsarLog {
         let closed = timeout(CLOSE_TIMEOUT, close).await;
         if let Err(error) = closed.unwrap_or(Err(PulsarError::WriteTimeout)) {
             let topic = self.topic();
-            tracing::warn!(%topic, %error, "the subscriptions of a topic stay behind their consumers");
+            tracing::warn!(%topic, %error, "cannot advance the topic's subscriptions to their consumers' \
+                 committed positions");
         }
     }
 
@@ -211,7 +212,7 @@ impl PulsarLog {
         if let Some(file) = &self.shared.notes_file
             && let Err(error) = file.remove().await
         {
-            tracing::warn!(topic = %self.topic(), %error, "cannot remove the notes about a topic");
+            tracing::warn!(topic = %self.topic(), %error, "cannot remove the topic's notes file");
         }
         Ok(())
     }
@@ -221,7 +222,7 @@ impl PulsarLog {
 impl ChangeLog for PulsarLog {
     async fn open_writer(&self, epoch: Epoch) -> Result<Box<dyn LogWriter>, LogError> {
         if self.shared.options.is_followed {
-            let reason = "somebody else writes its topic".to_owned();
+            let reason = "another program writes to its topic".to_owned();
             return Err(LogError::Closed { reason });
         }
         let writer = TopicWriter::open(Arc::clone(&self.shared), epoch).await?;

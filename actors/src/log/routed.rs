@@ -124,7 +124,7 @@ impl ChangeLog for RoutedLog {
     /// Always fails: a change log is written only on the node that stores it.
     async fn open_writer(&self, _: Epoch) -> Result<Box<dyn LogWriter>, LogError> {
         Err(LogError::Closed {
-            reason: "a log is written on the node that has it".to_owned(),
+            reason: "a change log can be written only on the node that stores it".to_owned(),
         })
     }
 

@@ -51,7 +51,7 @@ struct SelectedReader {
 impl SelectedReader {
     fn select(&mut self, batch: &Batch) -> Result<Batch, LogError> {
         let damaged = |_: MalformedBatch| LogError::Closed {
-            reason: "an entry is not what a log holds".to_owned(),
+            reason: "an entry is malformed".to_owned(),
         };
         let mut selected = BatchBuilder::default();
         for entry in batch {

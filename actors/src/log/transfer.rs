@@ -23,7 +23,7 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 /// Awaits one step of a copy. Fails with [`LogError::Closed`] if the step times out.
 pub async fn step<T>(work: impl Future<Output = Result<T, LogError>>) -> Result<T, LogError> {
     timeout(STALL_MAX, work).await.unwrap_or_else(|_| {
-        let reason = format!("it did not answer for {} s", STALL_MAX.as_secs());
+        let reason = format!("it did not respond for {} s", STALL_MAX.as_secs());
         Err(LogError::Closed { reason })
     })
 }

@@ -68,7 +68,7 @@ impl Connection {
     pub async fn connect(config: &Config, replication: Replication) -> Result<Self, PgError> {
         let mut last = PgError::Connect {
             target: config.redacted(),
-            source: io::Error::other("the address names no host"),
+            source: io::Error::other("the address has no host"),
         };
         for target in targets(config) {
             for place in places(config) {
@@ -199,7 +199,7 @@ impl Place<'_> {
         let limit = config.connect_timeout;
         let found = timeout(limit, self.addresses(config)).await;
         let addresses = found.map_err(|_elapsed| self.silent(limit))??;
-        let nothing = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+        let nothing = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
         let mut last = self.unreachable(nothing);
         for address in addresses {
             let login = async {
@@ -326,9 +326,9 @@ impl Place<'_> {
         let found = match target {
             TargetSession::Any | TargetSession::PreferStandby => return Ok(()),
             TargetSession::Primary if connection.is_standby().await? => "is a standby",
-            TargetSession::ReadWrite if connection.is_read_only().await? => "takes no writes",
-            TargetSession::Standby if !connection.is_standby().await? => "is no standby",
-            TargetSession::ReadOnly if !connection.is_read_only().await? => "takes writes",
+            TargetSession::ReadWrite if connection.is_read_only().await? => "is read-only",
+            TargetSession::Standby if !connection.is_standby().await? => "is not a standby",
+            TargetSession::ReadOnly if !connection.is_read_only().await? => "accepts writes",
             TargetSession::Primary
             | TargetSession::ReadWrite
             | TargetSession::Standby

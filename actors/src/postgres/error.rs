@@ -65,7 +65,7 @@ pub enum PgError {
         source: io::Error,
     },
     /// A host did not complete the connection in time.
-    #[error("{target} did not answer within {} s", waited.as_secs())]
+    #[error("connecting to {target} timed out after {} s", waited.as_secs())]
     ConnectTimeout {
         target: String,
         waited: Duration,
@@ -78,12 +78,12 @@ pub enum PgError {
         found: &'static str,
     },
     /// TLS was requested but could not be established.
-    #[error("no TLS with {target}: {what}")]
+    #[error("TLS with {target} failed: {what}")]
     Tls {
         target: String,
         what: String,
     },
-    #[error("{target} asks for a password and none is configured")]
+    #[error("{target} requires a password, but none is configured")]
     NoPassword {
         target: String,
     },
@@ -93,18 +93,18 @@ pub enum PgError {
     /// The server reported an error.
     #[error("PostgreSQL: {0}")]
     Server(Box<ServerError>),
-    #[error("the connection to PostgreSQL broke")]
+    #[error("the connection to PostgreSQL was lost")]
     Io(#[source] io::Error),
     /// The server closed the connection without an error message.
     #[error("PostgreSQL closed the connection")]
     Closed,
     /// An expected response did not arrive in time.
-    #[error("nothing was heard from PostgreSQL for {} s", waited.as_secs())]
+    #[error("timed out: PostgreSQL sent nothing for {} s", waited.as_secs())]
     Silent {
         waited: Duration,
     },
     /// A protocol violation.
-    #[error("PostgreSQL sent what the protocol does not allow: {0}")]
+    #[error("PostgreSQL protocol error: {0}")]
     Protocol(String),
     /// One message is larger than the configured limit.
     #[error("PostgreSQL sent a message of {bytes} bytes; the limit is {limit}")]

@@ -59,7 +59,7 @@ pub(super) struct Inspected {
 
 impl Inspected {
     fn of(row: &Row) -> Result<Self, PgError> {
-        let malformed = || PgError::Protocol("a malformed description of a table".to_owned());
+        let malformed = || PgError::Protocol("a malformed table description".to_owned());
         let owner = match text(row, 5) {
             Some("session superuser") => Owner::SessionSuperuser,
             Some("trusted") => Owner::Trusted,
@@ -68,7 +68,7 @@ impl Inspected {
             _ => return Err(malformed()),
         };
         let unsafe_defaults = serde_json::from_str(text(row, 2).unwrap_or("[]"))
-            .map_err(|error| PgError::Protocol(format!("a list of columns: {error}")))?;
+            .map_err(|error| PgError::Protocol(format!("cannot parse a list of columns: {error}")))?;
         Ok(Self {
             oid: parsed(row, 0).ok_or_else(malformed)?,
             exposure: Exposure {
@@ -158,7 +158,8 @@ pub(super) async fn prepare(
                 tracing::warn!(
                     table = %name,
                     owner = table.owner_name,
-                    "the replica's role cannot act as the table's owner, so the table's functions run with its own rights"
+                    "the replica's role cannot act as the table's owner, so the table's functions run with \
+                     the privileges of the replica's role"
                 );
                 return Ok(Prepared::default());
             }

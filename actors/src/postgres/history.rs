@@ -142,7 +142,7 @@ pub(super) async fn place(connection: &mut Connection) -> Result<Place, PgError>
         parsed(&row, 3),
     );
     let (Some(page_bytes), Some(segment_bytes), Some(database), Some(end)) = asked else {
-        return Err(PgError::Protocol("an answer without row".to_owned()));
+        return Err(PgError::Protocol("a response with no rows".to_owned()));
     };
     let layout = WalLayout {
         page_bytes,
@@ -182,7 +182,7 @@ impl RawLog {
         let frame = wire.frame().await?;
         if frame.tag != b'W' {
             let error = error_in(frame);
-            tracing::debug!(%error, %at, "the server does not show its log");
+            tracing::debug!(%error, %at, "the server refused to stream its WAL");
             return Ok(None);
         }
         Ok(Some(Self { wire }))
@@ -202,7 +202,7 @@ impl RawLog {
                 (b'c', _) => return Ok(Piece::End),
                 _ => {
                     let error = error_in(frame);
-                    tracing::debug!(%error, "the server does not show its log there");
+                    tracing::debug!(%error, "the server refused to stream its WAL at that position");
                     return Ok(Piece::Refused);
                 }
             }

@@ -149,7 +149,7 @@ impl Connection {
         // Up to PostgreSQL 18, a walsender does not clear its stop request, so a second logical
         // stream would end at its first message (observed on 15).
         if std::mem::replace(&mut session.has_streamed, true) {
-            let what = "a connection follows a slot once; open another".to_owned();
+            let what = "a connection can stream a slot only once; open a new connection".to_owned();
             return Err(PgError::Protocol(what));
         }
         let is_narrow = !wire.is_unix && begins_narrow(options.backlog);

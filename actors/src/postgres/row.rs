@@ -40,7 +40,7 @@ pub(super) fn bytea(row: &Row, column: usize) -> Option<Vec<u8>> {
 /// Returns the first row, and fails if there is none.
 pub(super) fn only(rows: Vec<Row>) -> Result<Row, PgError> {
     let row = rows.into_iter().next();
-    row.ok_or_else(|| PgError::Protocol("an answer without row".to_owned()))
+    row.ok_or_else(|| PgError::Protocol("a response with no rows".to_owned()))
 }
 
 /// Like [`text`], for the first row. Returns `None` if there are no rows.

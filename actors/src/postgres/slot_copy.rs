@@ -47,12 +47,12 @@ const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 #[derive(Debug, thiserror::Error)]
 pub enum SlotCopyError {
     /// COPY is not available on this server. Stream from a walsender instead, which loses nothing.
-    #[error("the backlog cannot be read by COPY: {reason}")]
+    #[error("the backlog cannot be read with COPY: {reason}")]
     Unavailable {
         reason: String,
     },
     /// Another session is already catching up on this slot.
-    #[error("process {holder} catches up slot \"{slot}\" already")]
+    #[error("process {holder} is already catching up on slot \"{slot}\"")]
     Locked {
         slot: String,
         /// That session's backend PID.
@@ -238,7 +238,7 @@ impl SlotCopy {
             quote_literal(&self.name)
         );
         let rows = self.reader.wire.query(&sql).await?;
-        let what = "the temporary slot vanished";
+        let what = "the temporary slot no longer exists";
         first_parsed(&rows, 0).ok_or_else(|| PgError::check(&source::CONNECTION_LOST, what))
     }
 }

@@ -53,7 +53,7 @@ fn never_delivered(evidence: &Evidence, findings: &mut Findings) {
         .collect();
     let Some(first) = got.iter().min().copied() else {
         findings.add("at_least_once/nothing_delivered", || {
-            "the consumer got no row at all".to_owned()
+            "the consumer received no rows".to_owned()
         });
         return;
     };
@@ -122,7 +122,7 @@ impl Redeliveries {
             before.session != place.session && self.ended.contains(&before.session);
         if !is_after_the_end {
             findings.add("at_least_once/again_without_cause", || {
-                format!("{place:?}, before in session {}", before.session)
+                format!("{place:?}, previously delivered in session {}", before.session)
             });
             return;
         }

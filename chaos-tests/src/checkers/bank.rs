@@ -49,7 +49,7 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
     }
     if balances.len() != wanted {
         findings.add("bank/accounts_missing", || {
-            format!("{} of {wanted} accounts in the log", balances.len())
+            format!("{} of {wanted} accounts in the change log", balances.len())
         });
     }
 }

@@ -26,7 +26,7 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
             .and_then(|index| commits.get(index));
         if let Some(lsn) = last_confirmed.filter(|lsn| **lsn > durable) {
             findings.add("confirmed/ahead_of_durable", || {
-                format!("at {at} us: slot {confirmed}, log {durable}, transaction {lsn} between")
+                format!("at {at} us: slot {confirmed}, change log {durable}, transaction {lsn} between them")
             });
         }
     }

@@ -19,7 +19,7 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
             }),
             Some(logged) if *logged != (op, row) => {
                 findings.add("durable/delivered_something_else", || {
-                    format!("{op:?} {row:?} at {place:?}, the log has {logged:?}")
+                    format!("{op:?} {row:?} at {place:?}, but the change log has {logged:?}")
                 });
             }
             Some(_) => {}

@@ -30,12 +30,13 @@ pub fn check(evidence: &Evidence, readers: &[Reader], findings: &mut Findings) {
     }
     if with_progress * 2 < installed {
         findings.add("sound/faults_without_load", || {
-            format!("only {with_progress} of {installed} faults hit a capture that had moved on")
+            format!("only {with_progress} of {installed} faults were injected after the capture had made \
+                     progress")
         });
     }
     if evidence.samples().next().is_none() && wanted > 0 {
         findings.add("sound/no_samples", || {
-            "slot and log were never compared".to_owned()
+            "the slot and the change log were never compared".to_owned()
         });
     }
     check_load(evidence, findings);
@@ -56,7 +57,7 @@ fn check_load(evidence: &Evidence, findings: &mut Findings) {
         let wanted = u64::from(per_second_min) * load.busy_ms / 1000;
         if per_second_min > 0 && (done < wanted || load.busy_ms == 0) {
             findings.add("sound/too_little_load", || {
-                format!("{done} {what} in {} ms, at least {wanted}", load.busy_ms)
+                format!("{done} {what} in {} ms, expected at least {wanted}", load.busy_ms)
             });
         }
     }
@@ -70,7 +71,7 @@ fn check_marker(evidence: &Evidence, readers: &[Reader], findings: &mut Findings
         });
         if !has_marker {
             findings.add("sound/not_read_to_the_end", || {
-                format!("{reader:?} did not get the last marker")
+                format!("{reader:?} did not receive the last marker")
             });
         }
     }

@@ -117,7 +117,7 @@ fn check_strikes(evidence: &Evidence, findings: &mut Findings) {
     let (all, of_owner) = (evidence.faults().count(), owner_struck(evidence));
     if of_owner * 2 < all {
         findings.add("sound/followers_struck", || {
-            format!("{of_owner} of {all} faults struck the node that read the source")
+            format!("only {of_owner} of {all} faults hit the node that owned the source")
         });
     }
 }

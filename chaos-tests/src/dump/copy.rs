@@ -174,7 +174,7 @@ impl Copy {
         if before.session == session && row.version <= before.version {
             let (id, version) = (row.id, row.version);
             self.findings.add("splice/change_after_newer_row", || {
-                format!("key {id}: version {version} changed after {before:?}")
+                format!("key {id}: change with version {version} after {before:?}")
             });
         }
     }
@@ -281,7 +281,7 @@ impl Copy {
         } else if own.wide.contains(&Digest::UNKNOWN) {
             self.findings.add("copy/row_incomplete", || {
                 format!(
-                    "key {id}, version {}: a wide column never came",
+                    "key {id}, version {}: a wide column was never delivered",
                     row.version
                 )
             });
@@ -292,7 +292,7 @@ impl Copy {
                 "narrow"
             };
             self.findings.add("copy/row_different", || {
-                format!("key {id}, version {}: {what} columns", row.version)
+                format!("key {id}, version {}: the {what} columns differ", row.version)
             });
         }
     }

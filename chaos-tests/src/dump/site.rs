@@ -62,7 +62,7 @@ impl Site {
         sql.sql(CREATE).await?;
         table::fill(&sql, rows).await?;
         Counters::settle(&server, sql).await?;
-        eprintln!("{rows} rows are there");
+        eprintln!("loaded {rows} rows");
         let standby = match followers {
             0 => server.standby().await?,
             _ => stage.server().start().await?,
@@ -103,7 +103,7 @@ impl Site {
         }
         let dump = self.node.json(&start).await?;
         let id = first(&dump).get("id").and_then(Value::as_str);
-        id.map(str::to_owned).context("a dump has an id")
+        id.map(str::to_owned).context("the dump has no id")
     }
 
     /// Returns a dump's status. Retries, because the node does not respond while it starts.
@@ -116,8 +116,8 @@ impl Site {
         let state = first(&dump).get("state").and_then(Value::as_str);
         let ranges = first(&dump).get("ranges_finished").and_then(Value::as_u64);
         Ok(DumpSeen {
-            state: state.context("a dump has a state")?.to_owned(),
-            ranges: ranges.context("a dump has ranges")?,
+            state: state.context("the dump has no state")?.to_owned(),
+            ranges: ranges.context("the dump has no range count")?,
             all: dump.to_string(),
         })
     }
@@ -214,7 +214,7 @@ impl Counters {
         let read = self.read - before.read;
         if read > 0 {
             findings.add("isolation/source_was_read", || {
-                format!("{read} rows without an index")
+                format!("{read} rows read without an index")
             });
         }
     }

@@ -69,7 +69,7 @@ impl Recording {
     ) -> Result<Option<CaptureAck>> {
         let item = item_of(&message);
         let checkpoint = message.checkpoint;
-        let checkpoint = checkpoint.context("a message without checkpoint breaks the contract")?;
+        let checkpoint = checkpoint.context("protocol violation: a message has no checkpoint")?;
         let place = place_of(self.reader, session, &checkpoint);
         let is_of_rows = self.reader == Reader::Consumer;
         let is_end = is_of_rows || !matches!(item, Item::Begin | Item::Change { .. });
@@ -171,7 +171,7 @@ pub async fn scan(address: &str, uri: &str, recorder: &Recorder, marker: i64) ->
     let mut has_marker = false;
     loop {
         let next = timeout(SCAN_SILENCE_MAX, stream.try_next()).await;
-        let message = next.context("the log falls silent before its end")?;
+        let message = next.context("timed out before reaching the end of the change log")?;
         let message = message.context("the node ended the scan")?;
         let checkpoint = message.checkpoint.clone().unwrap_or_default();
         let place = place_of(reader, session, &checkpoint);

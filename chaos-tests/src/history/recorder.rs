@@ -66,7 +66,7 @@ impl Recorder {
 
     /// Prints and records a violation.
     pub(crate) fn trouble(&self, property: &str, what: String) -> Result<()> {
-        eprintln!("trouble: {property}: {what}");
+        eprintln!("violation: {property}: {what}");
         let property = property.to_owned();
         self.record(Event::Trouble { property, what })
     }

@@ -55,7 +55,7 @@ impl fmt::Display for Outcome {
             Self::Succeeded(counts) => write!(f, "succeeds with row counts {counts:?}"),
             Self::Failed { sqlstate, message } => write!(f, "fails with {sqlstate} ({message})"),
             Self::Blocked => f.write_str("waits for another transaction"),
-            Self::Hung => write!(f, "does not end within {PATIENCE:?}"),
+            Self::Hung => write!(f, "does not finish within {PATIENCE:?}"),
         }
     }
 }

@@ -153,7 +153,7 @@ impl<'a> Generator<'a> {
                 owner: bindings.remove("owner").unwrap_or_default(),
             });
         }
-        bail!("no template fits the schema")
+        bail!("no template applies to the schema")
     }
 
     fn common_bindings(&mut self) -> Bindings {

@@ -76,7 +76,7 @@ impl Round {
     fn findings(&self) -> Option<String> {
         let mut wrong = Vec::new();
         if let Err(told) = &self.end {
-            wrong.push(format!("the end did not come: {told}"));
+            wrong.push(format!("the consumer did not catch up: {told}"));
         }
         let mut compared = self.compared.clone();
         if self.is_loss_accepted && self.declared > 0 {
@@ -87,11 +87,11 @@ impl Round {
         }
         if self.compared.others > 0 && !self.is_node_killed {
             let others = self.compared.others;
-            wrong.push(format!("{others} changes of earlier rounds came again"));
+            wrong.push(format!("{others} changes of earlier rounds were redelivered"));
         }
         let is_explained = self.compared.undone > 0 || self.is_loss_accepted;
         if self.declared > 0 && !is_explained && !self.is_node_killed {
-            wrong.push("a gap was declared, and nothing was undone".to_owned());
+            wrong.push("a gap was reported, but the server lost no transactions".to_owned());
         }
         (!wrong.is_empty()).then(|| wrong.join("\n"))
     }

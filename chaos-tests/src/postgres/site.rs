@@ -182,7 +182,7 @@ impl Site {
             .source(SOURCE)
             .await?
             .status
-            .context("a status")?;
+            .context("the source has no status")?;
         let trouble = status.trouble.unwrap_or_default();
         let has_halted = status.state == "halted" && trouble.text.contains("promoted without slot");
         if has_halted {
@@ -195,7 +195,7 @@ impl Site {
     /// Describes the source's status for a finding.
     pub(super) async fn told(&self) -> String {
         let status = self.world.node.source(SOURCE).await;
-        let status = status.and_then(|source| source.status.context("a status"));
+        let status = status.and_then(|source| source.status.context("the source has no status"));
         match status {
             Ok(status) => format!("the source is {}: {:?}", status.state, status.trouble),
             Err(error) => format!("{error:#}"),

@@ -77,7 +77,7 @@ impl Site {
     pub(super) async fn strike(&mut self, fault: Fault, random: &mut StdRng) -> Result<()> {
         let World { server, link, node } = &mut self.world;
         if let Some(status) = node.status()? {
-            bail!("the node ended by itself, with {status}");
+            bail!("the node exited unexpectedly with {status}");
         }
         let link = match fault {
             Fault::KillNode => return node.crash().await,

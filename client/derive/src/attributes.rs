@@ -114,12 +114,12 @@ impl FieldAttributes {
             if meta.path.is_ident("rename") {
                 let name: LitStr = meta.value()?.parse()?;
                 if name.value().is_empty() {
-                    return Err(Error::new(name.span(), "a column has a name"));
+                    return Err(Error::new(name.span(), "a column name must not be empty"));
                 }
                 read.rename = Some(name.value());
             } else if meta.path.is_ident("json") || meta.path.is_ident("parse") {
                 if read.decoding != Decoding::Sql {
-                    return Err(meta.error("json and parse exclude each other"));
+                    return Err(meta.error("json and parse are mutually exclusive"));
                 }
                 let is_json = meta.path.is_ident("json");
                 read.decoding = if is_json {
@@ -139,7 +139,7 @@ impl FieldAttributes {
                 ));
             }
             if read.skip && (read.key || read.rename.is_some() || read.decoding != Decoding::Sql) {
-                return Err(meta.error("a skipped field is no column: nothing else applies"));
+                return Err(meta.error("a skipped field is not a column, so no other attribute applies"));
             }
             Ok(())
         })?;
@@ -165,7 +165,7 @@ fn table(text: &LitStr) -> Result<(String, String)> {
     if schema.is_empty() || table.is_empty() || table.contains('.') {
         return Err(Error::new(
             text.span(),
-            "a table is written \"schema.table\" or \"table\"",
+            "a table is written as \"schema.table\" or \"table\"",
         ));
     }
     Ok((schema.to_owned(), table.to_owned()))

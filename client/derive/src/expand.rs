@@ -27,13 +27,13 @@ pub(crate) fn row(input: &DeriveInput) -> Result<TokenStream> {
     let Fields::Named(fields) = &data.fields else {
         return Err(Error::new(
             input.ident.span(),
-            "Row needs named fields: each field is the column of its name",
+            "Row needs named fields: each field maps to the column with the same name",
         ));
     };
     let Some((schema, table)) = attributes.table else {
         return Err(Error::new(
             input.ident.span(),
-            "say which table: #[pgcapture(table = \"public.orders\")]",
+            "specify the table: #[pgcapture(table = \"public.orders\")]",
         ));
     };
     let mut keys = Vec::new();

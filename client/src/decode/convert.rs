@@ -261,5 +261,5 @@ fn each_element(
 }
 
 fn size() -> ValueError {
-    ValueError::Invalid("its length is none that the type has".into())
+    ValueError::Invalid("its length is invalid for the type".into())
 }

@@ -93,7 +93,7 @@ fn hex(digits: &str, out: &mut Vec<u8>) -> Result<(), BoxError> {
         let byte = digit(high)
             .zip(digit(low))
             .map(|(high, low)| high << 4 | low);
-        out.push(byte.ok_or("no hexadecimal digit")?);
+        out.push(byte.ok_or("invalid hexadecimal digit")?);
     }
     Ok(())
 }
@@ -152,7 +152,7 @@ fn date(text: &str) -> Result<i32, BoxError> {
     let mut part = || {
         parts
             .next()
-            .ok_or("a date has three parts")?
+            .ok_or("a date must have three parts")?
             .map_err(BoxError::from)
     };
     let (year, month, day) = (part()?, part()?, part()?);
@@ -183,7 +183,7 @@ fn moment(text: &str) -> Result<i64, BoxError> {
     }
     let (day, rest) = text
         .split_once(' ')
-        .ok_or("a time stands behind the date")?;
+        .ok_or("the date must be followed by a time")?;
     let (rest, era) = match rest.strip_suffix(" BC") {
         Some(rest) => (rest, " BC"),
         None => (rest, ""),
@@ -220,7 +220,7 @@ fn interval(text: &str, out: &mut Vec<u8>) -> Result<(), BoxError> {
             Some("year") => months += count.checked_mul(12).ok_or("too many years")?,
             Some("mon") => months += count,
             Some("day") => days = count,
-            _ => return Err("a unit is unknown".into()),
+            _ => return Err("unknown unit".into()),
         }
     }
     put(out, &micros.to_be_bytes())?;
@@ -358,7 +358,7 @@ fn range(known: &Type, text: &str, out: &mut Vec<u8>) -> Result<(), ValueError> 
     );
     let is_range = matches!(begin, Some('[' | '(')) && matches!(end, Some(']' | ')'));
     if !is_range || !rest.as_str().is_empty() {
-        return Err(ValueError::Invalid("it has not two bounds".into()));
+        return Err(ValueError::Invalid("it does not have two bounds".into()));
     }
     let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
     out.push(

@@ -26,7 +26,7 @@ const TYPES: [Type; 16] = [
 
 /// A row image. Columns that are not set are omitted, like unchanged TOAST values.
 #[derive(Clone, Debug)]
-#[must_use = "give it to the gateway"]
+#[must_use = "pass it to the gateway"]
 pub struct TestRow {
     pub(crate) schema: String,
     pub(crate) table: String,
@@ -51,7 +51,7 @@ impl TestRow {
     /// instead.
     pub fn set<T: ToSql>(self, column: &str, value: T) -> Self {
         let found = TYPES.iter().find(|candidate| T::accepts(candidate));
-        let known = found.expect("a Rust type with a usual PostgreSQL type; else use typed");
+        let known = found.expect("the Rust type must match a common PostgreSQL type; otherwise use typed");
         self.typed(column, known, &value)
     }
 
@@ -63,7 +63,7 @@ impl TestRow {
         let mut bytes = BytesMut::new();
         let encoded = value
             .to_sql_checked(known, &mut bytes)
-            .expect("the value has this type");
+            .expect("the value must be encodable as this type");
         let value = match encoded {
             IsNull::Yes => None,
             IsNull::No => Some(Value::Binary(bytes.freeze())),

@@ -18,7 +18,7 @@ pub(crate) async fn unpack(mut tar: Command, archive: &Path, members: &[&str]) -
     let status = output.status;
     ensure!(
         status.success(),
-        "tar ended with {status}: {said}; it needs xz"
+        "tar exited with {status}: {said}; it needs xz"
     );
     Ok(())
 }

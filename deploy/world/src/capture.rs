@@ -72,10 +72,10 @@ impl Capture {
     ///
     /// Fails if the request stream is closed.
     pub async fn send(&self, request: Type) -> Result<()> {
-        let requests = self.requests.as_ref().context("the requests are closed")?;
+        let requests = self.requests.as_ref().context("the request stream is closed")?;
         let r#type = Some(request);
         let sent = requests.send(CaptureRequest { r#type }).await;
-        sent.ok().context("the node does not listen any more")
+        sent.ok().context("the node no longer accepts requests on this stream")
     }
 
     /// Waits for the next message, without a timeout.
@@ -95,7 +95,7 @@ impl Capture {
     /// Fails on a timeout or if the stream ends.
     pub async fn next(&mut self) -> Result<CaptureMessage> {
         let message = timeout(PATIENCE, self.try_next()).await;
-        Ok(message.context("no message comes")??)
+        Ok(message.context("timed out waiting for a message")??)
     }
 
     /// Acknowledges one message.
@@ -171,7 +171,7 @@ impl Capture {
                 }
             }
         };
-        timeout(PATIENCE, end).await.context("it does not end")
+        timeout(PATIENCE, end).await.context("timed out waiting for the stream to end")
     }
 
     /// Closes the request stream (half-close).

@@ -102,7 +102,7 @@ impl Drop for Lock {
     /// has every file open until its `exec`.
     fn drop(&mut self) {
         if let Err(error) = flock(&self.0, FlockOperation::Unlock) {
-            tracing::warn!(%error, "the lock of a log ends with its file only");
+            tracing::warn!(%error, "cannot unlock the change log; the lock is released when its file is closed");
         }
     }
 }
@@ -172,7 +172,7 @@ pub(super) fn read_header(path: &Path, number: u64) -> Result<SegmentHeader, Log
     let header = SegmentHeader::decode(page.get(..length).unwrap_or_default());
     match header {
         Ok(header) if header.number == number => Ok(header),
-        Ok(header) => Err(corrupt(format!("it is segment {}", header.number))),
+        Ok(header) => Err(corrupt(format!("its header has segment number {}", header.number))),
         Err(BadSegment::Newer(found)) => Err(LogError::NewerVersion {
             file: path.to_owned(),
             found,

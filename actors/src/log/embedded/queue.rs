@@ -237,7 +237,7 @@ impl State {
     }
 
     fn why_closed(&self) -> LogError {
-        let reason = self.closed.as_deref().unwrap_or("its writer has ended");
+        let reason = self.closed.as_deref().unwrap_or("its writer has stopped");
         LogError::Closed {
             reason: reason.to_owned(),
         }

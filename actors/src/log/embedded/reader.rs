@@ -86,7 +86,7 @@ impl EmbeddedReader {
                 let joined = reading.await;
                 self.reading = None;
                 let piece = joined.map_err(|error| LogError::Closed {
-                    reason: format!("a read ended with {error}"),
+                    reason: format!("a read task failed: {error}"),
                 })?;
                 self.accept(piece.inspect_err(|error| self.count(error))?);
                 continue;

@@ -119,7 +119,7 @@ fn check_neighbours(
         return Err(LogError::Corrupt {
             file: path.to_owned(),
             offset: length,
-            what: format!("it ends there and should have {end} bytes"),
+            what: format!("the file ends there but should have {end} bytes"),
         });
     }
     Ok(())
@@ -138,14 +138,14 @@ fn recover_last(segment: &Segment) -> Result<(Tail, File), LogError> {
         return Err(LogError::Corrupt {
             file: path.clone(),
             offset: HEADER_PAGE_BYTES + (end - segment.header.base_offset),
-            what: format!("{}, and it had been durable", walk.bad),
+            what: format!("{}, in data that was already durable", walk.bad),
         });
     }
     if rest.is_dirty {
         tracing::warn!(
             file = %path.display(),
             offset = end,
-            "cut a write that a crash interrupted; it was never acknowledged"
+            "truncated a write that a crash interrupted; it was never acknowledged"
         );
         let place = HEADER_PAGE_BYTES + (end - segment.header.base_offset);
         file.set_len(place).map_err(io_error("truncate", path))?;
@@ -230,7 +230,7 @@ fn check_order(segment: &Segment, tail: &Tail, block: &BlockHeader) -> Result<()
     Err(LogError::Corrupt {
         file: segment.path.clone(),
         offset: HEADER_PAGE_BYTES + (block.offset - segment.header.base_offset),
-        what: "the block does not follow the one before".to_owned(),
+        what: "the block does not follow the previous block".to_owned(),
     })
 }
 

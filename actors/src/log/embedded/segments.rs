@@ -156,11 +156,11 @@ impl Segments {
     pub(super) fn remove(&self, segments: VecDeque<Arc<Segment>>) {
         for segment in segments {
             if let Err(error) = fs::remove_file(&segment.path) {
-                tracing::warn!(%error, file = %segment.path.display(), "cannot remove a log segment");
+                tracing::warn!(%error, file = %segment.path.display(), "cannot remove a change log segment");
             }
         }
         if let Err(error) = sync_directory(&self.directory) {
-            tracing::warn!(%error, "cannot sync the directory of a log");
+            tracing::warn!(%error, "cannot sync the change log directory");
         }
     }
 
@@ -294,7 +294,7 @@ impl Active {
             if !entries.is_empty() {
                 slices.push(IoSlice::new(entries));
             }
-            debug_assert!(*end > self.end, "blocks lie after the end");
+            debug_assert!(*end > self.end, "new blocks must end after the end of the segment's data");
         }
         let mut at = HEADER_PAGE_BYTES + (self.end - self.segment.header.base_offset);
         let mut rest = slices.as_mut_slice();

@@ -91,7 +91,7 @@ impl Spare {
         let name = "pgcapture-log-spare".to_owned();
         match thread::Builder::new().name(name).spawn(prepare) {
             Ok(thread) => self.preparing = Some(thread),
-            Err(error) => tracing::warn!(%error, "no thread to prepare a log segment"),
+            Err(error) => tracing::warn!(%error, "cannot start a thread to prepare a change log segment"),
         }
     }
 
@@ -123,7 +123,7 @@ impl Spare {
     pub(super) fn discard(&mut self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
         if let Some(Err(_)) = self.preparing.take().map(JoinHandle::join) {
-            tracing::warn!("the thread that prepares log segments panicked");
+            tracing::warn!("the thread that prepares change log segments panicked");
         }
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {

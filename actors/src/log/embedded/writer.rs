@@ -124,7 +124,7 @@ impl Writer {
             }
             if closing {
                 if let Err(error) = self.segments.active.mark() {
-                    tracing::warn!(%error, "cannot mark a closed log");
+                    tracing::warn!(%error, "cannot mark the last write as durable while closing the change log");
                 }
                 self.shared.queue.fail("it was closed");
                 return;
@@ -151,7 +151,7 @@ impl Writer {
             }
         }
         if *self.shared.health.borrow() != LogHealth::Writable {
-            tracing::info!(directory = %self.shared.directory.display(), "the log takes writes again");
+            tracing::info!(directory = %self.shared.directory.display(), "the change log accepts writes again");
             self.shared.health.send_replace(LogHealth::Writable);
         }
         Ok(())
@@ -275,7 +275,7 @@ impl Writer {
         self.segments.remove(removed);
         tracing::info!(
             directory = %self.shared.directory.display(), at = %origin.resume_lsn,
-            "the log was started anew"
+            "the change log was reset"
         );
         Ok(tail)
     }
@@ -286,7 +286,7 @@ impl Writer {
         let (space, next) = match self.segments.space() {
             Ok(found) => found,
             Err(error) => {
-                tracing::debug!(%error, "nobody knows how much room the disk has");
+                tracing::debug!(%error, "cannot determine the free disk space");
                 return Shortage::default();
             }
         };
@@ -309,7 +309,8 @@ impl Writer {
                 code,
                 next,
                 free = space.free,
-                "the disk is nearly full: the log lets go early of what all consumers have"
+                "the disk is nearly full; removing changes early from the change log once all consumers have \
+                 them"
             );
         }
         let done = || self.room.consumers.done_with(&self.room.source);
@@ -326,7 +327,7 @@ impl Writer {
         let removed = self.segments.retain(&self.shared, self.retention, shortage);
         let is_any = removed.as_ref().is_ok_and(|expired| expired.count > 0);
         if let Err(error) = removed {
-            tracing::warn!(%error, "cannot remove an old log segment; tries again");
+            tracing::warn!(%error, "cannot remove an old change log segment; will retry");
         }
         match index::first_entry(self.tail.borrow().offset, &self.shared.segments()) {
             Ok(first) => {
@@ -334,7 +335,7 @@ impl Writer {
                 self.shared.metrics.oldest_seconds.set(seconds);
                 *self.shared.earliest() = first;
             }
-            Err(error) => tracing::warn!(%error, "cannot read the first entry of the log"),
+            Err(error) => tracing::warn!(%error, "cannot read the first entry of the change log"),
         }
         self.shared.metrics.bytes.set(self.shared.size().0 as f64);
         is_any
@@ -349,13 +350,13 @@ impl Writer {
             changes
         });
         if changed {
-            tracing::error!(health = ?blocked, "the log cannot write; the source waits");
+            tracing::error!(health = ?blocked, "cannot write to the change log; the source is waiting");
         }
     }
 
     fn fail(&self, error: &LogError) {
         let reason = reason(&codes::log::WRITE_FAILED, error);
-        tracing::error!(%reason, "the log has failed");
+        tracing::error!(%reason, "the change log has failed");
         self.shared.queue.fail(&reason);
         self.shared
             .health
@@ -366,7 +367,7 @@ impl Writer {
 /// Fails the queue however the thread ends, including by a panic, so that no caller keeps waiting.
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.shared.queue.fail("its writer thread has ended");
+        self.shared.queue.fail("its writer thread has exited");
     }
 }
 

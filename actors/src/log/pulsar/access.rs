@@ -148,7 +148,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PulsarError
     };
     let read: Vec<_> = read.map_err(|error| wrong(error.to_string()))?;
     if read.is_empty() {
-        return Err(wrong("there is no certificate in it".to_owned()));
+        return Err(wrong("the file contains no certificate".to_owned()));
     }
     Ok(read)
 }

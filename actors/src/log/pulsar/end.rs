@@ -179,7 +179,7 @@ fn decode_end(found: Found) -> Result<End, PulsarError> {
 /// if this is its last chunk.
 fn end_at_chunk(found: &Found) -> Result<End, PulsarError> {
     let metadata = &found.metadata;
-    let foreign = PulsarError::Foreign("a chunk of a message has no position");
+    let foreign = PulsarError::Foreign("a message chunk has no position");
     let (Some(label), Some(key)) = (Label::of(metadata), key_of(metadata)) else {
         return Err(foreign);
     };

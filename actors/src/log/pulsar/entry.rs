@@ -327,7 +327,7 @@ impl Decoder {
                 for _ in 0..count {
                     let (key, size) = single_metadata(&take_part(&mut rest)?)?;
                     if size > rest.len() {
-                        return Err(PulsarError::Foreign("a message of a batch is cut"));
+                        return Err(PulsarError::Foreign("a message in a batch is truncated"));
                     }
                     end.push(&key, &rest.split_to(size), &mut builder)?;
                 }
@@ -369,7 +369,7 @@ impl Decoder {
             | CompressionType::Lz4
             | CompressionType::Zlib
             | CompressionType::Snappy => {
-                Err(PulsarError::Foreign("it is compressed in another way"))
+                Err(PulsarError::Foreign("an entry uses unsupported compression"))
             }
         }
     }
@@ -393,11 +393,11 @@ impl End {
     ) -> Result<(), PulsarError> {
         let key = str::from_utf8(key).ok().and_then(|key| key.parse().ok());
         let Some(checkpoint) = key else {
-            return Err(PulsarError::Foreign("the key of a message is no position"));
+            return Err(PulsarError::Foreign("a message key is not a position"));
         };
         let kind = payload.first().copied().and_then(EntryKind::from_tag);
         let Some(kind) = kind else {
-            return Err(PulsarError::Foreign("a message is none of pgcapture"));
+            return Err(PulsarError::Foreign("a message is not in pgcapture's format"));
         };
         if kind == EntryKind::KeepAlive {
             return Ok(());
@@ -437,7 +437,7 @@ pub(super) fn key_of(metadata: &MessageMetadata) -> Option<Checkpoint> {
 
 /// Extracts the key and the payload size from a `SingleMessageMetadata`.
 fn single_metadata(metadata: &Bytes) -> Result<(Bytes, usize), PulsarError> {
-    let cut = |_| PulsarError::Foreign("the metadata of a message are malformed");
+    let cut = |_| PulsarError::Foreign("a message's metadata is malformed");
     let (mut rest, mut key, mut size) = (metadata.clone(), Bytes::new(), 0);
     while !rest.is_empty() {
         let tag = prost::encoding::decode_varint(&mut rest).map_err(cut)?;
@@ -453,7 +453,7 @@ fn single_metadata(metadata: &Bytes) -> Result<(Bytes, usize), PulsarError> {
             }
             _ => {
                 return Err(PulsarError::Foreign(
-                    "the metadata of a message are malformed",
+                    "a message's metadata is malformed",
                 ));
             }
         }

@@ -12,35 +12,35 @@ use pulsar::proto::ServerError;
 #[derive(Debug, thiserror::Error)]
 pub enum PulsarError {
     /// No broker is reachable.
-    #[error("no broker of Pulsar answers at {address}: {source}")]
+    #[error("the Pulsar broker at {address} is unreachable: {source}")]
     Unreachable {
         address: String,
         source: io::Error,
     },
     /// A broker stopped responding.
-    #[error("the broker {address} has fallen silent")]
+    #[error("the broker {address} stopped responding")]
     Silent {
         address: String,
     },
     /// One side rejected the other's certificate, or the broker does not use TLS at this address.
-    #[error("no TLS with the broker {address}: {what}")]
+    #[error("TLS with the broker {address} failed: {what}")]
     Tls {
         address: String,
         what: String,
     },
     /// The broker rejected the login.
-    #[error("the broker refuses the login: {message}")]
+    #[error("the broker rejected the login: {message}")]
     Login {
         /// The broker's error message.
         message: String,
     },
     /// A file or a secret named in the configuration cannot be used.
-    #[error("the access to Pulsar is not configured right: {what}")]
+    #[error("access to Pulsar is misconfigured: {what}")]
     Access {
         what: String,
     },
     /// The OAuth2 issuer is unreachable or rejects the client.
-    #[error("no access token from the OAuth2 issuer {issuer}: {what}")]
+    #[error("cannot get an access token from the OAuth2 issuer {issuer}: {what}")]
     OAuth2 {
         /// The issuer's URL.
         issuer: String,
@@ -49,39 +49,39 @@ pub enum PulsarError {
         is_temporary: bool,
     },
     /// The topic is partitioned, so it has no total order.
-    #[error("the topic {topic} has {partitions} partitions, and a log needs one order")]
+    #[error("the topic {topic} has {partitions} partitions, but a change log needs a total order")]
     Partitioned {
         topic: String,
         partitions: u32,
     },
     /// Another producer is writing to the topic.
-    #[error("another producer writes the topic: {message}")]
+    #[error("another producer is writing to the topic: {message}")]
     Held {
         /// The broker's error message.
         message: String,
     },
     /// Another consumer is reading the subscription.
-    #[error("another program reads the subscription {subscription} of the topic")]
+    #[error("another program is reading the topic's subscription {subscription}")]
     Read {
         subscription: String,
     },
     /// The broker did not deliver a stored message in time.
-    #[error("the broker has not delivered a stored message in time")]
+    #[error("timed out waiting for the broker to deliver a stored message")]
     ReadTimeout,
     /// The broker neither stored nor rejected a message in time.
-    #[error("the broker has not confirmed a message in time")]
+    #[error("timed out waiting for the broker to confirm a message")]
     WriteTimeout,
     /// Entries of the previous writer were stored after this writer had read the end of the topic.
-    #[error("entries of the previous writer have arrived late; the topic's end is read again")]
+    #[error("entries of the previous writer arrived late; reading the end of the topic again")]
     Grown,
     /// The topic is moving to another broker, or this writer was replaced.
-    #[error("the broker has closed the {what}")]
+    #[error("the broker closed the {what}")]
     Closed {
         /// The resource that was closed, such as the producer or the reader.
         what: &'static str,
     },
     /// The broker rejected a request.
-    #[error("the broker refuses: {message} ({error:?})")]
+    #[error("the broker rejected the request: {message} ({error:?})")]
     Refused {
         /// The broker's error code.
         error: ServerError,
@@ -89,15 +89,15 @@ pub enum PulsarError {
         message: String,
     },
     /// The topic contains data that is not a change log.
-    #[error("the topic holds something else: {0}")]
+    #[error("the topic contains unexpected data: {0}")]
     Foreign(&'static str),
     /// The received bytes violate the Pulsar protocol.
-    #[error("the answer of the broker cannot be read: {what}")]
+    #[error("cannot decode the broker's response: {what}")]
     Protocol {
         what: &'static str,
     },
     /// Compression or decompression failed.
-    #[error("an entry cannot be compressed or read")]
+    #[error("cannot compress or decompress an entry")]
     Zstd(#[source] io::Error),
 }
 

@@ -95,7 +95,7 @@ pub(super) fn take_frame(input: &mut BytesMut) -> Result<Option<Frame>, PulsarEr
     };
     let length = u32::from_be_bytes(*length) as usize;
     if length > FRAME_BYTES_MAX {
-        return Err(broken("what answers is no broker of Pulsar"));
+        return Err(broken("the server is not a Pulsar broker"));
     }
     if input.len() < LENGTH_BYTES + length {
         input.reserve(LENGTH_BYTES + length - input.len());
@@ -121,14 +121,14 @@ pub(super) fn take_frame(input: &mut BytesMut) -> Result<Option<Frame>, PulsarEr
 fn take_message(mut rest: Bytes) -> Result<RawMessage, PulsarError> {
     if rest.first_chunk::<2>() == Some(&MAGIC_CHECKSUM.to_be_bytes()) {
         rest.advance(2);
-        let said = rest.try_get_u32().map_err(|_| broken("a message is cut"))?;
+        let said = rest.try_get_u32().map_err(|_| broken("a message is truncated"))?;
         if crc32c::crc32c(&rest) != said {
             return Err(broken("a message does not match its checksum"));
         }
     }
     let metadata = take_part(&mut rest)?;
     let metadata = MessageMetadata::decode(metadata)
-        .map_err(|_| broken("the metadata of a message are malformed"))?;
+        .map_err(|_| broken("a message's metadata is malformed"))?;
     Ok(RawMessage {
         metadata,
         payload: rest,
@@ -137,9 +137,9 @@ fn take_message(mut rest: Bytes) -> Result<RawMessage, PulsarError> {
 
 /// Takes a length-prefixed part.
 pub(super) fn take_part(rest: &mut Bytes) -> Result<Bytes, PulsarError> {
-    let length = rest.try_get_u32().map_err(|_| broken("a frame is cut"))? as usize;
+    let length = rest.try_get_u32().map_err(|_| broken("a frame is truncated"))? as usize;
     if length > rest.len() {
-        return Err(broken("a frame is cut"));
+        return Err(broken("a frame is truncated"));
     }
     Ok(rest.split_to(length))
 }

@@ -163,7 +163,7 @@ impl Holder {
                 Ok(false) => drop(shared.lock().served_elsewhere.insert(name)),
                 Err(error) if error.is_temporary() => return Err(error),
                 Err(error) => {
-                    refusal = Some(format!("subscription {name:?} cannot be kept: {error}"));
+                    refusal = Some(format!("cannot update subscription {name:?}: {error}"));
                 }
             }
         }

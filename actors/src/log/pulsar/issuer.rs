@@ -172,9 +172,9 @@ fn token_failure(error: BasicRequestTokenError<Failure>) -> Failure {
         RequestTokenError::Request(failure) => failure,
         RequestTokenError::ServerResponse(response) => {
             if matches!(response.error(), BasicErrorResponseType::Extension(_)) {
-                Failure::permanent("it rejects the request")
+                Failure::permanent("it rejected the request")
             } else {
-                Failure::permanent(format!("it rejects the request: {}", response.error()))
+                Failure::permanent(format!("it rejected the request: {}", response.error()))
             }
         }
         RequestTokenError::Parse(..) | RequestTokenError::Other(_) => {
@@ -211,7 +211,7 @@ async fn discover(issuer: &str, http: &IssuerHttp) -> Result<Discovery, Failure>
     let response = http.call(request).await?;
     let Ok(discovery) = serde_json::from_slice::<Discovery>(response.body()) else {
         let status = response.status();
-        let what = format!("{url} returns {status} without a token_endpoint");
+        let what = format!("{url} returned {status} without a token_endpoint");
         return Err(Failure::permanent(what));
     };
     if issuer.starts_with("https://") && discovery.token_endpoint.url().scheme() != "https" {
@@ -235,7 +235,7 @@ impl<'c> AsyncHttpClient<'c> for IssuerHttp {
             let response = response.map_err(transport_failure)?;
             let status = response.status();
             if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-                return Err(Failure::temporary(format!("it returns {status}")));
+                return Err(Failure::temporary(format!("it returned {status}")));
             }
             Ok(response)
         })

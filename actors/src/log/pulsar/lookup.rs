@@ -66,7 +66,7 @@ impl Lookup<'_> {
             is_authoritative = response.authoritative();
         }
         Err(PulsarError::Protocol {
-            what: "the lookup is redirected too many times",
+            what: "the lookup was redirected too many times",
         })
     }
 
@@ -112,9 +112,9 @@ impl Lookup<'_> {
     /// scheme. A proxy accepts only this form.
     fn broker_address(self, plain: &str, tls: &str) -> Result<String, PulsarError> {
         let (url, what) = if self.topic.scheme.is_tls() {
-            (tls, "the broker of the topic advertises no TLS address")
+            (tls, "the topic's broker advertises no TLS address")
         } else {
-            (plain, "the broker of the topic advertises no plain address")
+            (plain, "the topic's broker advertises no plaintext address")
         };
         let (_, address) = url
             .split_once("://")

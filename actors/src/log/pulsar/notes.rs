@@ -66,7 +66,7 @@ impl Notes {
     fn parse(bytes: &[u8]) -> io::Result<Self> {
         let notes: Self = serde_json::from_slice(bytes)?;
         if notes.version > formats::TOPIC_NOTES {
-            return Err(io::Error::other("a newer pgcapture has written the file"));
+            return Err(io::Error::other("the file was written by a newer version of pgcapture"));
         }
         Ok(notes)
     }
@@ -92,7 +92,7 @@ impl NotesFile {
             Err(error) => {
                 if error.kind() != io::ErrorKind::NotFound {
                     let file = self.0.display();
-                    tracing::warn!(%file, %error, "ignoring unreadable notes about a topic");
+                    tracing::warn!(%file, %error, "ignoring the topic's notes file, which cannot be read");
                 }
                 Notes::default()
             }

@@ -39,7 +39,7 @@ const MARKER_TYPE: i32 = 0;
 const EPOCH_IS_OVER: &str = "epoch has already moved";
 
 const UNEXPECTED_RECEIPT: PulsarError = PulsarError::Protocol {
-    what: "a receipt belongs to no message in flight",
+    what: "a receipt does not match any in-flight message",
 };
 
 pub(super) struct Producer {

@@ -71,7 +71,7 @@ fn redirect_target(from: &str, response: &Response<Vec<u8>>) -> Option<String> {
 fn parse(url: &str, response: &Response<Vec<u8>>) -> Result<Value, PulsarError> {
     let status = response.status();
     let json = serde_json::from_slice::<Value>(response.body()).ok();
-    let message = format!("{url} returns {status}");
+    let message = format!("{url} returned {status}");
     let error = match status {
         StatusCode::NO_CONTENT => return Ok(Value::Null),
         StatusCode::OK => {

@@ -112,7 +112,7 @@ impl Sender {
         };
         let topic = &self.shared.service.topic;
         let code = error.explanation().code;
-        tracing::warn!(%topic, code, %error, "the writer of a topic has failed");
+        tracing::warn!(%topic, code, %error, "the topic's writer has failed");
         let reason = format!("{code}: {error}");
         if self.shared.lock().generation == self.generation {
             let reason = reason.clone();
@@ -230,7 +230,7 @@ impl Sender {
             Err(error) if error.is_not_allowed() && self.limit.shrink(size) => {
                 if !was_reduced {
                     let topic = &self.shared.service.topic;
-                    tracing::info!(%topic, size, %error, "an entry was refused; sending smaller ones");
+                    tracing::info!(%topic, size, %error, "the broker rejected an entry; sending smaller entries");
                 }
                 Ok(false)
             }

@@ -93,7 +93,7 @@ impl Service {
             }
         }
         Err(failed.unwrap_or(PulsarError::Access {
-            what: "the address of the log names no broker".to_owned(),
+            what: "the change log's address has no broker".to_owned(),
         }))
     }
 

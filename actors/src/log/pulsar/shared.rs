@@ -268,7 +268,7 @@ impl Shared {
             && let Err(error) = file.save(&notes).await
         {
             let topic = &self.service.topic;
-            tracing::warn!(%topic, %error, "cannot save the notes about a topic");
+            tracing::warn!(%topic, %error, "cannot save the topic's notes file");
         }
         self.lock().notes = notes;
     }

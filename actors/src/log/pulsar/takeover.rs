@@ -114,7 +114,7 @@ impl Producers {
             }
             data.close().await?;
         }
-        let reason = "other writers keep taking its topic".to_owned();
+        let reason = "other writers keep taking over its topic".to_owned();
         Err(LogError::Closed { reason })
     }
 

@@ -93,7 +93,7 @@ impl TopicWriter {
         let order = Order { work, _room: room };
         if self.orders.send(order).await.is_err() {
             self.check()?;
-            return Err(closed("its task has ended"));
+            return Err(closed("its writer task has exited"));
         }
         self.accepted += 1;
         Ok(())
@@ -109,7 +109,7 @@ impl TopicWriter {
             _ = self.done.wait_for(|done| done.ended.is_some()) => None,
         };
         self.check()?;
-        room.ok_or_else(|| closed("its task has ended"))
+        room.ok_or_else(|| closed("its writer task has exited"))
     }
 }
 
@@ -136,7 +136,7 @@ impl LogWriter for TopicWriter {
         let accepted = self.accepted;
         let is_over = |done: &Done| done.count >= accepted || done.ended.is_some();
         let waited = self.done.wait_for(is_over).await;
-        waited.map_err(|_| closed("its task has ended"))?;
+        waited.map_err(|_| closed("its writer task has exited"))?;
         self.check()?;
         Ok(*self.shared.tail.borrow())
     }
@@ -153,7 +153,7 @@ impl LogWriter for TopicWriter {
         Box::pin(async move {
             let done = done.wait_for(|done| done.ended.is_some()).await;
             let reason = done.ok().and_then(|done| done.ended.clone());
-            closed(reason.as_deref().unwrap_or("its task has ended"))
+            closed(reason.as_deref().unwrap_or("its writer task has exited"))
         })
     }
 }

@@ -176,7 +176,7 @@ impl RoutedReader {
             .on_trouble(trouble(&error), standing, rand::random())
         {
             Step::Pause(pause) => {
-                tracing::debug!(%error, ?pause, "a reader of a log tries again");
+                tracing::debug!(%error, ?pause, "reading the change log failed; retrying");
                 self.inner = Inner::Pausing(Box::pin(tokio::time::sleep(pause)));
             }
             Step::FromEarliest => self.from_earliest = true,
@@ -309,6 +309,6 @@ fn trouble(error: &LogError) -> Trouble {
 
 pub(super) fn dropped() -> LogError {
     LogError::Closed {
-        reason: "the node stops".to_owned(),
+        reason: "the node is shutting down".to_owned(),
     }
 }

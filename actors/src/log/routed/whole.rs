@@ -323,8 +323,8 @@ fn missing(hole: &Hole, error: LogError) -> LogError {
     };
     let end = hole.end();
     let reason = format!(
-        "{reason}; changes before {end} that this consumer has not got may lie on its disk alone: start it, or \
-         give them up with: pgcapture cluster remove {node}"
+        "{reason}; changes before {end} that this consumer has not received may exist only on that node's \
+         disk: start the node, or accept their loss with: pgcapture cluster remove {node}"
     );
     LogError::Away { node, reason }
 }

@@ -71,7 +71,7 @@ const SEQ_MAX: u32 = i32::MAX.unsigned_abs();
 #[derive(Debug, thiserror::Error)]
 pub enum PositionError {
     /// Another session holds the apply lock.
-    #[error("database \"{database}\" is applied to by {holder}")]
+    #[error("changes are already being applied to database \"{database}\" by {holder}")]
     Held {
         database: String,
         /// PID and `application_name` of the session that holds the lock.
@@ -169,7 +169,7 @@ pub(super) async fn read_by(wire: &mut Wire, id: &str) -> Result<Option<Position
         return Ok(None);
     };
     let malformed =
-        || PgError::Protocol("a row of pgcapture.sources that is no position".to_owned());
+        || PgError::Protocol("a row of pgcapture.sources that is not a valid position".to_owned());
     let lsn = parsed(row, 0).ok_or_else(malformed)?;
     let seq = parsed(row, 1).ok_or_else(malformed)?;
     Ok(Some(Position {

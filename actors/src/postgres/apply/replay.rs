@@ -181,7 +181,7 @@ impl Session {
         let dropped = rows.iter().map(|row| serde_json::from_str(&owned(row, 0)));
         dropped
             .collect::<Result<_, _>>()
-            .map_err(|error| PgError::Protocol(format!("a list of dropped objects: {error}")))
+            .map_err(|error| PgError::Protocol(format!("cannot parse a list of dropped objects: {error}")))
     }
 
     /// Reclaims ownership of the wrapper, and removes the cursors and temporary objects that a

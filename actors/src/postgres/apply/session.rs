@@ -7,7 +7,7 @@
 
 #![expect(
     clippy::wildcard_enum_match_arm,
-    reason = "a message that says nothing about the outcome is passed over, whichever of the thirty it is"
+    reason = "all other message types say nothing about the outcome and are ignored"
 )]
 
 use std::{convert::Infallible, mem, pin::pin};
@@ -203,8 +203,8 @@ impl Session {
                 tracing::warn!(
                     log = id,
                     %error,
-                    "cannot set a replication origin: whoever captures the replica gets the applied \
-                     changes as well"
+                    "cannot set a replication origin; any client that captures the replica also receives the \
+                     applied changes"
                 );
                 Ok(())
             }
@@ -349,7 +349,7 @@ impl Session {
                         (found != expected).then_some(Fault::Rows { expected, found })
                     }
                     Some(Expected::Commit) if tag != "COMMIT" => {
-                        let what = "a transaction was rolled back that was to be committed";
+                        let what = "a transaction was rolled back instead of committed";
                         return Err(PgError::Protocol(what.to_owned()));
                     }
                     _ => None,

@@ -133,7 +133,7 @@ pub async fn try_plugin(
         // The agent reports any remaining problem.
         Err(error) if error.has_sqlstate("55P03") => Ok(()),
         Err(PgError::Server(error)) => {
-            let what = format!("pglogical_output does not start: {}", error.message);
+            let what = format!("pglogical_output failed to start: {}", error.message);
             Err(PgError::check(&source::PGLOGICAL_UNUSABLE, what))
         }
         tried => tried.map(drop),

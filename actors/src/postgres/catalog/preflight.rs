@@ -37,7 +37,7 @@ pub async fn preflight(
     let mut problems = server_problems(&info, request);
     let role = role(connection).await?;
     if !role.may_replicate {
-        let what = format!("role \"{}\" has no right to replicate", role.name);
+        let what = format!("role \"{}\" lacks the replication privilege", role.name);
         problems.push(PgError::check(&source::NO_REPLICATION_RIGHT, what));
     }
     slot_problems(connection, &info, request, &mut problems).await?;
@@ -78,7 +78,7 @@ fn server_problems(info: &ServerInfo, request: &PreflightRequest) -> Vec<PgError
         let (used, max) = (info.walsender_count, info.walsender_count_max);
         add(
             &source::NO_FREE_WALSENDER,
-            format!("{used} of {max} walsenders are taken"),
+            format!("{used} of {max} walsenders are in use"),
         );
     }
     problems
@@ -97,7 +97,7 @@ async fn slot_problems(
             problems.push(PgError::check(&source::SLOT_MISSING, what));
         } else if info.slot_count >= info.slot_count_max {
             let (used, max) = (info.slot_count, info.slot_count_max);
-            let what = format!("{used} of {max} replication slots are taken");
+            let what = format!("{used} of {max} replication slots are in use");
             problems.push(PgError::check(&source::NO_FREE_SLOT, what));
         }
         return Ok(());
@@ -123,7 +123,7 @@ async fn publication_problems(
     } else if found.is_none() && !role.may_create {
         let (role, database) = (&role.name, &request.database);
         let what =
-            format!("role \"{role}\" may not make a publication: no CREATE on \"{database}\"");
+            format!("role \"{role}\" may not create a publication: no CREATE on \"{database}\"");
         problems.push(PgError::check(&source::PRIVILEGE_MISSING, what));
     }
     Ok(())

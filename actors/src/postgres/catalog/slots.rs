@@ -105,7 +105,7 @@ impl SlotState {
         match self.plugin.as_deref() {
             Some(_) if self.known_plugin().is_some() => {}
             Some(plugin) => {
-                let what = format!("slot \"{name}\" belongs to plugin {plugin}, not pgoutput");
+                let what = format!("slot \"{name}\" uses plugin {plugin}, not pgoutput");
                 return Err(PgError::check(&source::SLOT_OTHER_PLUGIN, what));
             }
             None => {
@@ -279,7 +279,7 @@ pub fn slot_in_use_error(name: &str, holder: &SlotHolder) -> PgError {
         application_name,
         ..
     } = holder;
-    let what = format!("slot \"{name}\" is read by process {pid} (\"{application_name}\")");
+    let what = format!("slot \"{name}\" is in use by process {pid} (\"{application_name}\")");
     PgError::check(&source::SLOT_IN_USE, what)
 }
 

@@ -7,18 +7,18 @@ use pgcapture_engine::codes::{Explanation, source};
 pub enum ConfigError {
     /// Neither a PostgreSQL URL nor `name=value` pairs.
     #[error(
-        "an address is a URL that starts with postgres:// or postgresql://, or name=value pairs"
+        "an address must be a URL that starts with postgres:// or postgresql://, or name=value pairs"
     )]
     Form,
-    #[error("the address names no user")]
+    #[error("the address has no user")]
     NoUser,
     #[error("a port is not a number from 1 to 65535")]
     Port,
     /// An `@` after the host: most likely a password that was not percent-encoded.
-    #[error("an @ stands after the host; in a password write %2F for /, %3F for ?, %40 for @")]
+    #[error("there is an @ after the host; in a password, write %2F for /, %3F for ?, %40 for @")]
     BareAt,
     /// Malformed `name=value` pairs.
-    #[error("after a name stands no \"=\", or a quote is not closed; write name='a value'")]
+    #[error("\"=\" is missing after a name, or a quote is not closed; write name='a value'")]
     Pairs,
     /// There must be one port per host, or a single port for all.
     #[error("{hosts} hosts but {ports} ports")]

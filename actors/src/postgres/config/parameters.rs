@@ -50,7 +50,7 @@ impl Config {
         if config.tls.key_password.is_some() {
             return Err(ConfigError::Unsupported {
                 name: "a password in sslpassword",
-                reason: "the address is kept in the open; write file:/path or env:NAME",
+                reason: "the address is stored in plain text; write file:/path or env:NAME",
             });
         }
         let password = config.take_password();
@@ -121,13 +121,14 @@ fn set(
         "service" => {
             return Err(ConfigError::Unsupported {
                 name: "service",
-                reason: "it is looked up where the command is typed; here write its parameters",
+                reason: "a service is resolved only by the command-line client; specify its parameters here \
+                         instead",
             });
         }
         "requirepeer" => {
             return Err(ConfigError::Unsupported {
                 name: "requirepeer",
-                reason: "the owner of a socket is not looked at; use TLS with sslmode=verify-full",
+                reason: "the owner of a socket is not checked; use TLS with sslmode=verify-full",
             });
         }
         _ if name.starts_with("gss") || name == "krbsrvname" => return set_gss(name, &value),
@@ -145,7 +146,7 @@ fn set_gss(name: &str, value: &str) -> Result<(), ConfigError> {
     match (name, value) {
         ("gssencmode", "require") => Err(ConfigError::Unsupported {
             name: "gssencmode=require",
-            reason: "connections are encrypted by TLS; use sslmode",
+            reason: "connections are encrypted with TLS; use sslmode",
         }),
         ("gssencmode", "disable" | "prefer" | "") => Ok(()),
         ("gssencmode", _) => Err(bad("gssencmode", value, "disable or prefer")),
@@ -175,8 +176,8 @@ fn set_tls(name: &str, value: String, config: &mut Config) -> Result<(), ConfigE
             "require" => {
                 return Err(ConfigError::Unsupported {
                     name: "sslcertmode=require",
-                    reason: "whether the server asked for a certificate is not looked at; use \
-                             clientcert=verify-full in its pg_hba.conf",
+                    reason: "pgcapture does not check whether the server requested a certificate; use \
+                         clientcert=verify-full in the server's pg_hba.conf",
                 });
             }
             "disable" => tls.hides_certificate = true,
@@ -257,7 +258,7 @@ fn methods(value: &str) -> Result<Vec<AuthMethod>, ConfigError> {
         AuthMethod::Sspi,
         AuthMethod::None,
     ];
-    let expected = "password, md5, gss, sspi, scram-sha-256 and none, or each with a !";
+    let expected = "password, md5, gss, sspi, scram-sha-256 and none, or each prefixed with !";
     let words: Vec<&str> = value.split(',').map(str::trim).collect();
     if value.trim().is_empty() {
         return Ok(Vec::new());
@@ -408,7 +409,7 @@ fn check_tls(tls: &mut TlsOptions) -> Result<(), ConfigError> {
         return Err(ConfigError::Together(what));
     }
     if tls.certificate.is_some() != tls.key.is_some() {
-        return Err(ConfigError::Together("sslcert and sslkey belong together"));
+        return Err(ConfigError::Together("sslcert and sslkey must be set together"));
     }
     Ok(())
 }

@@ -57,7 +57,7 @@ struct Query {
 impl Query {
     fn add(&mut self, name: &str, value: &str) {
         let (separator, value) = (self.separator, encode(value));
-        write!(self.url, "{separator}{name}={value}").expect("a String takes every write");
+        write!(self.url, "{separator}{name}={value}").expect("writing to a String cannot fail");
         self.separator = '&';
     }
 
@@ -144,7 +144,7 @@ pub(super) fn encode(text: &str) -> String {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
             encoded.push(char::from(byte));
         } else {
-            write!(encoded, "%{byte:02X}").expect("a String takes every write");
+            write!(encoded, "%{byte:02X}").expect("writing to a String cannot fail");
         }
     }
     encoded

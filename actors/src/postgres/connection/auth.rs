@@ -6,7 +6,7 @@
 
 #![expect(
     clippy::wildcard_enum_match_arm,
-    reason = "a message that is not expected is an error, whichever of the thirty it is"
+    reason = "every other message type is unexpected and is an error"
 )]
 
 use std::borrow::Cow;
@@ -119,12 +119,12 @@ impl Login<'_> {
             }
             Message::AuthenticationCleartextPassword => {
                 return Err(refused(
-                    "the server asks for the password in the clear, without TLS",
+                    "the server requested a cleartext password without TLS",
                 ));
             }
             _ => {
                 return Err(refused(
-                    "the server asks for a method that is not known here",
+                    "the server requested an unsupported authentication method",
                 ));
             }
         }
@@ -149,12 +149,12 @@ impl Login<'_> {
         if !login.allows(method) {
             let method = method.as_str();
             return Err(refused(&format!(
-                "the server authenticates by \"{method}\", which require_auth does not allow"
+                "the server uses authentication method \"{method}\", which require_auth does not allow"
             )));
         }
         if login.channel_binding == Binding::Require && method != AuthMethod::Scram {
             return Err(refused(
-                "channel_binding=require, and the server does not authenticate by SCRAM",
+                "channel_binding=require is set, but the server does not use SCRAM authentication",
             ));
         }
         Ok(())
@@ -177,12 +177,13 @@ impl Login<'_> {
             }
             _ if wish == Binding::Require => {
                 return Err(refused(
-                    "channel_binding=require, and there is no TLS or the server offers none",
+                    "channel_binding=require is set, but the connection has no TLS or the server does not \
+                     offer channel binding",
                 ));
             }
             Some(_) if has_scram => (ChannelBinding::unrequested(), SCRAM_SHA_256),
             None if has_scram => (ChannelBinding::unsupported(), SCRAM_SHA_256),
-            _ => return Err(refused("the server offers no SCRAM mechanism known here")),
+            _ => return Err(refused("the server offers no supported SCRAM mechanism")),
         };
         let password = self.password()?;
         let password = password.expose().as_bytes();
@@ -192,7 +193,7 @@ impl Login<'_> {
             .map_err(|error| unwritable(&error))?;
         wire.send(&out).await?;
         let Message::AuthenticationSaslContinue(body) = wire.message().await? else {
-            return Err(refused("the server left the SCRAM exchange"));
+            return Err(refused("the server aborted the SCRAM exchange"));
         };
         scram
             .update(body.data())
@@ -201,7 +202,7 @@ impl Login<'_> {
         frontend::sasl_response(scram.message(), &mut out).map_err(|error| unwritable(&error))?;
         wire.send(&out).await?;
         let Message::AuthenticationSaslFinal(body) = wire.message().await? else {
-            return Err(refused("the server left the SCRAM exchange"));
+            return Err(refused("the server aborted the SCRAM exchange"));
         };
         scram
             .finish(body.data())
@@ -226,7 +227,7 @@ impl Login<'_> {
 async fn expect_ok(wire: &mut Wire) -> Result<(), PgError> {
     match wire.message().await? {
         Message::AuthenticationOk => Ok(()),
-        _ => Err(refused("the server did not end the login")),
+        _ => Err(refused("the server did not complete the login")),
     }
 }
 

@@ -2,7 +2,7 @@
 
 #![expect(
     clippy::wildcard_enum_match_arm,
-    reason = "a message that is not expected is an error, whichever of the thirty it is"
+    reason = "every other message type is unexpected and is an error"
 )]
 
 use super::{
@@ -41,7 +41,7 @@ pub(in crate::postgres) async fn begun(wire: &mut Wire) -> Result<(), PgError> {
             // Completes a SET that precedes the COPY.
             Message::CommandComplete(_) => continue,
             Message::ErrorResponse(body) => Err(finish(wire, Some(server_error(&body))).await),
-            _ => Err(malformed("answer to COPY")),
+            _ => Err(malformed("response to COPY")),
         };
     }
 }

@@ -215,7 +215,7 @@ pub(in crate::postgres) fn malformed(what: &str) -> PgError {
 
 /// Converts an error from the message encoders, which fail only on a NUL byte.
 pub(in crate::postgres) fn unwritable(error: &io::Error) -> PgError {
-    PgError::Protocol(format!("a text cannot be sent: {error}"))
+    PgError::Protocol(format!("a string cannot be sent: {error}"))
 }
 
 #[cfg(test)]

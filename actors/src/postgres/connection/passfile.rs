@@ -34,10 +34,10 @@ pub(super) fn read(
     let refused = |why: String| PgError::Authentication(format!("{}: {why}", file.display()));
     let metadata = fs::metadata(file).map_err(|error| refused(error.to_string()))?;
     if !metadata.is_file() {
-        return Err(refused("is no plain file".to_owned()));
+        return Err(refused("not a regular file".to_owned()));
     }
     if metadata.mode() & RIGHTS_OF_OTHERS != 0 {
-        let why = "others may read it, so it is not used: chmod 600".to_owned();
+        let why = "the file is not used because other users can access it; run chmod 600".to_owned();
         return Err(refused(why));
     }
     let text = fs::read_to_string(file).map_err(|error| refused(error.to_string()))?;

@@ -115,7 +115,7 @@ impl Socket {
     /// Shuts the connection down immediately, even if the socket has other holders.
     pub(super) fn shutdown(&self) {
         if let Err(error) = self.io.shutdown(std::net::Shutdown::Both) {
-            tracing::debug!(%error, "the socket was closed already");
+            tracing::debug!(%error, "the socket was already closed");
         }
     }
 }

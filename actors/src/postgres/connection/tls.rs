@@ -41,7 +41,7 @@ pub(super) async fn negotiate(
     let server = ServerName::try_from(place.name.to_owned()).map_err(|error| failed(&error))?;
     if !config.tls.is_direct && !is_offered(&mut socket).await? {
         return match encryption {
-            Encryption::Yes => Err(failed(&"the server has no TLS")),
+            Encryption::Yes => Err(failed(&"the server does not support TLS")),
             Encryption::IfOffered | Encryption::No => Ok((Stream::Plain(socket), None)),
         };
     }
@@ -69,7 +69,7 @@ async fn is_offered(socket: &mut Socket) -> Result<bool, PgError> {
         b'S' => Ok(true),
         b'N' => Ok(false),
         other => Err(PgError::Protocol(format!(
-            "byte {other} in answer to a request for TLS"
+            "byte {other} in response to a TLS request"
         ))),
     }
 }

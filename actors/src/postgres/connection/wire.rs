@@ -5,7 +5,7 @@
 
 #![expect(
     clippy::wildcard_enum_match_arm,
-    reason = "a message that is not expected is an error, whichever of the thirty it is"
+    reason = "every other message type is unexpected and is an error"
 )]
 
 use bytes::BytesMut;
@@ -173,7 +173,7 @@ impl Wire {
                         .map_err(|error| unwritable(&error))?;
                     self.send(&out).await?;
                 }
-                _ => return Err(malformed("answer to a query")),
+                _ => return Err(malformed("response to a query")),
             }
         }
         failed.map_or(Ok(rows), Err)

@@ -85,7 +85,7 @@ impl Archive {
         let mut list = temporary()?;
         let written = list.write_all(chosen.as_bytes());
         written.map_err(|source| CopyError::Io {
-            action: "write the list of what to restore".to_owned(),
+            action: "write the list of objects to restore".to_owned(),
             source,
         })?;
         let list = list.into_temp_path();
@@ -119,7 +119,7 @@ fn temporary() -> Result<NamedTempFile, CopyError> {
         .prefix("pgcapture-copy-")
         .tempfile();
     file.map_err(|source| CopyError::Io {
-        action: "make a temporary file for the schema".to_owned(),
+        action: "create a temporary file for the schema".to_owned(),
         source,
     })
 }

@@ -10,7 +10,7 @@ use crate::postgres::PgError;
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
     /// The source returned an error, or the connection to it failed.
-    #[error("the source did not let us {doing}")]
+    #[error("source database: cannot {doing}")]
     Source {
         /// The operation that failed.
         doing: String,
@@ -18,7 +18,7 @@ pub enum CopyError {
         source: PgError,
     },
     /// The replica returned an error, or the connection to it failed.
-    #[error("the replica did not let us {doing}")]
+    #[error("replica database: cannot {doing}")]
     Target {
         /// The operation that failed.
         doing: String,

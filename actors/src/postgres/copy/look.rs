@@ -81,9 +81,9 @@ pub async fn look(
     let mut on_source = on_source.map_err(CopyError::on_source("connect"))?;
     let mut on_replica = target::connect(replica).await?;
     let from = Side::read(&mut on_source).await;
-    let from = from.map_err(CopyError::on_source("see what it is"))?;
+    let from = from.map_err(CopyError::on_source("read the server information"))?;
     let to = Side::read(&mut on_replica).await;
-    let to = to.map_err(CopyError::on_target("see what it is"))?;
+    let to = to.map_err(CopyError::on_target("read the server information"))?;
     let mut findings = compare(&from, &to);
     if findings.iter().any(|it| it.explanation.is_some()) {
         return Ok(findings);
@@ -99,7 +99,7 @@ pub async fn look(
         .query("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = ''");
     begun
         .await
-        .map_err(CopyError::on_source("look at its tables"))?;
+        .map_err(CopyError::on_source("inspect the tables"))?;
     let plan = Plan::of(&mut on_source, scope).await?;
     findings.push(what_is_copied(&plan, &scope.publication));
     for error in whole::obstacles(&mut on_source, &mut on_replica, &plan).await? {
@@ -115,7 +115,7 @@ pub async fn look(
     if plan.is_whole {
         let lacking = whole::lacking_database_rights(&mut on_source, &mut on_replica).await;
         let lacking =
-            lacking.map_err(CopyError::on_target("compare the rights on its database"))?;
+            lacking.map_err(CopyError::on_target("compare the database privileges"))?;
         if !lacking.is_empty() {
             let text = format!(
                 "replayed DDL may fail until you run on the replica: {}",
@@ -128,7 +128,7 @@ pub async fn look(
         }
     }
     let judged = judge_replica(&mut findings, &mut on_replica, &plan).await;
-    judged.map_err(CopyError::on_target("look at its database"))?;
+    judged.map_err(CopyError::on_target("inspect the database"))?;
     Ok(findings)
 }
 
@@ -138,24 +138,24 @@ fn compare(from: &Side, to: &Side) -> Vec<Finding> {
     let mut findings = Vec::new();
     if is_one && from.database == to.database {
         let text = format!(
-            "both urls lead to database \"{}\" of one server",
+            "both URLs point to database \"{}\" on the same server",
             to.database
         );
         findings.push(Finding::failed(&codes::SAME_DATABASE, text));
     } else if replica.in_recovery {
-        let text = "the replica's server is in recovery: a standby takes no writes";
+        let text = "the replica's server is in recovery: a standby is read-only";
         findings.push(Finding::failed(&codes::NOT_WRITABLE, text));
     } else if from.encoding != to.encoding
         && (to.encoding != "UTF8" || from.encoding == "SQL_ASCII")
     {
         let text = format!(
-            "the source has encoding {}, the replica {}",
+            "the source has encoding {}, but the replica has {}",
             from.encoding, to.encoding
         );
         findings.push(Finding::failed(&codes::ENCODING, text));
     } else if source.slot_count >= source.slot_count_max {
         let text = format!(
-            "all {} slots of the source are in use; a copy needs one for a moment",
+            "all {} slots of the source are in use; the initial copy needs one briefly",
             source.slot_count
         );
         findings.push(Finding::failed(&source_codes::NO_FREE_SLOT, text));
@@ -174,7 +174,7 @@ fn compare(from: &Side, to: &Side) -> Vec<Finding> {
 
 fn what_is_copied(plan: &Plan, publication: &str) -> Finding {
     if plan.tables.is_empty() && !plan.is_whole {
-        let text = format!("publication {publication} holds no table that is wanted");
+        let text = format!("publication {publication} contains none of the requested tables");
         return Finding::failed(&codes::NOTHING_TO_COPY, text);
     }
     let bytes: u64 = plan.tables.iter().map(|table| table.size.bytes).sum();
@@ -194,7 +194,7 @@ async fn judge_replica(
     }
     let rows = replica.query(&rights_sql(&plan.schemas)).await?;
     for row in rows.iter().filter(|row| !flag(row, 1)) {
-        let text = format!("its role may not create in {}", owned(row, 0));
+        let text = format!("the replica's role may not create objects in {}", owned(row, 0));
         findings.push(Finding::failed(&codes::NOT_WRITABLE, text));
     }
     if let Err(error) = replica
@@ -204,7 +204,7 @@ async fn judge_replica(
         if !error.has_sqlstate("42501") {
             return Err(error);
         }
-        let text = "its role may not set session_replication_role";
+        let text = "the replica's role may not set session_replication_role";
         findings.push(Finding::failed(&apply_codes::NO_RIGHT, text));
     }
     let extensions = plan.extensions.iter().map(|name| quote_literal(name));
@@ -215,14 +215,14 @@ async fn judge_replica(
     );
     for row in replica.query(&missing).await? {
         let text = format!(
-            "its server has no extension {}",
+            "extension {} is not available on the replica's server",
             text(&row, 0).unwrap_or_default()
         );
         findings.push(Finding::failed(&codes::EXTENSION_MISSING, text));
     }
     findings.push(match target::in_the_way(replica, &plan.made).await? {
         Some(names) => Finding::failed(&codes::NOT_EMPTY, names),
-        None => Finding::passed("nothing of these names is there yet"),
+        None => Finding::passed("no objects with these names exist yet"),
     });
     Ok(())
 }

@@ -52,12 +52,12 @@ impl Programs {
         let others = if others.is_empty() {
             "none was found".to_owned()
         } else {
-            format!("there is only {}", others.join(", "))
+            format!("found only {}", others.join(", "))
         };
         Err(CopyError::check(
             &codes::NO_TOOLS,
             format!(
-                "the source is PostgreSQL {wanted} and needs its pg_dump, or a newer one; {others}"
+                "the source is PostgreSQL {wanted} and needs pg_dump of that version or newer; {others}"
             ),
         ))
     }

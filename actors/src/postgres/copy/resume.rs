@@ -96,7 +96,7 @@ impl Target {
         plan: &Plan,
         pieces: &[Piece],
     ) -> Result<Vec<Piece>, CopyError> {
-        let doing = "go on with an unfinished copy";
+        let doing = "resume an unfinished copy";
         let notes = self
             .connection
             .query(NOTES)

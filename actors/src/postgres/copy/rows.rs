@@ -111,7 +111,7 @@ pub(in crate::postgres) async fn pour(
         .filter(|row| flag(row, 0))
         .and_then(|row| parsed(row, 1))
     else {
-        let text = format!("{name} has another file than at the snapshot");
+        let text = format!("{name} was rewritten after the snapshot: its data file has changed");
         return Err(CopyError::check(&codes::REWRITTEN, text));
     };
     let staging = guard.map(|guard| staging_sql(guard, &table.columns));
@@ -159,7 +159,7 @@ async fn end_writing(wire: &mut Wire) -> Result<u64, PgError> {
         count = tag.strip_prefix("COPY ").and_then(|it| it.parse().ok());
     }
     wire.answer().await?;
-    count.ok_or_else(|| PgError::Protocol("a COPY without a count".to_owned()))
+    count.ok_or_else(|| PgError::Protocol("a COPY without a row count".to_owned()))
 }
 
 /// Sends `COPY … FROM STDIN` and waits until the server is ready for rows.

@@ -93,7 +93,7 @@ impl Snapshot {
         let connection = Connection::connect(&config, Replication::Off).await;
         let mut connection = connection.map_err(CopyError::on_source("connect"))?;
         let joined = connection.query(&self.begin_sql()).await;
-        joined.map_err(CopyError::on_source("join the snapshot"))?;
+        joined.map_err(CopyError::on_source("import the snapshot"))?;
         Ok(connection)
     }
 }
@@ -128,18 +128,18 @@ async fn waits(config: &Config, slot: &str) -> CopyError {
     };
     let open = match asked.await {
         Ok(open) => open,
-        Err(error) => return CopyError::on_source("see what the snapshot waits for")(error),
+        Err(error) => return CopyError::on_source("find the transactions that block the snapshot")(error),
     };
     let named: Vec<_> = open.iter().map(ToString::to_string).collect();
     let named = if named.is_empty() {
-        "it is not known which".to_owned()
+        "they could not be identified".to_owned()
     } else {
         named.join("; ")
     };
     CopyError::check(
         &codes::SNAPSHOT_WAITS,
         format!(
-            "no snapshot within {} s for open transactions: {named}",
+            "timed out after {} s waiting for a snapshot, blocked by open transactions: {named}",
             WAIT_MAX.as_secs()
         ),
     )

@@ -136,7 +136,7 @@ impl CopyTable {
              WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped",
             quote_literal(&sql_name(&self.name))
         );
-        let doing = "read the types of a table";
+        let doing = "read a table's column types";
         let there = source
             .query(&types)
             .await
@@ -233,7 +233,7 @@ impl Plan {
     ) -> Result<(), CopyError> {
         let sql = needed_sql(roots);
         let rows = source.query(&sql).await;
-        let rows = rows.map_err(CopyError::on_source("see what the captured tables need"))?;
+        let rows = rows.map_err(CopyError::on_source("find the dependencies of the captured tables"))?;
         for row in &rows {
             let object = (parsed(row, 0), parsed(row, 1));
             let name = owned(row, 4);
@@ -260,7 +260,7 @@ impl Plan {
             }
         }
         let rows = source.query(UNREADABLE).await;
-        let rows = rows.map_err(CopyError::on_source("see which tables can be read"))?;
+        let rows = rows.map_err(CopyError::on_source("check which tables are readable"))?;
         self.unreadable = first_column(&rows);
         Ok(())
     }
@@ -269,7 +269,7 @@ impl Plan {
     pub(crate) async fn sequences_sql(&self, source: &mut Connection) -> Result<String, CopyError> {
         let sql = sequences::set_sql(source, &self.sequences).await;
         Ok(sql
-            .map_err(CopyError::on_source("read where sequences are"))?
+            .map_err(CopyError::on_source("read the sequence values"))?
             .concat())
     }
 }

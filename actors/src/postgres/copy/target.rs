@@ -78,7 +78,7 @@ impl Target {
     /// Also fails if another session is applying changes to the database.
     pub async fn open(config: &Config) -> Result<Self, CopyError> {
         let mut connection = connect(config).await?;
-        let doing = "take the lock of the database";
+        let doing = "take the database's apply lock";
         match position::lock(&mut connection).await {
             Ok(()) => {}
             Err(PositionError::Postgres(error)) => return Err(CopyError::on_target(doing)(error)),
@@ -96,7 +96,7 @@ impl Target {
         };
         prepared
             .await
-            .map_err(CopyError::on_target("make the schema pgcapture"))?;
+            .map_err(CopyError::on_target("create the schema pgcapture"))?;
         Ok(Self { connection })
     }
 
@@ -104,7 +104,7 @@ impl Target {
     /// but its completion was never reported.
     pub async fn position(&mut self, id: &str) -> Result<Option<Position>, CopyError> {
         let position = position::read(&mut self.connection, id).await;
-        position.map_err(CopyError::on_target("read its position"))
+        position.map_err(CopyError::on_target("read the applied position"))
     }
 
     /// Drops the objects that an unfinished copy created.
@@ -113,7 +113,7 @@ impl Target {
     ///
     /// Fails if other objects now depend on them.
     pub async fn clear(&mut self) -> Result<(), CopyError> {
-        let doing = "drop what an unfinished copy has left";
+        let doing = "drop the objects left by an unfinished copy";
         let left = self.connection.query(LEFT).await;
         let left = left.map_err(CopyError::on_target(doing))?;
         // With the whole schema, any object may depend on any other.
@@ -143,7 +143,7 @@ impl Target {
             return Err(error);
         }
         let found = in_the_way(&mut self.connection, &plan.made).await;
-        let found = found.map_err(CopyError::on_target("see what is there"))?;
+        let found = found.map_err(CopyError::on_target("check for existing objects"))?;
         match found {
             None => Ok(()),
             Some(names) => Err(CopyError::check(&codes::NOT_EMPTY, names)),
@@ -200,7 +200,7 @@ impl Target {
             each(|table| table.size.bytes.to_string(), ","),
             made_sql(plan.is_whole),
         );
-        self.run(&sql).await.map_err(refused("make the tables"))
+        self.run(&sql).await.map_err(refused("create the tables"))
     }
 
     /// Transfers the copied objects to the `pgcapture_replay` role. This is done only if a
@@ -211,7 +211,7 @@ impl Target {
         source: &mut Connection,
         plan: &Plan,
     ) -> Result<(), CopyError> {
-        let doing = "give the tables to an unprivileged role";
+        let doing = "transfer the tables to an unprivileged role";
         let is_superuser = "SELECT current_setting('is_superuser')::boolean";
         let is_superuser = self.connection.query(is_superuser).await;
         if plan.is_whole || !first_flag(&is_superuser.map_err(CopyError::on_target(doing))?, 0) {
@@ -250,7 +250,7 @@ impl Target {
             remember_new_hooks_sql(),
             position::write_sql(id, position)
         );
-        self.run(&sql).await.map_err(refused("make the indexes"))
+        self.run(&sql).await.map_err(refused("create the indexes"))
     }
 
     async fn run(&mut self, sql: &str) -> Result<(), PgError> {
@@ -356,7 +356,7 @@ pub(super) async fn in_the_way(
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    Ok((!named.is_empty()).then(|| format!("there is {}{more} already", named.join(", "))))
+    Ok((!named.is_empty()).then(|| format!("the replica already has {}{more}", named.join(", "))))
 }
 
 /// Maps a server error from a schema statement to an error code.

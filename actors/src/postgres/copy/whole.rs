@@ -90,7 +90,7 @@ impl Plan {
         if scope.is_whole {
             plan.widen(source)
                 .await
-                .map_err(CopyError::on_source("list its schema"))?;
+                .map_err(CopyError::on_source("list the schema"))?;
         }
         Ok(plan)
     }
@@ -153,16 +153,16 @@ pub(super) async fn obstacles(
     let roles = source
         .query(ROLES)
         .await
-        .map_err(CopyError::on_source("list the roles of its schema"))?;
+        .map_err(CopyError::on_source("list the roles that the schema uses"))?;
     let ask: String = roles.iter().map(role_sql).collect();
     let roles = replica
         .query(&ask)
         .await
-        .map_err(CopyError::on_target("look for roles"))?;
+        .map_err(CopyError::on_target("look up roles"))?;
     let keys = source
         .query(&loose_keys_sql(plan))
         .await
-        .map_err(CopyError::on_source("list its foreign keys"))?;
+        .map_err(CopyError::on_source("list the foreign keys"))?;
     let closed = closed_tables(source, replica, plan).await?;
     let marked = |at| {
         roles
@@ -190,12 +190,12 @@ pub(super) async fn obstacles(
         ),
         (
             &codes::SCHEMA_UNREADABLE,
-            "for the whole schema the source's role needs SELECT on",
+            "to copy the whole schema, the source's role needs SELECT on",
             plan.unreadable.clone(),
         ),
         (
             &codes::REFERS_TO_UNCAPTURED,
-            "foreign keys lead to tables that are not captured:",
+            "foreign keys reference tables that are not captured:",
             first_column(&keys),
         ),
     ];
@@ -223,7 +223,7 @@ async fn closed_tables(
         .query("SELECT pg_has_role('pg_write_all_data', 'USAGE')")
         .await;
     if first_flag(
-        &may_write.map_err(CopyError::on_target("look at its role"))?,
+        &may_write.map_err(CopyError::on_target("check the role's privileges"))?,
         0,
     ) {
         return Ok(Vec::new());
@@ -236,7 +236,7 @@ async fn closed_tables(
     );
     let closed = source.query(&sql).await;
     Ok(first_column(&closed.map_err(CopyError::on_source(
-        "read the grants of its tables",
+        "read the table grants",
     ))?))
 }
 

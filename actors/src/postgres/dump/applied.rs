@@ -114,7 +114,7 @@ impl Applied {
         match complete_before(&*self.log, position).await {
             Ok(complete) => Ok(complete >= wanted),
             Err(error) => Err(unfit(format!(
-                "the log cannot be read from its position on: {error}"
+                "the change log cannot be read from the replica's position: {error}"
             ))),
         }
     }
@@ -192,7 +192,7 @@ async fn ask(wire: &mut Wire, sql: &str) -> Result<Option<Row>, PgError> {
             if matches!(server.sqlstate.as_str(), "42P01" | "3F000" | "42501") =>
         {
             Err(unfit(format!(
-                "its position cannot be read: {}",
+                "cannot read the replica's position: {}",
                 server.message
             )))
         }

@@ -20,24 +20,24 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The connection or the login failed.
-    #[error("replica {target} cannot be reached")]
+    #[error("dump source {target} is unreachable")]
     Unreachable {
         target: String,
         #[source]
         source: PgError,
     },
     /// The server is not in recovery: it never was a standby, or it was promoted.
-    #[error("replica {target} is not in recovery")]
+    #[error("dump source {target} is not in recovery")]
     NotAStandby {
         target: String,
     },
     /// The server is in recovery, but is configured as the source itself.
-    #[error("replica {target} is a standby, not the source itself")]
+    #[error("dump source {target} is a standby, not the source itself")]
     NotTheSource {
         target: String,
     },
     /// The server belongs to another PostgreSQL cluster.
-    #[error("replica {target} has system identifier {found}, its source {expected}")]
+    #[error("dump source {target} has system identifier {found}, but the source has {expected}")]
     OtherSystem {
         target: String,
         found: u64,
@@ -45,7 +45,8 @@ pub enum ReadError {
     },
     /// The standby continued on a timeline past the point where the source left it.
     #[error(
-        "replica {target} is on timeline {timeline} at {at}, where its source is on timeline {expected}"
+        "dump source {target} is on timeline {timeline} at {at}, but the source is on timeline {expected} at \
+         that LSN"
     )]
     OtherHistory {
         target: String,
@@ -57,7 +58,7 @@ pub enum ReadError {
         at: Lsn,
     },
     /// The server is a logical replica, but is not configured as one.
-    #[error("replica {target} is a logical replica")]
+    #[error("dump source {target} is a logical replica")]
     LogicalReplica {
         target: String,
     },
@@ -65,14 +66,14 @@ pub enum ReadError {
     #[error(transparent)]
     NotApplied(PgError),
     /// The server is older than PostgreSQL 14.
-    #[error("replica {target} is PostgreSQL {major}")]
+    #[error("dump source {target} runs PostgreSQL {major}")]
     TooOld {
         target: String,
         major: u32,
     },
     /// Replay did not reach the required LSN in time.
     #[error(
-        "the replica has replayed up to {replayed}, {} bytes before {wanted}, after a wait of {} s",
+        "the dump source has replayed up to {replayed}, {} bytes before {wanted}; timed out after {} s",
         wanted.bytes_since(*replayed),
         waited.as_secs()
     )]
@@ -82,14 +83,14 @@ pub enum ReadError {
         waited: Duration,
     },
     /// An open transaction blocks the snapshot on the source.
-    #[error("no snapshot within {} s: {blocker}", waited.as_secs())]
+    #[error("timed out after {} s waiting for a snapshot: {blocker}", waited.as_secs())]
     SnapshotWaits {
         waited: Duration,
         /// Describes the transaction. Never includes its statement.
         blocker: String,
     },
     /// The source lacks a free slot, a walsender or a privilege needed for a snapshot.
-    #[error("the source gives no snapshot")]
+    #[error("cannot take a snapshot on the source")]
     NoSlot {
         #[source]
         source: PgError,
@@ -108,7 +109,7 @@ pub enum ReadError {
         table: TableName,
     },
     /// The table has changed since planning.
-    #[error("table {table} is not what was planned: {what}")]
+    #[error("table {table} has changed since the dump was planned: {what}")]
     Changed {
         table: TableName,
         /// Describes the difference.
@@ -149,7 +150,7 @@ pub enum ReadError {
         #[source]
         source: PgError,
     },
-    #[error("the connection broke while table {table} was read")]
+    #[error("the connection was lost while reading table {table}")]
     Lost {
         table: TableName,
         #[source]

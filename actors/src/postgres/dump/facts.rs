@@ -144,7 +144,7 @@ impl UsersType {
     fn read(row: &Row) -> Result<Self, ReadError> {
         let unknown = || {
             let what = format!(
-                "the source's OID of type {} is not noted yet",
+                "the source's OID of type {} has not been recorded yet",
                 owned(row, 6)
             );
             ReadError::NotApplied(unfit(what))
@@ -186,7 +186,7 @@ impl Facts {
         let heap_row = of_kind("heap").next();
         match check_heap(heap_row, &request.heap) {
             Err(ReadError::Rewritten { table, .. }) if options.applied.is_some() => {
-                let what = "it was rewritten, or its server has started again".to_owned();
+                let what = "it was rewritten, or its server has restarted".to_owned();
                 return Err(ReadError::Changed { table, what });
             }
             checked => checked?,
@@ -230,7 +230,7 @@ impl Facts {
         if let Some(keys) = &request.keys {
             let filter = facts.filter_of(keys).ok_or_else(|| ReadError::Changed {
                 table: request.heap.name.clone(),
-                what: "it has another key now".to_owned(),
+                what: "its key has changed".to_owned(),
             });
             facts.key_filter = Some(filter?);
         }
@@ -327,7 +327,7 @@ fn check_heap(row: Option<&Row>, heap: &Heap) -> Result<(), ReadError> {
     let table = heap.name.clone();
     let Some(row) = row else {
         // The lock succeeded, so the name exists, but with a different OID.
-        let what = "it was dropped and made again".to_owned();
+        let what = "it was dropped and recreated".to_owned();
         return Err(ReadError::Changed { table, what });
     };
     let name = TableName {
@@ -335,7 +335,7 @@ fn check_heap(row: Option<&Row>, heap: &Heap) -> Result<(), ReadError> {
         table: owned(row, 2),
     };
     if name != table {
-        let what = format!("it is called {name} now");
+        let what = format!("it was renamed to {name}");
         return Err(ReadError::Changed { table, what });
     }
     if text(row, 3) != Some("r") {

@@ -215,7 +215,7 @@ impl<'a> Catalog<'a> {
         let noted = "SELECT 1 WHERE to_regclass('pgcapture.source_catalog') IS NOT NULL";
         while self.ask(noted).await?.is_empty() {
             if Instant::now() >= deadline {
-                let what = "pgcapture.source_catalog is not there; the node's log says why";
+                let what = "pgcapture.source_catalog does not exist; see the node's log for the reason";
                 return Err(ReadError::NotApplied(unfit(what.to_owned())));
             }
             sleep(LOOK_EVERY).await;
@@ -243,7 +243,7 @@ impl<'a> Catalog<'a> {
                 .any(|it| it.matches(&name.schema, &name.table))
         });
         let problem = |name| TableProblem {
-            error: ReadError::NotApplied(unfit(format!("the replica does not follow {name}"))),
+            error: ReadError::NotApplied(unfit(format!("the replica does not replicate {name}"))),
             name,
         };
         Ok(wanted.map(problem).collect())

@@ -239,7 +239,7 @@ pub(super) async fn missing(session: &mut Session, request: &RangeRequest) -> Re
     {
         Some(name) => ReadError::Changed {
             table,
-            what: format!("it is called {name} now"),
+            what: format!("it was renamed to {name}"),
         },
         None => ReadError::Missing { table },
     }

@@ -226,7 +226,7 @@ impl RangeReader {
                 // Ignore a send error. If the server closed the session, its error message is read
                 // before EOF.
                 if let Err(error) = open.reader.wire.send_query(&sql).await {
-                    tracing::debug!(%error, "the server of a range has gone");
+                    tracing::debug!(%error, "lost the connection to the server while reading a dump range");
                 }
                 open.reader.restart_silence();
             }

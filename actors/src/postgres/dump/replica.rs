@@ -154,7 +154,7 @@ impl Replica {
                     tracing::warn!(
                         replica,
                         ended,
-                        "replay waited for ranges that nobody took rows of"
+                        "terminated stalled dump ranges that were blocking WAL replay"
                     );
                 }
             }
@@ -208,7 +208,7 @@ async fn health(
     options: &ReplicaOptions,
 ) -> Result<ReplicaHealth, ReadError> {
     let rows = asked(connection, options, HEALTH).await?;
-    let nothing = || PgError::Protocol("an answer without row".to_owned());
+    let nothing = || PgError::Protocol("a response with no rows".to_owned());
     let row = rows
         .first()
         .ok_or_else(|| unreachable(options, nothing()))?;

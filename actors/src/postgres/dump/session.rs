@@ -262,7 +262,7 @@ pub(super) async fn check_history(options: &ReplicaOptions) -> Result<(), ReadEr
     let (timeline, at) = match place(options).await {
         Ok(place) => place,
         Err(error) => {
-            tracing::debug!(%error, "a standby does not say which timeline it is on");
+            tracing::debug!(%error, "cannot determine a standby's timeline");
             return Ok(());
         }
     };
@@ -287,7 +287,7 @@ async fn place(options: &ReplicaOptions) -> Result<(u32, Lsn), PgError> {
     let rows = connection.query("IDENTIFY_SYSTEM").await?;
     let row = rows.first().cloned().unwrap_or_default();
     let place = parsed(&row, 1).zip(parsed(&row, 2));
-    place.ok_or_else(|| PgError::Protocol("an answer without row".to_owned()))
+    place.ok_or_else(|| PgError::Protocol("a response with no rows".to_owned()))
 }
 
 /// On the source, a snapshot with a known position requires a walsender.

@@ -134,7 +134,7 @@ fn no_slot(table: &pgcapture_engine::dump::TableName, source: PgError) -> ReadEr
 
 /// Describes the transaction that blocks the snapshot, as far as it can be determined.
 async fn blocker(replica: &Replica) -> String {
-    let unknown = "it is not known which transaction is open".to_owned();
+    let unknown = "the open transaction could not be identified".to_owned();
     let Ok(mut connection) = connect(replica.options()).await else {
         return unknown;
     };

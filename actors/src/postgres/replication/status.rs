@@ -134,7 +134,7 @@ pub(super) fn spawn(
         let mut reporter = Reporter::new(handle, transport);
         let result = reporter.run(&stop).await;
         if let Err(error) = &result {
-            tracing::debug!(%error, "positions cannot be reported any more");
+            tracing::debug!(%error, "cannot send status updates to PostgreSQL");
             // The reader might not notice the failure otherwise.
             reporter.transport.shutdown();
         }

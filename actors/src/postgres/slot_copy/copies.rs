@@ -126,7 +126,7 @@ impl SlotCopies {
         };
         if ahead.copy.position() > reached {
             let begins = ahead.copy.position();
-            let what = format!("a chunk begins at {begins}, the one before ended at {reached}");
+            let what = format!("a chunk begins at {begins}, but the previous chunk ended at {reached}");
             return Err(PgError::Protocol(what));
         }
         std::mem::swap(&mut self.current, &mut ahead.copy);
@@ -159,7 +159,7 @@ impl NextChunk<'_> {
             Ok(_) => Ok(None),
             Err(SlotCopyError::Pg(error)) => Err(error),
             Err(reason) => {
-                tracing::debug!(%reason, "chunks are read one after the other");
+                tracing::debug!(%reason, "reading chunks sequentially, without prefetching");
                 *self.ahead = None;
                 Ok(None)
             }

@@ -118,7 +118,7 @@ pub(super) fn scan(inbound: &Inbound, is_first: bool) -> Result<Scan, PgError> {
         let mut body = frame.get(HEADER_BYTES..).unwrap_or_default();
         if is_first && scan.bytes == 0 {
             if !body.starts_with(SIGNATURE) || read_i32(body, 15) != Some(0) {
-                return Err(malformed("header of COPY"));
+                return Err(malformed("COPY header"));
             }
             scan.is_header = true;
             body = body.get(FILE_HEADER_BYTES..).unwrap_or_default();
@@ -127,7 +127,7 @@ pub(super) fn scan(inbound: &Inbound, is_first: bool) -> Result<Scan, PgError> {
             if scan.bytes > 0 {
                 return Ok(scan);
             }
-            return Err(malformed("row of COPY"));
+            return Err(malformed("COPY row"));
         }
         scan.bytes += size;
     }

@@ -202,7 +202,7 @@ impl Database {
                     Err(error) => return Err(error),
                 }
             }
-            let what = format!("a long transaction holds the table: {statement}");
+            let what = format!("a long-running transaction holds a lock on the table: {statement}");
             return Err(PgError::check(&codes::GIVEN_UP, what));
         }
         Ok(())

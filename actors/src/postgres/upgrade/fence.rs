@@ -145,7 +145,7 @@ impl Database {
         while let Some(session) = self.column(&busy).await?.first() {
             if began.elapsed() > SUPERUSER_WAIT_MAX {
                 let what =
-                    format!("{session} is in a transaction, and only a superuser may end it");
+                    format!("{session} is in a transaction, and only a superuser may terminate it");
                 return Err(PgError::check(&codes::CANNOT_FENCE, what));
             }
             sleep(LOOK_EVERY).await;

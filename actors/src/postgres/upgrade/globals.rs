@@ -172,7 +172,7 @@ impl Database {
         for (name, statement) in &script.statements {
             match self.run(statement).await {
                 Err(PgError::Server(error)) => {
-                    let what = format!("the other server refuses {name}: {}", error.message);
+                    let what = format!("the other server rejected {name}: {}", error.message);
                     return Err(PgError::check(&codes::NOT_COPIED, what));
                 }
                 result => result?,

@@ -68,7 +68,7 @@ impl From<CopyError> for Stop {
 impl Stop {
     fn problem(self) -> Result<String, CopyError> {
         match self {
-            Self::Altered => Ok("it was altered, truncated or locked meanwhile".to_owned()),
+            Self::Altered => Ok("the table was altered, truncated or locked during verification".to_owned()),
             Self::Problem(problem) => Ok(problem),
             Self::Failed(error) => Err(error),
         }
@@ -352,7 +352,7 @@ impl Pair {
             let is_replaced = rows.iter().any(|it| it.difference == Difference::Changed);
             if let Some(name) = own.filter(|_| is_replaced) {
                 return Err(Stop::Problem(format!(
-                    "changed rows would lose their value of {name}, which only the replica has"
+                    "changed rows would lose their value in column {name}, which only the replica has"
                 )));
             }
             let conditions = conditions(rows.into_iter().filter_map(|wrong| wrong.replica));

@@ -60,7 +60,7 @@ impl Page {
     async fn peek(&mut self, side: &mut Side) -> Result<Option<RowHash>, CopyError> {
         if self.rows.is_empty() && !self.is_last {
             let fetch = format!("FETCH {PAGE_ROWS} FROM {CURSOR}");
-            let rows = side.ask("read its rows", &fetch).await?;
+            let rows = side.ask("read rows", &fetch).await?;
             self.is_last = rows.len() < PAGE_ROWS;
             let rows: Option<_> = rows.iter().map(Located::of).collect();
             self.rows = rows.ok_or_else(|| side.malformed())?;

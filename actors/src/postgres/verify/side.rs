@@ -67,7 +67,7 @@ impl Side {
 
     /// Takes a new snapshot on the replica, and returns the position of change log `id` in it.
     pub(crate) async fn snapshot(&mut self, id: &str) -> Result<Option<Checkpoint>, CopyError> {
-        let doing = "read its position";
+        let doing = "read the applied position";
         self.ask(doing, "BEGIN ISOLATION LEVEL REPEATABLE READ")
             .await?;
         let position = position::read(&mut self.connection, id).await;
@@ -82,7 +82,7 @@ impl Side {
             "SELECT 1 WHERE to_regclass('pgcapture.stale_tables') IS NOT NULL",
             "SELECT 1 FROM pgcapture.stale_tables WHERE is_due LIMIT 1",
         ] {
-            if self.ask("read its position", sql).await?.is_empty() {
+            if self.ask("read the applied position", sql).await?.is_empty() {
                 return Ok(false);
             }
         }
@@ -108,7 +108,7 @@ impl Side {
 
     /// Builds the error for an unexpected query result.
     pub(super) fn malformed(&self) -> CopyError {
-        self.failed("read hashes")(PgError::Protocol("a row that holds no hash".to_owned()))
+        self.failed("read hashes")(PgError::Protocol("a row without a hash".to_owned()))
     }
 }
 

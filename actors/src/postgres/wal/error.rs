@@ -16,7 +16,7 @@ pub enum WalError {
     #[error("transaction {0} may have changed the schema, and is not visible yet")]
     NotVisible(u32),
     /// The slot no longer retains the WAL that remains to be read.
-    #[error("somebody else has moved the slot to {0}")]
+    #[error("another client has advanced the slot to {0}")]
     Moved(Lsn),
     /// A server or connection error.
     #[error(transparent)]

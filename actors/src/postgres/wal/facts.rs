@@ -64,13 +64,13 @@ pub(super) async fn slot(control: &mut Connection, name: &str) -> Result<Slot, W
     );
     let row = control.query(&sql).await?.pop().unwrap_or_default();
     match (parsed(&row, 0), parsed(&row, 1), parsed(&row, 2)) {
-        _ if flag(&row, 3) => Err(WalError::unfit("the slot was made with two_phase")),
+        _ if flag(&row, 3) => Err(WalError::unfit("the slot was created with two_phase")),
         (Some(restart), Some(confirmed), Some(catalog_xmin)) => Ok(Slot {
             restart,
             confirmed,
             catalog_xmin,
         }),
-        _ => Err(WalError::unfit("the slot is gone or invalid")),
+        _ => Err(WalError::unfit("the slot is missing or invalidated")),
     }
 }
 
@@ -84,7 +84,7 @@ pub(super) async fn snapshot(control: &mut Connection) -> Result<Snapshot, PgErr
     let (xmax, horizon) = xids
         .next()
         .zip(parsed(&row, 1))
-        .ok_or_else(|| PgError::Protocol("a snapshot without an end".to_owned()))?;
+        .ok_or_else(|| PgError::Protocol("a snapshot without an xmax".to_owned()))?;
     Ok(Snapshot {
         xmax,
         running: xids.collect(),
@@ -150,7 +150,7 @@ async fn read_publication(
         .query(&sql)
         .await?
         .pop()
-        .ok_or_else(|| WalError::unfit("the publication is gone"))?;
+        .ok_or_else(|| WalError::unfit("the publication no longer exists"))?;
     let oid = number(&row, 0);
     let (filters, schemas) = match control.server_version() >= FILTERS_SINCE {
         true => (

@@ -36,7 +36,8 @@ impl WalServer {
         let unknown = || {
             let (major, minor) = (version / 10_000, version % 10_000);
             WalError::unfit(format!(
-                "it reads PostgreSQL from 14.18, 15.13, 16.9 and 17.5 up to 19, not {major}.{minor}"
+                "the WAL reader supports PostgreSQL from 14.18, 15.13, 16.9 and 17.5 up to 19, not \
+                 {major}.{minor}"
             ))
         };
         let format = Format::of(version).ok_or_else(unknown)?;
@@ -66,11 +67,11 @@ impl WalServer {
         let row = only(walsender.query("IDENTIFY_SYSTEM").await?)?;
         if (parsed(&row, 0), parsed(&row, 1)) != self.identity {
             return Err(WalError::unfit(
-                "the address leads to another server or timeline than the slot's",
+                "the address points to a different server or timeline than the slot's",
             ));
         }
         if standby.is_some() && !walsender.is_standby().await? {
-            return Err(WalError::unfit("it is no standby"));
+            return Err(WalError::unfit("the server is not a standby"));
         }
         Ok((walsender, parsed(&row, 2).unwrap_or_default()))
     }
@@ -100,11 +101,11 @@ impl WalServer {
             if theirs == ours && ours.iter().any(|byte| *byte != 0) {
                 return (end >= wanted)
                     .then_some(())
-                    .ok_or_else(|| WalError::unfit("it is behind"));
+                    .ok_or_else(|| WalError::unfit("the standby is lagging"));
             }
         }
         Err(WalError::unfit(format!(
-            "its log before {end} is not seen to be the primary's"
+            "cannot verify that the standby's WAL before {end} matches the primary's"
         )))
     }
 }

@@ -87,7 +87,7 @@ fn roots(options: &TlsOptions) -> Result<Vec<CertificateDer<'static>>, String> {
         _ => rustls_native_certs::load_native_certs().certs,
     };
     if roots.is_empty() {
-        return Err("no root certificate to trust; set sslrootcert".to_owned());
+        return Err("no trusted root certificate found; set sslrootcert".to_owned());
     }
     Ok(roots)
 }
@@ -98,7 +98,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates = certificates.collect::<Result<Vec<_>, _>>();
     let certificates = certificates.map_err(|error| unreadable(&error))?;
     if certificates.is_empty() {
-        return Err(unreadable(&"no certificate in it"));
+        return Err(unreadable(&"the file contains no certificate"));
     }
     Ok(certificates)
 }
@@ -132,12 +132,12 @@ fn read_key(file: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'sta
         0
     };
     if metadata.mode() & RIGHTS_OF_OTHERS & !allowed != 0 {
-        return Err(refused("others may read this key: chmod 600".to_owned()));
+        return Err(refused("other users can access this key; run chmod 600".to_owned()));
     }
     let bytes = fs::read(file).map_err(|error| refused(error.to_string()))?;
     let text = String::from_utf8_lossy(&bytes);
     if text.contains("Proc-Type: 4,ENCRYPTED") {
-        let why = "encrypted in an old form; write it anew: openssl pkcs8 -topk8 -in KEY -out NEW";
+        let why = "the key is encrypted in a legacy format; convert it: openssl pkcs8 -topk8 -in KEY -out NEW";
         return Err(refused(why.to_owned()));
     }
     if let Some(at) = text.find(ENCRYPTED) {
@@ -157,11 +157,11 @@ fn open_key(pem: &str, password: Option<&Secret>) -> Result<PrivateKeyDer<'stati
         return Err("the key is encrypted; set sslpassword".to_owned());
     };
     let (_, document) =
-        pkcs8::SecretDocument::from_pem(pem).map_err(|error| format!("no key: {error}"))?;
+        pkcs8::SecretDocument::from_pem(pem).map_err(|error| format!("invalid key: {error}"))?;
     let key = EncryptedPrivateKeyInfo::try_from(document.as_bytes());
-    let key = key.map_err(|error| format!("no encrypted key: {error}"))?;
+    let key = key.map_err(|error| format!("invalid encrypted key: {error}"))?;
     let opened = key.decrypt(password.expose());
-    let opened = opened.map_err(|_| "sslpassword does not open the key".to_owned())?;
+    let opened = opened.map_err(|_| "sslpassword does not decrypt the key".to_owned())?;
     let opened = PrivatePkcs8KeyDer::from(opened.as_bytes().to_vec());
     Ok(PrivateKeyDer::Pkcs8(opened))
 }

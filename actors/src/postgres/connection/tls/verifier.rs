@@ -158,7 +158,7 @@ impl KnownAuthority {
         now: UnixTime,
     ) -> Result<(), Error> {
         if !self.trust.revoked.is_empty() {
-            let what = "sslcrl needs certificates of version 3 that are signed by an authority";
+            let what = "sslcrl needs version 3 certificates that are signed by a CA";
             return Err(Error::General(what.to_owned()));
         }
         let chain = Chain {
