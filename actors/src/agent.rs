@@ -236,7 +236,7 @@ fn settle(parts: &PipelineParts, error: &AgentError, backoff: &mut Backoff) -> O
                 code,
                 error = text,
                 ?pause,
-                "the pipeline failed; building it again"
+                "pipeline failed; restarting it"
             );
             (AgentState::Retrying, Some(pause))
         }
@@ -251,13 +251,13 @@ fn settle(parts: &PipelineParts, error: &AgentError, backoff: &mut Backoff) -> O
                 source,
                 code,
                 error = text,
-                "changes are lost; going on after the gap"
+                "changes were lost; resuming after the gap"
             );
             (AgentState::Retrying, Some(pause))
         }
         // Keep retrying, because the address may soon lead to the right server again.
         Remedy::Halt if matches!(error, AgentError::WrongServer { .. }) => {
-            tell_operator(parts, &trouble, "the source is not read from this server");
+            tell_operator(parts, &trouble, "this is not the expected server; the source is not being read");
             (AgentState::Halted, Some(ASK_INTERVAL))
         }
         Remedy::Halt => {

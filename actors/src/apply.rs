@@ -153,7 +153,7 @@ async fn run(
                 code,
                 error = text,
                 next,
-                "the applier begins again"
+                "the applier failed; retrying"
             );
         }
         let pause = match error.remedy() {

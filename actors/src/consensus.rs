@@ -78,27 +78,27 @@ pub enum ProposeError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// No quorum accepted the change before the deadline. The change may still be committed.
-    #[error("{}: no majority of the nodes agreed in time{}", codes::cluster::NO_QUORUM.code, display(reason))]
+    #[error("{}: timed out waiting for a quorum{}", codes::cluster::NO_QUORUM.code, display(reason))]
     Unavailable {
         /// The last error observed. May be empty.
         reason: String,
     },
     /// The command is too large for a Raft log entry. Nothing changed.
-    #[error("{}: the change has {bytes} bytes, and the limit is {bytes_max}", codes::cluster::TOO_LARGE.code)]
+    #[error("{}: the change is {bytes} bytes, more than the limit of {bytes_max}", codes::cluster::TOO_LARGE.code)]
     TooLarge {
         bytes: usize,
         bytes_max: usize,
     },
     /// The cluster state is near the size that a node can store, and the command would grow it.
     /// Nothing changed.
-    #[error("{}: what was agreed on has {bytes} bytes, and nothing is added from {bytes_max} on", codes::cluster::STATE_FULL.code)]
+    #[error("{}: the cluster state is {bytes} bytes, and additions are rejected at {bytes_max} bytes or more", codes::cluster::STATE_FULL.code)]
     StateFull {
         /// Encoded size of the cluster state.
         bytes: usize,
         bytes_max: usize,
     },
     /// The store failed to persist the change. Nothing changed.
-    #[error("the state cannot be kept: {reason}")]
+    #[error("cannot store the cluster state: {reason}")]
     Store {
         /// The store's error message, including its error code.
         reason: String,

@@ -67,7 +67,7 @@ pub async fn copy(
     let snapshot = Snapshot::take(&options.source).await?;
     let at = position(snapshot.at()).await?;
     let position = Position::before(at);
-    tracing::info!(replica = options.id, at = %snapshot.at(), "copying a source to a replica");
+    tracing::info!(replica = options.id, at = %snapshot.at(), "starting the replica's initial copy");
 
     set_step(progress, CopyStep::Schema);
     let mut source = snapshot.join(&options.source).await?;
@@ -77,7 +77,7 @@ pub async fn copy(
         let publication = &options.scope.publication;
         return Err(CopyError::Check {
             explanation: &codes::NOTHING_TO_COPY,
-            what: format!("publication {publication} holds no table that is wanted"),
+            what: format!("publication {publication} contains none of the selected tables"),
         });
     }
     target.check(&mut source, &plan).await?;
@@ -109,7 +109,7 @@ pub async fn copy(
     let public = plan.public_schema_sql(&mut source).await?;
     let last = format!("{public}\n{indexes}\n{sequences}\n{views}");
     target.finish(&options.id, &last, &position).await?;
-    tracing::info!(replica = options.id, "the copy of a source is finished");
+    tracing::info!(replica = options.id, "the replica's initial copy finished");
     Ok(position)
 }
 

@@ -96,7 +96,7 @@ impl CursorStore for NoCursors {
 
 /// The store failed, or no quorum was reached.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("cannot keep cursors: {reason}")]
+#[error("cannot load or save committed positions: {reason}")]
 pub struct CursorError {
     pub explanation: &'static Explanation,
     /// The underlying error message.

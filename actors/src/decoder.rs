@@ -89,7 +89,7 @@ impl DecoderHandle {
     /// Stops the actor and its reader immediately, if they are still running.
     pub(crate) async fn stop(&self) {
         if self.addr.send(Stop).await.is_err() {
-            debug!("the decoder had ended before it was stopped");
+            debug!("the decoder had already stopped");
         }
     }
 }
@@ -150,7 +150,7 @@ impl SlotReader {
     /// Restarts the stream in another format if that avoids `error`. Otherwise returns `error`.
     async fn ask_otherwise(&mut self, error: AgentError) -> Result<Ended, AgentError> {
         if let AgentError::NewType(UnknownType(oid)) = error {
-            debug!(source = %self.spec.source, oid, "asking for the types again");
+            debug!(source = %self.spec.source, oid, "reloading the types");
             self.learn_types(Some(oid)).await?;
             return Ok(self.begin_again());
         }
@@ -170,7 +170,7 @@ impl SlotReader {
             Some(Refused::Text) => {
                 self.learn_types(None).await?;
                 let code = codes::TEXT_NOT_UTF8.code;
-                warn!(source = %self.spec.source, code, %error, "reading texts as they are stored");
+                warn!(source = %self.spec.source, code, %error, "reading text without encoding conversion");
             }
             Some(Refused::Binary) => {
                 self.learn_types(None).await?;

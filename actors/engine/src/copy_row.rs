@@ -75,7 +75,7 @@ pub struct EncodedRows {
 /// An error in parsing COPY output. Never contains row data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CopyRowError {
-    #[error("the bytes do not begin as a binary COPY does")]
+    #[error("the data does not start with a binary COPY header")]
     Header,
     #[error("a row has {found} columns instead of {expected}")]
     ColumnCount {
@@ -83,7 +83,7 @@ pub enum CopyRowError {
         found: i16,
     },
     /// A value has an invalid length.
-    #[error("a value of column \"{column}\" has the length {length}")]
+    #[error("a value of column \"{column}\" has invalid length {length}")]
     Length {
         column: String,
         length: i32,
@@ -94,12 +94,12 @@ pub enum CopyRowError {
         bytes: usize,
         limit: usize,
     },
-    #[error("{bytes} bytes follow the end of a COPY")]
+    #[error("{bytes} unexpected bytes after the end of a COPY")]
     AfterTrailer {
         bytes: usize,
     },
     /// The COPY ended without its trailer.
-    #[error("the COPY ended in the middle of its rows")]
+    #[error("the COPY ended before all rows were received")]
     Cut,
 }
 
@@ -457,7 +457,7 @@ impl RowEncoder {
         } else {
             self.put_large(row, change);
         }
-        debug_assert_eq!(self.buffer.len(), start + message, "the walks must agree");
+        debug_assert_eq!(self.buffer.len(), start + message, "the encoded length must match the computed length");
         // Both fit in u32: batches are far below 4 GiB, and PostgreSQL limits a row to 1 GiB.
         let place = (u32::try_from(start), u32::try_from(message));
         if let (Ok(start), Ok(message)) = place {

@@ -199,20 +199,20 @@ pub struct Missing {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Why {
     /// The table could be captured, but is not in the publication yet.
-    #[error("the publication does not hold it")]
+    #[error("it is not in the publication")]
     NotPublished,
     /// Publishing it would make the application's UPDATE and DELETE fail.
     #[error("it has no replica identity")]
     NoIdentity,
     /// From PostgreSQL 18 on, this also makes UPDATE and DELETE fail.
-    #[error("its replica identity holds generated columns, which are not published")]
+    #[error("its replica identity includes generated columns, which are not published")]
     HidesGenerated,
-    #[error("it belongs to role \"{0}\", who alone may publish it")]
+    #[error("only its owner, role \"{0}\", may publish it")]
     OtherOwner(String),
     /// The table is not WAL-logged.
     #[error("it is unlogged")]
     Unlogged,
-    #[error("it is a foreign table, whose changes are on the server that it leads to")]
+    #[error("it is a foreign table, whose changes occur on the remote server")]
     Foreign,
     /// The table would be captured partition by partition, but has no partitions.
     #[error("it has no partition yet, and no primary key that partitions would inherit")]
@@ -234,7 +234,7 @@ pub enum WhySplit {
     NoKey,
     /// Up to PostgreSQL 17 a partitioned table can be unlogged, which does not affect its
     /// partitions.
-    #[error("it is unlogged itself")]
+    #[error("the partitioned table itself is unlogged")]
     Unlogged,
     /// A partition would reject UPDATE and DELETE once published.
     #[error("its partition {0} has no usable replica identity")]

@@ -637,7 +637,7 @@ impl Decoder {
             .start_entry(checkpoint, kind, message.encoded_len());
         message
             .encode(buffer)
-            .expect("a growing buffer takes every message");
+            .expect("encoding into a growable buffer cannot fail");
         self.last = Some(checkpoint);
     }
 }

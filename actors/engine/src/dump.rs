@@ -53,7 +53,7 @@ impl fmt::Display for DumpId {
 
 /// The text is not a dump ID.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is not a dump; expected a name such as d-41")]
+#[error("\"{0}\" is not a dump ID; expected an ID such as d-41")]
 pub struct ParseDumpIdError(pub String);
 
 impl std::str::FromStr for DumpId {

@@ -73,7 +73,7 @@ impl ChangeLength {
 /// A row that does not match its relation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RowError {
-    #[error("the row has {found} columns, the relation {expected}")]
+    #[error("the row has {found} columns, but the relation has {expected}")]
     ColumnCount {
         expected: usize,
         found: usize,

@@ -90,11 +90,12 @@ impl fmt::Display for Branch {
         match self.undone {
             Some(count) => write!(
                 f,
-                "the server has lost {count} transaction(s) from {from} on that were delivered"
+                "the server has lost {count} already delivered transaction(s), starting at {from}"
             ),
             None => write!(
                 f,
-                "the server has lost what was committed from {from} on, some of which was delivered"
+                "the server has lost the transactions committed since {from}, some of which were already \
+                 delivered"
             ),
         }
     }
@@ -112,7 +113,8 @@ pub struct History {
 
 /// All incarnation numbers are used up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the source had {INCARNATION_MAX} histories; remove it and add it again")]
+#[error("the source has reached the limit of {INCARNATION_MAX} diverged histories; remove the source and add \
+         it again")]
 pub struct TooManyBranches;
 
 /// The result of comparing a server with the history that the change log has followed.

@@ -205,7 +205,7 @@ impl Ledger {
     /// Records that the next part of the change log was handed to a session. Parts must arrive in
     /// log order.
     pub fn admit(&mut self, session: SessionId, part: Part, now: Duration) {
-        debug_assert!(part.first > self.admitted, "the log is read in order");
+        debug_assert!(part.first > self.admitted, "the change log must be read in order");
         self.admitted = part.last;
         self.restored.retain(|(_, last)| *last > part.last);
         let key = part.first;
@@ -226,7 +226,7 @@ impl Ledger {
         if let Some(books) = self.sessions.get_mut(&session) {
             books.take(key, parcel.open_count, parcel.open_bytes, now);
         } else {
-            debug_assert!(false, "a session joins before it gets anything");
+            debug_assert!(false, "a session must join before it receives messages");
         }
         self.spans.insert(key, Span::Open(parcel));
         self.shrink_if_needed();
@@ -348,7 +348,7 @@ impl Ledger {
             mut commit_time,
         }) = self.spans.remove(&key)
         else {
-            debug_assert!(false, "only done spans settle");
+            debug_assert!(false, "only a Done span can be merged");
             return;
         };
         let next = self.spans.range(key..).next();

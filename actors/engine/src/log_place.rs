@@ -105,7 +105,7 @@ pub struct PulsarTopic {
 
 /// A change log address that failed to parse.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{text}\" is no place for a log: {why}; write embedded, {EXAMPLE} or {FOLLOW}{EXAMPLE}")]
+#[error("\"{text}\" is not a valid change log address: {why}; use embedded, {EXAMPLE} or {FOLLOW}{EXAMPLE}")]
 pub struct InvalidLogPlace {
     /// The input text.
     pub text: String,
@@ -192,19 +192,19 @@ impl PulsarTopic {
             return Err(invalid(&shown(service), why));
         };
         if hosts.contains('@') {
-            let why = "credentials belong in the node's configuration";
+            let why = "credentials belong in the node's configuration file";
             return Err(invalid(&shown(service), why));
         }
         if hosts.len() > BROKERS_BYTES_MAX {
-            let why = "its brokers are longer than 1024 bytes: some of them are enough";
+            let why = "the broker list is longer than 1024 bytes (a subset of the brokers is enough)";
             return Err(invalid(service, why));
         }
         let port = scheme.default_port();
         let hosts = hosts.trim_end_matches('/').split(',');
         let brokers: Option<Vec<String>> = hosts.map(|host| with_port(host, port)).collect();
-        let brokers = brokers.ok_or_else(|| invalid(service, "a broker is HOST or HOST:PORT"))?;
+        let brokers = brokers.ok_or_else(|| invalid(service, "each broker must be HOST or HOST:PORT"))?;
         if topic.starts_with("non-persistent://") {
-            let why = "a non-persistent topic loses what nobody reads at once";
+            let why = "a non-persistent topic loses messages that are not consumed immediately";
             return Err(invalid(topic, why));
         }
         let path = topic.strip_prefix("persistent://").unwrap_or(topic);
@@ -277,10 +277,10 @@ fn parts(path: &str) -> Result<[&str; 3], &'static str> {
     let parts = match *parts.as_slice() {
         [name] => [tenant, namespace, name],
         [tenant, namespace, name] => [tenant, namespace, name],
-        _ => return Err("a topic is TENANT/NAMESPACE/TOPIC, or TOPIC alone"),
+        _ => return Err("the topic must be TENANT/NAMESPACE/TOPIC or TOPIC"),
     };
     if path.len() > TOPIC_BYTES_MAX {
-        return Err("its topic is longer than 512 bytes");
+        return Err("the topic is longer than 512 bytes");
     }
     let [tenant, namespace, name] = parts;
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-=:._".contains(&byte);
@@ -291,14 +291,14 @@ fn parts(path: &str) -> Result<[&str; 3], &'static str> {
         .iter()
         .all(|part| part.bytes().all(is_plain))
     {
-        return Err("tenant and namespace consist of a-z, A-Z, 0-9 and -=:._");
+        return Err("the tenant and namespace may contain only a-z, A-Z, 0-9 and -=:._");
     }
     // Pulsar allows more characters, but these would terminate the name in a URL.
     if !name
         .bytes()
         .all(|byte| byte.is_ascii_graphic() && !b"?#%\\\"".contains(&byte))
     {
-        return Err("the name of a topic has no blanks, no quotes and none of ?#%\\");
+        return Err("the topic name must not contain spaces, quotes or any of ?#%\\");
     }
     Ok(parts)
 }
@@ -321,12 +321,12 @@ impl FromStr for PulsarTopic {
         };
         let (scheme, rest) = text
             .split_once("://")
-            .ok_or_else(|| invalid("it is no address"))?;
+            .ok_or_else(|| invalid("it is not a URL"))?;
         let (hosts, topic) = rest
             .split_once('/')
-            .ok_or_else(|| invalid("it names no topic"))?;
+            .ok_or_else(|| invalid("the topic is missing"))?;
         if hosts.contains('@') {
-            return Err(invalid("credentials stand in the node's configuration"));
+            return Err(invalid("credentials belong in the node's configuration file"));
         }
         Self::new(&format!("{scheme}://{hosts}"), topic).map_err(|error| invalid(error.why))
     }

@@ -105,14 +105,14 @@ pub struct Told {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Difference {
     /// The peer advertises an address that differs from its entry in the peer list.
-    #[error("the peer listed as {listed} says that it is reached at {advertised}")]
+    #[error("the peer listed as {listed} advertises the address {advertised}")]
     Address {
         listed: String,
         advertised: String,
     },
     /// The peer lists contain different nodes.
     #[error(
-        "{peer} lists the peers {}, this node {}",
+        "{peer} lists the peers {}, but this node lists {}",
         joined(theirs),
         joined(ours)
     )]
@@ -123,7 +123,7 @@ pub enum Difference {
     },
     /// The peer lists contain the same nodes but start with different ones, so two nodes would each
     /// bootstrap a cluster.
-    #[error("{peer} lists {theirs} first, this node {ours}")]
+    #[error("{peer} lists {theirs} as the first peer, but this node lists {ours}")]
     First {
         peer: String,
         theirs: String,

@@ -50,113 +50,144 @@ macro_rules! parts {
 pub const PARTS: &[Part] = parts! {
     "Sources and slots" {
         Gauge pgcapture_slot_state(source slot state)
-            "1 for the state that the source is in, told by the node that owns it.";
-        Gauge pgcapture_slot_lag_bytes(source slot) "WAL that the server has written and the log does not hold.";
+            "1 for the source's current state, reported by the node that owns the source.";
+        Gauge pgcapture_slot_lag_bytes(source slot) "Bytes of WAL that the server has written but that are \
+             not yet in the change log.";
         Gauge pgcapture_slot_lag_seconds(source slot)
-            "Age of the newest durable transaction while there is a lag, else 0.";
-        Gauge pgcapture_slot_received_lsn_bytes(source slot) "Position up to which WAL was received.";
-        Gauge pgcapture_slot_confirmed_lsn_bytes(source slot) "Position up to which PostgreSQL may let go of WAL.";
-        Gauge pgcapture_slot_wal_retained_bytes(source slot) "WAL that PostgreSQL keeps for the slot.";
-        Gauge pgcapture_slot_wal_guard_bytes(source slot) "How much it may keep (`wal_guard`).";
+            "Age of the newest durable transaction while the source is lagging; otherwise 0.";
+        Gauge pgcapture_slot_received_lsn_bytes(source slot) "LSN up to which WAL has been received.";
+        Gauge pgcapture_slot_confirmed_lsn_bytes(source slot) "LSN confirmed to PostgreSQL, which may remove \
+             the WAL before it.";
+        Gauge pgcapture_slot_wal_retained_bytes(source slot) "Bytes of WAL that PostgreSQL retains for the \
+             slot.";
+        Gauge pgcapture_slot_wal_guard_bytes(source slot) "Limit on the WAL retained for the slot \
+             (`wal_guard`).";
         Gauge pgcapture_slot_wal_seconds_to_guard(source slot)
-            "Time until it keeps so much, as it grows now; infinite when it does not.";
-        Counter pgcapture_slot_let_go_total(source) "How often the slot was let go at that limit.";
+            "Estimated time until retained WAL reaches the limit at its current growth rate; infinite if it \
+             is not growing.";
+        Counter pgcapture_slot_let_go_total(source) "Number of times the slot was forcibly advanced because \
+             retained WAL reached the limit.";
         Gauge pgcapture_slot_epoch(source slot)
-            "Number of the right to read the slot; it grows when another node takes the source.";
+            "Epoch of the lease on the slot. It increases when another node takes over the source.";
         Counter pgcapture_slot_reconnects_total(source reason)
-            "How often reading ended and was begun anew, by the error's code.";
-        Counter pgcapture_gaps_total(source reason) "Gaps that were declared.";
-        Gauge pgcapture_gap_open(source slot) "Gaps without an end.";
-        Gauge pgcapture_source_tables_captured(source) "Tables that are captured.";
+            "Number of times reading the slot failed and was restarted, by error code.";
+        Counter pgcapture_gaps_total(source reason) "Number of gaps declared.";
+        Gauge pgcapture_gap_open(source slot) "Number of open gaps, which have no end position yet.";
+        Gauge pgcapture_source_tables_captured(source) "Number of captured tables.";
         Gauge pgcapture_source_tables_left_out(source)
-            "Tables that match the patterns and are not captured; `pgcapture source show` says why.";
-        Gauge pgcapture_source_warning(source code) "1 while the warning of this code stands.";
+            "Number of tables that match the patterns but are not captured; `pgcapture source show` gives \
+             the reasons.";
+        Gauge pgcapture_source_warning(source code) "1 while the warning with this code is active.";
         Counter pgcapture_catch_up_failures_total(source reason)
-            "How often a backlog could not be read by COPY and was followed instead.";
-        Gauge pgcapture_source_reader(source reader) "1 for the reader that is at work: log or slot.";
+            "Number of times a backlog could not be read by COPY and was streamed instead.";
+        Gauge pgcapture_source_reader(source reader) "1 for the reader in use: `log` (the WAL reader) or \
+             `slot`.";
         Counter pgcapture_reader_handovers_total(source reason)
-            "How often the log reader has handed over to the slot: calm, slower, doubt, unavailable.";
+            "Number of handovers from the WAL reader to the slot, by reason: `calm`, `slower`, `doubt` or \
+             `unavailable`.";
         Gauge pgcapture_reader_verified_bytes(source)
-            "Bytes of the log reader's messages that were found equal to pgoutput's since the agent started.";
-        Counter pgcapture_decode_rows_total(source op) "Changes that were decoded.";
-        Counter pgcapture_decode_bytes_total(source) "Bytes of these changes.";
-        Counter pgcapture_decode_transactions_total(source) "Transactions that were decoded.";
-        Histogram pgcapture_decode_batch_entries(source) "Entries in a batch.";
+            "Bytes of WAL reader messages verified as identical to pgoutput's since the agent started.";
+        Counter pgcapture_decode_rows_total(source op) "Number of changes decoded.";
+        Counter pgcapture_decode_bytes_total(source) "Bytes of changes decoded.";
+        Counter pgcapture_decode_transactions_total(source) "Number of transactions decoded.";
+        Histogram pgcapture_decode_batch_entries(source) "Number of entries per batch.";
     }
-    "The log" {
-        Gauge pgcapture_log_bytes(source) "Size on disk.";
-        Gauge pgcapture_log_durable_lsn_bytes(source) "Position up to which the log is durable.";
-        Gauge pgcapture_log_oldest_event_timestamp_seconds(source) "Commit time of the oldest entry.";
-        Histogram pgcapture_log_append_duration_seconds(source) "Time until what was accepted is durable.";
-        Histogram pgcapture_log_fsync_duration_seconds(source) "Time of one sync.";
+    "Change log" {
+        Gauge pgcapture_log_bytes(source) "Size of the change log on disk.";
+        Gauge pgcapture_log_durable_lsn_bytes(source) "LSN up to which the change log is durable.";
+        Gauge pgcapture_log_oldest_event_timestamp_seconds(source) "Commit time of the oldest entry in the \
+             change log.";
+        Histogram pgcapture_log_append_duration_seconds(source) "Time from accepting an append until it is \
+             durable.";
+        Histogram pgcapture_log_fsync_duration_seconds(source) "Duration of one fsync.";
         Counter pgcapture_log_dedup_dropped_total(source)
-            "Entries that were read again after a new start and are in the log already.";
-        Counter pgcapture_log_fenced_appends_total(source) "Writes of a former owner that were refused.";
-        Counter pgcapture_log_corruptions_total(source) "Damage that was found.";
+            "Number of entries read again after a restart and dropped because they were already in the \
+             change log.";
+        Counter pgcapture_log_fenced_appends_total(source) "Number of appends rejected because they came \
+             from a former owner.";
+        Counter pgcapture_log_corruptions_total(source) "Number of times corruption was detected in the \
+             change log.";
     }
     "Consumers" {
-        Gauge pgcapture_sessions(state) "Open streams: `active`, or `standby` behind an ordered one.";
-        Counter pgcapture_session_opens_total(result) "Streams that were opened: `ok` or the code of the error.";
-        Gauge pgcapture_consumer_lag_bytes(stream consumer) "How far a consumer is behind the log.";
-        Gauge pgcapture_consumer_lag_seconds(stream consumer) "The same in time; no number when nobody knows.";
-        Gauge pgcapture_consumer_unacked_events(stream consumer) "Messages that were delivered and not acknowledged.";
-        Counter pgcapture_delivered_events_total(stream consumer) "Messages that were sent.";
-        Counter pgcapture_delivered_bytes_total(stream consumer) "Bytes of these messages.";
-        Counter pgcapture_acked_events_total(stream consumer) "Messages that were acknowledged.";
-        Counter pgcapture_redelivered_events_total(stream consumer cause) "Messages that were given out again.";
+        Gauge pgcapture_sessions(state) "Number of open sessions, by state: `active`, or `standby` while \
+             waiting behind an ordered session.";
+        Counter pgcapture_session_opens_total(result) "Number of attempts to open a session, by result: `ok` \
+             or the error code.";
+        Gauge pgcapture_consumer_lag_bytes(stream consumer) "Consumer lag behind the end of the change log, \
+             in bytes.";
+        Gauge pgcapture_consumer_lag_seconds(stream consumer) "Consumer lag behind the end of the change \
+             log, in seconds; NaN if unknown.";
+        Gauge pgcapture_consumer_unacked_events(stream consumer) "Number of messages delivered but not yet \
+             acknowledged.";
+        Counter pgcapture_delivered_events_total(stream consumer) "Number of messages delivered.";
+        Counter pgcapture_delivered_bytes_total(stream consumer) "Bytes of messages delivered.";
+        Counter pgcapture_acked_events_total(stream consumer) "Number of messages acknowledged.";
+        Counter pgcapture_redelivered_events_total(stream consumer cause) "Number of messages redelivered.";
         Histogram pgcapture_event_latency_seconds(stage)
-            "Time since the commit when a change was decoded (`decode`), durable (`log`) and sent (`deliver`).";
-        Counter pgcapture_cursor_save_errors_total() "How often positions of consumers could not be saved.";
+            "Time from commit until a change is decoded (`decode`), durable (`log`) or sent (`deliver`).";
+        Counter pgcapture_cursor_save_errors_total() "Number of failures to save consumers' committed \
+             positions.";
     }
-    "Existing rows" {
-        Gauge pgcapture_dumps(state) "Dumps that are remembered, by state.";
+    "Dumps" {
+        Gauge pgcapture_dumps(state) "Number of dumps on record, by state.";
         Gauge pgcapture_dump_progress_ratio(stream consumer)
-            "Finished part of the open dumps of a consumer, by pages; 1 when none is open.";
-        Counter pgcapture_dump_rows_total() "Existing rows that consumers have acknowledged, in finished ranges.";
-        Counter pgcapture_dump_bytes_total() "Encoded bytes of these rows.";
+            "Fraction of pages completed in a consumer's unfinished dumps; 1 if there are none.";
+        Counter pgcapture_dump_rows_total() "Number of dump rows that consumers have acknowledged, in \
+             finished ranges.";
+        Counter pgcapture_dump_bytes_total() "Encoded bytes of dump rows that consumers have acknowledged, \
+             in finished ranges.";
         Counter pgcapture_dump_chunks_total(result)
-            "Ranges that ended, by how: finished, or why they were given back.";
+            "Number of dump ranges that ended, by result: `finished`, or the reason they were returned \
+             unfinished.";
         Histogram pgcapture_dump_chunk_duration_seconds()
-            "Time from handing a range out to its last acknowledgement.";
+            "Time from assigning a dump range until its last acknowledgement.";
         Counter pgcapture_dump_rows_delivered_total(stream consumer)
-            "Existing rows that were sent to consumers, repeated ones included.";
-        Counter pgcapture_dump_bytes_delivered_total(stream consumer) "Bytes of these rows.";
+            "Number of dump rows delivered to consumers, including redeliveries.";
+        Counter pgcapture_dump_bytes_delivered_total(stream consumer) "Bytes of dump rows delivered to \
+             consumers, including redeliveries.";
         Counter pgcapture_dump_ranges_given_up_total(stream consumer reason)
-            "Ranges that a consumer's node gave back.";
-        Histogram pgcapture_dump_hold_seconds() "Time for which a range held back the changes that follow it.";
-        Gauge pgcapture_dump_reading_ranges(replica) "Ranges that this node is reading, by replica.";
+            "Number of dump ranges that a consumer's node returned unfinished.";
+        Histogram pgcapture_dump_hold_seconds() "Time for which a dump range delayed the changes that follow \
+             it.";
+        Gauge pgcapture_dump_reading_ranges(replica) "Number of dump ranges that this node is reading, by \
+             replica.";
         Counter pgcapture_dump_rows_read_total(replica)
-            "Existing rows that this node has read, by replica, for consumers of any node.";
-        Counter pgcapture_dump_bytes_read_total(replica) "Encoded bytes of these rows.";
+            "Number of dump rows that this node has read for consumers on any node, by replica.";
+        Counter pgcapture_dump_bytes_read_total(replica) "Encoded bytes of dump rows that this node has \
+             read, by replica.";
         Gauge pgcapture_dump_node_ranges(node)
-            "Ranges that each node is reading, as the node that leads has handed them out.";
+            "Number of dump ranges that each node is reading, as assigned by the leader.";
         Counter pgcapture_dump_node_chunks_total(node)
-            "Ranges that this node has handed out while it led, by the node that reads them.";
-        Gauge pgcapture_replica_lag_seconds(replica) "How far a replica is behind its source.";
+            "Number of dump ranges that this node assigned while it was the leader, by reading node.";
+        Gauge pgcapture_replica_lag_seconds(replica) "Replica lag behind its source.";
         Counter pgcapture_replica_applied_changes_total(replica)
-            "Changes that were written to a replica that follows.";
+            "Number of changes applied to a logical replica.";
         Counter pgcapture_replica_conflicts_total(replica)
-            "Changes that did not fit a replica that follows, and were skipped or overwrote a row.";
-        Gauge pgcapture_replica_busy_ratio(replica) "Ranges read from a replica, of those that may be.";
+            "Number of changes that conflicted on a logical replica and were skipped or overwrote a row.";
+        Gauge pgcapture_replica_busy_ratio(replica) "Dump ranges being read from a replica, as a fraction of \
+             the maximum allowed.";
         Gauge pgcapture_replica_nodes(replica)
-            "Nodes that may read from a replica now, as the node that leads knows.";
+            "Number of nodes that may currently read from a replica, according to the leader.";
     }
-    "The node and its cluster" {
-        Gauge pgcapture_node_up() "1 while the node answers.";
-        Gauge pgcapture_node_ready() "1 while the node takes sessions.";
-        Gauge pgcapture_build_info(version commit) "1, with the version and the Git commit.";
+    "Node and cluster" {
+        Gauge pgcapture_node_up() "1 while the node is up.";
+        Gauge pgcapture_node_ready() "1 while the node accepts sessions.";
+        Gauge pgcapture_build_info(version commit) "Always 1; the labels give the version and the Git commit.";
         Gauge pgcapture_raft_applied_index()
-            "Last entry of the common log that this node has applied: it grows with all that the cluster agrees on.";
+            "Index of the last Raft log entry that this node has applied. It increases with every committed \
+             change to the cluster state.";
         Gauge pgcapture_raft_state_bytes()
-            "Encoded size of the agreed state, without cursors and dumps, as it was written last.";
+            "Encoded size of the cluster state when it was last written, excluding committed positions and \
+             dumps.";
         Gauge pgcapture_certificate_expires_timestamp_seconds(certificate)
-            "When the certificate of the `node`, or of the `authority`, ends.";
+            "Expiry time of the node's certificate (`node`) or the CA certificate (`authority`).";
         Counter pgcapture_auth_failures_total(reason)
-            "Calls that were refused: for their `certificate`, `token` or `role`.";
+            "Number of calls rejected by authentication or authorization, by reason: `certificate`, `token` \
+             or `role`.";
         Counter pgcapture_actor_restarts_total(actor)
-            "Parts of the program that ended unexpectedly and were started anew.";
-        Gauge process_resident_memory_bytes() "Memory of the process.";
-        Gauge process_cpu_seconds_total() "Processor time of the process.";
-        Gauge process_open_fds() "Open files of the process.";
+            "Number of times an internal component (actor) ended unexpectedly and was restarted.";
+        Gauge process_resident_memory_bytes() "Resident memory of the process.";
+        Gauge process_cpu_seconds_total() "CPU time used by the process.";
+        Gauge process_open_fds() "Number of file descriptors that the process has open.";
     }
 };

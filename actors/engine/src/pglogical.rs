@@ -22,7 +22,7 @@ const TRUNCATED: u32 = 0;
 
 /// The message is not valid in the protocol, or a row does not match its relation's description.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("pglogical_output sent a message of kind {0:?} that cannot be read")]
+#[error("pglogical_output sent a message of kind {0:?} that cannot be decoded")]
 pub struct Malformed(char);
 
 /// The pgoutput messages for one pglogical message. The buffers are reused, so that a row needs no

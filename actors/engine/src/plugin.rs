@@ -27,7 +27,7 @@ impl Plugin {
 
 /// The name is not a supported plugin.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the plugin {0:?} is not read; use pgoutput or pglogical_output")]
+#[error("plugin {0:?} is not supported; use pgoutput or pglogical_output")]
 pub struct UnknownPlugin(String);
 
 impl FromStr for Plugin {

@@ -59,7 +59,7 @@ impl fmt::Display for ReaderWish {
 
 /// The text is not a valid reader mode.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no reader; use auto, log or slot")]
+#[error("{0:?} is not a valid reader; use auto, log or slot")]
 pub struct UnknownReader(String);
 
 impl FromStr for ReaderWish {

@@ -40,7 +40,7 @@ impl SchemaWatch {
             if !differences.is_empty() && self.waiting.len() < WAITING_MAX {
                 let name = &now.name;
                 self.waiting.push(format!(
-                    "rows of {name} show a change of its schema: {differences}"
+                    "detected a schema change in the rows of {name}: {differences}"
                 ));
             }
         } else if self.known.len() >= TABLES_MAX {
@@ -62,19 +62,19 @@ impl Shape {
     }
 
     fn since(&self, before: &Self) -> Vec<String> {
-        let renamed = (self.name != before.name).then(|| format!("it was {}", before.name));
+        let renamed = (self.name != before.name).then(|| format!("renamed from {}", before.name));
         let gone = before
             .columns
             .iter()
             .filter(|(name, _)| self.type_of(name).is_none());
-        let gone = gone.map(|(name, _)| format!("column {name} is gone"));
+        let gone = gone.map(|(name, _)| format!("column {name} was removed"));
         let others =
             self.columns
                 .iter()
                 .filter_map(|(name, type_oid)| match before.type_of(name) {
-                    None => Some(format!("column {name} is new")),
+                    None => Some(format!("column {name} was added")),
                     Some(known) => {
-                        (known != *type_oid).then(|| format!("column {name} has another type"))
+                        (known != *type_oid).then(|| format!("column {name} changed type"))
                     }
                 });
         renamed.into_iter().chain(gone).chain(others).collect()

@@ -67,10 +67,10 @@ pub struct SegmentHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadSegment {
     /// The file is not a segment.
-    #[error("it does not begin as a pgcapture log segment does")]
+    #[error("it does not start with a pgcapture change log segment header")]
     Foreign,
     /// The segment was written by a newer pgcapture.
-    #[error("it has format version {0}, newer than {FORMAT_VERSION}")]
+    #[error("it has format version {0}, newer than the supported version {FORMAT_VERSION}")]
     Newer(u32),
     /// The header is truncated or fails its checksum.
     #[error("the segment header does not match its checksum")]

@@ -185,7 +185,7 @@ impl Splice {
             return false;
         };
         let Stage::Opening { at_least } = range.stage else {
-            debug_assert!(false, "a range is opened once");
+            debug_assert!(false, "a range is opened only once");
             return false;
         };
         if at < at_least {

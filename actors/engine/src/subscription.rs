@@ -120,7 +120,7 @@ pub struct News {
 
 /// A session requested a different mode than the subscription's other sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the subscription is in use with Mode {}; all its sessions must agree", .0.as_str())]
+#[error("the subscription is in use with Mode {}; all its sessions must use the same mode", .0.as_str())]
 pub struct ModeDiffers(pub Mode);
 
 impl Subscription {

@@ -24,8 +24,8 @@ pub struct TablePattern {
 /// The text is not a valid table pattern.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "\"{0}\" is not a table pattern; expected schema.table, where * stands for anything and a part in \
-     double quotes is a name to the letter"
+    "\"{0}\" is not a table pattern; expected schema.table, where * matches any characters and a \
+     double-quoted part is matched literally"
 )]
 pub struct ParsePatternError(pub String);
 

@@ -46,7 +46,7 @@ impl Uris {
 /// Returns a message that describes what to correct.
 pub fn check_uri(name: &str, uri: &str) -> Result<(), String> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
-        return Err(format!("a name has 1 to {NAME_BYTES_MAX} bytes"));
+        return Err(format!("the name must be 1 to {NAME_BYTES_MAX} bytes long"));
     }
     let stream = uri.split_once('/').map_or(uri, |(stream, _)| stream);
     check_name("stream", stream).map_err(|error| error.to_string())

@@ -59,7 +59,7 @@ impl WalPolicy {
 
 /// The text is not a valid policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{text}\" is no policy; use alert, spill or drop_with_gap")]
+#[error("\"{text}\" is not a valid policy; use alert, spill or drop_with_gap")]
 pub struct UnknownPolicy {
     pub text: String,
 }

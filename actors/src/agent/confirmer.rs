@@ -128,7 +128,8 @@ impl Confirmer {
             Ok(()) => self.confirmation.attested(origin),
             Err(error) => {
                 let (source, code) = (&self.parts.spec.source, error.explanation.code);
-                warn!(source, code, %error, "the slot stays where the consumers are");
+                warn!(source, code, %error, "cannot record the attestation; the slot is not advanced past \
+                     the consumers' positions");
             }
         }
     }

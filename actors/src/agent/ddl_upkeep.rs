@@ -29,7 +29,7 @@ pub(super) async fn run(
         Ok(()) => Ok(true),
         // A failure here must not stop the table comparison.
         Err(PgError::Server(error)) => {
-            debug!(source = parts.spec.source, %error, "the event triggers are looked after later");
+            debug!(source = parts.spec.source, %error, "cannot update the event triggers; retrying later");
             Ok(false)
         }
         Err(error) => Err(error),

@@ -46,13 +46,13 @@ pub enum AgentError {
     NewType(#[from] UnknownType),
     /// A prepared transaction was committed. It must be read from a copy of the slot, which sends
     /// it in full.
-    #[error("the prepared transaction that ends at {0} is to be read from a copy of the slot")]
+    #[error("the prepared transaction that ends at {0} must be read from a copy of the slot")]
     Prepared(Lsn),
     /// The pgoutput session must be replaced by one that starts at this server LSN.
-    #[error("pgoutput's cache is stale from {0} on")]
+    #[error("pgoutput's cache is stale starting at {0}")]
     StaleCache(Lsn),
     /// Changes are permanently lost. The gap is declared in the change log.
-    #[error("{detail}; the log ends at {from}")]
+    #[error("{detail}; the change log ends at {from}")]
     Gap {
         explanation: &'static Explanation,
         /// The end of the change log.
@@ -66,7 +66,7 @@ pub enum AgentError {
         detail: String,
     },
     /// An agent of this cluster with a newer epoch holds the slot.
-    #[error("slot \"{slot}\" is read under epoch {held}; this agent has epoch {own}")]
+    #[error("slot \"{slot}\" is held by an agent with epoch {held}; this agent has epoch {own}")]
     Fenced {
         slot: String,
         /// The epoch of the slot's holder.
@@ -75,16 +75,16 @@ pub enum AgentError {
         own: Epoch,
     },
     /// The node has lost its lease for this epoch.
-    #[error("the node cannot prove its right to epoch {0}")]
+    #[error("the node lost its lease for epoch {0}")]
     LeaseLost(Epoch),
     /// The server is shutting down while the change log is blocked.
-    #[error("the server shuts down")]
+    #[error("the server is shutting down")]
     ServerShutsDown,
     /// The agent was asked to stop while the change log was blocked.
-    #[error("stopped while the log took nothing")]
+    #[error("stopped while the change log was blocked")]
     DrainedWhileBlocked,
     /// An actor of the pipeline panicked.
-    #[error("the {0} is gone")]
+    #[error("the {0} stopped unexpectedly")]
     ActorGone(&'static str),
     /// A task of the pipeline panicked.
     #[error("the {0} task {1}")]

@@ -74,7 +74,7 @@ pub(super) async fn free_from(
             let (pid, application) = (holder.pid, holder.application_name.as_str());
             warn!(
                 slot,
-                pid, application, "ending an older agent that has the slot"
+                pid, application, "terminating the session of an older agent that holds the slot"
             );
             catalog::terminate_holder(connection, holder).await?;
             ended.push(pid);
@@ -116,7 +116,7 @@ pub(super) fn check_mark(spec: &AgentSpec, look: &SourceLook) -> Result<(), Agen
         return Ok(());
     };
     let slot = &spec.slot;
-    let what = format!("installation {other} of pgcapture has taken slot \"{slot}\"");
+    let what = format!("pgcapture installation {other} has taken over slot \"{slot}\"");
     Err(PgError::check(&codes::SLOT_OF_ANOTHER, what).into())
 }
 
@@ -137,7 +137,8 @@ pub(super) async fn mark(parts: &PipelineParts, look: &SourceLook, connection: &
     let comment = mark_slot_sql(&spec.publication, &mark);
     let sql = format!("SET LOCAL lock_timeout = '1s'; {comment}");
     if let Err(error) = connection.query(&sql).await {
-        warn!(source = spec.source, %error, "the slot cannot be marked as ours; another installation may take it");
+        warn!(source = spec.source, %error, "cannot mark the slot as owned by this installation; another \
+             installation may take it over");
     }
 }
 

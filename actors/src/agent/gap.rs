@@ -28,7 +28,7 @@ use crate::{
 const GAP_SEQ: u32 = u32::MAX;
 
 /// The detail text of a gap whose changes were stored only by an earlier owner.
-pub(super) const ON_ANOTHER_NODE: &str = "the changes were on another node only";
+pub(super) const ON_ANOTHER_NODE: &str = "the changes were stored only on another node";
 
 /// A range of possibly missing changes, after `from` and before `to`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -90,7 +90,7 @@ pub trait AgentHost: Debug + Send + Sync {
         Err(HostError {
             explanation: &codes::source::NOT_ATTESTED,
             text: format!(
-                "nobody keeps what epoch {epoch} attests ({})",
+                "this host cannot store the attestation of epoch {epoch} ({})",
                 origin.resume_lsn
             ),
         })
@@ -191,7 +191,7 @@ pub trait AgentHost: Debug + Send + Sync {
         let to = let_go.to;
         Err(HostError {
             explanation: &codes::source::NOT_ATTESTED,
-            text: format!("nobody keeps what epoch {epoch} lets go ({to})"),
+            text: format!("this host cannot record the forced slot advance of epoch {epoch} ({to})"),
         })
     }
 }

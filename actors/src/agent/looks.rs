@@ -130,11 +130,11 @@ impl ServerLooks {
         let found = match tokio::time::timeout(LOOK_MAX, look_at(config, &mut tables)).await {
             Ok(Ok(found)) => Some(Arc::new(found)),
             Ok(Err(error)) => {
-                debug!(%error, "could not look at the slots of a server");
+                debug!(%error, "cannot query the server's slots");
                 None
             }
             Err(_) => {
-                debug!("a server does not tell of its slots in {LOOK_MAX:?}");
+                debug!("querying the server's slots timed out after {LOOK_MAX:?}");
                 None
             }
         };

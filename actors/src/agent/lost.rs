@@ -82,7 +82,7 @@ impl Lost {
     pub(super) fn moved(spec: &AgentSpec, confirmed: Lsn) -> Self {
         let slot = &spec.slot;
         let detail = format!(
-            "slot \"{slot}\" stands at {confirmed}: someone else has moved it, or the log was lost"
+            "slot \"{slot}\" is at {confirmed}: another client advanced it, or the change log was lost"
         );
         Self::new(&codes::POSITION_AHEAD, "slot_ahead", detail)
     }
@@ -92,21 +92,21 @@ impl Lost {
         let count = missing.map_or_else(|| "some".to_owned(), |count| count.to_string());
         let detail = format!(
             "the server was promoted without slot \"{slot}\": {count} transaction(s) were committed before \
-             it had a new one"
+             the slot was recreated"
         );
         Self::new(&codes::SLOT_MISSING, "failover", detail)
     }
 
     /// An operator accepted a different server as the source.
     pub(super) fn other_server() -> Self {
-        let detail = "the source is another server now, as was accepted".to_owned();
+        let detail = "an operator accepted a different server as the source".to_owned();
         Self::new(&codes::OTHER_SERVER, "other_server", detail)
     }
 
     /// The source retains too much WAL, and the slot must be dropped.
     pub(super) fn guard(spec: &AgentSpec, outlook: WalOutlook) -> Self {
         let (slot, limit) = (&spec.slot, outlook.limit_bytes);
-        let detail = format!("slot \"{slot}\" keeps {limit} bytes of WAL or more and was let go");
+        let detail = format!("slot \"{slot}\" retained {limit} bytes of WAL or more and was dropped");
         Self::new(&codes::WAL_GUARD, GUARD_REASON, detail)
     }
 
@@ -169,7 +169,7 @@ impl Lost {
 
     /// The change log already ends with an open gap. The entry that closes it gets the same reason.
     pub(super) fn before(declared: Option<Gap>) -> Self {
-        let detail = "the log ends with a gap that nobody has accepted yet".to_owned();
+        let detail = "the change log ends with a gap that has not been accepted yet".to_owned();
         let unknown = Self::new(&codes::POSITION_AHEAD, "declared_before", detail);
         match declared {
             Some(Gap { reason, .. }) => Self { reason, ..unknown },
@@ -183,7 +183,7 @@ impl Lost {
         Self {
             explanation: &codes::POSITION_AHEAD,
             reason: Cow::Owned(gap.reason.clone()),
-            detail: format!("a gap was declared at {from} that nobody has accepted yet"),
+            detail: format!("a gap was declared at {from} and has not been accepted yet"),
         }
     }
 }
@@ -230,7 +230,7 @@ pub(super) async fn protect_source(
     };
     match drop_slot(parts, config).await {
         Ok(_) => {
-            warn!(source = %parts.spec.source, slot = %parts.spec.slot, "the slot was let go");
+            warn!(source = %parts.spec.source, slot = %parts.spec.slot, "dropped the slot to release retained WAL");
             error
         }
         Err(error) => error,
@@ -330,7 +330,7 @@ pub(super) async fn declare_let_go(
     let lost = Lost {
         explanation: &codes::POSITION_AHEAD,
         reason: Cow::Owned(reason),
-        detail: format!("the slot was let go up to {to} by a decision; {ON_ANOTHER_NODE}"),
+        detail: format!("the slot was forcibly advanced to {to}; {ON_ANOTHER_NODE}"),
     };
     let gap = lost.gap(tail.resume_lsn, Some(slot));
     write(parts, publisher, &gap).await
@@ -367,7 +367,7 @@ async fn write(
             reason,
             detail,
         } = gap;
-        error!(source, %from, ?to, %reason, detail, "changes are lost: declaring a gap");
+        error!(source, %from, ?to, %reason, detail, "changes were lost; declaring a gap");
         publisher.publish(batch).await?;
         publisher.flush().await?;
         parts.host.record_gap(gap.to_state()).await?;

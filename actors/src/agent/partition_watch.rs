@@ -83,7 +83,7 @@ impl PartitionWatch {
             affected.truncate(NAMED_MAX);
             affected.extend((more > 0).then(|| format!("{more} more changes")));
             let text = format!(
-                "rows written shortly before {end} may be missing or misnamed: {}",
+                "rows written shortly before {end} may be missing or have the wrong table name: {}",
                 affected.join("; ")
             );
             raise_warning(&spec.source, status, &STALE_CACHE, text);

@@ -260,7 +260,7 @@ async fn read(
         () = parts.spec.lease.lost() => Err(AgentError::LeaseLost(parts.spec.epoch)),
         told = confirmer.join() => Err(match told {
             Ok(error) => error,
-            Err(end) => AgentError::TaskEnded("durable tail", end),
+            Err(end) => AgentError::TaskEnded("confirmer", end),
         }),
         watched = watcher.join() => match watched {
             Ok(Seen::Lost(lost)) => Ok(Ended::Lost(lost)),

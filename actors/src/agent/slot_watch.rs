@@ -155,7 +155,7 @@ impl SlotWatch {
         if (retained > FRESHEN_ABOVE || is_over)
             && let Err(error) = self.looks.note_running(&self.config, &found).await
         {
-            debug!(source = %spec.source, %error, "running transactions were not noted");
+            debug!(source = %spec.source, %error, "cannot log a snapshot of running transactions");
         }
         looked.unwrap_or(Looked::Well)
     }
@@ -187,7 +187,8 @@ impl SlotWatch {
             wake_standbys(&mut connection).await
         };
         if let Err(error) = woken.await {
-            debug!(source = %self.parts.spec.source, %error, "the other standbys report by themselves");
+            debug!(source = %self.parts.spec.source, %error, "cannot prompt the other standbys to report \
+                 their positions; they will report on their own");
         }
     }
 
@@ -201,7 +202,8 @@ impl SlotWatch {
         match self.parts.host.keep_publication(epoch, oid).await {
             Ok(is_kept) => self.is_publication_kept = is_kept,
             Err(error) => {
-                debug!(source = %self.parts.spec.source, %error, "the publication is not kept yet");
+                debug!(source = %self.parts.spec.source, %error, "cannot store the publication OID in the \
+                     cluster state yet");
             }
         }
     }
@@ -219,7 +221,8 @@ impl SlotWatch {
         {
             Ok(is_kept) => self.is_history_kept = is_kept,
             Err(error) => {
-                debug!(source = %self.parts.spec.source, %error, "the history is not kept yet");
+                debug!(source = %self.parts.spec.source, %error, "cannot store the server's history in the \
+                     cluster state yet");
             }
         }
     }
@@ -250,13 +253,14 @@ impl SlotWatch {
         {
             Ok(()) => {
                 let code = codes::WAL_GUARD.code;
-                warn!(source, code, %to, "letting the slot go; consumers read on from this node's log");
+                warn!(source, code, %to, "forcibly advancing the slot; consumers continue from this node's \
+                     change log");
                 counter!("pgcapture_slot_let_go_total", "source" => source.to_owned()).increment(1);
                 self.let_go.send_replace(to);
             }
             Err(error) => {
                 let code = error.explanation.code;
-                warn!(source, code, %error, "the slot cannot be let go yet");
+                warn!(source, code, %error, "cannot forcibly advance the slot yet");
             }
         }
     }
@@ -272,14 +276,14 @@ impl SlotWatch {
         let code = codes::WAL_GUARD.code;
         if before != outlook.level {
             match outlook.level {
-                WalLevel::Within => info!(source, "the source keeps little WAL again"),
+                WalLevel::Within => info!(source, "retained WAL is back below the alert threshold"),
                 WalLevel::Warning => {
                     warn!(
                         source,
                         code,
                         limit,
                         ?seconds,
-                        "the source keeps much WAL for the slot"
+                        "the slot's retained WAL has reached the alert threshold"
                     );
                 }
                 WalLevel::Reached => error!(source, code, limit, "{}", codes::WAL_GUARD.title),

@@ -122,8 +122,8 @@ impl TableLook {
         drop(turn);
         match compared {
             Ok(Ok(is_done)) => self.compared = is_done.then_some(now),
-            Ok(Err(error)) => debug!(source, %error, "the tables were not compared"),
-            Err(_) => debug!(source, "the tables were not compared in {COMPARE_MAX:?}"),
+            Ok(Err(error)) => debug!(source, %error, "table comparison failed"),
+            Err(_) => debug!(source, "table comparison timed out after {COMPARE_MAX:?}"),
         }
         self.pause = self.duty_cycle.record(began - self.began, began.elapsed());
         self.began = began;
@@ -167,7 +167,8 @@ impl TableLook {
         };
         let warning = lacks.map(|lacks| Trouble {
             code: problem.code,
-            text: format!("published tables are not captured, as the replication set does not take them: {lacks}"),
+            text: format!("published tables are not captured because they cannot be added to the replication \
+                           set: {lacks}"),
             next: problem.next.to_owned(),
         });
         warnings::show(&self.parts, &[problem.code], Vec::from_iter(warning));
@@ -353,8 +354,8 @@ fn captured_text(wanted: &Wanted, tables: &[TableName]) -> String {
     let quoted: Vec<_> = names.iter().map(|name| format!("'{name}'")).collect();
     let (stream, dumped) = (&wanted.stream, quoted.join(" --table "));
     format!(
-        "captured from now on: {}; rows that were written before are not in the stream, and come with: \
-         `pgcapture dump start {stream} --table {dumped}`",
+        "now capturing: {}; rows written earlier are not in the stream. To deliver them, run `pgcapture dump \
+         start {stream} --table {dumped}`",
         names.join(", ")
     )
 }
@@ -371,8 +372,8 @@ fn harmed(coverage: &Coverage) -> Option<Trouble> {
     Some(Trouble {
         code: codes::IDENTITY_MISSING.code,
         text: format!(
-            "the application cannot UPDATE and DELETE in tables that are published with them and have no \
-             usable replica identity: {names}"
+            "the application's UPDATE and DELETE statements fail on tables that publish these operations but \
+             have no usable replica identity: {names}"
         ),
         next: helps(harmed.iter().map(|(_, help)| help.as_deref())),
     })
@@ -389,7 +390,7 @@ fn missing(missing: &[Missing]) -> Option<Trouble> {
     let names = some_of(names)?;
     Some(Trouble {
         code: codes::TABLES_MISSING.code,
-        text: format!("tables that match are not captured: {names}"),
+        text: format!("matching tables are not captured: {names}"),
         next: helps(missing.iter().map(|it| it.help.as_deref())),
     })
 }
@@ -403,7 +404,7 @@ fn partial(publication: &str, partial: &Partial) -> Option<Trouble> {
     let filtered = some_of(partial.filtered.iter().map(ToString::to_string));
     let operations = (!operations.is_empty()).then(|| format!("does not publish {operations}"));
     let filtered =
-        filtered.map(|tables| format!("has a row filter or a list of columns for {tables}"));
+        filtered.map(|tables| format!("has a row filter or column list for {tables}"));
     let what: Vec<_> = operations.into_iter().chain(filtered).collect();
     Some(Trouble {
         code: codes::PUBLICATION_PARTIAL.code,
@@ -416,8 +417,8 @@ fn renamed(publication: &str, names_back: Option<&str>) -> Option<Trouble> {
     names_back.map(|statement| Trouble {
         code: codes::PARTITIONS_RENAMED.code,
         text: format!(
-            "publish_via_partition_root of publication \"{publication}\" was changed: rows of partitions come \
-             under other names than before"
+            "publish_via_partition_root of publication \"{publication}\" was changed: rows of partitions now \
+             arrive under different table names"
         ),
         next: statement.to_owned(),
     })
@@ -437,10 +438,10 @@ fn some_of(texts: impl Iterator<Item = String>) -> Option<String> {
 fn helps<'a>(helps: impl Iterator<Item = Option<&'a str>>) -> String {
     let helps: Vec<_> = helps.flatten().collect();
     match helps.get(..NAMED_MAX) {
-        _ if helps.is_empty() => "`pgcapture source show NAME` says more".to_owned(),
+        _ if helps.is_empty() => "run `pgcapture source show NAME` for details".to_owned(),
         Some(first) if helps.len() > NAMED_MAX => {
             format!(
-                "{} and so on: `pgcapture source show NAME -o json` has all",
+                "{} and more: `pgcapture source show NAME -o json` lists all statements",
                 first.join(" ")
             )
         }

@@ -211,13 +211,13 @@ impl TakeOver<'_> {
         let (slot, publication) = (&spec.slot, &spec.publication);
         let mut look = catalog::look(connection, slot, publication).await?;
         let holders = std::mem::take(&mut look.holders);
-        self.tell("looked at the slot");
+        self.tell("checked the slot");
         let name = &self.parts.name;
         let connection = &mut self.connection;
         if free_slot::free_from(connection, name, slot, holders).await? {
             look.slot = catalog::slot(connection, slot).await?;
         }
-        self.tell("nobody else has the slot");
+        self.tell("no other session holds the slot");
         Ok(look)
     }
 
@@ -229,7 +229,8 @@ impl TakeOver<'_> {
     async fn replace_slot(&mut self) -> Result<Option<SlotState>, AgentError> {
         let name = self.parts.spec.slot.as_str();
         catalog::create_slot(&mut self.connection, name).await?;
-        info!(source = %self.parts.spec.source, slot = name, "made the slot that the promoted server had not");
+        info!(source = %self.parts.spec.source, slot = name, "recreated the slot, which was missing on the \
+             promoted server");
         let mut slot = catalog::slot(&mut self.connection, name).await?;
         if let (Some(slot), Some(history)) = (&mut slot, &self.history) {
             let confirmed = slot.confirmed_flush_lsn;
@@ -349,7 +350,7 @@ impl TakeOver<'_> {
                     Origin::CAPTURED
                 };
                 self.attest_first(first).await?;
-                info!(source = %self.parts.spec.source, at = %origin.resume_lsn, "starting this node's log anew");
+                info!(source = %self.parts.spec.source, at = %origin.resume_lsn, "resetting this node's change log");
                 self.publisher.start_anew(origin).await?;
                 Ok((origin.resume_lsn, confirmed))
             }
@@ -449,8 +450,8 @@ impl TakeOver<'_> {
                 self.ask_first(&codes::OTHER_SERVER, || {
                     let (old, new) = (found.timeline, history.server.timeline);
                     format!(
-                        "the server writes timeline {old}, and timeline {new} was read before: it is a \
-                         former primary, or was restored from before a promotion"
+                        "the server is on timeline {old}, but timeline {new} was read earlier: it is a \
+                         former primary, or was restored from a backup taken before a promotion"
                     )
                 })?;
                 (Some(at), false)
@@ -459,7 +460,7 @@ impl TakeOver<'_> {
                 self.ask_first(&codes::OTHER_SERVER, || {
                     let (known, found) =
                         (history.server.system_identifier, found.system_identifier);
-                    format!("the server's system identifier is {found}, and was {known}")
+                    format!("the server's system identifier is {found}, but was {known} before")
                 })?;
                 (Some(Lsn::ZERO), true)
             }
@@ -534,7 +535,8 @@ impl TakeOver<'_> {
         let (from, to) = (history.lsn(end), history.lsn(slot));
         let count = commits_between(self.config, &history.server, from, to).await?;
         let source = self.parts.spec.source.as_str();
-        info!(source, %from, %to, ?count, "counted what was committed behind the log and before the slot");
+        info!(source, %from, %to, ?count, "counted the transactions committed between the end of the change \
+             log and the slot's position");
         Ok(count)
     }
 
@@ -627,7 +629,7 @@ impl TakeOver<'_> {
             info!(
                 source,
                 timeline = server.timeline,
-                "the server's history is known"
+                "recorded the server's history"
             );
             return Ok(());
         };
@@ -650,7 +652,7 @@ impl TakeOver<'_> {
             source,
             code,
             timeline = server.timeline,
-            "{branch}; going on with the new history"
+            "{branch}; continuing with the new history"
         );
         parts.host.record_gap(undone_gap(branch)).await?;
         Ok(())
@@ -705,7 +707,8 @@ impl TakeOver<'_> {
         let (host, spec) = (&self.parts.host, &self.parts.spec);
         host.note_hole(spec.epoch, hole.checkpoint(), reason)
             .await?;
-        info!(source = %spec.source, from = %hole.from, to = %slot, "what consumers lack lies on another node");
+        info!(source = %spec.source, from = %hole.from, to = %slot, "changes that consumers still need are \
+             stored on another node");
         self.publisher.publish(batch).await?;
         self.tail = self.publisher.flush().await?;
         Ok(())

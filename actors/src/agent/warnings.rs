@@ -26,7 +26,7 @@ pub(super) fn show(parts: &PipelineParts, codes: &[&str], now: Vec<Trouble>) {
     }
     for code in before.iter().map(|warning| warning.code) {
         if now.iter().all(|warning| warning.code != code) {
-            info!(source, code, "a warning is settled");
+            info!(source, code, "warning cleared");
         }
     }
     status.send_modify(|status| {
@@ -40,10 +40,10 @@ pub(super) fn synchronous(standbys: &Standbys, ours: &str, part: SyncPart) -> Op
     let what = match part {
         SyncPart::None => return None,
         SyncPart::Abstain => {
-            "it reports no flushed position, so that commits wait for the others alone"
+            "it reports no flush position, so commits wait only for the other standbys"
         }
         SyncPart::Answer => {
-            "too few others read WAL, so that commits wait until it has stored their changes"
+            "too few other standbys are streaming WAL, so commits wait until it has stored their changes"
         }
     };
     let setting = &standbys.setting;

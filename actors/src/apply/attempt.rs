@@ -290,7 +290,8 @@ impl Life<'_> {
         if message.prefix == "pgcapture.ddl_lost" {
             // The event triggers also write a row that halts the applier, unless their table is
             // broken.
-            warn!(log = self.writer.options.id, %at, "a logical message says that DDL was not recorded: verify the replica");
+            warn!(log = self.writer.options.id, %at, "a logical message reports that DDL was not recorded; \
+                 verify the replica");
         }
         match stale_message(&message.prefix, &message.content) {
             Some(stale) => self.writer.take_stale_message(at, &stale).await,
@@ -374,7 +375,7 @@ impl Life<'_> {
                 table: String::new(),
                 key: String::new(),
                 found: Found::Refused {
-                    what: "the server does not commit the transaction".to_owned(),
+                    what: "the server did not commit the transaction".to_owned(),
                 },
             })),
         }

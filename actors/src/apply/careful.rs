@@ -267,6 +267,6 @@ pub(super) fn shown(error: &ServerError) -> String {
     };
     match is_safe {
         true => format!("{message} (SQLSTATE {sqlstate})"),
-        false => format!("the server refuses it (SQLSTATE {sqlstate})"),
+        false => format!("rejected by the server (SQLSTATE {sqlstate})"),
     }
 }

@@ -29,20 +29,21 @@ pub enum ApplyError {
     #[error(transparent)]
     Copy(#[from] CopyError),
     /// The position stored in the target does not belong to this change log.
-    #[error("the database is at {position}, which the log, newer than that, has not reached")]
+    #[error("the database is at position {position}, which the change log has not reached although it has \
+             more recent commits")]
     ForeignPosition {
         /// The position stored in the target.
         position: Checkpoint,
     },
     /// The target has no stored position, and no start position was given.
-    #[error("database \"{database}\" has no position in log \"{id}\"")]
+    #[error("database \"{database}\" has no stored position for change log \"{id}\"")]
     NoPosition {
         database: String,
         /// Name of the change log.
         id: String,
     },
     /// The change log reports a gap.
-    #[error("the log lacks changes after {after}: {reason}")]
+    #[error("the change log has a gap after {after}: {reason}")]
     Gap {
         /// The last transaction that was applied.
         after: Checkpoint,
@@ -50,7 +51,7 @@ pub enum ApplyError {
         reason: String,
     },
     /// The change log contains an incomplete transaction.
-    #[error("the log does not go on with a whole transaction after {after}")]
+    #[error("the change log has an incomplete transaction after {after}")]
     BrokenLog {
         /// The last transaction that was applied.
         after: Checkpoint,

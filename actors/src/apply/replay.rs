@@ -126,7 +126,7 @@ impl Writer<'_> {
                 tag,
                 error = shown(&error),
                 ?fallback,
-                "a statement is refused"
+                "the replica rejected a DDL statement"
             );
             tried.push(fallback);
             match fallback {
@@ -336,7 +336,7 @@ impl Writer<'_> {
         if !dropped.is_empty() {
             self.undo().await?;
             let objects = listed(dropped.iter().map(ToString::to_string));
-            let what = format!("{tag} would drop what the source has kept: {objects}");
+            let what = format!("{tag} would drop objects that the source has kept: {objects}");
             self.refuse_ddl(at, Found::WouldDrop { what }).await?;
             return Ok(Vec::new());
         }
@@ -352,7 +352,7 @@ impl Writer<'_> {
         // Without an initial copy the tables were created manually and may differ on purpose.
         if !differences.lacking.is_empty() && self.options.upstream.is_some() {
             let facts = listed(differences.lacking.into_iter());
-            let what = format!("after {tag} the replica lacks what the source has: {facts}");
+            let what = format!("after {tag}, the replica lacks definitions that the source has: {facts}");
             self.refuse_ddl(at, Found::OtherOutcome { what }).await?;
         }
         Ok(rows)

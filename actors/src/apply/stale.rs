@@ -44,7 +44,8 @@ impl Writer<'_> {
     /// Schedules a table to be copied again, if it exists on the replica.
     pub(super) async fn mark_stale(&mut self, table: &TableName) -> Result<(), Ended> {
         if self.options.upstream.is_none() {
-            warn!(log = self.options.id, %table, "a table may have rows on the source that the log lacks: copy it again");
+            warn!(log = self.options.id, %table, "the source table may have rows that are missing from the \
+                 change log; copy the table again");
             return Ok(());
         }
         self.open();

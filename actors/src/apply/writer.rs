@@ -319,7 +319,7 @@ impl<'a> Writer<'a> {
     /// Records a conflict that does not halt the applier.
     pub(super) async fn record(&mut self, conflict: Conflict) -> Result<(), Ended> {
         let (log, code) = (self.options.id.as_str(), conflict.explanation().code);
-        warn!(log, code, conflict = %conflict, "a change does not fit");
+        warn!(log, code, conflict = %conflict, "a change conflicts with the replica");
         self.open();
         self.settle().await?;
         self.session.record(log, &conflict);

@@ -63,7 +63,7 @@ impl BacklogProbe {
         let answer = timeout(ANSWER_MAX, ask).await;
         (self.when, self.at) = (Instant::now(), at);
         let Ok(Ok((end, session))) = answer else {
-            debug!("the server does not say where its WAL ends");
+            debug!("cannot query the server's current WAL position");
             return Lsn::ZERO;
         };
         self.session = Some(session);

@@ -125,7 +125,8 @@ impl SlotReader {
             // agent, and after an error we may restart.
             let moving = [control.backend_pid()];
             if let Err(error) = copies.end(&self.config, &moving).await {
-                warn!(source = %self.spec.source, %error, "the sessions of a catch-up end by themselves");
+                warn!(source = %self.spec.source, %error, "cannot terminate the catch-up sessions; they will \
+                     end on their own");
             }
         }
         ended.or_else(|error| self.follow_instead(error))
@@ -146,12 +147,12 @@ impl SlotReader {
         if self.owed > Lsn::ZERO {
             let slot = &self.spec.slot;
             let what = format!(
-                "slot \"{slot}\" was made with two_phase: a transaction that was prepared can only be \
-                 read from a copy of it, and {reason}"
+                "slot \"{slot}\" was created with two_phase: a prepared transaction can only be read from a \
+                 copy of the slot, but {reason}"
             );
             return Err(PgError::check(&codes::CATCH_UP_UNAVAILABLE, what).into());
         }
-        warn!(source, code, reason, "following the backlog instead");
+        warn!(source, code, reason, "cannot catch up with COPY; streaming the backlog instead");
         let source = source.to_owned();
         counter!("pgcapture_catch_up_failures_total", "source" => source, "reason" => why)
             .increment(1);

@@ -47,7 +47,7 @@ impl Pglogical {
         let Some(selection) = catalog::selection_of_slot(&mut control, &spec.slot).await? else {
             return Ok(None);
         };
-        let tables = selection.set.as_deref().unwrap_or("all of the database");
+        let tables = selection.set.as_deref().unwrap_or("all tables in the database");
         info!(source = %spec.source, tables, "the slot is read with pglogical_output");
         Ok(Some(Box::new(Self {
             spec: Arc::clone(spec),
@@ -80,7 +80,8 @@ impl Pglogical {
         }
         if !out.untyped.is_empty() {
             let (code, next) = (codes::TYPE_UNKNOWN.code, codes::TYPE_UNKNOWN.next);
-            warn!(source = %self.spec.source, code, next, columns = ?out.untyped, "values go without their type");
+            warn!(source = %self.spec.source, code, next, columns = ?out.untyped, "delivering values without their type, \
+                 which is unknown");
         }
         Ok(())
     }
@@ -95,7 +96,7 @@ impl Pglogical {
             Ok(false) => return Ok(()),
             Ok(true) => {}
             Err(error) => {
-                debug!(source = %self.spec.source, %error, "an idle session was ended; opening another");
+                debug!(source = %self.spec.source, %error, "an idle session was closed; reconnecting");
                 self.control = Connection::connect(&self.config, Replication::Off).await?;
             }
         }

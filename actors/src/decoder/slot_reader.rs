@@ -304,20 +304,20 @@ impl SlotReader {
             .iter()
             .any(|it| it.code == READER_DIFFERS.code);
         let bars = [
-            (self.spec.limits.reader == ReaderWish::Slot, "as asked"),
+            (self.spec.limits.reader == ReaderWish::Slot, "as configured"),
             (has_differed, READER_DIFFERS.title),
             (
                 self.pglogical.is_some(),
-                "the slot is one of pglogical_output",
+                "the slot uses pglogical_output",
             ),
-            (self.owed > Lsn::ZERO, "the slot was made with two_phase"),
+            (self.owed > Lsn::ZERO, "the slot was created with two_phase"),
             (
                 !self.form.is_binary || !self.form.is_converted,
-                "values cannot be had in the usual form",
+                "values are not available in binary format with UTF-8 text",
             ),
             (
                 *self.sync.borrow() == SyncPart::Answer,
-                "commits wait for the slot's answers",
+                "commits wait for the slot as a synchronous standby",
             ),
         ];
         bars.into_iter()
@@ -325,13 +325,13 @@ impl SlotReader {
     }
 
     pub(super) fn why_slot(&self) -> &'static str {
-        self.log_is_barred().unwrap_or("it keeps up")
+        self.log_is_barred().unwrap_or("the slot is keeping up")
     }
 
     pub(super) fn why_log(&self) -> &'static str {
         match self.spec.limits.reader {
             ReaderWish::Auto => "the slot fell behind",
-            ReaderWish::Log | ReaderWish::Slot => "as asked",
+            ReaderWish::Log | ReaderWish::Slot => "as configured",
         }
     }
 
@@ -438,7 +438,8 @@ impl SlotReader {
                 let source = self.spec.source.as_str();
                 warn!(
                     source,
-                    relation, "no answer to what the key of a table is; its changes go without"
+                    relation, "timed out querying a table's key; its changes are delivered without key \
+                         information"
                 );
                 return;
             }
@@ -452,7 +453,8 @@ impl SlotReader {
             }
             Err(error) => {
                 let source = self.spec.source.as_str();
-                warn!(source, relation, %error, "the key of a table is not known; its changes go without");
+                warn!(source, relation, %error, "cannot query a table's key; its changes are delivered \
+                     without key information");
             }
         }
     }

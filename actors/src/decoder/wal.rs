@@ -70,7 +70,7 @@ impl SlotReader {
             Stop::Failed(error) => return Err(error),
             Stop::Wal(moved @ WalError::Moved(_)) => return Err(begin_anew(&moved.to_string())),
             Stop::Chosen(Handover::Slower) => {
-                (Handover::Slower, "the log came more slowly".to_owned())
+                (Handover::Slower, "the WAL reader was slower".to_owned())
             }
             Stop::Chosen(why) => (why, self.why_slot().to_owned()),
             Stop::Differs(from, to) => (Handover::Unavailable, self.tell_difference(from, to)),
@@ -119,7 +119,7 @@ impl SlotReader {
         let slot = catalog::slot(control, &self.spec.slot).await?;
         match slot.and_then(|slot| slot.confirmed_flush_lsn) {
             Some(confirmed) if confirmed <= self.history.lsn(ours) => Ok(()),
-            _ => Err(begin_anew("somebody else has moved or dropped the slot")),
+            _ => Err(begin_anew("another client advanced or dropped the slot")),
         }
     }
 
@@ -275,7 +275,7 @@ impl SlotReader {
             return Ok(ended.err().unwrap_or(stop));
         }
         if !matches!(timeout(LAST_MOVE_MAX, join(&mut keeper)).await, Ok(Ok(()))) {
-            debug!(source = self.spec.source, "the slot stays behind the log");
+            debug!(source = self.spec.source, "could not advance the slot to the end of the change log");
         }
         Ok(Stop::Drained)
     }
@@ -286,7 +286,7 @@ impl SlotReader {
             codes::READER_DIFFERS.code,
             codes::READER_DIFFERS.next.to_owned(),
         );
-        let text = format!("the log reader and pgoutput differ between {from} and {to}");
+        let text = format!("the output of the WAL reader differs from pgoutput's between {from} and {to}");
         error!(source = self.spec.source, code, next, "{text}");
         let warning = Trouble {
             code,
@@ -300,7 +300,7 @@ impl SlotReader {
 }
 
 fn other_server() -> AgentError {
-    begin_anew("the address leads to another server or timeline than before")
+    begin_anew("the address now points to a different server or timeline")
 }
 
 /// Returns an error that restarts the pipeline immediately.

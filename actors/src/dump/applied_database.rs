@@ -86,7 +86,7 @@ impl AppliedDatabase {
         let heap = heaps.find(|heap| heap.name == *table);
         let heap = heap.ok_or_else(|| DumpError {
             explanation: &codes::dump::BAD_REQUEST,
-            what: format!("{table} is partitioned: pages belong to one of its leaves"),
+            what: format!("{table} is partitioned: specify a leaf partition to dump pages"),
             remedy: RangeRemedy::Fail,
         })?;
         let request = RangeRequest {

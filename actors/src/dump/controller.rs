@@ -190,7 +190,7 @@ impl DumpController {
                         table,
                         %error,
                         code = error.explanation.code,
-                        "a dump waits to plan or fail a table; trying again"
+                        "cannot replan a dump table or mark it as failed; retrying"
                     );
                 }
                 controller
@@ -263,7 +263,7 @@ impl DumpController {
                 error = %what,
                 code = codes::dump::NOT_KEPT.code,
                 range_count = batch.len(),
-                "ends of dump ranges could not be recorded; they are read again"
+                "cannot record finished dump ranges; they will be read again"
             );
         }
         for ended in batch {
@@ -282,7 +282,8 @@ impl DumpController {
                 }
             };
             if ended.answer.send(answer).is_err() {
-                tracing::trace!(ticket = ended.ticket, "who reported an end has gone");
+                tracing::trace!(ticket = ended.ticket, "the caller that reported a finished range is no \
+                     longer waiting");
             }
         }
         self.record(ctx);
@@ -297,7 +298,7 @@ impl DumpController {
         {
             for waiter in waiting.drain(..) {
                 if waiter.send(()).is_err() {
-                    tracing::trace!("who drains has gone");
+                    tracing::trace!("the caller that requested the drain is no longer waiting");
                 }
             }
         }
@@ -475,7 +476,7 @@ impl Handler<Pull> for DumpController {
 /// start while the rows are still in transit.
 pub(super) async fn was_read(controller: &Door, ticket: u64) {
     if let Err(error) = controller.send(Read(ticket)).await {
-        tracing::debug!(ticket, %error, "a range was read for a controller that is gone");
+        tracing::debug!(ticket, %error, "a range was read, but the dump controller has stopped");
     }
 }
 
@@ -532,7 +533,7 @@ impl Handler<Finish> for DumpController {
 /// Returns the error for a ticket that is not running.
 fn stale() -> DumpError {
     DumpError {
-        what: "the range was handed out by an earlier life of the controller; it is read again"
+        what: "the range was assigned before the dump controller restarted; it will be read again"
             .to_owned(),
         ..away()
     }

@@ -91,7 +91,7 @@ impl Actor for Dumper {
         };
         ctx.spawn(ended.into_actor(self).map(|end, _, ctx| {
             if let Err(error) = end {
-                tracing::error!(%error, "the reader of a dump range failed; the range is read again");
+                tracing::error!(%error, "the reader of a dump range failed; the range will be read again");
                 metrics::counter!("pgcapture_actor_restarts_total", "actor" => "dumper").increment(1);
             }
             ctx.stop();

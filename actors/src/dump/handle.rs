@@ -202,7 +202,7 @@ impl DumpControllerHandle {
     /// down. End the sessions before calling this. A second call returns immediately.
     pub async fn drain(&self) {
         if self.controller.send(Drain).await.is_err() {
-            tracing::debug!("the dump controller had stopped already");
+            tracing::debug!("the dump controller had already stopped");
         }
         self.hub.stopping().cancel();
     }
@@ -244,7 +244,7 @@ impl DumpControllerHandle {
             Answer::DumpCreated(id) => Ok(id),
             Answer::Done | Answer::Unchanged | Answer::Assigned(_) => Err(DumpError {
                 explanation: &codes::dump::NOT_KEPT,
-                what: "the agreed state gave the new dump no number".to_owned(),
+                what: "the cluster state did not assign an ID to the new dump".to_owned(),
                 remedy: RangeRemedy::Retry,
             }),
         }
@@ -266,7 +266,7 @@ impl DumpControllerHandle {
     /// Makes the controller panic and waits until it has stopped.
     pub(super) async fn panic_controller(&self) {
         let panicked = self.controller.send(controller::Panic).await;
-        assert!(panicked.is_err(), "it is gone");
+        assert!(panicked.is_err(), "the controller must have stopped");
     }
 }
 
@@ -347,7 +347,7 @@ impl RangeSource for DumpControllerHandle {
         let number = ticket.number;
         if let Err(error) = self.controller.send(GiveUp { ticket, reason }).await {
             // The next controller starts without tickets, so the range is assigned again anyway.
-            tracing::debug!(number, %error, "a dump range was given back to nobody");
+            tracing::debug!(number, %error, "cannot return a dump range: the dump controller has stopped");
         }
     }
 }
@@ -374,7 +374,7 @@ impl RangeReader for DumpControllerHandle {
         let source = state.source(&ticket.source);
         let source = source.map_err(|refusal| unknown(refusal.to_string()))?;
         if replica.source != source.name {
-            let what = format!("{} is no replica of {}", replica.name, source.name);
+            let what = format!("{} is not a replica of {}", replica.name, source.name);
             return Err(unknown(what));
         }
         let target = ReadTarget {

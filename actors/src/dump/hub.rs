@@ -181,7 +181,7 @@ impl Hub {
 pub(super) fn away() -> DumpError {
     DumpError {
         explanation: &codes::dump::CONTROLLER_AWAY,
-        what: "the dump controller of this node is being built anew, or the node stops".to_owned(),
+        what: "this node's dump controller is restarting, or the node is shutting down".to_owned(),
         remedy: RangeRemedy::Retry,
     }
 }
@@ -244,11 +244,11 @@ impl From<GivenUp> for Setback {
         match reason {
             GivenUp::Disconnected => Self::Disconnected,
             GivenUp::TooOld => {
-                Self::TooOld("no snapshot came in time that was new enough".to_owned())
+                Self::TooOld("timed out waiting for a recent enough snapshot".to_owned())
             }
-            GivenUp::Requeued(reason) => Self::Consumer(format!("sent back: {reason}")),
+            GivenUp::Requeued(reason) => Self::Consumer(format!("requeued: {reason}")),
             GivenUp::Stalled => {
-                Self::Consumer("the consumer took or acknowledged nothing for too long".to_owned())
+                Self::Consumer("timed out waiting for the consumer to receive or acknowledge rows".to_owned())
             }
             GivenUp::Failed(error) => match error.remedy {
                 RangeRemedy::Retry if is_late(&error) => {

@@ -103,7 +103,7 @@ fn without_problems(found: TablesFound) -> Result<Vec<FoundTable>, DumpError> {
     let mut problems = found.problems.into_iter();
     let Some(mut first) = problems.next() else {
         if found.tables.is_empty() {
-            let what = "nothing that was asked for leads to a table".to_owned();
+            let what = "no table matches the request".to_owned();
             return Err(refused(&codes::dump::BAD_REQUEST, what));
         }
         return Ok(found.tables);
@@ -149,14 +149,15 @@ fn check(table: &TableName, ranges: &[PageRange], end: Option<u32>) -> Result<()
     for pages in ranges {
         if pages.first > pages.last {
             let what = format!(
-                "pages {}-{} of {table} run backwards",
+                "invalid page range {}-{} of {table}: the first page is after the last",
                 pages.first, pages.last
             );
             return Err(refused(&codes::dump::PAGES_BACKWARDS, what));
         }
         // Allow the first page of an empty table, which is about to get one.
         if let Some(end) = end.filter(|end| pages.first >= (*end).max(1)) {
-            let what = format!("pages {pages} of {table}: it has {end} pages, counted from 0");
+            let what = format!("pages {pages} are beyond the end of {table}, which has {end} pages, numbered \
+                 from 0");
             return Err(refused(&codes::dump::PAGES_BEYOND_END, what));
         }
     }
@@ -165,8 +166,8 @@ fn check(table: &TableName, ranges: &[PageRange], end: Option<u32>) -> Result<()
 
 fn not_one_heap(name: &str) -> DumpError {
     let what = format!(
-        "page ranges need the name of one table with pages of its own, and \"{name}\" is none: give \
-         schema.table, and the partitions of a partitioned table one by one"
+        "page ranges require a single table with its own storage, and \"{name}\" is not one: specify \
+         schema.table, and list each partition of a partitioned table separately"
     );
     refused(&codes::dump::BAD_REQUEST, what)
 }

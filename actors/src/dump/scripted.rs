@@ -198,14 +198,14 @@ impl RangeSource for ScriptedRanges {
             at_least,
             answer,
         };
-        let gone = |_| failure("the test has gone");
+        let gone = |_| failure("the test has ended");
         self.opens.send(opening).await.map_err(|_| gone(()))?;
         opened.await.map_err(|_| gone(()))?
     }
 
     async fn finish(&self, ticket: RangeTicket, delivered: Delivered) -> Result<(), DumpError> {
         let told = self.ends.send(Ended::Finished(ticket.number, delivered));
-        told.await.map_err(|_| failure("the test has gone"))
+        told.await.map_err(|_| failure("the test has ended"))
     }
 
     async fn was_read(&self, ticket: &RangeTicket) {

@@ -67,7 +67,7 @@ pub(super) async fn look(
             Ok(found) => return Ok(found),
             Err(error) => {
                 let replica = &target.replica.name;
-                tracing::warn!(replica, %error, code = error.explanation.code, "a replica cannot be asked");
+                tracing::warn!(replica, %error, code = error.explanation.code, "cannot query a replica");
                 last = Some(DumpError {
                     what: format!("replica \"{replica}\": {}", error.what),
                     ..error
@@ -77,7 +77,7 @@ pub(super) async fn look(
     }
     Err(last.unwrap_or_else(|| DumpError {
         explanation: &codes::dump::NO_REPLICA,
-        what: "there is no replica to ask".to_owned(),
+        what: "there is no replica to query".to_owned(),
         remedy: RangeRemedy::Retry,
     }))
 }

@@ -104,7 +104,7 @@ impl Door {
 pub(super) fn died() -> DumpError {
     DumpError {
         explanation: &codes::dump::READER_DIED,
-        what: "the reader of the range ended without a word".to_owned(),
+        what: "the reader of the range ended without a result".to_owned(),
         remedy: RangeRemedy::Retry,
     }
 }
@@ -153,7 +153,7 @@ impl Handler<OpenRange> for DumpWorker {
     fn handle(&mut self, order: OpenRange, _: &mut Self::Context) -> Self::Result {
         let seat = Seat::take(&self.dumper_count).ok_or_else(|| DumpError {
             explanation: &codes::dump::CONTROLLER_AWAY,
-            what: format!("this node reads {NODE_SEATS_MAX} ranges already, as many as it may"),
+            what: format!("this node is already reading the maximum of {NODE_SEATS_MAX} ranges"),
             remedy: RangeRemedy::Elsewhere,
         })?;
         let reading = Reading {
@@ -238,7 +238,7 @@ fn silent() -> DumpError {
     DumpError {
         explanation: &codes::existing_rows::REPLICA_UNREACHABLE,
         what: format!(
-            "the replica did not say how it is within {} s",
+            "the replica's health check timed out after {} s",
             HEALTH_TIMEOUT.as_secs()
         ),
         remedy: RangeRemedy::Retry,

@@ -110,7 +110,8 @@ async fn keep_saving(hub: Arc<Hub>) {
             return;
         }
         if let Err(error) = hub.save_cursors().await {
-            tracing::error!(%error, "acknowledgements do not count until cursors can be saved");
+            tracing::error!(%error, "cannot save committed positions; acknowledgements are not durable until \
+                 they are saved");
             metrics::counter!("pgcapture_cursor_save_errors_total").increment(1);
             // Back off before retrying a failing store.
             tokio::time::sleep(CURSOR_SAVE_INTERVAL).await;
@@ -158,7 +159,7 @@ impl Handler<EndSessions> for Gateway {
         Box::pin(async move {
             for session in sessions {
                 if session.send(EndSession(order.reason)).await.is_err() {
-                    tracing::debug!("a session ended by itself before its order came");
+                    tracing::debug!("a session had already ended when it was asked to stop");
                 }
             }
         })
@@ -207,7 +208,7 @@ impl Actor for GatewaySession {
         };
         ctx.spawn(ended.into_actor(self).map(|end, _, ctx| {
             if let Err(error) = end {
-                tracing::error!(%error, "a session failed; the others go on");
+                tracing::error!(%error, "a session failed; other sessions continue");
                 metrics::counter!("pgcapture_actor_restarts_total", "actor" => "gateway_session")
                     .increment(1);
             }

@@ -199,7 +199,7 @@ fn payload(batch: &RowBatch, (offset, length): (u32, u32)) -> Option<&[u8]> {
 fn malformed(error: &MalformedBatch) -> DumpError {
     DumpError {
         explanation: &codes::ROWS_LOST,
-        what: format!("the reader of a range sent what is no row: {error}"),
+        what: format!("the reader of a range sent a malformed row: {error}"),
         remedy: RangeRemedy::Fail,
     }
 }
@@ -207,7 +207,7 @@ fn malformed(error: &MalformedBatch) -> DumpError {
 fn lost() -> DumpError {
     DumpError {
         explanation: &codes::ROWS_LOST,
-        what: "the reader of a range ended without a word".to_owned(),
+        what: "the reader of a range ended without a result".to_owned(),
         remedy: RangeRemedy::Retry,
     }
 }

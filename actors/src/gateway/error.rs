@@ -25,10 +25,10 @@ pub enum CaptureError {
     #[error("the first message of a Capture stream must be init, with the uri of a stream")]
     NoInit,
     /// No message arrived before the timeout.
-    #[error("no init came within {0:?}")]
+    #[error("timed out after {0:?} waiting for init")]
     InitTooLate(Duration),
     /// `init` was sent twice.
-    #[error("init came a second time; open another stream for another uri")]
+    #[error("init was sent a second time; open a separate stream for each uri")]
     SecondInit,
     /// A parameter is invalid.
     #[error(transparent)]
@@ -49,7 +49,7 @@ pub enum CaptureError {
     #[error(transparent)]
     Cursors(#[from] CursorError),
     /// A limit of the node has been reached.
-    #[error("the node has {count} {what}, as many as it may")]
+    #[error("the node has reached its limit of {count} {what}")]
     TooMany {
         /// The limited resource.
         what: &'static str,
@@ -128,7 +128,7 @@ impl EndReason {
             Self::Draining => "node is draining",
             Self::Moved => "the subscription was moved to another position",
             Self::Removed => "the subscription was removed",
-            Self::Elsewhere => "another node keeps the subscription now",
+            Self::Elsewhere => "another node now owns the subscription",
         }
     }
 }
@@ -169,7 +169,7 @@ pub enum GatewayError {
     #[error(transparent)]
     Cursors(#[from] CursorError),
     /// A consumer has already reconnected to the subscription.
-    #[error("a consumer reconnected meanwhile; try again")]
+    #[error("a consumer reconnected during the operation; try again")]
     Busy,
     /// The gateway has stopped.
     #[error("the gateway has stopped")]

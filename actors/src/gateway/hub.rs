@@ -252,7 +252,7 @@ impl Hub {
     /// authoritative. The next session reloads the subscription.
     pub(super) fn abandon(&self, subscription: &Arc<SharedSubscription>) {
         let id = &subscription.id;
-        tracing::info!(subscription = %id.consumer, "the books of a subscription are given up");
+        tracing::info!(subscription = %id.consumer, "discarding the subscription's in-memory state");
         subscription.with(|state| state.books.disown());
         let mut all = lock(&self.subscriptions);
         if all
@@ -266,7 +266,7 @@ impl Hub {
             // A full mailbox already holds this command. A closed mailbox means that the session
             // has ended.
             if let Err(error) = session.try_send(EndSession(EndReason::Elsewhere)) {
-                tracing::debug!(%error, "a session did not need to be told");
+                tracing::debug!(%error, "a session has already ended or been asked to stop");
             }
         }
     }
@@ -381,7 +381,7 @@ impl Hub {
             if let Some(mut intake) = subscription.with(|state| state.intake.take())
                 && let Err(error) = intake.join().await
             {
-                tracing::error!(%error, "the ranges of a subscription were not given back");
+                tracing::error!(%error, "cannot return the subscription's dump ranges");
             }
         }
     }

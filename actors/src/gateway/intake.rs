@@ -197,7 +197,7 @@ impl Intake {
             Err(error) => {
                 self.is_due = true;
                 let code = error.explanation.code;
-                tracing::warn!(code, %error, "cannot ask for ranges; trying again");
+                tracing::warn!(code, %error, "cannot fetch dump ranges; retrying");
                 self.pause_until = Some(self.hub.now() + PULL_RETRY);
             }
         }
@@ -273,7 +273,7 @@ impl Intake {
                 RangeEnd::Disconnected => GivenUp::Disconnected,
                 RangeEnd::Requeued(reason) => GivenUp::Requeued(reason),
                 RangeEnd::Rewound => GivenUp::Requeued(
-                    "an older change is delivered again; the rows come after it".to_owned(),
+                    "an older change is being redelivered, and the dump rows must follow it".to_owned(),
                 ),
                 RangeEnd::Stalled => GivenUp::Stalled,
                 RangeEnd::TooOld => GivenUp::TooOld,
@@ -282,7 +282,7 @@ impl Intake {
             self.subscription.meters.given_up(&reason);
             tracing::info!(
                 dump = %ticket.dump, table = %ticket.heap.name, extent = %ticket.extent, ?reason,
-                "gave a range up; it is read again"
+                "dump range aborted; it will be read again"
             );
             self.give_up(ticket, reason);
         }
@@ -304,7 +304,7 @@ async fn finish(
     rows: RowsSent,
 ) {
     while let Err(error) = hub.save_cursors().await {
-        tracing::error!(%error, "a range cannot be finished until cursors can be saved");
+        tracing::error!(%error, "cannot finish a dump range until committed positions are saved");
         if !subscription.with(|state| state.books.is_open()) {
             source.give_up(ticket, GivenUp::Disconnected).await;
             return;
@@ -324,7 +324,7 @@ async fn finish(
     let dump = ticket.dump;
     if let Err(error) = source.finish(ticket, delivered).await {
         let code = error.explanation.code;
-        tracing::warn!(code, %error, %dump, "a finished range may be read again");
+        tracing::warn!(code, %error, %dump, "cannot record a finished dump range; it may be read again");
     }
 }
 
@@ -332,7 +332,7 @@ fn updates_left_out(ticket: &RangeTicket) -> DumpError {
     DumpError {
         explanation: &dump::UPDATES_LEFT_OUT,
         what: format!(
-            "a consumer leaves out updates: rows of {} that move while it is read would be missing",
+            "a consumer filters out updates: rows of {} that move during the dump would be missing",
             ticket.heap.name
         ),
         remedy: RangeRemedy::Fail,
@@ -342,7 +342,7 @@ fn updates_left_out(ticket: &RangeTicket) -> DumpError {
 fn unknown() -> DumpError {
     DumpError {
         explanation: &codes::ROWS_LOST,
-        what: "a range failed without a reason".to_owned(),
+        what: "a range failed for an unknown reason".to_owned(),
         remedy: RangeRemedy::Retry,
     }
 }

@@ -22,120 +22,135 @@ pub const ALL: &[&Explanation] = &[
 
 pub const UNKNOWN: Explanation = Explanation {
     code: "PGC-U01",
-    title: "the source has no upgrade",
-    text: "An upgrade lasts from `upgrade start` to `upgrade finish`.",
-    next: "begin one: pgcapture upgrade start SOURCE --to URL",
+    title: "the source has no upgrade in progress",
+    text: "An upgrade is in progress from `upgrade start` until `upgrade finish`.",
+    next: "start an upgrade: pgcapture upgrade start SOURCE --to URL",
 };
 
 pub const NOT_NOW: Explanation = Explanation {
     code: "PGC-U02",
-    title: "the upgrade is not where this can be done",
-    text: "One switchover runs at a time. It needs the other database to follow, and waits for no first copy and \
-           no dump of the source: their snapshots belong to one database.",
-    next: "see where it stands: pgcapture upgrade status SOURCE; let copies and dumps end, or cancel them",
+    title: "the upgrade's current state does not allow this operation",
+    text: "Only one switchover runs at a time. It requires that the other database is following the source \
+           and that no initial copy or dump of the source is in progress, because their snapshots belong \
+           to one database.",
+    next: "check the upgrade's state: pgcapture upgrade status SOURCE; wait for initial copies and dumps to \
+           finish, or cancel them",
 };
 
 pub const LEFT_BEHIND: Explanation = Explanation {
     code: "PGC-U03",
-    title: "data would stay behind",
-    text: "The other database gets what the source captures. Tables outside its publication, rows and columns that \
-           the publication filters, and large objects are not in the stream. Security labels need their provider \
-           on the other server, and the options of user mappings a role that may read them.",
-    next: "capture the tables (pgcapture source set SOURCE --tables '*.*'; --replica-identity-full for tables \
-           without a key); or, as for large objects, move the data yourself and run `upgrade start` with --partial",
+    title: "some data would not be copied to the other database",
+    text: "The other database receives only the data that the source captures. The stream does not contain \
+           tables outside the publication, rows and columns that the publication filters out, or large \
+           objects. Security labels require their provider on the other server. The options of user \
+           mappings require a role with the privileges to read them.",
+    next: "capture the tables (pgcapture source set SOURCE --tables '*.*'; add --replica-identity-full for \
+           tables without a key). Otherwise, and for large objects, copy the data yourself and run \
+           `upgrade start` with --partial",
 };
 
 pub const MISSING: Explanation = Explanation {
     code: "PGC-U04",
-    title: "the other server lacks something that the database uses",
-    text: "Built-in types and the collations of the operating system come with a server, not with a schema.",
-    next: "install it there (for a collation: its locale, then pg_import_system_collations), or change the columns \
-           that use it",
+    title: "the other server lacks a type or collation that the database uses",
+    text: "Built-in types and operating system collations are provided by the server, so they are not copied \
+           with the schema.",
+    next: "install the missing item on the other server (for a collation: install its locale, then run \
+           pg_import_system_collations), or change the columns that use it",
 };
 
 pub const DIFFERS: Explanation = Explanation {
     code: "PGC-U05",
     title: "the two databases differ",
-    text: "Nothing is lost by it, but the application may behave differently: texts sort in another order, a setting \
-           is another one, an extension is newer.",
+    text: "No data is lost, but the application may behave differently. For example, text may sort in a \
+           different order, a setting may have a different value, or an extension may be newer.",
     next: "remove the difference before the cutover if you can, and test the application against the other database",
 };
 
 pub const CANNOT_FENCE: Explanation = Explanation {
     code: "PGC-U06",
     title: "a database cannot be fenced",
-    text: "A switchover makes the database read only, guards its tables with triggers and ends its sessions. That \
-           takes its owner's rights, and stops neither a subscription nor a prepared transaction.",
-    next: "use a superuser, or a role that owns the database, is in pg_signal_backend and may set \
-           session_replication_role; disable subscriptions and end prepared transactions",
+    text: "A switchover fences the database: it makes the database read-only, blocks writes to its tables \
+           with triggers and terminates its sessions. This requires the database owner's privileges. \
+           Fencing does not stop a PostgreSQL subscription or a prepared transaction.",
+    next: "use a superuser, or a role that owns the database, is a member of pg_signal_backend and may set \
+           session_replication_role; disable subscriptions, and commit or roll back prepared transactions",
 };
 
 pub const TOO_SLOW: Explanation = Explanation {
     code: "PGC-U07",
-    title: "the switchover took too long and was given up",
-    text: "The source is the database that it was, and takes writes again. The error names the step: PgBouncer pauses \
-           once every transaction has ended, in session pooling every session; the replica must have every change; a \
-           new slot waits for transactions that write to any database of its server.",
-    next: "remove what held that step up and run it again, or allow more: --max-downtime",
+    title: "the switchover timed out and was aborted",
+    text: "The source still uses the original database, which accepts writes again. The error names the step \
+           that timed out. Pausing PgBouncer waits for every transaction to end, or for every session with \
+           session pooling. The replica must apply every change. Creating a slot waits for transactions \
+           that write to any database on its server.",
+    next: "fix the cause of the delay in that step and retry the switchover, or increase --max-downtime",
 };
 
 pub const GIVEN_UP: Explanation = Explanation {
     code: "PGC-U08",
-    title: "the switchover was given up",
-    text: "It was cancelled, its node went away, or the tables changed under it. The source is the database that it \
-           was, and takes writes again; nothing is lost.",
-    next: "run it again. If the message names a locked table, first end the transaction that holds it: see pg_locks and \
-           pg_prepared_xacts",
+    title: "the switchover was aborted",
+    text: "The switchover was cancelled, its node went down, or the tables changed while it was running. The \
+           source still uses the original database, which accepts writes again; nothing is lost.",
+    next: "retry the switchover. If the message names a locked table, first end the transaction that holds \
+           the lock: see pg_locks and pg_prepared_xacts",
 };
 
 pub const POOLER: Explanation = Explanation {
     code: "PGC-U09",
-    title: "PgBouncer does not lead where it should",
-    text: "Its console can hold the queries of a pool, but only its file says where the pool leads. A switchover has \
-           it read that file while it holds them.",
-    next: "name a user of admin_users and the pool in --pgbouncer; write the other database into pgbouncer.ini \
-           before the switchover, and leave the RELOAD to it",
+    title: "PgBouncer does not route to the expected database",
+    text: "PgBouncer's admin console can pause a pool's queries, but only its configuration file sets the \
+           pool's target database. A switchover makes PgBouncer reload that file while the queries are \
+           paused.",
+    next: "specify the pool and a user listed in admin_users in --pgbouncer; set the other database in \
+           pgbouncer.ini before the switchover, and let the switchover run the RELOAD",
 };
 
 pub const LEFT_OVER: Explanation = Explanation {
     code: "PGC-U10",
-    title: "objects of an upgrade or a replica are left in a database",
-    text: "A slot that is left keeps WAL. Triggers that are left cost each statement some microseconds. The other \
-           objects are in schema pgcapture and do no harm.",
-    next: "upgrade finish and source rm try again. By hand: DROP FUNCTION pgcapture.refuse_writes CASCADE; and in \
-           the database that is not the source: SELECT pg_drop_replication_slot('SLOT');",
+    title: "objects created for an upgrade or a replica remain in a database",
+    text: "A leftover slot retains WAL. Leftover triggers add a few microseconds to each statement. The \
+           other objects are in schema pgcapture and are harmless.",
+    next: "upgrade finish and source rm retry the cleanup. To clean up manually, run: DROP FUNCTION \
+           pgcapture.refuse_writes CASCADE; and, in the database that is not the source: SELECT \
+           pg_drop_replication_slot('SLOT');",
 };
 
 pub const NOT_FOLLOWED: Explanation = Explanation {
     code: "PGC-U11",
-    title: "something does not follow the source",
-    text: "Rows of unlogged tables, changes of the schema that nobody records, other replication slots, publications, \
-           subscriptions, tablespaces and physical standbys belong to one server.",
-    next: "recreate or refill these on the other side after the switchover. If DDL is not recorded, run \
-           `pgcapture source ddl install SOURCE`, or leave the schema alone until the upgrade is finished",
+    title: "some objects or changes are not replicated to the other database",
+    text: "The following stay on their own server: rows of unlogged tables, schema changes made without DDL \
+           capture, other replication slots, publications, subscriptions, tablespaces and physical \
+           standbys.",
+    next: "recreate or reload these on the other server after the switchover. If DDL capture is disabled, \
+           run `pgcapture source ddl install SOURCE`, or do not change the schema until the upgrade is \
+           finished",
 };
 
 pub const SAME_SERVER: Explanation = Explanation {
     code: "PGC-U12",
-    title: "the new database is on the server of the source",
-    text: "During a switchover both databases have the source's slot, and a server has each name of a slot once.",
-    next: "name a database of another server in --to",
+    title: "the new database is on the same server as the source",
+    text: "During a switchover, both databases have a slot with the name of the source's slot. Slot names \
+           must be unique within a server.",
+    next: "specify a database on a different server in --to",
 };
 
 pub const NO_RIGHT: Explanation = Explanation {
     code: "PGC-U13",
-    title: "the role may not take every step of a switchover",
-    text: "In both databases a switchover creates triggers and a publication, sets sequences, refreshes materialized \
-           views and creates objects in schema pgcapture. It moves DDL capture too, which needs event triggers.",
-    next: "use a superuser on both servers, or grant what is named. If an administrator installed DDL capture, remove \
-           it for the time of the upgrade (pgcapture source ddl remove SOURCE --print) and leave the schema alone",
+    title: "the role lacks privileges that a switchover requires",
+    text: "In both databases, a switchover creates triggers and a publication, sets sequences, refreshes \
+           materialized views and creates objects in schema pgcapture. It also moves DDL capture, which \
+           requires event triggers.",
+    next: "use a superuser on both servers, or grant the listed privileges. If an administrator installed \
+           DDL capture, remove it for the duration of the upgrade (pgcapture source ddl remove SOURCE \
+           --print) and do not change the schema",
 };
 
 pub const SCHEMA_DIFFERS: Explanation = Explanation {
     code: "PGC-U14",
     title: "the schemas of the two databases differ",
-    text: "Some changes are not recorded as DDL, such as user mappings, event triggers and REINDEX, and the replica \
-           can be changed by hand. The application would not find the same objects after the switchover.",
+    text: "DDL capture does not record some changes, such as user mappings, event triggers and REINDEX. The \
+           replica may also have been changed manually. After the switchover, the application would not \
+           find the same objects.",
     next: "make the same change in the replica, after SET default_transaction_read_only = off, and run the command \
            again; or accept the differences with --accept-schema-differences",
 };
@@ -143,7 +158,9 @@ pub const SCHEMA_DIFFERS: Explanation = Explanation {
 pub const NOT_COPIED: Explanation = Explanation {
     code: "PGC-U15",
     title: "a role or a setting cannot be copied",
-    text: "Roles and settings are copied in one transaction, so nothing was changed. Only a superuser may create \
-           superusers and set some settings. The settings and grants of a database need the roles that they name.",
-    next: "create what is named on the other server yourself, add --copy-roles, or use a superuser there",
+    text: "Roles and settings are copied in one transaction, so nothing was changed. Only a superuser may \
+           create superusers or change certain settings. A database's settings and grants require the \
+           roles that they refer to.",
+    next: "create the listed roles or settings on the other server manually, add --copy-roles, or use a \
+           superuser on that server",
 };

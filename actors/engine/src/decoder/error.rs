@@ -13,27 +13,27 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes are not a valid pgoutput message.
-    #[error("{}: the stream is damaged at {lsn}", source::PGOUTPUT_VIOLATION.code)]
+    #[error("{}: malformed pgoutput message at {lsn}", source::PGOUTPUT_VIOLATION.code)]
     Malformed {
         lsn: Lsn,
         source: ParseError,
     },
     /// A message that must be inside a transaction arrived outside one.
-    #[error("{}: {what} came outside a transaction at {lsn}", source::PGOUTPUT_VIOLATION.code)]
+    #[error("{}: received {what} outside a transaction at {lsn}", source::PGOUTPUT_VIOLATION.code)]
     OutsideTransaction {
         lsn: Lsn,
         /// The kind of message.
         what: &'static str,
     },
     /// A message that must be outside a transaction arrived inside one.
-    #[error("{}: {what} came inside transaction {lsn}", source::PGOUTPUT_VIOLATION.code)]
+    #[error("{}: received {what} inside transaction {lsn}", source::PGOUTPUT_VIOLATION.code)]
     InsideTransaction {
         lsn: Lsn,
         /// The kind of message.
         what: &'static str,
     },
     /// A transaction began before the previous one ended.
-    #[error("{}: transaction {lsn} begins inside {open}", source::PGOUTPUT_VIOLATION.code)]
+    #[error("{}: transaction {lsn} begins inside open transaction {open}", source::PGOUTPUT_VIOLATION.code)]
     BeginInsideTransaction {
         /// The new transaction.
         lsn: Lsn,
@@ -41,7 +41,7 @@ pub enum DecodeError {
         open: Lsn,
     },
     /// A Commit's LSN does not match its Begin.
-    #[error("{}: transaction {lsn} ends with the commit of {found}", source::PGOUTPUT_VIOLATION.code)]
+    #[error("{}: transaction {lsn} ends with the commit of transaction {found}", source::PGOUTPUT_VIOLATION.code)]
     CommitMismatch {
         /// The open transaction.
         lsn: Lsn,
@@ -49,13 +49,13 @@ pub enum DecodeError {
         found: Lsn,
     },
     /// Transactions arrived out of commit order on one connection.
-    #[error("{}: transaction {lsn} came after {previous}", source::PGOUTPUT_VIOLATION.code)]
+    #[error("{}: transaction {lsn} arrived out of order, after {previous}", source::PGOUTPUT_VIOLATION.code)]
     CommitOrder {
         lsn: Lsn,
         previous: Lsn,
     },
     /// A row refers to a relation that was never described.
-    #[error("{}: relation {id} in transaction {lsn} was not described", source::PGOUTPUT_VIOLATION.code)]
+    #[error("{}: relation {id} in transaction {lsn} was not described by a Relation message", source::PGOUTPUT_VIOLATION.code)]
     UnknownRelation {
         lsn: Lsn,
         id: u32,
@@ -75,8 +75,7 @@ pub enum DecodeError {
         source: RowError,
     },
     #[error(
-        "{}: a row of {schema}.{table} in transaction {lsn} takes {bytes} bytes, more than \
-         the limit of {limit}",
+        "{}: a row of {schema}.{table} in transaction {lsn} is {bytes} bytes, more than the limit of {limit}",
         source::ROW_TOO_LARGE.code
     )]
     RowTooLarge {
@@ -88,8 +87,7 @@ pub enum DecodeError {
         limit: usize,
     },
     #[error(
-        "{}: a logical message \"{prefix}\" at {lsn} takes {bytes} bytes, more than the limit \
-         of {limit}",
+        "{}: a logical message \"{prefix}\" at {lsn} is {bytes} bytes, more than the limit of {limit}",
         source::ROW_TOO_LARGE.code
     )]
     MessageTooLarge {
@@ -100,7 +98,7 @@ pub enum DecodeError {
     },
     /// The server sent a transaction at an LSN where the change log recorded none.
     #[error(
-        "{}: the server has a transaction at {lsn}, where there was none before",
+        "{}: the server sent a transaction at {lsn}, where the change log recorded none",
         source::HISTORY_DIVERGED.code
     )]
     OtherHistory {

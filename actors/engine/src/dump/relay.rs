@@ -45,7 +45,7 @@ pub enum RelayError {
     AlreadyScheduled,
     /// [`RELAY_BYTES_MAX`] would be exceeded.
     #[error(
-        "schedules would take more than {RELAY_BYTES_MAX} bytes; schedule fewer, larger ranges"
+        "schedules would use more than {RELAY_BYTES_MAX} bytes; schedule fewer, larger ranges"
     )]
     Full,
 }

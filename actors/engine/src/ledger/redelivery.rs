@@ -182,7 +182,7 @@ impl Ledger {
             return 0;
         };
         let Owner::Session(owner) = std::mem::replace(&mut mark.owner, Owner::Queued) else {
-            debug_assert!(false, "only what a session holds is queued");
+            debug_assert!(false, "only a message held by a session can be requeued");
             return 0;
         };
         if let Some(books) = self.sessions.get_mut(&owner) {

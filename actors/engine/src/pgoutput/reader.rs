@@ -8,23 +8,23 @@ pub enum ParseError {
     #[error("a pgoutput message is empty")]
     Empty,
     /// The first byte is not a message kind of protocol version 1.
-    #[error("pgoutput sent a message of the unknown kind {0:#04x}")]
+    #[error("pgoutput sent a message of unknown kind {0:#04x}")]
     UnknownKind(u8),
     /// The message is truncated.
-    #[error("a pgoutput message of kind '{}' ends inside {what}", char::from(*kind))]
+    #[error("a pgoutput message of kind '{}' is truncated in {what}", char::from(*kind))]
     CutShort {
         kind: u8,
         /// The field that could not be read.
         what: &'static str,
     },
     /// The message has trailing bytes.
-    #[error("a pgoutput message of kind '{}' has {count} bytes too many", char::from(*kind))]
+    #[error("a pgoutput message of kind '{}' has {count} trailing bytes", char::from(*kind))]
     Trailing {
         kind: u8,
         count: usize,
     },
     /// A tag byte has an invalid value.
-    #[error("a pgoutput message of kind '{}' has {found:#04x} as {what}", char::from(*kind))]
+    #[error("a pgoutput message of kind '{}' has the invalid value {found:#04x} for {what}", char::from(*kind))]
     UnexpectedByte {
         kind: u8,
         /// The field that holds the byte.
@@ -109,7 +109,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn time(&mut self) -> Result<PgTime, ParseError> {
-        self.array("a time")
+        self.array("a timestamp")
             .map(|bytes| PgTime(i64::from_be_bytes(bytes)))
     }
 

@@ -46,13 +46,13 @@ pub struct BlockHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadBlock {
     /// Nothing was ever written here.
-    #[error("there is no block")]
+    #[error("no block was written at this offset")]
     Blank,
     /// The header is truncated or fails its checksum.
     #[error("the block header does not match its checksum")]
     Header,
     /// The header's offset does not match its position in the change log.
-    #[error("the block belongs to another place")]
+    #[error("the block header records a different offset")]
     Misplaced,
     /// The payload is truncated or fails its checksum.
     #[error("the payload does not match its checksum")]

@@ -134,7 +134,8 @@ impl TableReport {
             (self.verdict, self.problem) = (Verdict::Repaired, None);
         } else if self.problem.is_none() {
             let why = again.problem.as_deref().unwrap_or(
-                "it differs still; look for other column types, triggers or writers on the replica",
+                "the table still differs; check the replica for different column types, triggers or other \
+                 writers",
             );
             self.problem = Some(format!("after the repair: {why}"));
         }

@@ -158,13 +158,13 @@ fn publishable(
         writers.extend(&level.writers);
         unknown = unknown.or(level
             .is_unsettled
-            .then_some("is half detached, or its key is not valid"));
+            .then_some("has a pending detach or an invalid replica identity index"));
         for member in facts.members(level) {
             writers.extend(&member.writers);
             unknown = unknown.or(member.is_filtered.then_some("has a row filter"));
             unknown = unknown.or(publication
                 .is_for_all
-                .then_some("is excepted from the publication"));
+                .then_some("is excluded from the publication"));
         }
     }
     let target = facts.published_as(class);
@@ -173,7 +173,7 @@ fn publishable(
         (Some(_), Some(what)) => Rows::Unknown(what),
         (Some(target), None) => match table(facts, (class, target), senders, &mut writers) {
             Some(table) => Rows::Published(Box::new(table)),
-            None => Rows::Unknown("has other columns than its parent"),
+            None => Rows::Unknown("has different columns from its parent"),
         },
     };
     // If the publication lists a table directly, the removal of other members cannot have affected

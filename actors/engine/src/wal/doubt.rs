@@ -7,7 +7,7 @@ use crate::lsn::Lsn;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Doubt {
     /// Bytes that do not match the WAL format.
-    #[error("{what} at {at} has a form that is not known")]
+    #[error("{what} at {at} has an unrecognized format")]
     Malformed {
         /// The structure that was being parsed.
         what: &'static str,
@@ -29,7 +29,7 @@ pub enum Doubt {
     #[error("a table was dropped, truncated or rewritten after rows were written to it")]
     TableGone,
     /// Rows that may predate the catalog's definition of their table.
-    #[error("{0}, a type of it or the publication has changed since rows were written to it")]
+    #[error("{0}, one of its types or the publication changed after rows were written to the table")]
     TableChanged(String),
     /// A table that only the server can decode.
     #[error("{table} {what}")]
@@ -39,16 +39,16 @@ pub enum Doubt {
         what: &'static str,
     },
     /// A value that only the server can convert to binary format.
-    #[error("only the server can send a value of {table}, column {column}")]
+    #[error("only the server can encode a value of {table}, column {column}")]
     Value {
         table: String,
         column: String,
     },
     /// A logical message and a change have the same LSN, so PostgreSQL may send them in either
     /// order.
-    #[error("a logical message is followed at once by a change of another subtransaction")]
+    #[error("a logical message is immediately followed by a change of another subtransaction")]
     Order,
     /// A limit of the WAL reader was exceeded.
-    #[error("{0} beyond what the log reader holds")]
+    #[error("{0} over the WAL reader's limit")]
     Limit(&'static str),
 }

@@ -149,7 +149,7 @@ impl Output {
             Rows::Published(_) | Rows::Unpublished => Written::Nothing,
             Rows::Toast => {
                 let added = self.toast.add(change.new).map(|()| Written::Nothing);
-                return added.ok_or(Doubt::Limit("the values of a row are"));
+                return added.ok_or(Doubt::Limit("the size of a row's TOASTed values is"));
             }
             Rows::Unknown(what) => {
                 return Err(Doubt::Table {

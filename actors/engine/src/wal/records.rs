@@ -147,7 +147,7 @@ impl Records {
     fn take_part(&mut self, input: &mut &[u8]) -> Result<bool, Doubt> {
         let length = Fields(&self.partial).u32().map(|length| length as usize);
         if length > Some(RECORD_BYTES_MAX) {
-            return Err(Doubt::Limit("a record is"));
+            return Err(Doubt::Limit("the size of a WAL record is"));
         }
         let missing = length.unwrap_or(4).saturating_sub(self.partial.len());
         let part = self.take(input, (self.next_page - self.at).min(missing as u64));

@@ -140,7 +140,7 @@ impl ReorderBuffer {
     #[inline]
     fn open(&mut self, xid: u32, at: Lsn) -> Result<&mut Transaction, Doubt> {
         if self.open.len() > OPEN_MAX {
-            return Err(Doubt::Limit("the open subtransactions are"));
+            return Err(Doubt::Limit("the number of open subtransactions is"));
         }
         // Limit reuse, or thousands of small subtransactions could each hold a large buffer.
         let takes_spare = self.open.len() < SPARE_MAX;

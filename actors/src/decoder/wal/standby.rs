@@ -44,7 +44,7 @@ impl SlotReader {
                 ) {
                     return Ok(());
                 }
-                "it is behind".to_owned()
+                "the standby is lagging".to_owned()
             }
             None => match self.try_standby(stream, watch.failures()).await {
                 Ok(name) => {
@@ -67,13 +67,13 @@ impl SlotReader {
     async fn try_standby(&self, stream: &mut WalStream, turn: usize) -> Result<String, String> {
         let mut all = self.host.standbys();
         let at = turn.checked_rem(all.len());
-        let (name, config) = all.swap_remove(at.ok_or("the source has none; see replica add")?);
+        let (name, config) = all.swap_remove(at.ok_or("the source has no standby; see replica add")?);
         let config = config.map_err(|error| format!("{name}: {error}"))?;
         let config = config.with_application_name(self.name.to_string());
         match timeout(CONNECT_MAX, stream.read_from_standby(config)).await {
             Ok(Ok(())) => Ok(name),
             Ok(Err(error)) => Err(format!("{name}: {error}")),
-            Err(_) => Err(format!("{name} does not answer")),
+            Err(_) => Err(format!("timed out connecting to {name}")),
         }
     }
 
@@ -82,7 +82,7 @@ impl SlotReader {
         if self.status.borrow().reader.reason != reason {
             info!(
                 source = self.spec.source,
-                "the write-ahead log comes {sender}"
+                "streaming WAL, {sender}"
             );
             self.show_reader(true, &reason);
         }

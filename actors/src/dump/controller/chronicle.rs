@@ -58,7 +58,7 @@ impl Chronicle {
             .retain(|name, _| state.readable(name).is_some());
     }
 
-    #[expect(clippy::unused_self, reason = "tells nothing twice by itself")]
+    #[expect(clippy::unused_self, reason = "stateless, unlike the other methods that report events")]
     pub(super) fn handed_out(&self, assignment: &Assignment) {
         let node = assignment.node.clone();
         counter!("pgcapture_dump_node_chunks_total", "node" => node).increment(1);
@@ -69,11 +69,11 @@ impl Chronicle {
             replica = assignment.replica,
             node = assignment.node,
             ticket = assignment.ticket,
-            "dump range handed out"
+            "dump range assigned"
         );
     }
 
-    #[expect(clippy::unused_self, reason = "tells nothing twice by itself")]
+    #[expect(clippy::unused_self, reason = "stateless, unlike the other methods that report events")]
     pub(super) fn finished(&self, range: &FinishedRange, took: Duration) {
         counter!("pgcapture_dump_rows_total").increment(range.row_count);
         counter!("pgcapture_dump_bytes_total").increment(range.bytes);
@@ -89,7 +89,7 @@ impl Chronicle {
         );
     }
 
-    #[expect(clippy::unused_self, reason = "tells nothing twice by itself")]
+    #[expect(clippy::unused_self, reason = "stateless, unlike the other methods that report events")]
     pub(super) fn given_up(&self, ticket: &RangeTicket, reason: &GivenUp) {
         let result = reason.as_str();
         counter!("pgcapture_dump_chunks_total", "result" => result).increment(1);
@@ -97,14 +97,15 @@ impl Chronicle {
         let replica = &ticket.replica;
         match reason {
             GivenUp::Disconnected | GivenUp::TooOld => {
-                tracing::debug!(%dump, %table, %extent, replica, result, "dump range given back");
+                tracing::debug!(%dump, %table, %extent, replica, result, "dump range returned unfinished");
             }
             GivenUp::Stalled | GivenUp::Requeued(_) => {
-                tracing::warn!(%dump, %table, %extent, replica, result, "dump range given back");
+                tracing::warn!(%dump, %table, %extent, replica, result, "dump range returned unfinished");
             }
             GivenUp::Failed(error) if error.remedy == RangeRemedy::Elsewhere => {
                 let (code, node) = (error.explanation.code, &ticket.node);
-                tracing::warn!(%dump, %table, %extent, node, %error, code, "dump range lost its node");
+                tracing::warn!(%dump, %table, %extent, node, %error, code, "dump range cannot be read on its \
+                     assigned node");
             }
             GivenUp::Failed(error) => {
                 let code = error.explanation.code;
@@ -133,18 +134,18 @@ impl Chronicle {
                 tracing::warn!(
                     replica,
                     lag_seconds,
-                    "replica is too far behind; dumps wait"
+                    "replica lag is too high; dumps are waiting"
                 );
             }
             ReplicaHealth::Busy { what, .. } => {
-                tracing::info!(replica, what, "replica is busy; dumps wait");
+                tracing::info!(replica, what, "replica is busy; dumps are waiting");
             }
             ReplicaHealth::Unusable { code, what } => {
                 tracing::warn!(
                     replica,
                     code,
                     error = what,
-                    "replica cannot be used; dumps wait"
+                    "replica cannot be used; dumps are waiting"
                 );
             }
         }
@@ -175,7 +176,7 @@ impl Chronicle {
             progress_gauge(gone).set(1.0);
         }
         for (key, (done, total)) in &sums {
-            #[expect(clippy::cast_precision_loss, reason = "a ratio for people")]
+            #[expect(clippy::cast_precision_loss, reason = "an approximate ratio is enough for display")]
             let ratio = *done as f64 / (*total).max(1) as f64;
             progress_gauge(key).set(ratio);
         }
@@ -210,7 +211,7 @@ fn tell(dump: &Dump, is_known: bool) {
     let (id, uri, source) = (dump.id, &dump.uri, &dump.source);
     let rows: u64 = dump.tables.iter().map(|table| table.row_count).sum();
     match dump.state {
-        DumpState::Active if is_known => tracing::info!(dump = %id, uri, source, "dump goes on"),
+        DumpState::Active if is_known => tracing::info!(dump = %id, uri, source, "dump resumed"),
         DumpState::Active => {
             let table_count = dump.tables.len();
             tracing::info!(dump = %id, uri, source, table_count, "dump created");

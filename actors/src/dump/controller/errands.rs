@@ -82,7 +82,7 @@ async fn look_again(
     let problem = found.problems.into_iter().next();
     Err(problem.unwrap_or_else(|| DumpError {
         explanation: &codes::dump::DROPPED,
-        what: format!("table {name} is gone; another one has its name"),
+        what: format!("table {name} no longer exists; a different table now has its name"),
         remedy: RangeRemedy::Fail,
     }))
 }
@@ -98,7 +98,7 @@ fn replan(
         table = %found.heap.name,
         pages = found.layout.pages_end,
         filenode = found.layout.filenode,
-        "dump table planned anew"
+        "dump table replanned"
     );
     let plan = Box::new(NewLayout {
         heap: found.heap,
@@ -131,7 +131,7 @@ fn fail((dump, table, generation): (DumpId, u32, u32), failure: TableFailure) ->
         table,
         code = failure.code,
         error = failure.text,
-        "dump table failed; the others go on"
+        "dump table failed; the other tables continue"
     );
     DumpCommand::FailTable {
         dump,

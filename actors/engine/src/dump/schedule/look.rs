@@ -125,7 +125,7 @@ impl Schedule {
             let texts = named().map(|(name, book)| format!("{name}: {}", describe(&book.health)));
             let text = texts.collect::<Vec<_>>().join("; ");
             return Some(WaitsFor::Replica(match text.is_empty() {
-                true => format!("source \"{source}\" has none"),
+                true => format!("source \"{source}\" has no replica"),
                 false => text,
             }));
         }
@@ -188,9 +188,9 @@ const fn sweep_status(table: &DumpTable, is_taken: bool) -> SweepStatus {
 
 fn describe(health: &ReplicaHealth) -> String {
     match health {
-        ReplicaHealth::Unknown => "was not asked yet".to_owned(),
+        ReplicaHealth::Unknown => "has not been checked yet".to_owned(),
         ReplicaHealth::Ready { .. } => "is ready".to_owned(),
-        ReplicaHealth::Behind { lag } => format!("is {} s behind", lag.as_secs()),
+        ReplicaHealth::Behind { lag } => format!("lags by {} s", lag.as_secs()),
         ReplicaHealth::Busy { what, .. } => format!("is busy: {what}"),
         ReplicaHealth::Unusable { code, what } => format!("{code}: {what}"),
     }

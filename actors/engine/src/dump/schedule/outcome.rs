@@ -310,7 +310,7 @@ fn after_rewrite(
     }
     let failure = TableFailure {
         code: codes::dump::PAGES_MOVED.code.to_owned(),
-        text: format!("page ranges given by hand mean other rows now: {what}"),
+        text: format!("the manually specified page ranges now refer to different rows: {what}"),
     };
     Errand::Fail {
         dump,
@@ -339,7 +339,7 @@ fn pause_all(job: &mut Job, now: Duration) -> Duration {
 
 fn reason(setback: &Setback) -> String {
     match setback {
-        Setback::Disconnected => "the consumer went away".to_owned(),
+        Setback::Disconnected => "the consumer disconnected".to_owned(),
         Setback::TooOld(reason)
         | Setback::Consumer(reason)
         | Setback::Rewritten(reason)
@@ -354,7 +354,7 @@ fn gave_up(last: &TableFailure, try_count: u32) -> TableFailure {
     TableFailure {
         code: codes::dump::RANGE_FAILED.code.to_owned(),
         text: format!(
-            "a range could not be read in {try_count} tries; the last: {}: {}",
+            "a range could not be read after {try_count} attempts; last error: {}: {}",
             last.code, last.text
         ),
     }
